@@ -97,6 +97,15 @@ AS 'MODULE_PATHNAME', 'set_voting_site_wrapper';
 REVOKE ALL ON FUNCTION biha.set_voting_site(text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION biha.set_voting_site(text) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 
+CREATE FUNCTION "set_sync_sites"(
+    "count" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_sync_sites_wrapper';
+REVOKE ALL ON FUNCTION biha.set_sync_sites(integer) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.set_sync_sites(integer) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+
 CREATE OR REPLACE VIEW biha.status_v AS
 SELECT id, leader_id, term, online, state, last_known_state, since_last_hb,
        nullif(current_setting('biha.sites', true), '')::json ->> id::text AS site,

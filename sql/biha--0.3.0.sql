@@ -373,6 +373,13 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'set_ssn_wrapper';
 
+CREATE FUNCTION "set_sync_sites"(
+    "count" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_sync_sites_wrapper';
+
 CREATE FUNCTION "set_sync_standbys"(
     "count" INT
 ) RETURNS bool

@@ -28,6 +28,8 @@ pub struct CommitGate {
     /// Standbys that must have flushed a commit before it is acknowledged; 0 if commits are asynchronous, or if
     /// PostgreSQL alone sees to that.
     pub sync_standbys: AtomicU32,
+    /// Commits wait for copies at other sites. [`super::site_rule`] says for which.
+    pub awaits_sites: AtomicBool,
     /// Every commit must be synchronous, whatever the session's `synchronous_commit` says.
     pub lossless_required: AtomicBool,
     /// Process ID of the controller, which may end a session's wait for standbys; 0 if there is none.

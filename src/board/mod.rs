@@ -22,6 +22,7 @@ mod latches;
 pub mod leader_wal;
 pub mod mailbox;
 pub mod orders;
+mod site_rule;
 mod status;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -33,6 +34,7 @@ pub use self::commits::commits;
 pub use self::disks::disks;
 pub use self::gate::gate;
 pub use self::latches::latches;
+pub use self::site_rule::{set_site_rule, site_rule};
 pub use self::status::{MemberStatus, Status, publish, status};
 
 /// Set in the postmaster, whose other processes inherit it.
@@ -47,6 +49,7 @@ pub fn register() {
     awaited::register();
     disks::register();
     latches::register();
+    site_rule::register();
     status::register();
     orders::register();
     mailbox::register();

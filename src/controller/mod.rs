@@ -22,7 +22,7 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use biha_core::{Goodbye, Input, Lossless, Millis, Node, Options, ServerStatus};
+use biha_core::{Goodbye, Input, Lossless, Millis, Node, Options, ServerStatus, SiteRule};
 use biha_io::{History, Limits, Network, NetworkConfig, StateFiles, ThreadResolver};
 use pgrx::{PgSqlErrorCode, ereport, pg_guard, pg_sys, warning};
 
@@ -75,6 +75,8 @@ struct Controller {
     observer: Observer,
     /// The local server, as the core was told last.
     server: ServerStatus,
+    /// The sites for which commits wait, as the sessions were told last.
+    site_rule: Option<SiteRule>,
     rejections: Rejections,
     certificates: Certificates,
     dialled: Dialled,
@@ -126,6 +128,7 @@ impl Controller {
             events_recorded: 0,
             observer: Observer::default(),
             server: ServerStatus::default(),
+            site_rule: None,
             rejections: Rejections::default(),
             certificates,
             dialled: Dialled::new(),
@@ -212,6 +215,11 @@ impl Controller {
     /// Gives the core an input and carries out what it decides before the next input.
     fn step(&mut self, input: Input) {
         let outputs = self.node.step(clock::boottime(), input);
+        // This comes first, as an output may tell a user that commits wait for other sites from now on.
+        let site_rule = self.node.site_rule();
+        if self.site_rule.as_ref() != Some(&site_rule) {
+            board::set_site_rule(self.site_rule.insert(site_rule));
+        }
         self.carry_out(outputs);
         let (gate, rule) = (board::gate(), self.node.sync_rule());
         let sync_standbys = if rule.enforced { rule.standbys } else { 0 };

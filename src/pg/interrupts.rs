@@ -17,6 +17,12 @@ pub fn pending() -> bool {
     }
 }
 
+/// Was this session told to end itself?
+pub fn termination_pending() -> bool {
+    // SAFETY: as in `pending`.
+    unsafe { (&raw const pg_sys::ProcDiePending).read_volatile() != 0 }
+}
+
 /// Has the client closed its connection, or has its machine? May reset this process's latch.
 pub fn client_is_gone() -> bool {
     // SAFETY: a process with a port has a client, and the wait event set that the function looks at.

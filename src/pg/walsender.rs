@@ -1,11 +1,12 @@
 //! The WAL senders, as other processes see and control them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use biha_core::Lsn;
+use biha_core::{Lsn, NodeId};
 use pgrx::pg_sys;
 
-use super::{compat, wait};
+use super::{compat, slots, wait};
 
 /// How long WAL senders may take to end.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -106,10 +107,12 @@ pub fn flushed_by(count: u32) -> Lsn {
     Lsn(enough.copied().unwrap_or(0))
 }
 
-/// How far the clients of these WAL senders have the WAL on disk.
-pub fn flushed_by_clients_of(pids: &[i32]) -> Vec<Lsn> {
-    let mut flushed = Vec::new();
-    for_each(|sender| flushed.extend(pids.contains(&sender.pid).then_some(Lsn(sender.flushed))));
+/// How far the members that receive WAL from this server have it on disk. Each streams through a slot with its name.
+pub fn flushed_by_members() -> BTreeMap<NodeId, Lsn> {
+    let user = |slot: slots::Slot| Some((slot.user?, NodeId::from_server_name(&slot.name)?));
+    let members: BTreeMap<i32, NodeId> = slots::list().into_iter().filter_map(user).collect();
+    let mut flushed = BTreeMap::new();
+    for_each(|sender| flushed.extend(members.get(&sender.pid).map(|id| (*id, Lsn(sender.flushed)))));
     flushed
 }
 

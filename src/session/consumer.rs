@@ -8,7 +8,7 @@ use once_cell::sync::OnceCell;
 use pgrx::warning;
 
 use crate::board;
-use crate::pg::{compat, recovery, slots, wal_page, wal_stream, walsender, xlog};
+use crate::pg::{compat, recovery, wal_page, wal_stream, walsender, xlog};
 
 /// Says whether the server is being stopped. A consumer gets all WAL then, as the followers do: the next leader takes over
 /// only once it has all.
@@ -67,13 +67,8 @@ fn may_have(begin: Lsn, end: Lsn) -> bool {
 fn on_followers() -> Option<Lsn> {
     let awaited = board::awaited();
     let index = awaited.count.checked_sub(1)?;
-    let names: Vec<String> = awaited.followers.iter().map(|id| id.server_name()).collect();
-    let users: Vec<i32> = slots::list()
-        .into_iter()
-        .filter(|slot| names.contains(&slot.name))
-        .filter_map(|slot| slot.user)
-        .collect();
-    let mut flushed = walsender::flushed_by_clients_of(&users);
+    let members = walsender::flushed_by_members();
+    let mut flushed: Vec<Lsn> = awaited.followers.iter().filter_map(|id| members.get(id).copied()).collect();
     flushed.sort_unstable_by(|a, b| b.cmp(a));
     Some(flushed.get(index).copied().unwrap_or(Lsn(0)))
 }

@@ -91,6 +91,12 @@ settings_of_the_cluster! {
     c"biha.sync_standbys_min" Number |config| config.settings.sync_standbys_min,
         c"Shows how few standbys a commit may wait for while others are missing.",
         c"biha.set_sync_standbys_min() changes it on all nodes. -1 is never fewer than was set.";
+    c"biha.sync_sites" Number |config| config.settings.sync_sites,
+        c"Shows at how many sites besides the leader's a commit must be.",
+        c"biha.set_sync_sites() changes it on all nodes.";
+    c"biha.sync_sites_now" Number |config| config.settings.sync_sites_now,
+        c"Shows how many other sites a commit waits for now.",
+        c"biha.set_sync_sites() changes it on all nodes. It is lower while sites are missing in relaxed mode, or were given up.";
     c"biha.lossless" Text |config| config.settings.lossless.name(),
         c"Shows how strictly synchronous commits are guarded.",
         c"biha.set_lossless() changes it on all nodes.";

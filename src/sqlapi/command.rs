@@ -192,3 +192,8 @@ fn set_voting_site(site: Option<&str>) -> bool {
 fn set_sync_standbys(count: Option<i32>) -> bool {
     change_settings(vec![Setting::SyncStandbys(non_negative("sync_standbys", count))])
 }
+
+#[pg_extern(volatile, parallel_unsafe)]
+fn set_sync_sites(count: Option<i32>) -> bool {
+    change_settings(vec![Setting::SyncSites(non_negative("sync_sites", count))])
+}

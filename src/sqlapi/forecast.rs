@@ -76,7 +76,12 @@ fn resilience() -> TableIterator<
     ),
 > {
     let status = published_status();
-    let rows = status.config.losses(&heard(&status)).into_iter().map(|(lost, loss)| {
+    let heard = heard(&status);
+    let sites = status.config.site_losses(&heard);
+    let rows = status.config.losses(&heard).into_iter().map(|(lost, mut loss)| {
+        if let Some((site, whole)) = sites.iter().find(|(site, _)| site == status.config.site_of(lost)) {
+            loss.text = format!("{}. Without all of site {site}, {}", loss.text, whole.text);
+        }
         let leader: Option<NodeId> = loss.leader;
         (sql_id(lost), loss.writes, leader.map(sql_id), bytes(loss.bytes), loss.text)
     });

@@ -212,6 +212,12 @@ fn members(page: &mut Page, seen: &Snapshot) {
         "Followers that each commit waits for if none is missing: the sync_standbys that was set.",
         Some(config.settings.full_sync_standbys()),
     );
+    page.gauge("sync_sites", "Other sites that each commit waits for.", Some(config.settings.sync_sites_now));
+    page.gauge(
+        "sync_sites_full",
+        "Other sites that each commit waits for if none is missing: the sync_sites that was set.",
+        Some(config.settings.sync_sites),
+    );
     page.family("member_online", "gauge", "1 if this node has heard the member within the election timeout.");
     for member in &status.members {
         page.value("member_online", &[("member", &member.id)], u8::from(seen.is_online(member)));

@@ -151,12 +151,34 @@ impl ClusterConfig {
         sited.map(|(id, member)| (*id, member.site.clone())).collect()
     }
 
+    /// The site of this member; empty if it has none.
+    pub fn site_of(&self, id: NodeId) -> &str {
+        self.members.get(&id).map_or("", |member| member.site.as_str())
+    }
+
+    /// The members that receive WAL and have joined, by their sites. Those without a site are left out.
+    pub(crate) fn wal_members_by_site(&self) -> BTreeMap<&str, Vec<NodeId>> {
+        let mut sites: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+        for (id, member) in &self.members {
+            if !member.site.is_empty() && !member.joining && member.mode != Mode::Referee {
+                sites.entry(&member.site).or_default().push(*id);
+            }
+        }
+        sites
+    }
+
+    /// The highest `sync_sites` that these members could satisfy: the number of their sites, less the leader's.
+    pub(crate) fn max_sync_sites(&self, counts: impl Fn(NodeId) -> bool) -> u32 {
+        let sites = self.wal_members_by_site().into_values();
+        let there = sites.filter(|members| members.iter().any(|id| counts(*id))).count();
+        (there as u32).saturating_sub(1)
+    }
+
     /// Is this member at another site than the last leader? Each leader publishes the configuration anew when it is
     /// elected, so the last one is the one that made this version. If it has no site, nobody is far.
     pub(crate) fn is_far(&self, id: NodeId) -> bool {
-        let site = |id: NodeId| self.members.get(&id).map_or("", |member| member.site.as_str());
-        let last = site(self.version.leader);
-        !last.is_empty() && site(id) != last
+        let last = self.site_of(self.version.leader);
+        !last.is_empty() && self.site_of(id) != last
     }
 
     /// Numbers of the voters that receive WAL. Each of them may be a synchronous standby.

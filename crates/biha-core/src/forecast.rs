@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use crate::settings::commits_wait_for;
+use crate::settings::{commits_wait_for, commits_wait_for_sites};
 use crate::{ClusterConfig, Millis, Mode, NodeId, NodeState, Position};
 
 /// A member as it was last heard.
@@ -180,6 +180,11 @@ impl ClusterConfig {
         let relaxes = standbys < wanted
             && standbys >= lowest
             && !self.relaxed(u32::try_from(standbys).unwrap_or(u32::MAX), &missing).is_empty();
+        let sites = self.max_sync_sites(|id| left.iter().any(|member| member.id == id));
+        let lacks_sites = sites < self.settings.sync_sites_now;
+        // No more than the leader's site is lost here, and an election asks the other ones for their copies.
+        let has_copies = self.settings.sync_sites_now > 0;
+        let keeps_all = self.lossless().0 || has_copies;
         let obstacle = if leader.is_none() {
             Some("nobody leads now".to_owned())
         } else if votes < nquorum {
@@ -192,16 +197,21 @@ impl ClusterConfig {
             Some(format!("{} nodes would be left, and minnodes is {minnodes}", left.len()))
         } else if self.enforces_sync_commit() && standbys < wanted && !relaxes {
             Some(format!("{standbys} synchronous standbys would be left, and sync_standbys is {wanted}"))
+        } else if lacks_sites && self.settings.sync_standbys_min < 0 {
+            Some(format!("{sites} other sites would be left, and sync_sites is {}", self.settings.sync_sites))
         } else {
             None
         };
         let bytes = match &next {
-            Some(next) if !self.lossless().0 => next.behind.unwrap_or(0),
+            Some(next) if !keeps_all => next.behind.unwrap_or(0),
             _ => 0,
         };
         let mut text = match (&obstacle, new_leader) {
+            (Some(obstacle), _) if leads && has_copies => {
+                format!("nobody takes writes: {obstacle}; another site has every acknowledged commit")
+            }
             (Some(obstacle), _) => format!("nobody takes writes: {obstacle}"),
-            (None, Some(next)) if leads && self.lossless().0 => {
+            (None, Some(next)) if leads && keeps_all => {
                 format!("node {next} takes over, and nothing is lost")
             }
             (None, Some(next)) if leads => {
@@ -213,6 +223,10 @@ impl ClusterConfig {
             let full = self.settings.full_sync_standbys();
             let standbys = u32::try_from(standbys).unwrap_or(full);
             text.push_str(&format!(", after a pause: then {}", commits_wait_for(standbys, full)));
+        }
+        if obstacle.is_none() && lacks_sites {
+            let then = if relaxes { "and" } else { "after a pause: then" };
+            text.push_str(&format!(", {then} {}", commits_wait_for_sites(sites, self.settings.sync_sites)));
         }
         Loss { writes: obstacle.is_none(), leader: new_leader.filter(|_| votes >= nquorum), bytes, text }
     }

@@ -60,7 +60,7 @@ fn version_for_setting(setting: &Setting) -> u16 {
         | Setting::SyncStandbysMin(_)
         | Setting::Lossless(_) => 1,
         Setting::ServiceMode(_) => 2,
-        Setting::VotingSite(_) => 3,
+        Setting::VotingSite(_) | Setting::SyncSites(_) => 3,
     }
 }
 
@@ -160,6 +160,8 @@ impl From<&Settings> for SettingsV1 {
             // Later versions add these.
             service_mode: _,
             voting_site: _,
+            sync_sites: _,
+            sync_sites_now: _,
         } = *settings;
         let full = sync_standbys_lowered_from.and_then(|full| i32::try_from(full).ok()).unwrap_or(0);
         SettingsV1 {
@@ -246,17 +248,21 @@ fn put_sites(sites: Sites, config: &mut ClusterConfig) {
 #[derive(PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct AddedV3 {
     voting_site: String,
+    sync_sites: u32,
+    sync_sites_now: u32,
 }
 
 impl From<&Settings> for AddedV3 {
     fn from(settings: &Settings) -> Self {
-        AddedV3 { voting_site: settings.voting_site.clone() }
+        let Settings { sync_sites, sync_sites_now, .. } = *settings;
+        AddedV3 { voting_site: settings.voting_site.clone(), sync_sites, sync_sites_now }
     }
 }
 
 impl Added for AddedV3 {
     fn put_into(self, settings: &mut Settings) {
         settings.voting_site = self.voting_site;
+        (settings.sync_sites, settings.sync_sites_now) = (self.sync_sites, self.sync_sites_now);
     }
 }
 

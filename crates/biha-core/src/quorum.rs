@@ -138,6 +138,10 @@ impl ClusterConfig {
             true if k == 0 && self.settings.is_relaxed() => {
                 (true, format!("every quorum includes the leader, which holds every commit: {sum}"))
             }
+            _ if k == 0 && self.settings.sync_sites_now > 0 => (
+                false,
+                "a quorum can lack a commit that only another site has (sync_standbys is 0)".to_owned(),
+            ),
             _ if k == 0 => (false, "replication is asynchronous (sync_standbys is 0)".to_owned()),
             _ if self.settings.lossless == Lossless::Off => {
                 (false, "a commit's wait for standbys can be cancelled (lossless is off)".to_owned())

@@ -32,6 +32,10 @@ pub struct Settings {
     pub service_mode: bool,
     /// The site whose nodes vote, and one of which leads; empty if each member's vote is its own.
     pub voting_site: String,
+    /// At how many sites besides the leader's a commit must be before it is acknowledged.
+    pub sync_sites: u32,
+    /// The number that is in force. It is lower while sites are missing in relaxed mode, or were given up.
+    pub sync_sites_now: u32,
 }
 
 impl Default for Settings {
@@ -48,6 +52,8 @@ impl Default for Settings {
             lossless: Lossless::default(),
             service_mode: false,
             voting_site: String::new(),
+            sync_sites: 0,
+            sync_sites_now: 0,
         }
     }
 }
@@ -75,6 +81,8 @@ pub enum Setting {
     ServiceMode(bool),
     /// See [`Settings::voting_site`].
     VotingSite(String),
+    /// See [`Settings::sync_sites`].
+    SyncSites(u32),
 }
 
 impl Settings {
@@ -91,6 +99,7 @@ impl Settings {
             Setting::Lossless(lossless) => self.lossless = lossless,
             Setting::ServiceMode(on) => self.service_mode = on,
             Setting::VotingSite(site) => self.voting_site = site,
+            Setting::SyncSites(count) => (self.sync_sites, self.sync_sites_now) = (count, count),
         }
     }
 
@@ -199,6 +208,17 @@ pub fn commits_wait_for(standbys: u32, full: u32) -> String {
     } else {
         format!("commits wait for {number} again")
     }
+}
+
+/// Says in words how many other sites commits wait for, if `full` was set.
+pub fn commits_wait_for_sites(sites: u32, full: u32) -> String {
+    let number = match sites {
+        0 => "no other site".to_owned(),
+        1 => "1 other site".to_owned(),
+        _ => format!("{sites} other sites"),
+    };
+    let instead = if sites < full { format!(" instead of {full}") } else { String::new() };
+    format!("commits wait for {number}{instead}")
 }
 
 /// The leader's lease that follows from a promise, both in ms.

@@ -135,10 +135,11 @@ fn summary(view: &ClusterView) -> String {
     // The reason why a cluster is not lossless ends with the same words.
     let relaxed = view.relaxed().filter(|_| view.lossless != Some(false));
     let relaxed = relaxed.map_or(String::new(), |text| format!("; {text}"));
+    let sites = view.awaited_sites().map_or(String::new(), |text| format!("; {text}"));
     let advice = if needs_both(view) { TWO_NODES } else { "" };
     let service_mode = if view.service_mode { SERVICE_MODE } else { "" };
     format!(
-        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{relaxed}{service_mode}{advice}",
+        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{relaxed}{sites}{service_mode}{advice}",
         view.term, view.nquorum, view.minnodes
     )
 }
@@ -200,6 +201,8 @@ pub fn json(view: &ClusterView) -> Value {
         "archive_behind_files": view.archive_behind,
         "sync_standbys": view.sync_standbys,
         "sync_standbys_now": view.sync_standbys_now,
+        "sync_sites": view.sync_sites,
+        "sync_sites_now": view.sync_sites_now,
         "nodes": nodes,
     })
 }
@@ -255,6 +258,7 @@ pub(crate) mod tests {
             voting_site: Some(String::new()),
             archive_behind: Some(FEW_FILES),
             nodes: vec![leader, node(2, "FOLLOWER"), lost],
+            ..ClusterView::default()
         }
     }
 

@@ -13,6 +13,8 @@ use crate::pg::{clock, wait};
 
 /// How long to wait at most, in ms. A commit that needs longer waits for a disk or a standby that may never answer.
 const LIMIT: Millis = 100;
+/// The same where each commit takes a round trip to another site.
+const LIMIT_WITH_SITES: Millis = 250;
 
 /// Counts this session's commit as one that is being made, until [`end_commit`]. False if commits are held back now:
 /// then it is not counted.
@@ -48,7 +50,8 @@ pub fn holds_back() -> bool {
 /// heartbeats while it waits here.
 pub fn drain(given_up: impl Fn() -> bool) {
     let commits = board::commits();
-    let limit = LIMIT.min(Millis::from(board::gate().election_timeout.load(SeqCst)) / 8);
+    let limit = if super::sites::is_wanted() { LIMIT_WITH_SITES } else { LIMIT };
+    let limit = limit.min(Millis::from(board::gate().election_timeout.load(SeqCst)) / 8);
     commits.held_back_until.store(clock::boottime() + limit + limit / 2, SeqCst);
     wait::until(Duration::from_millis(limit), || commits.in_progress.load(SeqCst) == 0 || given_up());
 }

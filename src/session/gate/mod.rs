@@ -12,12 +12,13 @@
 //! Statements that cannot be rolled back are stopped before they begin ([`statement`]).
 //!
 //! **Architecture invariant:** while the gate is open no commit blocks, waits for a lock or makes a system call here. The
-//! one exception is the moment before the gate is shut in good order ([`drain`]).
+//! exceptions are commits that wait for other nodes, and the moment before the gate is shut in good order ([`drain`]).
 
 pub mod drain;
 mod readers;
 mod report;
 mod settle;
+mod sites;
 mod statement;
 mod synchronous;
 
@@ -139,7 +140,7 @@ fn is_done_at_once(event: xact::Event) -> bool {
         // even then.
         XACT_EVENT_PRE_COMMIT if !xact::wrote() => true,
         XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE => match gate_state(0) {
-            GateState::Open(incarnation) if !synchronous::is_wanted() => {
+            GateState::Open(incarnation) if !synchronous::is_wanted() && !sites::is_wanted() => {
                 synchronous::note_session_setting();
                 pass(incarnation)
             }
@@ -158,7 +159,8 @@ fn is_done_at_once(event: xact::Event) -> bool {
 /// Does what [`confirm`] does, if there is nothing to wait for.
 fn confirms_at_once() -> bool {
     let passed = PASSED.load(Relaxed);
-    let confirmed = passed == 0 || !synchronous::is_needed() && gate_state(0) == GateState::Open(passed);
+    let confirmed = passed == 0
+        || !synchronous::is_needed() && !sites::is_needed() && gate_state(0) == GateState::Open(passed);
     if confirmed {
         forget_pass();
     }
@@ -192,6 +194,7 @@ fn pass(incarnation: u64) -> bool {
 
 /// Waits until this transaction may pass the gate; false if the gate is shut. An interrupt raises an ERROR.
 fn wait_to_pass(reserve: Millis) -> bool {
+    sites::await_connected();
     while let Some(incarnation) = wait_until_open(reserve) {
         if pass(incarnation) {
             return true;
@@ -224,15 +227,18 @@ fn before_commit(command: &str) {
 }
 
 /// The second check, of a commit that is durable. It is confirmed only if the leadership under which it has passed the
-/// gate is still valid, and if enough standbys have it where that is required. Otherwise the session ends and the
+/// gate is still valid, and if enough standbys and sites have it where that is required. Otherwise the session ends and the
 /// client learns nothing. No ERROR is raised here, and no interrupt is served: PostgreSQL could not roll back any more.
 ///
 /// `commit_end` tells where the commit's WAL ends.
 fn confirm(commit_end: impl FnOnce() -> Lsn) {
     let passed = PASSED.load(Relaxed);
     if passed != 0 {
-        let needed = synchronous::is_needed().then(commit_end);
-        if !becomes_confirmed(passed, needed) {
+        let end = commit_end();
+        if sites::is_needed() && !sites::await_copies(passed, end) {
+            report::warn_not_at_other_sites();
+            xact::end_session_unacknowledged();
+        } else if !becomes_confirmed(passed, synchronous::is_needed().then_some(end)) {
             report::warn_unacknowledged();
             xact::end_session_unacknowledged();
         }

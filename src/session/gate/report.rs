@@ -64,14 +64,25 @@ fn raise(code: PgSqlErrorCode, message: String) -> ! {
 
 /// Warns that the session ends because its commit is durable on this node, but must not be confirmed.
 pub fn warn_unacknowledged() {
-    counts::count_unacknowledged();
-    ErrorReport::new(
-        PgSqlErrorCode::ERRCODE_T_R_STATEMENT_COMPLETION_UNKNOWN,
+    warn_of_commit(
         "terminating connection because this node lost its leadership during a commit",
-        "biha",
-    )
-    .set_detail("The transaction has committed locally, but another node may have become leader without it.")
-    .report(PgLogLevel::WARNING);
+        "The transaction has committed locally, but another node may have become leader without it.",
+    );
+}
+
+/// As [`warn_unacknowledged`], for a commit that has waited for other sites in vain.
+pub fn warn_not_at_other_sites() {
+    warn_of_commit(
+        "terminating connection while its commit waits for another site",
+        "The transaction has committed locally, but it may be lost with this site.",
+    );
+}
+
+fn warn_of_commit(text: &'static str, detail: &str) {
+    counts::count_unacknowledged();
+    ErrorReport::new(PgSqlErrorCode::ERRCODE_T_R_STATEMENT_COMPLETION_UNKNOWN, text, "biha")
+        .set_detail(detail)
+        .report(PgLogLevel::WARNING);
 }
 
 fn detail(status: Option<&Status>) -> String {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{GateState, gate_state, synchronous, wait_until_open};
+use super::{GateState, gate_state, sites, synchronous, wait_until_open};
 use crate::pg::{wait, xlog};
 
 /// Pause between two looks at the standbys.
@@ -24,7 +24,7 @@ pub fn settle() -> bool {
     let end = xlog::flush();
     loop {
         let state = gate_state(0);
-        if state == GateState::Open(incarnation) && synchronous::is_on_standbys(end) {
+        if state == GateState::Open(incarnation) && synchronous::is_on_standbys(end) && sites::have(end) {
             return true;
         }
         if state != GateState::Open(incarnation) && state != GateState::Expired {

@@ -15,7 +15,7 @@ use libc::{SIGINT, SIGTERM, c_int, c_void, siginfo_t};
 
 use crate::board;
 use crate::pg::signal::{self, Previous};
-use crate::pg::{compat, postmaster, walsender, xact};
+use crate::pg::{compat, interrupts, postmaster, walsender, xact};
 
 /// The signals that end PostgreSQL's wait for standbys: cancel and termination.
 const HELD_SIGNALS: [c_int; 2] = [SIGINT, SIGTERM];
@@ -79,7 +79,18 @@ pub fn is_guarded() -> bool {
 /// the commit had begun: whoever changed the configuration has been told by now that the change is in force.
 #[inline]
 pub fn is_needed() -> bool {
-    is_guarded() || is_wanted() && (!LOWERED.load(Relaxed) || is_required())
+    is_guarded() || is_wanted() && session_waits()
+}
+
+/// Whether this session's commit waits for other nodes, if the cluster's configuration wants that.
+#[inline]
+pub fn session_waits() -> bool {
+    !LOWERED.load(Relaxed) || is_required()
+}
+
+/// Whether this session was told to end, also by a signal that is held back.
+pub fn is_told_to_end() -> bool {
+    HELD_BACK.load(SeqCst) & 1 << SIGTERM != 0 || interrupts::termination_pending()
 }
 
 /// Whether enough standbys have flushed the WAL up to `end`.

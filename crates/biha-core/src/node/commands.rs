@@ -108,7 +108,10 @@ impl Node {
                 .check_vote_by_hand(id, &setting)
                 .and_then(|()| self.config_with_member_setting(id, setting)),
         };
-        let checked = made.and_then(|config| self.check_lossless(&config).map(|()| config));
+        let checked = made.and_then(|config| {
+            self.check_sync_sites(&config)?;
+            self.check_lossless(&config).map(|()| config)
+        });
         match checked {
             Err(error) => self.answer_request(origin, Err(error)),
             Ok(config) if config == self.config => self.answer_request(origin, Ok(())),
@@ -234,6 +237,10 @@ impl Node {
         config.settings.keep_to_min(standbys);
         if changes.iter().any(|change| matches!(change, Setting::SyncStandbysMin(_))) {
             check_relaxed_mode(&config.settings)?;
+            if config.settings.sync_standbys_min < 0 {
+                config.settings.sync_sites_now =
+                    config.settings.sync_sites.min(config.max_sync_sites(|_| true));
+            }
         }
         if changes.iter().any(|change| matches!(change, Setting::VotingSite(_))) {
             self.check_voting_site(&config)?;

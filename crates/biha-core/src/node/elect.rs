@@ -41,12 +41,14 @@ pub(super) struct Candidate {
     pub(super) since: Millis,
     phase: Phase,
     granted: BTreeSet<NodeId>,
-    answered: BTreeSet<NodeId>,
+    pub(super) answered: BTreeSet<NodeId>,
+    /// When a quorum first agreed, if members of other sites must be heard besides.
+    pub(super) quorum_since: Option<Millis>,
     /// In this round a node has answered that comes first in the ranking, and should stand instead.
     pub(super) outranked: bool,
     /// A voter that cannot lead has more WAL than this node believes to have. What a running receiver reports
     /// is not exact, so it must be stopped and the position read.
-    must_read_position: bool,
+    pub(super) must_read_position: bool,
     /// WAL that must be fetched from a voter, because only that voter has it, and it cannot lead.
     pub(super) missing_wal: MissingWal,
     /// The latest time until which a restarted voter, by its own answer, may not vote. Before that nobody may be
@@ -233,6 +235,7 @@ impl Node {
             phase: Phase::PreVote,
             granted: BTreeSet::new(),
             answered: BTreeSet::new(),
+            quorum_since: None,
             outranked: false,
             must_read_position: false,
             missing_wal: MissingWal::default(),
@@ -263,12 +266,15 @@ impl Node {
         self.count_pre_votes();
     }
 
-    /// Sends a vote request, or a pre-vote request, to all other voters.
+    /// Sends a vote request, or a pre-vote request, to all other voters. Members without a vote get the pre-vote request
+    /// if their WAL counts.
     fn send_vote_requests(&mut self, vote: bool) {
         let Role::Candidate(candidate) = &self.role else { return };
         let (handover, Some(position)) = (candidate.handover(), self.position()) else { return };
         let request = VoteRequest { term: candidate.term, position, config: self.config.version, handover };
-        let voters: Vec<NodeId> = self.config.voters().filter(|id| *id != self.hard.node).collect();
+        let holders = if vote { Vec::new() } else { self.holders_of_copies() };
+        let voters: BTreeSet<NodeId> =
+            self.config.voters().chain(holders).filter(|id| *id != self.hard.node).collect();
         for voter in voters {
             // A voter with an older configuration might refuse because it does not know this node as
             // electable.
@@ -282,7 +288,9 @@ impl Node {
 
     pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, reply: &VoteReply) {
         self.record_vote_reply(from, reply);
-        self.record_wal_holder(from, reply);
+        if let (Some(Refusal::PositionBehind), Some(position)) = (reply.refusal, reply.position) {
+            self.record_wal_holder(from, position);
+        }
         // The voter has a higher term. The candidacy goes on in that term, unless this node has already voted
         // for itself.
         if term > self.hard.term {
@@ -406,6 +414,10 @@ impl Node {
         if candidate.cause == Cause::Startup && patient && answered < voters {
             return;
         }
+        if self.awaits_holders_of_copies() {
+            return;
+        }
+        let Role::Candidate(candidate) = &mut self.role else { return };
         candidate.phase = Phase::Stopping;
         candidate.retry_at = now + 2 * wait;
         candidate.finish_fetch(now);

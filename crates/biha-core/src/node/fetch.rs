@@ -2,7 +2,6 @@
 //! would never vote for any of them, and its WAL may hold acknowledged commits. So the candidate fetches that
 //! WAL first.
 
-use crate::message::{Refusal, VoteReply};
 use crate::step::Order;
 use crate::{Millis, NodeId, Position};
 
@@ -40,8 +39,8 @@ impl Candidate {
 }
 
 impl Node {
-    /// Records a voter that refuses because it has more WAL, and that does not stand itself.
-    pub(super) fn record_wal_holder(&mut self, voter: NodeId, reply: &VoteReply) {
+    /// Records a member whose WAL ends here, if that is more than this node has and the member does not stand itself.
+    pub(super) fn record_wal_holder(&mut self, voter: NodeId, position: Position) {
         // Where two leaders of one term are possible, they may have written different WAL under the same
         // timeline number. A vote reply does not tell whose WAL the voter has; only the heartbeats of a
         // leader do.
@@ -51,9 +50,8 @@ impl Node {
         let stands = !self.config.members.contains_key(&voter) || self.stands_by_itself(voter);
         let own = self.position();
         let Role::Candidate(candidate) = &mut self.role else { return };
-        let Some(position) = reply.position.filter(|position| Some(*position) > own) else { return };
         let fullest = candidate.missing_wal.holder.is_none_or(|(_, known)| known < position);
-        if reply.refusal == Some(Refusal::PositionBehind) && !stands && fullest {
+        if Some(position) > own && !stands && fullest {
             candidate.missing_wal.holder = Some((voter, position));
         }
     }

@@ -124,6 +124,7 @@ impl Node {
         let standbys = u32::try_from(config.max_sync_standbys()).unwrap_or(u32::MAX);
         let full = config.settings.full_sync_standbys().min(standbys);
         (config.settings.sync_standbys, config.settings.sync_standbys_lowered_from) = (full, None);
+        config.settings.sync_sites_now = config.settings.sync_sites_now.min(config.max_sync_sites(|_| true));
         if config.settings.lossless == Lossless::Require && !config.lossless().0 {
             config.settings.lossless = Lossless::Warn;
         }

@@ -99,6 +99,11 @@ impl Leader {
         self.gate_open_until > 0
     }
 
+    /// Does it take writes, with neither a change nor a hand-over under way? Then it may begin a change by itself.
+    pub(super) fn is_free_to_change(&self) -> bool {
+        self.is_open() && self.change.is_none() && self.admission.is_none() && self.ongoing_handover.is_none()
+    }
+
     pub(super) fn ack(&self, id: NodeId) -> Option<&Ack> {
         self.acks.get(&id)
     }
@@ -247,6 +252,7 @@ impl Node {
         self.settle_change();
         self.settle_admission();
         self.adjust_sync_standbys();
+        self.adjust_sync_sites();
         self.move_votes();
         self.tick_change();
     }

@@ -36,6 +36,7 @@ mod repair;
 mod service_mode;
 mod successors;
 mod sync;
+mod sync_sites;
 mod view;
 mod vote;
 mod voting_site;
@@ -57,6 +58,7 @@ use lead::Leader;
 use own_settings::OwnSettings;
 use peers::Peer;
 pub use sync::SyncRule;
+pub use sync_sites::SiteRule;
 pub use view::{MemberView, View};
 
 /// This node's own settings, which need not be the same on all nodes.

@@ -69,10 +69,7 @@ impl Node {
         if self.config.settings.voting_site.is_empty()
             || self.in_service_mode()
             || self.now < leader.votes.not_before
-            || !leader.is_open()
-            || leader.change.is_some()
-            || leader.admission.is_some()
-            || leader.ongoing_handover.is_some()
+            || !leader.is_free_to_change()
             || self.awaits_target()
         {
             return;

@@ -19,6 +19,8 @@ mod run;
 #[path = "../sim/mod.rs"]
 mod sim;
 mod sites;
+mod sync_sites;
+mod two_sites;
 mod voting_site;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -210,6 +210,7 @@ pub fn user(args: &mut Args) -> Parsed<biha_core::Command> {
         "set_minnodes" => Set(vec![Setting::Minnodes(args.number().ok())]),
         "set_period" => Set(vec![Setting::HeartbeatSendPeriod(args.number()?)]),
         "set_sync_standbys" => Set(vec![Setting::SyncStandbys(args.number()?)]),
+        "set_sync_sites" => Set(vec![Setting::SyncSites(args.number()?)]),
         "set_sync_standbys_min" => Set(vec![Setting::SyncStandbysMin(args.number()?)]),
         "set_lossless" => Set(vec![Setting::Lossless(args.word()?.parse()?)]),
         "set_voting_site" => Set(vec![Setting::VotingSite(args.word().unwrap_or_default())]),

@@ -79,6 +79,10 @@ pub enum Mutation {
     SessionsAwaited,
     /// A leader takes members that it does not hear for ended.
     SilenceTakenForEnd,
+    /// A commit does not wait for its copy at another site.
+    SitesNotAwaited,
+    /// A candidate does not learn that a member without a vote has more WAL.
+    CopiesUnheard,
 }
 
 impl Cluster {
@@ -107,6 +111,12 @@ impl Cluster {
             Message::Config(config) if self.mutated(Mutation::EpochUnsaid) => {
                 let seq = config.version.seq;
                 config.version.seq = u64::from(config.version.epoch()) * 1000 + u64::from(seq as u32);
+            }
+            Message::PreVoteReply(reply)
+                if self.mutated(Mutation::CopiesUnheard)
+                    && disk.config.voters().all(|id| id != envelope.from) =>
+            {
+                reply.position = Some(own);
             }
             Message::PreVote(request) | Message::Vote(request) => {
                 if self.mutated(Mutation::PositionNotCompared) {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use biha_core::*;
 
-use super::server::{Mode, Waiting};
+use super::server::{Mode, Server, Waiting};
 use super::wal::{Kind, Log};
 use super::{Cluster, LATENCY, Mutation, RETRY_PULL, Rule, What};
 
@@ -248,7 +248,7 @@ impl Cluster {
         enough.and_then(|last| host.server.log.records.get(last)).map_or(Lsn(0), |record| record.end)
     }
 
-    /// Acknowledges the commits that enough synchronous standbys have.
+    /// Acknowledges the commits that enough synchronous standbys and sites have.
     fn flushed_at_standbys(&mut self, id: NodeId) {
         let now = self.now;
         let host = self.host(id);
@@ -256,9 +256,16 @@ impl Cluster {
             return;
         }
         let Some(enough) = self.flushed_by_enough(id) else { return };
-        let waiting = &mut self.host_mut(id).server.unacknowledged;
-        let done: Vec<Waiting> = waiting.iter().filter(|w| w.at <= enough).copied().collect();
-        waiting.retain(|w| w.at > enough);
+        let node = host.controller.as_ref().filter(|_| !self.mutated(Mutation::SitesNotAwaited));
+        let sites = node.map(Node::site_rule).unwrap_or_default();
+        let is_done = |commit: &&Waiting| {
+            let has = |server: &Server| {
+                server.receiver == Some(id) && server.streaming && server.on_disk >= commit.at
+            };
+            commit.at <= enough && sites.is_met(|member| has(&self.host(member).server))
+        };
+        let done: Vec<Waiting> = host.server.unacknowledged.iter().take_while(is_done).copied().collect();
+        self.host_mut(id).server.unacknowledged.drain(..done.len());
         self.acknowledge(id, &done);
     }
 

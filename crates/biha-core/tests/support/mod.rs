@@ -175,6 +175,7 @@ impl Numbers {
             }
         }
         config.settings.voting_site = "south-2".to_owned();
+        (config.settings.sync_sites, config.settings.sync_sites_now) = (2, 1);
         config
     }
 

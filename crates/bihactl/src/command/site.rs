@@ -1,6 +1,6 @@
 //! `bihactl switchover --to-site`: which node of a site shall lead, and how a site goes on when the others are lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -165,6 +165,11 @@ pub fn force(login: &Login, site: &str, reason: &str, limit: Duration, dry_run: 
     let Division { stay, lost } = divide(&view, site)?;
     ui::say(&format!("node {} goes on without node {}", numbers(&stay), numbers(&lost)));
     ui::say(&match missing(&mut client, &stay, &lost)? {
+        _ if view.sync_sites_now > 0 && loses_one_site(&view, &lost) && !may_relax(&mut client)? => {
+            "lost: no acknowledged commit, as each one has waited for a copy at another site, unless its session had \
+             synchronous_commit off, or somebody has lowered sync_sites since those were last heard"
+                .to_owned()
+        }
         Some(bytes) if bytes > 0 => format!(
             "lost for certain: {} of WAL that those had when they were last heard, and what they have written since",
             render::bytes(bytes)
@@ -201,6 +206,17 @@ pub fn force(login: &Login, site: &str, reason: &str, limit: Duration, dry_run: 
         "no node takes writes after {} s\nHINT:  The others have been given up. \"bihactl status\" shows what keeps these from leading.",
         limit.as_secs()
     ))
+}
+
+/// Are all lost nodes that had WAL at one site?
+fn loses_one_site(view: &ClusterView, lost: &[i32]) -> bool {
+    let lost = view.nodes.iter().filter(|node| lost.contains(&node.id) && node.receives_wal());
+    lost.map(|node| &node.site).collect::<BTreeSet<_>>().len() == 1
+}
+
+/// Is relaxed mode on? Then the lost leader may have gone on without this site.
+fn may_relax(client: &mut Client) -> Result<bool> {
+    Ok(client.query_one("SELECT current_setting('biha.sync_standbys_min')::int >= 0", &[])?.get(0))
 }
 
 /// How many bytes of WAL the lost nodes had when they were last heard that none of the others has; `None` if that is not known.

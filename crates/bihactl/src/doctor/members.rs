@@ -1,6 +1,6 @@
 //! Whether the members reach each other, follow, and could take over.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Answers, Judged, Silence, Subject, numbers, own_state};
 use crate::render;
@@ -110,6 +110,23 @@ fn judge_standbys(view: &ClusterView) -> Judged {
             }
         };
         judged.warn(relaxed, advice);
+    }
+    if let Some(awaited) = view.awaited_sites() {
+        let has_wal = |node: &&NodeView| view.leader == Some(node.id) || node.online && node.lag.is_some();
+        let there = view.nodes.iter().filter(has_wal).filter(|node| !node.site.is_empty() && !node.joining);
+        let sites: BTreeSet<&str> = there.map(|node| node.site.as_str()).collect();
+        if view.sync_sites_now > 0 && sites.len() <= view.sync_sites_now as usize {
+            judged.fail(
+                format!("{awaited}, but too few sites receive WAL"),
+                "No commit is acknowledged. Bring the missing site back, and see that the leader has a biha.site. To go on without a \
+                 copy elsewhere: SELECT biha.set_sync_sites(0)",
+            );
+        } else if view.sync_sites_now < view.sync_sites {
+            judged.warn(
+                awaited,
+                "Bring the missing site back; commits wait for it again as soon as it has caught up.",
+            );
+        }
     }
     judged
 }

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use biha_core::{NodeId, commits_wait_for};
+use biha_core::{NodeId, commits_wait_for, commits_wait_for_sites};
 
 use super::{Client, Login, NoAnswer};
 use crate::interrupt;
@@ -75,6 +75,10 @@ pub struct ClusterView {
     pub sync_standbys: i32,
     /// How many it is now. That is fewer while some are missing, if `sync_standbys_min` allows it; `None` if not known.
     pub sync_standbys_now: Option<i32>,
+    /// Other sites that must have a commit before it is acknowledged, as it was set.
+    pub sync_sites: u32,
+    /// How many it is now.
+    pub sync_sites_now: u32,
     /// Does every later leader have every acknowledged commit?
     pub lossless: Option<bool>,
     pub lossless_why: String,
@@ -115,6 +119,11 @@ impl ClusterView {
         Some(commits_wait_for(u32::try_from(now).ok()?, u32::try_from(self.sync_standbys).ok()?))
     }
 
+    /// Says how many other sites commits wait for, if they are to wait for any.
+    pub fn awaited_sites(&self) -> Option<String> {
+        (self.sync_sites > 0).then(|| commits_wait_for_sites(self.sync_sites_now, self.sync_sites))
+    }
+
     /// Is there a leader that takes writes?
     pub fn writable(&self) -> bool {
         self.leader().is_some_and(|node| node.state.as_deref() == Some("LEADER_RW"))
@@ -130,7 +139,8 @@ SELECT c.id::int, c.host::text, c.port::int, c.biha_port::int, c.mode::text, c.j
        coalesce(current_setting('biha.service_mode', true), '') = 'on',
        nullif(current_setting('biha.archive_behind', true), '')::bigint,
        coalesce(nullif(current_setting('biha.sites', true), '')::json ->> c.id::text, ''),
-       current_setting('biha.voting_site', true)
+       current_setting('biha.voting_site', true),
+       nullif(current_setting('biha.sync_sites', true), '')::int, nullif(current_setting('biha.sync_sites_now', true), '')::int
 FROM biha.config() c
      LEFT JOIN biha.status_v s ON s.id = c.id
      LEFT JOIN biha.nodes_v n ON n.id = c.id
@@ -213,6 +223,8 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
         view.service_mode = row.get(21);
         view.archive_behind = row.get(22);
         view.voting_site = row.get(24);
+        let count = |n: usize| row.get::<_, Option<i32>>(n).map_or(0, i32::unsigned_abs);
+        (view.sync_sites, view.sync_sites_now) = (count(25), count(26));
     }
     Ok(view)
 }

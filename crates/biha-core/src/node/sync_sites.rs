@@ -1,0 +1,145 @@
+//! A copy of each commit at other sites (`biha.set_sync_sites()`).
+//!
+//! `synchronous_standby_names` cannot say "so many voters, and a node of another site". So PostgreSQL waits for the voters as always, and
+//! the commit gate waits for the sites. Members without a vote count here.
+//!
+//! A quorum need not include the node that has the copy. So a candidate asks all nodes of the other sites how much WAL they have, unless
+//! k + 1 + nquorum > voters already says that every quorum has every commit.
+
+use serde::{Deserialize, Serialize};
+
+use crate::command::CommandError;
+use crate::config::ClusterConfig;
+use crate::event::EventKind;
+use crate::message::NodeState;
+use crate::{NodeId, commits_wait_for_sites};
+
+use super::elect::Cause;
+use super::{Node, Role, invalid};
+
+/// The sites for which a commit waits now.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteRule {
+    /// So many of the sites must have flushed it; 0 if it waits for none.
+    pub count: u32,
+    /// The members of each site that follow this leader. One of them is enough for its site.
+    pub sites: Vec<Vec<NodeId>>,
+}
+
+impl SiteRule {
+    /// Have enough sites a member of which this is true?
+    pub fn is_met(&self, has: impl Fn(NodeId) -> bool) -> bool {
+        self.sites.iter().filter(|members| members.iter().any(|id| has(*id))).count() >= self.count as usize
+    }
+}
+
+impl Node {
+    /// The sites for which a commit waits now.
+    pub fn site_rule(&self) -> SiteRule {
+        let count = self.config.settings.sync_sites_now;
+        let leader = match &self.role {
+            Role::Leader(leader) if count > 0 => leader,
+            _ => return SiteRule { count, sites: Vec::new() },
+        };
+        // A member that copies the leader anew uses its slot, too, but has no data that could be used.
+        let follows = |id: &NodeId| {
+            let state = self.peers.get(id).map(|peer| peer.state);
+            leader.is_live(*id, self.now, self.election_timeout())
+                && matches!(state, Some(NodeState::Follower | NodeState::FollowerOffered))
+        };
+        let mut sites = self.config.wal_members_by_site();
+        // A leader without a site may be at any of them, so it waits for one more.
+        let has_no_site = sites.remove(self.config.site_of(self.hard.node)).is_none();
+        let sites = sites.into_values().map(|members| members.into_iter().filter(follows).collect());
+        SiteRule { count: count + u32::from(has_no_site), sites: sites.collect() }
+    }
+
+    /// Refuses a change after which commits would wait for a site that does not exist.
+    pub(super) fn check_sync_sites(&self, new: &ClusterConfig) -> Result<(), CommandError> {
+        let lacking = |config: &ClusterConfig| {
+            config.settings.sync_sites_now.saturating_sub(config.max_sync_sites(|_| true))
+        };
+        if lacking(new) <= lacking(&self.config) {
+            return Ok(());
+        }
+        let (wanted, sites) = (new.settings.sync_sites_now, new.wal_members_by_site().len());
+        Err(invalid(
+            format!("sync_sites {wanted} needs nodes at {} sites, not at {sites}", u64::from(wanted) + 1),
+            "Every commit would wait for a site that does not exist. Say where the nodes are with biha.site, add nodes, or \
+             lower it with biha.set_sync_sites.",
+        ))
+    }
+
+    /// In relaxed mode, lets commits wait for fewer sites while some do not stream. In any mode, lets them wait for a site again that
+    /// has caught up.
+    pub(super) fn adjust_sync_sites(&mut self) {
+        let settings = &self.config.settings;
+        let (count, full) = (settings.sync_sites_now, settings.sync_sites);
+        let Role::Leader(leader) = &self.role else { return };
+        if full == 0 || !leader.is_free_to_change() {
+            return;
+        }
+        let (me, timeout) = (self.hard.node, self.election_timeout());
+        let is_missed = |id| {
+            settings.sync_standbys_min >= 0 && id != me && self.now >= leader.last_streamed(id) + timeout
+        };
+        let left = self.config.max_sync_sites(|id| !is_missed(id));
+        let back = self.config.max_sync_sites(|id| id == me || !is_missed(id) && self.is_caught_up(id));
+        let new = match settings.sync_standbys_min {
+            0.. if left < count => left,
+            _ => back.min(full).max(count),
+        };
+        if new != count {
+            let why = if new < count { "no node of a site streams" } else { "a site has caught up" };
+            let cause = format!("{}: {why}", commits_wait_for_sites(new, full));
+            self.record_event(EventKind::Config, &cause, Vec::new());
+            let mut config = self.config.clone();
+            config.settings.sync_sites_now = new;
+            self.start_change(None, config);
+        }
+    }
+
+    /// The members that a candidate must hear besides a quorum, because one of them may have the only copy of an acknowledged commit.
+    /// Those that the last leader had missed already are not waited for.
+    pub(super) fn holders_of_copies(&self) -> Vec<NodeId> {
+        let config = &self.config;
+        let is_planned = matches!(&self.role, Role::Candidate(c) if matches!(c.cause, Cause::Handover(_)));
+        if config.settings.sync_sites_now == 0
+            || is_planned
+            || config.enforces_sync_commit() && config.quorums_have_commits()
+        {
+            return Vec::new();
+        }
+        let mut sites = config.wal_members_by_site();
+        sites.remove(config.site_of(config.version.leader));
+        let was_there = |id: &NodeId| {
+            let peer = self.peers.get(id);
+            peer.is_some_and(|peer| !matches!(peer.state, NodeState::Unknown | NodeState::NodeError))
+        };
+        sites.into_values().flatten().filter(was_there).collect()
+    }
+
+    /// A quorum would vote. Must the election still wait, because a holder of a copy has not answered, or has more WAL? It waits for one
+    /// election timeout at most. Meanwhile that holder stands itself, or its WAL is fetched.
+    pub(super) fn awaits_holders_of_copies(&mut self) -> bool {
+        let holders = self.holders_of_copies();
+        if holders.is_empty() {
+            return false;
+        }
+        let Role::Candidate(candidate) = &self.role else { return false };
+        let (answered, silent): (Vec<NodeId>, Vec<NodeId>) =
+            holders.into_iter().partition(|id| candidate.answered.contains(id));
+        let fullest = answered.into_iter().filter_map(|id| Some((self.peers.get(&id)?.position?, id))).max();
+        let ahead = fullest.filter(|(position, _)| Some(*position) > self.position());
+        let (now, timeout) = (self.now, self.election_timeout());
+        let Role::Candidate(candidate) = &mut self.role else { return false };
+        if now >= *candidate.quorum_since.get_or_insert(now) + timeout {
+            return false;
+        }
+        if let Some((position, id)) = ahead {
+            candidate.must_read_position = true;
+            self.record_wal_holder(id, position);
+        }
+        ahead.is_some() || !silent.is_empty()
+    }
+}

@@ -1,0 +1,107 @@
+//! With a copy of each commit at another site, no acknowledged commit is lost with the leader, or with its whole site.
+
+use biha_core::*;
+
+use super::sim::{Cluster, Mutation, Rng};
+use super::two_sites::*;
+
+/// Without one of the rules, so many seeds are enough to see the harm.
+const WITHIN: u64 = 40;
+
+/// Waits until all follow and commits wait for all that was set. Then clients write, and the last commits reach only some nodes.
+fn write_unevenly(cluster: &mut Cluster, rng: &mut Rng) -> Result<NodeId, String> {
+    let leader = wait(cluster, "full redundancy", |cluster, leader| {
+        let ClusterConfig { settings, members, .. } = &cluster.host(leader).disk.config;
+        let is_full = settings.sync_sites_now == 1 && !settings.is_relaxed();
+        is_full && members.values().all(|member| !member.joining) && all_follow(cluster, leader)
+    })?;
+    write(cluster, 800);
+    for id in cluster.ids() {
+        if let Some(source) = cluster.host(id).server.receiver.filter(|_| rng.one_in(2)) {
+            cluster.net.cut_wal(source, id);
+        }
+    }
+    write(cluster, rng.below(200));
+    Ok(leader)
+}
+
+/// Waits until another node than these leads, and has acknowledged a commit.
+fn await_successor(cluster: &mut Cluster, lost: &[NodeId]) -> Result<(), String> {
+    wait(cluster, "the next leader", |_, leader| !lost.contains(&leader))?;
+    let before = cluster.checks.commits();
+    for _ in 0..100 {
+        write(cluster, 5);
+        cluster.run(100);
+        if cluster.checks.commits() > before {
+            return Ok(());
+        }
+    }
+    Err("the next leader acknowledges nothing".to_owned())
+}
+
+fn start_synchronous(seed: u64, config: &mut ClusterConfig, mutations: &[Mutation]) -> Cluster {
+    (config.settings.sync_sites, config.settings.sync_sites_now) = (1, 1);
+    let mut cluster = start(seed, config, seed % 50);
+    cluster.checks.lossless = true;
+    cluster.mutations = mutations.to_vec();
+    cluster
+}
+
+/// Two sites and a referee in a third place. The site that leads is lost and comes back, and then the other one.
+fn sites_are_lost_in_turn(seed: u64, mutations: &[Mutation]) -> Result<(), String> {
+    let mut rng = Rng::new(seed);
+    let nodes = 1 + rng.below(3);
+    let mut config = layout(nodes, nodes, true);
+    config.settings.sync_standbys = rng.below(nodes + 1) as u32;
+    if rng.one_in(2) {
+        add_referee(&mut config, Mode::RefereeWithWal, "c");
+    } else {
+        add_referee(&mut config, Mode::Referee, "");
+        config.settings.sync_standbys_min = 0;
+    }
+    let mut cluster = start_synchronous(seed, &mut config, mutations);
+    for _ in 0..2 {
+        let leader = write_unevenly(&mut cluster, &mut rng)?;
+        let (lost, left): (Vec<NodeId>, Vec<NodeId>) =
+            config.members.keys().partition(|id| config.site_of(**id) == config.site_of(leader));
+        cluster.heal();
+        match rng.one_in(3) {
+            true => lost.iter().for_each(|id| cluster.kill_host(*id)),
+            false => cut_somehow(&mut cluster, &mut rng, &lost, &left),
+        }
+        write(&mut cluster, 100);
+        await_successor(&mut cluster, &lost)?;
+        mend(&mut cluster);
+    }
+    write_unevenly(&mut cluster, &mut rng).map(drop)
+}
+
+/// The leader alone is lost, and only the site without votes may have its last commits.
+fn the_leader_is_lost(seed: u64, mutations: &[Mutation]) -> Result<(), String> {
+    let mut rng = Rng::new(seed);
+    let mut cluster = start_synchronous(seed, &mut layout(3, 1 + rng.below(3), false), mutations);
+    let leader = write_unevenly(&mut cluster, &mut rng)?;
+    match rng.one_in(2) {
+        true => cluster.kill_host(leader),
+        false => cluster.kill_postmaster(leader),
+    }
+    cluster.heal();
+    await_successor(&mut cluster, &[leader])
+}
+
+#[test]
+fn a_referee_lets_either_site_go_on_without_loss() {
+    run_all(60, |seed| sites_are_lost_in_turn(seed, &[]));
+}
+
+#[test]
+fn an_election_fetches_what_only_the_other_site_has() {
+    run_all(60, |seed| the_leader_is_lost(seed, &[]));
+}
+
+#[test]
+fn commits_are_lost_without_either_rule() {
+    let loses = |result: Result<(), String>| result.is_err_and(|text| text.starts_with("S3"));
+    assert!((0..WITHIN).any(|seed| loses(sites_are_lost_in_turn(seed, &[Mutation::SitesNotAwaited]))));
+    assert!((0..WITHIN).any(|seed| loses(the_leader_is_lost(seed, &[Mutation::CopiesUnheard]))));
+}
