@@ -160,7 +160,9 @@ impl Node {
         let take = || old.iter().map(|id| Move::Vote(*id, false));
         // So many vote in the end. As long as some of them are away, others keep their votes.
         let wanted = members().filter(|(_, m)| m.site == *site || m.site.is_empty() && m.can_vote).count();
-        let voters = self.config.voters().count();
+        let is_away =
+            |(id, member): &(NodeId, &Member)| *id != me && member.is_voter() && !is_ready(*id, member);
+        let voters = self.config.voters().count() - there().filter(is_away).count();
         if leads_there && voters > wanted + 1 || new.first().is_some_and(|id| self.is_full(*id)) {
             take().chain(give()).collect()
         } else if leads_there && voters > wanted {
