@@ -36,11 +36,15 @@ impl SlotMaintainer {
         let follows = recovery::in_progress();
         if follows {
             release_rows(|name| name.starts_with(NodeId::SERVER_NAME_PREFIX));
+        } else if !status.config.given_up.is_empty() {
+            release_rows(|name| was_given_up(status, name));
         }
         let existing = slots::list();
         let wanted: Vec<_> = streaming_members(status).collect();
         for slot in existing.iter().filter(|slot| slot.name.starts_with(NodeId::SERVER_NAME_PREFIX)) {
             match wanted.iter().find(|id| id.server_name() == slot.name) {
+                // A node that was given up needs the WAL for its rewind, if it comes back in time.
+                None if !slot.lost && was_given_up(status, &slot.name) => {}
                 // This node's own slot is one of these: it belongs on the leader, and may be left here from before a
                 // change of leader.
                 None => drop_slot(slot),
@@ -53,11 +57,11 @@ impl SlotMaintainer {
                 None => create_slot(id),
                 Some(slot) if follows && slot.user.is_none() => {
                     if !keep_for_archive(slot, needed) {
-                        advance(slot, status, id, needed);
+                        advance(slot, status, id, recovery::replayed(), needed);
                     }
                 }
                 Some(slot) if slot.user.is_none() && status.wal_sources.contains_key(&id) => {
-                    advance_on_leader(slot, status, id);
+                    advance(slot, status, id, position(status, status.node), None);
                 }
                 Some(_) => {}
             }
@@ -111,6 +115,10 @@ pub fn release_rows(is_wanted: impl Fn(&str) -> bool) {
             warning!("replication slot \"{}\" holds up vacuum: {text}", slot.name);
         }
     }
+}
+
+fn was_given_up(status: &Status, slot: &str) -> bool {
+    NodeId::from_server_name(slot).is_some_and(|id| status.config.given_up.contains_key(&id))
 }
 
 /// The other members that receive WAL.
@@ -198,12 +206,15 @@ fn keep_for_archive(slot: &Slot, needed: Option<Lsn>) -> bool {
     })
 }
 
-fn advance(slot: &Slot, status: &Status, id: NodeId, needed: Option<Lsn>) {
-    let member = status.members.iter().find(|member| member.id == id).and_then(|member| member.position);
-    let (Some(member), Some(replayed), Some(restart)) = (member, recovery::replayed(), slot.restart) else {
-        return;
-    };
-    let Some(to) = safe_to_release(member, replayed) else { return };
+/// Where a member's WAL ends, as it last said.
+fn position(status: &Status, id: NodeId) -> Option<Position> {
+    status.members.iter().find(|member| member.id == id)?.position
+}
+
+/// Advances the slot of a member that receives its WAL from another node. `own` is how far this one has come.
+fn advance(slot: &Slot, status: &Status, id: NodeId, own: Option<Position>, needed: Option<Lsn>) {
+    let (Some(member), Some(own), Some(restart)) = (position(status, id), own, slot.restart) else { return };
+    let Some(to) = safe_to_release(member, own) else { return };
     let to = to.min(needed.unwrap_or(to));
     if to > restart
         && let Err(text) = slots::advance(&slot.name, to)
@@ -212,19 +223,7 @@ fn advance(slot: &Slot, status: &Status, id: NodeId, needed: Option<Lsn>) {
     }
 }
 
-/// On the leader: keeps WAL for a member only from where it is, although it receives from another one.
-fn advance_on_leader(slot: &Slot, status: &Status, id: NodeId) {
-    let member = status.members.iter().find(|member| member.id == id).and_then(|member| member.position);
-    if let (Some(member), Some(restart)) = (member, slot.restart)
-        && member.timeline == status.term.0
-        && member.lsn > restart
-        && let Err(text) = slots::advance(&slot.name, member.lsn)
-    {
-        warning!("could not advance replication slot \"{}\": {text}", slot.name);
-    }
-}
-
-/// How far a follower may advance a member's slot: as far as both of them have come, and only if they are on the same
+/// How far this node may advance a member's slot: as far as both of them have come, and only if they are on the same
 /// timeline. A member on another one may need the WAL from where the two have parted.
 fn safe_to_release(member: Position, replayed: Position) -> Option<Lsn> {
     (member.timeline == replayed.timeline).then(|| member.lsn.min(replayed.lsn))

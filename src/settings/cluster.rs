@@ -106,6 +106,9 @@ settings_of_the_cluster! {
     c"biha.voting_site" Text |config| config.settings.voting_site.clone(),
         c"Shows the site whose nodes vote, and one of which leads.",
         c"biha.set_voting_site() changes it on all nodes. Empty: each node's vote is its own.";
+    c"biha.given_up_nodes" Text |config| json(&config.given_up.iter().map(|(id, node)| (*id, &node.site)).collect()),
+        c"Shows the nodes that were given up with their site and may come back, each with its site, as JSON.",
+        c"biha.remove_node() forgets such a node.";
     c"biha.sites" Text |config| json(&config.sites()),
         c"Shows the site of each member that has one, as JSON.",
         c"biha.site in the configuration files of a node changes its own.";

@@ -32,6 +32,11 @@ impl ConfigVersion {
         (self.seq >> 32) as u32
     }
 
+    /// Is this the very version that an operator has forced?
+    pub(crate) fn is_forced(self) -> bool {
+        self.epoch() > 0 && self.seq as u32 == 1
+    }
+
     /// The first counter of the next epoch.
     pub(crate) fn next_epoch(self) -> u64 {
         (u64::from(self.epoch()) + 1) << 32
@@ -137,6 +142,8 @@ pub struct ClusterConfig {
     /// A member may still use an older version whose nquorum allows two leaders. This is set in every version
     /// that follows such a one, until all members have a later version.
     pub stale_quorums: bool,
+    /// The nodes with a site that a forced quorum has left out, as they are to be when they come back. They are no members.
+    pub given_up: BTreeMap<NodeId, Member>,
 }
 
 impl ClusterConfig {

@@ -6,7 +6,7 @@
 //! of the core. The codec writes the fields in their order and without names.
 //!
 //! Version 2 is version 1, followed by the settings that came later. Version 3 is version 2, followed by the sites of the
-//! members and more settings. In a message the message [`LeaderWal`] comes before these, if it is one. What is written has the lowest version
+//! members, those that were given up, and more settings. In a message the message [`LeaderWal`] comes before these, if it is one. What is written has the lowest version
 //! with room for it, so that nodes of biha 0.1.0 understand all that concerns them, and a node can go back to that release.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ pub(crate) const NEWEST_ENVELOPE: u16 = 3;
 
 /// The lowest version with room for a configuration.
 pub(crate) fn version_for_config(config: &ClusterConfig) -> u16 {
-    if !config.sites().is_empty() || AddedV3::from(&config.settings) != AddedV3::default() {
+    if AddedV3::from(config) != AddedV3::default() {
         3
     } else if AddedV2::from(&config.settings) != AddedV2::default() {
         2
@@ -75,7 +75,8 @@ pub(crate) struct ConfigV1 {
 
 impl From<&ClusterConfig> for ConfigV1 {
     fn from(config: &ClusterConfig) -> Self {
-        let ClusterConfig { version, members, settings, stale_quorums } = config;
+        // Version 3 adds the nodes that were given up.
+        let ClusterConfig { version, members, settings, stale_quorums, given_up: _ } = config;
         ConfigV1 {
             version: *version,
             members: members.iter().map(|(id, member)| (*id, member.into())).collect(),
@@ -93,12 +94,13 @@ impl From<ConfigV1> for ClusterConfig {
             members: members.into_iter().map(|(id, member)| (id, member.into())).collect(),
             settings: settings.into(),
             stale_quorums,
+            given_up: BTreeMap::new(),
         }
     }
 }
 
 /// Version 1 of [`Member`].
-#[derive(Serialize, Deserialize)]
+#[derive(PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MemberV1 {
     host: String,
     port: u16,
@@ -233,36 +235,47 @@ impl From<EnvelopeV1> for Envelope {
     }
 }
 
-/// The members' sites, which version 3 adds to the configuration. Members without one are not listed.
-type Sites = BTreeMap<NodeId, String>;
+/// What version 3 adds to the configuration.
+#[derive(PartialEq, Eq, Default, Serialize, Deserialize)]
+struct AddedV3 {
+    /// Members without a site are not listed.
+    sites: BTreeMap<NodeId, String>,
+    voting_site: String,
+    sync_sites: u32,
+    sync_sites_now: u32,
+    /// Each with its site.
+    given_up: BTreeMap<NodeId, (MemberV1, String)>,
+}
 
-fn put_sites(sites: Sites, config: &mut ClusterConfig) {
-    for (id, site) in sites {
-        if let Some(member) = config.members.get_mut(&id) {
-            member.site = site;
+impl From<&ClusterConfig> for AddedV3 {
+    fn from(config: &ClusterConfig) -> Self {
+        AddedV3 {
+            sites: config.sites(),
+            voting_site: config.settings.voting_site.clone(),
+            sync_sites: config.settings.sync_sites,
+            sync_sites_now: config.settings.sync_sites_now,
+            given_up: config
+                .given_up
+                .iter()
+                .map(|(id, node)| (*id, (node.into(), node.site.clone())))
+                .collect(),
         }
     }
 }
 
-/// The settings that version 3 adds.
-#[derive(PartialEq, Eq, Default, Serialize, Deserialize)]
-pub(crate) struct AddedV3 {
-    voting_site: String,
-    sync_sites: u32,
-    sync_sites_now: u32,
-}
-
-impl From<&Settings> for AddedV3 {
-    fn from(settings: &Settings) -> Self {
-        let Settings { sync_sites, sync_sites_now, .. } = *settings;
-        AddedV3 { voting_site: settings.voting_site.clone(), sync_sites, sync_sites_now }
-    }
-}
-
-impl Added for AddedV3 {
-    fn put_into(self, settings: &mut Settings) {
-        settings.voting_site = self.voting_site;
-        (settings.sync_sites, settings.sync_sites_now) = (self.sync_sites, self.sync_sites_now);
+impl AddedV3 {
+    fn put_into(self, config: &mut ClusterConfig) {
+        for (id, site) in self.sites {
+            config.members.entry(id).and_modify(|member| member.site = site);
+        }
+        config.settings.voting_site = self.voting_site;
+        config.settings.sync_sites = self.sync_sites;
+        config.settings.sync_sites_now = self.sync_sites_now;
+        config.given_up = self
+            .given_up
+            .into_iter()
+            .map(|(id, (node, site))| (id, Member { site, ..node.into() }))
+            .collect();
     }
 }
 
@@ -270,21 +283,19 @@ impl Added for AddedV3 {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ConfigV3 {
     v2: ConfigV2,
-    sites: Sites,
     added: AddedV3,
 }
 
 impl From<&ClusterConfig> for ConfigV3 {
     fn from(config: &ClusterConfig) -> Self {
-        ConfigV3 { v2: config.into(), sites: config.sites(), added: (&config.settings).into() }
+        ConfigV3 { v2: config.into(), added: config.into() }
     }
 }
 
 impl From<ConfigV3> for ClusterConfig {
     fn from(config: ConfigV3) -> Self {
         let mut made = ClusterConfig::from(config.v2);
-        put_sites(config.sites, &mut made);
-        config.added.put_into(&mut made.settings);
+        config.added.put_into(&mut made);
         made
     }
 }
@@ -295,8 +306,7 @@ pub(crate) struct EnvelopeV3 {
     v2: EnvelopeV2,
     /// It takes the place of the message in `v2`.
     leader_wal: Option<LeaderWal>,
-    /// These belong to the configuration in the message, if there is one.
-    sites: Sites,
+    /// It belongs to the configuration in the message, if there is one.
     added: AddedV3,
 }
 
@@ -306,11 +316,11 @@ impl From<&Envelope> for EnvelopeV3 {
             Message::LeaderWal(wal) => Some(wal.clone()),
             _ => None,
         };
-        let (sites, added) = match &envelope.message {
-            Message::Config(config) => (config.sites(), (&config.settings).into()),
-            _ => (Sites::new(), AddedV3::default()),
+        let added = match &envelope.message {
+            Message::Config(config) => config.as_ref().into(),
+            _ => AddedV3::default(),
         };
-        EnvelopeV3 { v2: envelope.into(), leader_wal, sites, added }
+        EnvelopeV3 { v2: envelope.into(), leader_wal, added }
     }
 }
 
@@ -321,8 +331,7 @@ impl From<EnvelopeV3> for Envelope {
             made.message = Message::LeaderWal(wal);
         }
         if let Message::Config(config) = &mut made.message {
-            put_sites(envelope.sites, config);
-            envelope.added.put_into(&mut config.settings);
+            envelope.added.put_into(config);
         }
         made
     }

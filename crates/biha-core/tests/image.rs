@@ -55,6 +55,7 @@ fn sites_alone_need_version_3() {
     config.members.values_mut().for_each(|member| member.site.clear());
     let with_voting_site = encode_config(&config).unwrap();
     config.settings.voting_site.clear();
+    config.given_up.clear();
     (config.settings.sync_sites, config.settings.sync_sites_now) = (0, 0);
     assert_eq!([image[8], with_voting_site[8], encode_config(&config).unwrap()[8]], [3, 3, 2]);
 }

@@ -136,10 +136,14 @@ fn summary(view: &ClusterView) -> String {
     let relaxed = view.relaxed().filter(|_| view.lossless != Some(false));
     let relaxed = relaxed.map_or(String::new(), |text| format!("; {text}"));
     let sites = view.awaited_sites().map_or(String::new(), |text| format!("; {text}"));
+    let given_up = view.given_up.iter().map(|id| {
+        format!("\nnode {id} was given up, and joins again when it is back. If it is lost for good: bihactl remove --id {id}")
+    });
+    let given_up: String = given_up.collect();
     let advice = if needs_both(view) { TWO_NODES } else { "" };
     let service_mode = if view.service_mode { SERVICE_MODE } else { "" };
     format!(
-        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{relaxed}{sites}{service_mode}{advice}",
+        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{relaxed}{sites}{service_mode}{advice}{given_up}",
         view.term, view.nquorum, view.minnodes
     )
 }
@@ -203,6 +207,7 @@ pub fn json(view: &ClusterView) -> Value {
         "sync_standbys_now": view.sync_standbys_now,
         "sync_sites": view.sync_sites,
         "sync_sites_now": view.sync_sites_now,
+        "given_up": view.given_up,
         "nodes": nodes,
     })
 }

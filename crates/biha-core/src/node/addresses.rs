@@ -378,8 +378,8 @@ impl Node {
         }
     }
 
-    /// Says with which nodes to connect, and where they are: all other members, and those that have not heard of their
-    /// removal.
+    /// Says with which nodes to connect, and where they are: all other members, those that were given up, and those that
+    /// have not heard of their removal.
     pub(super) fn dial(&mut self) {
         if self.addresses.dialled == Some(self.config.version) {
             return;
@@ -396,6 +396,9 @@ impl Node {
             .uninformed
             .keys()
             .filter_map(|id| Some((*id, self.addresses.former.get(id)?.clone())));
+        let given_up = self.config.given_up.iter().filter(|(id, _)| **id != self.hard.node);
+        let former: BTreeMap<NodeId, Control> =
+            given_up.map(|(id, node)| (*id, control(node))).chain(former).collect();
         let place = |(id, (host, port))| (id, host, port);
         let members = members.chain(former).map(place).collect();
         let open = self.addresses.moved.iter().filter(|(_, moved)| moved.search == Search::Open);

@@ -132,7 +132,7 @@ impl Node {
         }
     }
 
-    fn config_with_node(&self, id: NodeId, member: Member) -> Result<ClusterConfig, CommandError> {
+    pub(super) fn config_with_node(&self, id: NodeId, member: Member) -> Result<ClusterConfig, CommandError> {
         if let Some(known) = self.config.members.get(&id) {
             let same = known.host == member.host
                 && (known.port, known.biha_port, known.mode) == (member.port, member.biha_port, member.mode);
@@ -148,13 +148,14 @@ impl Node {
         if id.0 == 0 || member.host.is_empty() || member.port == 0 || member.biha_port == 0 {
             return Err(invalid("a member needs a number above 0, a host and two ports", ""));
         }
-        if self.config.members.len() >= MAX_MEMBERS {
+        let mut config = self.config.clone();
+        config.given_up.remove(&id);
+        if config.members.len() + config.given_up.len() >= MAX_MEMBERS {
             return Err(invalid(
                 format!("a cluster has at most {MAX_MEMBERS} members"),
                 "Remove a node first: biha.remove_node().",
             ));
         }
-        let mut config = self.config.clone();
         let mut admitted = self.config.clone();
         config.members.insert(id, Member { joining: true, ..member.clone() });
         admitted.members.insert(id, Member { joining: false, ..member });
@@ -194,7 +195,7 @@ impl Node {
             ));
         }
         let mut config = self.config.clone();
-        if config.members.remove(&id).is_none() {
+        if config.members.remove(&id).or_else(|| config.given_up.remove(&id)).is_none() {
             return Err(not_a_member(id));
         }
         check_counts(&self.config, &config)?;
@@ -304,7 +305,8 @@ impl Node {
         let guarded = self.guard_admission(&mut config);
         let fits = self.check_majority(&config).is_ok() && (guarded || self.check_lossless(&config).is_ok());
         if caught_up && fits {
-            let mut cause = format!("node {id} has caught up and votes from now on");
+            let votes = if config.voters().any(|voter| voter == id) { " and votes from now on" } else { "" };
+            let mut cause = format!("node {id} has caught up{votes}");
             for (name, number, awaited) in [
                 ("nquorum", self.config.awaited_nquorum(), config.awaited_nquorum()),
                 ("minnodes", self.config.awaited_minnodes(), config.awaited_minnodes()),

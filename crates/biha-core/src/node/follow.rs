@@ -11,9 +11,6 @@ use crate::{Incarnation, Lsn, NodeId, Position, Term, Timeline};
 use super::elect::{Candidacy, Cause};
 use super::{KnownLeader, LeaderDeath, Node, Role, VotePromise, Wal, prune_timelines};
 
-/// Text of the error on a node that was removed from the cluster.
-pub(super) const REMOVED: &str = "this node was removed from the cluster";
-
 impl Node {
     pub(super) fn on_heartbeat(
         &mut self,
@@ -189,25 +186,34 @@ impl Node {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.config = peer.config.max(config.version);
         }
-        if config.version <= self.config.version || !self.gives_way_to(from, &config) {
-            return;
+        if config.version > self.config.version && self.gives_way_to(from, &config) {
+            self.adopt_config(config);
+            self.acknowledge_again();
         }
-        self.adopt_config(config);
-        self.acknowledge_again();
+        self.confirm_being_given_up(from);
     }
 
     pub(super) fn adopt_config(&mut self, config: ClusterConfig) {
-        self.outputs.push(Output::PersistConfig(Box::new(config.clone())));
         let old = std::mem::replace(&mut self.config, config);
         self.remember_former_members(&old);
         self.forget_nonmembers();
-        if self.own_member().is_none() {
-            self.enter_node_error(NodeErrorKind::Removed, REMOVED.to_owned());
-        } else if self.own_member().is_some_and(|me| !me.joining)
-            && self.hard.error.take_if(|error| error.kind == NodeErrorKind::Removed).is_some()
-        {
+        self.note_terms_left_out();
+        // This is written before the configuration: after a crash in between, only the old one says that this node was given up.
+        if self.is_taken_back(&old) {
+            self.end_removal();
+        }
+        self.outputs.push(Output::PersistConfig(Box::new(self.config.clone())));
+        match self.own_member() {
+            None => self.enter_node_error(NodeErrorKind::Removed, self.text_of_removal(&old).to_owned()),
             // The removal had not reached a quorum and was taken back. This does not apply to a joining
             // member: its number may have been given to another node since.
+            Some(me) if !me.joining => self.end_removal(),
+            Some(_) => {}
+        }
+    }
+
+    fn end_removal(&mut self) {
+        if self.hard.error.take_if(|error| error.kind == NodeErrorKind::Removed).is_some() {
             self.record_event(EventKind::NodeError, "this node is a member of the cluster again", Vec::new());
             self.persist();
         }

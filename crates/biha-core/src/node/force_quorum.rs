@@ -3,7 +3,8 @@
 //! No quorum has agreed to this, so it is outside of Raft's rules: if the lost members still live, they can elect a
 //! leader of their own. Therefore it is refused while any of them is heard. When they are heard again later, each is
 //! told of its removal, and a leader among them gives way: the operator's configuration has a higher
-//! [epoch](crate::ConfigVersion::epoch) than all that they could have made.
+//! [epoch](crate::ConfigVersion::epoch) than all that they could have made. Those with a site then come back by
+//! themselves (`given_up.rs`).
 
 use std::collections::BTreeSet;
 
@@ -32,6 +33,11 @@ impl Node {
         let may_lead = config.members.iter().filter(|(id, member)| member.can_be_leader && !could_lead(id));
         for (id, _) in may_lead {
             cause.push_str(&format!("; node {id} may lead from now on"));
+        }
+        let given_up = self.nodes_given_up_by(&config);
+        if !given_up.is_empty() {
+            config.given_up.extend(given_up);
+            self.leave_terms_out();
         }
         self.config.version.seq = self.config.version.next_epoch();
         if matches!(self.role, Role::Leader(_)) {

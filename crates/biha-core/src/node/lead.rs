@@ -306,6 +306,7 @@ impl Node {
         for to in self.other_members() {
             self.send(to, Message::Heartbeat(Box::new(heartbeat.clone())));
         }
+        self.tell_given_up_nodes();
     }
 
     fn peer_views(&self) -> Vec<PeerView> {

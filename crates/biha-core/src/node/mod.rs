@@ -26,6 +26,7 @@ mod fetch;
 mod follow;
 mod force_quorum;
 mod forward;
+mod given_up;
 mod handover;
 mod lead;
 mod own_settings;
@@ -252,6 +253,7 @@ impl Node {
         node.next_order = (node.hard.incarnation.0 << 32) + 1;
         node.hard.promotion = None;
         node.forget_nonmembers();
+        node.note_terms_left_out();
         node.set_gate(0);
         let failed = node.take_rewind_result(rewound);
         node.persist();
@@ -323,6 +325,7 @@ impl Node {
             }
             Message::Heartbeat(heartbeat) => self.on_heartbeat(from, incarnation, term, *heartbeat),
             Message::Config(config) => self.on_config(from, *config),
+            Message::Forward { request: given_up::REQUEST, .. } => self.take_back(from),
             // A node that is not in the newest configuration must not influence terms or votes.
             _ if !member => self.on_nonmember_message(from, &message),
             Message::Hello(hello) => self.on_hello(from, term, &hello),

@@ -164,7 +164,10 @@ impl Node {
             peer.state = hello.state;
             peer.config = hello.config;
         }
-        self.observe_term(term);
+        // The sender may have given this node up. Then the terms from its own on are not for this side.
+        if hello.config.epoch() <= self.config.version.epoch() {
+            self.observe_term(term);
+        }
         self.send_config_if_older(from, hello.config);
         if matches!(self.role, Role::Leader(_)) {
             self.send_heartbeats();

@@ -7,7 +7,6 @@ use crate::message::NodeState;
 use crate::step::Order;
 use crate::{Millis, NodeId, Position, Term, Timeline};
 
-use super::follow::REMOVED;
 use super::{KnownLeader, Node, invalid};
 
 /// As long as the leader can do without this node, a rewind or re-clone that was hindered is repeated after
@@ -27,7 +26,7 @@ impl Node {
         let said = self.note_rewind_result(result);
         if came && self.own_member().is_none() {
             // The node was removed meanwhile, so the result does not matter.
-            self.enter_node_error(NodeErrorKind::Removed, REMOVED.to_owned());
+            self.enter_node_error(NodeErrorKind::Removed, self.text_of_removal(&self.config).to_owned());
         }
         said
     }

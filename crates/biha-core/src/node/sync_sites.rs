@@ -103,6 +103,11 @@ impl Node {
     /// Those that the last leader had missed already are not waited for.
     pub(super) fn holders_of_copies(&self) -> Vec<NodeId> {
         let config = &self.config;
+        if config.version.is_forced() && !config.given_up.is_empty() {
+            // The quorums of those that are left say nothing of the lost site's commits.
+            let others = config.wal_members_by_site().into_values().flatten();
+            return others.filter(|id| *id != self.hard.node).collect();
+        }
         let is_planned = matches!(&self.role, Role::Candidate(c) if matches!(c.cause, Cause::Handover(_)));
         if config.settings.sync_sites_now == 0
             || is_planned

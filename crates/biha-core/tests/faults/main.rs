@@ -10,6 +10,7 @@ mod cascade;
 mod fault;
 mod figures;
 mod forced;
+mod given_up;
 mod half;
 mod lasting;
 mod operator;

@@ -95,6 +95,11 @@ impl Model for Scenario {
                     }
                 }
             }
+            Action::Mute(id) => {
+                let is_there = |other: NodeId| self.config.site_of(other) == self.config.site_of(id);
+                let outward = pairs(&turn.state).filter(|(from, to)| is_there(*from) && !is_there(*to));
+                turn.state.cut.extend(outward);
+            }
             Action::Respawn(id) => turn.respawn(id),
             Action::Promote(id) => turn.promote_by_hand(id),
             Action::PutBack(id) => turn.put_back(id),
@@ -113,7 +118,7 @@ impl Action {
             Action::Next | Action::Release(_) | Action::Heal | Action::Thaw => false,
             Action::Commit(_) | Action::Command(_) => false,
             Action::Hold | Action::Twice | Action::Crash(_) | Action::Early => true,
-            Action::Kill(_) | Action::Freeze(_) => true,
+            Action::Kill(_) | Action::Freeze(_) | Action::Mute(_) => true,
             Action::Isolate(_) | Action::Part(..) | Action::Split(_) | Action::Refuse(..) => true,
             Action::Respawn(_) | Action::Promote(_) | Action::PutBack(_) => true,
         }
@@ -146,6 +151,9 @@ impl Scenario {
         if may.split {
             // Each way to divide the nodes is tried once, with node 1 always on the same side.
             actions.extend((1..1u8 << (state.hosts.len() - 1)).map(|rest| Action::Split(rest << 2)));
+        }
+        if may.one_way {
+            actions.extend(state.ids().into_iter().map(Action::Mute));
         }
         if let Some(head) = state.head().map(|at| &state.queue[at]) {
             let message = matches!(head, Item::Deliver(..));

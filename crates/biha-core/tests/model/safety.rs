@@ -39,7 +39,9 @@ scenarios! {
     relaxing
     respawn
     respawn_lossless
+    site_comes_back
     start
+    swap_of_sites
     two_changes
     two_tails
     unanswered_hand_over

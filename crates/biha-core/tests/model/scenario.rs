@@ -30,6 +30,8 @@ pub struct Faults {
     pub early: bool,
     pub refuse: bool,
     pub split: bool,
+    /// Nothing may pass any more from one site to the others.
+    pub one_way: bool,
     pub respawn: bool,
     pub promote: bool,
     /// This node may be put back to an old copy of its files, although all know a later incarnation.
@@ -50,6 +52,7 @@ impl Faults {
         early: false,
         refuse: false,
         split: false,
+        one_way: false,
         respawn: false,
         promote: false,
         put_back: None,

@@ -388,3 +388,43 @@ pub fn five_with_two_referees() -> Scenario {
         ..model
     }
 }
+
+/// Node 1 is at site "a" and has the only vote. The others are at site "b".
+fn two_sites(name: &'static str, count: u32) -> Scenario {
+    let mut model = Scenario::new(name, count);
+    model.config.settings.sync_standbys = 0;
+    for (id, member) in &mut model.config.members {
+        member.can_vote = id.0 == 1;
+        member.site = if member.can_vote { "a" } else { "b" }.to_owned();
+    }
+    model
+}
+
+/// The votes and the leadership go to the other site. A node may fail, and the line break, at each step.
+pub fn swap_of_sites() -> Scenario {
+    Scenario {
+        commands: vec![Command::Set(vec![Setting::VotingSite("b".to_owned())])],
+        before: |turn| turn.command(NodeId(1)),
+        left: left(3, 1, 0),
+        faults: Faults { split: true, one_way: true, ..Faults::USUAL },
+        reaches: &[HAND_OVER, STANDBY_SITE],
+        ..two_sites("swap of sites", 3)
+    }
+}
+
+/// Site "a" is lost and given up. Its power and the line come back in any order.
+pub fn site_comes_back() -> Scenario {
+    Scenario {
+        before: |turn| {
+            turn.isolate(NodeId(1));
+            turn.power_off(NodeId(1));
+            let missed = turn.state.now + 3;
+            turn.run_until(|turn| turn.state.now >= missed);
+            turn.step(NodeId(2), Input::Command(1, Command::ForceQuorum([NodeId(2)].into(), String::new())));
+        },
+        left: left(4, 1, 0),
+        faults: Faults { kill: true, crash: true, heal: true, ..Faults::NONE },
+        reaches: &[THIRD_TERM, REWOUND, STANDBY_SITE],
+        ..two_sites("site comes back", 2)
+    }
+}

@@ -90,6 +90,8 @@ pub enum Action {
     Refuse(NodeId, NodeId),
     /// The nodes of this set (a bit each) and the others cannot reach each other.
     Split(u8),
+    /// Nothing passes from this node's site to the others.
+    Mute(NodeId),
     /// Only the controller dies and starts anew; the server goes on.
     Respawn(NodeId),
     /// Somebody promotes this server by hand.

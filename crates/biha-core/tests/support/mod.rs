@@ -156,6 +156,7 @@ impl Numbers {
             members: (1..=3).map(|id| (NodeId(id), self.member())).collect(),
             settings: Settings { nquorum: self.maybe(2), ..Settings::default() },
             stale_quorums: self.n().is_multiple_of(2),
+            given_up: BTreeMap::new(),
         }
     }
 
@@ -176,6 +177,7 @@ impl Numbers {
         }
         config.settings.voting_site = "south-2".to_owned();
         (config.settings.sync_sites, config.settings.sync_sites_now) = (2, 1);
+        config.given_up.insert(NodeId(4), Member { site: "east".to_owned(), ..self.member() });
         config
     }
 

@@ -39,6 +39,12 @@ fn member(args: &Remove, id: u32) -> Result<()> {
     let login = connect::login(&with_usual_member(&args.connect))?;
     let (mut client, view) = find_leader(&login)?.ok_or_else(|| refused("the cluster has no leader now"))?;
     let id = i32::try_from(id)?;
+    let mut remove =
+        || client.execute("SELECT biha.remove_node($1)", &[&id]).map(drop).map_err(|e| refused(describe(&e)));
+    if view.given_up.contains(&id) {
+        ui::say(&format!("forgetting node {id}, which was given up: no WAL is kept for it any more"));
+        return if args.dry_run { Ok(()) } else { remove() };
+    }
     let Some(node) = check_member(&view, id)? else {
         ui::say(&format!("node {id} is not a member of the cluster"));
         return Ok(());
@@ -47,7 +53,7 @@ fn member(args: &Remove, id: u32) -> Result<()> {
     if args.dry_run {
         return Ok(());
     }
-    client.execute("SELECT biha.remove_node($1)", &[&id]).map_err(|e| refused(describe(&e)))?;
+    remove()?;
     ui::say(&format!("node {id} is no member any more"));
     ui::say(match node.is_referee() {
         true => "on its machine: stop the server and delete its data directory, which has nothing to keep",

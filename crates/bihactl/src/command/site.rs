@@ -196,7 +196,18 @@ pub fn force(login: &Login, site: &str, reason: &str, limit: Duration, dry_run: 
         {
             let ms = start.elapsed().as_secs_f64() * 1000.0;
             ui::result(&format!("node {leader} is the leader and takes writes after {}", render::time(ms)));
-            ui::say("when the lost nodes are back, run \"bihactl rejoin\" on the machine of each");
+            let (by_itself, by_hand): (Vec<i32>, Vec<i32>) =
+                lost.iter().partition(|id| view.given_up.contains(id));
+            if !by_itself.is_empty() {
+                ui::say(&format!("when node {} is back, it follows by itself", numbers(&by_itself)));
+                ui::say("timeline numbers were left out, so take a new base backup now");
+            }
+            if !by_hand.is_empty() {
+                ui::say(&format!(
+                    "when node {} is back, run \"bihactl rejoin\" on its machine",
+                    numbers(&by_hand)
+                ));
+            }
             return Ok(());
         }
         interrupt::check()?;

@@ -88,6 +88,8 @@ pub struct ClusterView {
     pub voting_site: Option<String>,
     /// WAL files that the leader has finished and not archived; `None` if nothing is archived.
     pub archive_behind: Option<i64>,
+    /// The nodes that were given up with their site. They are no members until they come back.
+    pub given_up: Vec<i32>,
     /// The members by number.
     pub nodes: Vec<NodeView>,
 }
@@ -140,7 +142,8 @@ SELECT c.id::int, c.host::text, c.port::int, c.biha_port::int, c.mode::text, c.j
        nullif(current_setting('biha.archive_behind', true), '')::bigint,
        coalesce(nullif(current_setting('biha.sites', true), '')::json ->> c.id::text, ''),
        current_setting('biha.voting_site', true),
-       nullif(current_setting('biha.sync_sites', true), '')::int, nullif(current_setting('biha.sync_sites_now', true), '')::int
+       nullif(current_setting('biha.sync_sites', true), '')::int, nullif(current_setting('biha.sync_sites_now', true), '')::int,
+       ARRAY(SELECT json_object_keys(nullif(current_setting('biha.given_up_nodes', true), '')::json)::int)
 FROM biha.config() c
      LEFT JOIN biha.status_v s ON s.id = c.id
      LEFT JOIN biha.nodes_v n ON n.id = c.id
@@ -225,6 +228,7 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
         view.voting_site = row.get(24);
         let count = |n: usize| row.get::<_, Option<i32>>(n).map_or(0, i32::unsigned_abs);
         (view.sync_sites, view.sync_sites_now) = (count(25), count(26));
+        view.given_up = row.get(27);
     }
     Ok(view)
 }

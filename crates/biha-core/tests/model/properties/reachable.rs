@@ -1,5 +1,6 @@
 //! States that must be reachable. A model in which nothing happens would prove nothing.
 
+use biha_core::NodeId;
 use stateright::Property;
 
 use super::super::scenario::Scenario;
@@ -15,6 +16,7 @@ pub const SETTLED: &str = "a change is settled";
 pub const COMMITTED: &str = "a commit is acknowledged";
 pub const CONSUMED: &str = "a consumer has a commit";
 pub const REWOUND: &str = "a node is rewound";
+pub const STANDBY_SITE: &str = "node 1 follows the other site, without a vote";
 
 pub fn all() -> Vec<Property<Scenario>> {
     vec![
@@ -32,5 +34,10 @@ pub fn all() -> Vec<Property<Scenario>> {
             state.seen.consumed.keys().any(|number| *number > 0)
         }),
         Property::sometimes(REWOUND, |_, state: &State| state.seen.rewound),
+        Property::sometimes(STANDBY_SITE, |_, state: &State| {
+            let first = state.host(NodeId(1));
+            let member = first.disk.config.members.get(&first.id);
+            first.server.streaming && member.is_some_and(|member| !member.can_vote && !member.joining)
+        }),
     ]
 }

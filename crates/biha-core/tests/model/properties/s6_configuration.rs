@@ -30,6 +30,7 @@ fn has(config: &ClusterConfig, command: &Command) -> bool {
         Command::Set(settings) => settings.iter().all(|setting| match setting {
             Setting::Minnodes(count) => config.settings.minnodes == *count,
             Setting::NoWalOnFollower(ms) => config.settings.no_wal_on_follower == *ms,
+            Setting::VotingSite(site) => config.settings.voting_site == *site,
             other => unreachable!("no scenario sets {other:?}"),
         }),
         other => unreachable!("no scenario gives {other:?}"),

@@ -1,0 +1,106 @@
+//! A site that was given up by a forced quorum, and comes back.
+//!
+//! Its nodes stay in the configuration, though not as members. The leader sends them that configuration until each confirms that it has
+//! it, and so takes no part in its old cluster any more. Then the node is added again as a joining member, and is rewound as any other.
+//! Nodes without a site stay removed until an operator takes them back.
+
+use std::collections::BTreeMap;
+
+use crate::command::{Command, RequestId, same_address};
+use crate::config::{ClusterConfig, Member, Mode};
+use crate::event::EventKind;
+use crate::message::Message;
+use crate::{NodeId, Term};
+
+use super::{Node, Role};
+
+/// The number of the request by which a node confirms that it was given up. Users' requests count from 1.
+pub(super) const REQUEST: RequestId = RequestId::MAX - 3;
+
+/// So many terms are left to a site that is given up. If its power returns before the line, it elects leaders of its own, and pg_rewind
+/// cannot tell two timelines with the same number apart. Each number that is left out costs a history file, and `bihactl restore` looks
+/// over gaps of 64 at most.
+const TERMS_LEFT: u32 = 32;
+
+/// Text of the error on a node that stays out of the cluster. It is also how the node remembers that.
+const REMOVED: &str = "this node was removed from the cluster";
+/// Text of the error on a node that comes back by itself.
+const GIVEN_UP: &str =
+    "this node was given up with its site; the leader takes it back, except in service mode";
+
+impl Node {
+    /// The members with a site that `new` leaves out, as they are to come back. Where the data of a whole site is lost, its nodes come
+    /// back without votes: it must not hold the majority again before an operator says so.
+    pub(super) fn nodes_given_up_by(&self, new: &ClusterConfig) -> BTreeMap<NodeId, Member> {
+        let has_data = |config: &ClusterConfig, site: &str| {
+            config.members.values().any(|member| member.site == site && member.mode == Mode::Regular)
+        };
+        let mut lost = self.config.members.clone();
+        lost.retain(|id, member| !new.members.contains_key(id) && !member.site.is_empty());
+        for member in lost.values_mut() {
+            member.can_vote &= has_data(new, &member.site) || !has_data(&self.config, &member.site);
+        }
+        lost
+    }
+
+    /// Leaves the next terms to the nodes that are given up. If this node leads, that ends its leadership.
+    pub(super) fn leave_terms_out(&mut self) {
+        self.observe_term(Term(self.highest_term.0.saturating_add(TERMS_LEFT)));
+    }
+
+    /// The other nodes learn of those terms from the version of the configuration.
+    pub(super) fn note_terms_left_out(&mut self) {
+        if !self.config.given_up.is_empty() {
+            self.highest_term = self.highest_term.max(self.config.version.term);
+        }
+    }
+
+    /// Text of the error with which this node leaves the cluster that it had by the `old` configuration. If each side has given the other
+    /// one up, an operator has chosen this node's data, too, and it is not rewound unasked.
+    pub(super) fn text_of_removal(&self, old: &ClusterConfig) -> &'static str {
+        let is_mutual = old.given_up.contains_key(&self.config.version.leader);
+        if self.config.given_up.contains_key(&self.hard.node) && !is_mutual { GIVEN_UP } else { REMOVED }
+    }
+
+    /// This node as it is to come back by this configuration, if it does so by itself.
+    fn returns_as<'a>(&self, config: &'a ClusterConfig) -> Option<&'a Member> {
+        let stays_out = self.hard.error.as_ref().is_some_and(|error| error.text == REMOVED);
+        config.given_up.get(&self.hard.node).filter(|_| !stays_out)
+    }
+
+    /// Is this node a member again that the `old` configuration had given up? At another address, another node has got its number.
+    pub(super) fn is_taken_back(&self, old: &ClusterConfig) -> bool {
+        self.returns_as(old).zip(self.own_member()).is_some_and(|(then, now)| same_address(then, now))
+    }
+
+    /// The leader does this with each heartbeat.
+    pub(super) fn tell_given_up_nodes(&mut self) {
+        for to in self.config.given_up.keys().copied().collect::<Vec<_>>() {
+            self.send(to, Message::Config(Box::new(self.config.clone())));
+        }
+    }
+
+    /// Answers a member that has sent a configuration, if this node is given up by its newest one.
+    pub(super) fn confirm_being_given_up(&mut self, to: NodeId) {
+        if let Some(own) = self.returns_as(&self.config).filter(|_| self.config.members.contains_key(&to)) {
+            let command = Command::AddNode(self.hard.node, own.clone());
+            self.send(to, Message::Forward { request: REQUEST, command });
+        }
+    }
+
+    /// A node has confirmed that it was given up. If it cannot be added now, it confirms again after the next heartbeat.
+    pub(super) fn take_back(&mut self, id: NodeId) {
+        let is_free = matches!(&self.role, Role::Leader(leader) if leader.is_free_to_change());
+        let node = self.config.given_up.get(&id).filter(|_| is_free && !self.in_service_mode());
+        let Some(node) = node.cloned() else { return };
+        let cause = format!("node {id} of site \"{}\" is back, and joins again", node.site);
+        // Its vote may not fit the quorums any more.
+        let without_vote = Member { can_vote: false, ..node.clone() };
+        if let Ok(config) =
+            self.config_with_node(id, node).or_else(|_| self.config_with_node(id, without_vote))
+        {
+            self.record_event(EventKind::Config, &cause, Vec::new());
+            self.start_change(None, config);
+        }
+    }
+}
