@@ -137,8 +137,13 @@ impl Receiver {
             if is_superseded(id) {
                 return Err(SUPERSEDED.to_owned());
             }
-            if walreceiver::state() != State::Streaming && end::find().is_ok_and(|end| end.complete) {
+            // A relay does not end the stream when the leader has stopped.
+            let may_have_ended = self.source.is_relay() || walreceiver::state() != State::Streaming;
+            if may_have_ended && end::find().is_ok_and(|end| end.complete) {
                 break;
+            }
+            if self.source.is_relay() && walreceiver::awaits_startup() {
+                recovery::wake();
             }
             wait::latch(period);
         }

@@ -51,6 +51,11 @@ impl WalSource {
         source.unwrap_or(leader)
     }
 
+    /// Whether another member sends in the leader's place.
+    pub fn is_relay(&self) -> bool {
+        self.member.is_some()
+    }
+
     /// A leader is followed anew, and sends first.
     pub fn reset(&mut self) {
         self.member = None;

@@ -30,6 +30,8 @@ pub struct CommitGate {
     pub sync_standbys: AtomicU32,
     /// Commits wait for copies at other sites. [`super::site_rule`] says for which.
     pub awaits_sites: AtomicBool,
+    /// This follower has rows that the cluster has discarded, and refuses readers until it is rewound.
+    pub awaits_rewind: AtomicBool,
     /// Every commit must be synchronous, whatever the session's `synchronous_commit` says.
     pub lossless_required: AtomicBool,
     /// Process ID of the controller, which may end a session's wait for standbys; 0 if there is none.

@@ -226,6 +226,7 @@ impl Controller {
         let required = self.node.config().settings.lossless == Lossless::Require;
         gate.sync_standbys.store(sync_standbys, Ordering::SeqCst);
         gate.lossless_required.store(required, Ordering::SeqCst);
+        gate.awaits_rewind.store(self.node.awaits_rewind(), Ordering::SeqCst);
         if self.node.has_resigned() {
             self.network.close_all();
             self.exit();

@@ -15,6 +15,8 @@ pub fn system_identifier() -> u64 {
 /// The server's state. Fields that PostgreSQL knows nothing of keep their defaults. `last` is what this process was told
 /// last: data that was consistent stays so, and so does the checkpoint, and the control file need not be read again.
 pub fn read(last: &ServerStatus) -> ServerStatus {
+    // SAFETY: this is a plain variable, which does not change while the server runs.
+    let decodes = unsafe { pg_sys::wal_level } >= pg_sys::WalLevel::WAL_LEVEL_LOGICAL as i32;
     if recovery::in_progress() {
         let consistent = last.consistent || recovery::is_consistent();
         // SAFETY: WalRcv lives as long as shared memory, and this only reads single words of it.
@@ -37,6 +39,8 @@ pub fn read(last: &ServerStatus) -> ServerStatus {
             min_recovery_point: end_on_file,
             requested_timeline: asked,
             position_hint: hint,
+            // Before replay has begun the core is told nothing at all.
+            decodes: decodes && hint.is_some(),
             ..ServerStatus::default()
         }
     } else {
@@ -45,6 +49,7 @@ pub fn read(last: &ServerStatus) -> ServerStatus {
         let lsn = unsafe { pg_sys::GetFlushRecPtr(&mut timeline) };
         ServerStatus {
             in_production: true,
+            decodes,
             consistent: true,
             checkpointed: last.checkpointed
                 || control::read().is_some_and(|file| file.checkpoint_timeline == timeline),

@@ -171,7 +171,7 @@ fn define_wal_sources() {
         Kind::Text,
         c"biha.wal_sources",
         c"Shows which members receive WAL from another one than the leader, and from which, as JSON.",
-        c"These are members without a vote at another site than the leader's.",
+        c"These are members at another site than the leader's.",
         show,
     );
 }

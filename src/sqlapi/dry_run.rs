@@ -30,7 +30,12 @@ fn would_set_leader(
     let requirements = status.config.switchover_requirements(&heard(&status), target);
     let mut rows: Vec<_> = requirements.into_iter().map(row).collect();
     if status.leader == Some(status.node) && target != status.node {
-        rows.push(row(streams(target)?));
+        rows.push(row(match status.wal_sources.get(&target) {
+            Some(relay) => {
+                Requirement { name: STREAMS, fulfilled: true, value: format!("through node {relay}") }
+            }
+            None => streams(target)?,
+        }));
         rows.push(row(would_start_again()));
     } else if target != status.node && status.leader.is_some() {
         for name in [STREAMS, STARTS] {

@@ -193,6 +193,11 @@ fn follower(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(
     if let Some(error) = seen.status.as_ref().and_then(|status| status.error.as_ref()) {
         return Err(format!("this node is in NODE_ERROR: {}", error.text));
     }
+    if seen.awaits_rewind {
+        return Err(
+            "this node has rows that the cluster has discarded, and is about to be rewound".to_owned()
+        );
+    }
     accepts(seen)?;
     untagged(conditions)?;
     within(conditions.lag, conditions, seen)?;

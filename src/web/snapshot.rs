@@ -2,6 +2,7 @@
 //! PostgreSQL's locks. The other thread only reads the copy.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use biha_core::{EventRecord, Lsn, Millis, Mode, NodeId, NodeState};
 
@@ -31,6 +32,8 @@ pub struct Snapshot {
     pub system: u64,
     /// This node refuses clients while it follows (`biha.flw_ro` is off).
     pub refuses_readers: bool,
+    /// This node has rows that the cluster has discarded.
+    pub awaits_rewind: bool,
     /// What a reload of the configuration may change.
     pub facts: Arc<Facts>,
     /// What health checks do not need.
@@ -106,6 +109,7 @@ impl Snapshot {
             server: overview::look(),
             system: status::system_identifier(),
             refuses_readers: !guc::FLW_RO.get(),
+            awaits_rewind: board::gate().awaits_rewind.load(Ordering::Relaxed),
             facts,
             details,
         }
@@ -177,6 +181,7 @@ impl Snapshot {
         }
         let name = member.id.server_name();
         self.server.in_recovery
+            || self.status.as_ref().is_some_and(|status| status.wal_sources.contains_key(&member.id))
             || self.details.slots.iter().any(|slot| slot.name == name && slot.user.is_some())
     }
 
@@ -227,7 +232,7 @@ impl Snapshot {
         let Some(status) = &self.status else { return Standby::Asynchronous };
         let wanted = status.sync.standbys as usize;
         let others = status.sync.members.iter().filter(|other| Some(**other) != status.leader).count();
-        if wanted == 0 || !status.sync.members.contains(&id) {
+        if wanted == 0 || !status.sync.members.contains(&id) || status.wal_sources.contains_key(&id) {
             Standby::Asynchronous
         } else if wanted >= others {
             Standby::Synchronous

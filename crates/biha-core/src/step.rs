@@ -88,6 +88,8 @@ pub struct ServerStatus {
     pub disk_sick: bool,
     /// In recovery: consumers of the leader's replication slots, such as a backup server, could not go on if this node led.
     pub lacks_slots: bool,
+    /// `wal_level` is logical.
+    pub decodes: bool,
     /// In production: start of the oldest WAL that the server has; 0 if not known.
     pub oldest_wal: Lsn,
     /// In production: as many standbys as `sync_standbys` asks for have flushed the WAL up to here; 0 if

@@ -33,6 +33,10 @@ pub fn refuse_statement(command: &str) -> ! {
 /// At this SQLSTATE, 57P03 (cannot_connect_now), libpq and other drivers try the next host of their connection string. At
 /// any other one libpq gives up.
 pub fn refuse_reader() -> ! {
+    let why = match board::gate().awaits_rewind.load(Relaxed) {
+        true => "This node has rows that the cluster has discarded, and is about to be rewound.",
+        false => "On this node biha.flw_ro is off.",
+    };
     let leader = board::gate().leader.load(Relaxed);
     let status = board::status();
     ErrorReport::new(
@@ -41,8 +45,8 @@ pub fn refuse_reader() -> ! {
         "biha",
     )
     .set_detail(match leader {
-        0 => "On this node biha.flw_ro is off.".to_owned(),
-        id => format!("On this node biha.flw_ro is off. Node {id} leads."),
+        0 => why.to_owned(),
+        id => format!("{why} Node {id} leads."),
     })
     .set_hint(match status.as_ref().is_some_and(|status| status.node.0 == leader) {
         true => "This node is about to take clients; try again.".to_owned(),

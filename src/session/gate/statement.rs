@@ -14,7 +14,6 @@ use super::{
 };
 use crate::board;
 use crate::pg::{recovery, xact};
-use crate::settings::guc;
 
 /// The hook of a library that was loaded earlier, which biha's hook calls in its turn.
 static PREVIOUS: OnceCell<ExecutorStart_hook_type> = OnceCell::new();
@@ -55,7 +54,7 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
     // SAFETY: PostgreSQL passes a valid query, and the arguments are passed on as they came.
     unsafe {
         // Where the gate is open the node leads.
-        if !guc::FLW_RO.get() && !board::gate().seems_open() {
+        if readers::are_unwanted() && !board::gate().seems_open() {
             before_reading();
         }
         if writes(&*(*query).plannedstmt, flags) && !board::gate().seems_open() {

@@ -1,123 +1,152 @@
-//! Who receives WAL from another member than the leader: the members without a vote at a site that is not the leader's. One member of
-//! that site receives from the leader and the others from it, so the line between the sites carries the WAL once.
+//! Who receives WAL from another member than the leader. At each other site one member, the relay, receives from the leader, and the
+//! others from it. So the line between the sites carries the WAL once.
 //!
-//! A voter always receives from the leader itself, because commits and hand-overs may wait for what it has. And nobody gets WAL in
-//! this way that its leader lacks: both members must be on the leader's timeline, on which only that leader has written. After each change
-//! of leader a member first receives from the new one, once it is known that its WAL has not diverged.
+//! PostgreSQL counts only its own standbys as synchronous. So further voters receive from the leader while commits or consumers would have
+//! too few to wait for.
+//!
+//! Nobody gets WAL in this way that its leader lacks: both members must be on the leader's timeline, on which only that leader has
+//! written. After each change of leader a member first receives from the new one, once it is known that its WAL has not diverged.
 
 use std::collections::BTreeMap;
 
-use crate::config::{Member, Mode};
+use crate::config::Mode;
 use crate::message::NodeState;
-use crate::{ClusterConfig, NodeId, Term};
+use crate::{ClusterConfig, Lsn, Millis, NodeId, Position};
 
-use super::MemberView;
+use super::commands::CAUGHT_UP;
+use super::{MemberView, Node};
 
-/// The members that are to receive WAL from another one than `leader`, each with that one. `members` is how the cluster is seen now.
-pub(super) fn wal_sources(
+/// The members that lack some of the leader's WAL: where their own ends, and since when it does.
+pub(super) type Behind = BTreeMap<NodeId, (Option<Position>, Millis)>;
+
+impl Node {
+    /// The leader, if members may receive its WAL from each other.
+    fn leader_of_cascades(&self) -> Option<NodeId> {
+        let leader = self.leader().filter(|id| !self.config.site_of(*id).is_empty());
+        // Two leaders of one term would write on timelines of the same number.
+        leader.filter(|_| !self.config.two_leaders_possible())
+    }
+
+    /// Where a member's WAL ends, as the leader has heard it. All nodes go by this, so that they choose the same relay.
+    fn reported_position(&self, id: NodeId) -> Option<Position> {
+        match &self.known_leader {
+            Some(known) => known.heartbeat.peers.iter().find(|peer| peer.id == id)?.position,
+            None if id == self.hard.node => self.position(),
+            None => self.peers.get(&id)?.position,
+        }
+    }
+
+    /// Notes whose WAL stands still. The controller of such a member may answer while its server hangs, or reaches nobody.
+    pub(super) fn tick_cascades(&mut self) {
+        let Some(leader) = self.leader_of_cascades() else { return self.behind.clear() };
+        let end = self.reported_position(leader);
+        let behind = self.config.members.keys().filter_map(|id| {
+            let position = self.reported_position(*id);
+            let unchanged = self.behind.get(id).copied().filter(|(known, _)| *known == position);
+            (position < end).then(|| (*id, unchanged.unwrap_or((position, self.now))))
+        });
+        self.behind = behind.collect();
+    }
+
+    /// The members that are to receive WAL from another one than the leader, each with that one.
+    pub(super) fn wal_sources(&self, members: &[MemberView]) -> BTreeMap<NodeId, NodeId> {
+        let Some(leader) = self.leader_of_cascades() else { return BTreeMap::new() };
+        // Positions come with the heartbeats.
+        let period = Millis::from(self.config.settings.heartbeat_send_period);
+        let patience = (self.election_timeout() / 2).max(2 * period);
+        let receiving =
+            members.iter().filter(|member| member.state == NodeState::Follower).filter_map(|member| {
+                let position = self.reported_position(member.id)?;
+                let is_stalled =
+                    self.behind.get(&member.id).is_some_and(|(_, since)| self.now >= since + patience);
+                (position.timeline == self.hard.term.0 && !is_stalled).then_some((member.id, position.lsn))
+            });
+        plan(&self.config, leader, &receiving.collect(), self.server.decodes)
+    }
+}
+
+/// `receiving` has the members that get the leader's WAL now, and how far they have it. With `decodes` there may be logical slots, which
+/// only the leader's own standbys can copy. So whoever may lead next receives from the leader then.
+fn plan(
     config: &ClusterConfig,
     leader: NodeId,
-    term: Term,
-    members: &[MemberView],
+    receiving: &BTreeMap<NodeId, Lsn>,
+    decodes: bool,
 ) -> BTreeMap<NodeId, NodeId> {
-    let site = |id: NodeId| config.members.get(&id).map_or("", |member| member.site.as_str());
-    // Two leaders of one term would write on timelines of the same number.
-    if site(leader).is_empty() || config.two_leaders_possible() {
-        return BTreeMap::new();
-    }
-    let receives = |member: &&MemberView| {
-        let is_there = member.online && member.state == NodeState::Follower;
-        is_there && member.position.is_some_and(|position| position.timeline == term.0)
-    };
-    let far = members.iter().filter(receives).filter_map(|view| {
-        let member = config.members.get(&view.id)?;
-        let is_far = !member.site.is_empty() && member.site != site(leader);
-        (is_far && member.mode == Mode::Regular && !member.joining).then_some((view.id, member))
-    });
-    // The order is the same for all, so no two members ever receive from each other.
-    let mut far: Vec<(NodeId, &Member)> = far.collect();
-    far.sort_by_key(|(id, member)| (!member.can_vote, *id));
-    let mut first = BTreeMap::new();
+    let votes = |id: &NodeId| config.members[id].is_voter();
+    let mut sites = config.wal_members_by_site();
+    sites.remove(config.site_of(leader));
     let mut sources = BTreeMap::new();
-    for (id, member) in far {
-        let source = *first.entry(member.site.as_str()).or_insert(id);
-        if source != id && !member.can_vote {
-            sources.insert(id, source);
-        }
+    for mut members in sites.into_values() {
+        members.retain(|id| receiving.contains_key(id) && config.members[id].mode == Mode::Regular);
+        let most = members.iter().map(|id| receiving[id].0).max().unwrap_or(0);
+        let able = members.iter().copied().filter(|id| most - receiving[id].0 <= CAUGHT_UP);
+        let Some(relay) = able.min_by_key(|id| (!votes(id), *id)) else { continue };
+        members.retain(|id| *id != relay && !(decodes && config.members[id].is_electable()));
+        sources.extend(members.into_iter().map(|id| (id, relay)));
+    }
+    // One more than commits wait for, so that the loss of a standby holds up none of them.
+    let for_commits = match config.settings.full_sync_standbys() as usize {
+        0 => 0,
+        standbys => standbys + 1,
+    };
+    let for_consumers = config.voters().count().saturating_sub(config.nquorum());
+    let (below, direct): (Vec<NodeId>, Vec<NodeId>) =
+        config.wal_voters().filter(|id| receiving.contains_key(id)).partition(|id| sources.contains_key(id));
+    for id in below.iter().take(for_commits.max(for_consumers).saturating_sub(direct.len())) {
+        sources.remove(id);
     }
     sources
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::{ConfigVersion, Lsn, Position};
+    use crate::Member;
 
     use super::*;
 
-    const TERM: Term = Term(7);
-
-    /// A cluster that node 1 leads, given by each member's site and whether it has a vote.
-    fn config(members: &[(&str, bool)]) -> ClusterConfig {
-        let member = |(site, can_vote): &(&str, bool)| Member {
-            site: (*site).to_owned(),
-            can_vote: *can_vote,
+    /// A cluster with a letter for each member's site, a capital one if it has a vote.
+    fn config(members: &str) -> ClusterConfig {
+        let member = |site: char| Member {
+            site: site.to_ascii_lowercase().to_string(),
+            can_vote: site.is_uppercase(),
             ..Member::new("db", 5432, 5433, Mode::Regular)
         };
-        let version = ConfigVersion { leader: NodeId(1), ..ConfigVersion::default() };
-        let members = (1..).map(NodeId).zip(members.iter().map(member)).collect();
-        ClusterConfig { version, members, ..ClusterConfig::default() }
+        ClusterConfig {
+            members: (1..).map(NodeId).zip(members.chars().map(member)).collect(),
+            ..Default::default()
+        }
     }
 
-    fn seen(config: &ClusterConfig) -> Vec<MemberView> {
-        let view = |id: &NodeId| MemberView {
-            id: *id,
-            state: if id.0 == 1 { NodeState::LeaderRw } else { NodeState::Follower },
-            last_known: NodeState::Follower,
-            online: true,
-            since_heard: None,
-            position: Some(Position { timeline: TERM.0, lsn: Lsn(1) }),
-            round_trip: None,
-        };
-        config.members.keys().map(view).collect()
-    }
-
-    fn sources(config: &ClusterConfig, members: &[MemberView]) -> Vec<(u32, u32)> {
-        wal_sources(config, NodeId(1), TERM, members).into_iter().map(|(id, from)| (id.0, from.0)).collect()
+    /// Who receives from whom while node 1 leads, and these nodes are away.
+    fn sources(config: &ClusterConfig, away: &[u32], decodes: bool) -> Vec<(u32, u32)> {
+        let there = config.members.keys().skip(1).filter(|id| !away.contains(&id.0));
+        let planned = plan(config, NodeId(1), &there.map(|id| (*id, Lsn(1))).collect(), decodes);
+        planned.into_iter().map(|(id, from)| (id.0, from.0)).collect()
     }
 
     #[test]
-    fn the_line_carries_wal_once_for_members_without_a_vote() {
-        let two_sites =
-            config(&[("a", true), ("a", false), ("a", true), ("b", false), ("b", false), ("b", false)]);
-        assert_eq!(sources(&two_sites, &seen(&two_sites)), [(5, 4), (6, 4)]);
-        let a_voter_there =
-            config(&[("a", true), ("a", true), ("b", false), ("b", false), ("b", true), ("c", false)]);
-        assert_eq!(sources(&a_voter_there, &seen(&a_voter_there)), [(3, 5), (4, 5)]);
-        let all_vote = config(&[("a", true), ("a", true), ("b", true), ("b", true)]);
-        assert_eq!(sources(&all_vote, &seen(&all_vote)), []);
-        let no_sites = config(&[("", true), ("", false), ("", false), ("b", false), ("b", false)]);
-        assert_eq!(sources(&no_sites, &seen(&no_sites)), []);
+    fn the_line_carries_wal_once() {
+        assert_eq!(sources(&config("AaAbbb"), &[], false), [(5, 4), (6, 4)]);
+        assert_eq!(sources(&config("AaAbbb"), &[4], false), [(6, 5)]);
+        assert_eq!(sources(&config("AAbbBc"), &[], false), [(3, 5), (4, 5)]);
+        assert_eq!(sources(&config("AABBCC"), &[], false), [(4, 3), (6, 5)]);
     }
 
     #[test]
-    fn only_who_has_the_leaders_timeline_passes_it_on() {
-        let config = config(&[("a", true), ("b", false), ("b", false), ("b", false)]);
-        let with = |change: fn(&mut MemberView)| {
-            let mut members = seen(&config);
-            change(&mut members[1]);
-            sources(&config, &members)
-        };
-        assert_eq!(with(|_| ()), [(3, 2), (4, 2)]);
-        assert_eq!(with(|second| second.online = false), [(4, 3)]);
-        assert_eq!(with(|second| second.state = NodeState::FollowerOffered), [(4, 3)]);
-        assert_eq!(with(|second| second.position = Some(Position { timeline: 6, lsn: Lsn(9) })), [(4, 3)]);
+    fn voters_that_are_needed_receive_from_the_leader() {
+        let mut config = config("AAABBb");
+        assert_eq!(sources(&config, &[2], false), [(5, 4), (6, 4)]);
+        assert_eq!(sources(&config, &[2, 3], false), [(6, 4)], "consumers wait for two");
+        assert_eq!(sources(&config, &[], true), [(6, 4)], "it copies logical slots");
+        config.settings.sync_standbys = 2;
+        assert_eq!(sources(&config, &[], false), [(5, 4), (6, 4)]);
+        assert_eq!(sources(&config, &[2], false), [(6, 4)], "commits wait for two, and one may fail");
     }
 
     #[test]
-    fn where_two_leaders_are_possible_all_receive_from_their_own() {
-        let mut config = config(&[("a", true), ("a", true), ("b", false), ("b", false)]);
-        assert_eq!(sources(&config, &seen(&config)), [(4, 3)]);
-        config.settings.nquorum = Some(1);
-        assert_eq!(sources(&config, &seen(&config)), []);
+    fn a_member_that_is_far_behind_catches_up_at_its_own_site() {
+        let receiving = [(NodeId(2), Lsn(0)), (NodeId(3), Lsn(CAUGHT_UP + 1))].into();
+        assert_eq!(plan(&config("Abb"), NodeId(1), &receiving, false), [(NodeId(2), NodeId(3))].into());
     }
 }

@@ -17,7 +17,7 @@ use super::forward::Origin;
 use super::{Node, Role, invalid};
 
 /// A joining node becomes a voter once its WAL ends at most this many bytes before the leader's.
-const CAUGHT_UP: u64 = 16 * 1024 * 1024;
+pub(super) const CAUGHT_UP: u64 = 16 * 1024 * 1024;
 /// The most members that a cluster can have.
 pub const MAX_MEMBERS: usize = 64;
 

@@ -175,7 +175,14 @@ impl Node {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(ongoing) = leader.ongoing_handover.filter(|ongoing| !ongoing.is_announced()) else { return };
-        if !leader.is_open() || leader.ack(ongoing.target).is_none_or(|a| !a.streaming) {
+        let streams = leader.ack(ongoing.target).is_some_and(|ack| ack.streaming);
+        if leader.is_open() && !streams && self.config.is_far(ongoing.target) {
+            // A member of another site does not stream for a moment when it changes its source.
+            leader.ongoing_handover =
+                Some(OngoingHandover { phase: HandoverPhase::Waiting, since: now, ..ongoing });
+            return;
+        }
+        if !leader.is_open() || !streams {
             self.cancel_handover("the target does not stream any more, or the leader was fenced");
             return;
         }

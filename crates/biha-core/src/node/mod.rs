@@ -101,6 +101,7 @@ pub struct Node {
     /// The highest timeline number that is known to be in use.
     highest_timeline: Timeline,
     peers: BTreeMap<NodeId, Peer>,
+    behind: cascade::Behind,
     /// The nodes that have said that they read version 3 of the formats, each with the incarnation that said so.
     readers: BTreeMap<NodeId, Incarnation>,
     order: Option<OutstandingOrder>,
@@ -231,6 +232,7 @@ impl Node {
             highest_term: known,
             highest_timeline: timeline,
             peers: BTreeMap::new(),
+            behind: BTreeMap::new(),
             readers: BTreeMap::new(),
             order: None,
             next_order: 1,
@@ -387,6 +389,7 @@ impl Node {
         if self.now >= self.persist_by && !self.stopping {
             self.persist();
         }
+        self.tick_cascades();
         self.tick_election_order();
         self.tick_requests();
         self.tick_own_settings();

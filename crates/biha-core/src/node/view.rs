@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use crate::config::Mode;
-use crate::history::HistoryEntry;
+use crate::history::{Ancestry, HistoryEntry, ancestry};
 use crate::message::NodeState;
 use crate::{Millis, NodeId, Position, Term};
 
-use super::cascade::wal_sources;
 use super::sync::SyncRule;
 use super::{Node, Role, Wal};
 
@@ -88,13 +87,30 @@ impl Node {
         self.known_leader.as_ref().map_or(&[], |known| &known.heartbeat.history)
     }
 
-    /// The cluster as this node sees it now.
-    pub fn view(&self) -> View {
-        let leader = match &self.role {
+    /// The leader, if one is known and not known to be dead.
+    pub(super) fn leader(&self) -> Option<NodeId> {
+        match &self.role {
             Role::Leader(_) => Some(self.hard.node),
             Role::Candidate(_) => None,
             Role::Follower(_) => self.heard_leader(),
+        }
+    }
+
+    /// Has this node of a site rows that the cluster has discarded, and is it about to be rewound? In service mode and in NODE_ERROR it
+    /// is not: somebody may want to read just those.
+    pub fn awaits_rewind(&self) -> bool {
+        let (Wal::Stopped { position }, history @ [_, ..]) = (self.wal, self.leader_history()) else {
+            return false;
         };
+        !self.config.site_of(self.hard.node).is_empty()
+            && ancestry(position, history) != Ancestry::Contained
+            && self.hard.error.is_none()
+            && !self.in_service_mode()
+    }
+
+    /// The cluster as this node sees it now.
+    pub fn view(&self) -> View {
+        let leader = self.leader();
         let members: Vec<_> = self.config.members.keys().map(|id| self.member_view(*id)).collect();
         let leading = match &self.role {
             Role::Leader(leader) => Some(leader),
@@ -106,8 +122,7 @@ impl Node {
         let handover_has_begun = handover.is_some();
         let hands_over_to = handover.filter(|handover| handover.is_announced()).map(|ongoing| ongoing.target);
         let (term, state, sync) = (self.hard.term, self.state(), self.sync_rule());
-        let wal_sources =
-            leader.map(|leader| wal_sources(&self.config, leader, term, &members)).unwrap_or_default();
+        let wal_sources = self.wal_sources(&members);
         View {
             term,
             leader,

@@ -1,136 +1,98 @@
-//! At a site without votes one member receives WAL from the leader, and the others from it, whoever leads and whatever fails.
+//! At the other site one member receives WAL from the leader, and the others from it, whoever leads and whatever fails.
 
 use biha_core::*;
 
-use super::sim::{Cluster, Rng, ServerMode, member};
+use super::sim::{Cluster, Rng};
+use super::two_sites::*;
 
-/// Clusters with several faults each.
-const CLUSTERS: u64 = 150;
-/// So long may it take until all is well again after the last fault, in ms.
-const LIMIT: Millis = 30_000;
-
-fn leader(cluster: &Cluster) -> Option<NodeId> {
-    cluster.ids().into_iter().find(|id| cluster.host(*id).state() == Some(NodeState::LeaderRw))
+/// The members of the other site that receive from the leader.
+fn over_the_line(cluster: &Cluster, leader: NodeId) -> Vec<NodeId> {
+    let is_far = |id: &NodeId| cluster.net.line.0.contains(id) != cluster.net.line.0.contains(&leader);
+    let far = cluster.ids().into_iter().filter(is_far);
+    far.filter(|id| cluster.host(*id).server.receiver == Some(leader)).collect()
 }
 
-/// Do all followers stream, and have they all that this leader has?
-fn all_follow(cluster: &Cluster, leader: NodeId) -> bool {
-    let end = cluster.host(leader).server.log.end();
-    let others = cluster.ids().into_iter().filter(|id| *id != leader);
-    others.map(|id| &cluster.host(id).server).all(|server| server.streaming && server.log.end() == end)
+/// Waits until all follow and the line carries WAL once. Returns the leader and the relay.
+fn await_cascade(cluster: &mut Cluster) -> Result<(NodeId, NodeId), String> {
+    let is_there = |cluster: &Cluster, id| all_follow(cluster, id) && over_the_line(cluster, id).len() == 1;
+    wait(cluster, "a cascade", is_there).map(|leader| (leader, over_the_line(cluster, leader)[0]))
 }
 
-/// How many members of the other site receive from the leader.
-fn over_the_line(cluster: &Cluster, leader: NodeId) -> usize {
-    let far = cluster.net.line.0.iter().map(|id| &cluster.host(*id).server);
-    far.filter(|server| server.receiver == Some(leader)).count()
-}
-
-/// One cluster. Returns how often a member lost the one from which it received.
-fn cluster_with_faults(seed: u64) -> u64 {
+fn cluster_with_faults(seed: u64) -> Result<(), String> {
     let mut rng = Rng::new(seed);
-    let mut cluster = Cluster::new(seed);
-    cluster.tracing = super::number("SEED").is_some();
-    let (near, all) = (3, 5 + rng.below(3) as u32);
-    let mut config = ClusterConfig::default();
-    for id in 1..=all {
-        let site = if id <= near { "a" } else { "b" };
-        let made = Member { site: site.to_owned(), can_vote: id <= near, ..member(Mode::Regular, -1) };
-        config.members.insert(NodeId(id), made);
+    let b_votes = rng.one_in(2);
+    let mut config = layout(3, if b_votes { 3 } else { 2 + rng.below(3) }, b_votes);
+    if rng.one_in(2) {
+        config.settings.sync_standbys = (config.voters().count() - config.nquorum()) as u32;
     }
-    cluster.net.line = ((near + 1..=all).map(NodeId).collect(), rng.below(30));
-    let options = Options { autorewind: true, autoreclone: true, trust_refused: false };
-    let ids: Vec<NodeId> = config.members.keys().copied().collect();
-    for id in &ids {
-        cluster.add_host(*id, config.clone(), options);
-        cluster.boot(*id);
-    }
-    let mut lost = 0;
-    for turn in 0..4 {
-        let end = cluster.now + LIMIT;
-        let is_well = |cluster: &Cluster| {
-            leader(cluster).is_some_and(|id| all_follow(cluster, id) && over_the_line(cluster, id) == 1)
-        };
-        let done = cluster.run_until(end, is_well);
-        cluster.trace.drain(..).for_each(|line| println!("{line}"));
-        assert!(done, "seed {seed}, turn {turn}: not all follow, or not in a cascade");
-        let Some(leads) = leader(&cluster) else { panic!("seed {seed}: nobody leads") };
-        let far: Vec<NodeId> = cluster.net.line.0.iter().copied().collect();
-        let relay = far.iter().copied().find(|id| cluster.host(*id).server.receiver == Some(leads));
+    let mut cluster = start(seed, &config, rng.below(30));
+    cluster.checks.lossless = config.lossless().0;
+    for _ in 0..4 {
+        let (leader, relay) = await_cascade(&mut cluster)?;
         // What the leader has written last may reach one site only, before it is lost.
         if rng.one_in(2) {
-            let others = ids.iter().copied().filter(|id| *id != leads && !far.contains(id));
-            others.for_each(|id| cluster.net.cut(leads, id));
+            cut_one_way(&mut cluster, &[leader], &nodes_at(&config, config.site_of(leader)));
         }
-        for _ in 0..rng.below(50) {
-            let _ = cluster.commit(leads);
-            cluster.run(1);
-        }
+        write(&mut cluster, rng.below(100));
         for _ in 0..1 + rng.below(2) {
-            let any = rng.pick(&ids);
-            let hit = rng.pick(&[leads, relay.unwrap_or(leads), any]);
-            lost += u64::from(Some(hit) == relay);
-            match rng.below(3) {
-                0 => cluster.kill_host(hit),
-                1 => cluster.kill_postmaster(hit),
-                _ => cluster.kill_controller(hit),
-            }
+            let any = rng.pick(&cluster.ids());
+            let hit = rng.pick(&[leader, relay, any]);
+            crash(&mut cluster, &mut rng, hit);
         }
         cluster.run(rng.below(5000));
-        cluster.heal();
-        for id in &ids {
-            let host = cluster.host(*id);
-            if host.stopped && host.server.mode == ServerMode::Down {
-                cluster.boot(*id);
-            }
-        }
+        mend(&mut cluster);
     }
-    assert!(cluster.checks.violations.is_empty(), "seed {seed}: {:?}", cluster.checks.violations);
-    lost
+    await_cascade(&mut cluster).map(drop)
 }
 
 #[test]
 fn the_line_carries_wal_once_whatever_fails() {
-    let lost: u64 = match super::number("SEED") {
-        Some(seed) => cluster_with_faults(seed),
-        None => (0..CLUSTERS).map(cluster_with_faults).sum(),
-    };
-    println!("{lost} times the member was lost from which others received, in {CLUSTERS} clusters");
+    run_all(100, cluster_with_faults);
 }
 
-/// Who receives from a member that is gone without a word has another source within an election timeout, and the leader's next
-/// heartbeats.
+/// The relay is gone without a word, or it answers and gets no WAL.
 #[test]
-fn a_lost_source_is_replaced() {
-    let mut config = ClusterConfig::default();
-    for id in 1..=6 {
-        let site = if id <= 3 { "a" } else { "b" };
-        let made = Member { site: site.to_owned(), can_vote: id <= 3, ..member(Mode::Regular, -1) };
-        config.members.insert(NodeId(id), made);
+fn a_lost_source_is_replaced_within_an_election_timeout() {
+    for answers in [false, true] {
+        let config = layout(3, 3, false);
+        let mut cluster = start(1, &config, 20);
+        let (leader, relay) = await_cascade(&mut cluster).unwrap();
+        match answers {
+            true => cluster.net.cut_wal(leader, relay),
+            false => cluster.kill_host(relay),
+        }
+        let end = cluster.now + config.settings.election_timeout();
+        let commit = cluster.commit(leader).unwrap();
+        let all_have_it = |cluster: &Cluster| {
+            cluster.hosts.values().all(|host| host.id == relay || host.server.log.has_commit(commit))
+        };
+        cluster.run(100);
+        assert!(!all_have_it(&cluster), "they had another source");
+        assert!(cluster.run_until(end, all_have_it), "they have no other source");
     }
-    let mut cluster = Cluster::new(1);
-    cluster.net.line = ((4..=6).map(NodeId).collect(), 20);
-    for id in (1..=6).map(NodeId) {
-        cluster.add_host(
-            id,
-            config.clone(),
-            Options { autorewind: true, autoreclone: true, trust_refused: false },
-        );
-        cluster.boot(id);
-    }
-    let is_well = |cluster: &Cluster| leader(cluster).is_some_and(|id| over_the_line(cluster, id) == 1);
-    assert!(cluster.run_until(LIMIT, is_well), "there is no cascade");
-    let Some(leads) = leader(&cluster) else { panic!("nobody leads") };
-    cluster.kill_host(NodeId(4));
-    cluster.run(100);
-    assert!(cluster.commit(leads).is_ok());
-    let settings = &config.settings;
-    let limit = settings.election_timeout() + 3 * Millis::from(settings.heartbeat_send_period);
-    let has_all = |cluster: &Cluster| {
-        let end = |id: u32| cluster.host(NodeId(id)).server.log.end();
-        end(5) == end(leads.0) && end(6) == end(leads.0)
-    };
-    assert!(!has_all(&cluster), "they had another source");
-    let end = cluster.now + limit;
-    assert!(cluster.run_until(end, has_all), "they have no other source after {limit} ms");
+}
+
+/// The near standbys answer but get no WAL. Then commits need the voter below the relay.
+#[test]
+fn commits_do_not_wait_for_ever_beside_a_voter_below_the_relay() {
+    let mut config = layout(3, 2, true);
+    config.settings.sync_standbys = 2;
+    let mut cluster = start(1, &config, 20);
+    let (leader, _) = await_cascade(&mut cluster).unwrap();
+    nodes_at(&config, "a").into_iter().for_each(|id| cluster.net.cut_wal(leader, id));
+    write(&mut cluster, 100);
+    assert_eq!(cluster.checks.commits(), 0);
+    write(&mut cluster, config.settings.election_timeout());
+    assert!(cluster.checks.commits() > 0);
+}
+
+#[test]
+fn where_two_leaders_are_possible_all_receive_from_their_own() {
+    let mut config = layout(2, 2, false);
+    config.settings.nquorum = Some(1);
+    let mut cluster = start(1, &config, 20);
+    cluster.checks.two_leaders = true;
+    let leader = wait(&mut cluster, "all to follow", all_follow).unwrap();
+    cluster.run(5000);
+    assert_eq!(over_the_line(&cluster, leader), nodes_at(&config, "b"));
 }

@@ -84,6 +84,7 @@ impl Server {
             checkpointed: self.checkpointed,
             disk_sick: false,
             lacks_slots: self.lacks_slots,
+            decodes: false,
             oldest_wal: Lsn(0),
             sync_flushed: Lsn(0),
             counts_former_standbys: false,

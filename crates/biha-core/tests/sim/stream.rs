@@ -25,7 +25,11 @@ impl Cluster {
         let host = self.host(id);
         let Some((node, leader)) = host.controller.as_ref().zip(host.server.leader) else { return };
         // Looking at the whole cluster takes time, and few members can have another source.
-        if node.config().members.get(&id).is_none_or(|member| member.can_vote || member.site.is_empty()) {
+        if node.config().members.get(&id).is_none_or(|member| member.site.is_empty()) {
+            return;
+        }
+        // The agent chooses a source only between orders.
+        if host.order.is_some() {
             return;
         }
         let view = node.view();

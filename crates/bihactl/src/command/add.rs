@@ -211,8 +211,13 @@ fn copy(args: &Add, dir: &DataDir, cluster: &JoinedCluster, id: u32) -> Result<C
     let login = &cluster.leader.login;
     let more = shared::words(args.backup_options.as_deref())?;
     let tablespaces = member::tablespaces(&mut cluster.leader.client.borrow_mut())?;
-    let (node, why) =
-        member::to_copy(&cluster.view, args.from, |node| member::ask(login, node, &tablespaces))?;
+    let site = args.node.site.as_deref().unwrap_or_default();
+    let (node, why) = member::to_copy(
+        &cluster.view,
+        args.from,
+        |node| member::distance(login, site, node),
+        |node| member::ask(login, node, &tablespaces),
+    )?;
     why.iter().for_each(|why| ui::note(why));
     let follower = (cluster.view.leader != Some(node.id)).then(|| Follower {
         id: node.id,

@@ -169,7 +169,7 @@ fn judge_silence(silence: &Silence, seen: Option<&NodeView>, port: u16, user: &s
     let why = silence.text.lines().next().unwrap_or_default();
     let mut judged = Judged::default();
     if silence.refusal == Some(Refusal::ClosedStandby) {
-        let has_all_wal = seen.and_then(|node| node.replay_lag).is_some_and(|lag| lag <= MAX_LAG);
+        let has_all_wal = seen.and_then(NodeView::least_replay_lag).is_some_and(|lag| lag <= MAX_LAG);
         match has_all_wal {
             true => judged.warn(why, CLOSED_STANDBY),
             false => judged
@@ -317,7 +317,7 @@ fn judge_waiting_replay(settings: &Settings) -> Option<Judged> {
 }
 
 fn judge_lag(node: &NodeView) -> Judged {
-    let (Some(lag), Some(replay_lag)) = (node.lag, node.replay_lag) else {
+    let (Some(lag), Some(replay_lag)) = (node.lag, node.least_replay_lag()) else {
         let mut judged = Judged::default();
         judged.fail(
             "it does not stream from the leader",

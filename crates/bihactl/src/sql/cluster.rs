@@ -100,6 +100,11 @@ impl NodeView {
         self.mode != "regular"
     }
 
+    /// Bytes of the leader's WAL that it has not replayed, at least. The leader does not see the replay of a member below a relay.
+    pub fn least_replay_lag(&self) -> Option<i64> {
+        self.replay_lag.or(self.wal_source.and(self.lag))
+    }
+
     /// Does it receive the leader's WAL while it follows?
     pub fn receives_wal(&self) -> bool {
         self.mode != "referee"
@@ -303,6 +308,10 @@ pub fn ask_members(view: &mut ClusterView, login: &Login) {
 fn ask(node: &mut NodeView, login: &Login) -> Result<()> {
     let mut client = login.connect_within(SETTINGS_LIMIT)?;
     client.set_limit(SETTINGS_LIMIT)?;
+    if let Some(lag) = node.wal_source.and(node.lag) {
+        let sql = "SELECT greatest(pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn(), 0)::bigint";
+        node.replay_lag = Some(lag + client.query_one(sql, &[])?.get::<_, i64>(0));
+    }
     // Servers of older versions have neither.
     node.waiting_settings =
         client.query_one("SELECT current_setting('biha.waiting_settings', true)", &[])?.get(0);

@@ -401,7 +401,7 @@ impl Work {
         let leader = self.leader.as_ref().context("no leader is known")?;
         let (_, view) = find_leader(&leader.login)?.context("nobody leads now")?;
         let node = view.node(i32::try_from(self.node.id)?).context("no member")?;
-        let has_replayed = node.replay_lag.is_some_and(|bytes| bytes < LITTLE_WAL);
+        let has_replayed = node.least_replay_lag().is_some_and(|bytes| bytes < LITTLE_WAL);
         Ok(node.state.as_deref() == Some(wanted) && has_replayed)
     }
 

@@ -1,6 +1,6 @@
 //! Which member is copied for a new node.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
 
@@ -12,14 +12,20 @@ use crate::sql::{Client, ClusterView, Login, NodeView, describe};
 const LITTLE_WAL: i64 = 16 << 20;
 /// How long a member has to answer.
 const LIMIT: Duration = Duration::from_secs(5);
+/// Round trips that differ by less are not told apart.
+const SAME_DISTANCE: Duration = Duration::from_millis(5);
 const TABLESPACES: &str =
     "SELECT coalesce(string_agg(pg_tablespace_location(oid), ' ' ORDER BY oid), '') FROM pg_tablespace";
 
-/// The member that the operator names; or else the follower that has the least to replay, so that the leader is spared; or else
-/// the leader, with the reason. `ask` asks a follower why it cannot be copied.
+/// How far a member is from the new node: whether it is at another site, and the round trip to it, in steps of [`SAME_DISTANCE`].
+pub type Distance = (bool, u128);
+
+/// The member that the operator names. Or else one of the nearest: the follower that has the least to replay, so that the leader is
+/// spared, or the leader, with the reason. `ask` asks a follower why it cannot be copied.
 pub fn to_copy(
     view: &ClusterView,
     named: Option<u32>,
+    distance: impl Fn(&NodeView) -> Distance,
     ask: impl Fn(&NodeView) -> Option<String>,
 ) -> Result<(&NodeView, Option<String>)> {
     let leader = view.leader().context("the cluster has no leader now")?;
@@ -35,11 +41,12 @@ pub fn to_copy(
             ))),
         };
     }
-    let mut followers: Vec<_> =
-        view.nodes.iter().filter(|node| node.id != leader.id && !node.joining).collect();
-    followers.sort_by_key(|node| (node.replay_lag, node.id));
+    let mut nodes: Vec<_> = view.nodes.iter().filter(|node| !node.joining && !node.is_referee()).collect();
+    nodes.sort_by_cached_key(|node| {
+        (distance(node), node.id == leader.id, node.wal_source.is_some(), node.replay_lag, node.id)
+    });
     let mut reasons = Vec::new();
-    for node in followers.into_iter().filter(|node| !node.is_referee()) {
+    for node in nodes.into_iter().take_while(|node| node.id != leader.id) {
         match why_not(node) {
             None => return Ok((node, None)),
             Some(why) => reasons.push(format!("node {}: {why}", node.id)),
@@ -52,7 +59,7 @@ pub fn to_copy(
 /// Why a follower cannot be copied, by what the leader says of it. One that streams is on the leader's timeline.
 fn why_unfit(node: &NodeView) -> Option<String> {
     let state = node.state.as_deref().unwrap_or("not known");
-    match (node.lag, node.replay_lag) {
+    match (node.lag, node.least_replay_lag()) {
         _ if node.is_referee() => Some("it is a referee".to_owned()),
         _ if node.joining => Some("it is still joining".to_owned()),
         _ if !node.online => Some("it is not online".to_owned()),
@@ -62,6 +69,24 @@ fn why_unfit(node: &NodeView) -> Option<String> {
         (Some(_), Some(_)) => None,
         _ => Some("it gets no WAL from the leader".to_owned()),
     }
+}
+
+/// How far a member is from this machine, which is at this site. Without a site all are equally far.
+pub fn distance(login: &Login, site: &str, node: &NodeView) -> Distance {
+    if site.is_empty() || node.site == site {
+        return (false, 0);
+    }
+    let measure = || {
+        let mut client = login.at(&node.host, node.port).connect_within(LIMIT).ok()?;
+        client.set_limit(LIMIT).ok()?;
+        let round_trips = (0..3).filter_map(|_| {
+            let start = Instant::now();
+            client.batch_execute("").ok().map(|()| start.elapsed())
+        });
+        round_trips.min()
+    };
+    let round_trip = node.online.then(measure).flatten().unwrap_or(LIMIT);
+    (true, round_trip.as_millis() / SAME_DISTANCE.as_millis())
 }
 
 /// Where the tablespaces of this server lie.
@@ -111,7 +136,7 @@ mod tests {
 
     fn copied(view: &ClusterView, named: Option<u32>) -> Option<(i32, Option<String>)> {
         let broken = |node: &NodeView| (node.host == "broken").then(|| "it is broken".to_owned());
-        to_copy(view, named, broken).ok().map(|(node, why)| (node.id, why))
+        to_copy(view, named, |node| (!node.site.is_empty(), 0), broken).ok().map(|(node, why)| (node.id, why))
     }
 
     #[test]
@@ -126,6 +151,17 @@ mod tests {
         assert_eq!(copied(&view, None), Some((1, Some(why.to_owned()))));
         view.nodes.truncate(1);
         assert_eq!(copied(&view, None), Some((1, None)), "there is no follower");
+    }
+
+    #[test]
+    fn the_line_between_sites_costs_more_than_the_leaders_work() {
+        let mut view = view();
+        view.nodes[2].site = "far".into();
+        assert_eq!(copied(&view, None), Some((2, None)));
+        (view.nodes[1].wal_source, view.nodes[1].replay_lag) = (Some(3), None);
+        assert_eq!(copied(&view, None), Some((2, None)), "it is below a relay");
+        view.nodes[1].site = "far".into();
+        assert_eq!(copied(&view, None), Some((1, None)));
     }
 
     #[test]
