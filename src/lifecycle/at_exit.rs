@@ -11,9 +11,9 @@ use super::restart::reexec::Image;
 use super::restart::request::Repair;
 use super::restart::signals;
 use crate::lifecycle::messages::log;
-use crate::lifecycle::repair::reclone;
 use crate::lifecycle::repair::rewind::{self, HalfRewound};
 use crate::lifecycle::repair::source_server::Failure;
+use crate::lifecycle::repair::{reclone, site_turn};
 use crate::lifecycle::{POSTMASTER_STATE, PostmasterState, server_lock};
 use crate::pg::control::{self, State};
 use crate::pg::{postmaster, signal};
@@ -68,7 +68,11 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
         (Act::Restart, Some(Repair::Reclone { source, end })) => {
             log("copying the leader before the restart in place", None);
             let _stand_in = StandIn::while_copying();
-            reclone::run(&source, end);
+            // The copy itself prefers a follower of this site.
+            let _turn = site_turn::wait(&source);
+            if !stopping() {
+                reclone::run(&source, end);
+            }
         }
         (Act::Restart | Act::RestartUnclean, _) => {}
     }
@@ -86,7 +90,11 @@ fn rewind_or_copy(source: &str) {
         "If this is cut short, the server does not start until biha.autoreclone allows a copy of the leader."
     };
     log("rewinding before the restart in place", Some(hint));
-    let Err(HalfRewound { why }) = rewind::run(source) else { return };
+    let turn = site_turn::wait(source);
+    if signals::operator_stop_came() {
+        return;
+    }
+    let Err(HalfRewound { why }) = rewind::run(source, turn.neighbor.as_ref()) else { return };
     let text = format!("the rewind of this node broke off: {why}");
     if !guc::AUTORECLONE.get() {
         let hint = "The server does not start on what is left. To have it copy the leader, set biha.autoreclone to on and \

@@ -28,7 +28,11 @@ pub fn for_repair(source: NodeId) -> Result<String, String> {
 
 /// As [`for_repair`], where nothing is known but the configuration.
 pub fn for_repair_by_member(config: &ClusterConfig, source: NodeId) -> Result<String, String> {
-    let member = config.members.get(&source).ok_or_else(|| format!("node {source} is not a member"))?;
+    let member = config
+        .members
+        .get(&source)
+        .or(config.given_up.get(&source))
+        .ok_or_else(|| format!("node {source} is not a member"))?;
     Ok(format!("{} dbname=biha_db", of_servers([member])))
 }
 

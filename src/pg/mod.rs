@@ -8,8 +8,8 @@ pub mod block;
 pub mod client;
 pub mod client_rules;
 pub mod clock;
+mod comm_methods;
 pub mod compat;
-
 pub mod control;
 pub mod database_worker;
 pub mod decoding;
@@ -34,6 +34,7 @@ pub mod signal;
 pub mod slots;
 pub mod source_view;
 pub mod status;
+mod throttle;
 pub mod unreadable;
 pub mod utility;
 pub mod wait;

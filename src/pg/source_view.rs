@@ -17,7 +17,7 @@ use pgrx::list::old_list::PgList;
 use pgrx::pg_sys::{NodeTag, RTEKind};
 use pgrx::{IntoDatum, pg_guard, pg_sys};
 
-use super::{recovery, settings, wal_segment, xlog};
+use super::{recovery, settings, throttle, wal_segment, walreceiver, xlog};
 
 /// The `application_name` of a rewind that wants to see the database's files only. A rewind by biha 0.1.0 has another
 /// one and sees all files: it removes from its own data directory what its source does not have, and would fail where
@@ -27,6 +27,18 @@ pub const APPLICATION_NAME: &str = "biha_rewind_data";
 /// In this setting a rewind gives the number of the first WAL segment that it needs, as segments' names have it. It has no name of
 /// biha's own, because servers with an older version would refuse that.
 const WAL_FROM: &CStr = c"biha_rewind.wal_from";
+
+/// In this one it gives how many kB a second it may be sent.
+const MAX_RATE: &CStr = c"biha_rewind.max_rate";
+
+/// With this `application_name` a member has a follower make a restartpoint. pg_rewind of PostgreSQL 15 takes its source's timeline from
+/// the last one, and the members' role may not run CHECKPOINT.
+pub const WANTS_RESTARTPOINT: &str = "biha_rewind_restartpoint";
+
+/// The option with which a session of pg_rewind gets at most so many kB a second.
+pub fn max_rate(rate: i32) -> String {
+    format!("-c {}={rate}", MAX_RATE.to_string_lossy())
+}
 
 /// The option with which a session of pg_rewind sees only the WAL from this segment on.
 pub fn wal_from(number: u64, segment_size: u64) -> String {
@@ -47,10 +59,13 @@ const OF_THE_DATABASE: &str = "^(?!.*/(?:[.]|lost[+]found))(?:\
 /// The pattern for what this session's rewind may see.
 fn visible() -> String {
     let is_number = |text: &String| text.len() == 16 && text.bytes().all(|c| HEX.contains(&c));
-    let from = settings::get(WAL_FROM).filter(is_number);
-    let Some(from) = from.filter(|_| !recovery::in_progress()) else { return OF_THE_DATABASE.to_owned() };
+    let Some(from) = settings::get(WAL_FROM).filter(is_number) else { return OF_THE_DATABASE.to_owned() };
+    let end = match recovery::in_progress().then(recovery::replayed).flatten() {
+        Some(replayed) => replayed.lsn.max(walreceiver::received().lsn),
+        None => xlog::inserted(),
+    };
     let size = xlog::segment_size();
-    let written = wal_segment::number_text(xlog::inserted().0 / size, size);
+    let written = wal_segment::number_text(end.0 / size, size);
     let hidden =
         [beyond(&from, |digit, limit| digit < limit), beyond(&written, |digit, limit| digit > limit)];
     let hidden: Vec<String> = hidden.into_iter().flatten().collect();
@@ -88,9 +103,16 @@ unsafe extern "C-unwind" fn analyzed(
     query: *mut pg_sys::Query,
     jumble: *mut pg_sys::JumbleState,
 ) {
-    if settings::get(c"application_name").as_deref() == Some(APPLICATION_NAME) {
-        // SAFETY: PostgreSQL passes a complete query, which nothing else uses yet.
-        unsafe { narrow(query) };
+    match settings::get(c"application_name").as_deref() {
+        Some(APPLICATION_NAME) => {
+            if let Some(rate) = settings::get(MAX_RATE).and_then(|rate| rate.parse().ok()) {
+                throttle::limit_to(rate);
+            }
+            // SAFETY: PostgreSQL passes a complete query, which nothing else uses yet.
+            unsafe { narrow(query) };
+        }
+        Some(WANTS_RESTARTPOINT) if recovery::in_progress() => xlog::begin_checkpoint(),
+        _ => {}
     }
     if let Some(Some(previous)) = PREVIOUS.get() {
         // SAFETY: the hook has this type, and gets the arguments that PostgreSQL has passed.

@@ -21,6 +21,7 @@ use once_cell::sync::OnceCell;
 use pgrx::pg_guard;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 
+use super::comm_methods::{Methods, PqCommMethods};
 use super::{decoding, wait};
 
 /// Pause between two looks whether held WAL may go.
@@ -37,22 +38,6 @@ const ROW_DESCRIPTION: c_char = b'T' as c_char;
 const NO_COLUMNS: [u8; 3] = [0; 3];
 /// The first column of the answer at the end of a timeline (`StartReplication` in walsender.c), after the number of columns.
 const NEXT_TIMELINE: &[u8] = b"next_tli\0";
-
-/// PostgreSQL's `PQcommMethods`, the same in all supported versions.
-#[repr(C)]
-#[derive(Clone, Copy)]
-struct Methods {
-    comm_reset: unsafe extern "C-unwind" fn(),
-    flush: unsafe extern "C-unwind" fn() -> c_int,
-    flush_if_writable: unsafe extern "C-unwind" fn() -> c_int,
-    is_send_pending: unsafe extern "C-unwind" fn() -> bool,
-    put_message: unsafe extern "C-unwind" fn(c_char, *const c_char, usize) -> c_int,
-    put_message_noblock: unsafe extern "C-unwind" fn(c_char, *const c_char, usize),
-}
-
-unsafe extern "C-unwind" {
-    static mut PqCommMethods: *const Methods;
-}
 
 /// Says whether the client may have WAL from the first position to the second.
 type MayHave = fn(Lsn, Lsn) -> bool;

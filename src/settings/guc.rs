@@ -28,6 +28,8 @@ pub static FLW_RO: GucSetting<bool> = GucSetting::<bool>::new(true);
 pub static KEEP_LOST_WAL: GucSetting<i32> = GucSetting::<i32>::new(1024);
 /// `biha.reclone_max_rate`: how many kB a second are copied at most when this node copies another one; 0 is no limit.
 static RECLONE_MAX_RATE: GucSetting<i32> = GucSetting::<i32>::new(0);
+/// `biha.rewind_max_rate`: the same for a rewind against the leader.
+static REWIND_MAX_RATE: GucSetting<i32> = GucSetting::<i32>::new(0);
 /// `biha.use_ssl`: whether the control channel uses TLS.
 pub static USE_SSL: GucSetting<bool> = GucSetting::<bool>::new(true);
 /// `biha.ssl_certificate`: certificate of this node.
@@ -193,6 +195,16 @@ pub fn register() {
         Sighup,
         GucFlags::UNIT_KB,
     );
+    int(
+        c"biha.rewind_max_rate",
+        c"How much this node copies a second when it is rewound against the leader.",
+        c"0 is no limit. Less than 32 kB counts as 32 kB.",
+        &REWIND_MAX_RATE,
+        0,
+        1 << 20,
+        Sighup,
+        GucFlags::UNIT_KB,
+    );
     let path = |name, short, var| {
         GucRegistry::define_string_guc(
             name,
@@ -262,7 +274,16 @@ pub fn http_listen() -> Option<String> {
 
 /// `biha.reclone_max_rate`, if there is a limit: in kB a second, as pg_basebackup takes it.
 pub fn reclone_max_rate() -> Option<i32> {
-    Some(RECLONE_MAX_RATE.get()).filter(|rate| *rate > 0).map(|rate| rate.max(32))
+    max_rate(&RECLONE_MAX_RATE)
+}
+
+/// `biha.rewind_max_rate`, likewise.
+pub fn rewind_max_rate() -> Option<i32> {
+    max_rate(&REWIND_MAX_RATE)
+}
+
+fn max_rate(setting: &GucSetting<i32>) -> Option<i32> {
+    Some(setting.get()).filter(|rate| *rate > 0).map(|rate| rate.max(32))
 }
 
 /// `biha.event_command`, if it is set.

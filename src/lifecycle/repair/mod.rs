@@ -4,6 +4,7 @@
 //! The postmaster is exiting, or has only just been started. So there is no shared memory, and all signals are blocked.
 
 mod child_process;
+mod common_wal;
 mod disk_error;
 pub mod disk_space;
 mod keep_lost_wal;
@@ -14,5 +15,6 @@ pub mod reclone;
 pub mod result;
 pub mod resume;
 pub mod rewind;
+pub mod site_turn;
 mod source_follower;
 pub mod source_server;

@@ -15,21 +15,22 @@ use biha_core::{Position, RepairFailure, Repaired};
 use pgrx::PgLogLevel;
 
 use super::child_process::{ChildProcess, Tick};
+use super::common_wal::CommonWal;
 use super::disk_error::disk_error;
 use super::keep_lost_wal::{self, Kept};
 use super::pg_rewind_output::{self, Ending, Verdict, verdict};
 use super::pg15_control_file::{self, DryRunTarget};
 use super::program_output::ProgramOutput;
-use super::{disk_space, result, source_server};
+use super::source_follower::Follower;
+use super::source_server::{self, Source};
+use super::{disk_space, result};
 use crate::files::{paths, remove};
 use crate::lifecycle::data_directory::{DataDirectory, Stage};
-use crate::lifecycle::messages::{report, warn_could_not};
+use crate::lifecycle::messages::{log, report, warn_could_not};
 use crate::lifecycle::restart::signals::operator_stop_came;
 use crate::members::conninfo;
-use crate::pg::control::ControlFile;
-use crate::pg::walreader::{Files, WalReader};
-use crate::pg::{control, exec, postmaster, source_view, wal_segment, xlog};
-use crate::wal;
+use crate::pg::{control, exec, postmaster, source_view, xlog};
+use crate::settings::guc;
 
 /// A pg_rewind that does nothing for so long is killed.
 const STALLED: Duration = Duration::from_secs(120);
@@ -60,15 +61,15 @@ impl From<RepairFailure> for NotBegun {
     }
 }
 
-/// Rewinds the database in this process's working directory against the server at `source`, a connection string of
-/// keywords and values. This server must have been shut down cleanly. If it returns without an error, this server can
+/// Rewinds the database in this process's working directory against the server at `leader`, a connection string of
+/// keywords and values, or against a neighbor in its place. This server must have been shut down cleanly. If it returns without an error, this server can
 /// start, rewound or as it was, and the result is noted for then. There is no note if an operator has stopped the
 /// server: the rewind is to be tried again.
-pub fn run(source: &str) -> Result<(), HalfRewound> {
+pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound> {
     let prepared = DataDirectory::current()
         .map_err(|e| NotBegun::Failed(disk_error("find the data directory", &e)))
-        .and_then(|data| Ok((prepare(&data, source)?, data)));
-    let (Prepared { kept, wal_from }, data) = match prepared {
+        .and_then(|data| Ok((prepare_either(&data, leader, neighbor)?, data)));
+    let ((source, Prepared { kept, wal }), data) = match prepared {
         Ok(prepared) => prepared,
         Err(NotBegun::Stopped) => return Ok(()),
         Err(NotBegun::Failed(why)) => {
@@ -76,11 +77,12 @@ pub fn run(source: &str) -> Result<(), HalfRewound> {
             return Ok(());
         }
     };
-    let segment_size = xlog::segment_size();
-    let is_older =
-        |name: &str| wal_segment::number_in(name, segment_size).is_some_and(|number| number < wal_from);
-    let ending = match data.move_out(is_older) {
-        Ok(()) => run_pg_rewind(&data, source, wal_from),
+    let mut options =
+        vec![WITHOUT_JIT.to_owned(), source_view::wal_from(wal.first_copied, xlog::segment_size())];
+    options.extend(guc::rewind_max_rate().filter(|_| source == leader).map(source_view::max_rate));
+    let moved = data.move_out(|name| wal.is_older(name));
+    let ending = match moved.and_then(|()| wal.keep(&data.at(Stage::Rewinding), data.path())) {
+        Ok(()) => run_pg_rewind(&data, source, &options.join(" ")),
         Err(error) => Ok(Ending::not_run(disk_error("move the database's files", &error))),
     };
     // If pg_rewind could not be watched to its end, it may have changed files since.
@@ -118,14 +120,33 @@ pub fn run(source: &str) -> Result<(), HalfRewound> {
 struct Prepared {
     /// The WAL that the rewind will discard, if it was kept.
     kept: Option<Kept>,
-    /// Number of the first WAL segment that pg_rewind has to copy; 0 for all.
-    wal_from: u64,
+    wal: CommonWal,
+}
+
+/// Prepares a rewind against the neighbor, or else against the leader. Also returns the connection string of that source.
+fn prepare_either<'a>(
+    data: &DataDirectory,
+    leader: &'a str,
+    neighbor: Option<&'a Follower>,
+) -> Result<(&'a str, Prepared), NotBegun> {
+    if let Some(Follower { id, conninfo }) = neighbor {
+        log(&format!("rewinding against node {id}, which is at this site"), None);
+        match prepare(data, conninfo, false) {
+            Err(NotBegun::Failed(why)) => {
+                log(&format!("rewinding against the leader instead: {}", why.text), None)
+            }
+            other => return other.map(|prepared| (conninfo.as_str(), prepared)),
+        }
+    }
+    Ok((leader, prepare(data, leader, true)?))
 }
 
 /// Checks all that would otherwise be noticed too late, and keeps the WAL that the rewind will discard, if
-/// `biha.keep_lost_wal` wants that and it is possible.
-fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
-    check(data, source).map_err(|why| if operator_stop_came() { NotBegun::Stopped } else { why.into() })?;
+/// `biha.keep_lost_wal` wants that and it is possible. WAL that even the leader lacks may still come from the archive.
+fn prepare(data: &DataDirectory, source: &str, is_leader: bool) -> Result<Prepared, NotBegun> {
+    let unless_stopped =
+        |why: RepairFailure| if operator_stop_came() { NotBegun::Stopped } else { why.into() };
+    check(data, source).map_err(unless_stopped)?;
     let found = find_fork(data.path(), source).map_err(|e| disk_error("watch pg_rewind", &e))?;
     let (fork, checkpoint) = match found {
         Ok(found) => found,
@@ -136,8 +157,12 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     };
     let control = control::read();
     let timeline = control.map_or(fork.timeline, |file| file.timeline);
-    let wal_from = checkpoint.zip(control).and_then(|(checkpoint, file)| first_needed(checkpoint, &file));
-    let mut prepared = Prepared { kept: None, wal_from: wal_from.unwrap_or(0) };
+    let wal = control.and_then(|file| CommonWal::find(fork, checkpoint, &file)).unwrap_or_default();
+    if !is_leader || !has_restore_command(data.path(), &postmaster::config_file()) {
+        let first = if wal.first_copied > 0 { wal.first_copied } else { fork.lsn.0 / xlog::segment_size() };
+        check_wal(source, first).map_err(unless_stopped)?;
+    }
+    let mut prepared = Prepared { kept: None, wal };
     if keep_lost_wal::is_wanted() {
         prepared.kept = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
             .map_err(|keep_lost_wal::Stopped| NotBegun::Stopped)?;
@@ -145,19 +170,13 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     Ok(prepared)
 }
 
-/// Number of the first WAL segment that the server needs after the rewind. Recovery begins where replay from the last common
-/// checkpoint does. What is older both servers have, and it can be much: `wal_keep_size` alone is 1 GB.
-fn first_needed(checkpoint: Position, control: &ControlFile) -> Option<u64> {
-    let segment_size = xlog::segment_size();
-    let files = Files {
-        directory: wal::DIR.into(),
-        segment_size,
-        system_identifier: control.system_identifier,
-        has_partial: false,
-    };
-    let history = wal::history::read(control.timeline).ok()?;
-    let redo = WalReader::new(files, history)?.checkpoint_at(checkpoint.lsn)?.redo;
-    Some(redo.min(checkpoint.lsn).0 / segment_size)
+/// Fails if the source has removed WAL without which the rewound server would never become consistent.
+fn check_wal(source: &str, first: u64) -> Result<(), RepairFailure> {
+    if (Source { conninfo: source }).has_segment(first)? {
+        return Ok(());
+    }
+    let text = "the source no longer has the WAL from where the two histories have parted";
+    Err(RepairFailure { text: text.into(), transient: false })
 }
 
 fn check(data: &DataDirectory, source: &str) -> Result<(), RepairFailure> {
@@ -207,17 +226,14 @@ fn undo(data: &DataDirectory, kept: Option<&Kept>) -> io::Result<()> {
 
 /// Runs pg_rewind on the files that were moved out. An operator's stop ends it, but only while it has changed nothing.
 /// An immediate shutdown ends it at any time.
-fn run_pg_rewind(data: &DataDirectory, source: &str, wal_from: u64) -> io::Result<Ending> {
+fn run_pg_rewind(data: &DataDirectory, source: &str, session_options: &str) -> io::Result<Ending> {
     let work = data.at(Stage::Rewinding);
     if let Err(error) = pg15_control_file::put_into(&work) {
         return Ok(Ending::not_started("prepare the control file", &error));
     }
     let started = ProgramOutput::logged_to(paths::REWIND_LOG.as_ref()).and_then(|output| {
         let mut command = pg_rewind(&work, source, &output)?;
-        command.env(
-            "PGOPTIONS",
-            format!("{WITHOUT_JIT} {}", source_view::wal_from(wal_from, xlog::segment_size())),
-        );
+        command.env("PGOPTIONS", session_options);
         add_options(&mut command, &work);
         Ok((ChildProcess::start(command)?, output))
     });

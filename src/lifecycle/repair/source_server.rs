@@ -13,7 +13,7 @@ use super::pg_rewind_output::error_messages;
 use super::program_output::ProgramOutput;
 use crate::files::paths;
 use crate::members::conninfo;
-use crate::pg::{control, libpq_errors, postmaster};
+use crate::pg::{control, libpq_errors, postmaster, wal_segment, xlog};
 use crate::settings::guc;
 
 /// A program that does nothing for so long is killed. pg_basebackup has to wait for a checkpoint of the leader.
@@ -23,6 +23,7 @@ const FACTS: &str = "leader|";
 const CHECKSUMS: &str = "checksums|";
 const UNREADABLE: &str = "unreadable|";
 const TABLESPACE: &str = "tablespace|";
+const SEGMENT: &str = "segment|";
 
 /// What a copy needs in addition to the size of the databases, for WAL and for what grows meanwhile: so many
 /// bytes, and the databases' size divided by this number.
@@ -48,6 +49,18 @@ pub enum Failure {
 impl From<RepairFailure> for Failure {
     fn from(why: RepairFailure) -> Self {
         Failure::Failed(why)
+    }
+}
+
+impl From<Failure> for RepairFailure {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Failed(why) => why,
+            Failure::Full { text, .. } => RepairFailure { text, transient: true },
+            Failure::Stopped => {
+                RepairFailure { text: "the server is being stopped".to_string(), transient: true }
+            }
+        }
     }
 }
 
@@ -139,14 +152,7 @@ pub fn checksums_differ(conninfo: &str) -> Result<bool, RepairFailure> {
         text: "this node's control file is damaged".to_string(),
         transient: false,
     })?;
-    match (Source { conninfo }).has_checksums() {
-        Ok(theirs) => Ok(theirs != own.checksums),
-        Err(Failure::Failed(why)) => Err(why),
-        Err(Failure::Full { text, .. }) => Err(RepairFailure { text, transient: true }),
-        Err(Failure::Stopped) => {
-            Err(RepairFailure { text: "the server is being stopped".to_string(), transient: true })
-        }
-    }
+    Ok((Source { conninfo }).has_checksums()? != own.checksums)
 }
 
 /// Reads the server's `data_checksums` from psql's output.
@@ -205,6 +211,15 @@ impl Source<'_> {
             .ok_or_else(|| Failure::from(format!("psql gave no answer: {}", output.trim())))
     }
 
+    /// Whether it has the WAL segment with this number, on any timeline.
+    pub fn has_segment(&self, number: u64) -> Result<bool, Failure> {
+        let number = wal_segment::number_text(number, xlog::segment_size());
+        let output = self.psql(&[&format!(
+            "SELECT '{SEGMENT}' FROM pg_ls_dir('pg_wal', true, false) AS name WHERE substr(name, 9) = '{number}'"
+        )])?;
+        Ok(output.lines().any(|line| line == SEGMENT))
+    }
+
     /// OIDs and directories of its tablespaces, except those inside its data directory.
     pub fn tablespaces(&self) -> Result<Vec<(String, PathBuf)>, Failure> {
         let output = self.psql(&[&format!(
@@ -223,12 +238,17 @@ impl Source<'_> {
 
     /// Runs these statements, and returns what they print.
     pub fn psql(&self, statements: &[&str]) -> Result<String, Failure> {
+        run(self.psql_command(statements), "psql")
+    }
+
+    /// The psql that runs them.
+    pub fn psql_command(&self, statements: &[&str]) -> Command {
         let mut command = postmaster::program("psql");
         command.args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d"]).arg(self.conninfo());
         for statement in statements {
             command.args(["-c", statement]);
         }
-        run(command, "psql")
+        command
     }
 
     /// Copies the server's data into the directory `to`, which must not exist yet. If `wal` is given, the WAL goes

@@ -1,0 +1,173 @@
+//! One repair a site crosses the line to the leader. The site's other nodes wait for it, and then take that node as their source.
+//!
+//! Their servers are down meanwhile, so they can talk only through the leader's: whoever has the site's advisory lock there has the turn.
+//! The lock ends with its session, also if that node is lost. If anything here fails, the node goes on with the leader as its source.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use biha_core::{ClusterConfig, Mode, NodeId, Timeline};
+
+use super::child_process::{ChildProcess, Tick};
+use super::program_output::ProgramOutput;
+use super::source_follower::Follower;
+use super::source_server::{Failure, Source};
+use crate::files::{paths, state_files};
+use crate::lifecycle::messages::log;
+use crate::lifecycle::restart::signals::{operator_stop_came, wait_for_stop};
+use crate::members::conninfo;
+use crate::pg::source_view;
+use crate::settings::guc;
+
+/// The first key of the lock: "biha" in ASCII. The second one is made of the site's name.
+const LOCK: i32 = 0x6269_6861;
+/// How the lines begin that answer the queries here.
+const ANSWER: &str = "turn|";
+/// The shortest and the longest pause between two looks.
+const PAUSES: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(5)];
+/// So long may it take from the end of a neighbor's repair until its server answers, and from then until it streams.
+const RESTART: Duration = Duration::from_secs(5);
+/// So long a neighbor is waited for that replays WAL after its repair.
+const REPLAY: Duration = Duration::from_secs(120);
+/// So long the leader has to say whose turn it is.
+const LIMIT: Duration = Duration::from_secs(20);
+
+/// This node's turn to be repaired. It ends when this is dropped.
+#[derive(Default)]
+pub struct Turn {
+    /// A node of the same site that can be the source in the leader's place.
+    pub neighbor: Option<Follower>,
+    /// The psql whose session has the lock, and its input, which it waits for.
+    lock: Option<(ChildProcess, io::PipeWriter)>,
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        if let Some((psql, _)) = self.lock.take() {
+            // An error means that it has ended already.
+            let _ = psql.kill();
+        }
+    }
+}
+
+/// Can a neighbor be the source?
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fitness {
+    Now,
+    Soon,
+    No,
+}
+
+/// Waits for this node's turn, or until an operator stops the server. `leader` is a connection string.
+pub fn wait(leader: &str) -> Turn {
+    let Ok(config) = state_files::files().load_config() else { return Turn::default() };
+    let neighbors = neighbors(&config, guc::node_id())
+        .into_iter()
+        .filter_map(|id| Some(Follower { id, conninfo: conninfo::for_repair_by_member(&config, id).ok()? }));
+    let neighbors: Vec<Follower> = neighbors.collect();
+    if neighbors.is_empty() {
+        return Turn::default();
+    }
+    wait_among(neighbors, &Source { conninfo: leader }, config.site_of(guc::node_id())).unwrap_or_default()
+}
+
+/// The other members with data at this node's site, unless the leader is there, too.
+fn neighbors(config: &ClusterConfig, own: NodeId) -> Vec<NodeId> {
+    let site = config.site_of(own);
+    // The last leader has made this version of the configuration.
+    if site.is_empty() || config.site_of(config.version.leader) == site {
+        return Vec::new();
+    }
+    let nodes = config.members.iter().chain(&config.given_up);
+    let there = nodes.filter(|(id, node)| **id != own && node.site == site && node.mode == Mode::Regular);
+    there.map(|(id, _)| *id).collect()
+}
+
+fn wait_among(mut neighbors: Vec<Follower>, leader: &Source<'_>, site: &str) -> Option<Turn> {
+    let timeline = leader.facts().ok()?.version.timeline;
+    let mut turn = Turn::default();
+    let begun = Instant::now();
+    // Since when this node has the turn, and when a neighbor last seemed to be on its way.
+    let (mut since, mut last_sign) = (begun, None);
+    while !operator_stop_came() {
+        if turn.lock.is_none() {
+            try_lock(&mut turn, leader, site).ok()?;
+            if turn.lock.is_none() && last_sign.is_none() {
+                log(&format!("waiting for the repair of another node of site \"{site}\""), None);
+            }
+            since = Instant::now();
+            last_sign = (turn.lock.is_none() || last_sign.is_some()).then_some(since);
+        }
+        for (at, neighbor) in neighbors.iter().enumerate() {
+            match fitness(neighbor, timeline) {
+                Fitness::Now => return Some(Turn { neighbor: Some(neighbors.swap_remove(at)), lock: None }),
+                Fitness::Soon => last_sign = Some(Instant::now()),
+                Fitness::No => {}
+            }
+        }
+        let is_awaited = last_sign.is_some_and(|sign| sign.elapsed() < RESTART) && since.elapsed() < REPLAY;
+        let waited = match turn.lock {
+            Some(_) if !is_awaited => break,
+            Some(_) => since.elapsed() / 4,
+            None => begun.elapsed(),
+        };
+        wait_for_stop((waited / 10).clamp(PAUSES[0], PAUSES[1]));
+    }
+    Some(turn)
+}
+
+/// Takes the site's lock, unless another member has it. Anybody could take an advisory lock, so no other user's is waited for.
+fn try_lock(turn: &mut Turn, leader: &Source<'_>, site: &str) -> io::Result<()> {
+    let site = site.replace(['\'', '\\'], "");
+    let mut command = leader.psql_command(&[
+        "SET idle_session_timeout = 0; SET tcp_keepalives_idle = 10; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 4",
+        &format!(
+            "SELECT '{ANSWER}' || (pg_try_advisory_lock({LOCK}, hashtext('{site}')) OR EXISTS ( \
+             SELECT FROM pg_locks JOIN pg_stat_activity USING (pid) \
+             WHERE locktype = 'advisory' AND classid = {LOCK} AND usename IS DISTINCT FROM current_user))"
+        ),
+    ]);
+    let (input, kept_open) = io::pipe()?;
+    let output = ProgramOutput::logged_to(paths::RECLONE_LOG.as_ref())?;
+    output.capture(command.args(["-f", "-"]).stdin(input))?;
+    let mut psql = ChildProcess::start(command)?;
+    let end = Instant::now() + LIMIT;
+    let mut has_turn = None;
+    while has_turn.is_none()
+        && Instant::now() < end
+        && matches!(psql.tick()?, Tick::Running { stop: None, .. })
+    {
+        has_turn = answer(&output.text()?);
+    }
+    if has_turn == Some(true) {
+        turn.lock = Some((psql, kept_open));
+        return Ok(());
+    }
+    psql.kill()?;
+    has_turn.map(drop).ok_or_else(|| io::Error::other("the leader gave no answer"))
+}
+
+fn answer(output: &str) -> Option<bool> {
+    output.lines().find_map(|line| line.strip_prefix(ANSWER)?.parse().ok())
+}
+
+/// A neighbor that streams on the leader's timeline has been compared with the leader's history, and has nothing else.
+fn fitness(neighbor: &Follower, timeline: Timeline) -> Fitness {
+    let source = Source { conninfo: &neighbor.conninfo };
+    let asked = source.psql(&[&format!(
+        "SELECT '{ANSWER}' || (timeline_id = {timeline}) FROM pg_stat_wal_receiver, pg_control_checkpoint() \
+         WHERE status = 'streaming' AND received_tli = {timeline} \
+           AND NOT pg_is_wal_replay_paused() AND current_setting('recovery_min_apply_delay') = '0'"
+    )]);
+    let is_starting =
+        |text: &str| ["is starting up", "not yet accepting"].iter().any(|words| text.contains(words));
+    match asked.map(|output| answer(&output)) {
+        Ok(Some(true)) => Fitness::Now,
+        Ok(Some(false)) => {
+            let name = format!("SET application_name = {}", source_view::WANTS_RESTARTPOINT);
+            source.psql(&[&name, "SELECT"]).map_or(Fitness::No, |_| Fitness::Soon)
+        }
+        Err(Failure::Failed(why)) if is_starting(&why.text) => Fitness::Soon,
+        Ok(None) | Err(_) => Fitness::No,
+    }
+}
