@@ -298,7 +298,11 @@ impl Run {
     /// The setting that must be changed first, according to the hint of a refusal.
     fn preparation(&self, result: &CommandResult) -> Option<Setting> {
         let Err(CommandError::Invalid { text, .. }) = result else { return None };
-        let k = self.newest_config().settings.sync_standbys;
+        let settings = self.newest_config().settings;
+        let k = settings.sync_standbys;
+        if settings.is_relaxed() && text.starts_with("sync_standbys") && text.contains("does not fit") {
+            return Some(Setting::SyncStandbys(k));
+        }
         if text.contains("could lack a commit") || text.contains("commits could be lost") {
             return Some(Setting::SyncStandbys(k + 1));
         }

@@ -4,7 +4,7 @@
 use biha_core::*;
 
 use super::run::Run;
-use super::sim::{Chaos, Host, PROMOTE, Rule, say};
+use super::sim::{Chaos, Cluster, Host, PROMOTE, Rule, say};
 
 /// Time for the work of the servers, in ms: stop receiving, restart, promote, follow.
 const WORK: Millis = 500;
@@ -285,6 +285,10 @@ impl Run {
             // An operator has asked for that before the last fault was over.
             return Ok(());
         }
+        // A node may just have brought a setting of its own. A switchover is refused until that change is settled.
+        let is_settled =
+            |cluster: &Cluster| !cluster.host(leader).controller.as_ref().is_some_and(Node::is_changing);
+        self.cluster.run_until(self.cluster.now + timeout, is_settled);
         let begin = self.cluster.now;
         say!(self.cluster, leader, "is to hand over to n{target}");
         self.user(leader, Command::SetLeader(target));
