@@ -32,7 +32,14 @@ impl LocalServer {
             Some(given) => std::path::absolute(given).unwrap_or_else(|_| given.to_owned()),
             None => debian::config_file(&dir.path),
         };
-        Ok(LocalServer { tools: Tools::find(bindir, version)?, pgdata: dir.path.clone(), config_file })
+        let tools = Tools::find(bindir, version).or_else(|error| match last_bindir(dir) {
+            Some(last) if bindir.is_none() => Tools::find(Some(&last), version)
+                .ok()
+                .filter(|tools| Some(tools.version) == version)
+                .ok_or(error),
+            _ => Err(error),
+        })?;
+        Ok(LocalServer { tools, pgdata: dir.path.clone(), config_file })
     }
 
     /// Its cluster, if it is one of Debian's.
@@ -69,4 +76,11 @@ impl LocalServer {
         let text = run(&mut command, Show::Failure);
         Ok(text.with_context(|| format!("could not read setting \"{name}\""))?.trim_end().to_owned())
     }
+}
+
+/// Where the programs are with which this server was last started. Another user's file is not trusted with that.
+fn last_bindir(dir: &DataDir) -> Option<PathBuf> {
+    let command = std::fs::read_to_string(dir.path.join("postmaster.opts")).ok().filter(|_| dir.own)?;
+    // Only the arguments are in quotes (`CreateOptsFile` in postmaster.c).
+    Some(Path::new(command.trim_end().split(" \"").next()?).parent()?.to_owned())
 }
