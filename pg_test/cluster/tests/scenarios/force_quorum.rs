@@ -8,10 +8,10 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::{Node, StopMode};
-use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
 
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
+use crate::procedures::type_row;
 
 fn force(node: &Node, nodes: &str) -> Result<String> {
     node.biha_value(&format!("SELECT biha.force_quorum(ARRAY[{nodes}], 'the others burned')"))
@@ -78,12 +78,12 @@ fn those_that_were_given_up_give_way() {
     ]);
     let builder = Cluster::builder().network(Network::Namespaces);
     run(test_name!(), builder, &expected, |cluster, figures| {
-        let old = cluster.leader()?;
-        let [chosen, other] = cluster.others(old.id)[..] else { bail!("not three nodes") };
+        let [old, other, chosen] = cluster.nodes() else { bail!("not three nodes") };
+        make_leader(cluster, old.id)?;
         cluster.partition(chosen.id)?;
         let alone = format!("SELECT count(*) FROM biha.status_v WHERE online AND id <> {}", chosen.id);
         chosen.wait_biha_value("the others to be missed", &alone, "0", LONG_ENOUGH)?;
-        ensure!(force(chosen, &chosen.id.to_string())? == "t", "it was not done");
+        type_row(cluster, chosen, "most nodes")?;
         chosen.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
         chosen.restart(StopMode::Fast)?;
         chosen.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
@@ -100,8 +100,7 @@ fn those_that_were_given_up_give_way() {
         chosen.query("CREATE TABLE chosen AS SELECT 1 AS n")?;
 
         for lost in [old, other] {
-            let mut rejoin = lost.runner.command(&cluster.bihactl);
-            run_program(rejoin.arg("rejoin").arg("-D").arg(&lost.data))?;
+            type_row(cluster, lost, "nodes that were given up, and are back")?;
             let copies = lost.biha_value("SELECT count(*) FROM biha.history() WHERE event = 'RECLONE'")?;
             ensure!(copies == "0", "node {} was copied, not rewound", lost.id);
         }

@@ -20,13 +20,34 @@ use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::procedures::type_row;
 use crate::rewind_interrupted::{Moment, judge_others, rewind_until};
 
 /// This command on the node's machine. Returns its exit status, and what it wrote.
-fn bihactl(cluster: &Cluster, node: &Node, name: &str, options: &[&str]) -> Result<(Option<i32>, String)> {
+pub fn bihactl(
+    cluster: &Cluster,
+    node: &Node,
+    name: &str,
+    options: &[&str],
+) -> Result<(Option<i32>, String)> {
     let mut command = node.runner.command(&cluster.bihactl);
     let done = output(command.arg(name).arg("-D").arg(&node.data).args(options))?;
     Ok((done.status.code(), both_streams(&done)))
+}
+
+/// Says of the first servers where they are, and waits until all know it.
+pub fn place(cluster: &Cluster, sites: &[&str]) -> Result<()> {
+    cluster.servers().zip(sites).try_for_each(|(node, site)| node.set("biha.site", site))?;
+    let known = "SELECT string_agg(site, ' ' ORDER BY id) FROM biha.status_v";
+    let knows =
+        |node: &Node| node.wait_biha_value("the sites of all nodes", known, &sites.join(" "), LONG_ENOUGH);
+    cluster.nodes().iter().try_for_each(knows)
+}
+
+/// Waits until all nodes know that these vote, and that nobody is joining.
+pub fn wait_votes(cluster: &Cluster, voters: &str) -> Result<()> {
+    let votes = "SELECT string_agg(id::text, ' ' ORDER BY id) FROM biha.config() WHERE can_vote OR joining";
+    cluster.nodes().iter().try_for_each(|node| node.wait_biha_value("the votes", votes, voters, LONG_ENOUGH))
 }
 
 #[test]
@@ -94,7 +115,13 @@ fn the_leaders_own_site_comes_first() {
         first.wait_biha_value("the others to be missed", alone, "1", LONG_ENOUGH)?;
         let (code, text) = bihactl(cluster, first, "switchover", &forced)?;
         ensure!(code == Some(0) && text.contains("node 1 goes on without node 2, 3"), "{text}");
-        first.query("CREATE TABLE written_alone (n int)").map(drop)
+        first.query("CREATE TABLE written_alone (n int)")?;
+        type_row(cluster, first, "one of its nodes will not come back")?;
+        let slots = "SELECT string_agg(slot_name, ' ') FROM pg_replication_slots";
+        first.wait_value("WAL to be kept for the other one only", slots, "biha_node_2", LONG_ENOUGH)?;
+        let (_, text) = bihactl(cluster, first, "status", &[])?;
+        ensure!(text.contains("node 2 was given up") && !text.contains("node 3"), "{text}");
+        Ok(())
     });
 }
 
@@ -106,7 +133,7 @@ const LINE: u64 = 15;
 const BREAK: Duration = Duration::from_secs(5);
 
 /// Waits until `member` receives its WAL from `source`, and the leader keeps none for it that it has.
-fn wait_cascade(cluster: &Cluster, source: u32, member: u32) -> Result<()> {
+pub fn wait_cascade(cluster: &Cluster, source: u32, member: u32) -> Result<()> {
     let streams = format!(
         "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND application_name = 'biha_node_{member}'"
     );
@@ -133,30 +160,23 @@ fn wait_cascade(cluster: &Cluster, source: u32, member: u32) -> Result<()> {
 #[test]
 fn the_votes_move_with_the_leadership() {
     run(test_name!(), Cluster::builder().nodes(4), &failover_lines(), |cluster, figures| {
-        for (node, site) in cluster.nodes().iter().zip(["a", "a", "b", "b"]) {
-            node.set("biha.site", site)?;
-        }
-        let wait_votes = |voters: &str| {
-            let votes = "SELECT string_agg(id::text, ' ' ORDER BY id) FROM biha.config() WHERE can_vote AND NOT joining";
-            cluster
-                .nodes()
-                .iter()
-                .try_for_each(|node| node.wait_biha_value("the votes", votes, voters, LONG_ENOUGH))
-        };
-        let leader = cluster.leader()?;
-        let sites = "SELECT string_agg(site, ' ' ORDER BY id) FROM biha.status_v";
-        leader.wait_biha_value("the sites of all nodes", sites, "a a b b", LONG_ENOUGH)?;
-        leader.biha_value("SELECT biha.set_voting_site('a')")?;
-        wait_votes("1 2")?;
+        place(cluster, &["north", "north", "south", "south"])?;
+        type_row(cluster, cluster.leader()?, "one site gets all votes")?;
+        wait_votes(cluster, "1 2")?;
         wait_cascade(cluster, 3, 4)?;
         let (code, text) = bihactl(cluster, cluster.node(4), "status", &[])?;
         ensure!(code == Some(0) && text.contains("WAL from node 3"), "{text}");
+        let (_, text) = bihactl(cluster, cluster.node(4), "doctor", &[])?;
+        ensure!(text.contains("checks") && !text.contains("does not stream"), "{text}");
         let oracle = Oracle::start(cluster, Load::default())?;
-        for (site, voters, source, member) in [("b", "3 4", 1, 2), ("a", "1 2", 3, 4)] {
+        for (site, voters, source, member) in [("south", "3 4", 1, 2), ("north", "1 2", 3, 4)] {
             let asked = Instant::now();
-            let (code, text) = bihactl(cluster, cluster.node(4), "switchover", &["--to-site", site])?;
-            ensure!(code == Some(0) && text.contains("is the leader and takes writes"), "{text}");
-            wait_votes(voters)?;
+            let text = match site {
+                "south" => type_row(cluster, cluster.node(4), "another site leads")?,
+                _ => type_row(cluster, cluster.node(4), "it shall lead again")?,
+            };
+            ensure!(text.contains("is the leader and takes writes"), "{text}");
+            wait_votes(cluster, voters)?;
             let leader = cluster.wait_healthy(LONG_ENOUGH)?;
             ensure!(voters.contains(&leader.id.to_string()), "node {} leads", leader.id);
             figures.time(&format!("votes and leadership at site {site} after"), asked.elapsed());

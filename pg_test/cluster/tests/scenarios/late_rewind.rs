@@ -1,0 +1,94 @@
+//! A node whose rewind comes late shows no discarded rows meanwhile, and needs no WAL that the leader has removed.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use biha_cluster_tests::client::{Session, server_message};
+use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::http;
+use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::process::signal;
+use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_until;
+use rustix::process::Signal;
+
+use crate::common::{LONG_ENOUGH, diverge, failover_lines, wait_process};
+use crate::sites::place;
+
+/// The new leader makes no checkpoint, without which nobody can be rewound.
+#[test]
+fn a_node_of_a_site_refuses_readers_until_it_is_rewound() {
+    let mut expected = failover_lines();
+    expected.push(expect("FATAL:  this node refuses clients", "what this is about"));
+    let builder = http::with_http().setting("biha.rewind_max_rate", "8MB");
+    run(test_name!(), builder, &expected, |cluster, figures| {
+        place(cluster, &["a", "b", "c"])?;
+        let old = cluster.leader()?;
+        old.query("CREATE ROLE reader LOGIN")?;
+        old.prepend("pg_hba.conf", "host all reader samenet trust\n")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        let mut checkpointers = Vec::new();
+        for node in cluster.others(old.id) {
+            checkpointers.push(wait_process(node, "checkpointer", LONG_ENOUGH)?.pid);
+        }
+        checkpointers.iter().try_for_each(|pid| signal(*pid, Signal::STOP))?;
+        diverge(old, 10)?;
+        old.kill_all()?;
+        cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        old.start()?;
+        let read = || Session::open_as("reader", &old.address, "postgres", LONG_ENOUGH)?.query("SELECT 1");
+        wait_until("readers to be refused", LONG_ENOUGH, || {
+            let said = format!("{:?}", server_message(&read().err().context("they are let in")?));
+            ensure!(said.contains("rows that the cluster has discarded"), "{said}");
+            ensure!(http::status(old, "/replica")? == 503, "load balancers send readers");
+            Ok(())
+        })?;
+        let begun = Instant::now();
+        checkpointers.iter().try_for_each(|pid| signal(*pid, Signal::CONT))?;
+        cluster.wait_healthy(LONG_ENOUGH)?;
+        figures.time("rewound after", begun.elapsed());
+        // It copies the segment of the fork on both timelines, 32 MB. No machine is too slow for this.
+        ensure!(begun.elapsed() > Duration::from_millis(3500), "biha.rewind_max_rate has no effect");
+        read().map(drop)
+    });
+}
+
+/// The last common checkpoint has begun some WAL files before the fork. The new leader keeps WAL only from the fork on.
+#[test]
+fn a_rewind_needs_no_wal_of_the_leader_from_before_the_fork() {
+    let builder = Cluster::builder().setting("wal_keep_size", "0").setting("biha.autoreclone", "off");
+    let mut expected = failover_lines();
+    expected.push(expect("WARNING:  aborting backup", "only its checkpoint is needed"));
+    run(test_name!(), builder, &expected, |cluster, _| {
+        let old = cluster.leader()?;
+        old.query("CREATE TABLE t AS SELECT generate_series(1, 100000) AS n")?;
+        // A backup begins with a slow checkpoint, which ends at once when somebody shortens the time for it.
+        let mark = old.log_mark();
+        std::thread::scope(|scope| {
+            let slow = || {
+                Session::open(&old.address, "postgres", LONG_ENOUGH)?.query("SELECT pg_backup_start('slow')")
+            };
+            let backup = scope.spawn(slow);
+            old.wait_log(mark, "checkpoint starting", LONG_ENOUGH)?;
+            old.query("INSERT INTO t VALUES (0); SELECT pg_switch_wal()")?;
+            old.set("checkpoint_completion_target", "0")?;
+            backup.join().ok().context("the client has panicked")?
+        })?;
+        let needed = old.value("SELECT redo_wal_file FROM pg_control_checkpoint()")?;
+        old.query("INSERT INTO t VALUES (0)")?;
+        let end = old.value("SELECT pg_current_wal_flush_lsn()")?;
+        let released = format!("SELECT min(restart_lsn) >= '{end}' FROM pg_replication_slots");
+        for node in cluster.others(old.id) {
+            node.wait_value("its slots to move on", &released, "t", LONG_ENOUGH)?;
+        }
+        diverge(old, 10)?;
+        old.kill_all()?;
+        let next = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        next.query("CHECKPOINT")?;
+        ensure!(!next.data.join("pg_wal").join(&needed).exists(), "the leader still has {needed}");
+        old.start_unawaited()?;
+        cluster.wait_healthy(LONG_ENOUGH)?;
+        ensure!(old.value("SELECT count(*) FROM t")? == "100002", "rows are missing");
+        Ok(())
+    });
+}
