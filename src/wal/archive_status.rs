@@ -58,12 +58,16 @@ pub fn others_may_have(own: Timeline) -> io::Result<Vec<String>> {
 }
 
 /// The file up to which the archive has all WAL of this history (oldest timeline first), as timeline and number of the
-/// segment. To be called in production.
-pub fn archived_up_to(history: &[HistoryEntry]) -> io::Result<Option<(Timeline, u64)>> {
+/// segment. Files up to the number `known` do not count as missing. To be called in production.
+pub fn archived_up_to(history: &[HistoryEntry], known: u64) -> io::Result<Option<(Timeline, u64)>> {
     let size = xlog::segment_size();
     // PostgreSQL marks a segment for the archiver before it says that the whole of it is flushed. So this is read first.
     let written = xact::flushed().0 / size;
-    let first = waiting()?.iter().filter_map(|name| wal_segment::number(name, size)).min();
+    let first = waiting()?
+        .iter()
+        .filter_map(|name| wal_segment::number(name, size))
+        .filter(|number| *number > known)
+        .min();
     let last = first.unwrap_or(written).min(written).checked_sub(1);
     Ok(last.and_then(|last| Some((wal_segment::timeline_in_history(history, last, size)?, last))))
 }

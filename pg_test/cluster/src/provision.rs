@@ -103,7 +103,10 @@ fn configure(cluster: &Cluster, node: &Node) -> Result<()> {
     let Settings { first, last } = Settings::of(cluster);
     node.prepend("postgresql.conf", &first)?;
     let common = common_settings(cluster);
-    node.append("postgresql.conf", &format!("\n# of the cluster tests\n{common}{LAST_SETTING}{last}"))?;
+    node.append(
+        "postgresql.conf",
+        &format!("\n# of the cluster tests\n{common}shared_buffers = '64MB'\n{last}"),
+    )?;
     // These lines come first, because initdb's own lines demand a password.
     node.prepend("pg_hba.conf", CLIENTS)
 }
@@ -127,9 +130,6 @@ impl Settings {
         Settings { first: lines(first), last: lines(last) }
     }
 }
-
-/// The last line that all clusters have. The settings of the test follow.
-pub const LAST_SETTING: &str = "shared_buffers = '64MB'\n";
 
 /// Lines of pg_hba.conf for the clients of the tests.
 const CLIENTS: &str = "host all postgres 127.0.0.1/32 trust\n\

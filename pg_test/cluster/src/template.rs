@@ -93,12 +93,9 @@ impl Template {
         let holes = if cluster.builder.disks { "--sparse=never" } else { "--sparse=auto" };
         run(Command::new("cp").args(["-a", holes]).arg(from).arg(&node.data))?;
         let (old, new) = (text(&self.directory)?, text(&cluster.directory)?);
-        // The settings of a test come where they stand in a new cluster, because the last one of a name counts.
+        // The settings of a test come after biha's include line on each node. Otherwise wal_keep_size would count on the first one only.
         let provision::Settings { first, last } = provision::Settings::of(cluster);
-        let end = provision::LAST_SETTING;
-        node.edit("postgresql.conf", |lines| {
-            first + &lines.replace(old, new).replace(end, &format!("{end}{last}"))
-        })?;
+        node.edit("postgresql.conf", |lines| first + &lines.replace(old, new) + &last)?;
         // A disk that loses its power keeps what was synced.
         Ok(syncfs(File::open(&node.data)?)?)
     }

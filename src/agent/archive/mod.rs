@@ -47,6 +47,8 @@ struct Leadership {
     timeline: Timeline,
     history: Vec<HistoryEntry>,
     inherited: Option<Inherited>,
+    /// The file up to which the former leader has said that all is archived.
+    archived_before: Option<u64>,
 }
 
 /// WAL files of which it is not known yet whether the former leader has archived them.
@@ -95,8 +97,14 @@ impl Archive {
         };
         let leads = self.leads.insert(leads);
         self.refusals.watch(leads.give_inherited()?);
+        if leads.archived_before.is_some() {
+            // A file that has come with a copy or a rewind may have no note. PostgreSQL then archives it once more before it removes
+            // it (`XLogArchiveCheckDone`).
+            let own = wal_segment::file_name(timeline, 0, xlog::segment_size());
+            self.refusals.watch(archive_status::waiting()?.into_iter().filter(|name| *name < own));
+        }
         self.refusals.maintain()?;
-        let archived = archive_status::archived_up_to(&leads.history)?;
+        let archived = archive_status::archived_up_to(&leads.history, leads.archived_before.unwrap_or(0))?;
         let size = xlog::segment_size();
         let unsure = leads.inherited.as_ref().filter(|inherited| inherited.since.elapsed() < RETURN);
         Ok(match unsure.and_then(|inherited| inherited.files.start.checked_sub(1)) {
@@ -160,6 +168,9 @@ impl Leadership {
         let history = history::read(timeline)?;
         let fork = history.last().map_or(Lsn(0), |own| own.fork);
         let told = told().filter(|told| told.term.0 < timeline);
+        // It may have archived more than this node has received.
+        let before_fork = (fork.0 / xlog::segment_size()).saturating_sub(1);
+        let archived_before = told.as_ref().and_then(|told| Some(told.wal.archived?.1.min(before_fork)));
         let inherited = told.and_then(|told| {
             let (newest, archived) = told.wal.archived?;
             // PostgreSQL itself archives the file in which the timeline has begun, and what the former leader wrote of it.
@@ -176,7 +187,7 @@ impl Leadership {
             })
         });
         board::leader_wal::await_former_leader(inherited.as_ref().map(|inherited| inherited.former));
-        Ok(Leadership { timeline, history, inherited })
+        Ok(Leadership { timeline, history, inherited, archived_before })
     }
 
     /// Gives the archiver what the former leader has not archived, as soon as that is known. Returns the names.

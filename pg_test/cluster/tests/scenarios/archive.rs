@@ -15,8 +15,13 @@ use biha_cluster_tests::wait::wait_until;
 use crate::common::LONG_ENOUGH;
 
 /// The archiver's line about a file that it could not archive.
-pub const REFUSED: Expected =
-    expect("failed too many times, will try again later", "the archive refuses a file");
+pub const REFUSED: [Expected; 2] = [
+    expect("failed too many times, will try again later", "the archive refuses a file"),
+    expect(
+        "archiver*could not rename file *.ready",
+        "the archive takes a file that was just set aside; it is given again",
+    ),
+];
 
 /// A directory into which all nodes archive. Like the command in PostgreSQL's manual, its command refuses a file that is there
 /// already.

@@ -11,7 +11,7 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 
 use crate::archive::{Archive, REFUSED, base_backup, restore};
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
 
 /// PostgreSQL's shutdown waits for the archiver, which waits for its command. The former leader ends both, and may
 /// not mark the segment as archived.
@@ -58,7 +58,7 @@ fn write(cluster: &Cluster, leader: &Node) -> Result<String> {
 fn what_lost_leaders_had_not_archived_the_next_one_archives() {
     let archive = Archive::make().expect("the archive's directory");
     let mut expected = failover_lines();
-    expected.push(REFUSED);
+    expected.extend(REFUSED);
     let builder = archive.of(Cluster::builder().setting("wal_keep_size", "0"));
     run(test_name!(), builder, &expected, |cluster, figures| {
         let first = cluster.leader()?;
@@ -97,6 +97,34 @@ fn what_lost_leaders_had_not_archived_the_next_one_archives() {
         let (rows, _) = restore(third, &backup, archive.path())?;
         ensure!(rows == "9", "{rows} of 9 rows were restored");
         Ok(())
+    });
+}
+
+/// A WAL file that has come with a copy or a rewind may lack its note. PostgreSQL archives it once more before it removes it.
+#[test]
+fn an_old_file_without_a_note_does_not_stop_the_archive() {
+    let archive = Archive::make().expect("the archive's directory");
+    let mut expected = failover_lines();
+    expected.extend(REFUSED);
+    run(test_name!(), archive.of(Cluster::builder().nodes(2)), &expected, |cluster, _| {
+        let first = cluster.leader()?;
+        let second = cluster.others(first.id)[0];
+        first.query("CREATE TABLE t (n int)")?;
+        let old = write(cluster, first)?;
+        archive.wait_for(&old)?;
+        second.wait_value("the leader's word", "SHOW biha.archive_behind", "0", LONG_ENOUGH)?;
+        make_leader(cluster, second.id)?;
+        fs::remove_file(second.data.join(format!("pg_wal/archive_status/{old}.done")))?;
+        second.set("wal_keep_size", "0")?;
+        wait_until("PostgreSQL to archive it again", LONG_ENOUGH, || {
+            second.query("CHECKPOINT")?;
+            ensure!(
+                second.value("SELECT failed_count > 0 FROM pg_stat_archiver")? == "t",
+                "it has not tried"
+            );
+            Ok(())
+        })?;
+        archive.wait_for(&write(cluster, second)?)
     });
 }
 

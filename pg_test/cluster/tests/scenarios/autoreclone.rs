@@ -175,7 +175,7 @@ fn autoreclone_can_be_turned_on_when_it_is_needed() {
         let away = left_behind(cluster)?;
         away.start()?;
         away.wait_state(&["NODE_ERROR"], LONG_ENOUGH)?;
-        away.append("postgresql.biha.conf", "biha.autoreclone = on\n")?;
+        away.append("postgresql.conf", "biha.autoreclone = on\n")?;
         // The restart for the copy may end this session before it has its answer.
         let _ = away.query("SELECT pg_reload_conf()");
         expect_healed(cluster, away)

@@ -186,7 +186,7 @@ fn node_whose_promotion_failed_can_lead_later() {
 fn archive_leads_across_a_gap_of_timelines() {
     let archive = Archive::make().expect("the archive's directory");
     let mut expected = failover_lines();
-    expected.push(REFUSED);
+    expected.extend(REFUSED);
     run(test_name!(), archive.of(Cluster::builder()), &expected, |cluster, figures| {
         let old = cluster.leader()?;
         old.query("CREATE TABLE t AS SELECT 1 AS n")?;
