@@ -147,7 +147,7 @@ enum Judge {
 }
 
 /// All checks, in the order in which they are shown. The names are those of `--json`, so they stay.
-const CHECKS: [(&str, Judge); 30] = [
+const CHECKS: [(&str, Judge); 31] = [
     ("leader", Judge::Cluster(members::leader)),
     ("service_mode", Judge::Cluster(members::service_mode)),
     ("loss_of_a_node", Judge::Cluster(members::loss_of_a_node)),
@@ -175,6 +175,7 @@ const CHECKS: [(&str, Judge); 30] = [
     ("logical_slots", Judge::Server(Of::Leader, wal::logical_slots)),
     ("archiver", Judge::Server(Of::WithData, wal::archiver)),
     ("archive_command", Judge::Server(Of::Leader, wal::archive_command)),
+    ("timelines", Judge::Server(Of::Leader, wal::timelines)),
     ("wal_files", Judge::Server(Of::WithData, wal::wal_files)),
     ("prepared_transactions", Judge::Server(Of::Leader, wal::prepared_transactions)),
     ("rewind_rights", Judge::Server(Of::Leader, wal::rewind_rights)),

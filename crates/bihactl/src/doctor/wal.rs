@@ -90,6 +90,25 @@ fn judge_foreign_slot(judged: &mut Judged, slot: &Slot) {
     }
 }
 
+/// pg_receivewal fetches only the newest history file, and a restore to the latest timeline ends at the first one that is missing.
+pub(super) fn timelines(subject: &Subject<'_>) -> Answer<Judged> {
+    let left_out = *subject.facts.timelines_left_out.as_ref()?;
+    let value = format!("{left_out} timeline numbers were left out in the last 7 days");
+    let mut judged = Judged::seen(value.clone());
+    let streams_wal = |slot: &Slot| !slot.logical && NodeId::from_server_name(&slot.name).is_none();
+    if left_out > 0 && subject.facts.slots.as_ref()?.iter().any(streams_wal) {
+        judged.warn(
+            value,
+            format!(
+                "A backup server that streams WAL restores older backups only up to there, unless it is given the timeline's number: \
+                 barman restore --target-tli {}. bihactl finds that by itself. Take a new base backup, if you have none since.",
+                subject.cluster.view.term
+            ),
+        );
+    }
+    Ok(judged)
+}
+
 pub(super) fn logical_slots(subject: &Subject<'_>) -> Answer<Judged> {
     let version = subject.facts.versions.as_ref()?.number;
     let others = subject.cluster.with_data().filter(|(node, _)| node.id != subject.node.id);

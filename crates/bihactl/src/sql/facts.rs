@@ -48,6 +48,8 @@ pub struct ServerFacts {
     pub archive_failure: Answer<Option<String>>,
     /// How archive_command fails for a file that it has archived; `None` if it succeeds.
     pub archive_refusal: Answer<Option<String>>,
+    /// How many timeline numbers elections have left out in the last week.
+    pub timelines_left_out: Answer<i64>,
     /// When `bihactl verify-wal` was last run there, and its result; `None` if it never was.
     pub wal_check: Answer<Option<(String, String)>>,
     /// Prepared transactions with their age in seconds.
@@ -178,6 +180,7 @@ impl ServerFacts {
             slots: slots(client),
             archive_failure: one(client, ARCHIVE_FAILURE, |row| row.try_get(0)),
             archive_refusal: one(client, ARCHIVE_REFUSAL, |row| row.try_get(0)),
+            timelines_left_out: one(client, TIMELINES_LEFT_OUT, |row| row.try_get(0)),
             wal_check: last_wal_check(client),
             prepared: rows(client, PREPARED, |row| Ok((row.try_get(0)?, row.try_get(1)?))),
             missing_rights: missing_rights(client),
@@ -188,6 +191,10 @@ impl ServerFacts {
 const LOSSES: &str = "SELECT lost_id, takes_writes, result FROM biha.resilience() ORDER BY lost_id";
 const TROUBLE: &str =
     "SELECT type, coalesce(message, ''), coalesce(what_to_do, '') FROM biha.error_details()";
+/// The history file of a number that was left out is shorter than any that PostgreSQL writes (`src/wal/history.rs`).
+const TIMELINES_LEFT_OUT: &str = "\
+SELECT count(*) FROM pg_ls_waldir()
+WHERE name LIKE '%.history' AND size <= 30 AND modification > now() - interval '7 days'";
 const CLOCK: &str = "SELECT extract(epoch FROM clock_timestamp())::float8";
 const VERSIONS: &str = "\
 SELECT current_setting('server_version_num')::int, split_part(current_setting('server_version'), ' ', 1),

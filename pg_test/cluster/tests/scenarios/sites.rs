@@ -121,6 +121,9 @@ fn the_leaders_own_site_comes_first() {
         first.wait_value("WAL to be kept for the other one only", slots, "biha_node_2", LONG_ENOUGH)?;
         let (_, text) = bihactl(cluster, first, "status", &[])?;
         ensure!(text.contains("node 2 was given up") && !text.contains("node 3"), "{text}");
+        first.query("SELECT pg_create_physical_replication_slot('barman')")?;
+        let (_, text) = bihactl(cluster, first, "doctor", &[])?;
+        ensure!(text.contains("timeline numbers were left out") && text.contains("--target-tli"), "{text}");
         Ok(())
     });
 }
