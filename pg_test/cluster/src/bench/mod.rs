@@ -2,6 +2,7 @@
 
 pub mod entry_points;
 pub mod faults;
+pub mod sites;
 pub mod steady;
 
 use std::fmt::Write as _;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use biha_cluster_tests::bench::steady::Throughput;
-use biha_cluster_tests::bench::{Figure, Target, entry_points, faults, repeat, steady, table};
+use biha_cluster_tests::bench::{Figure, Target, entry_points, faults, repeat, sites, steady, table};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::oracle::Load;
@@ -72,6 +72,13 @@ fn plan() -> Vec<(Builder, Vec<Repeated>)> {
         ),
         (namespaces(), vec![repeated("silent loss, 200 ms × 10", 2400.0, silent_loss)]),
         (namespaces().heartbeat(50, 8), vec![repeated("silent loss, 50 ms × 8", 700.0, silent_loss)]),
+        (
+            namespaces().nodes(4),
+            vec![
+                repeated("sync_sites 1, commit over a line of 30 ms", 36.0, sites::commit),
+                repeated("sync_sites 1, silent loss of the relay", 2000.0, sites::silent_loss_of_relay),
+            ],
+        ),
         (
             Cluster::builder().sync_standbys(1),
             vec![

@@ -1,0 +1,55 @@
+//! What a copy of each commit at another site costs. Nodes 1 and 2 are at the site that votes, and the others at the second one.
+
+use std::time::Instant;
+
+use anyhow::{Context, Result};
+
+use super::{ms, spread};
+use crate::client::Session;
+use crate::cluster::Cluster;
+use crate::oracle::{Load, Oracle};
+use crate::wait::{LONG_ENOUGH, wait_until};
+
+/// The round trip to the second site, in ms.
+const LINE: u64 = 30;
+const RELAY: u32 = 3;
+
+/// Gives the nodes their sites, unless they have them, and waits for the cascade.
+fn prepare(cluster: &Cluster) -> Result<()> {
+    for node in cluster.nodes() {
+        node.set("biha.site", if node.id < RELAY { "north" } else { "south" })?;
+    }
+    let settings = "SELECT biha.set_sync_sites(1), biha.set_voting_site('north')";
+    wait_until("the sites to be known", LONG_ENOUGH, || cluster.leader()?.biha(settings))?;
+    let standbys = "SELECT count(*) FROM pg_stat_replication";
+    cluster.node(RELAY).wait_value("a cascade", standbys, "1", LONG_ENOUGH)
+}
+
+/// How long a commit takes over the line, in ms: the median of a hundred.
+pub fn commit(cluster: &Cluster) -> Result<f64> {
+    prepare(cluster)?;
+    cluster.network()?.put_far(RELAY, LINE)?;
+    let session = Session::open(&cluster.leader()?.address, "postgres", LONG_ENOUGH)?;
+    session.query("CREATE TABLE IF NOT EXISTS far (n int)")?;
+    let insert = |_| {
+        let begun = Instant::now();
+        session.query("INSERT INTO far VALUES (1)").map(|_| ms(begun.elapsed()))
+    };
+    let times = (0..100).map(insert).collect::<Result<Vec<f64>>>()?;
+    cluster.heal()?;
+    Ok(spread(&times).context("no commit")?.median)
+}
+
+/// How long writes pause when the relay is gone without a word.
+pub fn silent_loss_of_relay(cluster: &Cluster) -> Result<f64> {
+    prepare(cluster)?;
+    let oracle = Oracle::start(cluster, Load::measured())?;
+    oracle.wait_acks(100, LONG_ENOUGH)?;
+    let lost = Instant::now();
+    cluster.silence(RELAY)?;
+    oracle.wait_acks(100, LONG_ENOUGH)?;
+    let outage = oracle.stop()?.outage(lost);
+    cluster.heal()?;
+    cluster.wait_caught_up(LONG_ENOUGH)?;
+    Ok(ms(outage))
+}
