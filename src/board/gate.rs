@@ -28,7 +28,7 @@ pub struct CommitGate {
     /// Standbys that must have flushed a commit before it is acknowledged; 0 if commits are asynchronous, or if
     /// PostgreSQL alone sees to that.
     pub sync_standbys: AtomicU32,
-    /// Commits wait for copies at other sites. [`super::site_rule`] says for which.
+    /// Commits wait for copies at other sites. [`super::site_rule()`] says for which.
     pub awaits_sites: AtomicBool,
     /// This follower has rows that the cluster has discarded, and refuses readers until it is rewound.
     pub awaits_rewind: AtomicBool,

@@ -30,8 +30,8 @@ fn force_quorum(nodes: Option<pgrx::Array<i32>>, reason: Option<&str>) -> bool {
         .collect();
     let done = submit(&Command::ForceQuorum(nodes, reason.to_owned()));
     warning!(
-        "commits that only node {} had are lost. Make sure that none of them starts again with its old data: together \
-         they could elect a second leader",
+        "commits that only node {} had are lost. Keep them down, or away from clients, until they can reach this \
+         node: together they could elect a second leader",
         lost.join(", ")
     );
     done

@@ -149,7 +149,10 @@ impl Node {
             return Err(invalid("a member needs a number above 0, a host and two ports", ""));
         }
         let mut config = self.config.clone();
-        config.given_up.remove(&id);
+        // A node that was given up cannot come back once another one has its number or its address.
+        if config.given_up.remove(&id).is_none() {
+            config.given_up.retain(|_, node| !same_address(node, &member));
+        }
         if config.members.len() + config.given_up.len() >= MAX_MEMBERS {
             return Err(invalid(
                 format!("a cluster has at most {MAX_MEMBERS} members"),

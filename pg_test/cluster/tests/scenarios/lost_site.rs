@@ -76,7 +76,9 @@ fn a_lost_site_comes_back_by_itself() {
         expect("WARNING:  commits that only node * had are lost", "the command says so"),
         expect("WARNING:  node error NODE_REMOVED", "north is told"),
     ]);
-    let builder = Cluster::builder().nodes(4).network(Network::Namespaces);
+    // The rate lets the first rewind last until the other node needs one, too.
+    let builder =
+        Cluster::builder().nodes(4).network(Network::Namespaces).setting("biha.rewind_max_rate", "8MB");
     run(test_name!(), builder, &expected, |cluster, figures| {
         let [first, second, third, fourth] = cluster.nodes() else { bail!("not four nodes") };
         let (north, south) = ([first, second], [third, fourth]);
