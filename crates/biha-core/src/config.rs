@@ -174,6 +174,13 @@ impl ClusterConfig {
         sites
     }
 
+    /// The same for each site but that of this member.
+    pub(crate) fn wal_members_at_other_sites(&self, id: NodeId) -> Vec<Vec<NodeId>> {
+        let mut sites = self.wal_members_by_site();
+        sites.remove(self.site_of(id));
+        sites.into_values().collect()
+    }
+
     /// The highest `sync_sites` that these members could satisfy: the number of their sites, less the leader's.
     pub(crate) fn max_sync_sites(&self, counts: impl Fn(NodeId) -> bool) -> u32 {
         let sites = self.wal_members_by_site().into_values();

@@ -74,10 +74,8 @@ fn plan(
     decodes: bool,
 ) -> BTreeMap<NodeId, NodeId> {
     let votes = |id: &NodeId| config.members[id].is_voter();
-    let mut sites = config.wal_members_by_site();
-    sites.remove(config.site_of(leader));
     let mut sources = BTreeMap::new();
-    for mut members in sites.into_values() {
+    for mut members in config.wal_members_at_other_sites(leader) {
         members.retain(|id| receiving.contains_key(id) && config.members[id].mode == Mode::Regular);
         let most = members.iter().map(|id| receiving[id].0).max().unwrap_or(0);
         let able = members.iter().copied().filter(|id| most - receiving[id].0 <= CAUGHT_UP);

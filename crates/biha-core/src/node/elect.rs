@@ -7,6 +7,7 @@ use crate::event::Step;
 use crate::message::{Message, Refusal, VoteReply, VoteRequest};
 use crate::{Millis, NodeId, Position, Term};
 
+use super::copy_holders::HolderWait;
 use super::fetch::MissingWal;
 use super::{KnownLeader, Node, Role, Wal};
 
@@ -42,8 +43,8 @@ pub(super) struct Candidate {
     phase: Phase,
     granted: BTreeSet<NodeId>,
     pub(super) answered: BTreeSet<NodeId>,
-    /// When a quorum first agreed, if members of other sites must be heard besides.
-    pub(super) quorum_since: Option<Millis>,
+    /// Set once a quorum has agreed, if members of other sites must be heard besides.
+    pub(super) holder_wait: Option<HolderWait>,
     /// In this round a node has answered that comes first in the ranking, and should stand instead.
     pub(super) outranked: bool,
     /// A voter that cannot lead has more WAL than this node believes to have. What a running receiver reports
@@ -235,7 +236,7 @@ impl Node {
             phase: Phase::PreVote,
             granted: BTreeSet::new(),
             answered: BTreeSet::new(),
-            quorum_since: None,
+            holder_wait: None,
             outranked: false,
             must_read_position: false,
             missing_wal: MissingWal::default(),
@@ -302,6 +303,9 @@ impl Node {
         let has_wal = voter.is_some_and(|m| m.mode != Mode::Referee);
         let electable = voter.is_some_and(Member::is_electable);
         let stands = self.stands_by_itself(from);
+        // A holder of copies that still hears the leader may get more commits after this answer.
+        let may_get_more = matches!(reply.refusal, Some(Refusal::LeaderAlive(_)))
+            && self.holders_of_copies().contains(&from);
         let Role::Candidate(candidate) = &mut self.role else { return };
         if candidate.phase != Phase::PreVote || reply.term != candidate.term {
             return;
@@ -313,7 +317,7 @@ impl Node {
         candidate.must_read_position |= reply.refusal == Some(Refusal::PositionBehind) && !stands;
         // A voter that does not know its position yet does not count as heard: it may turn out to have the
         // most WAL.
-        if reply.position.is_some() || !has_wal {
+        if (reply.position.is_some() || !has_wal) && !may_get_more {
             candidate.answered.insert(from);
         }
         match reply.refusal {

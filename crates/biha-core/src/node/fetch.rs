@@ -16,7 +16,7 @@ pub(super) struct MissingWal {
     holder: Option<(NodeId, Position)>,
     /// When fetching began, and where this node's WAL ended then.
     begun: Option<(Millis, Position)>,
-    /// The last attempt brought no WAL. The next one is not made before this moment.
+    /// The last attempt brought no WAL. The next one is not made before this moment. Otherwise 0.
     not_before: Millis,
 }
 
@@ -26,6 +26,11 @@ impl MissingWal {
         if self.begun.is_none() {
             self.holder = None;
         }
+    }
+
+    /// Has the last attempt brought no WAL?
+    pub(super) fn was_fetched_in_vain(&self) -> bool {
+        self.not_before > 0
     }
 }
 
@@ -41,18 +46,23 @@ impl Candidate {
 impl Node {
     /// Records a member whose WAL ends here, if that is more than this node has and the member does not stand itself.
     pub(super) fn record_wal_holder(&mut self, voter: NodeId, position: Position) {
-        // Where two leaders of one term are possible, they may have written different WAL under the same
-        // timeline number. A vote reply does not tell whose WAL the voter has; only the heartbeats of a
-        // leader do.
-        if self.config.two_leaders_possible() {
-            return;
+        if self.config.members.contains_key(&voter) && !self.stands_by_itself(voter) {
+            self.plan_fetch(voter, position);
         }
-        let stands = !self.config.members.contains_key(&voter) || self.stands_by_itself(voter);
-        let own = self.position();
+    }
+
+    /// Where two leaders of one term are possible, they may have written different WAL under the same timeline number. A vote reply
+    /// does not tell whose WAL the voter has; only the heartbeats of a leader do.
+    pub(super) fn may_fetch(&self) -> bool {
+        !self.config.two_leaders_possible()
+    }
+
+    /// Has this member's WAL fetched, unless this node has as much, or another member more.
+    pub(super) fn plan_fetch(&mut self, from: NodeId, until: Position) {
+        let is_wanted = self.may_fetch() && Some(until) > self.position();
         let Role::Candidate(candidate) = &mut self.role else { return };
-        let fullest = candidate.missing_wal.holder.is_none_or(|(_, known)| known < position);
-        if Some(position) > own && !stands && fullest {
-            candidate.missing_wal.holder = Some((voter, position));
+        if is_wanted && candidate.missing_wal.holder.is_none_or(|(_, known)| known < until) {
+            candidate.missing_wal.holder = Some((from, until));
         }
     }
 
@@ -114,8 +124,8 @@ impl Node {
         let (now, patience) = (self.now, self.election_timeout());
         let Role::Candidate(candidate) = &mut self.role else { return };
         let before = candidate.finish_fetch(now);
-        if before.is_some_and(|before| position <= before) {
-            candidate.missing_wal.not_before = now + patience;
+        if let Some(before) = before {
+            candidate.missing_wal.not_before = if position <= before { now + patience } else { 0 };
         }
         if !candidate.is_in_pre_vote() {
             return;

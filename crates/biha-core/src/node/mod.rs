@@ -19,6 +19,7 @@ mod cascade;
 mod commands;
 mod config_change;
 mod config_checks;
+mod copy_holders;
 mod drive;
 mod elect;
 mod election_order;

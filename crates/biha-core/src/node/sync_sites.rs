@@ -2,9 +2,7 @@
 //!
 //! `synchronous_standby_names` cannot say "so many voters, and a node of another site". So PostgreSQL waits for the voters as always, and
 //! the commit gate waits for the sites. Members without a vote count here.
-//!
-//! A quorum need not include the node that has the copy. So a candidate asks all nodes of the other sites how much WAL they have, unless
-//! k + 1 + nquorum > voters already says that every quorum has every commit.
+//! `copy_holders.rs` has how an election finds the copies.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +12,6 @@ use crate::event::EventKind;
 use crate::message::NodeState;
 use crate::{NodeId, commits_wait_for_sites};
 
-use super::elect::Cause;
 use super::{Node, Role, invalid};
 
 /// The sites for which a commit waits now.
@@ -47,10 +44,10 @@ impl Node {
             leader.is_live(*id, self.now, self.election_timeout())
                 && matches!(state, Some(NodeState::Follower | NodeState::FollowerOffered))
         };
-        let mut sites = self.config.wal_members_by_site();
         // A leader without a site may be at any of them, so it waits for one more.
-        let has_no_site = sites.remove(self.config.site_of(self.hard.node)).is_none();
-        let sites = sites.into_values().map(|members| members.into_iter().filter(follows).collect());
+        let has_no_site = self.config.site_of(self.hard.node).is_empty();
+        let sites = self.config.wal_members_at_other_sites(self.hard.node);
+        let sites = sites.into_iter().map(|members| members.into_iter().filter(follows).collect());
         SiteRule { count: count + u32::from(has_no_site), sites: sites.collect() }
     }
 
@@ -97,54 +94,5 @@ impl Node {
             config.settings.sync_sites_now = new;
             self.start_change(None, config);
         }
-    }
-
-    /// The members that a candidate must hear besides a quorum, because one of them may have the only copy of an acknowledged commit.
-    /// Those that the last leader had missed already are not waited for.
-    pub(super) fn holders_of_copies(&self) -> Vec<NodeId> {
-        let config = &self.config;
-        if config.version.is_forced() && !config.given_up.is_empty() {
-            // The quorums of those that are left say nothing of the lost site's commits.
-            let others = config.wal_members_by_site().into_values().flatten();
-            return others.filter(|id| *id != self.hard.node).collect();
-        }
-        let is_planned = matches!(&self.role, Role::Candidate(c) if matches!(c.cause, Cause::Handover(_)));
-        if config.settings.sync_sites_now == 0
-            || is_planned
-            || config.enforces_sync_commit() && config.quorums_have_commits()
-        {
-            return Vec::new();
-        }
-        let mut sites = config.wal_members_by_site();
-        sites.remove(config.site_of(config.version.leader));
-        let was_there = |id: &NodeId| {
-            let peer = self.peers.get(id);
-            peer.is_some_and(|peer| !matches!(peer.state, NodeState::Unknown | NodeState::NodeError))
-        };
-        sites.into_values().flatten().filter(was_there).collect()
-    }
-
-    /// A quorum would vote. Must the election still wait, because a holder of a copy has not answered, or has more WAL? It waits for one
-    /// election timeout at most. Meanwhile that holder stands itself, or its WAL is fetched.
-    pub(super) fn awaits_holders_of_copies(&mut self) -> bool {
-        let holders = self.holders_of_copies();
-        if holders.is_empty() {
-            return false;
-        }
-        let Role::Candidate(candidate) = &self.role else { return false };
-        let (answered, silent): (Vec<NodeId>, Vec<NodeId>) =
-            holders.into_iter().partition(|id| candidate.answered.contains(id));
-        let fullest = answered.into_iter().filter_map(|id| Some((self.peers.get(&id)?.position?, id))).max();
-        let ahead = fullest.filter(|(position, _)| Some(*position) > self.position());
-        let (now, timeout) = (self.now, self.election_timeout());
-        let Role::Candidate(candidate) = &mut self.role else { return false };
-        if now >= *candidate.quorum_since.get_or_insert(now) + timeout {
-            return false;
-        }
-        if let Some((position, id)) = ahead {
-            candidate.must_read_position = true;
-            self.record_wal_holder(id, position);
-        }
-        ahead.is_some() || !silent.is_empty()
     }
 }

@@ -89,6 +89,72 @@ fn the_leader_is_lost(seed: u64, mutations: &[Mutation]) -> Result<(), String> {
     await_successor(&mut cluster, &[leader])
 }
 
+/// Node 1 leads a cluster whose last node is alone at the other site. Only that one receives the last commits, and node 1 is lost.
+fn lose_leader_ahead_of_its_site(seed: u64, config: &mut ClusterConfig) -> Result<(Cluster, NodeId), String> {
+    let (first, far) = (NodeId(1), NodeId(config.members.len() as u32));
+    let mut cluster = start_synchronous(seed, config, &[]);
+    wait(&mut cluster, "all to follow node 1", |cluster, leader| {
+        leader == first && all_follow(cluster, leader)
+    })?;
+    write(&mut cluster, 500);
+    (2..far.0).for_each(|near| cluster.net.cut_wal(first, NodeId(near)));
+    write(&mut cluster, 100);
+    cluster.kill_postmaster(first);
+    Ok((cluster, far))
+}
+
+#[test]
+fn an_election_waits_for_a_fetch_that_takes_long() {
+    run_all(20, |seed| {
+        let (mut cluster, far) = lose_leader_ahead_of_its_site(seed, &mut layout(3, 1, false))?;
+        for near in [NodeId(2), NodeId(3)] {
+            cluster.order_delay.insert((near, "Fetch"), 20_000);
+            cluster.net.cut_wal(far, near);
+        }
+        cluster.run(10_000);
+        cluster.heal();
+        await_successor(&mut cluster, &[NodeId(1)])
+    });
+}
+
+#[test]
+fn an_election_fetches_from_a_node_that_could_lead_but_does_not_stand() {
+    run_all(20, |seed| {
+        let (mut cluster, far) = lose_leader_ahead_of_its_site(seed, &mut layout(4, 1, true))?;
+        // Its receiver does not stop, so it gets no further than the pre-vote.
+        cluster.order_delay.insert((far, "StopReceiving"), 8000);
+        await_successor(&mut cluster, &[NodeId(1)])
+    });
+}
+
+#[test]
+fn a_quorum_that_was_lost_for_a_while_waits_for_the_other_site_again() {
+    run_all(20, |seed| {
+        let (mut cluster, far) = lose_leader_ahead_of_its_site(seed, &mut layout(3, 1, false))?;
+        cut(&mut cluster, &[far], &[NodeId(2), NodeId(3)]);
+        cluster.run(1000);
+        cut(&mut cluster, &[NodeId(2)], &[NodeId(3)]);
+        cluster.run(10_000);
+        cluster.heal();
+        await_successor(&mut cluster, &[NodeId(1)])
+    });
+}
+
+#[test]
+fn an_election_does_not_wait_for_ever_for_wal_that_does_not_come() {
+    run_all(20, |seed| {
+        let (mut cluster, far) = lose_leader_ahead_of_its_site(seed, &mut layout(3, 1, false))?;
+        cluster.checks.lossless = false;
+        [NodeId(2), NodeId(3)].into_iter().for_each(|near| cluster.net.cut_wal(far, near));
+        cluster.tracing = true;
+        cluster.run(10_000);
+        let is_said = cluster.trace.iter().any(|line| line.contains("WAL of node 4 could not be fetched"));
+        cluster.trace.clear();
+        wait(&mut cluster, "the next leader", |_, leader| leader != NodeId(1))?;
+        is_said.then_some(()).ok_or_else(|| "the history does not tell of the loss".to_owned())
+    });
+}
+
 #[test]
 fn a_referee_lets_either_site_go_on_without_loss() {
     run_all(60, |seed| sites_are_lost_in_turn(seed, &[]));
