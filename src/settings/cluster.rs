@@ -97,6 +97,9 @@ settings_of_the_cluster! {
     c"biha.sync_sites_now" Number |config| config.settings.sync_sites_now,
         c"Shows how many other sites a commit waits for now.",
         c"biha.set_sync_sites() changes it on all nodes. It is lower while sites are missing in relaxed mode, or were given up.";
+    c"biha.sync_sites_behind" Text |config| on_or_off(config.settings.sync_sites_behind),
+        c"Shows whether other sites may lack commits that were acknowledged before commits waited for them.",
+        c"It is on for a while after biha.set_sync_sites(), and after a site has come back.";
     c"biha.lossless" Text |config| config.settings.lossless.name(),
         c"Shows how strictly synchronous commits are guarded.",
         c"biha.set_lossless() changes it on all nodes.";

@@ -183,7 +183,7 @@ impl ClusterConfig {
         let sites = self.max_sync_sites(|id| left.iter().any(|member| member.id == id));
         let lacks_sites = sites < self.settings.sync_sites_now;
         // No more than the leader's site is lost here, and an election asks the other ones for their copies.
-        let has_copies = self.settings.sync_sites_now > 0;
+        let has_copies = self.settings.sync_sites_now > 0 && !self.settings.sync_sites_behind;
         let keeps_all = self.lossless().0 || has_copies;
         let obstacle = if leader.is_none() {
             Some("nobody leads now".to_owned())

@@ -164,6 +164,7 @@ impl From<&Settings> for SettingsV1 {
             voting_site: _,
             sync_sites: _,
             sync_sites_now: _,
+            sync_sites_behind: _,
         } = *settings;
         let full = sync_standbys_lowered_from.and_then(|full| i32::try_from(full).ok()).unwrap_or(0);
         SettingsV1 {
@@ -243,6 +244,7 @@ struct AddedV3 {
     voting_site: String,
     sync_sites: u32,
     sync_sites_now: u32,
+    sync_sites_behind: bool,
     /// Each with its site.
     given_up: BTreeMap<NodeId, (MemberV1, String)>,
 }
@@ -254,6 +256,7 @@ impl From<&ClusterConfig> for AddedV3 {
             voting_site: config.settings.voting_site.clone(),
             sync_sites: config.settings.sync_sites,
             sync_sites_now: config.settings.sync_sites_now,
+            sync_sites_behind: config.settings.sync_sites_behind,
             given_up: config
                 .given_up
                 .iter()
@@ -271,6 +274,7 @@ impl AddedV3 {
         config.settings.voting_site = self.voting_site;
         config.settings.sync_sites = self.sync_sites;
         config.settings.sync_sites_now = self.sync_sites_now;
+        config.settings.sync_sites_behind = self.sync_sites_behind;
         config.given_up = self
             .given_up
             .into_iter()

@@ -36,6 +36,8 @@ pub struct Settings {
     pub sync_sites: u32,
     /// The number that is in force. It is lower while sites are missing in relaxed mode, or were given up.
     pub sync_sites_now: u32,
+    /// That number was raised, and the sites may still lack commits that were acknowledged before.
+    pub sync_sites_behind: bool,
 }
 
 impl Default for Settings {
@@ -54,6 +56,7 @@ impl Default for Settings {
             voting_site: String::new(),
             sync_sites: 0,
             sync_sites_now: 0,
+            sync_sites_behind: false,
         }
     }
 }

@@ -57,6 +57,7 @@ fn sites_alone_need_version_3() {
     config.settings.voting_site.clear();
     config.given_up.clear();
     (config.settings.sync_sites, config.settings.sync_sites_now) = (0, 0);
+    config.settings.sync_sites_behind = false;
     assert_eq!([image[8], with_voting_site[8], encode_config(&config).unwrap()[8]], [3, 3, 2]);
 }
 

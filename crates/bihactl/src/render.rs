@@ -207,6 +207,7 @@ pub fn json(view: &ClusterView) -> Value {
         "sync_standbys_now": view.sync_standbys_now,
         "sync_sites": view.sync_sites,
         "sync_sites_now": view.sync_sites_now,
+        "sync_sites_behind": view.sync_sites_behind,
         "given_up": view.given_up,
         "nodes": nodes,
     })

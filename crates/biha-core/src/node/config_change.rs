@@ -66,6 +66,7 @@ impl Node {
     pub(super) fn start_change(&mut self, origin: Option<Origin>, mut config: ClusterConfig) {
         config.version = self.next_version();
         config.stale_quorums |= self.config.disjoint_quorums();
+        self.note_raised_sync_sites(&mut config);
         // If the new version allows two leaders, a quorum must know beforehand that it may come. Otherwise a
         // later leader could believe that no member uses it.
         let next = (config.disjoint_quorums() && !self.config.two_leaders_possible())

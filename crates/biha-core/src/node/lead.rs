@@ -16,7 +16,7 @@ use super::elect::{Candidacy, Cause};
 use super::forward::Origin;
 use super::handover::OngoingHandover;
 use super::relax::{Admission, FormerCount};
-use super::sync::InheritedWal;
+use super::sync::{FlushBarrier, InheritedWal};
 use super::{Node, Role, prune_timelines, voting_site};
 
 /// So many heartbeat rounds are remembered. An acknowledgement of an older one is ignored.
@@ -57,6 +57,8 @@ pub(super) struct Leader {
     pub change: Option<ConfigChange>,
     pub admission: Option<Admission>,
     pub former_count: Option<FormerCount>,
+    /// What the other sites must have before they are not behind any more.
+    pub sites_barrier: FlushBarrier,
     /// The user whose command ended a configuration that allowed two leaders, and until when that user waits
     /// for every member to know it.
     pub single_leader_waiter: Option<(Origin, Millis)>,
@@ -230,6 +232,7 @@ impl Node {
             change: None,
             admission: None,
             former_count: None,
+            sites_barrier: FlushBarrier::New,
             single_leader_waiter: None,
             inherited_wal: InheritedWal::default(),
             votes: voting_site::Progress::default(),
@@ -253,6 +256,7 @@ impl Node {
         self.settle_admission();
         self.adjust_sync_standbys();
         self.adjust_sync_sites();
+        self.settle_sync_sites();
         self.move_votes();
         self.tick_change();
     }

@@ -152,8 +152,10 @@ impl Node {
         let change = leader.change.as_mut().map(|change| &mut change.barrier);
         let admission = leader.admission.as_mut().map(|admission| &mut admission.barrier);
         let former = leader.former_count.as_mut().map(|former| &mut former.barrier);
-        for barrier in
-            [change, admission, former].into_iter().flatten().filter(|barrier| **barrier == FlushBarrier::New)
+        for barrier in [change, admission, former, Some(&mut leader.sites_barrier)]
+            .into_iter()
+            .flatten()
+            .filter(|barrier| **barrier == FlushBarrier::New)
         {
             *barrier = FlushBarrier::InForce;
         }

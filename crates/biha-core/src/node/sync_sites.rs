@@ -10,8 +10,9 @@ use crate::command::CommandError;
 use crate::config::ClusterConfig;
 use crate::event::EventKind;
 use crate::message::NodeState;
-use crate::{NodeId, commits_wait_for_sites};
+use crate::{NodeId, Position, commits_wait_for_sites};
 
+use super::sync::FlushBarrier;
 use super::{Node, Role, invalid};
 
 /// The sites for which a commit waits now.
@@ -92,6 +93,38 @@ impl Node {
             self.record_event(EventKind::Config, &cause, Vec::new());
             let mut config = self.config.clone();
             config.settings.sync_sites_now = new;
+            self.start_change(None, config);
+        }
+    }
+
+    /// Commits wait for more sites from the moment of a change on. Those that were acknowledged before it get there later.
+    pub(super) fn note_raised_sync_sites(&mut self, new: &mut ClusterConfig) {
+        let count = new.settings.sync_sites_now;
+        new.settings.sync_sites_behind &= count > 0;
+        if count > self.config.settings.sync_sites_now
+            && let Role::Leader(leader) = &mut self.role
+        {
+            new.settings.sync_sites_behind = true;
+            leader.sites_barrier = FlushBarrier::New;
+        }
+    }
+
+    /// Tells all members when the sites have those earlier commits. Only then may anybody say that none is lost with a site.
+    pub(super) fn settle_sync_sites(&mut self) {
+        let end = self.server.position_hint;
+        let Role::Leader(leader) = &mut self.role else { return };
+        if !self.config.settings.sync_sites_behind || !leader.is_free_to_change() {
+            return;
+        }
+        if let (FlushBarrier::InForce, Some(end)) = (leader.sites_barrier, end) {
+            leader.sites_barrier = FlushBarrier::Until(end.lsn);
+        }
+        let FlushBarrier::Until(lsn) = leader.sites_barrier else { return };
+        let needed = Some(Position { timeline: leader.term.0, lsn });
+        if self.site_rule().is_met(|id| self.peers.get(&id).is_some_and(|peer| peer.position >= needed)) {
+            self.record_event(EventKind::Config, "other sites have every acknowledged commit", Vec::new());
+            let mut config = self.config.clone();
+            config.settings.sync_sites_behind = false;
             self.start_change(None, config);
         }
     }

@@ -155,6 +155,38 @@ fn an_election_does_not_wait_for_ever_for_wal_that_does_not_come() {
     });
 }
 
+/// The other site is behind when commits begin to wait for it. The leader may change meanwhile.
+#[test]
+fn no_loss_is_forecast_only_when_the_other_site_has_the_earlier_commits() {
+    run_all(20, |seed| {
+        let (mut rng, far) = (Rng::new(seed), NodeId(4));
+        let mut cluster = start(seed, &layout(3, 1, false), seed % 50);
+        let first = wait(&mut cluster, "all to follow", all_follow)?;
+        (1..far.0).for_each(|near| cluster.net.cut_wal(NodeId(near), far));
+        write(&mut cluster, 100);
+        cluster.step(first, Input::Command(1, Command::Set(vec![Setting::SyncSites(1)])));
+        cluster.run(rng.below(1000));
+        if rng.one_in(2) {
+            cluster.kill_controller(first);
+        }
+        let promises = |cluster: &Cluster| {
+            let Some(node) = &cluster.host(far).controller else { return false };
+            let heard =
+                |member: &MemberView| Heard { id: member.id, state: member.state, position: member.position };
+            let heard: Vec<Heard> = node.view().members.iter().map(heard).collect();
+            node.config().site_losses(&heard)[0].1.text.contains("another site has every acknowledged commit")
+        };
+        if cluster.run_until(cluster.now + 10_000, promises) {
+            return Err("it is forecast while the other site gets no WAL".to_owned());
+        }
+        cluster.heal();
+        wait(&mut cluster, "the forecast", |cluster, _| promises(cluster))?;
+        cluster
+            .lost_commit(far, |_| true)
+            .map_or(Ok(()), |lost| Err(format!("the other site lacks commit {lost}")))
+    });
+}
+
 #[test]
 fn a_referee_lets_either_site_go_on_without_loss() {
     run_all(60, |seed| sites_are_lost_in_turn(seed, &[]));

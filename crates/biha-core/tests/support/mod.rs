@@ -177,6 +177,7 @@ impl Numbers {
         }
         config.settings.voting_site = "south-2".to_owned();
         (config.settings.sync_sites, config.settings.sync_sites_now) = (2, 1);
+        config.settings.sync_sites_behind = true;
         config.given_up.insert(NodeId(4), Member { site: "east".to_owned(), ..self.member() });
         config
     }

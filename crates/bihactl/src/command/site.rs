@@ -165,7 +165,7 @@ pub fn force(login: &Login, site: &str, reason: &str, limit: Duration, dry_run: 
     let Division { stay, lost } = divide(&view, site)?;
     ui::say(&format!("node {} goes on without node {}", numbers(&stay), numbers(&lost)));
     ui::say(&match missing(&mut client, &stay, &lost)? {
-        _ if view.sync_sites_now > 0 && loses_one_site(&view, &lost) && !may_relax(&mut client)? => {
+        _ if view.sync_sites_now > 0 && !view.sync_sites_behind && loses_one_site(&view, &lost) && !may_relax(&mut client)? => {
             "lost: no acknowledged commit, as each one has waited for a copy at another site, unless its session had \
              synchronous_commit off, or somebody has lowered sync_sites since those were last heard"
                 .to_owned()

@@ -79,6 +79,8 @@ pub struct ClusterView {
     pub sync_sites: u32,
     /// How many it is now.
     pub sync_sites_now: u32,
+    /// May those sites lack commits that were acknowledged before commits waited for them?
+    pub sync_sites_behind: bool,
     /// Does every later leader have every acknowledged commit?
     pub lossless: Option<bool>,
     pub lossless_why: String,
@@ -128,7 +130,8 @@ impl ClusterView {
 
     /// Says how many other sites commits wait for, if they are to wait for any.
     pub fn awaited_sites(&self) -> Option<String> {
-        (self.sync_sites > 0).then(|| commits_wait_for_sites(self.sync_sites_now, self.sync_sites))
+        let behind = if self.sync_sites_behind { " (earlier commits are still on their way)" } else { "" };
+        (self.sync_sites > 0).then(|| commits_wait_for_sites(self.sync_sites_now, self.sync_sites) + behind)
     }
 
     /// Is there a leader that takes writes?
@@ -148,7 +151,8 @@ SELECT c.id::int, c.host::text, c.port::int, c.biha_port::int, c.mode::text, c.j
        coalesce(nullif(current_setting('biha.sites', true), '')::json ->> c.id::text, ''),
        current_setting('biha.voting_site', true),
        nullif(current_setting('biha.sync_sites', true), '')::int, nullif(current_setting('biha.sync_sites_now', true), '')::int,
-       ARRAY(SELECT json_object_keys(nullif(current_setting('biha.given_up_nodes', true), '')::json)::int)
+       ARRAY(SELECT json_object_keys(nullif(current_setting('biha.given_up_nodes', true), '')::json)::int),
+       coalesce(current_setting('biha.sync_sites_behind', true), '') = 'on'
 FROM biha.config() c
      LEFT JOIN biha.status_v s ON s.id = c.id
      LEFT JOIN biha.nodes_v n ON n.id = c.id
@@ -234,6 +238,7 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
         let count = |n: usize| row.get::<_, Option<i32>>(n).map_or(0, i32::unsigned_abs);
         (view.sync_sites, view.sync_sites_now) = (count(25), count(26));
         view.given_up = row.get(27);
+        view.sync_sites_behind = row.get(28);
     }
     Ok(view)
 }

@@ -46,6 +46,15 @@ fn wait_online(node: &Node, count: &str) -> Result<()> {
     node.wait_biha_value("the other site to be missed", online, count, LONG_ENOUGH)
 }
 
+/// Waits until all nodes know that so many other sites have every acknowledged commit.
+fn wait_copies(cluster: &Cluster, sites: &str) -> Result<()> {
+    let copies = "SELECT current_setting('biha.sync_sites_now') WHERE current_setting('biha.sync_sites_behind') = 'off'";
+    cluster
+        .nodes()
+        .iter()
+        .try_for_each(|node| node.wait_value("copies at other sites", copies, sites, LONG_ENOUGH))
+}
+
 /// While the other site is missing, a commit waits before anybody sees it, and can be cancelled. A session may ask for less.
 fn expect_commits_to_wait(cluster: &Cluster, leader: &Node) -> Result<()> {
     wait_online(leader, "2")?;
@@ -88,6 +97,7 @@ fn a_lost_site_comes_back_by_itself() {
         let old = cluster.wait_healthy(LONG_ENOUGH)?;
         type_row(cluster, old, "each commit gets a copy at another site")?;
         let oracle = start_writing(cluster)?;
+        wait_copies(cluster, "1")?;
         cut_off(cluster, &north)?;
         expect_commits_to_wait(cluster, old)?;
         north.into_iter().try_for_each(Node::kill_all)?;
