@@ -16,11 +16,34 @@ use crate::pg::wait;
 /// user gets its answer and not this timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// For so long a command is given again while the leader makes another change, and with such pauses.
+const BUSY_LIMIT: Duration = Duration::from_secs(5);
+const BUSY_PAUSE: Duration = Duration::from_millis(10);
+
 /// Submits a command to the controller and waits for the answer. Every failure raises an ERROR.
 pub(super) fn submit(command: &Command) -> bool {
+    answer(when_free(|| ask(command)))
+}
+
+/// Gives a command again while the leader is busy. It makes changes of its own, for example right after one that a user has asked
+/// for, and a script cannot know when. A leader that hands over is not waited for: it would end this session.
+pub(super) fn when_free(mut give: impl FnMut() -> CommandResult) -> CommandResult {
+    let end = Instant::now() + BUSY_LIMIT;
+    loop {
+        let result = give();
+        if result != Err(CommandError::Busy) || Instant::now() >= end || published_status().handover_has_begun
+        {
+            return result;
+        }
+        wait::latch(BUSY_PAUSE);
+        pgrx::check_for_interrupts!();
+    }
+}
+
+fn ask(command: &Command) -> CommandResult {
     let request = submit_only(command);
     let end = Instant::now() + ANSWER_TIMEOUT;
-    let result = PgTryBuilder::new(|| {
+    PgTryBuilder::new(|| {
         loop {
             if let Some(result) = board::mailbox::take_answer(request) {
                 return result;
@@ -38,8 +61,7 @@ pub(super) fn submit(command: &Command) -> bool {
         board::mailbox::withdraw(request);
         cause.rethrow()
     })
-    .execute();
-    answer(result)
+    .execute()
 }
 
 /// Submits a command to the controller.

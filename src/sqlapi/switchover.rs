@@ -7,7 +7,7 @@ use biha_core::{Command, CommandError, CommandResult, NodeId, RequestId};
 use pgrx::pg_sys::panic::CaughtError;
 use pgrx::prelude::*;
 
-use super::command::{answer, submit_only};
+use super::command::{answer, submit_only, when_free};
 use super::dry_run::left_to_replay;
 use super::{error_with_detail, node_id, published_status};
 use crate::board;
@@ -31,6 +31,10 @@ enum Ended {
 #[pg_extern(volatile, parallel_unsafe)]
 fn set_leader(id: Option<i32>) -> bool {
     let target = node_id(id);
+    answer(when_free(|| switch_over(target)))
+}
+
+fn switch_over(target: NodeId) -> CommandResult {
     let request = submit_only(&Command::SetLeader(target));
     // Whatever ends the wait, the switchover is not left to itself.
     let waited = PgTryBuilder::new(|| wait_for_answer(request, target))
@@ -41,7 +45,7 @@ fn set_leader(id: Option<i32>) -> bool {
         })
         .execute();
     match waited {
-        Ok(result) => answer(result),
+        Ok(result) => result,
         Err(ended) => {
             // From now on a command that the controller has not taken yet is not carried out.
             board::mailbox::withdraw(request);

@@ -27,21 +27,9 @@ const LOST_MAX: usize = 100;
 /// all workers and patient clients write during its lease (1.8 s), and again those of half a second.
 const LOST_IN_LEASE_MAX: usize = 260 * 18 / 10 + LOST_MAX;
 
-/// The leader makes one change at a time, also its own, and refuses other commands meanwhile.
-const BUSY: Expected =
-    expect("another change is in progress", "the command is given again, as its hint says");
-
-/// Gives a command again for as long as the leader is busy.
-pub fn when_free<T>(mut command: impl FnMut() -> Result<T>) -> Result<T> {
-    wait_until("the leader to be free", LONG_ENOUGH, || match command() {
-        Err(error) if format!("{error:#}").contains(BUSY.pattern) => Err(error),
-        other => Ok(other),
-    })?
-}
-
 /// Has this node lead, unless it does, and waits until all follow it.
 pub fn make_leader(cluster: &Cluster, id: u32) -> Result<&Node> {
-    when_free(|| cluster.set_leader(cluster.wait_healthy(LONG_ENOUGH)?, id))?;
+    cluster.set_leader(cluster.wait_healthy(LONG_ENOUGH)?, id)?;
     cluster.node(id).wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
     cluster.wait_healthy(LONG_ENOUGH)
 }
@@ -75,7 +63,6 @@ pub const IN_PLACE: Expected =
 pub fn failover_lines() -> Vec<Expected> {
     let mut lines = LEADER_GONE.to_vec();
     lines.extend(FENCED);
-    lines.push(BUSY);
     lines
 }
 

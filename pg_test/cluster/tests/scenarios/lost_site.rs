@@ -9,10 +9,12 @@ use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::process::signal;
 use biha_cluster_tests::provision::{add_command, write_magic};
 use biha_cluster_tests::run::{both_streams, output};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::wait::wait_until;
+use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
 use crate::procedures::type_row;
@@ -195,6 +197,64 @@ fn either_site_goes_on_in_relaxed_mode() {
 fn either_site_goes_on_in_synchronous_mode() {
     let builder = Cluster::builder().nodes(2).referee_with_wal();
     sites_are_lost_in_turn(test_name!(), builder, &["north", "south", "west"], "1");
+}
+
+/// With three sites a commit can wait for both other ones.
+#[test]
+fn a_commit_waits_for_two_other_sites() {
+    run(test_name!(), Cluster::builder(), &expected_lines(), |cluster, _| {
+        let leader = make_leader(cluster, 1)?;
+        place(cluster, &["north", "south", "east"])?;
+        leader.biha("SELECT biha.set_sync_sites(2)")?;
+        wait_copies(cluster, "2")?;
+        let east = leader
+            .value("SELECT pid FROM pg_stat_replication WHERE application_name = 'biha_node_3'")?
+            .parse()?;
+        signal(east, Signal::STOP)?;
+        std::thread::scope(|scope| {
+            let create =
+                || Session::open(&leader.address, "postgres", LONG_ENOUGH)?.query("CREATE TABLE t ()");
+            let commit = scope.spawn(create);
+            let has_it = "SELECT count(*) FROM pg_class WHERE relname = 't'";
+            cluster.node(2).wait_value("south to have the commit", has_it, "1", LONG_ENOUGH)?;
+            let waits = "SELECT count(*) FROM pg_stat_activity WHERE query = 'CREATE TABLE t ()' AND state = 'active'";
+            let waited = leader.value(waits)? == "1" && !commit.is_finished();
+            signal(east, Signal::CONT)?;
+            commit.join().ok().context("the client has panicked")??;
+            ensure!(waited, "it was acknowledged without east");
+            Ok(())
+        })
+    });
+}
+
+/// Only the site without votes has the last commits when the leader dies.
+#[test]
+fn an_election_fetches_commits_from_a_site_without_votes() {
+    run(test_name!(), Cluster::builder().nodes(4), &expected_lines(), |cluster, figures| {
+        let old = make_leader(cluster, 1)?;
+        place(cluster, &["north", "north", "north", "south"])?;
+        // After each of the first two the leader makes changes of its own. The election timeout is too long for a busy machine to miss.
+        old.biha(
+            "SELECT biha.set_voting_site('north'), biha.set_sync_sites(1), biha.set_heartbeat_max_lost(300)",
+        )?;
+        wait_votes(cluster, "1 2 3")?;
+        wait_copies(cluster, "1")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        let near =
+            "SELECT pid FROM pg_stat_replication WHERE application_name IN ('biha_node_2', 'biha_node_3')";
+        for sender in old.query(near)?.concat() {
+            signal(sender.context("a WAL sender")?.parse()?, Signal::STOP)?;
+        }
+        old.query("CREATE TABLE only_south AS SELECT generate_series(1, 100000) AS n")?;
+        let killed = Instant::now();
+        old.kill_postmaster()?;
+        let next = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        figures.time("writes after", killed.elapsed());
+        ensure!(next.value("SELECT count(*) FROM only_south")? == "100000", "rows are lost");
+        let fetched =
+            "SELECT count(*) FROM biha.history() WHERE event = 'FAILOVER' AND steps::text LIKE '%fetch%'";
+        next.wait_biha_value("the fetch in the history", fetched, "1", LONG_ENOUGH)
+    });
 }
 
 /// The second node of a new site copies the first one, though another follower has a lower number.

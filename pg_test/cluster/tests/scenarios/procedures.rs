@@ -12,7 +12,7 @@ use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::run::{both_streams, output};
 use biha_cluster_tests::scenario::{judge, run};
 
-use crate::common::{LONG_ENOUGH, failover_lines, make_leader, when_free};
+use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
 
 const PAGE: &str = include_str!("../../../../docs/procedures.md");
 
@@ -59,13 +59,11 @@ pub fn type_row(cluster: &Cluster, node: &Node, what: &str) -> Result<String> {
             shell
                 .args(["-c", &format!("exec \"$0\" {arguments} -D \"$1\"")])
                 .args([&cluster.bihactl, &node.data]);
-            printed.push(when_free(|| {
-                let done = output(&mut shell)?;
-                ensure!(done.status.success(), "{code}: {}", both_streams(&done));
-                Ok(both_streams(&done))
-            })?);
+            let done = output(&mut shell)?;
+            ensure!(done.status.success(), "{code}: {}", both_streams(&done));
+            printed.push(both_streams(&done));
         } else if code.starts_with("SELECT ") {
-            printed.push(format!("{:?}", when_free(|| node.biha(code)).context(code)?));
+            printed.push(format!("{:?}", node.biha(code).context(code)?));
         }
     }
     ensure!(!printed.is_empty(), "row \"{what}\" has nothing to type");
