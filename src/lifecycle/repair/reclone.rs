@@ -14,7 +14,7 @@ use biha_core::{Position, RepairFailure, Timeline, TimelineEntry};
 
 use super::disk_error::disk_error;
 use super::keep_lost_wal::{self, Kept};
-use super::source_server::{Facts, Failure, Source, Version};
+use super::source_server::{CopySlot, Facts, Failure, Source, Version};
 use super::{disk_space, result, source_follower};
 use crate::files::{disk_usage, remove, remove_contents, state_files};
 use crate::lifecycle::data_directory::{DataDirectory, Stage, version_0_1, wal_and_tablespaces};
@@ -115,8 +115,8 @@ fn copy(data: &DataDirectory, old: OldDatabase, source: &Source<'_>) -> Result<O
     let tablespaces: Vec<(PathBuf, PathBuf)> = tablespaces.collect();
     fail_if_stopped()?;
     let new = data.at(Stage::Copying);
-    let make_copy = |source: &Source<'_>| {
-        source.copy(&new, Some(&wal), &tablespaces)?;
+    let make_copy = |source: &Source<'_>, slot| {
+        source.copy(slot, &new, Some(&wal), &tablespaces)?;
         fail_if_stopped()?;
         Ok(check_complete(&new, &leader)?)
     };
@@ -124,7 +124,7 @@ fn copy(data: &DataDirectory, old: OldDatabase, source: &Source<'_>) -> Result<O
         Some(timeline) => timeline,
         None => {
             log(&format!("copying the leader to \"{}\"", new.display()), None);
-            make_copy(source)?
+            make_copy(source, CopySlot::Own)?
         }
     };
     let kept = match old {
@@ -141,13 +141,12 @@ fn copy(data: &DataDirectory, old: OldDatabase, source: &Source<'_>) -> Result<O
 fn copy_follower(
     data: &DataDirectory,
     leader: &Source<'_>,
-    make_copy: impl Fn(&Source<'_>) -> Result<Timeline, Failure>,
+    make_copy: impl Fn(&Source<'_>, CopySlot) -> Result<Timeline, Failure>,
 ) -> Result<Option<Timeline>, Failure> {
     let Some(follower) = source_follower::find(leader)? else { return Ok(None) };
     let id = follower.id;
     log(&format!("copying node {id}, a follower, to \"{}\"", data.at(Stage::Copying).display()), None);
-    let source = Source { conninfo: &follower.conninfo };
-    match source.prepare_slot().and_then(|()| make_copy(&source)) {
+    match make_copy(&Source { conninfo: &follower.conninfo }, CopySlot::Temporary) {
         Ok(timeline) => return Ok(Some(timeline)),
         Err(Failure::Failed(why)) => log(&format!("node {id} could not be copied: {}", why.text), None),
         Err(why) => return Err(why),

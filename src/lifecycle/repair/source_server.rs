@@ -173,6 +173,16 @@ fn unreadable(files: &str) -> RepairFailure {
     RepairFailure { text, transient: false }
 }
 
+/// The replication slot through which a copy gets its WAL.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum CopySlot {
+    /// This node's. On the leader it goes on keeping the WAL that comes after the copy.
+    Own,
+    /// One that pg_basebackup makes for itself. On a follower this node's slot may be so far behind that it is lost with the copy's own
+    /// restartpoint, and dropped.
+    Temporary,
+}
+
 /// The server of the leader, or of a follower that is copied in its place.
 pub struct Source<'a> {
     /// Connection string of keywords and values.
@@ -256,13 +266,17 @@ impl Source<'_> {
     /// yet.
     pub fn copy(
         &self,
+        slot: CopySlot,
         to: &Path,
         wal: Option<&Path>,
         tablespaces: &[(PathBuf, PathBuf)],
     ) -> Result<(), Failure> {
         let mut command = postmaster::program("pg_basebackup");
         command.arg("-D").arg(to).arg("-d").arg(self.conninfo());
-        command.args(["-X", "stream", "-S", &own_slot(), "-c", "fast", "--no-sync", "-w", "-v"]);
+        command.args(["-X", "stream", "-c", "fast", "--no-sync", "-w", "-v"]);
+        if slot == CopySlot::Own {
+            command.args(["-S", &own_slot()]);
+        }
         if let Some(rate) = guc::reclone_max_rate() {
             command.arg(format!("--max-rate={rate}"));
         }

@@ -224,26 +224,27 @@ fn copy(args: &Add, dir: &DataDir, cluster: &JoinedCluster, id: u32) -> Result<C
         host: node.host.clone(),
         port: node.port,
         named: args.from.is_some(),
-        args: backup_args(&dir.path, &login.at(&node.host, node.port), id, more.clone()),
+        args: backup_args(&dir.path, &login.at(&node.host, node.port), None, more.clone()),
     });
-    Ok(CopyOf { follower, leader: backup_args(&dir.path, login, id, more) })
+    Ok(CopyOf { follower, leader: backup_args(&dir.path, login, Some(NodeId(id)), more) })
 }
 
 /// Keeps a firewall from forgetting the connection while it is idle, and notices a dead one.
 const KEEPALIVES: &str = "keepalives_idle=30 keepalives_interval=10 keepalives_count=6";
 
-/// Arguments of pg_basebackup. It gets the password in its environment. Every member has a slot for each other one.
-fn backup_args(pgdata: &Path, server: &Login, id: u32, more: Vec<String>) -> Vec<String> {
+/// Arguments of pg_basebackup. It gets the password in its environment. It uses the slot of this node, or else a temporary one: on a
+/// follower the node's slot may be lost with the copy's own restartpoint.
+fn backup_args(pgdata: &Path, server: &Login, slot_of: Option<NodeId>, more: Vec<String>) -> Vec<String> {
     let (host, port) = server.hosts.first().cloned().unwrap_or_default();
     let conninfo = format!(
         "host={} port={port} user={} application_name=bihactl {KEEPALIVES}",
         quote_conninfo_value(&host),
         server.user
     );
-    let slot = NodeId(id).server_name();
+    let slot = slot_of.into_iter().flat_map(|id| ["-S".to_owned(), id.server_name()]);
     let pgdata = pgdata.display().to_string();
-    let args = ["-D", &pgdata, "-d", &conninfo, "-X", "stream", "-S", &slot, "-c", "fast", "-P", "-w"];
-    args.iter().map(|arg| (*arg).to_owned()).chain(more).collect()
+    let args = ["-D", &pgdata, "-d", &conninfo, "-X", "stream", "-c", "fast", "-P", "-w"];
+    args.iter().map(|arg| (*arg).to_owned()).chain(slot).chain(more).collect()
 }
 
 /// Checks that the number and the address of the node are free in the cluster.
@@ -383,7 +384,7 @@ mod tests {
     fn the_backup_uses_the_nodes_slot() {
         let leader =
             Login { hosts: vec![("a'b".into(), 1)], user: "u".into(), dbname: "d".into(), password: None };
-        let args = backup_args(Path::new("/d"), &leader, 4, vec!["-r".into(), "1M".into()]);
+        let args = backup_args(Path::new("/d"), &leader, Some(NodeId(4)), vec!["-r".into(), "1M".into()]);
         let text = args.join(" ");
         assert!(text.contains("-S biha_node_4") && text.contains("-X stream"), "{text}");
         assert!(text.contains("host='a\\'b' port=1") && text.ends_with("-r 1M"), "{text}");

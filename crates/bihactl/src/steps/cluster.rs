@@ -208,7 +208,7 @@ impl Work {
         run(&mut command, Show::All).map(drop)
     }
 
-    /// Waits until the follower has made the new node's slot, and has replayed what the leader had written when that made its own.
+    /// Waits until the follower has replayed what the leader had written when that made the new node's slot.
     /// The leader keeps the WAL only from there on, so an older copy could not follow it.
     fn await_follower(&self, follower: &Follower) -> Result<()> {
         let end =
@@ -217,16 +217,14 @@ impl Work {
         let login = self.leader()?.login.at(&follower.host, follower.port);
         let mut client = login.connect_within(FOLLOWER_PATIENCE)?;
         client.set_limit(FOLLOWER_PATIENCE)?;
-        let query = "SELECT pg_last_wal_replay_lsn() >= $1::text::pg_lsn, \
-                     EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $2) WHERE pg_is_in_recovery()";
+        let query = "SELECT pg_last_wal_replay_lsn() >= $1::text::pg_lsn WHERE pg_is_in_recovery()";
         let start = Instant::now();
         loop {
-            let row = client.query_opt(query, &[&end, &self.slot()]).map_err(|e| refused(describe(&e)))?;
+            let row = client.query_opt(query, &[&end]).map_err(|e| refused(describe(&e)))?;
             let row = row.context("it does not follow any more")?;
-            match (row.get(0), row.get(1)) {
-                (Some(true), true) => return Ok(()),
+            match row.get(0) {
+                Some(true) => return Ok(()),
                 _ if start.elapsed() < FOLLOWER_PATIENCE => interrupt::pause(POLL)?,
-                (Some(true), false) => bail!("it has not made slot {}", self.slot()),
                 _ => bail!("it has not replayed the WAL up to {end}"),
             }
         }

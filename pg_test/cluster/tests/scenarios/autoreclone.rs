@@ -140,6 +140,36 @@ fn a_node_whose_wal_is_removed_copies_the_leader() {
     });
 }
 
+/// A follower drops the slot of a node that is far behind, and makes it anew a moment later. The copy needs its WAL just then.
+#[test]
+fn a_follower_is_copied_while_it_has_no_slot_for_the_node() {
+    let builder = builder("on").setting("biha.watchdog_timeout", "0");
+    run(test_name!(), builder, &lines(), |cluster, _| {
+        let away = left_behind(cluster)?;
+        let leader = cluster.leader()?.id;
+        let follower =
+            cluster.others(leader).into_iter().find(|node| node.id != away.id).context("a follower")?;
+        let checkpointer = wait_process(follower, "checkpointer", LONG_ENOUGH)?.pid;
+        signal(checkpointer, Signal::STOP)?;
+        let (old, mark) = (inode(away)?, away.log_mark());
+        away.start()?;
+        let waits =
+            "SELECT count(*) FROM pg_stat_progress_basebackup WHERE phase LIKE 'waiting for checkpoint%'";
+        follower.wait_value("the copy to begin", waits, "1", LONG_ENOUGH)?;
+        let agent = wait_process(follower, "biha agent", LONG_ENOUGH)?.pid;
+        signal(agent, Signal::STOP)?;
+        follower.query(&format!(
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = 'biha_node_{}'",
+            away.id
+        ))?;
+        signal(checkpointer, Signal::CONT)?;
+        wait_for("the new data", LONG_ENOUGH, || inode(away).is_ok_and(|new| new != old))?;
+        signal(agent, Signal::CONT)?;
+        ensure!(!away.log_since(mark)?.contains("copying the leader to"), "the leader was copied");
+        expect_healed(cluster, away)
+    });
+}
+
 /// Without `biha.autoreclone` the node keeps its old data until `biha.reclone()` is called.
 #[test]
 fn without_autoreclone_a_node_waits_for_the_operator() {
