@@ -237,7 +237,7 @@ fn a_consumer_misses_nothing_over_changes_of_leader() {
         one.query("COMMIT")?;
         let begins_later = |node: &Node| {
             let sql =
-                format!("SELECT restart_lsn > '{from}' FROM pg_replication_slots WHERE slot_name = 'cdc'");
+                format!("SELECT restart_lsn >= '{from}' FROM pg_replication_slots WHERE slot_name = 'cdc'");
             ensure!(node.value(&sql)? == "t", "node {} has an older one", node.id);
             Ok(())
         };
