@@ -2,8 +2,9 @@
 //! more they could not go on there: PostgreSQL refuses to stream from a position that is not in its history.
 
 use std::cell::Cell;
+use std::sync::atomic::Ordering;
 
-use biha_core::Lsn;
+use biha_core::{Lsn, NodeId};
 use once_cell::sync::OnceCell;
 use pgrx::warning;
 
@@ -63,14 +64,21 @@ fn may_have(begin: Lsn, end: Lsn) -> bool {
     safe >= end && (boundary <= begin || holds_boundary(boundary, safe, segment))
 }
 
-/// Up to where enough followers have the WAL on disk; `None` if none is needed.
+/// Up to where enough followers have the WAL on disk; `None` if none is needed. If commits wait for other sites, so do consumers: the
+/// next leader may be there.
 fn on_followers() -> Option<Lsn> {
     let awaited = board::awaited();
-    let index = awaited.count.checked_sub(1)?;
+    let sites = board::gate().awaits_sites.load(Ordering::SeqCst).then(board::site_rule).flatten();
+    if awaited.count == 0 && sites.is_none() {
+        return None;
+    }
     let members = walsender::flushed_by_members();
-    let mut flushed: Vec<Lsn> = awaited.followers.iter().filter_map(|id| members.get(id).copied()).collect();
-    flushed.sort_unstable_by(|a, b| b.cmp(a));
-    Some(flushed.get(index).copied().unwrap_or(Lsn(0)))
+    let is_safe = |end: &Lsn| {
+        let has = |id: NodeId| members.get(&id).is_some_and(|flushed| flushed >= end);
+        awaited.followers.iter().filter(|id| has(**id)).count() >= awaited.count
+            && sites.as_ref().is_none_or(|sites| sites.is_met(has))
+    };
+    Some(members.values().copied().filter(is_safe).max().unwrap_or(Lsn(0)))
 }
 
 /// With this WAL a consumer completes a segment, and asks for the next one from then on. A new leader's timeline begins at the

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::{Builder, Cluster};
+use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::process::signal;
 use biha_cluster_tests::run::make_directory;
@@ -16,7 +17,8 @@ use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
+use crate::sites::{give_up_north, place};
 
 /// Where the consumer's slot begins.
 const RESTART: &str = "SELECT coalesce(restart_lsn, '0/0') FROM pg_replication_slots WHERE slot_name = 'w'";
@@ -185,6 +187,31 @@ fn a_backup_server_has_no_wal_that_the_next_leader_lacks() {
         first.kill_all()?;
         let second = cluster.wait_leader_other_than(first.id, LONG_ENOUGH)?;
         wait_received(cluster, fill(second, 1)?)
+    });
+}
+
+/// The same where commits wait for another site: only the leader's own site gets WAL for a while, and is then given up.
+#[test]
+fn a_backup_server_has_no_wal_that_the_other_site_lacks() {
+    let mut expected = failover_lines();
+    expected.push(expect("WARNING:  commits that only node * had are lost", "the command says so"));
+    run(test_name!(), builder(), &expected, |cluster, _| {
+        let first = make_leader(cluster, 1)?;
+        place(cluster, &["north", "north", "south"])?;
+        first.biha("SELECT biha.set_sync_sites(1)")?;
+        first.value("SELECT pg_create_physical_replication_slot('w', true)")?;
+        let _consumer = receive(cluster)?;
+        wait_received(cluster, fill(first, 1)?)?;
+        first.query("SELECT pg_logical_emit_message(true, 'biha', 'more')")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        wait_copied(cluster, first)?;
+        let of = |node| format!("FROM pg_stat_replication WHERE application_name = 'biha_node_{node}'");
+        signal(first.value(&format!("SELECT pid {}", of(3)))?.parse()?, Signal::STOP)?;
+        fill(first, 3)?;
+        let has_all = format!("SELECT replay_lsn >= pg_current_wal_flush_lsn() {}", of(2));
+        first.wait_value("north to have all", &has_all, "t", LONG_ENOUGH)?;
+        // One segment more than north had, so that the consumer can have it from south only.
+        wait_received(cluster, fill(give_up_north(cluster)?, 4)?)
     });
 }
 

@@ -50,6 +50,16 @@ pub fn wait_votes(cluster: &Cluster, voters: &str) -> Result<()> {
     cluster.nodes().iter().try_for_each(|node| node.wait_biha_value("the votes", votes, voters, LONG_ENOUGH))
 }
 
+/// Nodes 1 and 2 are lost, and node 3 goes on alone as site south. Returns that one.
+pub fn give_up_north(cluster: &Cluster) -> Result<&Node> {
+    let south = cluster.node(3);
+    cluster.others(south.id).into_iter().try_for_each(Node::kill_all)?;
+    let online = "SELECT count(*) FROM biha.status_v WHERE online";
+    south.wait_biha_value("north to be missed", online, "1", LONG_ENOUGH)?;
+    type_row(cluster, south, "the site with most of the votes is lost")?;
+    Ok(south)
+}
+
 #[test]
 fn the_leaders_own_site_comes_first() {
     let mut expected = failover_lines();
