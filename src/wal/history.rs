@@ -5,14 +5,10 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-pub use biha_core::history_file_name as file_name;
 use biha_core::{Ancestry, HistoryEntry, Lsn, Position, Timeline, ancestry, timeline_of_history_file};
+pub use biha_core::{NOBODY_LED, history_file_name as file_name};
 
 use super::DIR;
-
-/// The content of a placeholder, once a newer timeline is open. Barman refuses an empty file. No timeline has number 0, so
-/// to PostgreSQL this one is nobody's child, as if the file were empty.
-pub const NOBODY_LED: &str = "0\t0/0\tnobody led in this term\n";
 
 /// Path of a timeline's history file.
 pub fn path(timeline: Timeline) -> String {

@@ -4,6 +4,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Lsn, Position, Timeline};
 
+/// The content of the history file of a number that was left out, once a newer timeline is open. Barman refuses an empty file. No timeline
+/// has number 0, so to PostgreSQL this one is nobody's child, as if the file were empty.
+pub const NOBODY_LED: &str = "0\t0/0\tnobody led in this term\n";
+
 /// One entry of a timeline history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HistoryEntry {

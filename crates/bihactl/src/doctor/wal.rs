@@ -101,7 +101,8 @@ pub(super) fn timelines(subject: &Subject<'_>) -> Answer<Judged> {
             value,
             format!(
                 "A backup server that streams WAL restores older backups only up to there, unless it is given the timeline's number: \
-                 barman restore --target-tli {}. bihactl finds that by itself. Take a new base backup, if you have none since.",
+                 barman restore --target-tli {}. bihactl finds that by itself, and Barman with the pre_archive_script of \
+                 \"bihactl config barman\" needs none. Take a new base backup, if you have none since.",
                 subject.cluster.view.term
             ),
         );

@@ -6,11 +6,11 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
-use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::provision::bihactl;
@@ -20,8 +20,9 @@ use biha_cluster_tests::run::{
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 
-use crate::archive::Archive;
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::archive::{Archive, restore};
+use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
+use crate::sites::{give_up_north, place};
 
 /// Restores a backup beside `host` with `bihactl restore`, and gives the rows of table `t`. `options` has the commands of the backup tool.
 fn rows_restored(
@@ -100,9 +101,11 @@ impl Barman {
 
     /// Starts the receiver, as its service does each minute.
     fn receive(&self, leader: &Node) -> Result<()> {
-        self.run("cron")?;
         let active = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'barman' AND active";
-        leader.wait_value("Barman's receiver", active, "1", LONG_ENOUGH)
+        wait_until("Barman's receiver", LONG_ENOUGH, || {
+            self.run("cron")?;
+            leader.wait_value("it to connect", active, "1", Duration::from_secs(10))
+        })
     }
 
     /// Ends the present WAL file, and waits until Barman has it.
@@ -124,22 +127,64 @@ impl Drop for Barman {
     }
 }
 
+fn barman_lines() -> Vec<Expected> {
+    let mut lines = failover_lines();
+    lines.push(expect("replication slot \"barman\"", "Barman asks before its slot is there"));
+    lines
+}
+
+/// Makes a table `t` with one row, and Barman's first backup. Clients write from then on.
+fn first_backup(cluster: &Cluster) -> Result<(Barman, Oracle)> {
+    let program = env::var_os("BARMAN").context("Barman: use make test-backups")?;
+    let barman = Barman::set_up(program.into(), cluster)?;
+    let leader = cluster.leader()?;
+    leader.query("CREATE TABLE t AS SELECT 1 AS id")?;
+    // Barman archives a WAL file only when the next one has begun, for which it waits.
+    let load = Oracle::start(cluster, Load { workers: 1, rate: Some(20), ..Load::default() })?;
+    barman.receive(leader)?;
+    barman.archive(leader)?;
+    leader.query("CHECKPOINT")?;
+    cluster.wait_caught_up(LONG_ENOUGH)?;
+    barman.run("backup --wait --wait-timeout 60 pg")?;
+    Ok((barman, load))
+}
+
+/// The forced change leaves timeline numbers out. Barman goes on, and restores to the latest timeline without bihactl.
+#[test]
+fn barman_restores_over_a_site_that_was_given_up() {
+    let mut expected = barman_lines();
+    expected.extend([
+        expect("WARNING:  commits that only node * had are lost", "the command says so"),
+        expect("WARNING:  terminating connection while its commit waits for another site", "north is lost"),
+    ]);
+    run(test_name!(), Cluster::builder(), &expected, |cluster, figures| {
+        let old = make_leader(cluster, 1)?;
+        place(cluster, &["north", "north", "south"])?;
+        old.biha("SELECT biha.set_sync_sites(1)")?;
+        let (barman, load) = first_backup(cluster)?;
+        old.query("INSERT INTO t VALUES (2)")?;
+        let before = old.timeline()?;
+        let south = give_up_north(cluster)?;
+        south.query("INSERT INTO t VALUES (3)")?;
+        figures.note("timelines", format!("{before} to {}", south.timeline()?));
+        barman.receive(south)?;
+        barman.archive(south)?;
+        load.stop()?;
+        barman.run("archive-wal pg")?;
+        barman.run("show-backup pg first")?;
+        let restored = cluster.directory.join("restored");
+        barman.run(&format!("restore --target-tli latest pg first {}", restored.display()))?;
+        let (rows, _) = restore(south, &restored, &restored.join("barman_wal"))?;
+        ensure!(rows == "3", "{rows} of 3 rows are restored");
+        Ok(())
+    });
+}
+
 #[test]
 fn barman_goes_on_with_the_printed_configuration() {
-    let program = env::var_os("BARMAN").map(PathBuf::from).expect("Barman: use make test-backups");
-    let mut expected = failover_lines();
-    expected.push(expect("replication slot \"barman\"", "Barman asks before its slot is there"));
-    run(test_name!(), Cluster::builder(), &expected, |cluster, figures| {
-        let (begun, barman) = (Instant::now(), Barman::set_up(program, cluster)?);
-        let old = cluster.leader()?;
-        old.query("CREATE TABLE t AS SELECT 1 AS id")?;
-        // Barman archives a WAL file only when the next one has begun, for which it waits.
-        let load = Oracle::start(cluster, Load { workers: 1, rate: Some(20), ..Load::default() })?;
-        barman.receive(old)?;
-        barman.archive(old)?;
-        old.query("CHECKPOINT")?;
-        cluster.wait_caught_up(LONG_ENOUGH)?;
-        barman.run("backup --wait --wait-timeout 60 pg")?;
+    run(test_name!(), Cluster::builder(), &barman_lines(), |cluster, figures| {
+        let (begun, old) = (Instant::now(), cluster.leader()?);
+        let (barman, load) = first_backup(cluster)?;
         figures.time("backup", begun.elapsed());
 
         old.query("INSERT INTO t VALUES (2)")?;

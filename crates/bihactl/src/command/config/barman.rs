@@ -1,5 +1,7 @@
 //! Barman: backups from a follower, WAL from the leader. Nothing changes at a failover.
 
+use biha_core::NOBODY_LED;
+
 use crate::cli::Connect;
 use crate::command::connect;
 use crate::outcome::refused;
@@ -57,20 +59,70 @@ primary_conninfo = {leader}
 streaming_archiver = on
 slot_name = barman
 create_slot = auto
-"
+; An election may leave timeline numbers out, and a restore would end at the first one without a history file. This adds those files.
+pre_archive_script = {}
+",
+        gap_filler().replace('\n', "\n    ")
+    )
+}
+
+/// A script that Barman runs before it archives a file. pg_receivewal fetches only the history file of the timeline that it streams,
+/// whose last line names the parent. The files for the numbers in between are put beside it, and archived with the next ones.
+/// Barman takes no percent sign in a value, not even a doubled one.
+fn gap_filler() -> String {
+    format!(
+        r#"case $BARMAN_SEGMENT in *.history)
+n=$(grep . "$BARMAN_FILE" | tail -n 1 | cut -f 1); here=$(dirname "$BARMAN_FILE"); percent=$(printf '\045')
+while [ "${{n:-0}}" -gt 0 ] && [ $((n += 1)) -lt $((0x$(basename "$BARMAN_SEGMENT" .history))) ]; do
+    name=$(printf "${{percent}}08X.history" $n)
+    [ -e "$here/$name" ] || [ -e "$here/../wals/$name" ] || printf '{}' >"$here/$name"
+done; esac"#,
+        NOBODY_LED.escape_default()
     )
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+    use std::process::Command;
+
     use super::*;
     use crate::render::tests::node;
+
+    #[test]
+    fn the_script_adds_the_history_files_that_are_missing() -> anyhow::Result<()> {
+        let home = tempfile::Builder::new().prefix("with space").tempdir()?;
+        let [streaming, wals] = ["streaming", "wals"].map(|name| home.path().join(name));
+        [&streaming, &wals].into_iter().try_for_each(fs::create_dir)?;
+        let archive = |name: &str, text: &str| -> anyhow::Result<Vec<String>> {
+            fs::write(streaming.join(name), text)?;
+            let mut shell = Command::new("sh");
+            shell.args(["-c", &gap_filler()]);
+            let done = shell.env("BARMAN_SEGMENT", name).env("BARMAN_FILE", streaming.join(name)).output()?;
+            assert!(done.status.success() && done.stderr.is_empty(), "{done:?}");
+            fs::rename(streaming.join(name), wals.join(name))?;
+            let names =
+                fs::read_dir(&streaming)?.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
+            let mut names = names.collect::<anyhow::Result<Vec<String>>>()?;
+            names.sort();
+            Ok(names)
+        };
+        assert_eq!(archive("000000080000000000000003", "WAL")?, [""; 0]);
+        assert_eq!(archive("00000009.history", "8\t0/3000000\tno reason\n")?, [""; 0]);
+        let added = archive("0000000C.history", "1\t0/1000000\tno reason\n\n8\t0/4000000\tno reason\n")?;
+        assert_eq!(added, ["0000000A.history", "0000000B.history"]);
+        assert_eq!(fs::read_to_string(streaming.join(&added[0]))?, NOBODY_LED);
+        assert_eq!(archive(&added[0], NOBODY_LED)?, ["0000000B.history"]);
+        assert_eq!(archive(&added[1], "")?, [""; 0]);
+        Ok(())
+    }
 
     #[test]
     fn every_connection_string_has_all_servers() {
         let (mut one, mut two) = (node(1, "LEADER_RW"), node(2, "FOLLOWER"));
         (one.host, one.port, two.host, two.port) = ("db1".into(), 5432, "192.0.2.2".into(), 5433);
         let text = file(&[&one, &two]);
+        assert!(!text.contains('%'), "Barman would refuse the file");
         let of = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(" = "));
         for name in
             ["conninfo", "streaming_conninfo", "wal_conninfo", "wal_streaming_conninfo", "primary_conninfo"]
