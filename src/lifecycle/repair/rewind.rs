@@ -131,19 +131,19 @@ fn prepare_either<'a>(
 ) -> Result<(&'a str, Prepared), NotBegun> {
     if let Some(Follower { id, conninfo }) = neighbor {
         log(&format!("rewinding against node {id}, which is at this site"), None);
-        match prepare(data, conninfo, false) {
+        match prepare(data, conninfo) {
             Err(NotBegun::Failed(why)) => {
                 log(&format!("rewinding against the leader instead: {}", why.text), None)
             }
             other => return other.map(|prepared| (conninfo.as_str(), prepared)),
         }
     }
-    Ok((leader, prepare(data, leader, true)?))
+    Ok((leader, prepare(data, leader)?))
 }
 
 /// Checks all that would otherwise be noticed too late, and keeps the WAL that the rewind will discard, if
-/// `biha.keep_lost_wal` wants that and it is possible. WAL that even the leader lacks may still come from the archive.
-fn prepare(data: &DataDirectory, source: &str, is_leader: bool) -> Result<Prepared, NotBegun> {
+/// `biha.keep_lost_wal` wants that and it is possible.
+fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     let unless_stopped =
         |why: RepairFailure| if operator_stop_came() { NotBegun::Stopped } else { why.into() };
     check(data, source).map_err(unless_stopped)?;
@@ -158,10 +158,8 @@ fn prepare(data: &DataDirectory, source: &str, is_leader: bool) -> Result<Prepar
     let control = control::read();
     let timeline = control.map_or(fork.timeline, |file| file.timeline);
     let wal = control.and_then(|file| CommonWal::find(fork, checkpoint, &file)).unwrap_or_default();
-    if !is_leader || !has_restore_command(data.path(), &postmaster::config_file()) {
-        let first = if wal.first_copied > 0 { wal.first_copied } else { fork.lsn.0 / xlog::segment_size() };
-        check_wal(source, first).map_err(unless_stopped)?;
-    }
+    let first = if wal.first_copied > 0 { wal.first_copied } else { fork.lsn.0 / xlog::segment_size() };
+    check_wal(source, first).map_err(unless_stopped)?;
     let mut prepared = Prepared { kept: None, wal };
     if keep_lost_wal::is_wanted() {
         prepared.kept = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
@@ -170,7 +168,8 @@ fn prepare(data: &DataDirectory, source: &str, is_leader: bool) -> Result<Prepar
     Ok(prepared)
 }
 
-/// Fails if the source has removed WAL without which the rewound server would never become consistent.
+/// Fails if the source has removed WAL without which the rewound server would never become consistent. An archive is no help:
+/// the server asks none before it follows, and would replay its own discarded WAL meanwhile.
 fn check_wal(source: &str, first: u64) -> Result<(), RepairFailure> {
     if (Source { conninfo: source }).has_segment(first)? {
         return Ok(());

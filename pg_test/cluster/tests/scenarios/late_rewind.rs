@@ -95,29 +95,35 @@ fn a_rewind_needs_no_wal_of_the_leader_from_before_the_fork() {
     });
 }
 
-/// After a rewind it could never become consistent.
+/// After a rewind it could never become consistent, and a `restore_command` changes nothing about that.
 #[test]
 fn a_node_is_copied_if_the_leader_has_no_wal_from_the_fork() {
     let mut expected = left_behind_lines();
     expected.push(expect("WARNING:  *no longer has the WAL from where", "what this is about"));
-    run(test_name!(), keeps_little_wal(), &expected, |cluster, _| {
-        let old = cluster.leader()?;
-        diverge(old, 10)?;
-        old.kill_all()?;
-        let next = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
-        let of_fork = next.value("SELECT pg_walfile_name(pg_current_wal_lsn())")?;
-        let keeps_up =
-            "SELECT count(*) FROM pg_stat_replication WHERE flush_lsn = pg_current_wal_flush_lsn()";
-        wait_until("the leader to remove its first WAL file", LONG_ENOUGH, || {
-            next.query("SELECT pg_switch_wal()")?;
-            next.wait_value("the other node to keep up", keeps_up, "1", LONG_ENOUGH)?;
-            next.query("CHECKPOINT")?;
-            ensure!(!next.data.join("pg_wal").join(&of_fork).exists(), "it is there");
+    run(
+        test_name!(),
+        keeps_little_wal().setting("restore_command", "test %f = %p"),
+        &expected,
+        |cluster, _| {
+            let old = cluster.leader()?;
+            diverge(old, 10)?;
+            old.kill_all()?;
+            let next = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+            let of_fork = next.value("SELECT pg_walfile_name(pg_current_wal_lsn())")?;
+            let keeps_up =
+                "SELECT count(*) FROM pg_stat_replication WHERE flush_lsn = pg_current_wal_flush_lsn()";
+            wait_until("the leader to remove its first WAL file", LONG_ENOUGH, || {
+                next.query("SELECT pg_switch_wal()")?;
+                next.wait_value("the other node to keep up", keeps_up, "1", LONG_ENOUGH)?;
+                next.query("CHECKPOINT")?;
+                ensure!(!next.data.join("pg_wal").join(&of_fork).exists(), "it is there");
+                Ok(())
+            })?;
+            old.start_unawaited()?;
+            cluster.wait_healthy(LONG_ENOUGH)?;
+            ensure!(!old.log_since(0)?.contains("after a rewind the WAL ends"), "it was rewound in vain");
+            ensure!(old.value("SELECT to_regclass('only_here') IS NULL")? == "t", "it has its own table");
             Ok(())
-        })?;
-        old.start_unawaited()?;
-        cluster.wait_healthy(LONG_ENOUGH)?;
-        ensure!(old.value("SELECT to_regclass('only_here') IS NULL")? == "t", "it has its own table");
-        Ok(())
-    });
+        },
+    );
 }
