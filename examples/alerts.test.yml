@@ -145,3 +145,22 @@ tests:
         eval_time: 15m
         exp_samples:
           - { labels: '{alertname="BihaArchiveBehind", instance="db1"}', value: 1 }
+
+  - name: a slot whose consumer is away runs out, and one that keeps up does not
+    interval: 1m
+    input_series:
+      - series: 'biha_slot_budget_bytes{instance="db1", cluster="shop"}'
+        values: "3000x30"
+      - series: 'biha_slot_retained_bytes{instance="db1", cluster="shop", slot="barman"}'
+        values: "0+60x30"
+      - series: 'biha_slot_left_seconds{instance="db1", cluster="shop", slot="barman"}'
+        values: "3000-60x30"
+      - series: 'biha_slot_retained_bytes{instance="db1", cluster="shop", slot="biha_node_2"}'
+        values: "5x30"
+      - series: 'biha_slot_left_seconds{instance="db1", cluster="shop", slot="biha_node_2"}'
+        values: "2995x30"
+    promql_expr_test:
+      - expr: count by (slot) (ALERTS{alertname="BihaSlotRunsOut", alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{slot="barman"}', value: 1 }

@@ -65,6 +65,19 @@ groups:
             Beyond max_slot_wal_keep_size its WAL is removed, and the node that needs it must copy the leader. Bring that
             node back, or drop the slot if nobody uses it.
 
+      - alert: BihaSlotRunsOut
+        # On a busy cluster a slot that keeps up has little time left, too. So it must have kept more and more for a while.
+        expr: >-
+          biha_slot_left_seconds < 3600
+          and predict_linear(biha_slot_retained_bytes[10m], 3600) > on (instance) group_left () biha_slot_budget_bytes
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Slot {{ $labels.slot }} on {{ $labels.instance }} will be lost within an hour."
+          description: >-
+            Its node or backup server is away, or cannot keep up. Bring that back, or raise max_slot_wal_keep_size on every node.
+
       - alert: BihaSlotLost
         expr: biha_slot_lost == 1
         labels:

@@ -155,7 +155,9 @@ CREATE FUNCTION "kept_slots"() RETURNS TABLE (
     "ready" bool,
     "restart_lsn" TEXT,
     "kept_bytes" bigint,
-    "active" bool
+    "active" bool,
+    "budget_bytes" bigint,
+    "seconds_left" bigint
 )
 STRICT VOLATILE PARALLEL SAFE
 LANGUAGE c

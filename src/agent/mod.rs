@@ -41,7 +41,7 @@ use crate::hooks::callbacks::Callbacks;
 use crate::hooks::event_command;
 use crate::pg::{process, recovery, wait, worker, xlog};
 use crate::settings::log_level::AGENT;
-use crate::wal::{report, slots as kept_slots_of_consumers};
+use crate::wal::{rate, report, slots as kept_slots_of_consumers};
 
 /// How often the slots and settings are checked when nothing else happens.
 const MAINTENANCE: Duration = Duration::from_secs(1);
@@ -80,6 +80,7 @@ struct Agent {
     seen: Millis,
     maintained_at: Instant,
     wal: report::Reporter,
+    wal_rate: rate::WalRate,
     disks: disk_probe::DiskProbe,
     held_back: held_back::HeldBack,
     callbacks: Callbacks,
@@ -102,6 +103,7 @@ impl Agent {
             seen: 0,
             maintained_at: Instant::now(),
             wal: report::Reporter::default(),
+            wal_rate: rate::WalRate::default(),
             disks: disk_probe::DiskProbe::start(),
             held_back: held_back::HeldBack::default(),
             callbacks: Callbacks::default(),
@@ -183,6 +185,7 @@ impl Agent {
         }
         // The startup process first has to read the slots from disk.
         if recovery::is_consistent() {
+            self.wal_rate.measure();
             let needed = self.archive.needs(status);
             self.slots.maintain(status, needed);
             let seen = |id| status.members.iter().find(|member| member.id == id).map(|m| (m.online, m.state));

@@ -7,7 +7,7 @@ use biha_io::History;
 use pgrx::prelude::*;
 
 use super::published_status;
-use super::read::{sql_id, state_now};
+use super::read::{bigint, sql_id, state_now};
 use crate::board::{MemberStatus, Status};
 use crate::files::paths;
 
@@ -32,10 +32,6 @@ fn promotion() -> Millis {
     took.unwrap_or(PROMOTION)
 }
 
-fn bytes(bytes: u64) -> i64 {
-    i64::try_from(bytes).unwrap_or(i64::MAX)
-}
-
 #[pg_extern(stable, parallel_safe)]
 #[allow(clippy::type_complexity, reason = "pgrx derives the columns from this type")]
 fn explain_failover() -> TableIterator<
@@ -55,8 +51,8 @@ fn explain_failover() -> TableIterator<
         (
             sql_id(chance.id),
             chance.place.and_then(|place| i32::try_from(place).ok()),
-            chance.behind.map(bytes),
-            forecast.map(bytes),
+            chance.behind.map(bigint),
+            forecast.map(bigint),
             chance.why,
         )
     });
@@ -83,7 +79,7 @@ fn resilience() -> TableIterator<
             loss.text = format!("{}. Without all of site {site}, {}", loss.text, whole.text);
         }
         let leader: Option<NodeId> = loss.leader;
-        (sql_id(lost), loss.writes, leader.map(sql_id), bytes(loss.bytes), loss.text)
+        (sql_id(lost), loss.writes, leader.map(sql_id), bigint(loss.bytes), loss.text)
     });
     TableIterator::new(rows.collect::<Vec<_>>())
 }
@@ -103,7 +99,7 @@ fn site_resilience() -> TableIterator<
     let status = published_status();
     let rows = status.config.site_losses(&heard(&status)).into_iter().map(|(site, loss)| {
         let leader: Option<NodeId> = loss.leader;
-        (site, loss.writes, leader.map(sql_id), bytes(loss.bytes), loss.text)
+        (site, loss.writes, leader.map(sql_id), bigint(loss.bytes), loss.text)
     });
     TableIterator::new(rows.collect::<Vec<_>>())
 }

@@ -3,9 +3,9 @@
 use pgrx::prelude::*;
 
 use super::published_status;
-use super::read::sql_id;
+use super::read::{bigint, sql_id};
 use crate::pg::overview;
-use crate::wal::slots;
+use crate::wal::{rate, slots};
 
 #[pg_extern(volatile, parallel_safe)]
 #[allow(clippy::type_complexity, reason = "pgrx derives the columns from this type")]
@@ -18,15 +18,19 @@ fn kept_slots() -> TableIterator<
         name!(restart_lsn, Option<String>),
         name!(kept_bytes, Option<i64>),
         name!(active, bool),
+        name!(budget_bytes, Option<i64>),
+        name!(seconds_left, Option<i64>),
     ),
 > {
     let status = published_status();
-    let end = overview::look().written.map_or(0, |position| position.lsn.0);
+    let server = overview::look();
+    let end = server.written.map_or(0, |position| position.lsn.0);
     let rows = slots::kept(&status).into_iter().map(|slot| {
-        let kept =
-            slot.restart.map(|restart| i64::try_from(end.saturating_sub(restart.0)).unwrap_or(i64::MAX));
+        let kept = slot.restart.map(|restart| end.saturating_sub(restart.0));
+        let left = kept.and_then(|kept| rate::seconds_left(kept, server.slot_budget, rate::bytes_a_second()));
+        let [kept, budget, left] = [kept, server.slot_budget, left].map(|number| number.map(bigint));
         let restart = slot.restart.map(|restart| restart.to_string());
-        (slot.name, sql_id(status.node), slot.ready, restart, kept, slot.active)
+        (slot.name, sql_id(status.node), slot.ready, restart, kept, slot.active, budget, left)
     });
     TableIterator::new(rows.collect::<Vec<_>>())
 }

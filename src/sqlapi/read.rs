@@ -16,6 +16,11 @@ pub(super) fn sql_id(id: NodeId) -> i32 {
     i32::try_from(id.0).unwrap_or(i32::MAX)
 }
 
+/// A number as SQL's bigint.
+pub(super) fn bigint(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
 fn interval(ms: u64) -> Option<Interval> {
     let us = i64::try_from(ms).ok()?.checked_mul(1000)?;
     Interval::new(0, 0, us).ok()

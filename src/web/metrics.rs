@@ -8,6 +8,7 @@ use biha_core::NodeState;
 
 use super::snapshot::Snapshot;
 use crate::board::counts::{CHANGES, Distribution, KINDS, ROUND_TRIPS, STEP_TIMES, STEPS};
+use crate::wal::rate;
 
 /// The format's name for `Content-Type`.
 pub const TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
@@ -270,9 +271,20 @@ fn replication(page: &mut Page, seen: &Snapshot) {
     );
     let end = server.written.map(|at| at.lsn.0);
     page.family("slot_retained_bytes", "gauge", "WAL that a replication slot of this node keeps.");
-    for slot in &seen.details.slots {
-        if let (Some(end), Some(restart)) = (end, slot.restart) {
-            page.value("slot_retained_bytes", &[("slot", &slot.name)], end.saturating_sub(restart.0));
+    let retained = || {
+        seen.details.slots.iter().filter_map(|slot| Some((&slot.name, end?.saturating_sub(slot.restart?.0))))
+    };
+    for (name, bytes) in retained() {
+        page.value("slot_retained_bytes", &[("slot", name)], bytes);
+    }
+    page.family(
+        "slot_left_seconds",
+        "gauge",
+        "How long until the slot is lost if its consumer does not go on, at the rate of WAL of the last ten minutes.",
+    );
+    for (name, bytes) in retained() {
+        if let Some(seconds) = rate::seconds_left(bytes, server.slot_budget, seen.details.wal_rate) {
+            page.value("slot_left_seconds", &[("slot", name)], seconds);
         }
     }
     page.family("slot_lost", "gauge", "1 if WAL that the slot should have kept was removed.");

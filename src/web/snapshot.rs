@@ -15,6 +15,7 @@ use crate::pg::slots::{self, Slot};
 use crate::pg::{clock, status};
 use crate::settings::guc;
 use crate::wal::archive_status;
+use crate::wal::rate;
 use crate::wal::slots::{Kept, kept};
 
 /// The state of the node and the cluster at one moment.
@@ -47,6 +48,8 @@ pub struct Details {
     pub slots: Vec<Slot>,
     /// Those of backup servers and other consumers that are no members.
     pub kept_slots: Vec<Kept>,
+    /// Bytes of WAL a second, lately.
+    pub wal_rate: u64,
     /// The newest events of all nodes, the oldest first.
     pub events: Vec<EventRecord>,
     /// What was counted since the server's start.
@@ -81,6 +84,7 @@ impl Details {
         Details {
             slots,
             kept_slots,
+            wal_rate: rate::bytes_a_second(),
             events: counts::events(),
             counts: counts::counts(),
             archive: Archive::look(),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::sql::{ClusterView, NodeView};
+use crate::sql::{ClusterView, KeptSlot, NodeView};
 
 /// A number of bytes in a short form.
 pub fn bytes(n: i64) -> String {
@@ -25,6 +25,18 @@ pub fn time(ms: f64) -> String {
         ms if ms < 120_000.0 => format!("{:.1} s", ms / 1000.0),
         ms => format!("{:.0} min", ms / 60_000.0),
     }
+}
+
+/// The end of a sentence about a slot that is lost after so many seconds; empty if that is not known.
+pub fn lost_in(seconds: Option<i64>) -> String {
+    const HOUR: i64 = 3600;
+    let (count, unit) = match seconds {
+        None => return String::new(),
+        Some(seconds) if seconds < 2 * HOUR => (seconds / 60, "min"),
+        Some(seconds) if seconds < 48 * HOUR => (seconds / HOUR, "hours"),
+        Some(seconds) => (seconds / HOUR / 24, "days"),
+    };
+    format!(" and is lost in {count} {unit} at this rate")
 }
 
 /// Host and port; an IPv6 address in brackets, as it is written with a port.
@@ -91,6 +103,7 @@ fn cells(view: &ClusterView, node: &NodeView) -> [String; 10] {
     }
     if leader {
         notes.extend(slots_not_ready(view));
+        notes.extend(node.kept_slots.iter().flatten().filter_map(unused_slot));
     }
     if let Some(files) = view.archive_behind.filter(|files| leader && *files > FEW_FILES) {
         notes.push(format!("archive is {files} files behind"));
@@ -119,6 +132,13 @@ fn slots_not_ready(view: &ClusterView) -> Vec<String> {
     let incomplete =
         names.into_iter().map(|name| (name, ready(name))).filter(|(_, ready)| *ready < data_nodes);
     incomplete.map(|(name, ready)| format!("slot {name}: ready on {ready} of {data_nodes} nodes")).collect()
+}
+
+/// What a slot of the leader keeps while its consumer is away, and for how long that can go on.
+fn unused_slot(slot: &KeptSlot) -> Option<String> {
+    let kept = bytes(slot.kept.filter(|_| !slot.active)?);
+    let budget = slot.budget.map_or(String::new(), |budget| format!(" of {}", bytes(budget)));
+    Some(format!("unused slot {} keeps {kept}{budget}{}", slot.name, lost_in(slot.seconds_left)))
 }
 
 fn summary(view: &ClusterView) -> String {
@@ -187,7 +207,14 @@ pub fn json(view: &ClusterView) -> Value {
                 "can_vote": node.can_vote,
                 "waiting_settings": node.waiting_settings,
                 "kept_slots": node.kept_slots.as_ref().map(|slots| {
-                    slots.iter().map(|slot| json!({"name": slot.name, "ready": slot.ready})).collect::<Vec<_>>()
+                    slots.iter().map(|slot| json!({
+                        "name": slot.name,
+                        "ready": slot.ready,
+                        "active": slot.active,
+                        "kept_bytes": slot.kept,
+                        "budget_bytes": slot.budget,
+                        "seconds_left": slot.seconds_left,
+                    })).collect::<Vec<_>>()
                 }),
             })
         })
@@ -216,7 +243,6 @@ pub fn json(view: &ClusterView) -> Value {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::sql::KeptSlot;
 
     /// A member for tests.
     pub fn node(id: i32, state: &str) -> NodeView {
@@ -310,14 +336,37 @@ leader 1, term 7, nquorum 2, minnodes 2; not lossless: asynchronous";
     #[test]
     fn slots_that_could_not_go_on_everywhere_are_noted() {
         let mut view = view();
-        let slots = |ready| Some(vec![KeptSlot { name: "barman".to_owned(), ready }]);
+        let slots = |ready| Some(vec![KeptSlot { name: "barman".to_owned(), ready, ..KeptSlot::default() }]);
         (view.nodes[0].kept_slots, view.nodes[1].kept_slots) = (slots(true), slots(true));
         assert!(table(&view).contains("-  slot barman: ready on 2 of 3 nodes\n"), "{}", table(&view));
         view.nodes[2].kept_slots = slots(true);
         assert!(!table(&view).contains("slot barman"));
         view.nodes[1].kept_slots = slots(false);
         assert!(table(&view).contains("ready on 2 of 3 nodes"));
-        assert_eq!(json(&view)["nodes"][1]["kept_slots"], json!([{"name": "barman", "ready": false}]));
+        assert_eq!(json(&view)["nodes"][1]["kept_slots"][0]["ready"], json!(false));
+    }
+
+    #[test]
+    fn a_slot_that_nobody_uses_is_noted_with_its_budget() {
+        let mut view = view();
+        let (kept, budget) = (Some(3 << 30), Some(5 << 30));
+        let slot = KeptSlot {
+            name: "barman".to_owned(),
+            ready: true,
+            active: false,
+            kept,
+            budget,
+            seconds_left: Some(9000),
+        };
+        view.nodes[0].kept_slots = Some(vec![slot.clone()]);
+        let note = "unused slot barman keeps 3.0 GB of 5.0 GB and is lost in 2 hours at this rate";
+        assert!(table(&view).contains(note), "{}", table(&view));
+        let shown = json!([{
+            "name": "barman", "ready": true, "active": false, "kept_bytes": kept, "budget_bytes": budget, "seconds_left": 9000
+        }]);
+        assert_eq!(json(&view)["nodes"][0]["kept_slots"], shown);
+        view.nodes[0].kept_slots = Some(vec![KeptSlot { active: true, ..slot }]);
+        assert!(!table(&view).contains("unused"));
     }
 
     #[test]

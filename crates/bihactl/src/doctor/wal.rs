@@ -76,7 +76,7 @@ fn judge_foreign_slot(judged: &mut Judged, slot: &Slot) {
         );
     } else if !slot.active && slot.wal_status.is_some() {
         judged.warn(
-            format!("nobody uses slot \"{name}\", which keeps {} of WAL", render::bytes(slot.kept)),
+            format!("nobody uses slot \"{name}\", which keeps {} of WAL{}", render::bytes(slot.kept), render::lost_in(slot.seconds_left)),
             format!(
                 "That grows until the disk is full, or max_slot_wal_keep_size is reached. If nobody needs it, as superuser here: \
                  SELECT pg_drop_replication_slot('{name}')"

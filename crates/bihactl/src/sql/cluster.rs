@@ -53,12 +53,20 @@ pub struct NodeView {
 }
 
 /// A replication slot of a consumer that is no member.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeptSlot {
     /// Its name.
     pub name: String,
     /// Could the consumer go on at this node?
     pub ready: bool,
+    /// Does somebody use it at this node?
+    pub active: bool,
+    /// Bytes of WAL that it keeps; `None` if it keeps none.
+    pub kept: Option<i64>,
+    /// Bytes that it may keep; `None` if there is no limit.
+    pub budget: Option<i64>,
+    /// After so many seconds it is lost if its consumer does not go on; `None` if that is not in sight.
+    pub seconds_left: Option<i64>,
 }
 
 /// The state of the whole cluster.
@@ -322,9 +330,16 @@ fn ask(node: &mut NodeView, login: &Login) -> Result<()> {
         client.query_one("SELECT current_setting('biha.waiting_settings', true)", &[])?.get(0);
     let knows = client.query_one("SELECT to_regprocedure('biha.kept_slots()') IS NOT NULL", &[])?;
     if knows.get(0) {
-        let slots = client.query("SELECT name, ready FROM biha.kept_slots() ORDER BY name", &[])?;
-        node.kept_slots =
-            Some(slots.iter().map(|row| KeptSlot { name: row.get(0), ready: row.get(1) }).collect());
+        const SLOTS: &str = "SELECT name, ready, active, kept_bytes, budget_bytes, seconds_left FROM biha.kept_slots() ORDER BY name";
+        let slot = |row: &postgres::Row| KeptSlot {
+            name: row.get(0),
+            ready: row.get(1),
+            active: row.get(2),
+            kept: row.get(3),
+            budget: row.get(4),
+            seconds_left: row.get(5),
+        };
+        node.kept_slots = Some(client.query(SLOTS, &[])?.iter().map(slot).collect());
     }
     Ok(())
 }

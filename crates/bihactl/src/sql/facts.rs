@@ -142,6 +142,8 @@ pub struct Slot {
     pub failover: bool,
     /// On a follower: is it the copy of a slot of the leader, PostgreSQL's or biha's?
     pub copy: bool,
+    /// After so many seconds it is lost if its consumer does not go on; `None` if that is not known.
+    pub seconds_left: Option<i64>,
 }
 
 impl ServerFacts {
@@ -238,7 +240,7 @@ SELECT slot_name::text, slot_type = 'logical', active, wal_status, safe_wal_size
 FROM pg_replication_slots s
 WHERE NOT temporary
 ORDER BY slot_name";
-const KEPT_SLOTS: &str = "SELECT name FROM biha.kept_slots() WHERE restart_lsn IS NOT NULL";
+const KEPT_SLOTS: &str = "SELECT name, seconds_left FROM biha.kept_slots() WHERE restart_lsn IS NOT NULL";
 const ARCHIVE_FAILURE: &str = "\
 SELECT CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity') THEN last_failed_wal END
 FROM pg_stat_archiver";
@@ -365,16 +367,20 @@ fn slot(row: &Row) -> Result<Slot, Error> {
         kept: row.try_get(5)?,
         failover: row.try_get(6)?,
         copy: row.try_get(7)?,
+        seconds_left: None,
     })
 }
 
 fn slots(client: &mut Client) -> Answer<Vec<Slot>> {
     let mut slots = rows(client, SLOTS, slot)?;
     // A cluster that was not updated yet has no such function.
-    let kept =
-        call(client, "biha.kept_slots()", KEPT_SLOTS, |row| row.try_get::<_, String>(0)).unwrap_or_default();
-    for slot in slots.iter_mut().filter(|slot| kept.contains(&slot.name)) {
-        slot.copy = true;
+    let kept = call(client, "biha.kept_slots()", KEPT_SLOTS, |row| {
+        Ok((row.try_get::<_, String>(0)?, row.try_get(1)?))
+    });
+    for (name, seconds_left) in kept.unwrap_or_default() {
+        if let Some(slot) = slots.iter_mut().find(|slot| slot.name == name) {
+            (slot.copy, slot.seconds_left) = (true, seconds_left);
+        }
     }
     Ok(slots)
 }

@@ -18,7 +18,7 @@ use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
-use crate::sites::{give_up_north, place};
+use crate::sites::{bihactl, give_up_north, place};
 
 /// Where the consumer's slot begins.
 const RESTART: &str = "SELECT coalesce(restart_lsn, '0/0') FROM pg_replication_slots WHERE slot_name = 'w'";
@@ -131,6 +131,13 @@ fn a_backup_server_goes_on_at_each_leader() {
             let needless =
                 format!("SELECT redo_lsn - ({RESTART}) > 4 * 16 * 1024 * 1024 FROM pg_control_checkpoint()");
             ensure!(node.value(&needless)? == "t", "node {} needs that WAL itself", node.id);
+        }
+        let forecast = "SELECT seconds_left > 0 AND budget_bytes = pg_size_bytes(current_setting('max_slot_wal_keep_size')) \
+                        FROM biha.kept_slots()";
+        first.wait_biha_value("a forecast", forecast, "t", LONG_ENOUGH)?;
+        for command in ["status", "doctor"] {
+            let (_, text) = bihactl(cluster, first, command, &[])?;
+            ensure!(text.contains("and is lost in"), "{text}");
         }
         first.kill_all()?;
         let second = cluster.wait_leader_other_than(first.id, LONG_ENOUGH)?;
