@@ -165,7 +165,7 @@ scenarios-newest:
 # Takes hours. On 16 without the crates' tests: they copy PostgreSQL's programs, and those of conda-forge look for their files
 # where they were installed.
 .PHONY: check-all
-check-all: check test-kubernetes test-backups
+check-all: check test-kubernetes test-backups test-major-upgrade
 	scripts/with-pg 16 make test-server releases test-cluster
 	set -e; for suite in trixie sid; do scripts/with-pg $$suite make test releases test-cluster; done
 
@@ -264,7 +264,7 @@ install-library:
 	$(BUILD) --lib
 	@$(MAKE) --no-print-directory install-extension PROFILE=dev
 
-# Runs all scenarios but the random faults and those with backup tools, or those of FILTER="name name", several at a time. With
+# Runs all scenarios but the random faults and those that need other programs, or those of FILTER="name name", several at a time. With
 # SCENARIO="name name" it runs these one after the other, and shows all that they print.
 JOBS    ?= $(shell expr 2 '*' $$(nproc))
 SERVERS  = BIHA_TEST_DIR=$(TESTDIR) BIHA_RELEASES=$(RELEASES) $(CARGO) test $(CRATES) --test servers
@@ -272,7 +272,7 @@ RUNNER   = --config 'target."cfg(all())".runner = [$(patsubst %,"%"$(comma),$(1)
 comma    = ,
 .PHONY: test-cluster
 test-cluster: install-for-tests
-	$(if $(SCENARIO),$(SERVERS) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(FILTER),--skip chaos:: --skip backup_tools::))
+	$(if $(SCENARIO),$(SERVERS) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(FILTER),--skip chaos:: --skip backup_tools:: --skip major_upgrade::))
 
 # Builds what that runs.
 .PHONY: build-for-cluster
@@ -316,6 +316,13 @@ test-backups: export BARMAN := $(abspath $(TARGET))/barman/bin/barman
 test-backups:
 	@PG_CONFIG=$(PG_CONFIG) scripts/deps backups
 	$(MAKE) test-cluster SCENARIO=backup_tools::
+
+# Types docs/major-upgrade.md, from PostgreSQL 16 to 18, both of conda-forge.
+.PHONY: test-major-upgrade
+test-major-upgrade:
+	DEPS=deps-servers scripts/with-pg 18 make install-library
+	BIHA_NEW_BINDIR=$(or $(BIHA_CACHE),/var/cache/biha-test)/postgresql-18/bin DEPS=deps-servers \
+	    scripts/with-pg 16 make test-cluster SCENARIO=major_upgrade::
 
 # Causes random faults of every kind on real servers. SEED= repeats a run, FAULTS= is their number.
 .PHONY: chaos

@@ -58,6 +58,7 @@ mod logical_slots;
 mod lossless;
 mod lost_site;
 mod lost_transactions;
+mod major_upgrade;
 mod membership_under_load;
 mod minnodes_read_only;
 mod older_memory;

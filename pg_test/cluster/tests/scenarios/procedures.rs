@@ -17,9 +17,10 @@ use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
 const PAGE: &str = include_str!("../../../../docs/procedures.md");
 
 /// The rows that have nothing to type, or lead to a longer procedure, each with the scenario that shows it.
-const SHOWN_BY: [(&str, &str); 18] = [
+const SHOWN_BY: [(&str, &str); 19] = [
     ("a new minor version of PostgreSQL", "planned_changes_leave_no_commit_in_doubt"),
     ("a new version of biha", "one_command_upgrades_a_cluster"),
+    ("a new major version of PostgreSQL", "pg_upgrade_makes_a_cluster_of_the_new_version"),
     ("a node has another address", "a_node_with_other_ports_is_found_again_and_can_lead"),
     ("all machines are switched off", "whole_cluster_stopped_and_started_in_any_order"),
     ("the leader's server has crashed", "kill9_postmaster_fails_over_and_rejoins"),
@@ -37,8 +38,6 @@ const SHOWN_BY: [(&str, &str); 18] = [
     ("the leader's site is away, with a referee in a third place", "either_site_goes_on_in_relaxed_mode"),
     ("that site is back", "a_lost_site_comes_back_by_itself"),
 ];
-/// A scenario has the programs of one version of PostgreSQL only.
-const NOT_TESTED: &str = "a new major version of PostgreSQL";
 
 /// The first two cells of each row.
 fn rows() -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -81,7 +80,7 @@ fn each_row_has_a_test() -> Result<()> {
         ensure!(rows().any(|(name, _)| name == what), "the page has no row \"{what}\"");
         ensure!(sources.contains(&format!("fn {scenario}()")), "there is no scenario {scenario}");
     }
-    for (what, _) in rows().filter(|(what, _)| *what != NOT_TESTED) {
+    for (what, _) in rows() {
         ensure!(
             typed.contains(&what) || SHOWN_BY.iter().any(|(name, _)| *name == what),
             "\"{what}\" has no test"
