@@ -47,7 +47,7 @@ fn cluster_with_faults(seed: u64) -> Result<(), String> {
 
 #[test]
 fn the_line_carries_wal_once_whatever_fails() {
-    run_all(100, cluster_with_faults);
+    run_all(150, cluster_with_faults);
 }
 
 /// The relay is gone without a word, or it answers and gets no WAL.

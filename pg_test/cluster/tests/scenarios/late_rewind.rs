@@ -9,7 +9,7 @@ use biha_cluster_tests::http;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::process::signal;
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{judges_times, wait_until};
 use rustix::process::Signal;
 
 use crate::common::{
@@ -49,8 +49,11 @@ fn a_node_of_a_site_refuses_readers_until_it_is_rewound() {
         checkpointers.iter().try_for_each(|pid| signal(*pid, Signal::CONT))?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         figures.time("rewound after", begun.elapsed());
-        // It copies the segment of the fork on both timelines, 32 MB. No machine is too slow for this.
-        ensure!(begun.elapsed() > Duration::from_millis(3500), "biha.rewind_max_rate has no effect");
+        // It copies the segment of the fork on both timelines, 32 MB.
+        ensure!(
+            begun.elapsed() > Duration::from_millis(3500) || !judges_times(),
+            "biha.rewind_max_rate has no effect"
+        );
         read().map(drop)
     });
 }
