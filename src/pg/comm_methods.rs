@@ -15,5 +15,17 @@ pub struct Methods {
 }
 
 unsafe extern "C-unwind" {
-    pub static mut PqCommMethods: *const Methods;
+    static mut PqCommMethods: *const Methods;
+}
+
+/// The functions that this process uses now.
+pub fn current() -> Methods {
+    // SAFETY: the variable points to a struct that lives as long as the process. Only the main thread sends messages.
+    unsafe { *PqCommMethods }
+}
+
+/// From now on this process uses these.
+pub fn replace(methods: &'static Methods) {
+    // SAFETY: the struct lives as long as the process. Only the main thread sends messages.
+    unsafe { PqCommMethods = methods };
 }

@@ -9,7 +9,7 @@ use once_cell::sync::OnceCell;
 use pgrx::pg_guard;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 
-use super::comm_methods::{Methods, PqCommMethods};
+use super::comm_methods::{self, Methods};
 use super::{interrupts, wait};
 
 /// The session sleeps only when it is so far ahead, and not for each small message.
@@ -31,15 +31,11 @@ thread_local! {
 
 /// From now on this session sends at most so many kB a second. Only the first call counts.
 pub fn limit_to(rate: NonZeroU32) {
-    // SAFETY: the variable points to a struct that lives as long as the process, and so does the one that takes its place.
-    // This process has one thread.
-    unsafe {
-        let usual = *PqCommMethods;
-        if let Ok(throttle) =
-            THROTTLE.try_insert(Throttle { usual, ours: Methods { put_message, ..usual }, rate })
-        {
-            PqCommMethods = &raw const throttle.ours;
-        }
+    let usual = comm_methods::current();
+    if let Ok(throttle) =
+        THROTTLE.try_insert(Throttle { usual, ours: Methods { put_message, ..usual }, rate })
+    {
+        comm_methods::replace(&throttle.ours);
     }
 }
 

@@ -21,7 +21,7 @@ use once_cell::sync::OnceCell;
 use pgrx::pg_guard;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 
-use super::comm_methods::{Methods, PqCommMethods};
+use super::comm_methods::{self, Methods};
 use super::{decoding, wait};
 
 /// Pause between two looks whether held WAL may go.
@@ -91,15 +91,9 @@ pub fn hold_back_changes_unless(may_have: MayHave, may_know: MayKnow) {
 }
 
 fn replace(may_have: MayHave, may_know: Option<MayKnow>, ours: fn(Methods) -> Methods) {
-    // SAFETY: the variable points to a struct that lives as long as the process, and so does the one that takes its place.
-    // This process has one thread.
-    unsafe {
-        let usual = *PqCommMethods;
-        if REPLACED.set(Replaced { usual, ours: ours(usual), may_have, may_know }).is_ok()
-            && let Some(replaced) = REPLACED.get()
-        {
-            PqCommMethods = &raw const replaced.ours;
-        }
+    let usual = comm_methods::current();
+    if let Ok(replaced) = REPLACED.try_insert(Replaced { usual, ours: ours(usual), may_have, may_know }) {
+        comm_methods::replace(&replaced.ours);
     }
 }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use biha_core::{Lsn, NodeId};
+use biha_core::Lsn;
 use pgrx::pg_sys;
 
-use super::{compat, slots, wait};
+use super::{compat, wait};
 
 /// How long WAL senders may take to end.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -107,12 +107,10 @@ pub fn flushed_by(count: u32) -> Lsn {
     Lsn(enough.copied().unwrap_or(0))
 }
 
-/// How far the members that receive WAL from this server have it on disk. Each streams through a slot with its name.
-pub fn flushed_by_members() -> BTreeMap<NodeId, Lsn> {
-    let user = |slot: slots::Slot| Some((slot.user?, NodeId::from_server_name(&slot.name)?));
-    let members: BTreeMap<i32, NodeId> = slots::list().into_iter().filter_map(user).collect();
+/// How far the client of each WAL sender has the WAL on disk, by the sender's process ID.
+pub fn flushed() -> BTreeMap<i32, Lsn> {
     let mut flushed = BTreeMap::new();
-    for_each(|sender| flushed.extend(members.get(&sender.pid).map(|id| (*id, Lsn(sender.flushed)))));
+    for_each(|sender| flushed.extend([(sender.pid, Lsn(sender.flushed))]));
     flushed
 }
 

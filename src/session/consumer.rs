@@ -9,7 +9,8 @@ use once_cell::sync::OnceCell;
 use pgrx::warning;
 
 use crate::board;
-use crate::pg::{compat, recovery, wal_page, wal_stream, walsender, xlog};
+use crate::pg::{compat, recovery, wal_page, wal_stream, xlog};
+use crate::wal::slots;
 
 /// Says whether the server is being stopped. A consumer gets all WAL then, as the followers do: the next leader takes over
 /// only once it has all.
@@ -72,7 +73,7 @@ fn on_followers() -> Option<Lsn> {
     if awaited.count == 0 && sites.is_none() {
         return None;
     }
-    let members = walsender::flushed_by_members();
+    let members = slots::flushed_by_members();
     let is_safe = |end: &Lsn| {
         let has = |id: NodeId| members.get(&id).is_some_and(|flushed| flushed >= end);
         awaited.followers.iter().filter(|id| has(**id)).count() >= awaited.count

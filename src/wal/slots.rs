@@ -1,7 +1,7 @@
 //! The replication slots of consumers that are no members, such as a backup server: those of the leader, and this node's copies
 //! of them, which `agent/kept_slots.rs` makes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fs, io};
 
@@ -9,8 +9,8 @@ use biha_core::{KeptSlot, Lsn, NodeId};
 
 use crate::board::{self, Status};
 use crate::files::paths;
-use crate::pg::recovery;
 use crate::pg::slots::{self, Slot};
+use crate::pg::{recovery, walsender};
 use crate::settings::keep_slots;
 use crate::wal::logical_slots;
 
@@ -67,6 +67,13 @@ pub fn made_by_users() -> Vec<Slot> {
         .into_iter()
         .filter(|slot| !slot.name.starts_with(NodeId::SERVER_NAME_PREFIX))
         .collect()
+}
+
+/// How far the members that receive WAL from this server have it on disk. Each streams through a slot with its name.
+pub fn flushed_by_members() -> BTreeMap<NodeId, Lsn> {
+    let (slots, flushed) = (slots::list(), walsender::flushed());
+    let of_member = |slot: Slot| Some((NodeId::from_server_name(&slot.name)?, *flushed.get(&slot.user?)?));
+    slots.into_iter().filter_map(of_member).collect()
 }
 
 /// The slots of the leader that this node follows; `None` if it has not told them in this term.

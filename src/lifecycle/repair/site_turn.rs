@@ -84,7 +84,7 @@ fn neighbors(config: &ClusterConfig, own: NodeId) -> Vec<NodeId> {
 }
 
 fn wait_among(mut neighbors: Vec<Follower>, leader: &Source<'_>, site: &str) -> Option<Turn> {
-    let timeline = leader.facts().ok()?.version.timeline;
+    let timeline = leader.timeline()?;
     let mut turn = Turn::default();
     let begun = Instant::now();
     // Since when this node has the turn, and when a neighbor last seemed to be on its way.

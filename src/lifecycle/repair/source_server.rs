@@ -24,6 +24,11 @@ const CHECKSUMS: &str = "checksums|";
 const UNREADABLE: &str = "unreadable|";
 const TABLESPACE: &str = "tablespace|";
 const SEGMENT: &str = "segment|";
+const WRITES_ON: &str = "timeline|";
+
+/// SQL for the timeline on which a server writes; 0 if it is in recovery.
+const TIMELINE: &str = "CASE WHEN pg_is_in_recovery() THEN 0 \
+                        ELSE ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint END";
 
 /// What a copy needs in addition to the size of the databases, for WAL and for what grows meanwhile: so many
 /// bytes, and the databases' size divided by this number.
@@ -197,11 +202,16 @@ impl Source<'_> {
             "SELECT '{FACTS}' || pg_is_in_recovery()::text::char, \
              (SELECT system_identifier::numeric + CASE WHEN system_identifier < 0 THEN 2::numeric ^ 64 ELSE 0 END \
               FROM pg_control_system())::numeric(20), \
-             CASE WHEN pg_is_in_recovery() THEN 0 \
-             ELSE ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint END, \
+             {TIMELINE}, \
              (SELECT coalesce(sum(pg_database_size(oid)), 0) FROM pg_database)"
         )])?;
         Facts::parse(&output).ok_or_else(|| Failure::from(format!("psql gave no answer: {}", output.trim())))
+    }
+
+    /// The timeline on which it writes; `None` if it does not say.
+    pub fn timeline(&self) -> Option<Timeline> {
+        let output = self.psql(&[&format!("SELECT '{WRITES_ON}' || {TIMELINE}")]).ok()?;
+        output.lines().find_map(|line| line.strip_prefix(WRITES_ON)?.parse().ok())
     }
 
     /// Fails if the server cannot read all that pg_basebackup is to copy. A server with biha 0.1.0 does not tell.

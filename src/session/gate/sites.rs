@@ -10,7 +10,8 @@ use biha_core::{Lsn, Millis};
 
 use super::{GateState, gate_state, synchronous};
 use crate::board;
-use crate::pg::{clock, process, wait, walsender, xact};
+use crate::pg::{clock, process, wait, xact};
+use crate::wal::slots;
 
 /// The longest pause between two looks at the other sites, in ms.
 const LONGEST_PAUSE: Millis = 20;
@@ -33,7 +34,7 @@ pub fn is_needed() -> bool {
 pub fn have(end: Lsn) -> bool {
     !is_wanted()
         || board::site_rule().is_some_and(|rule| {
-            let flushed = walsender::flushed_by_members();
+            let flushed = slots::flushed_by_members();
             rule.is_met(|id| flushed.get(&id).is_some_and(|flushed| *flushed >= end))
         })
 }
