@@ -108,11 +108,17 @@ fn wait_copied(cluster: &Cluster, leader: &Node) -> Result<()> {
     Ok(())
 }
 
+/// Makes the slot "w". Until the followers have it, they may remove WAL that it keeps on the leader.
+fn make_slot(cluster: &Cluster, leader: &Node) -> Result<()> {
+    leader.value("SELECT pg_create_physical_replication_slot('w', true)")?;
+    wait_copied(cluster, leader)
+}
+
 #[test]
 fn a_backup_server_goes_on_at_each_leader() {
     run(test_name!(), builder(), &failover_lines(), |cluster, _| {
         let first = cluster.leader()?;
-        first.value("SELECT pg_create_physical_replication_slot('w', true)")?;
+        make_slot(cluster, first)?;
         let mut consumer = receive(cluster)?;
         wait_received(cluster, fill(first, 2)?)?;
         // Killed while it makes a file, it would refuse that file afterwards.
@@ -178,7 +184,7 @@ fn a_backup_server_goes_on_at_each_leader() {
 fn a_backup_server_has_no_wal_that_the_next_leader_lacks() {
     run(test_name!(), builder(), &failover_lines(), |cluster, _| {
         let first = cluster.leader()?;
-        first.value("SELECT pg_create_physical_replication_slot('w', true)")?;
+        make_slot(cluster, first)?;
         let _consumer = receive(cluster)?;
         wait_received(cluster, fill(first, 1)?)?;
         // If the next timeline began where a segment ends, pg_receivewal could not go on: PostgreSQL has nothing to stream there.
@@ -206,7 +212,7 @@ fn a_backup_server_has_no_wal_that_the_other_site_lacks() {
         let first = make_leader(cluster, 1)?;
         place(cluster, &["north", "north", "south"])?;
         first.biha("SELECT biha.set_sync_sites(1)")?;
-        first.value("SELECT pg_create_physical_replication_slot('w', true)")?;
+        make_slot(cluster, first)?;
         let _consumer = receive(cluster)?;
         wait_received(cluster, fill(first, 1)?)?;
         first.query("SELECT pg_logical_emit_message(true, 'biha', 'more')")?;
