@@ -269,7 +269,7 @@ pub enum Refusal {
     TermTooLow,
     /// The voter's server is in production. It must become a standby first.
     InProduction,
-    /// The voter does not know its own position yet, must be rewound, or is in NODE_ERROR.
+    /// The voter does not know its own position yet, must be rewound, or is in NODE_ERROR. Or, for a pre-vote, its agent hangs.
     NotReady,
     /// The candidate may not become leader according to the voter's configuration.
     NotElectable,

@@ -114,6 +114,9 @@ impl Node {
             }
             _ => {}
         }
+        if !order.may_be_replaced() {
+            self.agent_busy_since.get_or_insert(self.now);
+        }
         self.order = Some(OutstandingOrder { id, order: order.clone() });
         self.outputs.push(Output::Order(id, order));
     }
@@ -123,6 +126,9 @@ impl Node {
             return;
         }
         let Some(OutstandingOrder { order, .. }) = self.order.take() else { return };
+        if !matches!(result, OrderResult::Failed(_)) {
+            self.agent_busy_since = None;
+        }
         match (order, result) {
             (
                 Order::StopReceiving | Order::AwaitEnd { .. } | Order::Fetch { .. },

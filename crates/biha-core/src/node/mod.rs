@@ -108,6 +108,8 @@ pub struct Node {
     order: Option<OutstandingOrder>,
     next_order: OrderId,
     no_order_before: Millis,
+    /// Since when the agent has had an order to carry out, and has not succeeded with any. Orders that only wait do not count.
+    agent_busy_since: Option<Millis>,
     restarting: bool,
     stopping: bool,
     pending_requests: Vec<forward::PendingRequest>,
@@ -238,6 +240,7 @@ impl Node {
             order: None,
             next_order: 1,
             no_order_before: 0,
+            agent_busy_since: None,
             restarting: false,
             stopping: false,
             pending_requests: Vec::new(),

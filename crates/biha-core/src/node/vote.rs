@@ -105,6 +105,7 @@ impl Node {
     pub(super) fn on_pre_vote(&mut self, from: NodeId, request: &VoteRequest) {
         let refusal = self
             .refusal(from, request)
+            .or_else(|| self.would_vote_late().then_some(Refusal::NotReady))
             .or_else(|| self.outranks(from, request).then_some(Refusal::Outranked));
         self.send_vote_reply(from, request, refusal, true);
         // A node that stands itself reads its position when it does.
@@ -118,6 +119,13 @@ impl Node {
             Some(Refusal::LeaderAlive(_)) => self.give_way_to_nearer(from),
             Some(_) => {}
         }
+    }
+
+    /// A vote needs the WAL receiver stopped. While the agent hangs, a pre-vote would only make the candidate use up one term after
+    /// the other, and each is a timeline number that is left out.
+    fn would_vote_late(&self) -> bool {
+        !matches!(self.wal, Wal::Stopped { .. })
+            && self.agent_busy_since.is_some_and(|since| self.now >= since + self.voting_round_timeout())
     }
 
     /// Postpones this node's own candidacy once, so that a candidate for which it would vote has time to be

@@ -7,19 +7,25 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::process::signal;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
+use rustix::process::Signal;
 
 use crate::archive::{Archive, REFUSED, base_backup, restore};
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, failover_lines, wait_process};
 
 /// The smallest number of timeline numbers to be used up.
 const BURNT: u32 = 3;
+/// How long an agent hangs, which is time for some twenty attempts, and how many terms that may cost on a busy machine.
+const HANGS: Duration = Duration::from_secs(10);
+const FEW: u32 = 8;
 
 fn history(directory: &Path, number: u32) -> PathBuf {
     directory.join(format!("{number:08X}.history"))
@@ -107,6 +113,26 @@ fn followers_stream_across_a_gap_of_timelines() {
             let rewound = node.wait_log(0, "rewinding", Duration::ZERO).is_ok();
             ensure!(!rewound, "node {} was rewound, though nothing had parted", node.id);
         }
+        Ok(())
+    });
+}
+
+/// The leader dies while the agent of one follower hangs. The other one needs its vote, and must not take a new term for each attempt.
+#[test]
+fn a_hanging_agent_leaves_few_numbers_out() {
+    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, figures| {
+        let old = cluster.leader()?;
+        let (candidate, hanging) = (cluster.others(old.id)[0], cluster.others(old.id)[1]);
+        let before = old.timeline()?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        let agent = wait_process(hanging, "biha agent", LONG_ENOUGH)?.pid;
+        signal(agent, Signal::STOP)?;
+        old.kill_postmaster()?;
+        sleep(HANGS);
+        signal(agent, Signal::CONT)?;
+        let after = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?.timeline()?;
+        figures.note("timelines", format!("{before} to {after}"));
+        ensure!(after <= before + FEW, "node {} has used up the numbers up to {after}", candidate.id);
         Ok(())
     });
 }
