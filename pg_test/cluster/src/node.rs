@@ -97,6 +97,16 @@ impl Node {
         self.start_with(&["-w"])
     }
 
+    /// Starts the server unless it runs. One that restarts in place has no lock file for a moment, but is not down.
+    pub fn start_if_down(&self) -> Result<()> {
+        let is_down = wait_until(&format!("node {} to run or to be gone", self.id), LONG_ENOUGH, || {
+            let is_down = self.postmaster().is_none();
+            ensure!(!is_down || self.processes().is_empty(), "it has processes, but no lock file");
+            Ok(is_down)
+        })?;
+        if is_down { self.start() } else { Ok(()) }
+    }
+
     /// `pg_ctl start` with a setting (`name=value`) on the server's command line, where no file overrules it.
     pub fn start_with_setting(&self, setting: &str) -> Result<()> {
         self.start_with(&["-w", "-o", &format!("-c {setting}")])

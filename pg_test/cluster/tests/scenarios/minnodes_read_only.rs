@@ -77,9 +77,7 @@ fn leader_alone_is_read_only() {
         cluster.others(leader.id)[0].start()?;
         let leader = cluster.wait_leader(LONG_ENOUGH)?;
         expect_writable(leader)?;
-        for node in cluster.nodes().iter().filter(|node| node.postmaster().is_none()) {
-            node.start()?;
-        }
+        cluster.nodes().iter().try_for_each(Node::start_if_down)?;
         cluster.wait_healthy(LONG_ENOUGH).map(drop)
     });
 }

@@ -110,10 +110,7 @@ fn sick_leader_full_wal_disk() {
         oracle.wait_acks(50, LONG_ENOUGH)?;
         let mended = Instant::now();
         fs::remove_file(filler)?;
-        if sick.postmaster().is_none() {
-            sick.wait_gone(LONG_ENOUGH)?;
-            sick.start()?;
-        }
+        sick.start_if_down()?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == new.id, "the mended node leads again");
         let record = oracle.stop()?;
         figures.time("outage", record.outage_between(fault, mended));

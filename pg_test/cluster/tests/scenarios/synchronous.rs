@@ -19,10 +19,7 @@ fn nothing_lost(name: &str, fault: impl Fn(&Cluster, &Node) -> Result<()> + Sync
         fault(cluster, old)?;
         cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
         oracle.wait_acks(200, LONG_ENOUGH)?;
-        if old.postmaster().is_none() {
-            old.wait_gone(LONG_ENOUGH)?;
-            old.start()?;
-        }
+        old.start_if_down()?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         let record = oracle.stop()?;
         figures.time("outage", record.outage(from));

@@ -17,7 +17,6 @@ use biha_cluster_tests::http::{self, with_http};
 use biha_cluster_tests::netns::ip;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
-use biha_cluster_tests::process;
 use biha_cluster_tests::run::{both_streams, output};
 use biha_cluster_tests::scenario::{Figures, judge, run};
 use biha_cluster_tests::tools::Running;
@@ -143,11 +142,7 @@ fn mend(cluster: &Cluster, leader: &Node, service: &Running) -> Result<()> {
     cluster.heal()?;
     leader.thaw()?;
     service.signal(Signal::CONT)?;
-    if leader.postmaster().is_none_or(|pid| !process::alive(pid)) {
-        leader.wait_gone(LONG_ENOUGH)?;
-        leader.start()?;
-    }
-    Ok(())
+    leader.start_if_down()
 }
 
 #[test]
