@@ -14,7 +14,7 @@ use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::run::{both_streams, run as run_program};
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{wait_for, wait_until};
 
 use crate::common::{LONG_ENOUGH, failover_lines, has_version};
 
@@ -37,6 +37,8 @@ fn stop_all(cluster: &Cluster) -> Result<[&Node; 2]> {
     let leader = cluster.leader()?;
     let others = cluster.others(leader.id);
     others.iter().try_for_each(|node| node.stop(StopMode::Fast))?;
+    let signal = leader.data.join("standby.signal");
+    wait_for("the leader to know that it is the last", LONG_ENOUGH, || !signal.exists())?;
     leader.stop(StopMode::Fast)?;
     Ok([leader, others[0]])
 }

@@ -52,10 +52,10 @@ fn stream_that_breaks_again_is_asked_for_at_once() {
 fn break_stream(leader: &Node, follower: &Node) -> Result<Duration> {
     let receiver = "SELECT pid FROM pg_stat_wal_receiver WHERE status = 'streaming'";
     let before = follower.value(receiver)?;
-    let broken = leader.value(&format!(
-        "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_replication WHERE application_name = 'biha_node_{}'",
-        follower.id
-    ))?;
+    let senders = format!("FROM pg_stat_replication WHERE application_name = 'biha_node_{}'", follower.id);
+    // A sender tells its follower that it ends before it does so.
+    leader.wait_value("the former sender to end", &format!("SELECT count(*) {senders}"), "1", LONG_ENOUGH)?;
+    let broken = leader.value(&format!("SELECT count(pg_terminate_backend(pid)) {senders}"))?;
     ensure!(broken == "1", "{broken} streams were broken");
     let started = Instant::now();
     wait_until("the follower to stream again", LONG_ENOUGH, || {

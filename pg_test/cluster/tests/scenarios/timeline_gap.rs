@@ -49,6 +49,9 @@ fn burn_numbers(leader: &Node, nodes: &[&Node]) -> Result<u32> {
             let term = node.own_status()?.term;
             ensure!(term >= before + BURNT, "node {} is in term {term}", node.id);
         }
+        // A term begins before anybody is elected in it, and may end without a winner.
+        let has_placeholder = |node: &&Node| history(&node.data.join("pg_wal"), before + 1).exists();
+        ensure!(nodes.iter().any(has_placeholder), "no node has written a placeholder");
         Ok(())
     })?;
     Ok(before)

@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::network::Network;
@@ -13,6 +13,15 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
+
+/// Waits until the node takes writes in this term or a later one. Its state alone could be the one from before a kill.
+fn wait_leads(node: &Node, term: u32) -> Result<()> {
+    wait_until(&format!("node {} to lead term {term}", node.id), LONG_ENOUGH, || {
+        let own = node.own_status()?;
+        ensure!(own.state == "LEADER_RW" && own.term >= term, "it is {own:?}");
+        Ok(())
+    })
+}
 
 #[test]
 fn two_leaders_of_one_term_are_found_out() {
@@ -26,17 +35,14 @@ fn two_leaders_of_one_term_are_found_out() {
         let term = first.own_status()?.term + 1;
         cluster.partition(first.id)?;
         first.kill_titled("biha controller")?;
-        // Without this, the state from before the kill could be taken for the one after it.
-        first.wait_state(&["CANDIDATE"], LONG_ENOUGH)?;
         for node in [first, second] {
-            node.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+            wait_leads(node, term)?;
             ensure!(node.own_status()?.term == term, "node {} leads another term than {term}", node.id);
             node.query(&format!("CREATE TABLE of_{} (n int)", node.id))?;
         }
         // The second node opens one more timeline, so that its newest one is not the one that exists twice.
         second.kill_titled("biha controller")?;
-        second.wait_state(&["CANDIDATE"], LONG_ENOUGH)?;
-        second.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+        wait_leads(second, term + 1)?;
         ensure!(second.timeline()? == term + 1, "it leads on timeline {}", second.timeline()?);
 
         cluster.heal()?;

@@ -7,6 +7,7 @@ use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::process::signal;
 use biha_cluster_tests::run::output;
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
 use crate::common::LONG_ENOUGH;
@@ -32,7 +33,8 @@ fn unconfigured_is_plain_postgres() {
         is_plain("after the start")?;
         node.restart(StopMode::Fast)?;
         is_plain("after a restart")?;
-        let pid = node.value("SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'")?;
+        let writer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'";
+        let pid = wait_until("the WAL writer to have started", LONG_ENOUGH, || node.value(writer))?;
         let mark = node.log_mark();
         signal(pid.parse()?, Signal::KILL)?;
         node.wait_log(mark, "database system is ready to accept connections", LONG_ENOUGH)?;

@@ -106,6 +106,8 @@ fn a_follower_that_replays_late_streams_from_each_new_leader() {
         let [second, late] = cluster.others(first.id)[..] else { unreachable!("three nodes") };
         first.biha_value(&format!("SELECT biha.set_can_be_leader({}, false)", late.id))?;
         late.set("recovery_min_apply_delay", "1h")?;
+        // The postmaster passes the reload on to the startup process before it begins another session.
+        late.wait_value("the delay to be in force", "SHOW recovery_min_apply_delay", "1h", LONG_ENOUGH)?;
         let pause = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay'";
         wait_until("a commit that is held up", LONG_ENOUGH, || {
             first.query("CREATE TABLE IF NOT EXISTS held (n int)")?;
