@@ -79,7 +79,8 @@ fn followers_that_let_nobody_in_elect_a_leader() {
             node.wait_log(mark, CLOSED, LONG_ENOUGH)?;
             ensure!(node.query("SELECT 1").is_err(), "node {} lets sessions in", node.id);
         }
-        let streams = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
+        // The doctor needs to know how far they have replayed, which comes with their first reply.
+        let streams = "SELECT count(replay_lsn) FROM pg_stat_replication WHERE state = 'streaming'";
         leader.wait_value("both to stream", streams, "2", LONG_ENOUGH)?;
         for (node, command, parts) in [(leader, "doctor", 3), (followers[0], "status", 2)] {
             let said = output(node.runner.command(&cluster.bihactl).args([command, "-D"]).arg(&node.data))?;

@@ -84,12 +84,14 @@ fn stop_in_the_middle_of_a_demotion() {
         for asked in [Signal::INT, Signal::TERM] {
             let leader = cluster.leader()?;
             let target = cluster.others(leader.id)[0].id;
+            // The server may be restarting in place when the signal is sent, and has no lock file then.
+            let pid = leader.postmaster().context("the leader does not run")?;
             let mark = leader.log_mark();
             thread::scope(|scope| -> Result<()> {
                 // The switchover may fail, because its session can end with the leader. It only has to begin.
                 let switchover = scope.spawn(|| cluster.set_leader(leader, target));
                 let began = leader.wait_log(mark, "received fast shutdown request", LONG_ENOUGH);
-                let stopped = leader.signal(asked);
+                let stopped = signal(pid, asked);
                 let answer = switchover.join();
                 began.with_context(|| format!("set_leader answered {answer:?}")).and(stopped)
             })?;

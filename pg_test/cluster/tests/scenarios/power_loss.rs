@@ -20,7 +20,7 @@ use crate::common::{LONG_ENOUGH, failover_lines};
 /// Number of repetitions. What is on a disk when the power goes depends on milliseconds.
 const TIMES: usize = 3;
 /// Number of spare files that a node has for its settings.
-const SPARES: usize = 4;
+const SPARES: usize = 16;
 
 fn expected() -> Vec<Expected> {
     let mut lines = failover_lines();
@@ -70,8 +70,12 @@ fn power_loss_of_followers_after_a_change_of_leader() {
             let spares = spares(third)?;
             cluster.set_leader(target, target.id)?;
             cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?;
-            let settings = fs::metadata(third.data.join("pg_biha/server.conf"))?.ino();
-            ensure!(spares.contains(&settings), "the settings of node {} are in a new file", third.id);
+            // The old leader's vote is enough, so the third node may not have changed its settings yet.
+            wait_until("the settings to be in a spare file", LONG_ENOUGH, || {
+                let settings = fs::metadata(third.data.join("pg_biha/server.conf"))?.ino();
+                ensure!(spares.contains(&settings), "the settings of node {} are in a new file", third.id);
+                Ok(())
+            })?;
             lose_followers(cluster, target.id)?;
         }
         cluster.wait_healthy(LONG_ENOUGH)?;

@@ -13,6 +13,7 @@ use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process::signal;
 use biha_cluster_tests::scenario::{Figures, judge, run};
+use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, expect_little_lost, failover_lines};
@@ -112,15 +113,16 @@ fn with_conflict<T>(cluster: &Cluster, nodes: &[&Node], body: impl FnOnce() -> R
             )?;
         }
         leader.query("DELETE FROM victim")?;
-        leader.query("VACUUM victim")?;
-        for &node in nodes {
-            node.wait_value(
-                "a recovery conflict",
-                "SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'",
-                "RecoveryConflictSnapshot",
-                LONG_ENOUGH,
-            )?;
-        }
+        wait_until("a recovery conflict", LONG_ENOUGH, || {
+            // It removes nothing while a client's transaction is open that began before the rows were deleted.
+            leader.query("VACUUM victim")?;
+            for &node in nodes {
+                let event =
+                    node.value("SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'")?;
+                ensure!(event == "RecoveryConflictSnapshot", "node {} waits for {event}", node.id);
+            }
+            Ok(())
+        })?;
         let result = body();
         if result.is_err() {
             // The servers are killed, so that the scenario does not wait for the queries before it fails.

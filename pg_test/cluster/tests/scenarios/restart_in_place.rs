@@ -189,7 +189,8 @@ fn during_a_demotion(
     thread::scope(|scope| -> Result<()> {
         // The query runs until its session is ended.
         let sleeper = scope.spawn(|| leader.query("SELECT pg_sleep(600)"));
-        let asleep = "SELECT pid FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(600)'";
+        // Before it sleeps it may hold a lock that the switchover needs.
+        let asleep = "SELECT pid FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(600)' AND wait_event = 'PgSleep'";
         let pid: i32 = wait_until("a sleeping session", LONG_ENOUGH, || leader.value(asleep))?.parse()?;
         process::signal(pid, Signal::STOP)?;
         let switchover = scope.spawn(|| cluster.set_leader(leader, target));

@@ -35,7 +35,11 @@ fn lines() -> Vec<Expected> {
 /// Begins or ends service mode, and waits until every node shows it.
 fn switch(cluster: &Cluster, at: &Node, sql: &str) -> Result<()> {
     at.biha_value(sql)?;
-    let shown = if sql == ON { "ton" } else { "foff" };
+    wait_shown(cluster, if sql == ON { "ton" } else { "foff" })
+}
+
+/// Waits until every node that runs shows this. A change is answered as soon as a quorum has it.
+fn wait_shown(cluster: &Cluster, shown: &str) -> Result<()> {
     cluster
         .nodes()
         .iter()
@@ -89,6 +93,10 @@ fn in_service_mode_an_operator_chooses_the_leader() {
         oracle.wait_acks(50, LONG_ENOUGH)?;
         old.kill_all()?;
         expect_no_leader(&[second, third])?;
+        // The leader may have sent its last WAL to one of them only, and the other one cannot be elected then.
+        let received = third.value("SELECT pg_last_wal_receive_lsn()")?;
+        let is_behind = second.value(&format!("SELECT pg_last_wal_receive_lsn() < '{received}'"))? == "t";
+        let (second, third) = if is_behind { (third, second) } else { (second, third) };
 
         // Everything that needs a leader says what to do first.
         expect_refused(third, OFF, "57P03", "SELECT biha.set_leader(")?;
@@ -125,6 +133,7 @@ fn bihactl_elects_where_nobody_leads() {
         let [second, third] = cluster.others(old.id)[..] else { bail!("three nodes") };
         let said = bihactl(cluster, old, &["service-mode", "on"])?;
         ensure!(said.contains("service mode is on") && said.contains("service-mode off -D "), "{said}");
+        wait_shown(cluster, "ton")?;
         let said = bihactl(cluster, third, &["doctor"])?;
         ensure!(said.contains("service mode is on") && !said.contains("ERROR"), "{said}");
         // Programs that know Patroni look for "pause".
@@ -146,7 +155,9 @@ fn bihactl_elects_where_nobody_leads() {
         bihactl(cluster, third, &["service-mode", "off"])?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == second.id, "another node leads");
 
-        // With a leader, too, a dry run lists what is needed.
+        // With a leader, too, a dry run lists what is needed. The leader learns of a state with the next heartbeat.
+        let state = format!("SELECT state FROM biha.status_v WHERE id = {}", old.id);
+        second.wait_biha_value("the old leader to be seen as a follower", &state, "FOLLOWER", LONG_ENOUGH)?;
         let dry_run = |to: &Node| {
             let mut command = third.runner.command(&cluster.bihactl);
             let to = to.id.to_string();

@@ -43,8 +43,13 @@ fn follower_comes_up_through_several_timelines() {
             let from = pair[usize::try_from(turn + 1)? % 2];
             let to = pair[usize::try_from(turn)? % 2];
             from.query(&format!("INSERT INTO t VALUES ({turn})"))?;
+            // The target has just restarted. If it does not stream within a second, the leader logs an error.
+            let streams = format!(
+                "SELECT count(*) FROM pg_stat_replication WHERE application_name = 'biha_node_{}' AND state = 'streaming'",
+                to.id
+            );
+            from.wait_value("the target to stream", &streams, "1", LONG_ENOUGH)?;
             wait_until("the switchover", LONG_ENOUGH, || {
-                // The switchover is repeated if it was refused, because the target does not stream yet.
                 if cluster.leader_among(&pair)?.id != to.id {
                     cluster.set_leader(from, to.id)?;
                 }
