@@ -26,7 +26,13 @@ fn a_forecast_comes_true() {
     run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, figures| {
         let old = cluster.leader()?;
         let [second, third] = cluster.others(old.id)[..] else { anyhow::bail!("there are not three nodes") };
-        ensure!(next_leader(old)?.0 == second.id, "of equal nodes the first is next");
+        // The nodes are equal once the leader has heard the same position from both, and has published that.
+        old.wait_biha_value(
+            "the first of equal nodes to be next",
+            "SELECT string_agg(id::text, ' ' ORDER BY place) FROM biha.explain_failover() WHERE place IS NOT NULL",
+            &format!("{} {}", second.id, third.id),
+            LONG_ENOUGH,
+        )?;
         old.biha_value(&format!("SELECT biha.set_can_be_leader({}, false)", second.id))?;
         for node in cluster.nodes() {
             node.wait_biha_value(

@@ -10,8 +10,23 @@ use biha_cluster_tests::network::{Namespaces, Network, address};
 use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
 use biha_cluster_tests::scenario::{judge, run};
+use biha_cluster_tests::wait::wait_for;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
+
+/// Waits until nothing was acknowledged for so long. A client may read its last answer some time after a fault has begun.
+fn wait_outage(oracle: &Oracle, length: Duration) -> Result<()> {
+    let (mut count, mut since) = (oracle.acknowledged(), Instant::now());
+    wait_for("an outage", LONG_ENOUGH, || {
+        let quiet = since.elapsed();
+        let now = oracle.acknowledged();
+        if now != count {
+            (count, since) = (now, Instant::now());
+            return false;
+        }
+        quiet >= length
+    })
+}
 
 #[test]
 fn harness_measures_a_restart_and_a_cut_link() {
@@ -24,7 +39,7 @@ fn harness_measures_a_restart_and_a_cut_link() {
         oracle.wait_acks(20, LONG_ENOUGH)?;
         let cut = Instant::now();
         cluster.silence(1)?;
-        std::thread::sleep(Duration::from_millis(700));
+        wait_outage(&oracle, Duration::from_millis(700))?;
         cluster.heal()?;
         oracle.wait_acks(20, LONG_ENOUGH)?;
         let record = oracle.stop()?;
@@ -45,7 +60,7 @@ fn harness_finds_two_leaders_and_lost_rows() {
         let (primary, standby) = (cluster.node(1), cluster.node(2));
         let frozen = Instant::now();
         primary.freeze()?;
-        std::thread::sleep(Duration::from_millis(500));
+        wait_outage(&oracle, Duration::from_millis(500))?;
         primary.thaw()?;
         oracle.wait_acks(20, LONG_ENOUGH)?;
         primary.freeze_walsenders()?;

@@ -3,6 +3,7 @@
 
 use anyhow::ensure;
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::node::Node;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 
@@ -10,23 +11,21 @@ use crate::common::{LONG_ENOUGH, failover_lines};
 
 /// Waits until all nodes have the same events of this kind, and gives them.
 fn wait_event(cluster: &Cluster, kind: &str) -> anyhow::Result<Vec<String>> {
-    let tell = |node: &biha_cluster_tests::node::Node| {
-        wait_until(&format!("{kind} in the history of node {}", node.id), LONG_ENOUGH, || {
-            let rows: Vec<String> = node.history()?.into_iter().flatten().flatten().collect();
-            let found: Vec<String> = rows.iter().filter(|row| row.contains(kind)).cloned().collect();
-            ensure!(!found.is_empty(), "it has {rows:?}");
-            Ok(found)
-        })
+    let tell = |node: &Node| -> anyhow::Result<Vec<String>> {
+        let rows: Vec<String> = node.history()?.into_iter().flatten().flatten().collect();
+        let found: Vec<String> = rows.iter().filter(|row| row.contains(kind)).cloned().collect();
+        ensure!(!found.is_empty(), "node {} has {rows:?}", node.id);
+        Ok(found)
     };
-    let first = tell(cluster.node(1))?;
-    for node in cluster.nodes() {
-        wait_until("the same history everywhere", LONG_ENOUGH, || {
+    wait_until(&format!("the same events {kind} everywhere"), LONG_ENOUGH, || {
+        // Node 1 is asked each time: it may be the last to have the newest event in its file.
+        let first = tell(cluster.node(1))?;
+        for node in cluster.others(1) {
             let theirs = tell(node)?;
             ensure!(theirs == first, "node {} tells {theirs:?}, node 1 {first:?}", node.id);
-            Ok(())
-        })?;
-    }
-    Ok(first)
+        }
+        Ok(first)
+    })
 }
 
 #[test]

@@ -107,6 +107,8 @@ fn promtool_finds_nothing_to_say() {
             wait_until("the slot to be shown", LONG_ENOUGH, || {
                 let answer = http::ask(http::address(leader)?, "GET", "/metrics")?;
                 ensure!(answer.body.contains("biha_kept_slot_ready{"), "it is not");
+                // This needs a rate of WAL, which the agent measures once a second.
+                ensure!(answer.body.contains("biha_slot_left_seconds{"), "it has no forecast");
                 Ok(())
             })?;
             let mut known = String::new();

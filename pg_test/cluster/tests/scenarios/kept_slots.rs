@@ -133,10 +133,14 @@ fn a_backup_server_goes_on_at_each_leader() {
             let ready =
                 "SELECT ready AND kept_bytes > 0 AND NOT active FROM biha.kept_slots() WHERE name = 'w'";
             ensure!(node.biha_value(ready)? == "t", "the consumer could not go on at node {}", node.id);
-            node.query("CHECKPOINT")?;
             let needless =
                 format!("SELECT redo_lsn - ({RESTART}) > 4 * 16 * 1024 * 1024 FROM pg_control_checkpoint()");
-            ensure!(node.value(&needless)? == "t", "node {} needs that WAL itself", node.id);
+            // A follower's CHECKPOINT does nothing until it has replayed that of the leader.
+            wait_until("a checkpoint after that WAL", LONG_ENOUGH, || {
+                node.query("CHECKPOINT")?;
+                ensure!(node.value(&needless)? == "t", "node {} needs that WAL itself", node.id);
+                Ok(())
+            })?;
         }
         let forecast = "SELECT seconds_left > 0 AND budget_bytes = pg_size_bytes(current_setting('max_slot_wal_keep_size')) \
                         FROM biha.kept_slots()";
@@ -154,6 +158,12 @@ fn a_backup_server_goes_on_at_each_leader() {
         first.start()?;
         first.wait_state(&["FOLLOWER"], LONG_ENOUGH)?;
         for (from, to) in [(second, first), (first, second)] {
+            // A former leader has its slot before it streams again, and a switchover waits only a second for that.
+            let streams = format!(
+                "SELECT state FROM pg_stat_replication WHERE application_name = 'biha_node_{}'",
+                to.id
+            );
+            from.wait_value("the next leader to stream", &streams, "streaming", LONG_ENOUGH)?;
             wait_copied(cluster, from)?;
             cluster.set_leader(from, to.id)?;
             to.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
