@@ -23,6 +23,8 @@ const WAITING: &str = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'Sync
 const VISIBLE: &str = "SELECT count(*) FROM t";
 /// How long an answer must stay away: longer than a network round trip, and shorter than the lease.
 const A_WHILE: Duration = Duration::from_millis(300);
+/// A timeout that is to pass while a commit waits. On a busy machine, too, the statement must get to its commit before that.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A statement that another thread runs, and its outcome once it is known.
 pub struct Pending(Receiver<Result<()>>);
@@ -56,7 +58,16 @@ impl Pending {
 
     /// The statement has not ended for a while.
     pub fn expect_unanswered(&self) -> Result<()> {
-        match self.0.recv_timeout(A_WHILE) {
+        self.expect_unanswered_for(A_WHILE)
+    }
+
+    /// The statement has not ended, though its [`TIMEOUT`] has passed.
+    fn expect_to_outlast_timeout(&self) -> Result<()> {
+        self.expect_unanswered_for(TIMEOUT + A_WHILE)
+    }
+
+    fn expect_unanswered_for(&self, time: Duration) -> Result<()> {
+        match self.0.recv_timeout(time) {
             Err(RecvTimeoutError::Timeout) => Ok(()),
             answer => bail!("it was answered: {answer:?}"),
         }
@@ -84,6 +95,11 @@ fn builder() -> Builder {
     Cluster::builder().sync_standbys(1).setting("max_prepared_transactions", "4")
 }
 
+/// The statement that sets this timeout of a session to [`TIMEOUT`].
+fn set_timeout(setting: &str) -> String {
+    format!("SET {setting} = {}", TIMEOUT.as_millis())
+}
+
 /// The backend whose commit waits for standbys.
 pub fn waiting_pid(leader: &Node) -> Result<String> {
     wait_until("a commit that waits", LONG_ENOUGH, || leader.value(WAITING))
@@ -101,11 +117,10 @@ fn lossless_cancelled_wait_shows_no_row() {
         leader.query("CREATE TABLE t (n int)")?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
         let senders = leader.freeze_walsenders()?;
-        let timeout = "SET statement_timeout = '50ms'";
-        let pending = Pending::start(leader, timeout, "INSERT INTO t VALUES (1)")?;
+        let pending = Pending::start(leader, &set_timeout("statement_timeout"), "INSERT INTO t VALUES (1)")?;
         let pid = waiting_pid(leader)?;
         leader.value(&format!("SELECT pg_cancel_backend({pid})"))?;
-        pending.expect_unanswered()?;
+        pending.expect_to_outlast_timeout()?;
         ensure!(leader.value(VISIBLE)? == "0", "a row is visible that no standby has");
         thaw(&senders)?;
         pending.answer()?;
@@ -140,9 +155,9 @@ fn lossless_timeouts_fail_no_commit() {
         leader.query("BEGIN; INSERT INTO t VALUES (1); PREPARE TRANSACTION 'one'")?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
         let senders = leader.freeze_walsenders()?;
-        let pending = Pending::start(leader, "SET statement_timeout = '50ms'", "COMMIT PREPARED 'one'")?;
+        let pending = Pending::start(leader, &set_timeout("statement_timeout"), "COMMIT PREPARED 'one'")?;
         waiting_pid(leader)?;
-        pending.expect_unanswered()?;
+        pending.expect_to_outlast_timeout()?;
         thaw(&senders)?;
         pending.answer()?;
 
@@ -164,9 +179,9 @@ fn lossless_timeouts_fail_no_commit() {
         // A statement that has several transactions is still cancelled after its timeout.
         let senders = leader.freeze_walsenders()?;
         let long = "DO $$BEGIN INSERT INTO t VALUES (3); COMMIT; INSERT INTO t VALUES (4); END$$";
-        let pending = Pending::start(leader, "SET statement_timeout = '50ms'", long)?;
+        let pending = Pending::start(leader, &set_timeout("statement_timeout"), long)?;
         waiting_pid(leader)?;
-        pending.expect_unanswered()?;
+        pending.expect_to_outlast_timeout()?;
         thaw(&senders)?;
         let error = pending.answer().err().context("it has had more time than it was given")?;
         ensure!(format!("{error:#}").contains("statement timeout"), "it says {error:#}");
@@ -189,9 +204,9 @@ fn lossless_transaction_timeout_fails_no_commit() {
         cluster.wait_caught_up(LONG_ENOUGH)?;
         for (statement, rows) in [("INSERT INTO t VALUES (2)", "1"), ("COMMIT PREPARED 'one'", "2")] {
             let senders = leader.freeze_walsenders()?;
-            let pending = Pending::start(leader, "SET transaction_timeout = '100ms'", statement)?;
+            let pending = Pending::start(leader, &set_timeout("transaction_timeout"), statement)?;
             waiting_pid(leader)?;
-            pending.expect_unanswered()?;
+            pending.expect_to_outlast_timeout()?;
             thaw(&senders)?;
             pending.answer()?;
             ensure!(leader.value(VISIBLE)? == rows, "{} rows after {statement}", leader.value(VISIBLE)?);
@@ -236,8 +251,8 @@ fn lossless_change_holds_for_commits_under_way() {
         leader.biha("SELECT biha.set_lossless('require')")?;
         let senders = leader.freeze_walsenders()?;
         disk.thaw();
+        leader.wait_value("the commit to be written", VISIBLE, "1", LONG_ENOUGH)?;
         pending.expect_unanswered()?;
-        ensure!(leader.value(VISIBLE)? == "1", "it is not committed");
         thaw(&senders)?;
         pending.answer()
     });
