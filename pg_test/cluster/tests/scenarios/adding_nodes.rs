@@ -103,6 +103,9 @@ fn a_follower_is_copied_to_spare_the_leader() {
 
         // Only the copy itself meets this.
         leader.set("full_page_writes", "off")?;
+        // The checkpointer writes the change into the WAL when it gets to it, and does not flush it.
+        let logged = "CHECKPOINT; SELECT full_page_writes FROM pg_control_checkpoint()";
+        leader.wait_value("the change to be in the WAL", logged, "f", LONG_ENOUGH)?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
         let instead = format!("copying the leader, because node {} could not be copied", follower.id);
         says(cluster, &node, &[], 0, &instead)?;

@@ -135,7 +135,8 @@ fn after_a_crash_of_the_leader_clients_learn_what_became_of_their_commits() {
             half.query("COMMIT")?;
             lost.push(begin(&late)?);
             late.query("COMMIT")?;
-            wait_acknowledged(100)?;
+            // Each client may still count one commit that was sent to the others before.
+            wait_acknowledged(100 + CLIENTS)?;
             Ok::<_, anyhow::Error>((lost, prepared))
         };
         let (tokens, done) = thread::scope(|scope| {
@@ -236,7 +237,8 @@ fn nothing_is_called_committed_that_no_standby_has() {
         let asked = Pending::start(leader, "", &question)?;
         asked.expect_unanswered()?;
         let asking = "SELECT pid FROM pg_stat_activity WHERE query LIKE 'SELECT biha.commit_outcome%' AND state = 'active'";
-        leader.value(&format!("SELECT pg_cancel_backend({})", leader.value(asking)?))?;
+        let asking = wait_until("the question to arrive", LONG_ENOUGH, || leader.value(asking))?;
+        leader.value(&format!("SELECT pg_cancel_backend({asking})"))?;
         let cancelled = asked.answer().err().context("it was answered")?;
         ensure!(sqlstate(&cancelled).as_deref() == Some("57014"), "{cancelled:#}");
 

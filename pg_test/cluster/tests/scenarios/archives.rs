@@ -64,6 +64,8 @@ fn what_lost_leaders_had_not_archived_the_next_one_archives() {
         let first = cluster.leader()?;
         first.query("CREATE TABLE t (n int)")?;
         let backup = base_backup(cluster, first)?;
+        // pg_basebackup does not wait for the archiver.
+        wait_until("the backup's WAL to be archived", LONG_ENOUGH, || nothing_waits(first))?;
         archive.take_down()?;
         let begun = first.value("SELECT pg_current_wal_lsn()")?;
         write(cluster, first)?;

@@ -14,7 +14,7 @@ use biha_cluster_tests::node::{CHANGES, Node, StopMode};
 use biha_cluster_tests::process::{self, said, signal};
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_for;
+use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
 use crate::common::{
@@ -119,7 +119,8 @@ fn a_node_whose_wal_is_removed_copies_the_leader() {
         let old = inode(away)?;
         let mark = away.log_mark();
         away.start()?;
-        let pid = away.postmaster().context("it does not run")?;
+        // It has no lock file for a moment when it restarts in place.
+        let pid = wait_until("its postmaster", LONG_ENOUGH, || away.postmaster().context("it does not run"))?;
         let start = Instant::now();
         wait_for("the new data", LONG_ENOUGH, || inode(away).is_ok_and(|new| new != old))?;
         expect_healed(cluster, away)?;
@@ -152,7 +153,8 @@ fn a_follower_is_copied_while_it_has_no_slot_for_the_node() {
         let checkpointer = wait_process(follower, "checkpointer", LONG_ENOUGH)?.pid;
         signal(checkpointer, Signal::STOP)?;
         let (old, mark) = (inode(away)?, away.log_mark());
-        away.start()?;
+        // If pg_ctl missed the moment before the restart, it would wait for the copy, which waits for this test.
+        away.start_unawaited()?;
         let waits =
             "SELECT count(*) FROM pg_stat_progress_basebackup WHERE phase LIKE 'waiting for checkpoint%'";
         follower.wait_value("the copy to begin", waits, "1", LONG_ENOUGH)?;

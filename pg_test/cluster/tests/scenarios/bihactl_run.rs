@@ -101,6 +101,12 @@ fn nodes_look_after_themselves() {
         );
         ensure!(leader.value("SHOW work_mem")? == "5MB", "the server's options are lost");
 
+        // A node streams before it votes, and without the leader both others must.
+        let voters = "SELECT count(*) FROM biha.config() WHERE can_vote AND NOT joining";
+        for node in cluster.nodes() {
+            node.wait_biha_value("three voters", voters, "3", LONG_ENOUGH)?;
+        }
+
         // Clients know one address of node 3, whoever leads.
         let hosts = vec![to_the_leader(cluster.node(3))];
         let oracle = Oracle::start(

@@ -98,8 +98,11 @@ const LONG_RECORD: u32 = 70 << 20;
 
 #[test]
 fn a_leader_that_dies_after_a_long_record_is_succeeded() {
-    // No checkpoint and no snapshot for standbys may follow the record, because it has to be the last one.
-    let builder = Cluster::builder().initdb("--wal-segsize=1").setting("max_wal_size", "4GB");
+    // No checkpoint, no vacuum and no snapshot for standbys may follow the record, because it has to be the last one.
+    let builder = Cluster::builder()
+        .initdb("--wal-segsize=1")
+        .setting("max_wal_size", "4GB")
+        .setting("autovacuum", "off");
     run(test_name!(), builder, &failover_lines(), |cluster, figures| {
         let old = cluster.leader()?;
         for writer in old.processes_titled("background writer") {

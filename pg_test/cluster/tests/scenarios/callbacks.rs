@@ -59,6 +59,8 @@ fn functions_are_called_at_each_event() {
         register(old, "TERM_CHANGED", "number")?;
         let added = register(old, "NODE_ADDED", "server")?;
         let removed = register(old, "NODE_REMOVED", "number")?;
+        // Each node looks the callbacks up in its own copy of the table.
+        cluster.wait_caught_up(LONG_ENOUGH)?;
 
         let marks = [old, target, third].map(Node::log_mark);
         cluster.set_leader(old, target.id)?;
@@ -98,6 +100,7 @@ fn functions_are_called_at_each_event() {
         // A follower that is started again is told so, and a callback that was removed is not called.
         target.biha_value(&format!("SELECT biha.unregister_callback({changed})"))?;
         cluster.wait_healthy(LONG_ENOUGH)?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
         let mark = third.log_mark();
         third.restart(StopMode::Fast)?;
         third.wait_log(mark, &called(&offered, "OFFERED_TO_FOLLOWER"), LONG_ENOUGH)?;

@@ -153,6 +153,8 @@ fn damaged_pages_are_repaired_on_every_node() {
             (&["--scan"], 0, "no damaged page was found"),
             (&[], 0, "no damaged page was found"),
         ] {
+            // A follower's page is repaired when it has replayed the repair.
+            cluster.wait_caught_up(LONG_ENOUGH)?;
             let done = bihactl(options)?;
             let said = both_streams(&done);
             ensure!(done.status.code() == Some(status) && said.contains(words), "{options:?}: {said}");

@@ -130,6 +130,8 @@ fn a_command_is_repeated_and_told_of_a_stop_and_keeps_nothing_open() {
             script.display()
         ))?;
         old.biha("SELECT biha.register_callback('TERM_CHANGED', 'tell', 'postgres')")?;
+        // The next leader looks the callback up before its promotion has replayed the rest.
+        cluster.wait_caught_up(LONG_ENOUGH)?;
         let next = cluster.others(old.id)[0];
         let mark = next.log_mark();
         cluster.set_leader(old, next.id)?;

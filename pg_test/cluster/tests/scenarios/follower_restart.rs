@@ -40,7 +40,8 @@ fn follower_restart_disturbs_nobody() {
 /// meanwhile is not consistent before it has it.
 #[test]
 fn what_readers_write_reaches_followers_soon() {
-    run(test_name!(), Cluster::builder(), &[], |cluster, _| {
+    // An automatic ANALYZE would set the hint bits before the reader does.
+    run(test_name!(), Cluster::builder().setting("autovacuum", "off"), &[], |cluster, _| {
         let leader = cluster.leader()?;
         for turn in 0..4 {
             leader.query(&format!("CREATE TABLE t{turn} AS SELECT n FROM generate_series(1, 1000) n"))?;

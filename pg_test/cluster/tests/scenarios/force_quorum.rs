@@ -42,6 +42,8 @@ fn goes_on(name: &str, with_leader: bool) {
         last.wait_biha_value("the others to be missed", &alone, "0", LONG_ENOUGH)?;
         ensure!(force(last, &last.id.to_string())? == "t", "it was not done");
         last.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+        // A leader that was fenced for long looks read-only until its agent has reloaded the settings.
+        last.wait_value("sessions that may write", "SHOW default_transaction_read_only", "off", LONG_ENOUGH)?;
         last.query("INSERT INTO kept VALUES (2)")?;
         ensure!(last.value("SELECT count(*) FROM kept")? == "2", "rows are missing");
         let noted = "SELECT count(*) FROM biha.history() WHERE cause LIKE '%forced%the others burned'";
