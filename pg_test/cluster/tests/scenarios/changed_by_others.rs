@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use anyhow::{Result, bail, ensure};
 use biha_cluster_tests::client::sqlstate;
 use biha_cluster_tests::cluster::Cluster;
-use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::logs::{LEADER_GONE, expect};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::run;
@@ -66,7 +66,7 @@ fn members_log_in_whatever_others_change() {
         expect("WARNING:  password file", "the test has opened it for a moment"),
         expect(PUT_BACK, "the test has removed them"),
     ];
-    run(name, Cluster::builder(), &expected, |cluster, _| {
+    run(name, Cluster::builder(), &[&expected[..], &LEADER_GONE].concat(), |cluster, _| {
         let leader = cluster.wait_healthy(LONG_ENOUGH)?;
         let lost = LOSSES.map(|loss| (loss, leader.query(loss)));
         let lost_there = LOSSES_IN_BIHA_DB.map(|loss| (loss, leader.biha(loss)));

@@ -257,26 +257,32 @@ fn a_leader_without_a_quorum_is_no_primary() {
 /// While a former leader is rewound there is no server, and yet load balancers and people learn why.
 #[test]
 fn a_node_that_is_rewound_says_so() {
-    run(test_name!(), with_http(), &failover_lines(), |cluster, _| {
-        let old = cluster.leader()?;
-        diverge(old, 400_000)?;
-        old.kill_all()?;
-        cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
-        old.start_unawaited()?;
-        let address = http::address(old)?;
-        let answers = wait_until("the reason", LONG_ENOUGH, || {
-            let answers = [ask(address, "GET", "/replica")?, ask(address, "GET", "/livez")?];
-            ensure!(answers.iter().all(|answer| answer.body.contains("is being rewound")), "{answers:?}");
-            Ok(answers)
-        })?;
-        // Kubernetes kills a node that is not alive, and the rewind would have been in vain.
-        ensure!(answers.each_ref().map(|answer| answer.status) == [503, 200], "{answers:?}");
-        cluster.wait_healthy(LONG_ENOUGH)?;
-        wait_until("it to be a replica again", LONG_ENOUGH, || {
-            ensure!(status(old, "/replica")? == 200, "it is none yet");
-            Ok(())
-        })
-    });
+    // At full speed the rewind could be over between two looks.
+    run(
+        test_name!(),
+        with_http().setting("biha.rewind_max_rate", "16MB"),
+        &failover_lines(),
+        |cluster, _| {
+            let old = cluster.leader()?;
+            diverge(old, 400_000)?;
+            old.kill_all()?;
+            cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+            old.start_unawaited()?;
+            let address = http::address(old)?;
+            let answers = wait_until("the reason", LONG_ENOUGH, || {
+                let answers = [ask(address, "GET", "/replica")?, ask(address, "GET", "/livez")?];
+                ensure!(answers.iter().all(|answer| answer.body.contains("is being rewound")), "{answers:?}");
+                Ok(answers)
+            })?;
+            // Kubernetes kills a node that is not alive, and the rewind would have been in vain.
+            ensure!(answers.each_ref().map(|answer| answer.status) == [503, 200], "{answers:?}");
+            cluster.wait_healthy(LONG_ENOUGH)?;
+            wait_until("it to be a replica again", LONG_ENOUGH, || {
+                ensure!(status(old, "/replica")? == 200, "it is none yet");
+                Ok(())
+            })
+        },
+    );
 }
 
 /// A wrong biha.http_listen is told, and the server runs all the same; what can be mended without it is.

@@ -108,6 +108,7 @@ fn promtool_finds_nothing_to_say() {
                 let answer = http::ask(http::address(leader)?, "GET", "/metrics")?;
                 ensure!(answer.body.contains("biha_kept_slot_ready{"), "it is not");
                 // This needs a rate of WAL, which the agent measures once a second.
+                leader.query("SELECT pg_logical_emit_message(true, 'biha', 'more')")?;
                 ensure!(answer.body.contains("biha_slot_left_seconds{"), "it has no forecast");
                 Ok(())
             })?;

@@ -235,6 +235,9 @@ fn stop_while_the_fork_is_looked_for() {
         let old = cluster.leader()?;
         let facts = kill_with_more(cluster, old, 5)?;
         note(figures, &facts);
+        // The search takes milliseconds, unless its login at the leader is slow.
+        let leader = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        leader.set("post_auth_delay", "1")?;
         let mark = old.log_mark();
         old.start_unawaited()?;
         let dry_run = wait_process(old, "--dry-run", LONG_ENOUGH)?;
@@ -242,6 +245,7 @@ fn stop_while_the_fork_is_looked_for() {
         old.signal(Signal::INT)?;
         expect_stays_down(old, Duration::from_secs(3))?;
         ensure!(old.wait_log(mark, "kept the WAL", Duration::ZERO).is_err(), "the stop came too late");
+        leader.set("post_auth_delay", "0")?;
         old.start()?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         expect_listed(old, &facts)
