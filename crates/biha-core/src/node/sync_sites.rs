@@ -34,7 +34,7 @@ impl SiteRule {
 impl Node {
     /// The sites for which a commit waits now.
     pub fn site_rule(&self) -> SiteRule {
-        let count = self.config.settings.sync_sites_now;
+        let count = self.sites_awaited();
         let leader = match &self.role {
             Role::Leader(leader) if count > 0 => leader,
             _ => return SiteRule { count, sites: Vec::new() },
@@ -50,6 +50,20 @@ impl Node {
         let sites = self.config.wal_members_at_other_sites(self.hard.node);
         let sites = sites.into_iter().map(|members| members.into_iter().filter(follows).collect());
         SiteRule { count: count + u32::from(has_no_site), sites: sites.collect() }
+    }
+
+    /// A higher number is in force at once, and a lower one when a quorum has it. A leader that is cut off may still have its lease when
+    /// it misses the other site, and that site would elect the next one without knowing.
+    fn sites_awaited(&self) -> u32 {
+        let change = match &self.role {
+            Role::Leader(leader) => leader.change.as_ref().filter(|change| !change.is_on_quorum()),
+            _ => None,
+        };
+        let before = change.and_then(|change| change.old.last());
+        before
+            .into_iter()
+            .map(|old| old.settings.sync_sites_now)
+            .fold(self.config.settings.sync_sites_now, u32::max)
     }
 
     /// Refuses a change after which commits would wait for a site that does not exist.

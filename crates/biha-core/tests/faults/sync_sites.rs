@@ -187,6 +187,27 @@ fn no_loss_is_forecast_only_when_the_other_site_has_the_earlier_commits() {
     });
 }
 
+/// The leader misses the other site while its lease still lasts, because it has heard the referee a little longer. No quorum learns that
+/// it wants to go on alone, and the other site elects a leader.
+#[test]
+fn a_leader_goes_on_without_the_other_site_only_when_a_quorum_knows() {
+    run_all(30, |seed| {
+        let (mut rng, mut config) = (Rng::new(seed), layout(2, 2, true));
+        add_referee(&mut config, Mode::Referee, "");
+        config.settings.sync_standbys_min = 0;
+        let mut cluster = start_synchronous(seed, &mut config, &[]);
+        let leader = wait(&mut cluster, "all to follow", all_follow)?;
+        let lost = nodes_at(&config, config.site_of(leader));
+        let left = nodes_at(&config, if config.site_of(leader) == "a" { "b" } else { "a" });
+        write(&mut cluster, 500);
+        cut(&mut cluster, &lost, &left);
+        write(&mut cluster, rng.below(1600));
+        cut(&mut cluster, &lost, &[NodeId(5)]);
+        write(&mut cluster, 2500);
+        await_successor(&mut cluster, &lost)
+    });
+}
+
 #[test]
 fn a_referee_lets_either_site_go_on_without_loss() {
     run_all(60, |seed| sites_are_lost_in_turn(seed, &[]));

@@ -37,7 +37,10 @@ fn start_writing(cluster: &Cluster) -> Result<Oracle> {
 
 /// Nothing passes between these nodes and the other servers. Clients still reach them.
 fn cut_off(cluster: &Cluster, site: &[&Node]) -> Result<()> {
-    for other in cluster.servers().filter(|other| site.iter().all(|node| node.id != other.id)) {
+    // The referee comes first: with it the site would be a quorum for a while, and could rightly go on alone.
+    let others: Vec<&Node> =
+        cluster.servers().filter(|other| site.iter().all(|node| node.id != other.id)).collect();
+    for other in others.into_iter().rev() {
         site.iter().try_for_each(|node| cluster.network()?.cut(node.id, other.id))?;
     }
     Ok(())
