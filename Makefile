@@ -165,7 +165,7 @@ scenarios-newest:
 # Takes hours. On 16 without the crates' tests: they copy PostgreSQL's programs, and those of conda-forge look for their files
 # where they were installed.
 .PHONY: check-all
-check-all: check test-kubernetes test-backups test-major-upgrade
+check-all: check test-upgrade test-kubernetes test-backups test-major-upgrade
 	scripts/with-pg 16 make test-server releases test-cluster
 	set -e; for suite in trixie sid; do scripts/with-pg $$suite make test releases test-cluster; done
 
@@ -197,7 +197,7 @@ test-proofs:
 test-side-by-side:
 	@run() { log=$(TARGET)/$$1.log; shift; "$$@" >$$log 2>&1; status=$$?; cat $$log; return $$status; }; \
 	run proofs nice -n 19 $(MAKE) -k lint test-proofs build-unit-tests & proofs=$$!; \
-	$(MAKE) -k test-crates releases install-newest build-for-cluster; crates=$$?; \
+	$(MAKE) -k test-crates previous-release install-newest build-for-cluster; crates=$$?; \
 	run debian $(MAKE) test-debian test-package test-containers & debian=$$!; \
 	$(MAKE) test-cluster; cluster=$$?; \
 	run newest $(MAKE) scenarios-newest & newest=$$!; \
@@ -279,10 +279,15 @@ test-cluster: install-for-tests
 build-for-cluster: install-for-tests
 	$(SERVERS) --no-run
 
-# Builds the earlier releases from this repository's history. The scenarios of upgrades begin with them.
+# Builds the previous release from this repository's history. The scenarios of upgrades begin with it.
 RELEASES ?= $(abspath $(TARGET))/releases
+.PHONY: previous-release
+previous-release:
+	PG_CONFIG=$(PG_CONFIG) scripts/build-release 10b3450 $(RELEASES)/0.3.0
+
+# Builds all earlier releases.
 .PHONY: releases
-releases:
+releases: previous-release
 	PG_CONFIG=$(PG_CONFIG) scripts/build-release 57b8d3d $(RELEASES)/0.1.0
 	PG_CONFIG=$(PG_CONFIG) scripts/build-release 41010cc $(RELEASES)/0.2.0
 

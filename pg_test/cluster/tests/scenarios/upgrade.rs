@@ -84,6 +84,11 @@ fn nodes_of_0_2_0_and_new_ones_run_in_one_cluster() {
     mixed_cluster(test_name!(), "0.2.0");
 }
 
+#[test]
+fn nodes_of_0_3_0_and_new_ones_run_in_one_cluster() {
+    mixed_cluster(test_name!(), "0.3.0");
+}
+
 /// `bihactl` restarts all nodes with one command: first while the SQL objects are still those of the first
 /// release, then with the new ones.
 #[test]

@@ -1,0 +1,1 @@
+-- What a database of biha 0.3.0 lacks for 0.4.0.
