@@ -473,7 +473,7 @@ const NO_DEFAULT: Option<&str> = None;
 
 /// Show the members of a cluster, as the node that is asked sees them.
 ///
-/// Exit status 1 if the cluster has no leader that takes writes.
+/// Exit status 1 if the cluster has no leader that takes writes, or with --wait if it has not settled in time.
 #[derive(Debug, Args)]
 pub struct Status {
     /// How to reach the cluster.
@@ -485,6 +485,12 @@ pub struct Status {
     /// Show it again and again, every so many seconds [default: 2].
     #[arg(short = 'w', long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2")]
     pub watch: Option<f64>,
+    /// First wait until the cluster has settled, for at most this many seconds [default: 60].
+    ///
+    /// The cluster has settled when the leader accepts writes, all members have the same term and configuration, the
+    /// followers stream and have replayed the WAL that was written before the wait, and their slot copies are ready.
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "60", conflicts_with = "watch")]
+    pub wait: Option<u32>,
 }
 
 /// Check whether the cluster would survive its next failover.

@@ -1,5 +1,7 @@
 //! `bihactl status`.
 
+mod settle;
+
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// Control sequence that clears the terminal.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// Shows the state once, or until interrupted.
+/// Shows the state once, after the cluster has settled, or until interrupted.
 pub fn run(args: &Status) -> Result<()> {
     let login = connect::login(&args.connect)?;
     let Some(seconds) = args.watch else {
@@ -28,6 +30,9 @@ pub fn run(args: &Status) -> Result<()> {
                 connect::typed(&args.connect)
             );
         }
+        if let Some(seconds) = args.wait {
+            wait(args, &login, seconds)?;
+        }
         let view = read(args, &login, None).map_err(|e| connect::explain(&args.connect, e))?.1;
         ui::result(&text(&view, args.json));
         return if view.writable() { Ok(()) } else { Err(nobody_leads(&view, &login)) };
@@ -36,6 +41,25 @@ pub fn run(args: &Status) -> Result<()> {
         bail!("the interval of --watch must be between 0.05 and 86400 seconds");
     }
     watch(args, &login, Duration::from_secs_f64(seconds))
+}
+
+/// Waits until the cluster has settled. After the timeout this shows the state, and fails with the unmet conditions.
+fn wait(args: &Status, login: &Login, seconds: u32) -> Result<()> {
+    let timeout = Duration::from_secs(seconds.into());
+    let unmet = settle::wait(login, timeout).map_err(|e| connect::explain(&args.connect, e))?;
+    if unmet.is_empty() {
+        return Ok(());
+    }
+    // If the server cannot be queried, that is among the unmet conditions.
+    if let Ok((_, view)) = read(args, login, None) {
+        ui::result(&text(&view, args.json));
+    }
+    Err(refused(format!(
+        "the cluster has not settled within {seconds} s\nDETAIL:  {}\nHINT:  Wait longer with --wait=SECONDS, or find the cause: \
+         bihactl doctor{}",
+        unmet.join("\n         "),
+        connect::typed(&args.connect)
+    )))
 }
 
 fn nobody_leads(view: &ClusterView, login: &Login) -> Error {
