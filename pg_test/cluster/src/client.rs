@@ -1,8 +1,8 @@
 //! Connections to servers: one-off queries with a deadline, and libpq's way of finding the writable host of a
 //! multi-host string.
 
-use std::future::Future;
-use std::time::Duration;
+use std::cell::RefCell;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use tokio::runtime::{Builder, Runtime};
@@ -109,18 +109,60 @@ pub fn runtime() -> Result<Runtime> {
     Builder::new_current_thread().enable_all().build().context("could not start a runtime")
 }
 
-/// Runs a future to its end, for `limit` at most.
-pub fn block_on<T>(limit: Duration, future: impl Future<Output = Result<T>>) -> Result<T> {
-    runtime()?.block_on(async { timeout(limit, future).await.context("the server did not answer in time")? })
+/// Runs one query on a connection of its own, except within [`reusing_sessions`]. Connecting and the answer together may
+/// take `limit`.
+pub fn query(address: &Address, database: &str, sql: &str, limit: Duration) -> Result<Rows> {
+    let run = || {
+        let started = Instant::now();
+        let mut reusable = match take_reusable(address, database) {
+            Some(reusable) => reusable,
+            None => {
+                let session = Session::open(address, database, limit)?;
+                Reusable { address: address.clone(), database: database.to_owned(), opened: started, session }
+            }
+        };
+        reusable.session.limit = limit.saturating_sub(started.elapsed());
+        let rows = reusable.session.run(sql)?;
+        REUSABLE.with_borrow_mut(|pool| pool.as_mut().map(|pool| pool.push(reusable)));
+        anyhow::Ok(rows)
+    };
+    run().with_context(|| format!("{}:{} {sql}", address.host, address.port))
 }
 
-/// Runs one query on a connection of its own. Connecting and the answer together may take `limit`.
-pub fn query(address: &Address, database: &str, sql: &str, limit: Duration) -> Result<Rows> {
-    block_on(limit, async {
-        let connection = connect(address, database, TargetSessionAttrs::Any, limit).await?;
-        Ok(connection.query(sql).await?)
+/// How long a session is reused. This bounds how long a poll can delay a smart shutdown, or overlook that a server refuses
+/// new connections.
+const REUSE_TIME: Duration = Duration::from_secs(2);
+
+/// An idle session that the next [`query`] of the same database may use.
+struct Reusable {
+    address: Address,
+    database: String,
+    opened: Instant,
+    session: Session,
+}
+
+thread_local! {
+    /// `None` outside of [`reusing_sessions`].
+    static REUSABLE: RefCell<Option<Vec<Reusable>>> = const { RefCell::new(None) };
+}
+
+/// Lets the calls of [`query`] in `body` share their sessions, because a new session costs a server much more than a
+/// poll. The statements must leave no state in the session. All sessions are closed when `body` returns, so the rest of a
+/// scenario never meets them.
+pub fn reusing_sessions<T>(body: impl FnOnce() -> T) -> T {
+    let outer = REUSABLE.replace(Some(Vec::new()));
+    let result = body();
+    REUSABLE.set(outer);
+    result
+}
+
+fn take_reusable(address: &Address, database: &str) -> Option<Reusable> {
+    REUSABLE.with_borrow_mut(|pool| {
+        let pool = pool.as_mut()?;
+        pool.retain(|idle| idle.opened.elapsed() < REUSE_TIME);
+        let index = pool.iter().position(|idle| idle.address == *address && idle.database == database)?;
+        Some(pool.swap_remove(index))
     })
-    .with_context(|| format!("{}:{} {sql}", address.host, address.port))
 }
 
 /// One connection that is kept, for code that is not asynchronous.
@@ -146,9 +188,12 @@ impl Session {
 
     /// Runs one simple query string.
     pub fn query(&self, sql: &str) -> Result<Rows> {
+        self.run(sql).with_context(|| sql.to_string())
+    }
+
+    fn run(&self, sql: &str) -> Result<Rows> {
         let answer = async { timeout(self.limit, self.connection.query(sql)).await };
-        let rows = self.runtime.block_on(answer).context("the server did not answer in time")?;
-        rows.with_context(|| sql.to_string())
+        Ok(self.runtime.block_on(answer).context("the server did not answer in time")??)
     }
 }
 

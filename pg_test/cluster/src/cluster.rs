@@ -6,6 +6,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::id;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -19,8 +20,9 @@ use crate::process::{adopt_orphans, kill_all};
 use crate::provision;
 use crate::release::{self, Release};
 use crate::run::{Runner, base_directory, copy_program, find_bihactl, make_directory, pg_bindir};
+use crate::settle::Settling;
 use crate::template::Template;
-use crate::wait::{LONG_ENOUGH, wait_until};
+use crate::wait::{LONG_ENOUGH, poll_servers};
 use crate::wallclock::{self, WallClock};
 
 /// First port of the servers. On loopback each cluster takes a block of its own from here on.
@@ -157,7 +159,7 @@ impl Builder {
         self
     }
 
-    /// Makes and starts all nodes, and waits until they replicate. Node 1 leads.
+    /// Makes and starts all nodes, and waits until the cluster has settled. Node 1 leads.
     pub fn start(self) -> Result<Cluster> {
         match Template::find(&self)? {
             None => self.start_anew(),
@@ -295,13 +297,13 @@ impl Cluster {
             provision::add_referee(&self, &referee, mode)?;
             self.referee = Some(referee);
         }
-        if self.builder.nodes > 0 {
-            self.wait_healthy(LONG_ENOUGH)?;
-        }
         if let Some((period, max_lost)) = self.builder.heartbeat {
-            let leader = self.leader()?;
+            let leader = self.wait_healthy(LONG_ENOUGH)?;
             leader.biha_value(&format!("SELECT biha.set_heartbeat_send_period({period})"))?;
             leader.biha_value(&format!("SELECT biha.set_heartbeat_max_lost({max_lost})"))?;
+        }
+        if self.builder.nodes > 0 {
+            self.settle()?;
         }
         Ok(self)
     }
@@ -363,6 +365,7 @@ impl Cluster {
             log: self.directory.join(format!("n{id}.log")),
             runner,
             bindir: self.bindir.clone(),
+            last_postmaster: Arc::default(),
         })
     }
 
@@ -484,40 +487,61 @@ impl Cluster {
 
     /// Waits for the one node that takes writes.
     pub fn wait_leader(&self, timeout: Duration) -> Result<&Node> {
-        wait_until("a leader that takes writes", timeout, || self.leader())
+        poll_servers("a leader that takes writes", timeout, || self.leader())
     }
 
     /// Waits for a leader that is not this node, and asks only the others.
     pub fn wait_leader_other_than(&self, id: u32, timeout: Duration) -> Result<&Node> {
         let others = self.others(id);
-        wait_until("another leader that takes writes", timeout, || self.leader_among(&others))
+        poll_servers("another leader that takes writes", timeout, || self.leader_among(&others))
     }
 
     /// Waits until one leader takes writes and all others stream from it and know it.
     pub fn wait_healthy(&self, timeout: Duration) -> Result<&Node> {
-        wait_until("one leader and all others streaming", timeout, || {
-            let leader = self.leader()?;
-            let sql = "SELECT count(*) FROM pg_stat_replication
+        poll_servers("one leader and all others streaming", timeout, || self.expect_healthy())
+    }
+
+    /// Checks the conditions of [`Cluster::wait_healthy`] once, and returns the leader.
+    fn expect_healthy(&self) -> Result<&Node> {
+        let leader = self.leader()?;
+        let sql = "SELECT count(*) FROM pg_stat_replication
                 WHERE state = 'streaming' AND pid IN (SELECT active_pid FROM pg_replication_slots)";
-            let mut streaming: usize = leader.value(sql)?.parse()?;
-            let receives_wal = self.builder.referee == Some("referee_with_wal") && self.referee.is_some();
-            let expected = self.nodes.len() - 1 + usize::from(receives_wal);
-            if !leader.value("SELECT coalesce(current_setting('biha.wal_sources', true), '')")?.is_empty() {
-                for node in self.others(leader.id) {
-                    streaming += node.value(sql)?.parse::<usize>()?;
-                }
-            }
-            ensure!(streaming == expected, "{streaming} stream, and node {} leads", leader.id);
-            if self.builder.replication == Replication::Plain {
-                return Ok(leader);
-            }
-            let own = leader.own_status()?;
+        let mut streaming: usize = leader.value(sql)?.parse()?;
+        let receives_wal = self.builder.referee == Some("referee_with_wal") && self.referee.is_some();
+        let expected = self.nodes.len() - 1 + usize::from(receives_wal);
+        if !leader.value("SELECT coalesce(current_setting('biha.wal_sources', true), '')")?.is_empty() {
             for node in self.others(leader.id) {
-                let status = node.own_status()?;
-                ensure!(
-                    status.state == "FOLLOWER" && status.leader == Some(leader.id) && status.term == own.term,
-                    "{status:?}, leader {own:?}"
-                );
+                streaming += node.value(sql)?.parse::<usize>()?;
+            }
+        }
+        ensure!(streaming == expected, "{streaming} stream, and node {} leads", leader.id);
+        if self.builder.replication == Replication::Plain {
+            return Ok(leader);
+        }
+        let own = leader.own_status()?;
+        for node in self.others(leader.id) {
+            let status = node.own_status()?;
+            ensure!(
+                status.state == "FOLLOWER" && status.leader == Some(leader.id) && status.term == own.term,
+                "{status:?}, leader {own:?}"
+            );
+        }
+        Ok(leader)
+    }
+
+    /// Waits for the conditions of `bihactl status --wait`, and returns the leader. All members must be running and connected.
+    pub fn settle(&self) -> Result<&Node> {
+        self.settle_within(LONG_ENOUGH)
+    }
+
+    /// [`Cluster::settle`] with another timeout.
+    pub fn settle_within(&self, timeout: Duration) -> Result<&Node> {
+        let mut settling = Settling::default();
+        poll_servers("the cluster to settle", timeout, || {
+            let leader = self.expect_healthy()?;
+            let followers = self.others(leader.id);
+            if self.builder.replication == Replication::Biha {
+                settling.expect_settled(leader, &followers)?;
             }
             Ok(leader)
         })
@@ -529,7 +553,7 @@ impl Cluster {
         let end = leader.value("SELECT pg_current_wal_flush_lsn()")?;
         for node in self.others(leader.id) {
             let sql = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'::pg_lsn");
-            wait_until(&format!("node {} to replay {end}", node.id), timeout, || {
+            poll_servers(&format!("node {} to replay {end}", node.id), timeout, || {
                 ensure!(node.value(&sql)? == "t", "it is behind");
                 Ok(())
             })?;

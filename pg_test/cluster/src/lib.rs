@@ -30,6 +30,7 @@ pub mod release;
 pub mod run;
 pub mod scenario;
 pub mod service;
+mod settle;
 pub mod template;
 pub mod tools;
 pub mod verdict;

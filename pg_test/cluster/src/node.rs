@@ -3,15 +3,17 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::Signal;
 
-use crate::client::{self, Address, Rows};
+use crate::client::{self, Address, Rows, Session};
 use crate::process::{self, Process};
 use crate::run::{Runner, run};
-use crate::wait::{LONG_ENOUGH, wait_for, wait_until};
+use crate::wait::{LONG_ENOUGH, poll_servers, wait_for, wait_until};
 
 /// Options that only the real run of pg_rewind has, and not the dry run before it.
 pub const REWIND: &str = "--no-sync --progress";
@@ -78,6 +80,8 @@ pub struct Node {
     pub runner: Runner,
     /// Where PostgreSQL's programs are.
     pub bindir: PathBuf,
+    /// The postmaster that was last seen in the lock file, or 0. A restart in place removes the file and keeps the process.
+    pub last_postmaster: Arc<AtomicI32>,
 }
 
 impl Node {
@@ -100,7 +104,7 @@ impl Node {
     /// Starts the server unless it runs. One that restarts in place has no lock file for a moment, but is not down.
     pub fn start_if_down(&self) -> Result<()> {
         let is_down = wait_until(&format!("node {} to run or to be gone", self.id), LONG_ENOUGH, || {
-            let is_down = self.postmaster().is_none();
+            let is_down = !self.lock_file().is_some_and(process::alive);
             ensure!(!is_down || self.processes().is_empty(), "it has processes, but no lock file");
             Ok(is_down)
         })?;
@@ -125,12 +129,17 @@ impl Node {
         // If a server that last stopped as a standby does not start, pg_ctl of PostgreSQL 18 says this and reports
         // success.
         ensure!(!said.contains("because of recovery target settings"), "the server did not start: {said}");
+        // This remembers the new process.
+        self.postmaster();
         Ok(())
     }
 
     /// `pg_ctl stop`, until the server is gone.
     pub fn stop(&self, mode: StopMode) -> Result<()> {
-        run(self.pg_ctl("stop").args(["-w", "-m", mode.name()])).map(drop)
+        run(self.pg_ctl("stop").args(["-w", "-m", mode.name()]))?;
+        // pg_ctl returns when the lock file is gone, a moment before the process ends.
+        self.last_postmaster.store(0, Ordering::Relaxed);
+        Ok(())
     }
 
     /// `pg_ctl restart`.
@@ -143,9 +152,13 @@ impl Node {
         run(self.pg_ctl("promote").arg("-w")).map(drop)
     }
 
-    /// The postmaster's process, if the server runs.
+    /// The postmaster's process, if the server runs or restarts in place.
     pub fn postmaster(&self) -> Option<i32> {
-        self.lock_file().filter(|pid| process::alive(*pid))
+        if let Some(pid) = self.lock_file() {
+            self.last_postmaster.store(pid, Ordering::Relaxed);
+            return Some(pid).filter(|pid| process::alive(*pid));
+        }
+        Some(self.last_postmaster.load(Ordering::Relaxed)).filter(|pid| process::works_in(*pid, &self.data))
     }
 
     /// The process in postmaster.pid, living or not.
@@ -231,10 +244,19 @@ impl Node {
         client::query(&self.address, "postgres", sql, ANSWER)
     }
 
-    /// Gives a setting of the server another value, and makes the server read it.
+    /// Gives a setting of the server another value, and waits until the postmaster has read it and signaled its children.
     pub fn set(&self, setting: &str, value: &str) -> Result<()> {
-        self.query(&format!("ALTER SYSTEM SET {setting} = '{value}'"))?;
-        self.query("SELECT pg_reload_conf()").map(drop)
+        let session = Session::open(&self.address, "postgres", ANSWER)?;
+        session.query(&format!("ALTER SYSTEM SET {setting} = '{value}'"))?;
+        let before = client::single(session.query("SELECT pg_conf_load_time() WHERE pg_reload_conf()")?)?;
+        // A reload of files with an error may leave the time as it is.
+        let reloaded = format!(
+            "SELECT pg_conf_load_time() <> '{before}' OR EXISTS (SELECT FROM pg_file_settings WHERE error IS NOT NULL)"
+        );
+        wait_for(&format!("node {} to reload its settings", self.id), ANSWER, || {
+            // The session ends if the new value makes the server restart.
+            session.query(&reloaded).and_then(client::single).map_or(true, |answer| answer == "t")
+        })
     }
 
     /// Rows of a query in biha_db, as superuser.
@@ -254,12 +276,12 @@ impl Node {
 
     /// Waits until a query's single value is `wanted`. `what` says what is awaited.
     pub fn wait_value(&self, what: &str, sql: &str, wanted: &str, timeout: Duration) -> Result<()> {
-        wait_until(what, timeout, || expect_value(self.value(sql)?, wanted))
+        poll_servers(what, timeout, || expect_value(self.value(sql)?, wanted))
     }
 
     /// [`Node::wait_value`] in biha_db.
     pub fn wait_biha_value(&self, what: &str, sql: &str, wanted: &str, timeout: Duration) -> Result<()> {
-        wait_until(what, timeout, || expect_value(self.biha_value(sql)?, wanted))
+        poll_servers(what, timeout, || expect_value(self.biha_value(sql)?, wanted))
     }
 
     /// `biha.status_v` as this node sees it.
@@ -288,7 +310,7 @@ impl Node {
 
     /// Waits until the node says of itself that it is in one of these states.
     pub fn wait_state(&self, states: &[&str], timeout: Duration) -> Result<Status> {
-        wait_until(&format!("node {} in {states:?}", self.id), timeout, || {
+        poll_servers(&format!("node {} in {states:?}", self.id), timeout, || {
             let own = self.own_status()?;
             ensure!(states.contains(&own.state.as_str()), "it is {own:?}");
             Ok(own)

@@ -61,6 +61,11 @@ pub fn in_directory(dir: &Path) -> Vec<Process> {
     living(|process| works(process, |cwd| is_same(cwd, dir)))
 }
 
+/// Does this process exist, with `dir` as its working directory?
+pub fn works_in(pid: i32, dir: &Path) -> bool {
+    fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| is_same(&cwd, dir))
+}
+
 fn living(wanted: impl Fn(&Process) -> bool) -> Vec<Process> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let mut found: Vec<Process> = entries

@@ -35,7 +35,7 @@ impl Figures {
 /// Runs a scenario in a thread of its own. If it fails, this panics with the state of all nodes.
 pub fn run(
     name: &str,
-    builder: Builder,
+    mut builder: Builder,
     expected: &[Expected],
     body: impl FnOnce(&mut Cluster, &mut Figures) -> Result<()> + Send,
 ) {
@@ -43,6 +43,10 @@ pub fn run(
         assert!(env::var_os("CI").is_none(), "{name} needs network namespaces, that is, root");
         eprintln!("{name}: NOT RUN, it needs network namespaces, that is, root");
         return;
+    }
+    // Autovacuum writes WAL and takes locks at unpredictable times. A scenario that needs it sets one of its parameters.
+    if !builder.settings.iter().any(|(name, _)| name.starts_with("autovacuum")) {
+        builder = builder.setting("autovacuum", "off");
     }
     let started = Instant::now();
     let work = || -> Result<String> {

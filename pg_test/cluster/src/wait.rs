@@ -7,10 +7,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 
+use crate::client::reusing_sessions;
+
 /// How long a scenario waits for anything. It judges no time: other tests may keep the processors busy.
 pub const LONG_ENOUGH: Duration = Duration::from_secs(120);
 /// Longest pause between two looks that take no time.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// The same for [`poll_servers`], whose polls are fast but not free.
+const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(125);
 /// A look often connects to all servers. It is repeated after so many times what it took, or the looks of a few scenarios
 /// would take all processors.
 const PAUSE_PER_LOOK: u32 = 8;
@@ -27,6 +31,20 @@ pub fn judges_times() -> bool {
 pub fn wait_until<T, E: Display>(
     what: &str,
     timeout: Duration,
+    look: impl FnMut() -> Result<T, E>,
+) -> Result<T> {
+    repeat(what, timeout, PAUSE_MAX, look)
+}
+
+/// [`wait_until`] for a condition that only reads from servers. Its polls share their sessions.
+pub fn poll_servers<T>(what: &str, timeout: Duration, poll: impl FnMut() -> Result<T>) -> Result<T> {
+    reusing_sessions(|| repeat(what, timeout, SERVER_POLL_INTERVAL, poll))
+}
+
+fn repeat<T, E: Display>(
+    what: &str,
+    timeout: Duration,
+    pause_max: Duration,
     mut look: impl FnMut() -> Result<T, E>,
 ) -> Result<T> {
     let start = Instant::now();
@@ -38,9 +56,12 @@ pub fn wait_until<T, E: Display>(
             Err(why) if start.elapsed() >= timeout => {
                 bail!("waited {:.1} s in vain for: {what}. At last: {why:#}", timeout.as_secs_f64());
             }
-            Err(_) => sleep(pause.max(began.elapsed().min(LONG_LOOK) * PAUSE_PER_LOOK)),
+            Err(_) => {
+                pause = pause.max(began.elapsed().min(LONG_LOOK) * PAUSE_PER_LOOK);
+                sleep(pause);
+            }
         }
-        pause = (pause * 2).min(PAUSE_MAX);
+        pause = (pause * 2).min(pause_max);
     }
 }
 

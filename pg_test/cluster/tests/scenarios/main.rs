@@ -82,6 +82,7 @@ mod restore;
 mod rewind_interrupted;
 mod service_mode;
 mod settings_from_any_node;
+mod settling;
 mod several_timelines;
 mod shown_settings;
 mod sick_leader;

@@ -117,7 +117,8 @@ fn the_other_server_is_kept_down() {
         let other = cluster.others(leader.id)[0];
         leader.query("CREATE TABLE kept (n int)")?;
         done(cluster, other, &["off", "--yes"])?;
-        ensure!(other.postmaster().is_none() && other.start().is_err(), "node {} runs", other.id);
+        other.wait_gone(LONG_ENOUGH)?;
+        ensure!(other.start().is_err(), "node {} runs", other.id);
         done(cluster, leader, &["off", "--yes"])?;
         expect_plain(leader)?;
         write(leader, 1)?;
