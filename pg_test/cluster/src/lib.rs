@@ -23,6 +23,7 @@ pub mod netns;
 pub mod network;
 pub mod node;
 pub mod oracle;
+pub mod pause_point;
 pub mod process;
 pub mod provision;
 pub mod random;

@@ -19,6 +19,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::messages::warn_could_not;
+use super::pause_point;
 use crate::files::{
     create_private_directory, entries, entry_exists, move_over, paths, remove, remove_contents,
     standby_signal, sync_directory, with_path,
@@ -207,6 +208,7 @@ impl DataDirectory {
 
     fn remove_old_database(&self) -> io::Result<()> {
         remove(&self.path.join(NEEDED_TO_START))?;
+        pause_point::reach("reclone-remove-old-data");
         remove_contents(&self.path.join(BASE))?;
         for name in MOVED_AS_A_WHOLE.into_iter().filter(|name| *name != BASE) {
             remove(&self.path.join(name))?;

@@ -27,6 +27,7 @@ use super::{disk_space, result};
 use crate::files::{paths, remove};
 use crate::lifecycle::data_directory::{DataDirectory, Stage};
 use crate::lifecycle::messages::{log, report, warn_could_not};
+use crate::lifecycle::pause_point;
 use crate::lifecycle::restart::signals::operator_stop_came;
 use crate::members::conninfo;
 use crate::pg::{control, exec, postmaster, source_view, xlog};
@@ -194,7 +195,7 @@ fn check(data: &DataDirectory, source: &str) -> Result<(), RepairFailure> {
 fn find_fork(data: &Path, source: &str) -> io::Result<Result<(Position, Option<Position>), Ending>> {
     let output = ProgramOutput::logged_to(paths::REWIND_LOG.as_ref())?;
     let target = DryRunTarget::new(data)?;
-    let mut command = pg_rewind(target.path(), source, &output)?;
+    let mut command = pg_rewind("rewind-find-fork", target.path(), source, &output)?;
     command.arg("--dry-run");
     let process = match ChildProcess::start(command) {
         Ok(process) => process,
@@ -231,7 +232,7 @@ fn run_pg_rewind(data: &DataDirectory, source: &str, session_options: &str) -> i
         return Ok(Ending::not_started("prepare the control file", &error));
     }
     let started = ProgramOutput::logged_to(paths::REWIND_LOG.as_ref()).and_then(|output| {
-        let mut command = pg_rewind(&work, source, &output)?;
+        let mut command = pg_rewind("rewind-run", &work, source, &output)?;
         command.env("PGOPTIONS", session_options);
         add_options(&mut command, &work);
         Ok((ChildProcess::start(command)?, output))
@@ -291,9 +292,10 @@ fn ending(
 }
 
 /// pg_rewind of the directory `target` against the server at `source`. By the application name the source shows it only
-/// the database's own files.
-fn pg_rewind(target: &Path, source: &str, output: &ProgramOutput) -> io::Result<Command> {
-    let mut command = Command::new(postmaster::executable().with_file_name("pg_rewind"));
+/// the database's own files. `point` names the pause point before the program.
+fn pg_rewind(point: &str, target: &Path, source: &str, output: &ProgramOutput) -> io::Result<Command> {
+    let mut command =
+        pause_point::before_program(point, &postmaster::executable().with_file_name("pg_rewind"));
     command.arg("--target-pgdata").arg(target);
     command.arg("--source-server").arg(conninfo::with_defaults(source, source_view::APPLICATION_NAME));
     command.arg("--no-ensure-shutdown");

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use biha_core::{RepairFailure, Timeline};
@@ -12,6 +12,7 @@ use super::child_process::{ChildProcess, End};
 use super::pg_rewind_output::error_messages;
 use super::program_output::ProgramOutput;
 use crate::files::paths;
+use crate::lifecycle::pause_point;
 use crate::members::conninfo;
 use crate::pg::{control, libpq_errors, postmaster, wal_segment, xlog};
 use crate::settings::guc;
@@ -281,7 +282,9 @@ impl Source<'_> {
         wal: Option<&Path>,
         tablespaces: &[(PathBuf, PathBuf)],
     ) -> Result<(), Failure> {
-        let mut command = postmaster::program("pg_basebackup");
+        let program = postmaster::executable().with_file_name("pg_basebackup");
+        let mut command = pause_point::before_program("reclone-base-backup", &program);
+        command.env("LC_ALL", "C").stdin(Stdio::null());
         command.arg("-D").arg(to).arg("-d").arg(self.conninfo());
         command.args(["-X", "stream", "-c", "fast", "--no-sync", "-w", "-v"]);
         if slot == CopySlot::Own {

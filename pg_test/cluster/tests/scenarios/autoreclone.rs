@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::{Expected, expect};
-use biha_cluster_tests::node::{CHANGES, Node, StopMode};
-use biha_cluster_tests::process::{self, said, signal};
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::pause_point::PausePoint;
+use biha_cluster_tests::process::{self, signal};
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{wait_for, wait_until};
@@ -22,7 +23,7 @@ use crate::common::{
     step_until, wait_process,
 };
 use crate::foreign_files::{expect_names, tablespace_elsewhere};
-use crate::rewind_interrupted::{begin_rewind, diverge_without_wal, expect_nothing_left, rewinding};
+use crate::rewind_interrupted::{Moment, diverge_without_wal, expect_nothing_left, rewind_until, rewinding};
 
 /// A cluster with `biha.autoreclone` on or off, whose leader keeps little WAL.
 fn builder(autoreclone: &str) -> Builder {
@@ -97,9 +98,17 @@ fn expect_healed(cluster: &Cluster, node: &Node) -> Result<()> {
     Ok(())
 }
 
-/// Waits for the base backup of a node that was just started, and leaves it stopped (SIGSTOP) half-way.
+/// Starts a node that has to be re-cloned. Returns the process ID of its pg_basebackup, which is stopped (SIGSTOP) before
+/// it has done anything.
+fn start_recloned(node: &Node) -> Result<i32> {
+    let point = PausePoint::arm(node, "reclone-base-backup")?;
+    node.start_unawaited()?;
+    point.reached()
+}
+
+/// Starts a node that has to be re-cloned, and leaves its base backup stopped (SIGSTOP) half-way.
 fn backup_half_way(node: &Node) -> Result<i32> {
-    let backup = wait_process(node, "pg_basebackup", LONG_ENOUGH)?.pid;
+    let backup = start_recloned(node)?;
     let copy = copying(node);
     step_until(backup, "half a base backup", || {
         copy.join("base").exists() && !copy.join("backup_manifest").exists()
@@ -119,7 +128,7 @@ fn a_node_whose_wal_is_removed_copies_the_leader() {
         let old = inode(away)?;
         let mark = away.log_mark();
         away.start()?;
-        // It has no lock file for a moment when it restarts in place.
+        // The lock file may have been removed for the restart in place before the harness has read it.
         let pid = wait_until("its postmaster", LONG_ENOUGH, || away.postmaster().context("it does not run"))?;
         let start = Instant::now();
         wait_for("the new data", LONG_ENOUGH, || inode(away).is_ok_and(|new| new != old))?;
@@ -220,9 +229,8 @@ fn killed_in_the_middle_of_the_base_backup() {
     run(test_name!(), builder, &lines(), |cluster, _| {
         let away = left_behind(cluster)?;
         let old = inode(away)?;
-        away.start_unawaited()?;
-        wait_process(away, "--max-rate=10240", LONG_ENOUGH)?;
-        backup_half_way(away)?;
+        let backup = process::read(backup_half_way(away)?).context("pg_basebackup has ended")?;
+        ensure!(backup.title.contains("--max-rate=10240"), "the rate is not limited: {}", backup.title);
         away.kill_postmaster()?;
         // pg_basebackup has to end as well, and the child that receives WAL for it.
         away.wait_gone(LONG_ENOUGH)?;
@@ -241,11 +249,9 @@ fn killed_while_the_old_data_is_removed() {
     lines.push(expect("could not open directory \"pg_notify\"", "PostgreSQL without biha is started on it"));
     run(test_name!(), builder("on"), &lines, |cluster, _| {
         let away = left_behind(cluster)?;
+        let point = PausePoint::arm(away, "reclone-remove-old-data")?;
         away.start_unawaited()?;
-        wait_process(away, "pg_basebackup", LONG_ENOUGH)?;
-        let pid = away.postmaster().context("it does not run")?;
-        // This directory is removed first.
-        step_until(pid, "the old data is removed", || !away.data.join("pg_notify").exists())?;
+        let pid = point.reached()?;
         signal(pid, Signal::KILL)?;
         process::wait_reaped(pid, LONG_ENOUGH)?;
         away.wait_gone(LONG_ENOUGH)?;
@@ -264,7 +270,6 @@ fn stop_in_the_middle_of_a_reclone() {
     run(test_name!(), builder("on"), &lines(), |cluster, _| {
         let away = left_behind(cluster)?;
         let old = inode(away)?;
-        away.start_unawaited()?;
         backup_half_way(away)?;
         away.signal(Signal::INT)?;
         expect_stays_down(away, Duration::from_secs(2))?;
@@ -345,8 +350,7 @@ fn rewind_cut_short(name: &str, cut: Cut) {
         lines.push(expect("WARNING:  could not copy the leader: ", "nobody leads, or not yet"));
     }
     run(name, Cluster::builder(), &lines, |cluster, _| {
-        let (old, rewind, oracle) = begin_rewind(cluster)?;
-        step_until(rewind, "tables are copied", || said(rewind).contains(CHANGES))?;
+        let (old, rewind, oracle) = rewind_until(cluster, Moment::Copying)?;
         let mark = old.log_mark();
         match cut {
             Cut::Program => signal(rewind, Signal::KILL)?,
@@ -382,8 +386,7 @@ fn rewind_cut_short(name: &str, cut: Cut) {
                 old.signal(Signal::QUIT)?;
                 expect_stays_down(old, Duration::from_secs(2))?;
                 // An operator's stop ends the copy as well that the next start makes instead.
-                old.start_unawaited()?;
-                wait_process(old, "pg_basebackup", LONG_ENOUGH)?;
+                start_recloned(old)?;
                 old.signal(Signal::INT)?;
                 expect_stays_down(old, Duration::from_secs(2))?;
                 ensure!(rewinding(old).exists(), "what the rewind has left is gone");

@@ -9,12 +9,12 @@ use biha_cluster_tests::client::{Session, single};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::Node;
-use biha_cluster_tests::process::signal;
+use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::{Figures, run};
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, expect_stays_down, failover_lines, wait_process};
+use crate::common::{LONG_ENOUGH, expect_stays_down, failover_lines};
 
 /// Transaction id, what became of the transaction, and the time of its commit as PostgreSQL has recorded it.
 type Fact = (String, &'static str, Option<String>);
@@ -235,17 +235,14 @@ fn stop_while_the_fork_is_looked_for() {
         let old = cluster.leader()?;
         let facts = kill_with_more(cluster, old, 5)?;
         note(figures, &facts);
-        // The search takes milliseconds, unless its login at the leader is slow.
-        let leader = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
-        leader.set("post_auth_delay", "1")?;
+        cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        let point = PausePoint::arm(old, "rewind-find-fork")?;
         let mark = old.log_mark();
         old.start_unawaited()?;
-        let dry_run = wait_process(old, "--dry-run", LONG_ENOUGH)?;
-        signal(dry_run.pid, Signal::STOP)?;
+        point.reached()?;
         old.signal(Signal::INT)?;
         expect_stays_down(old, Duration::from_secs(3))?;
         ensure!(old.wait_log(mark, "kept the WAL", Duration::ZERO).is_err(), "the stop came too late");
-        leader.set("post_auth_delay", "0")?;
         old.start()?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         expect_listed(old, &facts)

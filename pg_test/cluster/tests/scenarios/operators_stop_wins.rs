@@ -134,7 +134,6 @@ fn stop_in_the_middle_of_a_rewind() {
         old.kill_all()?;
         cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
         let rewind = start_rewound(old)?;
-        signal(rewind, Signal::STOP)?;
         let asked = old.signal(Signal::INT);
         signal(rewind, Signal::CONT)?;
         asked?;

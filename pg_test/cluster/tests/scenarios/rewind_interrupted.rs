@@ -10,13 +10,14 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::query;
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::{Expected, expect};
-use biha_cluster_tests::node::{CHANGES, Node, REWIND};
+use biha_cluster_tests::node::{CHANGES, Node};
 use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process::{said, signal};
 use biha_cluster_tests::scenario::{Figures, judge, run};
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, expect_stays_down, failover_lines, has_disks, step_until, wait_process};
+use crate::common::{LONG_ENOUGH, expect_stays_down, failover_lines, has_disks, step_until};
 
 /// Rows of a table that all nodes have, and that only the old leader changes. Some 20 MB have to be copied back.
 const ROWS: u32 = 80_000;
@@ -34,12 +35,6 @@ pub enum Moment {
     Unchanged,
     /// pg_rewind copies tables. A server would start on this directory without an error.
     Copying,
-}
-
-impl Moment {
-    fn is_now(self, rewind: i32) -> bool {
-        said(rewind).contains(CHANGES) == matches!(self, Moment::Copying)
-    }
 }
 
 /// The directory in which pg_rewind works.
@@ -83,7 +78,7 @@ fn diverge(cluster: &Cluster) -> Result<(&Node, Oracle)> {
 
 /// Kills a leader whose WAL has diverged, and starts it again. Gives the node, the process id of pg_rewind, and the
 /// load on the others.
-pub fn begin_rewind(cluster: &Cluster) -> Result<(&Node, i32, Oracle)> {
+fn begin_rewind(cluster: &Cluster) -> Result<(&Node, i32, Oracle)> {
     let (old, oracle) = diverge(cluster)?;
     old.kill_all()?;
     cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
@@ -91,24 +86,17 @@ pub fn begin_rewind(cluster: &Cluster) -> Result<(&Node, i32, Oracle)> {
     Ok((old, rewind, oracle))
 }
 
-/// Starts a server that has to be rewound, and gives the process id of pg_rewind.
+/// Starts a server that has to be rewound, and gives the process id of pg_rewind, which is stopped (SIGSTOP) before it
+/// has done anything.
 pub fn start_rewound(node: &Node) -> Result<i32> {
+    let point = PausePoint::arm(node, "rewind-run")?;
     node.start_unawaited()?;
-    Ok(wait_process(node, REWIND, LONG_ENOUGH)?.pid)
+    point.reached()
 }
 
 /// Starts a server that has to be rewound, and kills pg_rewind before it has changed any file.
 pub fn hinder_rewind(node: &Node) -> Result<()> {
-    let rewind = start_rewound(node)?;
-    stop_at(node, rewind, Moment::Unchanged)?;
-    signal(rewind, Signal::KILL)
-}
-
-/// Leaves pg_rewind stopped (SIGSTOP) at the moment.
-fn stop_at(node: &Node, rewind: i32, moment: Moment) -> Result<()> {
-    step_until(rewind, &format!("{moment:?}"), || moment.is_now(rewind))?;
-    node.postmaster().context("postmaster.pid is not there")?;
-    Ok(())
+    signal(start_rewound(node)?, Signal::KILL)
 }
 
 /// Kills a leader whose WAL has diverged, and moves the WAL away that a rewind needs. Gives the node, and the load on
@@ -135,7 +123,11 @@ pub fn diverge_without_wal(cluster: &Cluster) -> Result<(&Node, Oracle)> {
 /// [`begin_rewind`], with pg_rewind stopped (SIGSTOP) at the moment.
 pub fn rewind_until(cluster: &Cluster, moment: Moment) -> Result<(&Node, i32, Oracle)> {
     let (old, rewind, oracle) = begin_rewind(cluster)?;
-    stop_at(old, rewind, moment)?;
+    if matches!(moment, Moment::Copying) {
+        // This moment is inside pg_rewind, where biha cannot have a pause point.
+        step_until(rewind, "tables are copied", || said(rewind).contains(CHANGES))?;
+    }
+    ensure!(old.data.join("postmaster.pid").exists(), "postmaster.pid is missing");
     Ok((old, rewind, oracle))
 }
 
