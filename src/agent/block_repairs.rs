@@ -1,5 +1,5 @@
-//! Repairs of damaged pages. Only a session in the relation's database can lock the relation, so a worker makes those that
-//! are not asked for there.
+//! Repairs of damaged pages. The relation must be looked up in its own database and locked, so a worker makes the repairs that
+//! are not requested there. A system catalog is looked up without a connection, which its damage may prevent.
 //!
 //! Where `biha.autorepair` is on, the agent has each page repaired that a process of this server could not read: on the leader by
 //! such a worker, on a follower by the leader.
@@ -10,35 +10,44 @@ use biha_core::{Member, Mode, NodeId};
 use pgrx::bgworkers::{BackgroundWorker, BackgroundWorkerStatus, DynamicBackgroundWorker};
 use pgrx::{PgRelation, Spi, log, pg_guard, pg_sys, spi};
 
-use crate::board::block_repairs::{Answer, Refusal, Repair, answer};
+use crate::board::block_repairs::{Answer, Refusal, Repair, answer, answer_to};
 use crate::board::damaged_pages::{forget, noted};
 use crate::board::{self, Status};
 use crate::hooks::runs;
 use crate::members::block_repair::{self, Reasons};
 use crate::members::psql::Psql;
-use crate::pg::block::{self, Fork, Place, Span, Stored};
-use crate::pg::{clock, compat, database_worker};
+use crate::pg::block::{self, Fork, Place, Stored};
+use crate::pg::block_range::BlockRange;
+use crate::pg::{catalog_files, clock, compat, database_worker};
 use crate::settings::guc;
 
 /// How long a worker may take, and how long a follower waits for the leader.
 const LIMIT: Duration = Duration::from_secs(120);
 /// How soon a page is tried again that could not be repaired.
 const RETRY: Duration = Duration::from_secs(60);
-/// The number of template1, for relations that all databases share.
+/// How long a repair waits for a free worker after its first worker has ended. The postmaster frees the slot a moment later.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of template1, for a shared file that the relation map does not name.
 const ANY_DATABASE: u32 = 1;
 /// The connection's `application_name`.
 const NAME: &str = "biha_autorepair";
+const RELATION_MAIN: &str = "biha_block_repair_main";
+const CATALOG_MAIN: &str = "biha_catalog_repair_main";
 
 /// Repairs a block of a relation that this session has opened, and records what came of it.
 pub fn repair(status: &Status, relation: &PgRelation, place: &Place) -> Result<Repair, Refusal> {
     check(relation, place.fork)?;
+    repair_locked(status, relation.oid().to_u32(), place, &name(relation, place))
+}
+
+/// Repairs a block of the relation with this OID, which the caller has locked. `page` names the block in the log.
+fn repair_locked(status: &Status, relation: u32, place: &Place, page: &str) -> Result<Repair, Refusal> {
     if status.leader != Some(status.node) || !board::gate().is_open() {
         return Err(Refusal::NotLeading);
     }
     let begun = Instant::now();
-    block::lock(relation, place.block);
+    block::lock(relation, place);
     let result = block_repair::repair(status, place);
-    let page = name(relation, place);
     let text = match &result {
         Ok(repair) => format!("repaired {page}: {}", summary(repair)),
         Err(Refusal::NoCopy { damage, others }) => {
@@ -71,6 +80,11 @@ pub fn name(relation: &PgRelation, place: &Place) -> String {
     format!("block {} of \"{}\", fork {}", place.block, relation.name(), place.fork.name())
 }
 
+/// How a block is named where the name of its relation is not known.
+pub fn name_by_path(place: &Place) -> String {
+    format!("block {} of {}", place.block, place.relation_path().display())
+}
+
 fn summary(repair: &Repair) -> String {
     let source = match repair.source {
         Some(id) => format!("all nodes have the page of node {id} now"),
@@ -79,17 +93,70 @@ fn summary(repair: &Repair) -> String {
     format!("{source}. {}", Reasons(&repair.damaged))
 }
 
-/// Starts a worker that repairs a block. Its answer bears the number `request`. `None` if there is no free worker
-/// (`max_worker_processes`).
-pub fn start(place: &Place, request: u64) -> Option<DynamicBackgroundWorker> {
-    let Place { tablespace, database, file, fork, block } = place;
-    let task = format!("{tablespace} {database} {file} {} {block} {request}", fork.name());
-    database_worker::start_with("biha block repair", "biha_block_repair_main", &task)
+/// A repair that background workers carry out.
+pub struct Job {
+    place: Place,
+    /// The number that the answer bears.
+    request: u64,
+    stage: Stage,
 }
 
-/// Does it still run?
-pub fn is_running(worker: &DynamicBackgroundWorker) -> bool {
-    matches!(worker.pid(), Ok(_) | Err(BackgroundWorkerStatus::NotYetStarted))
+enum Stage {
+    /// A worker in the relation's database is running.
+    Connected(DynamicBackgroundWorker),
+    /// That worker ended without an answer at this time, as it does when the page belongs to a catalog that it needs.
+    Failed(Instant),
+    /// A worker without a database is running, which can repair only catalogs.
+    Unconnected(DynamicBackgroundWorker),
+}
+
+/// How far a [`Job`] has come.
+pub enum Progress {
+    Running,
+    Answered(Result<Repair, Refusal>),
+    /// The workers have ended without an answer. The log has the reason.
+    Failed,
+}
+
+impl Job {
+    /// `None` if there is no free worker (`max_worker_processes`).
+    pub fn start(place: &Place) -> Option<Job> {
+        let request = u64::from(std::process::id()) << 32 | (clock::boottime() & 0xffff_ffff);
+        // Where a page of a mapped catalog has become empty, an attempt to connect may even PANIC (`load_critical_index`).
+        let stage = match catalog_files::is_mapped(place) {
+            true => Stage::Unconnected(start_worker(CATALOG_MAIN, place, request)?),
+            false => Stage::Connected(start_worker(RELATION_MAIN, place, request)?),
+        };
+        Some(Job { place: *place, request, stage })
+    }
+
+    /// Does not wait.
+    pub fn poll(&mut self) -> Progress {
+        if let Stage::Connected(worker) | Stage::Unconnected(worker) = &self.stage
+            && matches!(worker.pid(), Ok(_) | Err(BackgroundWorkerStatus::NotYetStarted))
+        {
+            return Progress::Running;
+        }
+        if let Some(result) = answer_to(self.request) {
+            return Progress::Answered(result);
+        }
+        match self.stage {
+            Stage::Connected(_) => self.stage = Stage::Failed(Instant::now()),
+            Stage::Failed(since) => match start_worker(CATALOG_MAIN, &self.place, self.request) {
+                Some(worker) => self.stage = Stage::Unconnected(worker),
+                None if since.elapsed() < SLOT_TIMEOUT => {}
+                None => return Progress::Failed,
+            },
+            Stage::Unconnected(_) => return Progress::Failed,
+        }
+        Progress::Running
+    }
+}
+
+fn start_worker(main: &str, place: &Place, request: u64) -> Option<DynamicBackgroundWorker> {
+    let Place { tablespace, database, file, fork, block } = place;
+    let task = format!("{tablespace} {database} {file} {} {block} {request}", fork.name());
+    database_worker::start_with("biha block repair", main, &task)
 }
 
 fn parse(task: &str) -> Option<(Place, u64)> {
@@ -100,7 +167,7 @@ fn parse(task: &str) -> Option<(Place, u64)> {
     Some((Place { tablespace, database, file, fork, block }, words.next()?.parse().ok()?))
 }
 
-/// The worker's main function.
+/// The main function of the worker in the relation's database.
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_block_repair_main(_argument: pg_sys::Datum) {
@@ -111,6 +178,22 @@ pub extern "C-unwind" fn biha_block_repair_main(_argument: pg_sys::Datum) {
     match result {
         Ok(result) => answer(Answer { request, result }),
         Err(error) => log!("could not look for the relation of a damaged page: {error}"),
+    }
+}
+
+/// The main function of the worker without a database. It gives no answer for a file that belongs to no catalog.
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn biha_catalog_repair_main(_argument: pg_sys::Datum) {
+    let Some((place, request)) = parse(BackgroundWorker::get_extra()) else { return };
+    database_worker::connect_by_number(0, LIMIT);
+    let result = BackgroundWorker::transaction(|| {
+        let catalog = catalog_files::lock(&place)?;
+        let status = board::status().ok_or(Refusal::NotLeading);
+        Some(status.and_then(|status| repair_locked(&status, catalog, &place, &name_by_path(&place))))
+    });
+    if let Some(result) = result {
+        answer(Answer { request, result });
     }
 }
 
@@ -132,57 +215,68 @@ fn repair_files(place: &Place) -> spi::Result<Result<Repair, Refusal>> {
 
 /// A repair that the agent has begun.
 enum Running {
-    Here(DynamicBackgroundWorker),
+    Here(Job),
     ByLeader { leader: NodeId, psql: Psql, since: Instant },
 }
 
 /// What the agent remembers of `biha.autorepair`.
 #[derive(Default)]
 pub struct AutoRepair {
-    running: Option<(Span, Running)>,
+    running: Option<(BlockRange, Running)>,
     /// What was tried, and when.
     tried: Vec<(Place, Instant)>,
+    /// Counts the examined ranges, and so chooses the next one.
+    turn: usize,
 }
 
 impl AutoRepair {
-    /// To be called again and again.
+    /// To be called again and again. Elections need the agent, so one call reads at most one range of blocks, and none while
+    /// there is no leader.
     pub fn maintain(&mut self, status: &Status) {
-        if let Some((span, running)) = self.running.take() {
-            self.running = go_on(span, running);
+        if let Some((range, running)) = self.running.take() {
+            self.running = poll(range, running).map(|running| (range, running));
         }
-        if self.running.is_some() || !guc::AUTOREPAIR.get() {
+        if self.running.is_some() || !guc::AUTOREPAIR.get() || status.leader.is_none() {
             return;
         }
         self.tried.retain(|(_, when)| when.elapsed() < RETRY);
-        for span in noted() {
-            let due = |place: &Place| !self.tried.iter().any(|(tried, _)| tried == place);
-            let is_damaged = |place: &Place| matches!(block::read_file(place), Stored::Damaged(_));
-            let damaged: Vec<Place> = span.places().filter(is_damaged).collect();
-            if damaged.is_empty() {
-                forget(span);
-            }
-            if let Some(place) = damaged.into_iter().find(due) {
+        let was_tried = |place: &Place| self.tried.iter().any(|(tried, _)| tried == place);
+        let mut due = noted();
+        due.retain(|range| !range.places().all(|place| was_tried(&place)));
+        self.turn = self.turn.wrapping_add(1);
+        let Some(&range) = due.get(self.turn % due.len().max(1)) else { return };
+        let is_damaged = |place: &Place| matches!(block::read_file(place), Stored::Damaged { .. });
+        match range.places().filter(|place| !was_tried(place)).find(is_damaged) {
+            Some(place) => {
                 self.tried.push((place, Instant::now()));
-                self.running = begin(status, &place).map(|running| (span, running));
-                return;
+                self.running = begin(status, &place).map(|running| (range, running));
             }
+            None if range.places().any(|place| was_tried(&place)) => {}
+            None => forget(range),
         }
     }
 }
 
 /// Gives a running repair back, unless it has ended.
-fn go_on(span: Span, running: Running) -> Option<(Span, Running)> {
+fn poll(range: BlockRange, running: Running) -> Option<Running> {
     match running {
-        Running::Here(worker) => is_running(&worker).then_some((span, Running::Here(worker))),
+        Running::Here(mut job) => match job.poll() {
+            Progress::Running => Some(Running::Here(job)),
+            Progress::Answered(Ok(_)) if range.count == 1 => {
+                forget(range);
+                None
+            }
+            Progress::Answered(_) | Progress::Failed => None,
+        },
         Running::ByLeader { leader, mut psql, since } => {
             if psql.is_running() && since.elapsed() < LIMIT {
-                return Some((span, Running::ByLeader { leader, psql, since }));
+                return Some(Running::ByLeader { leader, psql, since });
             }
-            let page = span.first.relation_path();
+            let page = range.first.relation_path();
             let text = match psql.result(LIMIT) {
                 // The page is in a buffer now. The file has it after the next checkpoint.
                 Ok(()) => {
-                    forget(span);
+                    forget(range);
                     format!("node {leader} has repaired a page of {} for this node", page.display())
                 }
                 Err(why) => format!("node {leader} has not repaired a page of {}: {why}", page.display()),
@@ -197,7 +291,7 @@ fn go_on(span: Span, running: Running) -> Option<(Span, Running)> {
 fn begin(status: &Status, place: &Place) -> Option<Running> {
     let leader = status.leader?;
     if leader == status.node {
-        return start(place, 0).map(Running::Here);
+        return Job::start(place).map(Running::Here);
     }
     let is_regular = |member: &Member| member.mode == Mode::Regular;
     status.config.members.get(&leader).filter(|member| is_regular(member))?;
@@ -205,11 +299,6 @@ fn begin(status: &Status, place: &Place) -> Option<Running> {
     let order = format!("SELECT biha.repair_block('{}', {})", path.display(), place.block);
     let psql = Psql::start(leader, NAME, &[&order]).ok()?;
     Some(Running::ByLeader { leader, psql, since: Instant::now() })
-}
-
-/// A number that no other request has.
-pub fn new_request() -> u64 {
-    u64::from(std::process::id()) << 32 | (clock::boottime() & 0xffff_ffff)
 }
 
 #[cfg(test)]

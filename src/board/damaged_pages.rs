@@ -1,22 +1,24 @@
 //! Pages that a process of this server could not read. Each process notes them when it logs its error.
 
 use std::ffi::CStr;
-use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::SeqCst};
 
 use once_cell::sync::OnceCell;
 use pgrx::PgSqlErrorCode;
 
-use crate::pg::block::{Fork, Place, Span};
+use crate::pg::block::{self, Fork, Place};
+use crate::pg::block_range::BlockRange;
+use crate::pg::log_hook::{self, Condition};
 use crate::pg::sharedpage::{self, Shareable};
 
-/// How many are kept. There is no room for more until some of them were repaired.
+/// How many are kept. When all slots are used, a new entry replaces an earlier one.
 const SLOTS: usize = 64;
 
 const FREE: u32 = 0;
 const BEING_WRITTEN: u32 = 1;
 const USED: u32 = 2;
 
-/// A [`Span`]. These are atomics because a process that reports an error may hold any lock, so it must take none.
+/// A [`BlockRange`]. These are atomics because a process that reports an error may hold any lock, so it must take none.
 struct Slot {
     state: AtomicU32,
     tablespace: AtomicU32,
@@ -28,50 +30,75 @@ struct Slot {
 }
 
 /// It lies outside of PostgreSQL's shared memory, so that it outlives the crash of a process.
-struct Slots([Slot; SLOTS]);
+struct Noted {
+    slots: [Slot; SLOTS],
+    /// Counts the entries that were replaced, and so chooses the next one.
+    replaced: AtomicUsize,
+    /// Whether a process with `ignore_checksum_failure` has met a corrupt page. Before version 18 its warning names no block.
+    has_ignored_failure: AtomicBool,
+}
 // SAFETY: there are only atomics, and zero is a free slot.
-unsafe impl Shareable for Slots {}
+unsafe impl Shareable for Noted {}
 
-static NOTED: OnceCell<&'static Slots> = OnceCell::new();
+static NOTED: OnceCell<&'static Noted> = OnceCell::new();
 
 /// To be called in `_PG_init` of a member.
 pub fn init() {
     // Without the page biha works as well, but does not learn of damaged pages by itself.
-    if let Ok(page) = sharedpage::map::<Slots>() {
+    if let Ok(page) = sharedpage::map::<Noted>() {
         let _ = NOTED.set(page);
     }
 }
 
-/// Takes up what an error says of a page. Its text may be in any language.
-pub fn note_error(state: i32, text: &CStr) {
+/// Records the blocks that a message of PostgreSQL's storage code reports as unreadable. Its text may be in any language.
+pub fn note_error(condition: Condition, text: &CStr) {
     let states = [PgSqlErrorCode::ERRCODE_DATA_CORRUPTED, PgSqlErrorCode::ERRCODE_IO_ERROR];
-    if states.iter().any(|known| *known as i32 == state)
-        && let Some(span) = text.to_str().ok().and_then(Span::in_message)
-    {
-        note(span);
+    if !condition.is_from_storage || !states.iter().any(|known| *known as i32 == condition.sqlstate) {
+        return;
+    }
+    let Some(noted) = NOTED.get() else { return };
+    if block::ignores_checksum_failures() {
+        noted.has_ignored_failure.store(true, SeqCst);
+    }
+    if let Some(range) = BlockRange::in_message(text.to_bytes()) {
+        noted.add(range);
     }
 }
 
-fn note(span: Span) {
-    let Some(Slots(slots)) = NOTED.get() else { return };
-    if slots.iter().any(|slot| slot.read() == Some(span)) {
-        return;
-    }
-    let free = |slot: &&Slot| slot.state.compare_exchange(FREE, BEING_WRITTEN, SeqCst, SeqCst).is_ok();
-    if let Some(slot) = slots.iter().find(free) {
-        let Place { tablespace, database, file, fork, block } = span.first;
-        slot.tablespace.store(tablespace, SeqCst);
-        slot.database.store(database, SeqCst);
-        slot.file.store(file, SeqCst);
-        slot.fork.store(fork as u32, SeqCst);
-        slot.block.store(block, SeqCst);
-        slot.count.store(span.count, SeqCst);
-        slot.state.store(USED, SeqCst);
+/// Whether a buffer of this server may hold a page that was read in spite of a wrong checksum.
+pub fn checksum_failure_may_be_ignored() -> bool {
+    !log_hook::sees_warnings() || NOTED.get().is_none_or(|noted| noted.has_ignored_failure.load(SeqCst))
+}
+
+impl Noted {
+    fn add(&self, range: BlockRange) {
+        if self.slots.iter().any(|slot| slot.read() == Some(range)) {
+            return;
+        }
+        let earlier = || {
+            let slot = &self.slots[self.replaced.fetch_add(1, SeqCst) % SLOTS];
+            slot.claim(USED).then_some(slot)
+        };
+        if let Some(slot) = self.slots.iter().find(|slot| slot.claim(FREE)).or_else(earlier) {
+            let Place { tablespace, database, file, fork, block } = range.first;
+            slot.tablespace.store(tablespace, SeqCst);
+            slot.database.store(database, SeqCst);
+            slot.file.store(file, SeqCst);
+            slot.fork.store(fork as u32, SeqCst);
+            slot.block.store(block, SeqCst);
+            slot.count.store(range.count, SeqCst);
+            slot.state.store(USED, SeqCst);
+        }
     }
 }
 
 impl Slot {
-    fn read(&self) -> Option<Span> {
+    fn claim(&self, state: u32) -> bool {
+        self.state.compare_exchange(state, BEING_WRITTEN, SeqCst, SeqCst).is_ok()
+    }
+
+    /// An entry that is being replaced may be read as a mixture of both. That does no harm, as each reader checks the file.
+    fn read(&self) -> Option<BlockRange> {
         if self.state.load(SeqCst) != USED {
             return None;
         }
@@ -82,17 +109,38 @@ impl Slot {
             fork: Fork::ALL.get(self.fork.load(SeqCst) as usize).copied()?,
             block: self.block.load(SeqCst),
         };
-        Some(Span { first, count: self.count.load(SeqCst) })
+        Some(BlockRange { first, count: self.count.load(SeqCst) })
     }
 }
 
 /// All that were noted and not forgotten yet. They may have been repaired or dropped since.
-pub fn noted() -> Vec<Span> {
-    NOTED.get().map_or_else(Vec::new, |Slots(slots)| slots.iter().filter_map(Slot::read).collect())
+pub fn noted() -> Vec<BlockRange> {
+    NOTED.get().map_or_else(Vec::new, |noted| noted.slots.iter().filter_map(Slot::read).collect())
 }
 
 /// Removes what was noted.
-pub fn forget(span: Span) {
-    let slots = NOTED.get().into_iter().flat_map(|Slots(slots)| slots);
-    slots.filter(|slot| slot.read() == Some(span)).for_each(|slot| slot.state.store(FREE, SeqCst));
+pub fn forget(range: BlockRange) {
+    for slot in NOTED.get().into_iter().flat_map(|noted| &noted.slots) {
+        if slot.read() == Some(range) && slot.claim(USED) {
+            slot.state.store(FREE, SeqCst);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_list_accepts_new_entries() -> std::io::Result<()> {
+        let noted = sharedpage::map::<Noted>()?;
+        let place = |block| Place { tablespace: 1663, database: 5, file: 16390, fork: Fork::Main, block };
+        let end = SLOTS as u32 + 2;
+        (0..end).for_each(|block| noted.add(BlockRange { first: place(block), count: 1 }));
+        let mut blocks: Vec<u32> =
+            noted.slots.iter().filter_map(Slot::read).map(|range| range.first.block).collect();
+        blocks.sort_unstable();
+        assert_eq!(blocks, (2..end).collect::<Vec<_>>());
+        Ok(())
+    }
 }

@@ -1,13 +1,14 @@
-//! Mends a block whose page can no longer be read: the leader takes it from a member that has replayed everything, and writes it
+//! Repairs a block whose page can no longer be read: the leader takes the newest trustworthy version of the page, and writes it
 //! to the WAL as a whole, so that every node has it.
 //!
 //! Why no change of the page gets lost:
 //!
-//! - As long as the page is damaged and in no buffer, nobody can change it: each change begins with reading it. So a member that
-//!   has replayed the WAL up to a moment at which that was so has all its changes.
-//! - Where a buffer of the leader has the page, that copy is the newest one. It is written anew, and no other is looked for.
-//! - Whether one of the two still holds is decided while the buffer is locked, right before the page is put into it.
+//! - Each member answers after it has replayed the WAL up to a moment at which the leader had examined the block. A member's page
+//!   is used only if the leader's block has not changed since, which is checked while its buffer is locked.
+//! - A disk that loses a write leaves an old page with a valid checksum, so the page with the highest LSN is taken.
 //! - The caller has locked the relation, so that its files stay, and the block against a second repair.
+//!
+//! [`BlockState`] decides which pages of a server are trustworthy.
 
 use std::fmt::{self, Display, Formatter};
 use std::time::{Duration, Instant};
@@ -16,6 +17,7 @@ use biha_core::{Mode, NodeId, Position};
 
 use crate::board::block_repairs::{Refusal, Repair};
 use crate::board::{self, Status};
+use crate::members::block_state::BlockState;
 use crate::members::psql::Psql;
 use crate::pg::block::{self, Page, Place, Stored};
 use crate::pg::{recovery, wait, xlog};
@@ -26,56 +28,17 @@ const REPLAY: &str = "25 s";
 const LIMIT: Duration = Duration::from_secs(30);
 /// The connections' `application_name`.
 const NAME: &str = "biha_block_repair";
-/// How often a page may change between reading and mending it, before that is given up.
+/// How often a page may change between reading and repairing it, before the repair fails.
 const ATTEMPTS: usize = 5;
+const NOT_UNDERSTOOD: &str = "its answer is not understood";
 
-/// A node's page.
+/// A member's page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Copy {
-    /// What is wrong with the page in the node's file.
+    /// What is wrong with the page in the member's file.
     pub damage: Option<String>,
-    /// The page that the node works with; `None` if it cannot read it.
+    /// The page, if the member has verified it.
     pub page: Option<Box<Page>>,
-}
-
-impl Copy {
-    /// Whether somebody has written something into the page.
-    fn has_content(&self) -> bool {
-        self.page.as_ref().is_some_and(|page| !page.is_empty() && page.lsn().0 != 0)
-    }
-}
-
-/// What this server has of a block; `None` if its file ends before it.
-pub fn look(place: &Place) -> Option<Copy> {
-    let sound = |page: Box<Page>| Some(Copy { damage: None, page: Some(page) });
-    match block::read_file(place) {
-        Stored::Nothing => return None,
-        Stored::Sound(page) if !page.is_empty() => return sound(page),
-        // What is new may be in a buffer only. And a page that is being written at this moment seems damaged.
-        Stored::Sound(_) | Stored::Damaged(_) => {}
-    }
-    let buffer = block::find_buffer(place);
-    let stored = block::read_file(place);
-    let buffered = buffer.map(|buffer| {
-        let page = buffer.page();
-        buffer.release();
-        page
-    });
-    match (stored, buffered.filter(|page| !page.is_empty())) {
-        (Stored::Nothing, _) => None,
-        (Stored::Damaged(why), page) => Some(Copy { damage: Some(why), page }),
-        (Stored::Sound(_), Some(page)) | (Stored::Sound(page), None) => sound(page),
-    }
-}
-
-/// What is wrong with the page in this server's file, if that does not pass with the next checkpoint.
-pub fn lasting_damage(place: &Place) -> Option<String> {
-    let damage = look(place)?.damage;
-    let buffer = damage.as_ref().and_then(|_| block::find_buffer(place));
-    let Some(buffer) = buffer else { return damage };
-    buffer.write();
-    buffer.release();
-    look(place)?.damage
 }
 
 /// What another member is asked for: this server's page as it is after replaying the leader's WAL up to `position`, with a
@@ -85,110 +48,165 @@ pub fn copy_for_leader(place: &Place, position: Position) -> Result<Option<Copy>
     if !replayed.is_some_and(|end| end.timeline == position.timeline && end.lsn >= position.lsn) {
         return Err(format!("this node has not replayed the leader's WAL up to {position}"));
     }
-    let Some(mut copy) = look(place) else { return Ok(None) };
-    if copy.damage.is_none() {
-        // A buffer may have a newer page than the file.
-        let buffer = block::read_buffer(place);
-        copy.page = Some(buffer.page());
-        buffer.release();
+    let Some(mut state) = BlockState::of(place) else { return Ok(None) };
+    let damage = state.damage().map(str::to_owned);
+    if damage.is_some() {
+        let Some(written) = BlockState::after_write(place) else { return Ok(None) };
+        state = written;
     }
-    if let Some(page) = &mut copy.page {
+    let mut page = state.verified_page().cloned().map(Box::new);
+    if let Some(page) = &mut page {
         page.seal(place.block);
     }
-    Ok(Some(copy))
+    Ok(Some(Copy { damage, page }))
 }
 
-/// Mends a block of this leader and of all that follow it. The caller has locked the relation and the block.
+/// Repairs a block of this leader and of all that follow it. The caller has locked the relation and the block.
 pub fn repair(status: &Status, place: &Place) -> Result<Repair, Refusal> {
     for _ in 0..ATTEMPTS {
-        let own = look(place).ok_or(Refusal::BeyondTheEnd)?;
+        let before = BlockState::of(place).ok_or(Refusal::BeyondTheEnd)?;
         if !board::gate().is_open() {
             return Err(Refusal::NotLeading);
         }
-        let (others, silent) = ask_others(status, place);
-        if let Some(repair) = repair_once(status.node, place, &own, &others, silent)? {
+        let (answers, silent) = ask_others(status, place);
+        let attempt = Attempt { node: status.node, place, before, answers, silent };
+        if let Some(repair) = attempt.run()? {
             return Ok(repair);
         }
     }
     Err(Refusal::Busy)
 }
 
-type Others = Vec<(NodeId, Option<Copy>)>;
+/// `None` stands for a member whose file ends before the block.
+type Answers = Vec<(NodeId, Option<Copy>)>;
 
-/// `None` if the page has changed meanwhile, so that all must be asked again.
-fn repair_once(
+/// What is known of a block after all members were asked once.
+struct Attempt<'a> {
+    /// This node.
     node: NodeId,
-    place: &Place,
-    own: &Copy,
-    others: &Others,
+    place: &'a Place,
+    /// This node's block before the members were asked.
+    before: BlockState,
+    answers: Answers,
+    /// The members that have not answered, with the reasons.
     silent: Vec<(NodeId, String)>,
-) -> Result<Option<Repair>, Refusal> {
-    let is_map = place.fork.is_map();
-    let with_content = |(id, copy): &(NodeId, Option<Copy>)| {
-        let copy = copy.as_ref().filter(|copy| copy.has_content())?;
-        Some((*id, copy.page.clone()?))
-    };
-    let copies: Vec<(NodeId, Box<Page>)> = others.iter().filter_map(with_content).collect();
-    let mut damaged: Vec<(NodeId, String)> = Vec::new();
-    // A page that was never written is empty on all nodes. PostgreSQL does not log the free space map, so that one may differ.
-    let lost = "it is empty, and not on other nodes".to_owned();
-    let own_damage = own.damage.clone().or_else(|| {
-        let is_lost = !is_map && own.page.as_ref().is_none_or(|page| page.is_empty()) && !copies.is_empty();
-        is_lost.then(|| lost.clone())
-    });
-    damaged.extend(own_damage.clone().map(|why| (node, why)));
-    for (id, copy) in others {
-        let has_content = copy.as_ref().is_some_and(Copy::has_content);
-        let is_lost = !is_map && !has_content && (own.has_content() || !copies.is_empty());
-        let damage = copy.as_ref().and_then(|copy| copy.damage.clone());
-        damaged.extend(damage.or_else(|| is_lost.then(|| lost.clone())).map(|why| (*id, why)));
-    }
-    if damaged.is_empty() {
-        return Err(Refusal::NotDamaged(silent));
-    }
-    let repaired = |source| Ok(Some(Repair { damaged, source }));
-    let Some(damage) = own_damage else {
-        block::read_buffer(place).log();
-        return repaired(Some(node));
-    };
-    if own.page.as_ref().is_some_and(|page| !page.is_empty()) {
-        let Some(buffer) = block::find_buffer(place) else { return Ok(None) };
-        buffer.log();
-        return repaired(Some(node));
-    }
-    let (source, page) = match copies.into_iter().next() {
-        _ if is_map => (None, Page::blank()),
-        Some((id, page)) => (Some(id), page),
-        None => {
-            let without = others.iter().map(|(id, copy)| (*id, without_page(copy.as_ref())));
-            return Err(Refusal::NoCopy { damage, others: without.chain(silent).collect() });
+}
+
+/// The page that all nodes are to get.
+struct Choice {
+    /// The node that has it; `None` for a map page that is reset.
+    source: Option<NodeId>,
+    page: Box<Page>,
+}
+
+impl Attempt<'_> {
+    /// `None` if the page has changed meanwhile, so that all members must be asked again.
+    fn run(&self) -> Result<Option<Repair>, Refusal> {
+        if self.damaged_nodes(None).is_empty() {
+            return Err(Refusal::NotDamaged(self.silent.clone()));
         }
-    };
-    let is_as_it_was = match block::read_file(place) {
-        Stored::Damaged(now) => own.damage == Some(now),
-        Stored::Sound(now) => now.is_empty() && own.damage.is_none(),
-        Stored::Nothing => false,
-    };
-    if !is_as_it_was || !board::gate().is_open() {
-        return Ok(None);
+        let Some(Choice { source, page }) = self.install()? else { return Ok(None) };
+        // The leader's own page may have changed since the members have answered, so theirs are not compared with it.
+        let newest = Some(&*page).filter(|_| source.is_some_and(|id| id != self.node));
+        Ok(Some(Repair { damaged: self.damaged_nodes(newest), source }))
     }
-    let mut buffer = block::claim_buffer(place);
-    if !buffer.page().is_empty() {
-        // Somebody has read it all the same, as a session can with zero_damaged_pages, and has written into it.
+
+    /// The nodes whose page is damaged, or older than `newest`, with the reasons.
+    fn damaged_nodes(&self, newest: Option<&Page>) -> Vec<(NodeId, String)> {
+        let others = self.answers.iter().map(|(id, copy)| match copy {
+            Some(copy) => (*id, copy.damage.as_deref(), copy.page.as_deref()),
+            None => (*id, None, None),
+        });
+        let nodes = [(self.node, self.before.damage(), self.before.page())].into_iter().chain(others);
+        // A page that was never written is empty on all nodes. The maps are not fully logged, so they may differ.
+        let was_written = !self.place.fork.is_map()
+            && nodes.clone().any(|(_, _, page)| page.is_some_and(Page::has_content));
+        let with_damage = nodes.filter_map(|(id, damage, page)| {
+            let is_lost = was_written && !page.is_some_and(Page::has_content);
+            let is_outdated = newest.zip(page).is_some_and(|(newest, page)| newest.is_newer_than(page));
+            let why = (damage.or(is_lost.then_some("it is empty, and not on other nodes")))
+                .or(is_outdated.then_some("it is older than on another node"))?;
+            Some((id, why.to_owned()))
+        });
+        with_damage.collect()
+    }
+
+    /// Puts the chosen page into the block's buffer and logs it. Returns `None` if the attempt must be repeated.
+    fn install(&self) -> Result<Option<Choice>, Refusal> {
+        let found = block::find_buffer(self.place);
+        let now = BlockState::under_lock(self.place, found.as_ref());
+        let chosen = now.ok_or(Refusal::BeyondTheEnd).and_then(|now| Ok((self.choose(&now)?, now)));
+        let (mut choice, now) = match chosen {
+            Ok((choice, now)) if choice.source == Some(self.node) || now == self.before => (choice, now),
+            other => {
+                if let Some(buffer) = found {
+                    buffer.release();
+                }
+                return other.map(|_| None);
+            }
+        };
+        let was_buffered = found.is_some();
+        let mut buffer = found.unwrap_or_else(|| block::claim_buffer(self.place));
+        let current = buffer.page();
+        if current.is_empty() {
+            // The buffer may be new, and must not be released empty. Since the file was read, another process may have loaded,
+            // changed and written the page, and the page may have been evicted.
+            let stored = block::read_file(self.place);
+            if stored != now.stored
+                && let Stored::Sound(page) = stored
+            {
+                choice = Choice { source: Some(self.node), page };
+            }
+        } else if !was_buffered || !(current.has_same_data(&choice.page) || buffer.is_unshared()) {
+            buffer.release();
+            return Ok(None);
+        }
+        if !current.has_same_data(&choice.page) {
+            buffer.fill(&choice.page);
+        }
         buffer.log();
-        return repaired(Some(node));
+        Ok(Some(choice))
     }
-    if let Stored::Sound(now) = block::read_file(place)
-        && !now.is_empty()
-    {
-        // It was filled and written since the file was read, and its buffer has served another block in between.
-        buffer.fill(&now);
-        buffer.log();
-        return repaired(Some(node));
+
+    /// Chooses the newest trustworthy page. Of equally new pages the leader's is taken, because the WAL does not carry the command
+    /// IDs of open transactions.
+    fn choose(&self, now: &BlockState) -> Result<Choice, Refusal> {
+        if !board::gate().is_open() {
+            return Err(Refusal::NotLeading);
+        }
+        let own = now.page().map(|page| Choice { source: Some(self.node), page: Box::new(page.clone()) });
+        if self.place.fork.is_map() {
+            // Bits of the visibility map are cleared without a new LSN, so no other node's map is known to be current.
+            return Ok(own.unwrap_or_else(|| Choice { source: None, page: Page::blank() }));
+        }
+        let others = self.answers.iter().filter_map(|(id, copy)| {
+            // The leader extends a relation with empty pages without logging that, so a member's file may end earlier.
+            let page = copy.as_ref().map_or_else(|| Some(Page::empty()), |copy| copy.page.clone())?;
+            Some(Choice { source: Some(*id), page })
+        });
+        let newest = own
+            .into_iter()
+            .chain(others)
+            .reduce(|newest, next| if next.page.is_newer_than(&newest.page) { next } else { newest });
+        newest.filter(|choice| choice.page.has_content() || self.was_never_written(now)).ok_or_else(|| {
+            let mut damage = now.damage().unwrap_or("it is empty").to_owned();
+            if now.has_suspect_buffer() {
+                damage.push_str(
+                    ", and the copy in shared buffers may have been read with ignore_checksum_failure",
+                );
+            }
+            let without = self.answers.iter().map(|(id, copy)| (*id, without_page(copy.as_ref())));
+            Refusal::NoCopy { damage, others: without.chain(self.silent.iter().cloned()).collect() }
+        })
     }
-    buffer.fill(&page);
-    buffer.log();
-    repaired(source)
+
+    /// Whether a page that is empty wherever it can be read may be taken for one that never had content. A disk can zero a page,
+    /// too, so no member must be missing, and the header of the damaged page must not show a logged change.
+    fn was_never_written(&self, now: &BlockState) -> bool {
+        let shows_change = matches!(&now.stored, Stored::Damaged { page: Some(page), .. }
+            if !page.has_wrong_header() && page.lsn().0 != 0 && page.lsn() <= xlog::inserted());
+        self.silent.is_empty() && !shows_change
+    }
 }
 
 fn without_page(copy: Option<&Copy>) -> String {
@@ -199,7 +217,7 @@ fn without_page(copy: Option<&Copy>) -> String {
 }
 
 /// Asks all other members that have the data, and returns with their answers why others have given none.
-fn ask_others(status: &Status, place: &Place) -> (Others, Vec<(NodeId, String)>) {
+fn ask_others(status: &Status, place: &Place) -> (Answers, Vec<(NodeId, String)>) {
     let timeline = xlog::timeline_in_production().unwrap_or_default();
     let lsn = xlog::flush();
     let replayed = format!("CALL biha.wait_for_lsn('{lsn}', '{REPLAY}')");
@@ -234,27 +252,31 @@ fn ask_others(status: &Status, place: &Place) -> (Others, Vec<(NodeId, String)>)
     (answers, silent)
 }
 
-/// Reads a member's answer: nothing, or a line with what is wrong with the page, and the page itself.
+/// Reads a member's answer: no row, or a row with either the damage or the page, or one row with each. Version 0.3.0 sends both
+/// in one row, and that page is ignored, because it comes from a buffer that was not verified.
 fn parse(answer: &str, block: u32) -> Result<Option<Copy>, String> {
-    let Some(line) = answer.lines().find(|line| !line.is_empty()) else { return Ok(None) };
-    let wrong = || "its answer is not understood".to_owned();
-    let (damage, digits) = line.rsplit_once('|').ok_or_else(wrong)?;
-    let page = match digits {
-        "" => None,
-        digits => {
-            let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-            let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
-            let mut page = bytes.and_then(|bytes| Page::from_bytes(&bytes)).ok_or_else(wrong)?;
-            if let Some(why) = page.damage(block, true) {
-                return Err(format!("its page was damaged on the way: {why}"));
-            }
-            if page.lsn() > xlog::inserted() {
-                return Err(format!("its page is of {}, which this node has not written", page.lsn()));
-            }
-            Some(page)
+    let mut copy = None;
+    for line in answer.lines().filter(|line| !line.is_empty()) {
+        let copy = copy.get_or_insert(Copy { damage: None, page: None });
+        match line.rsplit_once('|').ok_or(NOT_UNDERSTOOD)? {
+            ("", digits) => copy.page = Some(parse_page(digits, block)?),
+            (damage, _) => copy.damage = Some(damage.to_owned()),
         }
-    };
-    Ok(Some(Copy { damage: (!damage.is_empty()).then(|| damage.to_owned()), page }))
+    }
+    Ok(copy)
+}
+
+fn parse_page(digits: &str, block: u32) -> Result<Box<Page>, String> {
+    let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+    let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
+    let mut page = bytes.and_then(|bytes| Page::from_bytes(&bytes)).ok_or(NOT_UNDERSTOOD)?;
+    if let Some(why) = page.damage(block, true) {
+        return Err(format!("its page was damaged on the way: {why}"));
+    }
+    if page.lsn() > xlog::inserted() {
+        return Err(format!("its page is of {}, which this node has not written", page.lsn()));
+    }
+    Ok(page)
 }
 
 /// "Node 2: it is away."

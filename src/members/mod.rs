@@ -4,6 +4,7 @@
 //! What the controllers say to each other does not come through here (`biha-io`).
 
 pub mod block_repair;
+pub mod block_state;
 pub mod conninfo;
 pub mod hba;
 pub mod libpq_environment;

@@ -1,6 +1,4 @@
 //! One block of a relation: its page in the file, and the copy of it in PostgreSQL's buffers.
-//!
-//! A page is damaged only in its file. Where a buffer has the page, that copy is newer or the same, and everybody works with it.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -9,7 +7,7 @@ use std::path::PathBuf;
 use std::ptr;
 
 use biha_core::Lsn;
-use pgrx::{PgRelation, pg_sys};
+use pgrx::pg_sys;
 
 use super::{compat, page_scan, redo};
 
@@ -21,12 +19,16 @@ const FLAGS: usize = 10;
 const LOWER: usize = 12;
 const UPPER: usize = 14;
 const SPECIAL: usize = 16;
+/// `SizeOfPageHeaderData`.
+const HEADER_SIZE: u16 = 24;
 /// The flags that PostgreSQL knows (`PD_VALID_FLAG_BITS`).
 const KNOWN_FLAGS: u16 = 7;
 
 unsafe extern "C-unwind" {
     /// Computes a page's checksum (storage/checksum.h).
     fn pg_checksum_page(page: *mut u8, block: u32) -> u16;
+    /// The setting of this name (bufpage.c).
+    static mut ignore_checksum_failure: bool;
 }
 
 /// A relation's fork, of which each has files of its own.
@@ -115,37 +117,6 @@ impl Place {
     }
 }
 
-/// Some blocks of a relation, one after the other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Span {
-    pub first: Place,
-    pub count: u32,
-}
-
-impl Span {
-    /// The blocks that PostgreSQL says it cannot read. What is the same in all languages, and in all versions: there is the path
-    /// of a file, and the number of the block comes first, or `from..to`.
-    pub fn in_message(text: &str) -> Option<Span> {
-        let words = text.split(|c: char| c.is_whitespace() || "\"'«»„“”,;:()".contains(c));
-        let mut words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
-        let at = words.iter().position(|word| Place::in_file(word, 0).is_some())?;
-        let path = words.remove(at);
-        let range = words.iter().find_map(|word| {
-            let (from, to) = word.split_once("..")?;
-            Some((from.parse::<u32>().ok()?, to.parse::<u32>().ok()?))
-        });
-        let one = || words.iter().find_map(|word| word.parse().ok()).map(|block: u32| (block, block));
-        let (from, to) = range.or_else(one)?;
-        let count = to.checked_sub(from)?.checked_add(1)?;
-        Some(Span { first: Place::in_file(path, from)?, count })
-    }
-
-    /// Each of them.
-    pub fn places(self) -> impl Iterator<Item = Place> {
-        (0..self.count).map(move |more| Place { block: self.first.block.saturating_add(more), ..self.first })
-    }
-}
-
 /// The bytes of a page, aligned as PostgreSQL needs them.
 #[repr(C, align(8))]
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -205,11 +176,33 @@ impl Page {
         Lsn(half(0) << 32 | half(4))
     }
 
+    /// Whether the page holds more than PostgreSQL's initialization, which is not always logged. A page that was written under
+    /// `wal_level = minimal` has content but no LSN.
+    pub fn has_content(&self) -> bool {
+        self.lsn().0 != 0 || self.field(LOWER) > HEADER_SIZE
+    }
+
+    /// Whether this is a later version of a block than `other`.
+    pub fn is_newer_than(&self, other: &Page) -> bool {
+        (self.lsn(), self.has_content()) > (other.lsn(), other.has_content())
+    }
+
+    /// Whether two pages are equal except for their checksums.
+    pub fn has_same_data(&self, other: &Page) -> bool {
+        self.0[..CHECKSUM] == other.0[..CHECKSUM] && self.0[FLAGS..] == other.0[FLAGS..]
+    }
+
+    /// The checksum in the header. PostgreSQL never computes 0, which a page has until it is first read from a file.
+    pub fn stored_checksum(&self) -> u16 {
+        self.field(CHECKSUM)
+    }
+
     fn field(&self, at: usize) -> u16 {
         u16::from_ne_bytes([self.0[at], self.0[at + 1]])
     }
 
-    fn checksum(&mut self, block: u32) -> u16 {
+    /// Computes the checksum that the page needs as this block.
+    pub fn checksum(&mut self, block: u32) -> u16 {
         // SAFETY: the function reads the page, and changes its checksum for a moment.
         unsafe { pg_checksum_page(self.0.as_mut_ptr(), block) }
     }
@@ -237,7 +230,8 @@ impl Page {
         self.has_wrong_header().then(|| "its header is invalid".to_owned())
     }
 
-    fn has_wrong_header(&self) -> bool {
+    /// Whether PostgreSQL would refuse the header, whatever the checksum is.
+    pub fn has_wrong_header(&self) -> bool {
         let (lower, upper, special) = (self.field(LOWER), self.field(UPPER), self.field(SPECIAL));
         self.field(FLAGS) & !KNOWN_FLAGS != 0
             || upper == 0
@@ -255,14 +249,20 @@ pub enum Stored {
     Nothing,
     /// A page that can be read; it may be an empty one.
     Sound(Box<Page>),
-    /// Why it cannot be read, as a sentence without its full stop.
-    Damaged(String),
+    /// A page that cannot be used.
+    Damaged {
+        /// The reason, as a sentence without its full stop.
+        why: String,
+        /// The bytes in the file; `None` after an I/O error.
+        page: Option<Box<Page>>,
+    },
 }
 
 /// Reads a block from its file. A page that is being written at the moment may seem damaged.
 pub fn read_file(place: &Place) -> Stored {
     let path = place.path();
-    let unreadable = |error: io::Error| Stored::Damaged(format!("it cannot be read: {error}"));
+    let unreadable =
+        |error: io::Error| Stored::Damaged { why: format!("it cannot be read: {error}"), page: None };
     let file = match File::open(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Stored::Nothing,
         Err(error) => return unreadable(error),
@@ -275,21 +275,36 @@ pub fn read_file(place: &Place) -> Stored {
         Err(error) => return unreadable(error),
     }
     match page.damage(place.block, has_checksums()) {
-        Some(why) => Stored::Damaged(why),
+        Some(why) => Stored::Damaged { why, page: Some(page) },
         None => Stored::Sound(page),
     }
 }
 
-/// Locks a block of an open relation until the end of the transaction, but only against others that do the same.
-pub fn lock(relation: &PgRelation, block: u32) {
-    // SAFETY: the relation is open. The lock is waited for as any other, and may end in an ERROR.
-    unsafe { pg_sys::LockPage(relation.as_ptr(), block, pg_sys::ExclusiveLock as pg_sys::LOCKMODE) };
+/// Locks a block of the relation with this OID until the end of the transaction, as `LockPage` does for an open relation. The
+/// lock does not keep others from reading or changing the page.
+pub fn lock(relation: u32, place: &Place) {
+    let tag = pg_sys::LOCKTAG {
+        locktag_field1: place.database,
+        locktag_field2: relation,
+        locktag_field3: place.block,
+        locktag_field4: 0,
+        locktag_type: pg_sys::LockTagType::LOCKTAG_PAGE as u8,
+        locktag_lockmethodid: pg_sys::DEFAULT_LOCKMETHOD as u8,
+    };
+    // SAFETY: a transaction is open, and the function copies the tag. The wait for the lock may end in an ERROR.
+    unsafe { pg_sys::LockAcquire(&raw const tag, pg_sys::ExclusiveLock as pg_sys::LOCKMODE, false, false) };
 }
 
 /// Whether this server's pages have checksums.
 pub fn has_checksums() -> bool {
     // SAFETY: the function reads a copy of the control file in shared memory.
     unsafe { pg_sys::DataChecksumsEnabled() }
+}
+
+/// Whether this process loads a page into a buffer in spite of a wrong checksum.
+pub fn ignores_checksum_failures() -> bool {
+    // SAFETY: this is a plain variable of this process.
+    unsafe { ignore_checksum_failure }
 }
 
 /// A buffer with a block, which this process has pinned and locked: nobody reads, changes or writes it meanwhile. An ERROR
@@ -321,6 +336,16 @@ pub fn claim_buffer(place: &Place) -> Locked {
 }
 
 impl Locked {
+    pub(super) fn id(&self) -> pg_sys::Buffer {
+        self.0
+    }
+
+    /// Whether no other process has pinned the buffer. Such a process may hold pointers to rows, in spite of the lock.
+    pub fn is_unshared(&self) -> bool {
+        // SAFETY: the buffer is pinned and locked exclusively.
+        unsafe { pg_sys::IsBufferCleanupOK(self.0) }
+    }
+
     /// A copy of the page.
     pub fn page(&self) -> Box<Page> {
         let mut page = Page::empty();
@@ -342,12 +367,15 @@ impl Locked {
     }
 
     /// Writes the whole page to the WAL, from which every standby gets it, and to the file. Releases the buffer.
+    ///
+    /// The image has the checksum 0, so that each node can tell its buffer from one that was read from a damaged file.
     pub fn log(self) -> Lsn {
         // SAFETY: the buffer is pinned and locked, as these functions need it. Within the critical section an ERROR is a
         // PANIC: a page that is changed and not in the WAL must not remain. The page is logged without leaving out its hole,
         // because not every kind of page has one.
         let end = unsafe {
             pg_sys::CritSectionCount += 1;
+            pg_sys::BufferGetPage(self.0).byte_add(CHECKSUM).write_bytes(0, size_of::<u16>());
             pg_sys::MarkBufferDirty(self.0);
             let end = pg_sys::log_newpage_buffer(self.0, false);
             pg_sys::CritSectionCount -= 1;
@@ -389,33 +417,15 @@ mod tests {
     }
 
     #[test]
-    fn messages_of_all_versions_and_languages_name_the_block() {
-        let place =
-            |tablespace, database, fork, block| Place { tablespace, database, file: 16390, fork, block };
-        let table = |block| place(1663, 5, Fork::Main, block);
-        for (text, first, count) in [
-            ("invalid page in block 7 of relation base/5/16390", table(7), 1),
-            ("invalid page in block 7 of relation \"base/5/16390\"", table(7), 1),
-            ("3 invalid pages among blocks 7..9 of relation \"base/5/16390\"", table(7), 3),
-            ("could not read block 7 in file \"base/5/16390.1\": read only 0 of 8192 bytes", table(7), 1),
-            ("ungültige Seite in Block 7 von Relation base/5/16390", table(7), 1),
-            ("invalid page in block 0 of relation global/16390_vm", place(1664, 0, Fork::Visibility, 0), 1),
-            (
-                "invalid page in block 1 of relation pg_tblspc/16400/PG_15_202209061/5/16390",
-                place(16400, 5, Fork::Main, 1),
-                1,
-            ),
-        ] {
-            assert_eq!(Span::in_message(text), Some(Span { first, count }), "{text}");
-        }
-        for other in [
-            "page verification failed, calculated checksum 7 but expected 8",
-            "base/5/16390",
-            "",
-            "base/x/y 5",
-        ] {
-            assert_eq!(Span::in_message(other), None, "{other}");
-        }
+    fn the_lsn_and_then_the_content_say_which_page_is_newer() {
+        let mut unlogged = sound();
+        unlogged.0[LOWER..LOWER + 2].copy_from_slice(&28_u16.to_ne_bytes());
+        let mut logged = sound();
+        logged.0[4] = 1;
+        assert!(!sound().is_newer_than(&Page::empty()));
+        assert!(unlogged.is_newer_than(&sound()));
+        assert!(logged.is_newer_than(&unlogged));
+        assert!(!logged.is_newer_than(&logged));
     }
 
     #[test]

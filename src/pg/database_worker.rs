@@ -44,7 +44,7 @@ pub fn connect(database: &str, user: Option<&str>, limit: Duration) {
 }
 
 /// As [`connect`], as the superuser of initdb, and also to a database that lets nobody in, such as template0. It ends with the
-/// server, whatever it does.
+/// server, whatever it does. With the number 0 it connects to no database, and reads no catalog.
 pub fn connect_by_number(database: u32, limit: Duration) {
     prepare(false, limit);
     // SAFETY: this is a worker that may connect, and has not yet. An ERROR ends it.

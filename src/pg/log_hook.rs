@@ -5,8 +5,20 @@ use std::ffi::CStr;
 use once_cell::sync::OnceCell;
 use pgrx::pg_sys;
 
-/// A message: its SQLSTATE, its text in English with places for the values, and the text as it is logged.
-type Seen = fn(state: i32, id: &CStr, text: &CStr);
+/// The source files that report a page that cannot be read. A message that SQL raises, with whatever text and SQLSTATE, has the
+/// source file of its procedural language.
+const STORAGE_FILES: [&CStr; 4] = [c"bufmgr.c", c"bufpage.c", c"md.c", c"storage.c"];
+
+/// What a message reports, apart from its text.
+#[derive(Clone, Copy, Debug)]
+pub struct Condition {
+    pub sqlstate: i32,
+    /// Whether PostgreSQL's storage code has raised the message.
+    pub is_from_storage: bool,
+}
+
+/// A message: its condition, its text in English with places for the values, and the text as it is logged.
+type Seen = fn(condition: Condition, id: &CStr, text: &CStr);
 
 static SEEN: OnceCell<Seen> = OnceCell::new();
 static NEXT: OnceCell<pg_sys::emit_log_hook_type> = OnceCell::new();
@@ -22,6 +34,14 @@ pub fn install(seen: Seen) {
     }
 }
 
+/// Whether this process writes warnings to the log. PostgreSQL calls the hook only for messages that it logs.
+pub fn sees_warnings() -> bool {
+    // SAFETY: this is a plain variable of this process.
+    let level = unsafe { pg_sys::log_min_messages };
+    // For the server log, LOG ranks above ERROR (`is_log_level_output`, elog.c).
+    level <= pg_sys::WARNING as i32 && level != pg_sys::LOG as i32
+}
+
 /// Nothing in here has a destructor, and no function of PostgreSQL's is called but the next hook.
 unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
     // SAFETY: PostgreSQL passes the message that it is about to log. Its texts are NUL-terminated, or missing.
@@ -31,8 +51,10 @@ unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
             && !(*message).message_id.is_null()
             && let Some(seen) = SEEN.get()
         {
+            let file = (*message).filename;
+            let is_from_storage = !file.is_null() && STORAGE_FILES.contains(&CStr::from_ptr(file));
             seen(
-                (*message).sqlerrcode,
+                Condition { sqlstate: (*message).sqlerrcode, is_from_storage },
                 CStr::from_ptr((*message).message_id),
                 CStr::from_ptr((*message).message),
             );

@@ -5,6 +5,8 @@
 pub mod archiver;
 pub mod backends;
 pub mod block;
+pub mod block_range;
+pub mod catalog_files;
 pub mod client;
 pub mod client_rules;
 pub mod clock;

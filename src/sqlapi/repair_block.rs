@@ -1,4 +1,4 @@
-//! `biha.repair_block()`: mends a page that can no longer be read.
+//! `biha.repair_block()`: repairs a page that can no longer be read.
 
 use std::time::Duration;
 
@@ -8,12 +8,13 @@ use pgrx::prelude::*;
 
 use super::read::sql_id;
 use super::{error_with_detail, error_with_hint, invalid, published_status, require};
-use crate::agent::block_repairs;
+use crate::agent::block_repairs::{self, Job, Progress};
 use crate::board::Status;
-use crate::board::block_repairs::{Refusal, Repair, answer_to};
-use crate::board::damaged_pages::noted;
+use crate::board::block_repairs::{Refusal, Repair};
+use crate::board::damaged_pages::{forget, noted};
 use crate::members::block_repair::{self, Reasons};
-use crate::pg::block::{self, Fork, Place, Span};
+use crate::members::block_state::BlockState;
+use crate::pg::block::{self, Fork, Place, Stored};
 use crate::pg::client::Client;
 use crate::pg::{compat, page_scan, recovery, wait};
 
@@ -53,10 +54,9 @@ fn repair_block_of_file(
             "Write it as in the server's message, such as base/5/16390.",
         )
     });
-    let page = format!("block {block} of {}", place.relation_path().display());
+    let page = block_repairs::name_by_path(&place);
     leading_status(&place, &page);
-    let request = block_repairs::new_request();
-    let Some(worker) = block_repairs::start(&place, request) else {
+    let Some(mut job) = Job::start(&place) else {
         error_with_hint(
             PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
             "there is no free background worker",
@@ -64,16 +64,14 @@ fn repair_block_of_file(
         )
     };
     loop {
-        let has_ended = !block_repairs::is_running(&worker);
-        if let Some(result) = answer_to(request) {
-            return rows(result, &page);
-        }
-        if has_ended {
-            error_with_hint(
+        match job.poll() {
+            Progress::Running => {}
+            Progress::Answered(result) => return rows(result, &page),
+            Progress::Failed => error_with_hint(
                 PgSqlErrorCode::ERRCODE_INTERNAL_ERROR,
                 format!("the worker that repairs {page} has ended without an answer"),
-                "The server log has the reason.",
-            );
+                "The server log has the reason. If it names a corrupt page of a system catalog, repair that page first.",
+            ),
         }
         wait::latch(Duration::from_millis(5));
         pgrx::check_for_interrupts!();
@@ -82,7 +80,7 @@ fn repair_block_of_file(
 
 /// The status of this node, which leads. Raises an ERROR if it does not, or if there is no such block.
 fn leading_status(place: &Place, page: &str) -> Status {
-    if block_repair::look(place).is_none() {
+    if block::read_file(place) == Stored::Nothing {
         refuse(&Refusal::BeyondTheEnd, page);
     }
     let status = published_status();
@@ -107,26 +105,38 @@ fn rows(result: Result<Repair, Refusal>, page: &str) -> Rows {
 fn damaged_blocks(
     scan: default!(Option<bool>, "true"),
 ) -> TableIterator<'static, (name!(path, String), name!(block, i64), name!(damage, String))> {
-    let mut places: Vec<Place> = noted().into_iter().flat_map(Span::places).collect();
+    let mut found = Vec::new();
     if require("scan", scan) {
-        places.clear();
         let pause = || {
             pgrx::check_for_interrupts!();
         };
-        let scanned = page_scan::scan(|place| places.push(place), pause);
-        if let Err(error) = scanned {
+        if let Err(error) = page_scan::scan(|place| found.extend(lasting_damage(place)), pause) {
             error_with_hint(
                 PgSqlErrorCode::ERRCODE_IO_ERROR,
                 format!("could not read the directories of the databases: {error}"),
                 "",
             );
         }
+    } else {
+        for range in noted() {
+            let damaged: Vec<_> = range.places().filter_map(lasting_damage).collect();
+            if damaged.is_empty() {
+                forget(range);
+            }
+            found.extend(damaged);
+        }
+        // Ranges may overlap.
+        found.sort();
+        found.dedup();
     }
-    let damage = |place: Place| Some((place, block_repair::lasting_damage(&place)?));
-    let rows = places.into_iter().filter_map(damage);
-    let rows =
-        rows.map(|(place, why)| (place.relation_path().display().to_string(), i64::from(place.block), why));
-    TableIterator::new(rows.collect::<Vec<_>>())
+    TableIterator::new(found)
+}
+
+/// The row of `damaged_blocks()` for a block, if its page is damaged and the next checkpoint would not change that.
+fn lasting_damage(place: Place) -> Option<(String, i64, String)> {
+    pgrx::check_for_interrupts!();
+    let why = BlockState::after_write(&place)?.damage()?.to_owned();
+    Some((place.relation_path().display().to_string(), i64::from(place.block), why))
 }
 
 fn valid_fork(name: Option<&str>) -> Fork {
@@ -235,9 +245,11 @@ fn block_for_leader(
     let timeline = number("timeline", timeline);
     let lsn: Lsn = require("lsn", lsn).parse().unwrap_or_else(|why: String| invalid(why, ""));
     match block_repair::copy_for_leader(&place, Position { timeline, lsn }) {
-        Ok(copy) => TableIterator::new(
-            copy.into_iter().map(|copy| (copy.damage, copy.page.map(|page| page.bytes().to_vec()))),
-        ),
+        // The page has a row of its own, by which the leader knows that it was verified.
+        Ok(copy) => TableIterator::new(copy.into_iter().flat_map(|copy| {
+            let damage = copy.damage.map(|why| (Some(why), None));
+            damage.into_iter().chain(copy.page.map(|page| (None, Some(page.bytes().to_vec()))))
+        })),
         Err(why) => error_with_hint(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, why, ""),
     }
 }

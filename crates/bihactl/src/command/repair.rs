@@ -59,7 +59,7 @@ pub fn run(args: &Repair) -> Result<()> {
     if !args.yes {
         go_on("nothing was changed")?;
     }
-    let left = repair(&mut leader, damaged.keys())?;
+    let left = repair(&mut leader, damaged.keys().collect())?;
     match left {
         0 => incomplete(),
         _ => Err(refused(format!("{} could not be repaired", pages(left)))),
@@ -120,34 +120,52 @@ fn ask(login: &Login, node: &NodeView, scan: bool) -> Result<Vec<(Page, String)>
     Ok(rows.iter().map(|row| ((row.get(0), row.get(1)), row.get(2))).collect())
 }
 
-/// Repairs one page after the other, and returns how many were not repaired.
-fn repair<'a>(leader: &mut Client, damaged: impl Iterator<Item = &'a Page>) -> Result<usize> {
-    const REPAIR: &str = "SELECT node_id, source_id FROM biha.repair_block($1, $2)";
+/// Repairs the pages, and returns how many were not repaired.
+fn repair(leader: &mut Client, mut pending: Vec<&Page>) -> Result<usize> {
     leader.set_limit(ONE_PAGE)?;
     let mut left = 0;
-    for page in damaged {
-        match leader.query(REPAIR, &[&page.0, &page.1]) {
-            Ok(rows) => {
-                let nodes: BTreeSet<i32> = rows.iter().map(|row| row.get(0)).collect();
-                let nodes: Vec<String> = nodes.iter().map(i32::to_string).collect();
-                let source = rows.first().and_then(|row| row.get::<_, Option<i32>>(1));
-                let source = source.map_or_else(
-                    || "it is empty now, and VACUUM fills it again".to_owned(),
-                    |id| format!("all nodes have the page of node {id} now"),
-                );
-                ui::result(&format!("{} was repaired on node {}: {source}", name(page), nodes.join(", ")));
-            }
-            Err(error) if is_sound_by_now(&error) => {
-                ui::result(&format!("{} is not damaged any more", name(page)));
-            }
-            Err(error) => {
+    while !pending.is_empty() {
+        let mut failed = Vec::new();
+        for page in &pending {
+            if let Err(error) = repair_page(leader, page) {
                 interrupt::check()?;
+                failed.push((*page, error));
+            }
+        }
+        let has_progressed = failed.len() < pending.len();
+        pending.clear();
+        for (page, error) in failed {
+            // The leader's worker fails while a catalog that it reads is corrupt, and that catalog may be repaired by now.
+            if has_progressed && error.code() == Some(&SqlState::INTERNAL_ERROR) {
+                pending.push(page);
+            } else {
                 left += 1;
                 ui::warn(&format!("{} was not repaired: {}", name(page), describe(&error)), "");
             }
         }
     }
     Ok(left)
+}
+
+fn repair_page(leader: &mut Client, page: &Page) -> Result<(), SqlError> {
+    const REPAIR: &str = "SELECT node_id, source_id FROM biha.repair_block($1, $2)";
+    match leader.query(REPAIR, &[&page.0, &page.1]) {
+        Ok(rows) => {
+            let nodes: BTreeSet<i32> = rows.iter().map(|row| row.get(0)).collect();
+            let nodes: Vec<String> = nodes.iter().map(i32::to_string).collect();
+            let source = rows.first().and_then(|row| row.get::<_, Option<i32>>(1));
+            let source = source.map_or_else(
+                || "it is empty now, and VACUUM fills it again".to_owned(),
+                |id| format!("all nodes have the page of node {id} now"),
+            );
+            ui::result(&format!("{} was repaired on node {}: {source}", name(page), nodes.join(", ")));
+        }
+        Err(error) if is_sound_by_now(&error) => {
+            ui::result(&format!("{} is not damaged any more", name(page)))
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(())
 }
 
 /// Has the page been repaired or written since it was found, say all nodes?

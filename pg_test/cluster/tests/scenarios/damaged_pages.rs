@@ -1,7 +1,8 @@
 //! Pages that a disk has damaged, on the leader and on a follower, are repaired under load, and no row is missing anywhere.
 
-use std::fs::OpenOptions;
+use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 
@@ -32,6 +33,11 @@ fn value(node: &Node, sql: &str) -> Result<String> {
 
 /// Makes a database with tables whose pages are in no server's buffers: its files are copied.
 fn make_tables(leader: &Node) -> Result<()> {
+    make_model(leader)?;
+    copy_model(leader, "shop")
+}
+
+fn make_model(leader: &Node) -> Result<()> {
     leader.query("CREATE DATABASE model")?;
     let session = Session::open(&leader.address, "model", LONG_ENOUGH)?;
     session.query("CREATE EXTENSION biha")?;
@@ -42,16 +48,28 @@ fn make_tables(leader: &Node) -> Result<()> {
         session.query(&format!("CREATE INDEX {table}_n ON {table} (n)"))?;
         session.query(&format!("VACUUM {table}"))?;
     }
-    drop(session);
-    let copy = "CREATE DATABASE shop TEMPLATE model STRATEGY file_copy";
-    wait_until("the end of the session", LONG_ENOUGH, || leader.query(copy).map(drop))
+    Ok(())
+}
+
+fn copy_model(leader: &Node, database: &str) -> Result<()> {
+    let copy = format!("CREATE DATABASE {database} TEMPLATE model STRATEGY file_copy");
+    wait_until("the end of the session", LONG_ENOUGH, || leader.query(&copy).map(drop))
+}
+
+fn read_page(file: &Path, block: u64) -> Result<Vec<u8>> {
+    let mut page = vec![0; PAGE as usize];
+    File::open(file)?.read_exact_at(&mut page, block * PAGE)?;
+    Ok(page)
+}
+
+fn overwrite(file: &Path, offset: u64, bytes: &[u8]) -> Result<()> {
+    Ok(OpenOptions::new().write(true).open(file)?.write_all_at(bytes, offset)?)
 }
 
 /// Overwrites bytes of a block in a relation's file, behind the server's back.
 fn damage(node: &Node, relation: &str, fork: &str, block: u64, bytes: &[u8]) -> Result<()> {
     let path = value(node, &format!("SELECT pg_relation_filepath('{relation}')"))?;
-    let file = OpenOptions::new().write(true).open(node.data.join(path + fork))?;
-    Ok(file.write_all_at(bytes, block * PAGE)?)
+    overwrite(&node.data.join(path + fork), block * PAGE, bytes)
 }
 
 /// The nodes that had a damaged page, and the one whose page all have now.
@@ -124,7 +142,7 @@ fn damaged_pages_are_repaired_on_every_node() {
         ensure!(value(leader, &emptied)? != ROWS, "no row is missing");
         from_another(&repair(leader, "emptied", "main", 3)?)?;
 
-        // What a buffer has is newer than any other copy.
+        // A buffer that PostgreSQL has verified and changed is newer than any other copy.
         value(leader, "UPDATE t SET n = -n WHERE n = 1 RETURNING n")?;
         leader.query("CHECKPOINT")?;
         damage(leader, "t", "", 0, GARBAGE)?;
@@ -172,6 +190,124 @@ fn damaged_pages_are_repaired_on_every_node() {
         for node in cluster.others(own).into_iter().chain([leader]) {
             node.stop(StopMode::Fast)?;
             run_program(node.program("pg_checksums").arg("--check").arg("-D").arg(&node.data))?;
+        }
+        Ok(())
+    });
+}
+
+/// No node gets a page that was read in spite of its checksum, or an outdated one, and each valid page counts.
+#[test]
+fn a_repair_takes_the_newest_verified_page() {
+    let expected = [
+        expect("ERROR:  invalid page in block", "a query meets the damage"),
+        expect("FATAL:  invalid page in block", "a connection meets a damaged catalog"),
+        expect("WARNING:  invalid page in block", "a user imitates the message"),
+        expect("WARNING:  page verification failed", "a query meets the damage"),
+        expect("WARNING:  ignoring *checksum failure", "the same in version 18"),
+        expect("ERROR:  no other node has given block", "no node has a trustworthy page"),
+        expect("ERROR:  the worker that repairs block", "a catalog must be repaired first"),
+        expect("ERROR:  source database model is being accessed by other users", "a session that ends"),
+    ];
+    let builder = Cluster::builder().setting("autovacuum", "off");
+    run(test_name!(), builder, &expected, |cluster, _| {
+        let leader = cluster.leader()?;
+        let (first, second) = (cluster.others(leader.id)[0], cluster.others(leader.id)[1]);
+        let in_model = |sql: &str| query(&leader.address, "model", sql, LONG_ENOUGH);
+        make_model(leader)?;
+        leader.query("CHECKPOINT")?;
+        let outdated =
+            read_page(&leader.data.join(single(in_model("SELECT pg_relation_filepath('t')")?)?), 0)?;
+        in_model("DELETE FROM t WHERE n = 1")?;
+        in_model("VACUUM (FREEZE) t")?;
+        // Now neither the OID nor the relation map gives the file of this catalog.
+        in_model("REINDEX INDEX pg_index_indexrelid_index")?;
+        copy_model(leader, "shop")?;
+        copy_model(leader, "closed")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        let path = value(leader, "SELECT pg_relation_filepath('t')")?;
+        let file = |node: &Node| node.data.join(&path);
+        let expect_source = |block: u64, damaged: &str, source: &Node| {
+            let repaired = repair(leader, "t", "main", block).with_context(|| format!("block {block}"))?;
+            ensure!(repaired == format!("{damaged} from {}", source.id), "block {block}: {repaired}");
+            Ok(())
+        };
+        let only_leader = leader.id.to_string();
+        let leader_and_first = format!("{} {}", leader.id.min(first.id), leader.id.max(first.id));
+        // These offsets lie in the filler of the first row of a page, and leave the header valid.
+        let change_row =
+            |node: &Node, block: u64, at: u64| overwrite(&file(node), (block + 1) * PAGE - at, b"y");
+        let read_unchecked = |node: &Node, block: u64, setting: &str| {
+            let session = Session::open(&node.address, "shop", LONG_ENOUGH)?;
+            session.query(&format!("SET ignore_checksum_failure = on; {setting}"))?;
+            let row = format!("SELECT filler LIKE '%y%' FROM t WHERE ctid = '({block},1)'");
+            ensure!(single(session.query(&row)?)? == "t", "the damage is not in the buffer");
+            Ok(())
+        };
+
+        // A user's message is not recorded, even if it is true.
+        change_row(leader, 0, 100)?;
+        let message = format!("invalid page in block 0 of relation {path}");
+        leader.query(&format!("DO $$BEGIN RAISE WARNING '{message}' USING ERRCODE = '{DAMAGED}'; END$$"))?;
+        let recorded = leader.biha_value("SELECT count(*) FROM biha.damaged_blocks(false)")?;
+        ensure!(recorded == "0", "{recorded} pages were recorded");
+
+        // The disk of the first follower has lost a write.
+        overwrite(&file(first), 0, &outdated)?;
+        expect_source(0, &leader_and_first, second)?;
+
+        // A corrupt buffer is recognized without a warning, and also after the file has changed again.
+        change_row(leader, 1, 100)?;
+        read_unchecked(leader, 1, "SET log_min_messages = panic")?;
+        expect_source(1, &only_leader, first)?;
+        for node in [leader, first] {
+            change_row(node, 2, 100)?;
+            read_unchecked(node, 2, "")?;
+            change_row(node, 2, 200)?;
+        }
+        expect_source(2, &leader_and_first, second)?;
+
+        // The only good copy is in a follower's buffer, until that is corrupt as well.
+        let all = cluster.nodes().iter().map(|node| node.id.to_string()).collect::<Vec<_>>().join(" ");
+        value(second, "SELECT n FROM t WHERE ctid = '(3,1)'")?;
+        cluster.nodes().iter().try_for_each(|node| change_row(node, 3, 100))?;
+        expect_source(3, &all, second)?;
+        let intact = read_page(&file(leader), 4)?;
+        for node in cluster.nodes() {
+            change_row(node, 4, 100)?;
+            read_unchecked(node, 4, "")?;
+        }
+        fails_with(DAMAGED, repair(leader, "t", "main", 4))?;
+        overwrite(&file(leader), 4 * PAGE, &intact)?;
+        expect_source(4, &format!("{} {}", first.id, second.id), leader)?;
+
+        // PostgreSQL extends a table with empty pages, which the followers do not get.
+        let end = file(leader).metadata()?.len();
+        overwrite(&file(leader), end, &[0; PAGE as usize])?;
+        overwrite(&file(leader), end + 4000, GARBAGE)?;
+        expect_source(end / PAGE, &only_leader, first)?;
+
+        // The table can be looked up only after the catalogs are repaired.
+        let directory =
+            format!("base/{}", leader.value("SELECT oid FROM pg_database WHERE datname = 'closed'")?);
+        for relation in ["t", "pg_class_oid_index", "pg_index_indexrelid_index"] {
+            let name = value(leader, &format!("SELECT pg_relation_filenode('{relation}')"))?;
+            overwrite(&leader.data.join(&directory).join(name), 0, GARBAGE)?;
+        }
+        let rows = |node: &Node, database: &str| {
+            let count = "SELECT count(*) || ' ' || count(*) FILTER (WHERE filler LIKE '%y%') FROM t";
+            single(query(&node.address, database, count, LONG_ENOUGH)?)
+        };
+        fails_with(DAMAGED, rows(leader, "closed"))?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        let mut command = leader.runner.command(&cluster.bihactl);
+        run_program(command.args(["repair", "--scan", "--yes", "-D"]).arg(&leader.data))?;
+
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        for node in cluster.nodes() {
+            for database in ["shop", "closed"] {
+                let found = rows(node, database)?;
+                ensure!(found == "2999 0", "node {} has {found} in {database}", node.id);
+            }
         }
         Ok(())
     });
