@@ -89,12 +89,20 @@ fn nodes_of_0_3_0_and_new_ones_run_in_one_cluster() {
     mixed_cluster(test_name!(), "0.3.0");
 }
 
-/// `bihactl` restarts all nodes with one command: first while the SQL objects are still those of the first
-/// release, then with the new ones.
+#[test]
+fn one_command_upgrades_a_cluster_of_0_1_0() {
+    upgrade_with_one_command(test_name!(), "0.1.0");
+}
+
 #[test]
 fn one_command_upgrades_a_cluster() {
-    let name = test_name!();
-    let Some(release) = release(name, "0.1.0") else { return };
+    upgrade_with_one_command(test_name!(), "0.3.0");
+}
+
+/// `bihactl` restarts all nodes with one command: first while the SQL objects are still those of the older
+/// release, then with the new ones.
+fn upgrade_with_one_command(name: &str, version: &str) {
+    let Some(release) = release(name, version) else { return };
     run(name, Cluster::builder().release(release), &failover_lines(), |cluster, figures| {
         let ids: Vec<u32> = cluster.nodes().iter().map(|node| node.id).collect();
         let oracle = Oracle::start(cluster, Load { patient: ids.clone(), ..Load::default() })?;
@@ -102,11 +110,13 @@ fn one_command_upgrades_a_cluster() {
             cluster.install_this_release(id)?;
         }
         cluster.bihactl = copy_program(&find_bihactl()?, &cluster.directory.join("new"))?;
-        // Servers of the first release can be checked, too, as far as they have what is asked.
+        // Servers of the older release can be checked, too, as far as they have what is asked.
+        bihactl(cluster, &["status", &format!("--wait={}", LONG_ENOUGH.as_secs())])?;
         let said = bihactl(cluster, &["doctor"])?;
         ensure!(said.contains("ALTER EXTENSION biha UPDATE") && !said.contains("ERROR"), "{said}");
         let said = rolling_restart(cluster)?;
-        ensure!(said.contains("each node leads for a moment"), "{said}");
+        // Only the first release cannot restart a follower.
+        ensure!(said.contains("each node leads for a moment") == (version == "0.1.0"), "{said}");
         for node in cluster.nodes() {
             ensure!(has_this_release(node)?, "node {} does not have the new release", node.id);
         }
