@@ -23,14 +23,15 @@ PGTESTDIR := $(or $(TMPDIR),/tmp)/biha-pgrx-test
 help:
 	@echo 'make demo       three servers, a write load, a killed leader, a switchover'
 	@echo 'make test       the tests that need no cluster'
+	@echo 'make quick      before each commit: the core, the tests in the server, 25 scenarios'
 	@echo 'make check      everything on this PostgreSQL, and some scenarios on the newest one'
-	@echo 'make check-all  everything on PostgreSQL 15 to 18, Kubernetes, backup tools'
+	@echo 'make check-all  everything on PostgreSQL 15 to 18, older releases, RPM, containers, Kubernetes, backup tools'
 	@echo 'make bench      the figures, beside their targets'
 	@echo 'make deb | rpm  a package for the PostgreSQL of $(PG_CONFIG), in $(TARGET)/deb or $(TARGET)/rpm'
 	@echo 'make install    build for that PostgreSQL and install there; bihactl to $(PREFIX)/bin'
 	@echo 'make uninstall  remove both'
-	@echo 'make chaos      150 faults of every kind on real servers'
-	@echo 'make soak       the model one fault deeper, a million simulated clusters, faults on real servers for HOURS (8)'
+	@echo 'make chaos      faults of every kind and planned operations under lag, on real servers'
+	@echo 'make soak       the model one fault deeper, a million simulated clusters, the scenarios with their time limits, faults on real servers for HOURS (8)'
 	@echo 'make soak-fuzz  hostile bytes with libFuzzer, SOAK_SECONDS (3600) for each target'
 	@echo 'make build | fmt | lint | fuzz | sql'
 	@echo 'make deps | deps-tests  install what is missing to build biha, and to test it'
@@ -45,10 +46,15 @@ deps:
 deps-servers:
 	@PG_CONFIG=$(PG_CONFIG) scripts/deps servers
 
-# Installs what all tests need.
+# Installs what `make check` needs.
 .PHONY: deps-tests
 deps-tests:
 	@PG_CONFIG=$(PG_CONFIG) scripts/deps tests
+
+# Installs that, and rpmbuild and podman.
+.PHONY: deps-all
+deps-all:
+	@PG_CONFIG=$(PG_CONFIG) scripts/deps all
 
 # In a build for users, which has no configuration of pgrx, this variable tells it where PostgreSQL is.
 FOR_PG     = PGRX_PG_CONFIG_PATH="$$(command -v $(PG_CONFIG))"
@@ -103,11 +109,12 @@ deb-built rpm-built: %-built:
 	rm -r $(TARGET)/$*/root
 
 # Installs the packages in a container, fails over, upgrades them and removes them.
-.PHONY: test-package
-test-package: install-for-tests
-	DPKG_DEB_COMPRESSOR_TYPE=none RPM_PAYLOAD=w0.gzdio $(MAKE) deb-built rpm-built PROFILE=dev
-	PG_CONFIG=$(PG_CONFIG) scripts/test-debian $(TARGET)/deb/*.deb
-	PG_CONFIG=$(PG_CONFIG) scripts/test-debian $(TARGET)/rpm/*.rpm
+.PHONY: test-package test-deb test-rpm
+test-package: test-deb test-rpm
+test-rpm: deps-all
+test-deb test-rpm: test-%: install-for-tests
+	DPKG_DEB_COMPRESSOR_TYPE=none RPM_PAYLOAD=w0.gzdio $(MAKE) $*-built PROFILE=dev
+	PG_CONFIG=$(PG_CONFIG) scripts/test-debian $(TARGET)/$*/*.$*
 
 # Writes the SQL script of this version from what the code declares.
 VERSION   := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
@@ -137,6 +144,24 @@ check: deps-tests
 	$(MAKE) build-tests
 	$(MAKE) test-side-by-side
 
+# One scenario of each main subject. They need no program besides PostgreSQL.
+QUICK = kill9_postmaster:: silent_loss_of_leader_with_short_heartbeats partition_of_leader::partition_of_leader_heals \
+        switchover_from_each_node planned_changes_leave_no_commit_in_doubt stop_of_leader_fails_over \
+        whole_cluster_stopped_and_started synchronous_crash_loses_nothing lossless_stop_acknowledges_nothing_alone \
+        writes_go_on_without_the_only_standby a_referee_with_wal_elects_the_survivor_of_a_crash the_votes_move_with_the_leadership \
+        minnodes_falls_to_read_only_and_back pg_rewind_killed_while_tables_are_copied a_node_whose_wal_is_removed_copies_the_leader \
+        lost_transactions_are_listed membership_add_remove_under_load settings_from_any_node::settings_from_any_node \
+        a_rolling_restart_brings_a_setting_into_force a_backup_server_goes_on_at_each_leader a_lost_cluster_comes_back_with_every_row \
+        damaged_pages_are_repaired_on_every_node health_checks_follow_the_leader status_waits_until_the_cluster_has_settled
+
+# For each commit: five minutes at most, once everything is built. test-server comes last because it installs another library.
+.PHONY: quick
+quick: deps-servers
+	$(CARGO) fmt --all -- --check
+	$(CARGO) test $(CRATES) --test architecture --test scenarios
+	$(MAKE) test-cluster FILTER="$(QUICK)"
+	$(MAKE) test-server
+
 # Runs the tests that need no cluster.
 .PHONY: test
 test: deps-tests
@@ -165,7 +190,7 @@ scenarios-newest:
 # Takes hours. On 16 without the crates' tests: they copy PostgreSQL's programs, and those of conda-forge look for their files
 # where they were installed.
 .PHONY: check-all
-check-all: check test-upgrade test-kubernetes test-backups test-major-upgrade
+check-all: check test-upgrade test-rpm test-containers test-kubernetes test-backups test-major-upgrade
 	scripts/with-pg 16 make test-server releases test-cluster
 	set -e; for suite in trixie sid; do scripts/with-pg $$suite make test releases test-cluster; done
 
@@ -198,7 +223,7 @@ test-side-by-side:
 	@run() { log=$(TARGET)/$$1.log; shift; "$$@" >$$log 2>&1; status=$$?; cat $$log; return $$status; }; \
 	run proofs nice -n 19 $(MAKE) -k lint test-proofs build-unit-tests & proofs=$$!; \
 	$(MAKE) -k test-crates previous-release install-newest build-for-cluster; crates=$$?; \
-	run debian $(MAKE) test-debian test-package test-containers & debian=$$!; \
+	run debian $(MAKE) test-debian test-deb & debian=$$!; \
 	$(MAKE) test-cluster; cluster=$$?; \
 	run newest $(MAKE) scenarios-newest & newest=$$!; \
 	wait $$debian; debian=$$?; \
@@ -267,12 +292,14 @@ install-library:
 # Runs all scenarios but the random faults and those that need other programs, or those of FILTER="name name", several at a time. With
 # SCENARIO="name name" it runs these one after the other, and shows all that they print.
 JOBS    ?= $(shell expr 2 '*' $$(nproc))
-SERVERS  = BIHA_TEST_DIR=$(TESTDIR) BIHA_RELEASES=$(RELEASES) $(CARGO) test $(CRATES) --test servers
+# Under root each scenario has a /dev/shm of its own, into which only a subdirectory can be mounted (scripts/isolated).
+SERVERDIR = $(if $(SUDO),$(TESTDIR),$(TESTDIR:/dev/shm=/dev/shm/biha))
+SERVERS  = BIHA_TEST_DIR=$(SERVERDIR) BIHA_RELEASES=$(RELEASES) $(CARGO) test $(CRATES) --test servers
 RUNNER   = --config 'target."cfg(all())".runner = [$(patsubst %,"%"$(comma),$(1))]'
 comma    = ,
 .PHONY: test-cluster
 test-cluster: install-for-tests
-	$(if $(SCENARIO),$(SERVERS) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(FILTER),--skip chaos:: --skip backup_tools:: --skip major_upgrade::))
+	$(if $(SCENARIO),$(SERVERS) $(call RUNNER,$(CURDIR)/scripts/isolated) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(FILTER),--skip chaos:: --skip backup_tools:: --skip major_upgrade::))
 
 # Builds what that runs.
 .PHONY: build-for-cluster
@@ -302,17 +329,17 @@ test-debian: install-for-tests
 
 # Starts three containers with examples/compose.yaml, and stops, kills and loses them. Where that is not possible, it says so.
 .PHONY: test-containers
-test-containers: install-for-tests
+test-containers: deps-all install-for-tests
 	BIHA_TEST_DIR=$(TESTDIR) PG_CONFIG=$(PG_CONFIG) scripts/test-containers $(TARGET)/debug/bihactl
 
 # The same with examples/kubernetes.yaml, on a Kubernetes of three nodes that it starts here.
 .PHONY: test-kubernetes
-test-kubernetes: install-for-tests
+test-kubernetes: deps-all install-for-tests
 	BIHA_TEST_DIR=$(TESTDIR) PG_CONFIG=$(PG_CONFIG) scripts/test-kubernetes $(TARGET)/debug/bihactl
 
 # Measures how long clients of that Kubernetes cannot write, FIGURES times for each kind of fault. Nothing else should run beside it.
 .PHONY: bench-kubernetes
-bench-kubernetes: deps-tests install
+bench-kubernetes: deps-all install
 	FIGURES=$(or $(FIGURES),5) BIHA_TEST_DIR=$(TESTDIR) PG_CONFIG=$(PG_CONFIG) scripts/test-kubernetes $(TARGET)/release/bihactl
 
 # Backs clusters up with Barman and pgBackRest as the documentation says, and restores them after changes of leader.
@@ -329,7 +356,8 @@ test-major-upgrade:
 	BIHA_NEW_BINDIR=$(or $(BIHA_CACHE),/var/cache/biha-test)/postgresql-18/bin DEPS=deps-servers \
 	    scripts/with-pg 16 make test-cluster SCENARIO=major_upgrade::
 
-# Causes random faults of every kind on real servers. SEED= repeats a run, FAULTS= is their number.
+# Causes random faults of every kind on real servers. SEED= repeats a run, FAULTS= is their number, and PLANNED= is the number
+# of planned operations under lag.
 .PHONY: chaos
 chaos:
 	$(MAKE) test-cluster SCENARIO=chaos::
@@ -340,7 +368,7 @@ HOURS ?= 8
 soak-chaos: deps-tests
 	@$(MAKE) --no-print-directory install-for-tests
 	$(BUILD) --bin chaos
-	BIHA_TEST_DIR=$(TESTDIR) $(TARGET)/debug/chaos --hours $(HOURS) $(if $(SEED),--seed $(SEED))
+	BIHA_TEST_DIR=$(SERVERDIR) scripts/isolated $(TARGET)/debug/chaos --hours $(HOURS) $(if $(SEED),--seed $(SEED))
 
 # Simulates a million clusters, and 100,000 clusters whose quorums change. This takes some 40 minutes on two
 # cores. FIRST=1000000 takes the next million seeds.
@@ -360,8 +388,13 @@ soak-model:
 	MODEL_DEPTH=$(MODEL_DEPTH) MODEL_SECONDS=$(MODEL_SECONDS) MODEL_THREADS=$(shell nproc) \
 	    $(CARGO) test --profile soak -p biha-core --test model safety -- --test-threads=1 --nocapture
 
+# Runs the scenarios one at a time with their limits on times and on lost rows. Nothing else may run on the machine.
+.PHONY: soak-scenarios
+soak-scenarios: deps-tests previous-release
+	BIHA_LONG=1 $(MAKE) test-cluster JOBS=1
+
 .PHONY: soak
-soak: soak-model soak-sim soak-chaos
+soak: soak-model soak-sim soak-scenarios soak-chaos
 
 .PHONY: bench
 bench: deps-tests install
