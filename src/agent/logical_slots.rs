@@ -5,7 +5,7 @@
 //! without its state a consumer could miss transactions that committed beside a long one. A copy is good once the leader keeps
 //! the dead rows of the catalog for this node (`hot_standby_feedback`).
 //!
-//! **Architecture invariant:** a copy is what the leader's slot was a moment ago, so it is never ahead of its consumer. What is not good is
+//! **Architecture invariant:** a copy has only positions that a leader's slot has had, so it is never ahead of its consumer. What is not good is
 //! dropped before a promotion. Otherwise a consumer would miss changes, or get wrong ones, and nobody would know.
 
 use std::collections::BTreeMap;
@@ -45,7 +45,11 @@ impl LogicalCopies {
     /// On a leader, once a second. Returns what the other members are to know; `None` as long as that is not certain.
     pub fn lead(&mut self, status: &Status) -> Option<LogicalSlots> {
         if compat::HAS_FAILOVER_SLOTS {
-            return Some(LogicalSlots::default());
+            let usable = slots::failover().into_iter().filter(|own| !own.slot.lost);
+            return Some(LogicalSlots {
+                slots: usable.map(|own| own.decoding).collect(),
+                ..LogicalSlots::default()
+            });
         }
         match own_slots(status) {
             Ok(slots) => self.told = slots.or(self.told.take()),
@@ -97,6 +101,14 @@ impl LogicalCopies {
             // What was heard before may not hold any more when the stream goes on.
             self.heard = None;
             return Ok(());
+        }
+        if files::are_kept()
+            && !own.is_empty()
+            && rows_kept(&told).is_none()
+            && !status.wal_sources.contains_key(&status.node)
+        {
+            // A receiver that connected before hot standby began sends its first feedback only after wal_receiver_status_interval.
+            walreceiver::send_feedback();
         }
         let heard =
             self.heard.take().filter(|(heard_on, _)| *heard_on == timeline).map_or(told, |(_, heard)| heard);
@@ -205,6 +217,8 @@ enum Step<'a> {
     Create(&'a LogicalSlot),
     /// Make a copy as the leader's slot is. It is good.
     Update(&'a LogicalSlot),
+    /// The copy keeps its restart position and takes over only the position that the consumer has confirmed. It is good.
+    Confirm(&'a LogicalSlot, Lsn),
     /// The slot was dropped on the leader, or the copy has lost WAL or rows.
     Drop(&'a str),
     /// The slot was good under a former leader, and this one has none.
@@ -214,7 +228,7 @@ enum Step<'a> {
 impl<'a> Step<'a> {
     fn name(self) -> &'a str {
         match self {
-            Step::Create(slot) | Step::Update(slot) => &slot.name,
+            Step::Create(slot) | Step::Update(slot) | Step::Confirm(slot, _) => &slot.name,
             Step::Drop(name) => name,
             Step::End(slot) => &slot.name,
         }
@@ -268,11 +282,32 @@ fn steps<'a>(
                     LogicalSlot { has_state: leaders.has_state, ..own.decoding.clone() } == *leaders;
                 (!is_same || !is_good).then_some(Step::Update(leaders))
             }
+            Some(Logical { decoding: own, .. }) if stays_good(own, leaders, known.copied(), here) => {
+                let confirmed = own.confirmed_flush.max(leaders.confirmed_flush);
+                (confirmed != own.confirmed_flush || !is_good).then_some(Step::Confirm(own, confirmed))
+            }
             Some(_) => None,
         };
         steps.extend(step);
     }
     steps
+}
+
+/// Whether a copy that was last good on the timeline `known` is good on the current one with its own restart position.
+///
+/// The copy cannot take the leader's restart position if the saved state is too large for a message. Nor can it if a new leader's slot is
+/// behind the copy, as after a switchover: feedback never moves the `catalog_xmin` of this node's slot on the leader backwards
+/// (`PhysicalReplicationSlotNewXmin` in walsender.c). But the leader's slot has then protected all rows that the copy needs.
+fn stays_good(own: &LogicalSlot, leaders: &LogicalSlot, known: Option<Timeline>, here: Here) -> bool {
+    let is_same_slot =
+        (own.database, &own.plugin, own.two_phase) == (leaders.database, &leaders.plugin, leaders.two_phase);
+    let were_rows_kept =
+        known == Some(here.timeline) || is_at_or_before(leaders.catalog_xmin, own.catalog_xmin);
+    is_same_slot
+        && known.is_some_and(|timeline| timeline != 0)
+        && were_rows_kept
+        && here.rows_kept.is_some_and(|kept| is_at_or_before(kept, own.catalog_xmin))
+        && here.oldest <= own.restart_lsn
 }
 
 /// The name of a logical slot with which this server would start only if it can decode. A follower's copies do not stay
@@ -314,8 +349,13 @@ fn carry_out(
             copy(slot, true)?;
             walreceiver::send_feedback();
         }
-        Step::Update(slot) => {
-            copy(slot, false)?;
+        Step::Update(slot) | Step::Confirm(slot, _) => {
+            match step {
+                Step::Confirm(_, confirmed_flush) => {
+                    slots::copy_logical(&LogicalSlot { confirmed_flush, ..slot.clone() }, false)?
+                }
+                _ => copy(slot, false)?,
+            }
             if !is_known {
                 AGENT.log(&format!("this node has a copy of logical replication slot \"{}\"", slot.name));
             }
@@ -468,6 +508,7 @@ mod tests {
         steps.first().map_or('-', |step| match step {
             Step::Create(_) => 'c',
             Step::Update(_) => 'u',
+            Step::Confirm(..) => 'p',
             Step::Drop(_) => 'd',
             Step::End(_) => 'e',
         })
@@ -504,9 +545,27 @@ mod tests {
         let same = copy(300, 800);
         assert_eq!(step(Some(&now), Some(&same), Some(5), HERE), '-');
         assert_eq!(step(Some(&now), Some(&same), Some(4), HERE), 'u', "good under another leader");
-        let late = leaders(200, 800);
-        assert_eq!(step(Some(&late), Some(&same), Some(5), HERE), '-', "it stays until there is a state");
         assert!(is_at_or_before(u32::MAX, 3) && !is_at_or_before(3, u32::MAX), "the numbers begin anew");
+    }
+
+    #[test]
+    fn a_copy_follows_the_consumer_without_the_leaders_state() {
+        let (without_state, own) = (leaders(400, 900), copy(300, 800));
+        let step = |good| step(Some(&without_state), Some(&own), good, HERE);
+        assert_eq!(step(Some(5)), 'p');
+        assert_eq!(step(Some(0)), '-', "it was never good");
+        assert_eq!(step(Some(4)), '-', "this leader may have removed rows that it needs");
+    }
+
+    #[test]
+    fn a_copy_that_is_ahead_of_a_new_leaders_slot_stays_good() {
+        let (behind, own) = (leaders(200, 750), copy(300, 800));
+        let step = |good, rows_kept| step(Some(&behind), Some(&own), Some(good), Here { rows_kept, ..HERE });
+        assert_eq!(step(4, Some(800)), 'p');
+        assert_eq!(step(5, Some(800)), '-', "nothing is left to do");
+        assert_eq!(step(4, Some(801)), '-');
+        assert_eq!(step(4, None), '-');
+        assert_eq!(step(0, Some(800)), '-');
     }
 
     #[test]

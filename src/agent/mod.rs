@@ -20,6 +20,7 @@ pub mod receiver;
 pub mod referee_wal;
 mod restore_command;
 mod server_settings;
+mod slot_readiness;
 mod slots;
 mod startup_process;
 mod stream;
@@ -41,7 +42,7 @@ use crate::hooks::callbacks::Callbacks;
 use crate::hooks::event_command;
 use crate::pg::{process, recovery, wait, worker, xlog};
 use crate::settings::log_level::AGENT;
-use crate::wal::{rate, report, slots as kept_slots_of_consumers};
+use crate::wal::{rate, report};
 
 /// How often the slots and settings are checked when nothing else happens.
 const MAINTENANCE: Duration = Duration::from_secs(1);
@@ -140,6 +141,10 @@ impl Agent {
 
     fn carry_out(&mut self, id: OrderId, order: &Order) {
         self.done = id;
+        if matches!(order, Order::Follow { .. }) {
+            slot_readiness::reset();
+            self.seen = 0;
+        }
         let begun = Instant::now();
         let (referee_wal, receiver) = (&mut self.referee_wal, &mut self.receiver);
         let result = wait::caught(AssertUnwindSafe(|| match referee_wal {
@@ -188,16 +193,9 @@ impl Agent {
             self.wal_rate.measure();
             let needed = self.archive.needs(status);
             self.slots.maintain(status, needed);
-            let seen = |id| status.members.iter().find(|member| member.id == id).map(|m| (m.online, m.state));
-            board::set_awaited(&status.config.awaited_by_consumers(status.node, seen));
             let slots = self.kept_slots.maintain(status);
             if recovery::in_progress() {
                 self.logical_copies.follow(status);
-                // Once the leader is lost it is too late to compare with its slots: what was true before holds on.
-                if kept_slots_of_consumers::told(status).is_some() {
-                    let kept = kept_slots_of_consumers::kept(status);
-                    board::agent().lacks_slots.store(kept.iter().any(|slot| !slot.ready), Ordering::Relaxed);
-                }
             } else {
                 let logical = self.logical_copies.lead(status);
                 if let (Some(slots), Some(logical)) = (slots, logical) {
@@ -205,6 +203,7 @@ impl Agent {
                 }
             }
         }
+        slot_readiness::report(status);
         // A follower that was rewound becomes consistent only when it has replayed the WAL up to where this
         // server's ended during the rewind, even if that part was not on disk yet. On an idle leader nothing else
         // would flush it for a while.

@@ -131,7 +131,7 @@ fn streaming_members(status: &Status) -> impl Iterator<Item = NodeId> + '_ {
 /// could have changes that the next leader lacks.
 ///
 /// A leader names only the voters that stream now, so that logical replication does not wait for one that is away.
-/// That is enough if they and this node have a member in common with every quorum that can elect a leader. A
+/// That is enough if no node can be elected that lacks their WAL. A
 /// follower names all voters: the list is already in force when it is promoted.
 pub fn awaited_by_logical(status: &Status) -> Vec<String> {
     let existing = slots::list();
@@ -140,7 +140,8 @@ pub fn awaited_by_logical(status: &Status) -> Vec<String> {
         status.config.wal_voters().filter(|id| *id != status.node).filter_map(of).collect();
     let streaming: Vec<&Slot> = voters.iter().copied().filter(|slot| slot.user.is_some()).collect();
     let leads = !recovery::in_progress();
-    let awaited = if leads && status.config.meet_every_quorum(status.node, streaming.len()) {
+    let streams = |id: NodeId| streaming.iter().any(|slot| slot.name == id.server_name());
+    let awaited = if leads && status.config.consumer_rule(status.node).survives_election(streams) {
         streaming
     } else {
         voters

@@ -3,6 +3,7 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 
+use biha_core::wire::MAX_BODY;
 use biha_core::{LeaderWal, NodeId, Term};
 use pgrx::{PGRXSharedMemory, PgAtomic, PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
@@ -19,9 +20,9 @@ pub struct Told {
 }
 
 // SAFETY: no other library uses this name.
-static OWN: PgLwLock<Blob<32768>> = unsafe { PgLwLock::new(c"biha own leader wal") };
+static OWN: PgLwLock<Blob<MAX_BODY>> = unsafe { PgLwLock::new(c"biha own leader wal") };
 // SAFETY: as above.
-static TOLD: PgLwLock<Blob<32768>> = unsafe { PgLwLock::new(c"biha told leader wal") };
+static TOLD: PgLwLock<Blob<MAX_BODY>> = unsafe { PgLwLock::new(c"biha told leader wal") };
 
 /// Stores what the other members are to be told as long as this node leads. Called by the agent.
 pub fn set_own(wal: &LeaderWal) {

@@ -9,11 +9,11 @@
 //! nothing else is done, so that no ERROR can be raised there.
 
 mod agent;
-mod awaited;
 mod blob;
 pub mod block_repairs;
 pub mod callbacks;
 mod commits;
+mod consumer_rule;
 pub mod counts;
 pub mod damaged_pages;
 mod disks;
@@ -28,9 +28,9 @@ mod status;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use self::agent::{agent, receiver_epoch_assigned};
-pub use self::awaited::{awaited, set_awaited};
 pub use self::blob::Blob;
 pub use self::commits::commits;
+pub use self::consumer_rule::{consumer_rule, set_consumer_rule};
 pub use self::disks::disks;
 pub use self::gate::gate;
 pub use self::latches::latches;
@@ -46,7 +46,7 @@ pub fn register() {
     gate::register();
     commits::register();
     agent::register();
-    awaited::register();
+    consumer_rule::register();
     disks::register();
     latches::register();
     site_rule::register();

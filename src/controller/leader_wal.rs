@@ -1,11 +1,13 @@
 //! Carries what the leader's agent says of WAL that is still needed ([`LeaderWal`]) to the agents of the other members. A
-//! follower says in the same message what it has archived itself, as it may have led before.
+//! follower says in the same message what it has archived itself, as it may have led before. Also tells the leader's WAL senders
+//! which WAL they may send to consumers.
 
 use std::collections::BTreeMap;
 
 use biha_core::{Envelope, LeaderWal, Message, Millis, NodeId};
 
 use super::Controller;
+use crate::board;
 use crate::board::leader_wal::{self, Told};
 use crate::pg::clock;
 
@@ -20,6 +22,10 @@ impl Controller {
     /// Sends it to the node that has just got this heartbeat, or the answer to one, if it has changed or was sent a second
     /// ago.
     pub(super) fn tell_leader_wal(&mut self, beside: &Envelope) {
+        // A leader sends a heartbeat before it is promoted, and sends each new configuration in the step that makes it.
+        if let Some(rule) = self.node.consumer_rule() {
+            board::set_consumer_rule(&rule);
+        }
         let wal = match &beside.message {
             Message::Heartbeat(_) => leader_wal::own(),
             Message::HeartbeatAck(ack) => leader_wal::unarchived().map(|file| {

@@ -73,6 +73,18 @@ pub fn slot_is_of_a_primary(data: &pg_sys::ReplicationSlotPersistentData) -> boo
     data.failover && data.synced == 0
 }
 
+/// Whether PostgreSQL copies this logical slot to the standbys. Failover slots exist since version 17.
+#[cfg(any(feature = "pg15", feature = "pg16"))]
+pub fn is_failover_slot(_data: &pg_sys::ReplicationSlotPersistentData) -> bool {
+    false
+}
+
+/// Whether PostgreSQL copies this logical slot to the standbys.
+#[cfg(any(feature = "pg17", feature = "pg18"))]
+pub fn is_failover_slot(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
+    data.failover
+}
+
 /// Whether a standby can decode. Then somebody may have made a logical slot there, and the replay invalidates each one as soon as it removes
 /// rows that the slot needs.
 pub const STANDBYS_DECODE: bool = cfg!(not(feature = "pg15"));

@@ -6,7 +6,7 @@ use std::panic::UnwindSafe;
 use biha_core::{LogicalSlot, Lsn, SlotCopy};
 use pgrx::pg_sys;
 
-use crate::pg::{compat, wait};
+use crate::pg::{compat, recovery, wait};
 
 /// `ReplicationSlotControlLock` (lwlocknames.txt, the same in all supported versions).
 const CONTROL_LOCK: usize = 37;
@@ -52,6 +52,13 @@ pub fn logical() -> Vec<Slot> {
     all(|data| data.database != pg_sys::InvalidOid)
 }
 
+/// Whether this process holds a slot that ends with its session.
+pub fn holds_temporary() -> bool {
+    // SAFETY: the pointer is null or the slot that this process holds, whose persistency no other process changes.
+    let slot = unsafe { pg_sys::MyReplicationSlot.as_ref() };
+    slot.is_some_and(|slot| slot.data.persistency == pg_sys::ReplicationSlotPersistency::RS_TEMPORARY)
+}
+
 /// A logical slot that stays until somebody drops it.
 #[derive(Clone, Debug)]
 pub struct Logical {
@@ -63,21 +70,37 @@ pub struct Logical {
 
 /// All of them. One is complete from the moment on when it stays.
 pub fn persistent_logical() -> Vec<Logical> {
+    persistent_logical_where(|_| true)
+}
+
+/// The failover slots of a primary, or a standby's finished copies of them. There are none before version 17.
+pub fn failover() -> Vec<Logical> {
+    let is_standby = recovery::in_progress();
+    persistent_logical_where(|data| {
+        compat::is_failover_slot(data) && !(is_standby && compat::slot_is_of_a_primary(data))
+    })
+}
+
+fn persistent_logical_where(
+    is_wanted: impl Fn(&pg_sys::ReplicationSlotPersistentData) -> bool,
+) -> Vec<Logical> {
     let stays = pg_sys::ReplicationSlotPersistency::RS_PERSISTENT;
     each(|data, user| {
-        (data.database != pg_sys::InvalidOid && data.persistency == stays).then(|| Logical {
-            slot: describe(data, user),
-            decoding: LogicalSlot {
-                name: text(&data.name),
-                database: data.database.to_u32(),
-                plugin: text(&data.plugin),
-                two_phase: data.two_phase,
-                two_phase_at: Lsn(data.two_phase_at),
-                restart_lsn: Lsn(data.restart_lsn),
-                catalog_xmin: data.catalog_xmin.into_inner(),
-                confirmed_flush: Lsn(data.confirmed_flush),
-                has_state: false,
-            },
+        (data.database != pg_sys::InvalidOid && data.persistency == stays && is_wanted(data)).then(|| {
+            Logical {
+                slot: describe(data, user),
+                decoding: LogicalSlot {
+                    name: text(&data.name),
+                    database: data.database.to_u32(),
+                    plugin: text(&data.plugin),
+                    two_phase: data.two_phase,
+                    two_phase_at: Lsn(data.two_phase_at),
+                    restart_lsn: Lsn(data.restart_lsn),
+                    catalog_xmin: data.catalog_xmin.into_inner(),
+                    confirmed_flush: Lsn(data.confirmed_flush),
+                    has_state: false,
+                },
+            }
         })
     })
 }

@@ -5,20 +5,33 @@ use std::io;
 use std::mem::size_of;
 use std::os::unix::fs::FileExt;
 
-use biha_core::Lsn;
-use pgrx::pg_sys::XLogPageHeaderData;
+use biha_core::{Lsn, Position};
+use pgrx::pg_sys::{self, XLogPageHeaderData};
 
-use super::{wal_segment, xlog};
+use super::{recovery, wal_segment, xlog};
 
 /// `XLP_FIRST_IS_CONTRECORD` (xlog_internal.h): the page begins with the rest of a record.
 const BEGINS_WITH_REST: u16 = 1;
 
+/// The current timeline, and how far this server has flushed it or, in recovery, replayed it.
+pub fn end_of_wal() -> Option<Position> {
+    if recovery::in_progress() {
+        return recovery::replayed();
+    }
+    let mut timeline = 0;
+    // SAFETY: the function reads shared memory, and may be called because recovery has ended.
+    let lsn = Lsn(unsafe { pg_sys::GetFlushRecPtr(&mut timeline) });
+    Some(Position { timeline, lsn })
+}
+
 /// The first end of a record at or after `start`, the beginning of a segment of the current timeline; `None` as long as it
-/// is not on disk. To be called in production.
+/// is not on disk.
 pub fn first_end(start: Lsn) -> io::Result<Option<Lsn>> {
-    let Some(timeline) = xlog::timeline_in_production().filter(|_| xlog::inserted() > start) else {
+    let Some(Position { timeline, lsn }) = end_of_wal() else { return Ok(None) };
+    let last_record_end = if recovery::in_progress() { lsn } else { xlog::inserted() };
+    if last_record_end == start {
         return Ok(Some(start));
-    };
+    }
     let size = xlog::segment_size();
     let name = wal_segment::file_name(timeline, start.0 / size, size);
     let mut bytes = [0; size_of::<XLogPageHeaderData>()];
@@ -50,10 +63,10 @@ fn end_of_rest(header: &XLogPageHeaderData, start: Lsn) -> Option<Lsn> {
 }
 
 /// An end of the record that begins at `begin`, or of what was before it. It may be some bytes too late. `None` if the current
-/// timeline does not have the record in a file of its own. To be called in production.
+/// timeline does not have the record in a file of its own.
 pub fn latest_end(begin: Lsn) -> Option<Lsn> {
     let size = xlog::segment_size();
-    let name = wal_segment::file_name(xlog::timeline_in_production()?, begin.0 / size, size);
+    let name = wal_segment::file_name(end_of_wal()?.timeline, begin.0 / size, size);
     let header = match begin.0 {
         at if at % size == 0 => xlog::LONG_PAGE_HEADER,
         at if at % xlog::PAGE == 0 => xlog::SHORT_PAGE_HEADER,

@@ -39,17 +39,25 @@ const NO_COLUMNS: [u8; 3] = [0; 3];
 /// The first column of the answer at the end of a timeline (`StartReplication` in walsender.c), after the number of columns.
 const NEXT_TIMELINE: &[u8] = b"next_tli\0";
 
-/// Says whether the client may have WAL from the first position to the second.
-type MayHave = fn(Lsn, Lsn) -> bool;
-/// Says up to where the client may know of WAL that ends here.
-type MayKnow = fn(Lsn) -> Lsn;
+/// What `pq_flush_if_writable` returns if the connection is lost. The WAL sender then exits (`WalSndShutdown` in walsender.c).
+const EOF: c_int = -1;
+
+/// Decides what the client receives.
+#[derive(Clone, Copy)]
+pub struct Policy {
+    /// Says whether the client may have WAL from the first position to the second.
+    pub may_have: fn(Lsn, Lsn) -> bool,
+    /// Only for logical decoding: says up to where the client may know of WAL that ends here. Keepalives tell such a client how far
+    /// decoding has come, and the client confirms that position.
+    pub may_know: Option<fn(Lsn) -> Lsn>,
+    /// Called while something is withheld from the client. Says whether the WAL sender is to exit.
+    pub must_disconnect: fn() -> bool,
+}
 
 struct Replaced {
     usual: Methods,
     ours: Methods,
-    may_have: MayHave,
-    /// Only for logical decoding.
-    may_know: Option<MayKnow>,
+    policy: Policy,
 }
 
 /// A message that is held back, and the WAL in it.
@@ -64,35 +72,18 @@ static REPLACED: OnceCell<Replaced> = OnceCell::new();
 thread_local! {
     /// The messages that are held back, oldest first. Only the main thread sends any.
     static HELD: RefCell<VecDeque<Message>> = const { RefCell::new(VecDeque::new()) };
+    /// The last keepalive has reported an earlier position than PostgreSQL meant to.
+    static WITHHOLDS_POSITION: Cell<bool> = const { Cell::new(false) };
     /// A stream was begun, and the next timeline not told since.
     static STREAMS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// From now on this process sends WAL only once `may_have` says so. To be called in a WAL sender, before it sends any.
-pub fn hold_back_unless(may_have: MayHave) {
-    replace(may_have, None, |usual| Methods {
-        flush_if_writable,
-        is_send_pending,
-        put_message,
-        put_message_noblock,
-        ..usual
-    });
-}
-
-/// The same for a WAL sender that decodes. Its client also hears between the changes how far it has got, and confirms that. So it is told
-/// no more than `may_know` says.
-pub fn hold_back_changes_unless(may_have: MayHave, may_know: MayKnow) {
-    replace(may_have, Some(may_know), |usual| Methods {
-        flush_if_writable,
-        is_send_pending,
-        put_message_noblock,
-        ..usual
-    });
-}
-
-fn replace(may_have: MayHave, may_know: Option<MayKnow>, ours: fn(Methods) -> Methods) {
+/// From now on this process sends WAL only as the policy allows. To be called in a WAL sender, before it sends any.
+pub fn hold_back(policy: Policy) {
     let usual = comm_methods::current();
-    if let Ok(replaced) = REPLACED.try_insert(Replaced { usual, ours: ours(usual), may_have, may_know }) {
+    let put_message = if policy.may_know.is_none() { put_message } else { usual.put_message };
+    let ours = Methods { flush_if_writable, is_send_pending, put_message, put_message_noblock, ..usual };
+    if let Ok(replaced) = REPLACED.try_insert(Replaced { usual, ours, policy }) {
         comm_methods::replace(&replaced.ours);
     }
 }
@@ -149,18 +140,20 @@ unsafe extern "C-unwind" fn put_message_noblock(kind: c_char, data: *const c_cha
     if kind == COPY_DATA {
         // SAFETY: PostgreSQL passes a message of this length.
         let message = unsafe { std::slice::from_raw_parts(data.cast::<u8>(), length) };
-        let wal = match replaced.may_know {
+        let wal = match replaced.policy.may_know {
             None => wal_in(message),
             Some(_) => message.starts_with(b"w").then(|| (Lsn(0), decoding::record_end())),
         };
         if let Some((begin, end)) = wal
-            && (is_holding() || !(replaced.may_have)(begin, end))
+            && (is_holding() || !(replaced.policy.may_have)(begin, end))
         {
             let message = Message { begin, end, bytes: message.to_vec() };
             return HELD.with_borrow_mut(|held| held.push_back(message));
         }
-        if let (Some(may_know), Some(end)) = (replaced.may_know, end_in_keepalive(message)) {
-            let message = keepalive_to(message, may_know(end));
+        if let (Some(may_know), Some(end)) = (replaced.policy.may_know, end_in_keepalive(message)) {
+            let known = may_know(end);
+            WITHHOLDS_POSITION.set(known < end);
+            let message = keepalive_to(message, known);
             return send(kind, message.as_ptr().cast(), message.len());
         }
     } else if kind == COPY_DONE {
@@ -188,6 +181,9 @@ unsafe extern "C-unwind" fn flush_if_writable() -> c_int {
         wait::latch_left_set(PAUSE);
         release(replaced);
     }
+    if (is_holding() || WITHHOLDS_POSITION.get()) && (replaced.policy.must_disconnect)() {
+        return EOF;
+    }
     // SAFETY: the function has no arguments.
     unsafe { pg_guard_ffi_boundary(|| (replaced.usual.flush_if_writable)()) }
 }
@@ -198,7 +194,7 @@ fn is_holding() -> bool {
 
 /// Sends the messages that may go now.
 fn release(replaced: &Replaced) {
-    let may_go = |message: &mut Message| (replaced.may_have)(message.begin, message.end);
+    let may_go = |message: &mut Message| (replaced.policy.may_have)(message.begin, message.end);
     while let Some(Message { bytes, .. }) = HELD.with_borrow_mut(|held| held.pop_front_if(may_go)) {
         // SAFETY: the function copies the message.
         unsafe {

@@ -1,24 +1,32 @@
-//! Consumers of WAL that are no members, such as a backup server. They get only WAL that the next leader has as well. With
-//! more they could not go on there: PostgreSQL refuses to stream from a position that is not in its history.
+//! Consumers of WAL that are not members, such as a backup server or a subscriber, receive only WAL that the next leader has as well
+//! ([`biha_core::ConsumerRule`]). PostgreSQL refuses to stream from a position that is not in its history, and a subscriber that is
+//! ahead silently skips the new leader's changes.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use biha_core::{Lsn, NodeId};
+use biha_core::{Lsn, Millis, NodeId, Position, Timeline};
 use once_cell::sync::OnceCell;
-use pgrx::warning;
+use pgrx::{log, warning};
 
-use crate::board;
-use crate::pg::{compat, recovery, wal_page, wal_stream, xlog};
-use crate::wal::slots;
+use crate::board::{self, Status};
+use crate::files::referee;
+use crate::pg::wal_stream::{self, Policy};
+use crate::pg::{clock, recovery, settings, slots as pg_slots, wal_page, walreceiver, xlog};
+use crate::wal::{history, slots};
 
-/// Says whether the server is being stopped. A consumer gets all WAL then, as the followers do: the next leader takes over
-/// only once it has all.
+/// Says whether the server is shutting down.
 static IS_ENDING: OnceCell<fn() -> bool> = OnceCell::new();
 
+// Only the main thread sends WAL.
 thread_local! {
-    /// Enough followers have had the WAL up to here on disk. Only the main thread sends any.
+    /// The consumer may receive the WAL up to here.
     static SAFE: Cell<Lsn> = const { Cell::new(Lsn(0)) };
+    /// The timeline that this server writes, and where that timeline begins.
+    static FORK: Cell<Option<(Timeline, Lsn)>> = const { Cell::new(None) };
+    /// During a shutdown: the sum of the members' flush positions, and when the sum last changed.
+    static PROGRESS: Cell<Option<(u128, Millis)>> = const { Cell::new(None) };
 }
 
 /// Called once, in `_PG_init` of a configured node.
@@ -26,72 +34,137 @@ pub fn init(is_ending: fn() -> bool) {
     let _ = IS_ENDING.set(is_ending);
 }
 
-/// To be called in the WAL sender of such a consumer.
+/// To be called in the WAL sender of a physical consumer.
 pub fn begin() {
-    wal_stream::hold_back_unless(may_have);
+    // The WAL of a referee's server is not the cluster's.
+    if !referee::is_referee() {
+        wal_stream::hold_back(Policy { may_have, may_know: None, must_disconnect });
+    }
 }
 
-/// To be called in a WAL sender that decodes for a subscriber or another consumer. Since version 17 PostgreSQL itself lets that wait for the
-/// followers (`synchronized_standby_slots`).
+/// To be called in a WAL sender that decodes. `synchronized_standby_slots` of version 17 is no substitute: it applies only to failover
+/// slots on a primary, knows nothing of sites, and takes effect only with a reload.
 pub fn begin_decoding() {
-    if !compat::HAS_FAILOVER_SLOTS {
-        wal_stream::hold_back_changes_unless(|_, end| may_know(end) == end, may_know);
+    if !referee::is_referee() {
+        let may_have = |_, end| may_know(end) == end;
+        wal_stream::hold_back(Policy { may_have, may_know: Some(may_know), must_disconnect });
     }
 }
 
 /// Up to where a consumer may know of changes whose WAL ends here.
 fn may_know(end: Lsn) -> Lsn {
     if SAFE.get() < end {
-        if may_have_all() {
-            return end;
-        }
-        let Some(safe) = on_followers() else { return end };
-        SAFE.set(SAFE.get().max(safe));
+        refresh(end);
     }
     end.min(SAFE.get())
 }
 
-fn may_have_all() -> bool {
-    recovery::in_progress() || IS_ENDING.get().is_some_and(|is_ending| is_ending())
-}
-
 fn may_have(begin: Lsn, end: Lsn) -> bool {
-    if may_have_all() {
+    if is_base_backup() {
         return true;
     }
-    let Some(safe) = on_followers() else { return true };
     let segment = xlog::segment_size();
     let boundary = Lsn(end.0 / segment * segment);
-    safe >= end && (boundary <= begin || holds_boundary(boundary, safe, segment))
+    let needed = if boundary > begin { end.max(needed_to_complete(boundary, segment)) } else { end };
+    SAFE.get() >= needed || refresh(end) >= needed
 }
 
-/// Up to where enough followers have the WAL on disk; `None` if none is needed. If commits wait for other sites, so do consumers: the
-/// next leader may be there.
-fn on_followers() -> Option<Lsn> {
-    let awaited = board::awaited();
-    let sites = board::gate().awaits_sites.load(Ordering::SeqCst).then(board::site_rule).flatten();
-    if awaited.count == 0 && sites.is_none() {
-        return None;
-    }
-    let members = slots::flushed_by_members();
-    let is_safe = |end: &Lsn| {
-        let has = |id: NodeId| members.get(&id).is_some_and(|flushed| flushed >= end);
-        awaited.followers.iter().filter(|id| has(**id)).count() >= awaited.count
-            && sites.as_ref().is_none_or(|sites| sites.is_met(has))
-    };
-    Some(members.values().copied().filter(is_safe).max().unwrap_or(Lsn(0)))
+/// A base backup is consistent with its own WAL and does not continue at the next leader. It must be possible while consumers wait,
+/// because the cluster has lost its redundancy then.
+fn is_base_backup() -> bool {
+    pg_slots::holds_temporary() || settings::get(c"application_name").as_deref() == Some("pg_basebackup")
 }
 
-/// With this WAL a consumer completes a segment, and asks for the next one from then on. A new leader's timeline begins at the
-/// end of a record. So it must have one that ends at the boundary or after it.
-fn holds_boundary(boundary: Lsn, safe: Lsn, segment: u64) -> bool {
+/// A consumer that has completed a segment asks for the next one from then on. A new leader's timeline begins at the end of a record.
+/// So the next leader must have a record that ends at the boundary or after it.
+fn needed_to_complete(boundary: Lsn, segment: u64) -> Lsn {
     match wal_page::first_end(boundary) {
-        Ok(Some(end)) => safe >= end,
-        // It is not on disk yet, or was long ago, on an older timeline.
-        Ok(None) => safe.0 >= boundary.0 + segment,
+        Ok(Some(end)) => end,
+        // The next segment is not on disk yet, or belongs to an older timeline.
+        Ok(None) => Lsn(boundary.0 + segment),
         Err(error) => {
             warning!("could not read the WAL at {boundary}: {error}");
-            true
+            boundary
         }
     }
+}
+
+/// Returns up to where WAL is safe now, and remembers that. The caller is about to send WAL up to `end`.
+fn refresh(end: Lsn) -> Lsn {
+    let safe = match xlog::timeline_in_production() {
+        Some(timeline) => safe_on_leader(timeline),
+        None => board::status().and_then(|status| safe_on_follower(&status)),
+    };
+    let safe = safe.unwrap_or(Lsn(0));
+    // A rule that needs no other member says nothing about WAL that is written after the rule has changed.
+    SAFE.set(SAFE.get().max(if safe.0 == u64::MAX { end } else { safe }));
+    safe
+}
+
+fn safe_on_leader(timeline: Timeline) -> Option<Lsn> {
+    // The controller stores the rule with each message that it sends, so a leader without other members may have stored none.
+    let of_config = || board::status().map(|status| status.config.consumer_rule(status.node));
+    let rule = board::consumer_rule().or_else(of_config)?;
+    if FORK.get().is_none_or(|(known, _)| known != timeline) {
+        FORK.set(Some((timeline, history::read(timeline).ok()?.last()?.fork)));
+    }
+    Some(rule.safe_end(&flushed_by_members(), FORK.get()?.1))
+}
+
+/// The members' flush positions. During a shutdown the WAL sender of a member exits as soon as the member has flushed everything, and only
+/// the member's slot still shows that.
+fn flushed_by_members() -> BTreeMap<NodeId, Lsn> {
+    let mut flushed = slots::flushed_by_members();
+    if let Some(end) = wal_page::end_of_wal().filter(|_| is_ending()) {
+        let complete = pg_slots::list().into_iter().filter(|slot| slot.restart == Some(end.lsn));
+        flushed.extend(complete.filter_map(|slot| Some((NodeId::from_server_name(&slot.name)?, end.lsn))));
+    }
+    flushed
+}
+
+/// A follower knows its own position and the positions that the other members have reported.
+fn safe_on_follower(status: &Status) -> Option<Lsn> {
+    // Each leader publishes the configuration under its own term, and the term is the number of its timeline.
+    let (leader, timeline) = (status.config.version.leader, status.config.version.term.0);
+    let replayed = recovery::replayed()?;
+    let history = history::read(timeline).ok()?;
+    // This server sends the timeline that it replays, whose WAL is the leader's only up to the next fork.
+    let sent = history.iter().position(|entry| entry.timeline == replayed.timeline)?;
+    let limit = history.get(sent + 1).map_or(Lsn(u64::MAX), |next| next.fork);
+
+    let on_timeline = |position: Position| (position.timeline == timeline).then_some(position.lsn);
+    let others = status.members.iter().filter(|member| member.id != status.node);
+    let mut flushed: BTreeMap<_, _> =
+        others.filter_map(|member| Some((member.id, on_timeline(member.position?)?))).collect();
+    let own = on_timeline(replayed).max(on_timeline(walreceiver::received()));
+    flushed.extend(own.map(|own| (status.node, own)));
+    Some(status.config.consumer_rule(leader).safe_end(&flushed, history.last()?.fork).min(limit))
+}
+
+fn is_ending() -> bool {
+    IS_ENDING.get().is_some_and(|is_ending| is_ending())
+}
+
+/// Whether to end the connection of a consumer from which WAL is being withheld. PostgreSQL's shutdown waits until each consumer has
+/// received all WAL, which takes for ever if the followers are gone or stuck. The consumer loses nothing: its slot is where it was.
+fn must_disconnect() -> bool {
+    if !is_ending() {
+        return false;
+    }
+    // A follower learns of no further positions once its controller has exited.
+    let disconnect = recovery::in_progress() || followers_are_stalled();
+    if disconnect {
+        log!(
+            "biha: disconnecting a replication client at shutdown: too few followers have the remaining WAL"
+        );
+    }
+    disconnect
+}
+
+/// Whether no member streams, or no member's flush position has changed for an election timeout.
+fn followers_are_stalled() -> bool {
+    let (sum, now) = (flushed_by_members().values().map(|lsn| u128::from(lsn.0)).sum(), clock::boottime());
+    let since = PROGRESS.get().filter(|(before, _)| *before == sum).map_or(now, |(_, since)| since);
+    PROGRESS.set(Some((sum, since)));
+    sum == 0 || now - since > Millis::from(board::gate().election_timeout.load(Ordering::SeqCst))
 }

@@ -12,7 +12,7 @@ use crate::files::paths;
 use crate::pg::slots::{self, Logical};
 use crate::pg::{compat, recovery, settings};
 use crate::settings::keep_slots;
-use crate::wal::slots::Kept;
+use crate::wal::slots::{Kept, can_decode_from};
 
 /// The slots that this node has, or has made as copies, and the timeline on which each is good; 0 if it is not good yet.
 ///
@@ -30,26 +30,44 @@ pub fn are_kept() -> bool {
         && !is(c"wal_receiver_status_interval", "0")
 }
 
-/// How those are that this node keeps.
+/// Whether PostgreSQL copies the leader's failover slots to this node while it follows.
+fn are_synchronized() -> bool {
+    let is = |name, value| settings::get(name).as_deref() == Some(value);
+    compat::HAS_FAILOVER_SLOTS
+        && is(c"wal_level", "logical")
+        && is(c"hot_standby_feedback", "on")
+        && is(c"sync_replication_slots", "on")
+}
+
+/// The state of the logical slots that this node keeps, or that PostgreSQL copies to it.
 pub fn kept(status: &Status) -> Vec<Kept> {
-    if !are_kept() {
+    let is_synchronized = are_synchronized();
+    if !is_synchronized && !are_kept() {
         return Vec::new();
     }
-    let own = slots::persistent_logical();
+    let own = if is_synchronized { slots::failover() } else { slots::persistent_logical() };
+    let is_usable = |slot: &slots::Slot| !slot.lost && slot.restart.is_some_and(can_decode_from);
     if !recovery::in_progress() {
-        return own
-            .into_iter()
-            .map(|Logical { slot, .. }| kept_as(&slot.name, !slot.lost, Some(&slot)))
-            .collect();
+        let kept = |Logical { slot, .. }| Kept {
+            lacking: false,
+            ..kept_as(&slot.name, is_usable(&slot), Some(&slot))
+        };
+        return own.into_iter().map(kept).collect();
     }
     let good = read_good().unwrap_or_default();
-    let is_good = |name: &str| good.get(name).is_some_and(|timeline| *timeline == status.term.0);
+    let is_good = |name: &str| is_synchronized || good.get(name) == Some(&status.term.0);
     let wanted = told(status).unwrap_or_default().slots.into_iter();
     wanted
-        .filter(|slot| keep_slots::names(&slot.name))
+        .filter(|slot| is_synchronized || keep_slots::names(&slot.name))
         .map(|leaders| {
             let copy = own.iter().map(|own| &own.slot).find(|copy| copy.name == leaders.name);
-            kept_as(&leaders.name, is_good(&leaders.name) && copy.is_some_and(|copy| !copy.lost), copy)
+            let kept = kept_as(&leaders.name, is_good(&leaders.name) && copy.is_some_and(is_usable), copy);
+            // A slot of the same name that a user has made on this standby never becomes a copy.
+            let is_users = compat::STANDBYS_DECODE
+                && !is_synchronized
+                && copy.is_some()
+                && !good.contains_key(&leaders.name);
+            Kept { lacking: kept.lacking && !is_users, ..kept }
         })
         .collect()
 }
@@ -58,6 +76,7 @@ fn kept_as(name: &str, ready: bool, slot: Option<&slots::Slot>) -> Kept {
     Kept {
         name: name.to_owned(),
         ready,
+        lacking: !ready,
         restart: slot.and_then(|slot| slot.restart),
         active: slot.is_some_and(|slot| slot.user.is_some()),
     }

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fs, io};
 
-use biha_core::{KeptSlot, Lsn, NodeId};
+use biha_core::{HistoryEntry, KeptSlot, Lsn, NodeId};
 
 use crate::board::{self, Status};
 use crate::files::paths;
 use crate::pg::slots::{self, Slot};
-use crate::pg::{recovery, walsender};
+use crate::pg::{recovery, wal_page, wal_segment, walsender, xlog};
 use crate::settings::keep_slots;
-use crate::wal::logical_slots;
+use crate::wal::{DIR, history, logical_slots};
 
 /// A slot that this node has, or should have as a copy of the leader's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,6 +21,8 @@ pub struct Kept {
     pub name: String,
     /// If this node leads, the consumer can go on here.
     pub ready: bool,
+    /// The consumer can continue on the leader, but could not on this follower, whose copy is meant to serve it.
+    pub lacking: bool,
     /// It keeps WAL from here on; `None` if it keeps none, or if there is no copy.
     pub restart: Option<Lsn>,
     /// Somebody uses it here.
@@ -38,7 +40,8 @@ fn physical(status: &Status) -> Vec<Kept> {
     let own = made_by_users();
     if !recovery::in_progress() {
         let kept = |slot: Slot| Kept {
-            ready: !slot.lost,
+            ready: !slot.lost && slot.restart.is_none_or(can_stream_from),
+            lacking: false,
             restart: slot.restart,
             active: slot.user.is_some(),
             name: slot.name,
@@ -47,18 +50,57 @@ fn physical(status: &Status) -> Vec<Kept> {
     }
     let copies = read_copies().unwrap_or_default();
     let wanted = told(status).unwrap_or_default().into_iter().filter(|slot| keep_slots::names(&slot.name));
-    wanted.map(|leaders| copy_of(leaders, own.iter().filter(|slot| copies.contains(&slot.name)))).collect()
+    wanted.map(|leaders| copy_of(leaders, &own, &copies)).collect()
 }
 
-/// How the copy of this slot of the leader is, if it is among `copies`.
-fn copy_of<'a>(leaders: KeptSlot, mut copies: impl Iterator<Item = &'a Slot>) -> Kept {
-    let copy = copies.find(|copy| copy.name == leaders.name);
+/// The state of the copy of this slot of the leader. `copies` names those of this node's `own` slots that are copies.
+fn copy_of(leaders: KeptSlot, own: &[Slot], copies: &BTreeSet<String>) -> Kept {
+    let slot = own.iter().find(|slot| slot.name == leaders.name);
+    let copy = slot.filter(|slot| copies.contains(&slot.name));
+    let needed = Some(leaders.restart_lsn).filter(|restart| restart.0 != 0);
+    let ready = copy.is_some_and(|copy| copy.as_copy().is_ready(leaders.restart_lsn))
+        && needed.is_none_or(can_stream_from);
     Kept {
-        ready: copy.is_some_and(|copy| copy.as_copy().is_ready(leaders.restart_lsn)),
+        ready,
+        // A slot of the same name that a user has made here never becomes a copy. A slot that keeps no WAL on the leader only has to exist.
+        lacking: slot.is_none() || copy.is_some() && needed.is_some() && !ready,
         restart: copy.and_then(|copy| copy.restart),
         active: copy.is_some_and(|copy| copy.user.is_some()),
         name: leaders.name,
     }
+}
+
+/// Whether `pg_wal` has each file that logical decoding reads from `restart` on.
+pub(super) fn can_decode_from(restart: Lsn) -> bool {
+    has_files(|history, end, size| files_in_history(history, restart, end, size))
+}
+
+/// Whether `pg_wal` has each file that a WAL sender opens for a physical consumer which resumes at `restart`.
+fn can_stream_from(restart: Lsn) -> bool {
+    has_files(|history, end, size| {
+        [files_in_history(history, restart, end, size), files_of_forks(history, restart, size)].concat()
+    })
+}
+
+/// `names` gets this server's timeline history, the end of its WAL, and the segment size.
+fn has_files(names: impl Fn(&[HistoryEntry], Lsn, u64) -> Vec<String>) -> bool {
+    let Some(end) = wal_page::end_of_wal() else { return false };
+    history::read(end.timeline).is_ok_and(|history| {
+        names(&history, end.lsn, xlog::segment_size()).iter().all(|name| Path::new(DIR).join(name).exists())
+    })
+}
+
+/// For each segment between two positions, the file of the newest timeline that has the segment.
+fn files_in_history(history: &[HistoryEntry], from: Lsn, end: Lsn, size: u64) -> Vec<String> {
+    let segments = from.0 / size..end.0.div_ceil(size);
+    segments.filter_map(|number| wal_segment::file_name_in_history(history, number, size)).collect()
+}
+
+/// A WAL sender reads the last, incomplete segment of an old timeline from the file of the timeline that follows it
+/// (`WalSndSegmentOpen` in walsender.c). If the next timeline ends in that segment, too, this is not the newest file of the segment.
+fn files_of_forks(history: &[HistoryEntry], from: Lsn, size: u64) -> Vec<String> {
+    let forks = history.iter().filter(|entry| entry.fork >= from && entry.fork.0 % size != 0);
+    forks.map(|entry| wal_segment::file_name(entry.timeline, entry.fork.0 / size, size)).collect()
 }
 
 /// The physical slots on this server that are no member's, and stay until somebody drops them.
@@ -109,6 +151,20 @@ fn write(path: &Path, names: &BTreeSet<String>) -> io::Result<()> {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_consumer_on_an_old_timeline_needs_the_file_of_each_fork() {
+        const MB: u64 = 1 << 20;
+        let history = [(1, 0), (2, 5 * MB + 10), (3, 5 * MB + 20), (4, 7 * MB)]
+            .map(|(timeline, fork)| HistoryEntry { timeline, fork: Lsn(fork) });
+        let file = |timeline, number| wal_segment::file_name(timeline, number, MB);
+        assert_eq!(files_of_forks(&history, Lsn(5 * MB), MB), [file(2, 5), file(3, 5)]);
+        assert_eq!(files_of_forks(&history, Lsn(5 * MB + 15), MB), [file(3, 5)]);
+        assert_eq!(
+            files_in_history(&history, Lsn(4 * MB + 1), Lsn(7 * MB + 1), MB),
+            [file(1, 4), file(3, 5), file(3, 6), file(4, 7)]
+        );
+    }
 
     #[test]
     fn the_names_of_copies_are_read_as_written() {

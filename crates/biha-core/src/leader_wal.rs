@@ -10,8 +10,9 @@ const MAX_SLOTS: usize = 64;
 /// The longest name of a slot, in bytes: PostgreSQL has no longer ones.
 const MAX_NAME: usize = 63;
 /// The most bytes of decoding states in a [`LeaderWal`]. One has some hundred, and four more for each transaction that has changed
-/// the catalog beside a long one.
-const MAX_STATES: usize = 8192;
+/// the catalog beside a long one. With this limit the largest message still fits into a frame. Version 0.3.0 ignores the states
+/// beyond 8 kB.
+const MAX_STATES: usize = 32 * 1024;
 
 /// The leader sends this beside its heartbeats, when it has changed and once a second.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -21,7 +22,7 @@ pub struct LeaderWal {
     pub archived: Option<(Timeline, u64)>,
     /// The physical replication slots that somebody has made on the leader.
     pub slots: Vec<KeptSlot>,
-    /// Its logical ones, where PostgreSQL does not copy them itself.
+    /// Its logical ones. Where PostgreSQL copies them itself, only the failover slots are listed, without states.
     pub logical: LogicalSlots,
 }
 
@@ -107,6 +108,31 @@ impl LeaderWal {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_largest_message_fits_into_a_frame() {
+        let name = "x".repeat(MAX_NAME);
+        let logical = LogicalSlot {
+            name: name.clone(),
+            database: 5,
+            plugin: name.clone(),
+            two_phase: false,
+            two_phase_at: Lsn(0),
+            restart_lsn: Lsn(1),
+            catalog_xmin: 3,
+            confirmed_flush: Lsn(1),
+            has_state: true,
+        };
+        let logical = LogicalSlots {
+            slots: vec![logical; MAX_SLOTS],
+            states: vec![DecodingState { lsn: Lsn(1), content: vec![0; MAX_STATES / MAX_SLOTS] }; MAX_SLOTS],
+            rewritten: Lsn(1),
+            rows_kept: vec![(NodeId(1), 3); 64],
+        };
+        let slots = vec![KeptSlot { name, restart_lsn: Lsn(1) }; MAX_SLOTS];
+        let packed = crate::wire::pack(&LeaderWal { archived: Some((1, 1)), slots, logical });
+        assert!(packed.is_ok_and(|bytes| bytes.len() + 1024 < crate::wire::MAX_BODY));
+    }
 
     #[test]
     fn what_has_no_room_is_left_out() {

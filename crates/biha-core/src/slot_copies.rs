@@ -32,7 +32,7 @@ pub enum CopyStep {
     /// Let the copy keep WAL from here on.
     Move(Lsn),
     /// The copy has lost WAL: make it anew.
-    Replace(Option<Lsn>),
+    Replace(Lsn),
 }
 
 /// What is to be done with the copy of a slot that begins at `leaders` on the leader. That is 0 if the slot keeps nothing, because it was
@@ -45,7 +45,8 @@ pub fn next_copy_step(leaders: Lsn, copy: Option<SlotCopy>, wal: FollowerWal) ->
     let from = (leaders.0 != 0).then(|| leaders.min(wal.replayed).max(wal.oldest));
     match copy {
         None => Some(CopyStep::Create(from)),
-        Some(copy) if copy.lost => Some(CopyStep::Replace(from)),
+        // If the leader's slot has lost WAL as well, a new copy would pass for that of a consumer which has not begun.
+        Some(copy) if copy.lost => from.map(CopyStep::Replace),
         Some(copy) => {
             let from = from?;
             let moves = copy.restart.is_none_or(|now| now < from || leaders < now && from < now);
@@ -101,7 +102,8 @@ mod tests {
     #[test]
     fn a_copy_that_has_lost_wal_is_made_anew() {
         let lost = SlotCopy { lost: true, ..copy(0) };
-        assert_eq!(next_copy_step(Lsn(50), Some(lost), WAL), Some(CopyStep::Replace(Some(Lsn(100)))));
+        assert_eq!(next_copy_step(Lsn(50), Some(lost), WAL), Some(CopyStep::Replace(Lsn(100))));
+        assert_eq!(next_copy_step(Lsn(0), Some(lost), WAL), None, "the consumer can continue nowhere");
     }
 
     #[test]

@@ -142,7 +142,10 @@ impl<'a> Turn<'a> {
         match output {
             Output::Persist(hard) => self.state.host_mut(id).disk.hard = *hard,
             Output::PersistConfig(config) => self.state.host_mut(id).disk.config = *config,
-            Output::Send(envelope) => self.send(*envelope),
+            Output::Send(envelope) => {
+                self.send(*envelope);
+                self.store_consumer_rule(id);
+            }
             Output::Gate(until) => self.gate(id, until),
             Output::Order(number, order) => self.order(id, number, order),
             Output::Reply(request, result) => self.replied(id, request, &result),

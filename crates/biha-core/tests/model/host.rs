@@ -46,6 +46,8 @@ pub struct Server {
     pub waiting: Vec<Waiting>,
     /// How far each standby has flushed the WAL that it received from this server.
     pub flushed: BTreeMap<NodeId, Lsn>,
+    /// What the controller has stored in shared memory for the walsenders of consumers.
+    pub consumer_rule: Option<ConsumerRule>,
 }
 
 impl Server {

@@ -146,13 +146,9 @@ impl Model for Slots {
             Action::Maintain(at) => {
                 let host = &mut state.hosts[at];
                 let (_, leaders) = host.told.filter(|(term, _)| *term == last.term)?;
-                let (CopyStep::Create(from) | CopyStep::Replace(from)) =
-                    (match next_copy_step(leaders, host.slot, host.wal)? {
-                        CopyStep::Move(to) => CopyStep::Create(Some(to)),
-                        step => step,
-                    })
-                else {
-                    return None;
+                let from = match next_copy_step(leaders, host.slot, host.wal)? {
+                    CopyStep::Create(from) => from,
+                    CopyStep::Move(from) | CopyStep::Replace(from) => Some(from),
                 };
                 host.slot = Some(SlotCopy { restart: from, lost: false });
             }

@@ -70,13 +70,27 @@ pub enum Mutation {
     ReturnedAtOnce,
     /// A consumer outside of the cluster gets WAL that no follower has yet.
     ConsumerNotHeldBack,
+    /// A consumer does not wait for a member that the leader does not hear.
+    ConsumerAwaitsOnlyLiveMembers,
+    /// A consumer gets all WAL from a leader that is shutting down.
+    ConsumerReleasedAtShutdown,
+    /// A consumer stops waiting for a member before a quorum knows that the member has lost its vote.
+    ConsumerTrustsUnsettledConfig,
 }
 
 impl Mutation {
     /// Does the mutation change something that happens before the checking begins?
     pub fn remembers(self) -> bool {
         use Mutation::*;
-        matches!(self, CancelledHandoverReopens | CancelledExemptionKept | MetForgotten | ReturnedAtOnce)
+        matches!(
+            self,
+            CancelledHandoverReopens
+                | CancelledExemptionKept
+                | MetForgotten
+                | ReturnedAtOnce
+                | ConsumerAwaitsOnlyLiveMembers
+                | ConsumerTrustsUnsettledConfig
+        )
     }
 }
 

@@ -88,6 +88,12 @@ mutations! {
 
     /// A consumer outside of the cluster gets WAL only once enough followers have it.
     consumers_are_held_back: ConsumerNotHeldBack in consumer, 1 breaks consumers_go_on;
+    /// A member that is down counts as long as it can be elected.
+    consumers_wait_for_absent_members: ConsumerAwaitsOnlyLiveMembers in consumer_beside_referee, 1 breaks consumers_go_on;
+    /// It counts until a quorum knows that it cannot.
+    consumers_wait_for_a_settled_configuration: ConsumerTrustsUnsettledConfig in consumer_while_relaxing, 1 breaks consumers_go_on;
+    /// The rule holds during a shutdown, too.
+    consumers_are_held_back_during_a_shutdown: ConsumerReleasedAtShutdown in consumer_during_shutdown, 1 breaks consumers_go_on;
 }
 
 /// A refused connection proves nothing, since a firewall may refuse on behalf of a living leader.

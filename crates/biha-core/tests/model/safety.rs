@@ -21,6 +21,9 @@ scenarios! {
     change
     change_of_sides
     consumer
+    consumer_beside_referee
+    consumer_during_shutdown
+    consumer_while_relaxing
     cut_off
     cut_off_lossless
     failover

@@ -79,7 +79,7 @@ pub struct Scenario {
     /// If false, heartbeats contain no promise, and every server in production accepts and acknowledges
     /// commits.
     pub leases: bool,
-    /// A consumer outside of the cluster streams from each leader.
+    /// A consumer outside of the cluster streams from each server.
     pub consumer: bool,
     /// A node that waits for the end of the leader's WAL believes at once that it has received all of it.
     pub impatient: bool,

@@ -71,13 +71,57 @@ pub fn lossless() -> Scenario {
     }
 }
 
-/// Three nodes, and a backup server that streams from whichever leads, also from one that may not confirm commits.
+/// Three nodes, and a backup server that streams from any of them, also from a leader that may not confirm commits.
 pub fn consumer() -> Scenario {
     Scenario {
         consumer: true,
         left: left(2, 2, 1),
         reaches: &[SECOND_TERM, CONSUMED],
         ..Scenario::new("consumer", 3)
+    }
+}
+
+/// Two nodes, a referee and a consumer. The leader no longer hears the other node.
+pub fn consumer_beside_referee() -> Scenario {
+    Scenario {
+        name: "consumer beside referee",
+        consumer: true,
+        before: |turn| {
+            turn.cut(NodeId(1), NodeId(2));
+            turn.run_until(|turn| {
+                let members = turn.state.host(NodeId(1)).node.iter().flat_map(|node| node.view().members);
+                members.filter(|member| !member.online).count() == 1 && turn.state.queue.is_empty()
+            });
+        },
+        left: left(4, 1, 1),
+        faults: Faults::COARSE,
+        reaches: &[SECOND_TERM, CONSUMED],
+        ..referee()
+    }
+}
+
+/// As [`relaxing`], with a consumer.
+pub fn consumer_while_relaxing() -> Scenario {
+    Scenario { name: "consumer while relaxing", consumer: true, ..relaxing() }
+}
+
+/// A leader shuts down for a switchover, and is cut off before its last commit has reached the followers.
+pub fn consumer_during_shutdown() -> Scenario {
+    Scenario {
+        name: "consumer during shutdown",
+        consumer: true,
+        before: |turn| {
+            turn.command(NodeId(1));
+            turn.run_until(|turn| {
+                matches!(turn.state.host(NodeId(1)).order, Some((_, Order::Restart { .. }, _)))
+            });
+            turn.isolate(NodeId(1));
+            turn.commit(NodeId(1));
+        },
+        left: left(4, 1, 0),
+        faults: Faults::COARSE,
+        reaches: &[SECOND_TERM],
+        ..hand_over()
     }
 }
 

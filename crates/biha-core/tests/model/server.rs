@@ -1,9 +1,11 @@
 //! The servers of the model, and the agents that carry out orders on them.
 
+use std::collections::BTreeMap;
+
 use biha_core::*;
 
 use super::happen::Turn;
-use super::host::{Mode, Server, Waiting};
+use super::host::{Host, Mode, Server, Waiting};
 use super::mutation::Mutation;
 use super::state::Item;
 use super::wal::Kind;
@@ -143,6 +145,7 @@ impl Turn<'_> {
             server.mode = Mode::Draining;
         }
         server.no_walsenders = !drain;
+        self.consume(id);
         if drain {
             self.appended(id);
         } else {
@@ -242,6 +245,7 @@ impl Turn<'_> {
                 self.state.seen.change().parted = true;
             }
             self.flushed(id, source);
+            self.consume(id);
         }
         self.poke(id);
         if self.comes_to_its_end(id)
@@ -268,27 +272,61 @@ impl Turn<'_> {
         self.poke(id);
     }
 
-    /// A consumer outside of the cluster gets the WAL that enough followers have. Where a leader goes on with fewer than every quorum has
-    /// one of, nothing is promised to it.
-    fn consume(&mut self, id: NodeId) {
-        let host = self.state.host(id);
-        let Some(node) = host.node.as_ref().filter(|_| self.model.consumer && host.leads()) else { return };
-        let (config, members) = (node.config(), node.view().members);
-        let seen = |id| members.iter().find(|member| member.id == id).map(|m| (m.online, m.state));
-        let awaited = config.awaited_by_consumers(id, seen);
-        if host.server.mode != Mode::Production || !config.meet_every_quorum(id, awaited.count) {
-            return;
+    /// The controller of a leader stores the rule for consumers with each message that it sends.
+    pub(super) fn store_consumer_rule(&mut self, id: NodeId) {
+        let Some(node) = self.state.host(id).node.as_ref().filter(|_| self.model.consumer) else { return };
+        let Some(mut rule) = node.consumer_rule() else { return };
+        let mut config = node.config().clone();
+        if self.model.has(Mutation::ConsumerAwaitsOnlyLiveMembers) {
+            for member in node.view().members.iter().filter(|member| !member.online) {
+                config.members.entry(member.id).and_modify(|member| member.can_be_leader = false);
+            }
+            rule = config.consumer_rule(id);
+        } else if self.model.has(Mutation::ConsumerTrustsUnsettledConfig) {
+            rule = config.consumer_rule(id);
         }
-        let safe = if self.model.has(Mutation::ConsumerNotHeldBack) {
-            Lsn(u64::MAX)
-        } else {
-            host.server.synced(&awaited.followers, awaited.count)
-        };
+        if self.state.host(id).server.consumer_rule.as_ref() != Some(&rule) {
+            self.state.host_mut(id).server.consumer_rule = Some(rule);
+            self.consume(id);
+        }
+    }
+
+    /// Up to where this server sends WAL to a consumer, as `session/consumer.rs` of the extension computes it.
+    fn safe_for_consumer(&self, id: NodeId) -> Option<Lsn> {
+        let Host { node, server, .. } = self.state.host(id);
+        let HistoryEntry { timeline, fork } = *server.log.history.last()?;
+        match server.mode {
+            Mode::Down => None,
+            Mode::Production if self.model.has(Mutation::ConsumerNotHeldBack) => Some(Lsn(u64::MAX)),
+            Mode::Draining if self.model.has(Mutation::ConsumerReleasedAtShutdown) => Some(Lsn(u64::MAX)),
+            Mode::Production | Mode::Draining => {
+                Some(server.consumer_rule.as_ref()?.safe_end(&server.flushed, fork))
+            }
+            Mode::Standby => {
+                let node = node.as_ref()?;
+                let version = node.config().version;
+                let others =
+                    node.view().members.into_iter().filter_map(|member| Some((member.id, member.position?)));
+                let positions =
+                    others.chain([(id, server.log.end())]).filter(|(_, at)| at.timeline == timeline);
+                let flushed: BTreeMap<_, _> = positions.map(|(id, at)| (id, at.lsn)).collect();
+                (version.term.0 == timeline)
+                    .then(|| node.config().consumer_rule(version.leader).safe_end(&flushed, fork))
+            }
+        }
+    }
+
+    /// A consumer outside of the cluster receives all WAL that this server lets it have.
+    fn consume(&mut self, id: NodeId) {
+        let Some(safe) = self.model.consumer.then(|| self.safe_for_consumer(id)).flatten() else { return };
+        let host = self.state.host(id);
         let known = &self.state.seen.consumed;
         let new = host.server.log.records.iter().filter(|record| record.end <= safe);
         let new: Vec<_> = new
             .filter_map(|record| match record.kind {
-                Kind::Commit(number) if !known.contains_key(&number) => Some((number, host.term())),
+                Kind::Commit(number) if !known.contains_key(&number) => {
+                    Some((number, Term(host.server.log.end().timeline)))
+                }
                 _ => None,
             })
             .collect();

@@ -124,7 +124,7 @@ pub struct Seen {
     pub unwritten: bool,
     /// Acknowledged commits, with the term of the leader that acknowledged.
     pub acknowledged: BTreeMap<u64, Term>,
-    /// Commits that a consumer outside of the cluster has, with the term of the leader that sent them.
+    /// Commits that a consumer outside of the cluster has, with the timeline of the server that sent them.
     pub consumed: BTreeMap<u64, Term>,
     /// Acknowledged changes by their place in the scenario, with the term of the leader that acknowledged.
     pub settled: BTreeMap<usize, Term>,

@@ -9,15 +9,16 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::expect;
-use biha_cluster_tests::node::Node;
+use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::process::signal;
-use biha_cluster_tests::run::make_directory;
+use biha_cluster_tests::run::{make_directory, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
+use crate::referee::Kind;
 use crate::sites::{bihactl, give_up_north, place};
 
 /// Where the consumer's slot begins.
@@ -51,10 +52,15 @@ fn receive(cluster: &Cluster) -> Result<Running> {
         list(|address| address.host.clone()),
         list(|address| address.port.to_string())
     );
+    receive_from(cluster, &["-S", "w", "-d", &leader])
+}
+
+/// pg_receivewal with these options for its source.
+fn receive_from(cluster: &Cluster, source: &[&str]) -> Result<Running> {
     make_directory(&received(cluster))?;
     // It runs beside a node, whose death it survives.
     let mut program = cluster.node(1).program("pg_receivewal");
-    program.args(["-S", "w", "-d", &leader, "-D"]).arg(received(cluster));
+    program.args(source).arg("-D").arg(received(cluster));
     Running::start(&mut program, &cluster.directory.join("receive.log"))
 }
 
@@ -213,7 +219,77 @@ fn a_backup_server_has_no_wal_that_the_next_leader_lacks() {
     });
 }
 
-/// The same where commits wait for another site: only the leader's own site gets WAL for a while, and is then given up.
+/// Waits until this server's WAL sender has WAL for the consumer beyond this position, and fails if the consumer has received it.
+fn expect_withheld(server: &Node, end: &str) -> Result<()> {
+    let sender = "FROM pg_stat_replication WHERE application_name = 'pg_receivewal'";
+    let waits = format!(
+        "SELECT count(*) {sender} AND sent_lsn > '{end}' AND pid IN (SELECT pid FROM pg_stat_activity WHERE wait_event = 'Extension')"
+    );
+    server.wait_value("WAL to be withheld from the consumer", &waits, "1", LONG_ENOUGH)
+}
+
+/// The referee would elect the other node although that was down. So the consumer waits for that node, also while the leader shuts down,
+/// and the shutdown ends nevertheless.
+#[test]
+fn a_backup_server_waits_for_an_absent_node_that_can_be_elected() {
+    run(test_name!(), builder().nodes(2).referee(), &Kind::Voter.lines(), |cluster, _| {
+        let (first, second) = (make_leader(cluster, 1)?, cluster.node(2));
+        first.value("SELECT pg_create_physical_replication_slot('w', true)")?;
+        second.wait_biha_value(
+            "the copy",
+            "SELECT count(*) FROM biha.kept_slots() WHERE ready",
+            "1",
+            LONG_ENOUGH,
+        )?;
+        let _consumer = receive(cluster)?;
+        wait_received(cluster, fill(first, 1)?)?;
+        second.stop(StopMode::Fast)?;
+        let absent = "SELECT state FROM biha.status_v WHERE id = 2";
+        first.wait_biha_value("node 2 to be missed", absent, "UNKNOWN", LONG_ENOUGH)?;
+        let end = first.value("SELECT pg_current_wal_flush_lsn()")?;
+        let lost = fill(first, 2)?;
+        expect_withheld(first, &end)?;
+
+        // A base backup does not continue at the next leader, so it does not wait.
+        let mut backup = first.program("pg_basebackup");
+        backup.args(["-h", &first.address.host, "-p", &first.address.port.to_string(), "-U", "postgres"]);
+        run_program(backup.args(["-c", "fast", "--no-sync", "-D"]).arg(cluster.directory.join("backup")))?;
+
+        first.stop(StopMode::Fast)?;
+        ensure!(!whole_segments(cluster)?.contains(&lost), "the consumer has WAL that node 2 lacks");
+        second.start()?;
+        second.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+        second.biha("SELECT biha.set_can_be_leader(1, false)")?;
+        wait_received(cluster, fill(second, 1)?)
+    });
+}
+
+/// A follower without a vote has WAL that no voter but the leader has.
+#[test]
+fn a_follower_sends_no_wal_that_the_next_leader_could_lack() {
+    run(test_name!(), builder().nodes(3).referee(), &Kind::Voter.lines(), |cluster, _| {
+        let (leader, source) = (make_leader(cluster, 1)?, cluster.node(3));
+        leader.biha("SELECT biha.set_can_be_leader(3, false)")?;
+        leader.biha("SELECT biha.set_can_vote(3, false)")?;
+        let port = source.address.port.to_string();
+        source.value("SELECT pg_create_physical_replication_slot('own', true)")?;
+        let _consumer =
+            receive_from(cluster, &["-S", "own", "-h", &source.address.host, "-p", &port, "-U", "postgres"])?;
+        wait_received(cluster, fill(leader, 1)?)?;
+        let voter = leader
+            .value("SELECT pid FROM pg_stat_replication WHERE application_name = 'biha_node_2'")?
+            .parse()?;
+        signal(voter, Signal::STOP)?;
+        let end = leader.value("SELECT pg_current_wal_flush_lsn()")?;
+        let last = fill(leader, 2)?;
+        expect_withheld(source, &end)?;
+        ensure!(!whole_segments(cluster)?.contains(&last), "the consumer has WAL that node 2 lacks");
+        signal(voter, Signal::CONT)?;
+        wait_received(cluster, last)
+    });
+}
+
+/// Commits wait for another site: only the leader's own site gets WAL for a while, and is then given up.
 #[test]
 fn a_backup_server_has_no_wal_that_the_other_site_lacks() {
     let mut expected = failover_lines();

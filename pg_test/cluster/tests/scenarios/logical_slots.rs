@@ -260,8 +260,11 @@ fn a_consumer_misses_nothing_over_changes_of_leader() {
         cluster.set_leader(second, first.id)?;
         first.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
         stop(consumer)?;
-        let consumer = receive(cluster)?;
+        // The former leader's slot may be ahead of the new leader's. It becomes ready although no consumer moves the latter.
+        let since = Instant::now();
         wait_ready(cluster)?;
+        figures.time("ready after a switchover", since.elapsed());
+        let consumer = receive(cluster)?;
 
         // What is written from now on no other node gets.
         for row in first.query("SELECT pid FROM pg_stat_replication WHERE application_name LIKE 'biha%'")? {

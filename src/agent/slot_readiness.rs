@@ -1,0 +1,34 @@
+//! Tells the controller whether a consumer of one of the leader's slots could not continue on this node
+//! ([`biha_core::ServerStatus::lacks_slots`]).
+
+use std::sync::atomic::Ordering;
+
+use crate::board::{self, Status};
+use crate::pg::{recovery, slots as pg_slots};
+use crate::wal::{logical_slots, slots};
+
+/// To be called before this node begins to stream from a leader, which makes it a possible target of a switchover. If there is any sign
+/// of consumers, the copies count as not ready until they have been compared with that leader's slots.
+pub fn reset() {
+    let has_slots =
+        |told: board::leader_wal::Told| !told.wal.slots.is_empty() || !told.wal.logical.slots.is_empty();
+    let has_consumers = board::leader_wal::told().is_some_and(has_slots)
+        || slots::read_copies().is_ok_and(|copies| !copies.is_empty())
+        || logical_slots::read_good().is_ok_and(|good| !good.is_empty())
+        || recovery::is_consistent() && !pg_slots::failover().is_empty();
+    set(has_consumers);
+}
+
+/// Compares the copies with the leader's slots. Without a word from the current leader the last result stays in force: after the leader
+/// is lost, that result decides which node stands for election first.
+pub fn report(status: &Status) {
+    if !recovery::in_progress() {
+        set(false);
+    } else if recovery::is_consistent() && slots::told(status).is_some() {
+        set(slots::kept(status).iter().any(|slot| slot.lacking));
+    }
+}
+
+fn set(lacks_slots: bool) {
+    board::agent().lacks_slots.store(lacks_slots, Ordering::SeqCst);
+}
