@@ -8,13 +8,17 @@ use std::sync::atomic::Ordering;
 
 use biha_core::{Lsn, Millis, NodeId, Position, Timeline};
 use once_cell::sync::OnceCell;
-use pgrx::{log, warning};
+use pgrx::pg_sys::panic::ErrorReport;
+use pgrx::{PgLogLevel, PgSqlErrorCode, log, warning};
 
 use crate::board::{self, Status};
 use crate::files::referee;
 use crate::pg::wal_stream::{self, Policy};
 use crate::pg::{clock, recovery, settings, slots as pg_slots, wal_page, walreceiver, xlog};
 use crate::wal::{history, slots};
+
+/// A consumer that has waited for so many ms is reported in the log.
+const LOG_WAIT_AFTER: Millis = 10_000;
 
 /// Says whether the server is shutting down.
 static IS_ENDING: OnceCell<fn() -> bool> = OnceCell::new();
@@ -25,6 +29,8 @@ thread_local! {
     static SAFE: Cell<Lsn> = const { Cell::new(Lsn(0)) };
     /// The timeline that this server writes, and where that timeline begins.
     static FORK: Cell<Option<(Timeline, Lsn)>> = const { Cell::new(None) };
+    /// Where the consumer waits, and when that is to be logged; `Millis::MAX` once it has been.
+    static WAIT: Cell<Option<(Lsn, Millis)>> = const { Cell::new(None) };
     /// During a shutdown: the sum of the members' flush positions, and when the sum last changed.
     static PROGRESS: Cell<Option<(u128, Millis)>> = const { Cell::new(None) };
 }
@@ -149,6 +155,7 @@ fn is_ending() -> bool {
 /// received all WAL, which takes for ever if the followers are gone or stuck. The consumer loses nothing: its slot is where it was.
 fn must_disconnect() -> bool {
     if !is_ending() {
+        log_long_wait();
         return false;
     }
     // A follower learns of no further positions once its controller has exited.
@@ -159,6 +166,20 @@ fn must_disconnect() -> bool {
         );
     }
     disconnect
+}
+
+/// Tells the operator, once for each wait, why a consumer receives nothing.
+fn log_long_wait() {
+    let (safe, now) = (SAFE.get(), clock::boottime());
+    let due = WAIT.get().filter(|(at, _)| *at == safe).map_or(now + LOG_WAIT_AFTER, |(_, due)| due);
+    WAIT.set(Some((safe, if now < due { due } else { Millis::MAX })));
+    if now >= due {
+        let text = "biha: WAL is being withheld from a replication client";
+        ErrorReport::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, text, "biha")
+            .set_detail("A node that lacks this WAL could become the leader, and the client could not continue there.")
+            .set_hint("Start the nodes that are down, or exclude them from elections with biha.set_can_be_leader().")
+            .report(PgLogLevel::LOG);
+    }
 }
 
 /// Whether no member streams, or no member's flush position has changed for an election timeout.

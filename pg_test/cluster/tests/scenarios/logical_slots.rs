@@ -134,6 +134,8 @@ fn a_failover_slot_goes_on_at_the_next_leader() {
             })?;
         }
 
+        wait_ready(cluster)?;
+
         let [next, away] = cluster.others(old.id)[..] else { unreachable!("three nodes") };
         away.stop(StopMode::Fast)?;
         old.query("INSERT INTO t VALUES (1)")?;
@@ -160,7 +162,16 @@ fn a_failover_slot_goes_on_at_the_next_leader() {
         )?;
         ensure!(read == "1", "the consumer does not go on");
         old.start()?;
-        cluster.wait_healthy(LONG_ENOUGH).map(drop)
+        cluster.wait_healthy(LONG_ENOUGH)?;
+
+        // A consumer that streams is also subject to biha's own rule.
+        let _consumer = receive(cluster)?;
+        leader.query("INSERT INTO t VALUES (4)")?;
+        wait_until("the row to be streamed", LONG_ENOUGH, || {
+            let changes = fs::read_to_string(cluster.directory.join("changes"))?;
+            ensure!(changes.contains("n[integer]:4"), "the consumer has received: {changes}");
+            Ok(())
+        })
     });
 }
 
