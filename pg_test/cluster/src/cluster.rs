@@ -504,8 +504,9 @@ impl Cluster {
     /// Checks the conditions of [`Cluster::wait_healthy`] once, and returns the leader.
     fn expect_healthy(&self) -> Result<&Node> {
         let leader = self.leader()?;
-        let sql = "SELECT count(*) FROM pg_stat_replication
-                WHERE state = 'streaming' AND pid IN (SELECT active_pid FROM pg_replication_slots)";
+        // Consumers of WAL stream through slots with other names.
+        let sql = "SELECT count(*) FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid
+            WHERE state = 'streaming' AND slot_name ~ '^(biha_node|standby)_'";
         let mut streaming: usize = leader.value(sql)?.parse()?;
         let receives_wal = self.builder.referee == Some("referee_with_wal") && self.referee.is_some();
         let expected = self.nodes.len() - 1 + usize::from(receives_wal);

@@ -125,10 +125,9 @@ impl Namespaces {
         }
         for &node in &self.nodes {
             self.set_link(node, true)?;
-            if run(Command::new("tc").args(["-n", &self.hub(), "qdisc", "show", "dev", &port(node)]))?
-                .contains("tbf")
-            {
-                self.shape(node, &["del", "dev", &port(node), "root"])?;
+            let queues = self.shape(node, &format!("qdisc show dev {}", port(node)))?;
+            if queues.contains("tbf") || queues.contains("htb") {
+                self.shape(node, &format!("qdisc del dev {} root", port(node)))?;
             }
         }
         Ok(())
@@ -163,17 +162,32 @@ impl Namespaces {
     /// Limits what is sent to this node to `rate` kbit/s. Packets queue up for at most 300 ms, and those that do not
     /// fit into the queue are dropped.
     pub fn slow_down(&self, node: u32, rate: u64) -> Result<()> {
-        let rate = format!("{rate}kbit");
-        self.shape(
-            node,
-            &["add", "dev", &port(node), "root", "tbf", "rate", &rate, "burst", "8kb", "latency", "300ms"],
-        )
+        let queue = format!("qdisc add dev {} root tbf rate {rate}kbit burst 8kb latency 300ms", port(node));
+        self.shape(node, &queue).map(drop)
     }
 
-    fn shape(&self, node: u32, arguments: &[&str]) -> Result<()> {
+    /// Limits what the servers with these ports send to this node, which is mostly WAL, to `rate` kbit/s. Heartbeats and
+    /// the node's own clients are not delayed, so the node lags without being suspected.
+    pub fn limit_wal(&self, node: u32, server_ports: &[u16], rate: u64) -> Result<()> {
+        let device = format!("dev {}", port(node));
+        // HTB sends the packets that no filter selects without a limit.
+        self.shape(node, &format!("qdisc add {device} root handle 1: htb"))?;
+        self.shape(
+            node,
+            &format!("class add {device} parent 1: classid 1:1 htb rate {rate}kbit quantum 1514"),
+        )?;
+        for server in server_ports {
+            let filter = format!("protocol ip u32 match ip sport {server} 0xffff flowid 1:1");
+            self.shape(node, &format!("filter add {device} parent 1: {filter}"))?;
+        }
+        Ok(())
+    }
+
+    /// Runs `tc` with these arguments on the bridge's side of a node's link.
+    fn shape(&self, node: u32, arguments: &str) -> Result<String> {
         let mut command = Command::new("tc");
-        command.args(["-n", &self.hub(), "qdisc"]).args(arguments);
-        run(&mut command).with_context(|| format!("could not shape the link of node {node}")).map(drop)
+        command.args(["-n", &self.hub()]).args(arguments.split(' '));
+        run(&mut command).with_context(|| format!("could not shape the link of node {node}"))
     }
 
     /// Takes a node's link down or up. The node's kernel notices that, as when a cable is pulled.

@@ -6,14 +6,16 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail};
 use biha_cluster_tests::chaos::report::Report;
 use biha_cluster_tests::chaos::round::{self, Round};
+use biha_cluster_tests::chaos::shape::Shape;
 use biha_cluster_tests::logs;
 
-const USAGE: &str = "usage: chaos [--seed N] [--nodes 3|5] [--faults N] [--lossless] [--autoreclone] [--hours H]
-Without --hours one round; with it rounds of the seeds from N on, asynchronous, lossless and of five nodes in turn, each
-with biha.autoreclone and without.";
+const USAGE: &str = "usage: chaos [--seed N] [--shape NAME] [--faults N] [--planned N] [--lossless] [--autoreclone] [--consumer]
+             [--hours H]
+Without --hours one round. With it rounds of the seeds from N on, which take the shapes in turn, asynchronous and lossless,
+with and without biha.autoreclone and a consumer of WAL.";
 /// Number of failed rounds after which it ends, because each of them keeps its cluster's files.
 const FAILED_MAX: usize = 10;
 
@@ -24,15 +26,16 @@ struct Options {
 
 fn options() -> Result<Options> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-    let mut round =
-        Round { seed: now, nodes: 3, lossless: false, autoreclone: false, faults: 40, timed: true };
+    let mut round = Round { seed: now, faults: 40, planned: 7, ..Round::DEFAULT };
     let mut hours = None;
     let mut words = env::args().skip(1);
     while let Some(word) = words.next() {
         let mut value = || words.next().context(USAGE);
         match word.as_str() {
             "--seed" => round.seed = value()?.parse().context(USAGE)?,
-            "--nodes" => round.nodes = value()?.parse().context(USAGE)?,
+            "--shape" => round.shape = value()?.parse()?,
+            "--planned" => round.planned = value()?.parse().context(USAGE)?,
+            "--consumer" => round.consumer = true,
             "--faults" => round.faults = value()?.parse().context(USAGE)?,
             "--hours" => hours = Some(value()?.parse().context(USAGE)?),
             "--lossless" => round.lossless = true,
@@ -40,7 +43,6 @@ fn options() -> Result<Options> {
             _ => bail!(USAGE),
         }
     }
-    ensure!(matches!(round.nodes, 3 | 5), USAGE);
     Ok(Options { round, hours })
 }
 
@@ -68,12 +70,16 @@ fn soak(first: Round, hours: f64) -> (Report, usize) {
     let end = Instant::now() + Duration::from_secs_f64(hours * 3600.0);
     let (mut total, mut failed) = (Report::default(), 0);
     let mut round = first;
-    while Instant::now() < end && failed < FAILED_MAX {
-        let turn = round.seed - first.seed;
-        round.lossless = turn % 2 == 1;
-        round.nodes = if turn % 4 >= 2 { 5 } else { 3 };
-        // Half of the rounds of each sort are with biha.autoreclone.
-        round.autoreclone = (turn % 8).count_ones() % 2 == 1;
+    for (turn, shape) in Shape::ALL.into_iter().cycle().enumerate() {
+        if Instant::now() >= end || failed >= FAILED_MAX {
+            break;
+        }
+        // Eight passes through the shapes give each shape every combination.
+        let pass = turn / Shape::ALL.len();
+        round.shape = shape;
+        round.lossless = (turn + pass) % 2 == 1;
+        round.consumer = (turn + pass / 2).is_multiple_of(2);
+        round.autoreclone = (turn / 2 + pass / 4) % 2 == 1;
         eprintln!("round {}: {round}", turn + 1);
         match play_in_thread(round) {
             Ok(report) => {

@@ -11,12 +11,14 @@
 //! |---|---|
 //! | [`round`] | runs one round: makes the load, injects the faults of each step, and hands the record to the checks |
 //! | [`check`] | what must hold during a step, and at the end of a round |
+//! | [`backup`], [`shape`] | the archive and its restore; the members of the cluster |
 //! | [`report`] | the figures of a round, and of many |
 //! | [`record`] | what happened in a round, step by step |
 //! | [`fault`] | injects a fault, undoes it, and does what an operator would have to |
 //! | [`workload`], [`history`] | the clients beside the oracle's; the events that the nodes themselves record |
 //! | [`plan`], [`leadership`], [`linearizability`], [`timing`] | the order of faults, two algorithms, time limits |
 
+pub mod backup;
 pub mod check;
 pub mod fault;
 pub mod history;
@@ -26,5 +28,6 @@ pub mod plan;
 pub mod record;
 pub mod report;
 pub mod round;
+pub mod shape;
 pub mod timing;
 pub mod workload;

@@ -75,16 +75,27 @@ pub enum FaultKind {
     RestartStorm,
     /// The wall clock of a node is set forwards or backwards by minutes to weeks.
     ClockStep,
+    /// `bihactl switchover` while the followers lag.
+    LagSwitchover,
+    /// A fast shutdown of the leader while the followers lag. The node stays down for seconds.
+    LagStop,
+    /// A fast shutdown of the leader while the followers lag. The node is started again at once.
+    LagRestart,
+    /// `bihactl restart --rolling` while the followers lag.
+    LagRolling,
+    /// All servers are shut down while the followers lag, and started again, both in a random order.
+    LagStopAll,
 }
 
 use FaultKind::{
     AddKilled, ClockStep, CutOneWay, CutPair, Delay, DiskFull, DiskHangs, DiskRefuses, DiskSlow, FreezeLong,
-    FreezeShort, KillAgent, KillAll, KillBackend, KillController, KillNode, KillPostmaster, LinkDown, Loss,
-    Membership, Partition, PowerLoss, PowerLossAll, RestartStorm, RewindKilled, Settings, Silence, SlowLink,
-    StateFlipped, StateSwapped, StateTruncated, StopFast, StopImmediate, Switchover,
+    FreezeShort, KillAgent, KillAll, KillBackend, KillController, KillNode, KillPostmaster, LagRestart,
+    LagRolling, LagStop, LagStopAll, LagSwitchover, LinkDown, Loss, Membership, Partition, PowerLoss,
+    PowerLossAll, RestartStorm, RewindKilled, Settings, Silence, SlowLink, StateFlipped, StateSwapped,
+    StateTruncated, StopFast, StopImmediate, Switchover,
 };
 
-/// All kinds of faults.
+/// All kinds of faults, except [`PLANNED`].
 pub const KINDS: [FaultKind; 34] = [
     KillPostmaster,
     KillController,
@@ -121,6 +132,10 @@ pub const KINDS: [FaultKind; 34] = [
     RestartStorm,
     ClockStep,
 ];
+
+/// The planned operations under lag. The switchover is the most frequent one, as it is in practice.
+pub const PLANNED: [FaultKind; 7] =
+    [LagSwitchover, LagSwitchover, LagSwitchover, LagStop, LagRestart, LagRolling, LagStopAll];
 
 /// Kinds that are injected in an instant, so that any two of them can be there at the same time.
 const PAIRS: [FaultKind; 21] = [
@@ -170,6 +185,16 @@ impl FaultKind {
         matches!(self, DiskFull | DiskRefuses | DiskHangs | DiskSlow | PowerLoss | PowerLossAll)
     }
 
+    /// Is it a planned operation under lag?
+    pub fn is_planned(self) -> bool {
+        PLANNED.contains(&self)
+    }
+
+    /// Does it replace a node by a new one?
+    pub fn replaces_a_node(self) -> bool {
+        matches!(self, Membership | AddKilled | StateTruncated | StateFlipped | StateSwapped)
+    }
+
     /// Does it end a leadership in order, so that no acknowledged commit is lost even without synchronous standbys?
     pub fn loses_nothing(self) -> bool {
         matches!(self, Switchover | StopFast | Settings | Membership | AddKilled)
@@ -177,7 +202,7 @@ impl FaultKind {
 
     /// Is a disk or a link slow or unreliable, so that no limit can be set on how long anything takes?
     pub fn slows(self) -> bool {
-        matches!(self, Loss | Delay | SlowLink | DiskHangs | DiskSlow)
+        matches!(self, Loss | Delay | SlowLink | DiskHangs | DiskSlow) || self.is_planned()
     }
 
     /// Can it end a leadership at any time until it is undone, so that the leader goes on acknowledging until then?
@@ -250,6 +275,11 @@ pub struct Step {
 }
 
 impl Step {
+    /// Is it a planned operation under lag?
+    pub fn is_planned(&self) -> bool {
+        self.faults.iter().any(|fault| fault.kind.is_planned())
+    }
+
     /// The name under which the report counts it.
     pub fn name(&self) -> String {
         match self.faults.as_slice() {
@@ -290,18 +320,34 @@ pub fn plan(seed: u64, faults: usize, can: impl Fn(FaultKind) -> bool) -> Vec<St
     steps
 }
 
+/// Inserts `count` planned operations at random places. The faults of the seed and their order stay the same.
+pub fn insert_planned(steps: &mut Vec<Step>, seed: u64, count: usize) {
+    let mut random = Random::new(!seed);
+    let mut bag = Vec::new();
+    for _ in 0..count {
+        if bag.is_empty() {
+            bag = PLANNED.to_vec();
+            random.shuffle(&mut bag);
+        }
+        let fault = |kind| Fault { kind, target: Target::Leader, duration: 0, chance: random.draw() };
+        let faults = bag.pop().map(fault).into_iter().collect();
+        steps.insert(random.index(steps.len() + 1), Step { faults, gap: 0 });
+    }
+}
+
 fn possible(kinds: &[FaultKind], can: impl Fn(FaultKind) -> bool) -> Vec<FaultKind> {
     kinds.iter().copied().filter(|kind| can(*kind)).collect()
 }
 
 fn two_kinds(random: &mut Random, can: impl Fn(FaultKind) -> bool) -> Vec<FaultKind> {
     let (paired, beside_commands) = (possible(&PAIRS, &can), possible(&WITH_COMMANDS, &can));
+    let commands = possible(&COMMANDS, &can);
     let mut any = |list: &[FaultKind]| list[random.index(list.len())];
     let first = any(&paired);
     match any(&[KillAll, Loss, Settings, Settings]) {
         KillAll => vec![first, KillAll],
         Loss => vec![first, any(&paired)],
-        _ => match (any(&beside_commands), any(&COMMANDS)) {
+        _ => match (any(&beside_commands), any(&commands)) {
             // Over a slow link the base backup of the new node would take minutes.
             (SlowLink, Membership) => vec![Loss, Membership],
             (fault, command) => vec![fault, command],
@@ -330,5 +376,16 @@ mod tests {
         let kinds: BTreeSet<FaultKind> =
             steps.iter().flat_map(|step| &step.faults).map(|fault| fault.kind).collect();
         assert_eq!(kinds.len(), KINDS.len(), "{kinds:?}");
+    }
+
+    #[test]
+    fn planned_operations_of_every_kind_are_inserted_between_the_same_faults() {
+        let faults = plan(1, 20, |_| true);
+        let mut steps = faults.clone();
+        insert_planned(&mut steps, 1, PLANNED.len());
+        let (planned, others): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(Step::is_planned);
+        assert_eq!(others, faults);
+        let kinds: BTreeSet<FaultKind> = planned.iter().map(|step| step.faults[0].kind).collect();
+        assert_eq!(kinds, BTreeSet::from(PLANNED));
     }
 }

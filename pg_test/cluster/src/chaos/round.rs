@@ -6,13 +6,15 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 
+use crate::chaos::backup::Backup;
 use crate::chaos::check::{self, liveness, losses};
 use crate::chaos::fault::{
     InjectedFault, ManualRepair, Remedy, inject, make_anew, remove, repair_stuck_nodes, undo,
 };
-use crate::chaos::plan::{FaultKind, KINDS, Step, plan};
+use crate::chaos::plan::{FaultKind, KINDS, Step, insert_planned, plan};
 use crate::chaos::record::{RoundRecord, StepRecord};
 use crate::chaos::report::Report;
+use crate::chaos::shape::Shape;
 use crate::chaos::timing::{HEARTBEAT, LONG_TIMEOUT, sleep_ms, unix_micros};
 use crate::chaos::workload::Workload;
 use crate::cluster::{Builder, Cluster};
@@ -31,14 +33,18 @@ const WATCHDOG_TIMEOUT: &str = "1s";
 pub struct Round {
     /// The seed that decides the faults.
     pub seed: u64,
-    /// Number of nodes: 3 or 5.
-    pub nodes: u32,
+    /// The members of the cluster.
+    pub shape: Shape,
     /// Do commits wait for synchronous standbys, so that no acknowledged commit may be lost?
     pub lossless: bool,
     /// Do nodes that cannot be rewound copy the leader by themselves, so that no operator may be needed?
     pub autoreclone: bool,
     /// Number of faults.
     pub faults: usize,
+    /// Number of planned operations under lag between the faults.
+    pub planned: usize,
+    /// Does pg_receivewal stream from each leader through a slot?
+    pub consumer: bool,
     /// Is it a violation if the cluster takes longer than L1 allows? Only if nothing else uses this machine. A cluster that
     /// takes no writes at all is always an error.
     pub timed: bool,
@@ -47,35 +53,62 @@ pub struct Round {
 /// Two short rounds that have every kind of fault between them. They also have a leader whose disk hangs for longer than the
 /// watchdog waits, and rewinds that are killed while they copy files.
 pub const BRIEF: [Round; 2] = [
-    Round { seed: 456, nodes: 3, lossless: false, autoreclone: true, faults: 30, timed: false },
-    Round { seed: 531, nodes: 3, lossless: true, autoreclone: false, faults: 30, timed: false },
+    Round { seed: 456, autoreclone: true, timed: false, ..Round::DEFAULT },
+    Round { seed: 531, lossless: true, autoreclone: false, timed: false, ..Round::DEFAULT },
 ];
+
+impl Round {
+    /// Faults of an asynchronous cluster of three nodes.
+    pub const DEFAULT: Round = Round {
+        seed: 1,
+        shape: Shape::Three,
+        lossless: false,
+        autoreclone: false,
+        faults: 30,
+        planned: 0,
+        consumer: false,
+        timed: true,
+    };
+
+    /// Can this kind of fault be injected? The consumer would not learn the address of a new node.
+    fn allows(&self, kind: FaultKind) -> bool {
+        self.shape.allows(kind) && !(self.consumer && kind.replaces_a_node())
+    }
+
+    /// Without `biha.autoreclone` a node whose rewind is interrupted has to be replaced, which not every round allows.
+    fn has_autoreclone(&self) -> bool {
+        self.autoreclone || !self.allows(FaultKind::Membership)
+    }
+}
 
 impl fmt::Display for Round {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mode = if self.lossless { " --lossless" } else { "" };
-        let copies = if self.autoreclone { " --autoreclone" } else { "" };
-        write!(f, "--seed {} --nodes {} --faults {}{mode}{copies}", self.seed, self.nodes, self.faults)
+        let Round { seed, shape, faults, planned, .. } = self;
+        write!(f, "--seed {seed} --shape {shape} --faults {faults} --planned {planned}")?;
+        let flags =
+            [(self.lossless, "lossless"), (self.autoreclone, "autoreclone"), (self.consumer, "consumer")];
+        flags.into_iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, name)| write!(f, " --{name}"))
     }
 }
 
 /// The cluster that a round needs.
 pub fn builder(round: &Round) -> Builder {
-    // A quorum of five nodes is three, so a commit needs two standbys to be on a quorum. Of three nodes it needs one.
-    let standbys = match round {
-        Round { lossless: false, .. } => 0,
-        Round { nodes: 4.., .. } => 2,
-        _ => 1,
-    };
-    Cluster::builder()
+    let builder = round
+        .shape
+        .members(Cluster::builder(), round.lossless)
         .network(Network::Namespaces)
-        .nodes(round.nodes)
-        .sync_standbys(standbys)
-        .heartbeat(HEARTBEAT.0, HEARTBEAT.1)
         .setting("shared_buffers", "16MB")
         .setting("max_wal_size", "128MB")
+        .setting("autovacuum", "on")
+        .setting("archive_mode", "on")
+        .setting("biha.autoreclone", if round.has_autoreclone() { "on" } else { "off" });
+    if round.faults == 0 {
+        // Planned operations alone run with the timeouts that users have.
+        return builder;
+    }
+    builder
+        .heartbeat(HEARTBEAT.0, HEARTBEAT.1)
         .setting("biha.watchdog_timeout", WATCHDOG_TIMEOUT)
-        .setting("biha.autoreclone", if round.autoreclone { "on" } else { "off" })
         .disks(Disk::possible())
         .clocks()
 }
@@ -98,6 +131,7 @@ pub fn expected() -> Vec<Expected> {
             " XX000 ERROR:  requested timeline * is not in this server's history",
             "a leader was lost at once",
         ),
+        expect(" XX000 FATAL:  archive command was terminated by signal", "its server crashes or stops"),
         expect("pg_rewind: error: ", "its source may go away"),
         expect("pg_rewind: fatal: ", "its source may go away"),
     ]
@@ -110,8 +144,11 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
     let can = |kind: FaultKind| (disks || !kind.needs_disk()) && (delay || kind != FaultKind::Delay);
     let left_out: Vec<String> =
         KINDS.iter().filter(|kind| !can(**kind)).map(|kind| format!("{kind:?}")).collect();
-    liveness::require_all_faults(&left_out, env::var_os("CI").is_some())?;
-    if round.lossless {
+    if round.faults > 0 {
+        liveness::require_all_faults(&left_out, env::var_os("CI").is_some())?;
+    }
+    round.shape.configure(cluster)?;
+    if round.lossless && round.shape != Shape::Relaxed {
         let leader = cluster.leader()?;
         leader.biha_value("SELECT biha.set_lossless('require')")?;
         ensure!(
@@ -119,12 +156,14 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
             "it is not lossless"
         );
     }
+    let backup = Backup::start(cluster, round.consumer)?;
     let patient = node_ids(cluster);
     let load = Load { rate: Some(100), patient, ..Load::default() };
     let workload = Workload::start(cluster, round.seed)?;
     let oracle = Oracle::start(cluster, load)?;
     let mut record = RoundRecord::default();
-    let steps = plan(round.seed, round.faults, can);
+    let mut steps = plan(round.seed, round.faults, |kind| can(kind) && round.allows(kind));
+    insert_planned(&mut steps, round.seed, round.planned);
     for (number, step) in steps.iter().enumerate() {
         let done = run_step(cluster, round, step, &oracle, &workload, &mut record)
             .with_context(|| format!("step {} of {}: {step}", number + 1, steps.len()))?;
@@ -141,7 +180,9 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
     }
     let seen = workload.stop()?;
     let load = oracle.stop()?;
-    check::judge(cluster, round, &load, &seen, record)
+    let mut report = check::judge(cluster, round, &load, &seen, record)?;
+    report.violations.extend(backup.violations(cluster)?);
+    Ok(report)
 }
 
 fn leader_and_term(cluster: &Cluster) -> Result<(u32, u32)> {
@@ -180,11 +221,16 @@ fn run_step(
     let (leaderless, leader_since) = liveness::wait_leader(cluster)?;
     record.violations.extend(liveness::leader_too_late(step, leaderless).filter(|_| round.timed));
     let repairs = repair(cluster, round, &faults)?;
-    record.violations.extend(liveness::unexpected_repairs(round.autoreclone, step, &repairs));
+    record.violations.extend(liveness::unexpected_repairs(round.has_autoreclone(), step, &repairs));
     update_clients(cluster, oracle, workload);
     let after = leader_and_term(cluster)?;
     let healed = Instant::now();
     oracle.wait_acks(20, LONG_TIMEOUT)?;
+    if step.is_planned() {
+        // A crash in the next step may lose only the newest rows.
+        cluster.wait_caught_up(LONG_TIMEOUT)?;
+    }
+    record.violations.extend(faults.iter().filter_map(|fault| fault.violation.clone()));
     check_promises(cluster, record, &faults);
     record.history.read(cluster)?;
     if !round.lossless && after.1 > before.1 {
@@ -235,7 +281,7 @@ fn repair(cluster: &mut Cluster, round: &Round, faults: &[InjectedFault]) -> Res
         }
     }
     let sick_disk = faults.iter().any(|fault| fault.sick_disk);
-    repairs.extend(repair_stuck_nodes(cluster, sick_disk, round.autoreclone)?);
+    repairs.extend(repair_stuck_nodes(cluster, sick_disk, round.has_autoreclone())?);
     Ok(repairs)
 }
 

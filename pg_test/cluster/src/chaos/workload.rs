@@ -100,6 +100,7 @@ impl Workload {
         cluster.leader()?.query(&format!(
             "CREATE TABLE account (id int PRIMARY KEY, balance int);
              INSERT INTO account SELECT id, {BALANCE} FROM generate_series(1, {ACCOUNTS}) id;
+             CREATE TABLE bulk (load bigint, n int, filler text);
              CREATE TABLE register (key int PRIMARY KEY, value bigint);
              INSERT INTO register SELECT key, {INITIAL} FROM generate_series(1, {REGISTERS}) key"
         ))?;

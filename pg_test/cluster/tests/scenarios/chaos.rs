@@ -1,26 +1,31 @@
-//! Random faults of every kind under load, one after the other and two at once: no commit is lost that must not be,
-//! no two nodes lead at the same time, and the cluster heals without an operator. `SEED=` and `FAULTS=` choose other
-//! faults.
+//! Random faults of every kind and planned operations under lag, in every shape of a cluster: no commit is lost that must
+//! not be, no two nodes lead at the same time, the cluster heals without an operator, and its archive can be restored.
+//! `SEED=`, `FAULTS=`, `PLANNED=` and `SHAPE=` change a round.
 
 use std::env;
+use std::str::FromStr;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use biha_cluster_tests::chaos::round::{self, BRIEF, Round};
+use biha_cluster_tests::chaos::shape::Shape;
 use biha_cluster_tests::scenario::run;
 
-fn number(name: &str, default: u64) -> Result<u64> {
+fn variable<T: FromStr<Err: std::fmt::Display>>(name: &str, default: T) -> Result<T> {
     match env::var(name) {
-        Ok(text) => text.parse().with_context(|| format!("{name}={text} is no number")),
+        Ok(text) => text.parse().map_err(|error| anyhow!("invalid {name}={text}: {error}")),
         Err(_) => Ok(default),
     }
 }
 
 fn chaos(name: &str, round: Round) -> Result<()> {
-    let faults = usize::try_from(number("FAULTS", round.faults as u64)?)?;
-    let round = Round { seed: number("SEED", round.seed)?, faults, ..round };
+    let (seed, shape) = (variable("SEED", round.seed)?, variable("SHAPE", round.shape)?);
+    let (faults, planned) = (variable("FAULTS", round.faults)?, variable("PLANNED", round.planned)?);
+    let round = Round { seed, shape, faults, planned, ..round };
     run(name, round::builder(&round), &round::expected(), |cluster, figures| {
         let again = || {
-            format!("to play it again: make test-cluster SCENARIO={name} SEED={} FAULTS={faults}", round.seed)
+            format!(
+                "to play it again: make test-cluster SCENARIO={name} SEED={seed} SHAPE={shape} FAULTS={faults} PLANNED={planned}"
+            )
         };
         let report = round::run(cluster, &round).with_context(again)?;
         eprintln!("{}", report.table());
@@ -37,6 +42,9 @@ fn chaos(name: &str, round: Round) -> Result<()> {
     Ok(())
 }
 
+/// A round with every kind of planned operation between its faults.
+const MIXED: Round = Round { planned: 7, ..Round::DEFAULT };
+
 /// Two short rounds that have all kinds of faults between them.
 #[test]
 fn brief_asynchronous() -> Result<()> {
@@ -50,24 +58,50 @@ fn brief_lossless() -> Result<()> {
 
 #[test]
 fn chaos_asynchronous() -> Result<()> {
-    chaos(
-        test_name!(),
-        Round { seed: 1, nodes: 3, lossless: false, autoreclone: false, faults: 60, timed: true },
-    )
+    chaos(test_name!(), Round { seed: 1, faults: 60, ..MIXED })
 }
 
 #[test]
 fn chaos_lossless() -> Result<()> {
-    chaos(
-        test_name!(),
-        Round { seed: 2, nodes: 3, lossless: true, autoreclone: true, faults: 60, timed: true },
-    )
+    chaos(test_name!(), Round { seed: 2, lossless: true, autoreclone: true, faults: 60, ..MIXED })
 }
 
 #[test]
 fn chaos_lossless_of_five() -> Result<()> {
+    chaos(test_name!(), Round { seed: 3, shape: Shape::Five, lossless: true, ..MIXED })
+}
+
+#[test]
+fn chaos_with_a_consumer() -> Result<()> {
+    chaos(test_name!(), Round { seed: 4, consumer: true, ..MIXED })
+}
+
+#[test]
+fn chaos_with_a_referee() -> Result<()> {
+    chaos(test_name!(), Round { seed: 5, shape: Shape::Referee, consumer: true, ..MIXED })
+}
+
+#[test]
+fn chaos_with_a_wal_referee() -> Result<()> {
     chaos(
         test_name!(),
-        Round { seed: 3, nodes: 5, lossless: true, autoreclone: false, faults: 30, timed: true },
+        Round { seed: 6, shape: Shape::RefereeWithWal, lossless: true, consumer: true, ..MIXED },
     )
+}
+
+#[test]
+fn chaos_in_relaxed_mode() -> Result<()> {
+    chaos(test_name!(), Round { seed: 7, shape: Shape::Relaxed, lossless: true, ..MIXED })
+}
+
+#[test]
+fn chaos_at_two_sites() -> Result<()> {
+    chaos(test_name!(), Round { seed: 8, shape: Shape::TwoSites, lossless: true, consumer: true, ..MIXED })
+}
+
+/// Switchovers, clean stops and restarts of an asynchronous cluster with the default timeouts. The column "outage" of the
+/// report has the pauses of writes.
+#[test]
+fn planned_operations_under_lag() -> Result<()> {
+    chaos(test_name!(), Round { seed: 9, faults: 0, planned: 100, ..Round::DEFAULT })
 }

@@ -17,9 +17,10 @@ pub fn violations(cluster: &Cluster) -> Result<Vec<String>> {
     let leader = cluster.leader()?;
     let mut found = Vec::new();
     let was_rewound = leader.value("SELECT to_regclass('shared') IS NOT NULL")? == "t";
-    for table in SMALL.into_iter().chain(was_rewound.then_some("shared")) {
+    for table in SMALL.into_iter().chain(["bulk"]).chain(was_rewound.then_some("shared")) {
         let rows = "string_agg(t::text, ' ' ORDER BY t::text)";
-        let what = if SMALL.contains(&table) { rows.to_owned() } else { format!("md5({rows})") };
+        let what =
+            if SMALL.contains(&table) { rows.to_owned() } else { format!("md5(coalesce({rows}, ''))") };
         let sql = format!("SELECT {what} FROM {table} t");
         let rows_of_leader = leader.value(&sql)?;
         for node in cluster.others(leader.id) {

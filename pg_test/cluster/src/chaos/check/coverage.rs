@@ -53,6 +53,13 @@ pub fn no_rewind_killed(steps: &[StepRecord]) -> Option<String> {
     none.then(|| format!("no pg_rewind was killed in {} attempts", rewinds().count()))
 }
 
+/// Describes it if the followers lagged in fewer than half of the planned operations.
+pub fn too_little_lag(steps: &[StepRecord]) -> Option<String> {
+    let planned = || steps.iter().filter(|step| step.step.is_planned());
+    let (all, missed) = (planned().count(), planned().filter(|step| step.missed > 0).count());
+    (2 * missed > all).then(|| format!("no follower lagged in {missed} of {all} planned operations"))
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;

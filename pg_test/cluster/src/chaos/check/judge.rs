@@ -40,6 +40,7 @@ pub fn judge(
         liveness::first_write_too_late(&step.step, report.first_write)
     };
     violations.extend(record.steps.iter().zip(&steps).filter(|_| timed).filter_map(late));
+    let mut wrongly_lost: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for ack in &verdict.lost {
         let index = record.steps.iter().rposition(|step| step.began <= ack.acked + REPLICATION_DELAY);
         if let Some(index) = index {
@@ -47,8 +48,12 @@ pub fn judge(
         }
         let step = index.map(|index| &record.steps[index]).filter(|_| !lossless);
         if let Some(wrong) = wrong_loss(step, ack, &record.lost_transactions) {
-            violations.push(format!("{wrong}: {} {ack:?}", during_step(&record.steps, ack.acked)));
+            wrongly_lost.entry((index, wrong)).or_default().push(ack);
         }
+    }
+    for ((_, wrong), acks) in wrongly_lost {
+        let step = during_step(&record.steps, acks[0].acked);
+        violations.push(format!("{} rows {wrong}, the first in {step} {:?}", acks.len(), acks[0]));
     }
     violations.extend(seen.wrong_sums.iter().map(|sum| format!("the sum of all accounts is wrong: {sum}")));
     violations.extend(content::violations(cluster)?);
@@ -57,7 +62,9 @@ pub fn judge(
     let lease = i64::try_from(LEASE_MIN.as_micros())?;
     let leaderships = leadership::leaderships(&record.history.events, &record.interruptions, lease);
     violations.extend(leadership::violations(&leaderships));
-    violations.extend(coverage::too_few_operations(load, seen));
+    // Synchronous commits wait during the lag, which is most of a round that has only planned operations.
+    violations.extend(coverage::too_few_operations(load, seen).into_iter().filter(|_| round.faults > 0));
+    violations.extend(coverage::too_little_lag(&record.steps));
     violations.extend(coverage::no_rewind_killed(&record.steps));
     ensure!(!record.history.events.is_empty(), "no node has recorded any event");
     Ok(Report {

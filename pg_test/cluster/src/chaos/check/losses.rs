@@ -39,13 +39,15 @@ pub fn wrong_loss(step: Option<&StepRecord>, ack: &Ack, listed: &LostTransaction
 impl StepRecord {
     /// May this acknowledged row be lost in an asynchronous round? Only if no other node had received it when its leader was
     /// lost. So nothing may be lost if the leader stayed the same or handed over in order, nothing that the leader at the end
-    /// of the step acknowledged, and nothing that was sent after the old leader's lease had ended.
+    /// of the step acknowledged, and nothing that was sent after the old leader's lease had ended. A planned operation under lag
+    /// may lose nothing, however many elections it takes.
     fn may_lose(&self, ack: &Ack) -> bool {
         let in_order = self.step.faults.iter().all(|fault| fault.kind.loses_nothing());
         let new_terms = self.after.1.saturating_sub(self.before.1);
         let lease_end = self.last_hit + LEASE_MAX;
         let answered_late = !self.cut_off.is_empty() || ack.acked <= lease_end + REPLICATION_DELAY;
-        new_terms > u32::from(in_order)
+        !self.step.is_planned()
+            && new_terms > u32::from(in_order)
             && ack.timeline < self.after.1
             && ack.sent <= lease_end
             && answered_late
@@ -91,6 +93,8 @@ mod tests {
         assert!(!in_order.may_lose(&ack(&in_order, 2, 900, 910)));
         let twice = StepRecord { after: (3, 4), ..step_record(FaultKind::Switchover) };
         assert!(twice.may_lose(&ack(&twice, 2, 900, 910)));
+        let planned = StepRecord { after: (3, 4), ..step_record(FaultKind::LagRolling) };
+        assert!(!planned.may_lose(&ack(&planned, 2, 900, 910)));
     }
 
     #[test]

@@ -86,6 +86,8 @@ pub struct InjectedFault {
     pub missed: bool,
     /// A change of the configuration that the cluster has confirmed, as a query in biha_db that must give true.
     pub promised: Option<String>,
+    /// A broken promise that was found during the injection.
+    pub violation: Option<String>,
     /// What came of it, for whoever reads the output.
     pub description: String,
 }
@@ -103,6 +105,7 @@ impl InjectedFault {
             sick_disk: false,
             missed: false,
             promised: None,
+            violation: None,
             description: String::new(),
         }
     }

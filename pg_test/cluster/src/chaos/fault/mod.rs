@@ -8,6 +8,7 @@ mod injected;
 mod interrupted;
 mod links;
 mod operator;
+mod planned;
 mod undo;
 
 pub use damage::{SHARED_ROWS, kills_rewind_while_copying};
