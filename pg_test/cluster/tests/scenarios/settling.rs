@@ -44,7 +44,7 @@ fn expect_unsettled(cluster: &Cluster, reason: &str) -> Result<()> {
 
 #[test]
 fn status_waits_until_the_cluster_has_settled() {
-    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
+    run(test_name!(), Cluster::builder().referee_with_wal(), &failover_lines(), |cluster, _| {
         let [leader, second, third] = [1, 2, 3].map(|id| cluster.node(id));
         second.query("SELECT pg_wal_replay_pause()")?;
         second.wait_value("the pause", "SELECT pg_get_wal_replay_pause_state()", "paused", LONG_ENOUGH)?;
