@@ -1,3 +1,10 @@
+CREATE FUNCTION "accept_loss"(
+    "reason" TEXT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'accept_loss_wrapper';
+
 CREATE FUNCTION "add_node"(
     "id" INT,
     "host" TEXT,
@@ -96,6 +103,16 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'damaged_blocks_wrapper';
 
+CREATE FUNCTION "durability"() RETURNS TABLE (
+    "level" TEXT,
+    "when_unavailable" TEXT,
+    "in_force" TEXT,
+    "verdict" TEXT
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'durability_wrapper';
+
 CREATE FUNCTION "explain_failover"() RETURNS TABLE (
     "id" INT,
     "place" INT,
@@ -174,6 +191,16 @@ CREATE FUNCTION "lost_transactions"() RETURNS TABLE (
 STRICT STABLE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'lost_transactions_wrapper';
+
+CREATE FUNCTION "missing_wal"() RETURNS TABLE (
+    "state" TEXT,
+    "node_id" INT,
+    "bytes" bigint,
+    "detail" TEXT
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'missing_wal_wrapper';
 
 CREATE FUNCTION "monitoring"() RETURNS TABLE (
     "id" INT,
@@ -290,6 +317,14 @@ CREATE FUNCTION "set_can_vote"(
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'set_can_vote_wrapper';
+
+CREATE FUNCTION "set_durability"(
+    "level" TEXT,
+    "when_unavailable" TEXT DEFAULT 'wait'
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_durability_wrapper';
 
 CREATE FUNCTION "set_heartbeat_max_lost"(
     "count" INT
@@ -621,7 +656,7 @@ BEGIN
         WHERE p.pronamespace = 'biha'::pg_catalog.regnamespace
           AND p.proname IN ('status', 'nodes', 'config', 'config_v1', 'history', 'error_details', 'lost_transactions',
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
-                            'free_space', 'kept_slots', 'site_resilience')
+                            'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

@@ -34,7 +34,7 @@ BEGIN
         WHERE p.pronamespace = 'biha'::pg_catalog.regnamespace
           AND p.proname IN ('status', 'nodes', 'config', 'config_v1', 'history', 'error_details', 'lost_transactions',
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
-                            'free_space', 'kept_slots', 'site_resilience')
+                            'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

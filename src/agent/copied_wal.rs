@@ -1,5 +1,5 @@
-//! Copies WAL from a referee that has received it. A candidate does so if only the referee has the last commits: it could
-//! not be elected otherwise, and they would be lost.
+//! Copies WAL files from a member that cannot stream them: a referee, or a standby whose replay is behind a change of timeline. A candidate
+//! does so if only that member has the last commits.
 //!
 //! Nothing is being received here, and the startup process has replayed all that it has. It looks for more in `pg_wal`
 //! from time to time, and reads what it finds there.
@@ -11,7 +11,7 @@ use std::path::Path;
 
 use biha_core::{HistoryEntry, NodeId, Position};
 
-use crate::files::{paths, sync_directory};
+use crate::files::sync_directory;
 use crate::members::query::{self, Part};
 use crate::pg::xlog::{self, PAGE};
 use crate::pg::{recovery, wal_segment};
@@ -20,9 +20,10 @@ use crate::wal::{self, history};
 /// The name under which a segment is written. PostgreSQL removes files whose names begin so when it starts.
 const UNFINISHED: &str = "xlogtemp.biha";
 
-/// Copies the WAL between two positions from the referee, durably.
+/// Copies the WAL between two positions from this directory of the member, durably.
 pub fn copy(
     from: NodeId,
+    directory: &str,
     end: Position,
     until: Position,
     is_superseded: impl Fn() -> bool,
@@ -30,9 +31,9 @@ pub fn copy(
     let name = history::file_name(until.timeline);
     let text = match until.timeline == end.timeline {
         true => None,
-        false => {
-            query::read_files(from, &[Part::small_file(received(&name))], &is_superseded)?.pop().flatten()
-        }
+        false => query::read_files(from, &[Part::small_file(format!("{directory}/{name}"))], &is_superseded)?
+            .pop()
+            .flatten(),
     };
     let chain = match &text {
         Some(text) => history::parse(until.timeline, &String::from_utf8_lossy(text)),
@@ -44,7 +45,7 @@ pub fn copy(
     }
     let size = xlog::segment_size();
     for number in end.lsn.0 / size..=until.lsn.0.saturating_sub(1) / size {
-        let segment = Segment { number, size, chain: &chain };
+        let segment = Segment { number, size, directory, chain: &chain };
         segment.copy(from, end, until, &is_superseded)?;
     }
     // It comes last: once it is there, the startup process looks for the timeline's segments.
@@ -61,6 +62,8 @@ pub fn copy(
 struct Segment<'a> {
     number: u64,
     size: u64,
+    /// Where the other member has it.
+    directory: &'a str,
     chain: &'a [HistoryEntry],
 }
 
@@ -79,8 +82,11 @@ impl Segment<'_> {
         let own = self.own_beginning(end).map_err(|e| format!("could not read the WAL before {end}: {e}"))?;
         let offset = own.len() as u64;
         let length = self.size.min((until.lsn.0 - start).next_multiple_of(PAGE)) - offset;
-        let parts =
-            [received(&name), received(&format!("{name}.partial"))].map(|path| Part { path, offset, length });
+        let parts = ["", ".partial"].map(|suffix| Part {
+            path: format!("{}/{name}{suffix}", self.directory),
+            offset,
+            length,
+        });
         let theirs = query::read_files(from, &parts, is_superseded)?.into_iter().flatten().next();
         let theirs = theirs.ok_or_else(|| format!("node {from} does not have segment {name}"))?;
         self.write(&name, &own, &theirs).map_err(|e| format!("could not write segment {name}: {e}"))?;
@@ -117,9 +123,4 @@ impl Segment<'_> {
         fs::rename(&unfinished, directory.join(name))?;
         sync_directory(directory)
     }
-}
-
-/// Path of one of the referee's WAL files.
-fn received(name: &str) -> String {
-    format!("{}/{name}", paths::RECEIVED_WAL)
 }

@@ -10,7 +10,7 @@ use super::{SUPERSEDED, is_superseded};
 use crate::board;
 use crate::lifecycle::{self, Repair};
 use crate::members::conninfo;
-use crate::pg::{control, process, slots, wait, walsender, xlog};
+use crate::pg::{control, process, slots, wait, walsender, xact, xlog};
 use crate::session::gate::drain::drain;
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
@@ -35,6 +35,10 @@ pub fn prepare(id: OrderId) -> Result<OrderResult, String> {
     latches.wake_events();
     await_event_command(id);
     drain(|| is_superseded(id));
+    // The target must receive the commits that did not wait for their flush, and the WAL writer would take up to 0.6 s.
+    if board::commits().lowered_end.load(Ordering::SeqCst) > xact::flushed().0 {
+        xlog::flush();
+    }
     Ok(OrderResult::Done)
 }
 

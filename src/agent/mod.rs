@@ -232,7 +232,7 @@ fn carry_out_on_data_node(
         Order::StopReceiving => receiver.stop(id),
         Order::Fetch { from, until, patience } => receiver.fetch(id, from, until, patience),
         Order::Follow { leader } => receiver.follow(id, leader),
-        Order::AwaitEnd { timeout } => receiver.await_end(id, timeout),
+        Order::AwaitEnd => receiver.await_end(id),
         Order::PrepareHandover => handover::prepare(id),
         Order::Promote { timeline, first_placeholder, replaces } => {
             crate::replay::may_lead()?;

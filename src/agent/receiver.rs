@@ -30,6 +30,9 @@ const REPLAY_PATIENCE: Duration = Duration::from_millis(500);
 /// How often the agent checks a stream that it has begun, until that is on its leader's timeline.
 const STREAM_CHECK: Duration = Duration::from_millis(50);
 
+/// How often the agent checks whether the stream from a leader that is shutting down has ended. Writes are paused meanwhile.
+pub(super) const AWAIT_END_POLL: Duration = Duration::from_millis(2);
+
 /// A WAL receiver whose leader refuses to send WAL seems to stream, but ends within this time.
 pub(super) const REFUSAL_LIMIT: Duration = Duration::from_millis(300);
 
@@ -111,10 +114,17 @@ impl Receiver {
         if end < until {
             let fetched = if is_referee(from) {
                 // Its server has another database system, so its WAL senders could not send this WAL.
-                copied_wal::copy(from, end, until, || is_superseded(id))
+                copied_wal::copy(from, paths::RECEIVED_WAL, end, until, || is_superseded(id))
             } else {
                 let mut stream = Stream::begin(conninfo::for_streaming(from)?, None, end, until.timeline);
-                stream.wait_for(until, Duration::from_millis(patience), || is_superseded(id))
+                match stream.wait_for(until, Duration::from_millis(patience), || is_superseded(id)) {
+                    // A standby sends no WAL of a timeline that its replay has not reached, and needs a free WAL sender.
+                    Err(_) if walreceiver::awaits_startup() && !is_superseded(id) => {
+                        stop_walreceiver(id)?;
+                        copied_wal::copy(from, wal::DIR, end::find()?.position, until, || is_superseded(id))
+                    }
+                    streamed => streamed,
+                }
             };
             steps.done("fetch");
             match fetched {
@@ -130,10 +140,8 @@ impl Receiver {
     }
 
     /// See [`biha_core::Order::AwaitEnd`].
-    pub fn await_end(&mut self, id: OrderId, timeout: Millis) -> Result<OrderResult, String> {
-        let period = Duration::from_millis(2);
-        let end = Instant::now() + Duration::from_millis(timeout);
-        while Instant::now() < end {
+    pub fn await_end(&mut self, id: OrderId) -> Result<OrderResult, String> {
+        loop {
             if is_superseded(id) {
                 return Err(SUPERSEDED.to_owned());
             }
@@ -145,7 +153,7 @@ impl Receiver {
             if self.source.is_relay() && walreceiver::awaits_startup() {
                 recovery::wake();
             }
-            wait::latch(period);
+            wait::latch(AWAIT_END_POLL);
         }
         self.stop(id)
     }

@@ -18,6 +18,8 @@ pub struct Commits {
     /// Commits whose session did not wait for standbys (`synchronous_commit`) although the cluster's configuration
     /// says that commits are synchronous; counted since shared memory was made.
     pub lowered: AtomicU64,
+    /// Where the WAL of the last commit ends whose `synchronous_commit` was below `on`. It may not be flushed yet.
+    pub lowered_end: AtomicU64,
 }
 
 // SAFETY: there are only atomics.

@@ -12,6 +12,7 @@ mod agent;
 mod blob;
 pub mod block_repairs;
 pub mod callbacks;
+mod commit_rule;
 mod commits;
 mod consumer_rule;
 pub mod counts;
@@ -22,19 +23,18 @@ mod latches;
 pub mod leader_wal;
 pub mod mailbox;
 pub mod orders;
-mod site_rule;
 mod status;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use self::agent::{agent, receiver_epoch_assigned};
 pub use self::blob::Blob;
+pub use self::commit_rule::{set_commit_rule, site_rule};
 pub use self::commits::commits;
 pub use self::consumer_rule::{consumer_rule, set_consumer_rule};
 pub use self::disks::disks;
 pub use self::gate::gate;
 pub use self::latches::latches;
-pub use self::site_rule::{set_site_rule, site_rule};
 pub use self::status::{MemberStatus, Status, publish, status};
 
 /// Set in the postmaster, whose other processes inherit it.
@@ -49,7 +49,7 @@ pub fn register() {
     consumer_rule::register();
     disks::register();
     latches::register();
-    site_rule::register();
+    commit_rule::register();
     status::register();
     orders::register();
     mailbox::register();

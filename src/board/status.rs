@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use biha_core::{
-    ClusterConfig, HistoryEntry, Incarnation, Millis, NodeError, NodeId, NodeState, Position, SyncRule, Term,
+    ClusterConfig, HistoryEntry, Incarnation, Millis, MissingWal, NodeError, NodeId, NodeState, Position,
+    SyncRule, Term,
 };
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
@@ -59,6 +60,12 @@ pub struct Status {
     pub wal_sources: BTreeMap<NodeId, NodeId>,
     /// What a commit waits for.
     pub sync: SyncRule,
+    /// The WAL that keeps this node from being elected.
+    pub awaited_wal: Option<MissingWal>,
+    /// This node leads, and was elected without this WAL.
+    pub discarded_wal: Option<MissingWal>,
+    /// On the leader: the members to which a switchover would have to wait, each with the reason.
+    pub switchover_obstacles: BTreeMap<NodeId, String>,
     /// When this was published (CLOCK_BOOTTIME ms).
     pub published: Millis,
 }

@@ -4,7 +4,7 @@
 //! the core's outputs carried out ([`outputs`]).
 //!
 //! **Architecture invariant:** the controller decides nothing. And nothing here blocks but the fsync of a state file. Only when it ends
-//! does it wait a moment for the last commits and the last event.
+//! does it wait a moment for the last commits, the leader's answer and the last event.
 
 mod certificates;
 mod events;
@@ -22,7 +22,7 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use biha_core::{Goodbye, Input, Lossless, Millis, Node, Options, ServerStatus, SiteRule};
+use biha_core::{CommitRule, Goodbye, Input, Millis, Node, Options, ServerStatus};
 use biha_io::{History, Limits, Network, NetworkConfig, StateFiles, ThreadResolver};
 use pgrx::{PgSqlErrorCode, ereport, pg_guard, pg_sys, warning};
 
@@ -75,8 +75,8 @@ struct Controller {
     observer: Observer,
     /// The local server, as the core was told last.
     server: ServerStatus,
-    /// The sites for which commits wait, as the sessions were told last.
-    site_rule: Option<SiteRule>,
+    /// What commits wait for, as the sessions were told last.
+    commit_rule: CommitRule,
     rejections: Rejections,
     certificates: Certificates,
     dialled: Dialled,
@@ -128,7 +128,7 @@ impl Controller {
             events_recorded: 0,
             observer: Observer::default(),
             server: ServerStatus::default(),
-            site_rule: None,
+            commit_rule: CommitRule::default(),
             rejections: Rejections::default(),
             certificates,
             dialled: Dialled::new(),
@@ -215,18 +215,8 @@ impl Controller {
     /// Gives the core an input and carries out what it decides before the next input.
     fn step(&mut self, input: Input) {
         let outputs = self.node.step(clock::boottime(), input);
-        // This comes first, as an output may tell a user that commits wait for other sites from now on.
-        let site_rule = self.node.site_rule();
-        if self.site_rule.as_ref() != Some(&site_rule) {
-            board::set_site_rule(self.site_rule.insert(site_rule));
-        }
         self.carry_out(outputs);
-        let (gate, rule) = (board::gate(), self.node.sync_rule());
-        let sync_standbys = if rule.enforced { rule.standbys } else { 0 };
-        let required = self.node.config().settings.lossless == Lossless::Require;
-        gate.sync_standbys.store(sync_standbys, Ordering::SeqCst);
-        gate.lossless_required.store(required, Ordering::SeqCst);
-        gate.awaits_rewind.store(self.node.awaits_rewind(), Ordering::SeqCst);
+        board::gate().awaits_rewind.store(self.node.awaits_rewind(), Ordering::SeqCst);
         if self.node.has_resigned() {
             self.network.close_all();
             self.exit();

@@ -22,11 +22,20 @@ impl Controller {
                     expect_written(self.files.write_config(&config));
                     expect_same_mode(&config);
                 }
+                Output::PersistStop(known) => {
+                    if let Err(error) = self.files.write_stop(self.node.hard(), &known) {
+                        warning!("could not record the leader's WAL position for the next start: {error}");
+                    }
+                }
                 Output::Send(envelope) => {
                     self.send(&envelope);
                     self.tell_leader_wal(&envelope);
                 }
                 Output::Gate(until) => board::gate().open_until.store(until, Ordering::SeqCst),
+                Output::CommitRule(rule) => {
+                    board::set_commit_rule(&rule);
+                    self.commit_rule = *rule;
+                }
                 Output::Order(id, order) => board::orders::give(id, &order),
                 Output::Reply(request, result) => board::mailbox::answer(request, &result),
                 Output::Event(event) => self.record_event(event),

@@ -26,7 +26,9 @@ impl Controller {
                 CHANNEL.detail(|| format!("biha: connected to node {peer}"));
                 // The core's hello comes first.
                 self.feed(Input::Connected(peer));
-                self.send(&self.node.envelope(peer, wire::announcement()));
+                for message in wire::ANNOUNCEMENTS {
+                    self.send(&self.node.envelope(peer, message));
+                }
                 self.send_newest_events(peer);
             }
             NetEvent::Unreached(peer) => self.feed(Input::Unreached(peer)),

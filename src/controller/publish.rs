@@ -134,6 +134,9 @@ impl Controller {
             hands_over_to: view.hands_over_to,
             wal_sources: view.wal_sources,
             sync: view.sync,
+            awaited_wal: view.awaited_wal,
+            discarded_wal: view.discarded_wal,
+            switchover_obstacles: self.node.switchover_obstacles(),
             published: now,
         }
     }

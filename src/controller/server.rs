@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use biha_core::{Input, Lsn, Millis, NodeId, ServerStatus};
+use biha_core::{Input, Lsn, Millis, NodeId, Position, ServerStatus};
 
 use super::Controller;
 use crate::agent::receiver::synchronous_standby_names;
@@ -19,11 +19,14 @@ impl Controller {
             return;
         }
         let oldest_wal = Lsn(board::agent().oldest_wal.load(Ordering::Relaxed));
-        let synced = walsender::flushed_by(self.node.sync_rule().standbys);
+        let synced = walsender::flushed_by(self.commit_rule.standbys.standbys);
         let sick = is_disk_sick();
         let counts_others = self.node.is_changing() && self.may_count_former_standbys();
         let read = status::read(&self.server);
+        // A commit that does not wait for its flush is acknowledged beyond the flush position.
+        let unflushed = Lsn(board::commits().lowered_end.load(Ordering::SeqCst));
         let server = ServerStatus {
+            position_hint: read.position_hint.map(|end| Position { lsn: end.lsn.max(unflushed), ..end }),
             archived_timeline: board::agent().archived_timeline.load(Ordering::SeqCst),
             disk_sick: sick,
             lacks_slots: board::agent().lacks_slots.load(Ordering::Relaxed),
@@ -49,15 +52,15 @@ impl Controller {
     /// process read it. (It is the other way round only when this process has just started, and no node leads that
     /// early.) Each WAL sender reads it for itself, so each one is looked at.
     fn may_count_former_standbys(&self) -> bool {
-        let rule = self.node.sync_rule();
+        let rule = &self.commit_rule.standbys;
         if !rule.enforced {
             return false;
         }
-        let names = synchronous_standby_names(&rule);
+        let names = synchronous_standby_names(rule);
         if settings::get(c"synchronous_standby_names").is_none_or(|read| read != names) {
             return true;
         }
-        let names: Vec<String> = rule.members.into_iter().map(NodeId::server_name).collect();
+        let names: Vec<String> = rule.members.iter().copied().map(NodeId::server_name).collect();
         let own = slots::list().into_iter().filter(|slot| names.contains(&slot.name));
         let own: Vec<i32> = own.filter_map(|slot| slot.user).collect();
         walsender::of_listed_standbys().iter().any(|sender| !own.contains(sender))

@@ -1,10 +1,12 @@
 //! How the controller ends: the gate is shut first, then the other nodes are told, and at last the sessions are ended
 //! that only the controller can end.
 
+use std::os::fd::AsRawFd;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use biha_core::{Goodbye, Input};
+use biha_core::{Goodbye, Input, Millis};
+use biha_io::NetEvent;
 use pgrx::{pg_guard, pg_sys};
 
 use super::Controller;
@@ -13,16 +15,42 @@ use crate::{board, lifecycle};
 
 /// How long the process waits for its last event to be written to the history file: the disk may hang.
 const LAST_EVENT_LIMIT: Duration = Duration::from_millis(100);
+/// How long a follower that is shut down waits for the leader's answer to its good-bye, in ms. The answer takes one round trip.
+const LEADERS_ANSWER_LIMIT: Millis = 500;
 /// Pauses between two looks at the sessions that wait for standbys: the first, and the longest.
 const SESSIONS_PAUSE: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(32)];
 
 impl Controller {
     /// Shuts the gate, says goodbye to the other members, and ends the process.
     pub(super) fn leave_cluster(&mut self, goodbye: Goodbye) -> ! {
+        if goodbye == Goodbye::CleanStop {
+            // The last heartbeat reports a position after which no commit is acknowledged.
+            shut_gate();
+            self.observe_server();
+        }
         let outputs = self.node.step(clock::boottime(), Input::Stop(goodbye));
         self.carry_out(outputs);
+        self.await_leaders_answer();
         self.network.close_all();
         self.exit();
+    }
+
+    /// See [`biha_core::Node::awaits_leaders_answer`].
+    fn await_leaders_answer(&mut self) {
+        let end = clock::boottime() + LEADERS_ANSWER_LIMIT;
+        let mut events = Vec::new();
+        while self.node.awaits_leaders_answer() && clock::boottime() < end {
+            let woken = worker::wait(self.network.as_raw_fd(), end.saturating_sub(clock::boottime()));
+            if woken.postmaster_died || self.network.poll(clock::boottime(), &mut events).is_err() {
+                return;
+            }
+            for event in events.drain(..) {
+                if let NetEvent::Message(envelope) = event {
+                    let outputs = self.node.step(clock::boottime(), Input::Message(envelope));
+                    self.carry_out(outputs);
+                }
+            }
+        }
     }
 
     /// Shuts the gate and ends the process.

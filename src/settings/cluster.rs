@@ -85,6 +85,9 @@ settings_of_the_cluster! {
     c"biha.no_wal_on_follower" Ms |config| config.settings.no_wal_on_follower,
         c"Shows after how long without WAL a follower connects anew.",
         c"biha.set_no_wal_on_follower() changes it on all nodes.";
+    c"biha.durability" Text |config| config.settings.durability.level.name(),
+        c"Shows the chosen level of durability: async, node or site.",
+        c"biha.set_durability() changes it on all nodes. biha.durability() shows whether it is in force.";
     c"biha.sync_standbys" Number |config| config.settings.sync_standbys,
         c"Shows how many standbys a commit waits for now.",
         c"biha.set_sync_standbys() changes it on all nodes. With biha.sync_standbys_min it is lower while standbys are missing.";

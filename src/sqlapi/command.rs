@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use biha_core::{
-    Command, CommandError, CommandResult, Lossless, RequestId, Setting, is_valid_site, not_a_site,
+    Command, CommandError, CommandResult, Level, Lossless, RequestId, Setting, is_valid_site, not_a_site,
 };
 use pgrx::prelude::*;
 
 use super::forecast::heard;
-use super::{error_with_hint, non_negative, published_status, require};
+use super::{durability, error_with_hint, non_negative, published_status, require};
 use crate::board;
 use crate::pg::wait;
 
@@ -147,6 +147,8 @@ pub(super) fn change_settings(settings: Vec<Setting>) -> bool {
         warning!("nquorum is not above half of the voters: two leaders are possible at the same time");
     } else if config.stale_quorums {
         warning!("two leaders are possible until every member has the new nquorum");
+    } else if config.settings.durability.level > Level::Async {
+        durability::warn_if_not_in_force(&config);
     } else if let (false, why) = config.lossless()
         && config.enforces_sync_commit()
     {

@@ -30,11 +30,12 @@ fn would_set_leader(
     let requirements = status.config.switchover_requirements(&heard(&status), target);
     let mut rows: Vec<_> = requirements.into_iter().map(row).collect();
     if status.leader == Some(status.node) && target != status.node {
-        rows.push(row(match status.wal_sources.get(&target) {
-            Some(relay) => {
+        rows.push(row(match (status.switchover_obstacles.get(&target), status.wal_sources.get(&target)) {
+            (Some(obstacle), _) => Requirement { name: STREAMS, fulfilled: false, value: obstacle.clone() },
+            (None, Some(relay)) => {
                 Requirement { name: STREAMS, fulfilled: true, value: format!("through node {relay}") }
             }
-            None => streams(target)?,
+            (None, None) => streams(target)?,
         }));
         rows.push(row(would_start_again()));
     } else if target != status.node && status.leader.is_some() {

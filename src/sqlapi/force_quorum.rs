@@ -6,21 +6,27 @@ use biha_core::Command;
 use pgrx::prelude::*;
 
 use super::command::submit;
-use super::{invalid, node_id, published_status, require};
+use super::{durability, invalid, node_id, published_status, require};
 
 /// The longest reason in bytes. It stands in the history of every node.
 const MAX_REASON: usize = 200;
 
-#[pg_extern(volatile, parallel_unsafe)]
-fn force_quorum(nodes: Option<pgrx::Array<i32>>, reason: Option<&str>) -> bool {
-    let nodes: BTreeSet<_> = require("nodes", nodes).iter().map(node_id).collect();
+/// The reason that an operator gives for a step that may lose commits.
+pub(super) fn checked_reason(reason: Option<&str>, hint: &str) -> String {
     let reason = require("reason", reason).trim();
     if reason.is_empty() || reason.len() > MAX_REASON {
         invalid(
             format!("reason must have 1 to {MAX_REASON} bytes"),
-            "Say why the other nodes are lost. It is kept in biha.history().",
+            &format!("{hint} It is kept in biha.history()."),
         );
     }
+    reason.to_owned()
+}
+
+#[pg_extern(volatile, parallel_unsafe)]
+fn force_quorum(nodes: Option<pgrx::Array<i32>>, reason: Option<&str>) -> bool {
+    let nodes: BTreeSet<_> = require("nodes", nodes).iter().map(node_id).collect();
+    let reason = checked_reason(reason, "Say why the other nodes are lost.");
     let lost: Vec<String> = published_status()
         .config
         .members
@@ -28,11 +34,12 @@ fn force_quorum(nodes: Option<pgrx::Array<i32>>, reason: Option<&str>) -> bool {
         .filter(|id| !nodes.contains(id))
         .map(ToString::to_string)
         .collect();
-    let done = submit(&Command::ForceQuorum(nodes, reason.to_owned()));
+    let done = submit(&Command::ForceQuorum(nodes, reason));
     warning!(
         "commits that only node {} had are lost. Keep them down, or away from clients, until they can reach this \
          node: together they could elect a second leader",
         lost.join(", ")
     );
+    durability::warn_if_not_in_force(&published_status().config);
     done
 }

@@ -1,15 +1,14 @@
 //! Functions that show the cluster: its nodes, its configuration and its history.
 
 use std::path::Path;
-use std::sync::atomic::Ordering;
 
-use biha_core::{ClusterConfig, Mode, NodeId, NodeState};
+use biha_core::{ClusterConfig, Level, Mode, NodeId, NodeState};
 use biha_io::History;
 use pgrx::datum::Interval;
 use pgrx::prelude::*;
 
-use super::{error_with_hint, published_status};
-use crate::board::{self, MemberStatus, Status};
+use super::{durability, error_with_hint, published_status};
+use crate::board::{MemberStatus, Status};
 use crate::files::paths;
 
 pub(super) fn sql_id(id: NodeId) -> i32 {
@@ -154,15 +153,14 @@ fn lossless(config: &ClusterConfig) -> (bool, String) {
     if config.settings.is_relaxed() {
         why = format!("{why}; {}", config.settings.commits_wait_for());
     }
-    match board::commits().lowered.load(Ordering::Relaxed) {
-        0 => (lossless, why),
-        _ if !lossless || !config.enforces_sync_commit() => (lossless, why),
-        count => (
-            false,
-            format!(
-                "{why}; but {count} commits since this server started asked for less (synchronous_commit)"
-            ),
-        ),
+    let lowered = durability::lowered_commits().filter(|_| lossless && config.enforces_sync_commit());
+    let verdict = durability::verdict(config);
+    match lowered {
+        _ if verdict.level > Level::Async => {
+            (verdict.in_force >= verdict.level && lowered.is_none(), verdict.text)
+        }
+        Some(exception) => (false, format!("{why}; {exception}")),
+        None => (lossless, why),
     }
 }
 

@@ -94,6 +94,9 @@ fn what_is_waited_for(target: NodeId) -> String {
     if status.handover_has_begun {
         return "the leader makes a checkpoint before it hands over, and takes writes meanwhile".to_owned();
     }
+    if let Some(obstacle) = status.switchover_obstacles.get(&target) {
+        return format!("{obstacle}; the leader takes writes meanwhile");
+    }
     match left_to_replay(target) {
         Some(bytes) => format!(
             "node {target} has {} MB of WAL to replay; the leader takes writes meanwhile",

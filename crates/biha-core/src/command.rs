@@ -74,6 +74,9 @@ pub enum Command {
     /// Call off the switchover that the request of this number has ordered at the same node. This is carried out at the
     /// node where the command is given, and never sent to another one.
     CallOff(RequestId),
+    /// Stop waiting: elect a leader without the WAL that is missing or, at the leader, switch over to a node that lacks replication slots.
+    /// This is carried out at the node where the command is given, and never sent to another one. The text is the operator's reason.
+    AcceptLoss(String),
 }
 
 /// One change of a member. The nodes send each other these as they are, so a new one comes last.

@@ -91,8 +91,14 @@ impl ClusterConfig {
         chances
     }
 
-    /// In service mode no member takes over by itself.
+    /// In service mode no member takes over by itself, and neither does one whose site is behind.
     fn left_to_operator(&self, id: NodeId) -> Option<String> {
+        if self.is_site_behind(id) {
+            return Some(
+                "commits were acknowledged without a copy at its site: it takes over only with --force"
+                    .to_owned(),
+            );
+        }
         let why = format!("service mode is on: it takes over only by SELECT biha.set_leader({id})");
         self.settings.service_mode.then_some(why)
     }
@@ -183,7 +189,7 @@ impl ClusterConfig {
         let sites = self.max_sync_sites(|id| left.iter().any(|member| member.id == id));
         let lacks_sites = sites < self.settings.sync_sites_now;
         // No more than the leader's site is lost here, and an election asks the other ones for their copies.
-        let has_copies = self.settings.sync_sites_now > 0 && !self.settings.sync_sites_behind;
+        let has_copies = self.has_site_copies();
         let keeps_all = self.lossless().0 || has_copies;
         let obstacle = if leader.is_none() {
             Some("nobody leads now".to_owned())

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::history::HistoryEntry;
-use crate::{ClusterId, Incarnation, Lsn, Millis, NodeId, Position, Term, Timeline};
+use crate::{ClusterId, Incarnation, KnownWal, Lsn, Millis, NodeId, Position, Term, Timeline};
 
 /// The term of a timeline that was opened without an election.
 const NOT_ELECTED: Term = Term(0);
@@ -277,6 +277,10 @@ pub struct HardState {
     pub promotion: Option<PromotionIntent>,
     /// What the other members have said about their memories.
     pub peer_memories: BTreeMap<NodeId, PeerMemory>,
+    /// What this incarnation knew about the leader's WAL when it was shut down cleanly. It is stored in a file of its own,
+    /// `pg_biha/biha.stop`, so that earlier releases can still read the state.
+    #[serde(skip)]
+    pub at_stop: Option<KnownWal>,
 }
 
 impl HardState {
@@ -296,6 +300,7 @@ impl HardState {
             rewind: RewindState::None,
             promotion: None,
             peer_memories: BTreeMap::new(),
+            at_stop: None,
         }
     }
 

@@ -1,14 +1,14 @@
-//! The format of the state files `biha.state` and `biha.conf`. Only this file and [`crate::wire`] use the
+//! The format of the state files `biha.state`, `biha.conf` and `biha.stop`. Only this file and [`crate::wire`] use the
 //! codec. The files themselves are read and written by the crate biha-io.
 //!
 //! Integers are little-endian:
 //!
 //! | size | what |
 //! |---|---|
-//! | 8 | `BIHASTAT` or `BIHACONF` |
+//! | 8 | `BIHASTAT`, `BIHACONF` or `BIHASTOP` |
 //! | 2 | format version |
 //! | 4 | length of the body in bytes |
-//! | 20 | biha.state only: cluster id (8), system identifier (8), node id (4) |
+//! | 20 | biha.state and biha.stop only: cluster id (8), system identifier (8), node id (4) |
 //! | | body |
 //! | 4 | crc32c of everything before it |
 //!
@@ -16,12 +16,12 @@
 //! can be told from a damaged one.
 //!
 //! `biha.conf` has the lowest version with room for the configuration, so that a node can go back to biha 0.1.0. Its
-//! bodies are in `formats.rs`.
+//! bodies are in `formats/`.
 
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::formats::{self, ConfigV1, ConfigV2, ConfigV3};
-use crate::{ClusterConfig, ClusterId, HardState, NodeId};
+use crate::formats::{self, ConfigV1, ConfigV2, ConfigV3, ConfigV4};
+use crate::{ClusterConfig, ClusterId, HardState, Incarnation, KnownWal, NodeId};
 
 /// Version of the format of `biha.state` that is written.
 pub const STATE_VERSION: u16 = 1;
@@ -32,6 +32,8 @@ pub const MAX_IMAGE_BODY: usize = 4 * 1024 * 1024;
 
 const STATE_MAGIC: [u8; 8] = *b"BIHASTAT";
 const CONFIG_MAGIC: [u8; 8] = *b"BIHACONF";
+const STOP_MAGIC: [u8; 8] = *b"BIHASTOP";
+const STOP_VERSION: u16 = 1;
 const IDENTITY_SIZE: usize = 20;
 
 fn codec() -> impl bincode::config::Config {
@@ -86,12 +88,25 @@ pub fn decode_state(bytes: &[u8]) -> Result<HardState, ImageError> {
     Ok(state)
 }
 
+/// The content of `biha.stop` for the incarnation of this state.
+pub fn encode_stop(state: &HardState, known: &KnownWal) -> Result<Vec<u8>, ImageError> {
+    seal(STOP_MAGIC, STOP_VERSION, &identity(state), &(state.incarnation, known))
+}
+
+/// Decodes the content of `biha.stop`; `None` if another node or another incarnation than that of `state` has written it.
+pub fn decode_stop(state: &HardState, bytes: &[u8]) -> Result<Option<KnownWal>, ImageError> {
+    let (_, head, body) = unseal(STOP_MAGIC, STOP_VERSION, IDENTITY_SIZE, bytes)?;
+    let (incarnation, known): (Incarnation, KnownWal) = unpack(body)?;
+    Ok((head == identity(state) && incarnation == state.incarnation).then_some(known))
+}
+
 /// The content of `biha.conf` for this configuration.
 pub fn encode_config(config: &ClusterConfig) -> Result<Vec<u8>, ImageError> {
     match formats::version_for_config(config) {
         1 => seal(CONFIG_MAGIC, 1, &[], &ConfigV1::from(config)),
         2 => seal(CONFIG_MAGIC, 2, &[], &ConfigV2::from(config)),
-        version => seal(CONFIG_MAGIC, version, &[], &ConfigV3::from(config)),
+        3 => seal(CONFIG_MAGIC, 3, &[], &ConfigV3::from(config)),
+        version => seal(CONFIG_MAGIC, version, &[], &ConfigV4::try_from(config).map_err(invalid)?),
     }
 }
 
@@ -101,8 +116,13 @@ pub fn decode_config(bytes: &[u8]) -> Result<ClusterConfig, ImageError> {
     Ok(match version {
         1 => unpack::<ConfigV1>(body)?.into(),
         2 => unpack::<ConfigV2>(body)?.into(),
-        _ => unpack::<ConfigV3>(body)?.into(),
+        3 => unpack::<ConfigV3>(body)?.into(),
+        _ => unpack::<ConfigV4>(body)?.try_into().map_err(invalid)?,
     })
+}
+
+fn invalid(error: impl ToString) -> ImageError {
+    ImageError::Body(error.to_string())
 }
 
 fn identity(state: &HardState) -> [u8; IDENTITY_SIZE] {
@@ -116,7 +136,7 @@ fn identity(state: &HardState) -> [u8; IDENTITY_SIZE] {
 }
 
 fn seal<T: Serialize>(magic: [u8; 8], version: u16, head: &[u8], value: &T) -> Result<Vec<u8>, ImageError> {
-    let body = bincode::serde::encode_to_vec(value, codec()).map_err(|e| ImageError::Body(e.to_string()))?;
+    let body = bincode::serde::encode_to_vec(value, codec()).map_err(invalid)?;
     if body.len() > MAX_IMAGE_BODY {
         return Err(ImageError::TooLarge(body.len()));
     }
@@ -167,8 +187,7 @@ fn unseal(
 }
 
 fn unpack<T: DeserializeOwned>(body: &[u8]) -> Result<T, ImageError> {
-    let (value, used) =
-        bincode::serde::decode_from_slice(body, codec()).map_err(|e| ImageError::Body(e.to_string()))?;
+    let (value, used) = bincode::serde::decode_from_slice(body, codec()).map_err(invalid)?;
     if used != body.len() {
         return Err(ImageError::Body(format!("{} bytes left over", body.len() - used)));
     }

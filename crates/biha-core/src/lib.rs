@@ -7,7 +7,7 @@
 //! 2. The leader dies, or nobody hears it any more. The promises run out, and the lease, which is shorter, has run out before.
 //! 3. The follower with the most WAL stops receiving, and asks the others whether they would vote for it. If a quorum would, it takes
 //!    the next term and asks for their votes. A node gives one vote a term, writes it to disk first, and gives none to a
-//!    candidate with less WAL than its own. So whoever wins has every commit that was confirmed.
+//!    candidate with less WAL than its own. So the winner has every commit that a member of this quorum has received.
 //! 4. The winner has its server promoted. The new timeline gets the term's number. Once its heartbeats are answered it has a lease:
 //!    it takes writes.
 //! 5. The others follow it. One that has WAL which the new leader lacks is rewound first, and so is the old leader.
@@ -25,6 +25,7 @@ mod command;
 mod config;
 mod conninfo;
 mod consumers;
+mod durability;
 mod event;
 mod forecast;
 mod formats;
@@ -32,6 +33,7 @@ mod hardstate;
 mod history;
 mod ids;
 pub mod image;
+mod known_wal;
 mod leader_wal;
 mod message;
 mod node;
@@ -45,11 +47,13 @@ pub use command::*;
 pub use config::*;
 pub use conninfo::*;
 pub use consumers::*;
+pub use durability::*;
 pub use event::*;
 pub use forecast::*;
 pub use hardstate::*;
 pub use history::*;
 pub use ids::*;
+pub use known_wal::*;
 pub use leader_wal::*;
 pub use message::*;
 pub use node::*;

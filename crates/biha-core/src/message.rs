@@ -1,5 +1,6 @@
-//! The messages between nodes. `formats.rs` has what is sent of [`Envelope`] and [`Message`]. All other types here are sent
-//! as they are: the order of their fields and variants is part of the format, so any change of them needs a new version.
+//! The messages between nodes. `formats/` has what is sent of [`Envelope`] and [`Message`]. All other types here are sent
+//! as they are: the order of their fields and variants is part of the format. A new field is skipped by serde, and gets a number in
+//! `formats/numbered.rs`.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,7 @@ use crate::event::EventRecord;
 use crate::hardstate::PeerMemory;
 use crate::history::HistoryEntry;
 use crate::leader_wal::LeaderWal;
-use crate::{ClusterId, Incarnation, Lsn, Millis, NodeId, Position, Term, Timeline};
+use crate::{ClusterId, Incarnation, KnownWal, Lsn, Millis, NodeId, Position, Term, Timeline};
 
 /// A message with its addresses and the memory of its sender.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -86,7 +87,12 @@ pub enum Message {
     Refused(PeerMemory),
     /// From the leader: which WAL is still needed outside the cluster. It has version 3 of the frames.
     LeaderWal(LeaderWal),
+    /// Follows the hello: the sender reads the formats up to this revision.
+    Reads(Revision),
 }
+
+/// What a node can read. Revisions 1 to 4 are the versions of the formats. A higher one adds numbered fields to version 4.
+pub type Revision = u16;
 
 /// The first message on a connection. A hello from a newer incarnation of the leader proves that the older
 /// one is dead and its gate shut.
@@ -221,6 +227,9 @@ pub struct HeartbeatAck {
     pub position: Option<Position>,
     /// The sender streams from this leader and its disks take writes, so it could take over.
     pub streaming: bool,
+    /// Consumers of the leader's replication slots could not continue at the sender.
+    #[serde(skip)]
+    pub lacks_slots: bool,
 }
 
 /// A request for a vote or a pre-vote.
@@ -234,6 +243,9 @@ pub struct VoteRequest {
     pub config: ConfigVersion,
     /// Number of the hand-over in which the candidate is the target, if that is why it stands.
     pub handover: Option<u32>,
+    /// An operator has accepted that the election does without missing WAL.
+    #[serde(skip)]
+    pub accepts_loss: bool,
 }
 
 /// The answer to a [`VoteRequest`].
@@ -250,6 +262,9 @@ pub struct VoteReply {
     /// Term of the last leader that the voter has heard since it started. It is left out after a hand-over to
     /// another node than the candidate.
     pub last_leader_term: Option<Term>,
+    /// What the voter knows about the WAL of the last leader.
+    #[serde(skip)]
+    pub known_wal: Option<KnownWal>,
 }
 
 /// Why a vote was refused.

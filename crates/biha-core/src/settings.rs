@@ -1,8 +1,10 @@
 //! The settings that all nodes share. `CONTRIBUTING.md` tells how to add one.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use crate::Millis;
+use crate::{Durability, Level, Millis, WhenUnavailable};
 
 /// Settings that are the same on all nodes. Times are in ms.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -38,6 +40,10 @@ pub struct Settings {
     pub sync_sites_now: u32,
     /// That number was raised, and the sites may still lack commits that were acknowledged before.
     pub sync_sites_behind: bool,
+    /// The level of durability from which the numbers of standbys and sites are derived.
+    pub durability: Durability,
+    /// The settings of later releases by their field numbers. This node keeps them and passes them on.
+    pub unknown: BTreeMap<u16, Vec<u8>>,
 }
 
 impl Default for Settings {
@@ -57,11 +63,14 @@ impl Default for Settings {
             sync_sites: 0,
             sync_sites_now: 0,
             sync_sites_behind: false,
+            durability: Durability::default(),
+            unknown: BTreeMap::new(),
         }
     }
 }
 
-/// One change of [`Settings`]. The nodes send each other these as they are, so a new one comes last.
+/// One change of [`Settings`]. The nodes send each other these as they are. A new one comes last, is skipped by serde, and
+/// travels as a numbered field (`formats/numbered.rs`).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Setting {
     /// See [`Settings::heartbeat_send_period`].
@@ -86,6 +95,9 @@ pub enum Setting {
     VotingSite(String),
     /// See [`Settings::sync_sites`].
     SyncSites(u32),
+    /// See [`Settings::choose_durability`].
+    #[serde(skip)]
+    Durability(Level, WhenUnavailable),
 }
 
 impl Settings {
@@ -97,7 +109,11 @@ impl Settings {
             Setting::Nquorum(count) => self.nquorum = count,
             Setting::Minnodes(count) => self.minnodes = count,
             Setting::NoWalOnFollower(ms) => self.no_wal_on_follower = ms,
-            Setting::SyncStandbys(count) => self.set_sync_standbys(count),
+            Setting::SyncStandbys(count) => {
+                self.durability.standbys_overridden = self.durability.level != Level::Async;
+                self.set_sync_standbys(count);
+            }
+            Setting::Durability(level, when) => self.choose_durability(level, when),
             Setting::SyncStandbysMin(min) => self.sync_standbys_min = min,
             Setting::Lossless(lossless) => self.lossless = lossless,
             Setting::ServiceMode(on) => self.service_mode = on,
@@ -129,7 +145,7 @@ impl Settings {
     }
 
     /// Sets the number that was asked for. A lower one stays in force if standbys are missing.
-    fn set_sync_standbys(&mut self, count: u32) {
+    pub(crate) fn set_sync_standbys(&mut self, count: u32) {
         let in_force = if self.is_relaxed() { self.sync_standbys.min(count) } else { count };
         (self.sync_standbys, self.sync_standbys_lowered_from) = (count, None);
         self.relax_to(in_force);

@@ -12,7 +12,7 @@ use crate::event::{Event, EventRecord};
 use crate::hardstate::HardState;
 use crate::history::HistoryEntry;
 use crate::message::{Envelope, Goodbye};
-use crate::{Lsn, Millis, NodeId, Position, Timeline};
+use crate::{CommitRule, KnownWal, Lsn, Millis, NodeId, Position, Timeline};
 
 /// An input of [`Node::step`](crate::Node::step).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -103,7 +103,7 @@ pub struct ServerStatus {
     /// In recovery: the timeline that the WAL receiver last requested, from any leader; 0 if none.
     pub requested_timeline: Timeline,
     /// The end of the WAL, which is not exact while the server receives. It is good enough to be shown and
-    /// for the ranking of candidates.
+    /// for the ranking of candidates. In production no acknowledged commit is after it, not even one that is not flushed yet.
     pub position_hint: Option<Position>,
 }
 
@@ -130,12 +130,9 @@ pub enum Order {
         /// The leader.
         leader: NodeId,
     },
-    /// Wait until the WAL stream has ended with a shutdown checkpoint, or until the timeout, and then do as
-    /// [`Order::StopReceiving`].
-    AwaitEnd {
-        /// How long to wait at most, in ms.
-        timeout: Millis,
-    },
+    /// Wait until the WAL stream has ended with a shutdown checkpoint, and then do as [`Order::StopReceiving`]. The order has no
+    /// timeout: the core replaces it when WAL stops arriving.
+    AwaitEnd,
     /// Prepare a hand-over by a checkpoint, so that the one at shutdown is short. Fail if the server could
     /// not start again with its present files. Answer: [`OrderResult::Done`] or [`OrderResult::Failed`].
     PrepareHandover,
@@ -170,7 +167,7 @@ pub enum Order {
 impl Order {
     /// Does this order only wait for something, so that a newer one may end it?
     pub(crate) fn may_be_replaced(&self) -> bool {
-        matches!(self, Order::AwaitEnd { .. } | Order::Fetch { .. } | Order::PrepareHandover)
+        matches!(self, Order::AwaitEnd | Order::Fetch { .. } | Order::PrepareHandover)
     }
 }
 
@@ -204,10 +201,14 @@ pub enum Output {
     Persist(Box<HardState>),
     /// Write the configuration to disk before going on.
     PersistConfig(Box<ClusterConfig>),
+    /// Store this as [`HardState::at_stop`], for the next incarnation. If the write fails, the shutdown continues.
+    PersistStop(KnownWal),
     /// Send a message. It may be lost.
     Send(Box<Envelope>),
     /// Let commits pass until this time (CLOCK_BOOTTIME, in ms); 0 shuts the gate.
     Gate(Millis),
+    /// From now on commits wait for this.
+    CommitRule(Box<CommitRule>),
     /// Give the agent an order.
     Order(OrderId, Order),
     /// Answer a user's command.

@@ -17,21 +17,27 @@
 //!
 //! # Versions
 //! A frame has the lowest version that has room for its message, so that nodes of biha 0.1.0 understand all that
-//! concerns them. The bodies of each version are in `formats.rs`.
+//! concerns them. The bodies of each version are in `formats/`.
 //!
-//! A node ends the connection if it gets a frame of a version that it does not know. So a node that reads version 3 says
-//! so after its hello ([`announcement`]), with a message of version 1 that older nodes ignore, and nobody else gets one.
+//! A node ends the connection if it gets a frame of a version that it does not know. So a node says after its hello what it
+//! reads ([`ANNOUNCEMENTS`]), with messages of version 1 that older nodes ignore, and gets no frame of a later version.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::formats::{self, EnvelopeV1, EnvelopeV2, EnvelopeV3};
-use crate::{ClusterId, CommandError, Envelope, Incarnation, Message, NodeId, RequestId};
+use crate::formats::{self, EnvelopeV1, EnvelopeV2, EnvelopeV3, EnvelopeV4, Fields};
+use crate::{ClusterId, Envelope, Incarnation, Message, NodeId, Revision};
 
 /// Largest body in bytes that is encoded or decoded.
 pub const MAX_BODY: usize = 64 * 1024;
 /// Newest version of the frames and of everything in them. A released message never changes: a change needs a new
 /// version.
-pub const PROTOCOL_VERSION: u16 = formats::NEWEST_ENVELOPE;
+pub const PROTOCOL_VERSION: u16 = formats::NEWEST;
+/// What this release reads.
+pub const REVISION: Revision = 4;
+/// What a node is taken to read until it says more.
+pub const UNANNOUNCED: Revision = 2;
+/// What a node sends after its hello. Release 0.3.0 understands only the first message.
+pub const ANNOUNCEMENTS: [Message; 2] = [Message::Reads(3), Message::Reads(REVISION)];
 /// Size of a frame's header in bytes.
 pub const HEADER_SIZE: usize = 22;
 /// Largest frame in bytes.
@@ -143,34 +149,27 @@ impl Header {
     }
 }
 
-/// Encodes a frame.
+/// Encodes a frame for a node of this release.
 pub fn encode(envelope: &Envelope) -> Result<Vec<u8>, WireError> {
-    let version = formats::version_for_message(&envelope.message);
+    encode_for(envelope, REVISION)
+}
+
+/// Encodes a frame for a node that [can read](can_read) the message. Optional fields are left out if it reads no numbered fields.
+pub fn encode_for(envelope: &Envelope, reader: Revision) -> Result<Vec<u8>, WireError> {
+    let fields = if reader < 4 { Fields::default() } else { Fields::of_message(&envelope.message)? };
+    let version = if fields.is_empty() { formats::version_for_message(&envelope.message) } else { 4 };
     let body = match version {
         1 => pack(&EnvelopeV1::from(envelope))?,
         2 => pack(&EnvelopeV2::from(envelope))?,
-        _ => pack(&EnvelopeV3::from(envelope))?,
+        3 => pack(&EnvelopeV3::from(envelope))?,
+        _ => pack(&EnvelopeV4 { v3: envelope.into(), fields })?,
     };
     Ok(frame(envelope.cluster, version, &body))
 }
 
-/// The number of the request that [`announcement`] seems to answer. Nobody makes one with this number.
-const ANNOUNCEMENT: RequestId = RequestId::MAX - 2;
-
-/// By this message a node says that it reads version 3.
-pub fn announcement() -> Message {
-    let text = "this node reads version 3 of the frames".to_owned();
-    Message::ForwardReply { request: ANNOUNCEMENT, result: Err(CommandError::Failed(text)) }
-}
-
-/// Does the sender of this message say that it reads version 3?
-pub fn announces_version_3(message: &Message) -> bool {
-    matches!(message, Message::ForwardReply { request: ANNOUNCEMENT, .. })
-}
-
-/// May only those get this message that have said that they read version 3?
-pub fn must_be_announced(message: &Message) -> bool {
-    formats::version_for_message(message) >= 3
+/// Can a node that has announced this revision read the message?
+pub fn can_read(reader: Revision, message: &Message) -> bool {
+    formats::version_for_message(message) <= reader
 }
 
 /// Decodes the frame at the start of `bytes` and says how many bytes it took; `None` if more are needed.
@@ -179,7 +178,8 @@ pub fn decode(bytes: &[u8]) -> Result<Option<(Envelope, usize)>, WireError> {
     let envelope: Envelope = match header.version {
         1 => unpack::<EnvelopeV1>(body)?.into(),
         2 => unpack::<EnvelopeV2>(body)?.into(),
-        _ => unpack::<EnvelopeV3>(body)?.into(),
+        3 => unpack::<EnvelopeV3>(body)?.into(),
+        _ => unpack::<EnvelopeV4>(body)?.try_into()?,
     };
     if envelope.cluster != header.cluster {
         return Err(WireError::Cluster { header: header.cluster, envelope: envelope.cluster });

@@ -61,6 +61,30 @@ fn sites_alone_need_version_3() {
     assert_eq!([image[8], with_voting_site[8], encode_config(&config).unwrap()[8]], [3, 3, 2]);
 }
 
+/// Only a numbered field needs version 4, and a field of a later release is kept.
+#[test]
+fn numbered_fields_alone_need_version_4() {
+    let config = Numbers::counting().config_with_numbered_fields();
+    let image = encode_config(&config).unwrap();
+    support::golden("conf-v4", &image);
+    assert_eq!(decode_config(&support::read_golden("conf-v4")), Ok(config));
+    assert_eq!(image[8], 4);
+}
+
+#[test]
+fn the_stop_file_is_valid_only_for_the_incarnation_that_wrote_it() {
+    let state = Numbers::counting().state();
+    let end = Some(Position { timeline: 3, lsn: Lsn(0x1234) });
+    let known = KnownWal { leader: NodeId(2), term: Term(3), seq: 17, end, fate: LeaderFate::Stopped };
+    support::golden("stop-v1", &image::encode_stop(&state, &known).unwrap());
+    let stored = support::read_golden("stop-v1");
+    assert_eq!(image::decode_stop(&state, &stored), Ok(Some(known)));
+    let later = HardState { incarnation: Incarnation(state.incarnation.0 + 1), ..state.clone() };
+    assert_eq!(image::decode_stop(&later, &stored), Ok(None));
+    assert_eq!(image::decode_stop(&HardState { node: NodeId(99), ..state.clone() }, &stored), Ok(None));
+    assert!(image::decode_stop(&state, &stored[..stored.len() - 1]).is_err());
+}
+
 #[test]
 fn every_cut_is_torn() {
     let (state, config) = (state_image(), config_image());

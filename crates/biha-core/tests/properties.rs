@@ -234,6 +234,7 @@ fn reply(granted: bool) -> VoteReply {
         position: Some(AT),
         highest_term: Term(1),
         last_leader_term: Some(Term(1)),
+        known_wal: None,
     }
 }
 
@@ -326,6 +327,7 @@ impl Gate {
             state: NodeState::Follower,
             position: Some(AT),
             streaming: false,
+            lacks_slots: false,
         });
         let envelope = Envelope {
             cluster: ClusterId(1),

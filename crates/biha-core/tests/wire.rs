@@ -12,7 +12,12 @@ use support::Numbers;
 
 fn frames(numbers: &mut Numbers) -> Vec<(Envelope, Vec<u8>)> {
     let mut frames = Vec::new();
-    for messages in [Numbers::messages, Numbers::messages_of_version_2, Numbers::messages_of_version_3] {
+    for messages in [
+        Numbers::messages,
+        Numbers::messages_of_version_2,
+        Numbers::messages_of_version_3,
+        Numbers::messages_of_version_4,
+    ] {
         for message in messages(numbers) {
             let envelope = numbers.envelope(message);
             let bytes = wire::encode(&envelope).unwrap();
@@ -49,22 +54,26 @@ fn service_mode_alone_needs_version_2() {
     assert_eq!(version(Message::Forward { request: 1, command }), 1);
 }
 
-/// Released nodes would end the connection if they got one of these.
+/// Released nodes would end the connection if they got a frame of a later version.
 #[test]
-fn only_who_says_so_reads_version_3() {
+fn a_node_gets_only_what_it_has_announced() {
     let mut numbers = Numbers::counting();
     for message in numbers.messages_of_version_3() {
-        assert!(wire::must_be_announced(&message));
+        assert!(!wire::can_read(wire::UNANNOUNCED, &message) && wire::can_read(3, &message));
     }
     let released = [numbers.messages(), numbers.messages_of_version_2()].concat();
-    assert!(!released.iter().any(wire::must_be_announced));
-    assert!(!released.iter().any(wire::announces_version_3));
-    assert!(wire::announces_version_3(&wire::announcement()));
-    assert_eq!(
-        wire::encode(&numbers.envelope(wire::announcement())).unwrap()[4],
-        1,
-        "every version reads it"
-    );
+    assert!(released.iter().all(|message| wire::can_read(wire::UNANNOUNCED, message)));
+    for message in numbers.messages_of_version_4() {
+        let is_optional = !matches!(message, Message::Config(_) | Message::Forward { .. });
+        assert_eq!(wire::can_read(3, &message), is_optional, "{message:?}");
+        if is_optional {
+            assert_eq!(
+                wire::encode_for(&numbers.envelope(message), 3).unwrap()[4],
+                1,
+                "every release reads it"
+            );
+        }
+    }
 }
 
 #[test]

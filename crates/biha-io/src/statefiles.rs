@@ -1,11 +1,11 @@
-//! The state files `biha.state` and `biha.conf`.
+//! The state files `biha.state`, `biha.conf` and `biha.stop`.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use biha_core::image::{self, ImageError, MAX_IMAGE_BODY};
-use biha_core::{ClusterConfig, ClusterId, HardState, NodeId};
+use biha_core::{ClusterConfig, ClusterId, HardState, KnownWal, NodeId};
 
 use crate::durable_write;
 
@@ -69,23 +69,28 @@ pub enum LoadError {
     },
 }
 
-/// The two state files of a node.
+/// The state files of a node.
 #[derive(Clone, Debug)]
 pub struct StateFiles {
     state: PathBuf,
     config: PathBuf,
+    stop: PathBuf,
 }
 
 impl StateFiles {
     /// The state files in this directory (`pg_biha`). Nothing is read yet.
     pub fn new(directory: &Path) -> StateFiles {
-        StateFiles { state: directory.join("biha.state"), config: directory.join("biha.conf") }
+        StateFiles {
+            state: directory.join("biha.state"),
+            config: directory.join("biha.conf"),
+            stop: directory.join("biha.stop"),
+        }
     }
 
     /// Reads `biha.state`, which must belong to `identity`.
     pub fn load_state(&self, identity: &Identity) -> Result<HardState, LoadError> {
         let path = &self.state;
-        let state = image::decode_state(&read(path)?).map_err(|why| unusable(path, why))?;
+        let mut state = image::decode_state(&read(path)?).map_err(|why| unusable(path, why))?;
         let foreign = |what, found: String, expected: String| LoadError::Foreign {
             path: path.clone(),
             what,
@@ -104,6 +109,8 @@ impl StateFiles {
         if identity.node != state.node {
             return Err(foreign("node", state.node.to_string(), identity.node.to_string()));
         }
+        // The file only lets an election wait longer. Without it the node starts as it does after a crash.
+        state.at_stop = read(&self.stop).ok().and_then(|bytes| image::decode_stop(&state, &bytes).ok()?);
         Ok(state)
     }
 
@@ -117,6 +124,12 @@ impl StateFiles {
     pub fn write_state(&self, state: &HardState) -> io::Result<()> {
         let content = image::encode_state(state).map_err(io::Error::other)?;
         durable_write(&self.state, &content)
+    }
+
+    /// Writes `biha.stop` durably. [`StateFiles::load_state`] returns its content as long as no later incarnation has written the state.
+    pub fn write_stop(&self, state: &HardState, known: &KnownWal) -> io::Result<()> {
+        let content = image::encode_stop(state, known).map_err(io::Error::other)?;
+        durable_write(&self.stop, &content)
     }
 
     /// Writes `biha.conf` durably. An error has the same consequence as in [`StateFiles::write_state`].

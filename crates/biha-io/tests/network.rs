@@ -137,8 +137,8 @@ fn only_who_reads_a_newer_message_gets_it() {
     let mut cluster = Cluster::connected(2, None);
     let news = Message::LeaderWal(LeaderWal::default());
     assert!(!cluster.node(1).say(2, news.clone()), "node 2 has not said that it reads it");
-    assert!(cluster.node(2).say(1, wire::announcement()));
-    cluster.wait("node 2 gets it", |nodes| nodes[&1].heard(2) == [&wire::announcement()]);
+    assert!(cluster.node(2).say(1, Message::Reads(3)));
+    cluster.wait("node 2 gets it", |nodes| nodes[&1].heard(2) == [&Message::Reads(3)]);
     assert!(cluster.node(1).say(2, news.clone()));
     assert!(!cluster.node(2).say(1, news.clone()), "node 1 has not said so");
     cluster.wait("node 2 gets it", |nodes| nodes[&2].heard(1) == [&news]);
@@ -295,6 +295,7 @@ fn a_peer_that_does_not_read_gets_the_newest_heartbeat_when_it_does() {
             state: NodeState::Follower,
             position: None,
             streaming: false,
+            lacks_slots: false,
         })
     };
     for seq in 0..2000 {

@@ -5,7 +5,7 @@ mod without_effect;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use biha_core::{is_valid_site, not_a_site};
+use biha_core::{Level, WhenUnavailable, is_valid_site, not_a_site};
 use biha_io::ListenAddress;
 use clap::builder::ArgPredicate;
 use clap::{Args, Parser, Subcommand, ValueEnum};
@@ -119,6 +119,12 @@ pub struct ShowConfig {
     /// How to reach the cluster.
     #[command(flatten)]
     pub connect: Connect,
+}
+
+/// A level of durability, optionally followed by a comma and what commits do while it is unavailable.
+pub fn durability(text: &str) -> Result<(Level, WhenUnavailable), String> {
+    let (level, when) = text.split_once(',').unwrap_or((text, "wait"));
+    Ok((level.trim().parse()?, when.trim().parse()?))
 }
 
 fn http_listen(text: &str) -> Result<ListenAddress, String> {
@@ -278,6 +284,10 @@ pub struct Init {
     /// nquorum].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub minnodes: Option<u32>,
+    /// What no acknowledged commit is lost with: async (the default), node or site. With ",continue" after it, commits are acknowledged
+    /// also while too few nodes or sites are available; otherwise they wait.
+    #[arg(long, value_name = "LEVEL[,continue]", value_parser = durability, conflicts_with_all = ["sync_standbys", "sync_standbys_min"])]
+    pub durability: Option<(Level, WhenUnavailable)>,
     /// Synchronous replication: each commit waits for this many other nodes.
     #[arg(long, value_name = "K", default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=100))]
     pub sync_standbys: u32,
@@ -529,10 +539,11 @@ pub struct Switchover {
     /// Have a node of this site lead: of several the one that is ready soonest.
     #[arg(long, value_name = "NAME", conflicts_with = "to", value_parser = site)]
     pub to_site: Option<String>,
-    /// The other sites are lost for good: this one goes on without them. What only they have is lost.
-    #[arg(long, requires = "to_site", requires = "reason")]
+    /// Accept a loss. With --to-site, the other sites are lost for good, and this one continues without them. Otherwise, do not wait for
+    /// missing WAL where nobody leads, nor for the target's copies of replication slots.
+    #[arg(long, requires = "reason")]
     pub force: bool,
-    /// Why they are lost. The cluster's history keeps it.
+    /// Why the loss is accepted. The cluster's history keeps it.
     #[arg(long, value_name = "TEXT", requires = "force")]
     pub reason: Option<String>,
     /// Seconds to wait for the new leader.

@@ -22,8 +22,23 @@ pub fn refused(text: impl Into<String>) -> anyhow::Error {
     Refused(text.into()).into()
 }
 
-/// Exit status 1: a condition was not met. 2: failure.
+/// The command was carried out, but acknowledged commits may have been lost. It ends with exit status 3.
+#[derive(Debug)]
+pub struct CommitsLost(pub String);
+
+impl fmt::Display for CommitsLost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for CommitsLost {}
+
+/// Exit status 1: a condition was not met. 2: failure. 3: done, but commits may be lost.
 pub fn exit_status(error: &anyhow::Error) -> u8 {
+    if error.is::<CommitsLost>() {
+        return 3;
+    }
     if error.chain().any(|cause| cause.is::<Refused>()) { 1 } else { 2 }
 }
 

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use biha_core::WhenUnavailable;
 use serde_json::{Value, json};
 
-use crate::sql::{ClusterView, KeptSlot, NodeView};
+use crate::sql::{ClusterView, Durability, KeptSlot, MissingWal, NodeView};
 
 /// A number of bytes in a short form.
 pub fn bytes(n: i64) -> String {
@@ -147,6 +148,7 @@ fn summary(view: &ClusterView) -> String {
         None => "no leader".to_owned(),
     };
     let lossless = match view.lossless {
+        _ if view.chosen_durability().is_some() => format!("; {}", view.lossless_why),
         Some(true) => "; lossless".to_owned(),
         Some(false) if view.lossless_why.is_empty() => "; not lossless".to_owned(),
         Some(false) => format!("; not lossless: {}", view.lossless_why),
@@ -160,12 +162,47 @@ fn summary(view: &ClusterView) -> String {
         format!("\nnode {id} was given up, and joins again when it is back. If it is lost for good: bihactl remove --id {id}")
     });
     let given_up: String = given_up.collect();
+    let missing = view.missing_wal.as_ref().map_or(String::new(), |wal| format!("\n{}", missing_wal(wal)));
+    let durability = view
+        .durability
+        .as_ref()
+        .and_then(durability_advice)
+        .map_or(String::new(), |text| format!("\n{text}"));
     let advice = if needs_both(view) { TWO_NODES } else { "" };
     let service_mode = if view.service_mode { SERVICE_MODE } else { "" };
     format!(
-        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{relaxed}{sites}{service_mode}{advice}{given_up}",
+        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{relaxed}{sites}{service_mode}{advice}{given_up}{durability}{missing}",
         view.term, view.nquorum, view.minnodes
     )
+}
+
+/// What the operator can do while the chosen level of durability is not in force; `None` if it is.
+pub fn durability_advice(durability: &Durability) -> Option<String> {
+    let level = durability.level.name();
+    (durability.in_force < durability.level).then(|| match durability.when_unavailable {
+        WhenUnavailable::Wait => format!(
+            "Add or start the missing nodes. SELECT biha.set_durability('{level}') ends overrides, and \
+             SELECT biha.set_durability('{level}', 'continue') lets commits that wait continue."
+        ),
+        WhenUnavailable::Continue => {
+            "Add or start the missing nodes. The level is in force again as soon as they have caught up."
+                .to_owned()
+        }
+    })
+}
+
+/// What an election waits for or did without, and what the operator can do.
+pub fn missing_wal(wal: &MissingWal) -> String {
+    const FORCE: &str = "To elect a leader without that WAL: bihactl switchover --force --reason 'WHY'";
+    let MissingWal { node, detail, .. } = wal;
+    match wal.state.as_str() {
+        "discarded" => format!(
+            "the leader was elected without WAL that is known to exist: {detail}. When node {node} has been rewound, \
+             biha.lost_transactions() lists them there"
+        ),
+        "blocked" => format!("the election waits: {detail}. Start node {node}, and nothing is lost. {FORCE}"),
+        _ => format!("the election waits: {detail}"),
+    }
 }
 
 const SERVICE_MODE: &str = "\nservice mode is on: if the leader fails, no other node takes over. To end it: bihactl service-mode off";
@@ -236,6 +273,18 @@ pub fn json(view: &ClusterView) -> Value {
         "sync_sites_now": view.sync_sites_now,
         "sync_sites_behind": view.sync_sites_behind,
         "given_up": view.given_up,
+        "durability": view.durability.as_ref().map(|durability| json!({
+            "level": durability.level.name(),
+            "when_unavailable": durability.when_unavailable.name(),
+            "in_force": durability.in_force.name(),
+            "verdict": durability.verdict,
+        })),
+        "missing_wal": view.missing_wal.as_ref().map(|wal| json!({
+            "state": wal.state,
+            "node_id": wal.node,
+            "bytes": wal.bytes,
+            "detail": wal.detail,
+        })),
         "nodes": nodes,
     })
 }

@@ -9,11 +9,11 @@ use std::process::Stdio;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use biha_core::{HistoryEntry, Lsn, Millis, Mode, NodeId, Order, OrderId, OrderResult, Position, Repaired};
+use biha_core::{HistoryEntry, Lsn, Mode, NodeId, Order, OrderId, OrderResult, Position, Repaired};
 use pgrx::{log, warning};
 
 use self::received::ReceivedWal;
-use super::receiver::REFUSAL_LIMIT;
+use super::receiver::{AWAIT_END_POLL, REFUSAL_LIMIT};
 use super::{SUPERSEDED, handover, is_superseded};
 use crate::files::paths;
 use crate::members::conninfo;
@@ -73,7 +73,7 @@ impl RefereeWal {
         match *order {
             Order::StopReceiving => self.stop(),
             Order::Follow { leader } => self.follow(leader),
-            Order::AwaitEnd { timeout } => self.await_end(id, timeout),
+            Order::AwaitEnd => self.await_end(id),
             Order::Restart { rewind: Some(leader), .. } => self.rewind(id, leader),
             Order::Restart { rewind: None, .. } => handover::restart(None, false),
             Order::Reclone { leader, .. } => self.begin_anew(id, leader),
@@ -103,13 +103,12 @@ impl RefereeWal {
     }
 
     /// Waits until the leader has sent everything and stopped. See [`Order::AwaitEnd`].
-    fn await_end(&mut self, id: OrderId, timeout: Millis) -> Result<OrderResult, String> {
-        let limit = Duration::from_millis(timeout);
-        wait::until(limit, || {
-            is_superseded(id) || !self.is_running() && self.read_end().is_ok_and(|end| end.complete)
-        });
-        if is_superseded(id) {
-            return Err(SUPERSEDED.to_owned());
+    fn await_end(&mut self, id: OrderId) -> Result<OrderResult, String> {
+        while self.is_running() || !self.read_end().is_ok_and(|end| end.complete) {
+            if is_superseded(id) {
+                return Err(SUPERSEDED.to_owned());
+            }
+            wait::latch(AWAIT_END_POLL);
         }
         self.stop()
     }

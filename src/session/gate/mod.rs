@@ -126,6 +126,7 @@ unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_v
 /// Runs when a transaction that has passed the gate has nothing left to do, also if it was aborted after all. It has no
 /// pgrx error boundary, for the same reason as [`on_xact_event`].
 unsafe extern "C-unwind" fn on_very_end(argument: *mut c_void) {
+    synchronous::note_commit_end();
     if !confirms_at_once() {
         // SAFETY: the argument is not used.
         unsafe { on_very_end_guarded(argument) }

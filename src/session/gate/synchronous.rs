@@ -44,6 +44,15 @@ pub fn note_session_setting() {
     LOWERED.store(!xact::commits_synchronously(), Relaxed);
 }
 
+/// Publishes the end of a commit that may not be flushed. This precedes the last check of the gate, so a controller that has shut the gate
+/// sees the end of every acknowledged commit.
+#[inline]
+pub fn note_commit_end() {
+    if LOWERED.load(Relaxed) {
+        board::commits().lowered_end.fetch_max(xact::commit_end().0, SeqCst);
+    }
+}
+
 /// Begins to guard the commit that is about to be made, if it must be on standbys. May raise an ERROR.
 pub fn begin() {
     note_session_setting();

@@ -48,6 +48,12 @@ impl Node {
         self.behind = behind.collect();
     }
 
+    /// Is this node to receive WAL from another member than the leader?
+    pub(super) fn is_cascaded(&self) -> bool {
+        self.config.is_far(self.hard.node)
+            && self.wal_sources(&self.member_views()).contains_key(&self.hard.node)
+    }
+
     /// The members that are to receive WAL from another one than the leader, each with that one.
     pub(super) fn wal_sources(&self, members: &[MemberView]) -> BTreeMap<NodeId, NodeId> {
         let Some(leader) = self.leader_of_cascades() else { return BTreeMap::new() };

@@ -35,6 +35,7 @@ impl Node {
             Command::ResetNodeError => Some(self.reset_error()),
             Command::Reclone => Some(self.reclone_by_hand()),
             Command::ForceQuorum(ref remaining, ref reason) => Some(self.force_quorum(remaining, reason)),
+            Command::AcceptLoss(ref reason) => Some(self.accept_loss(reason)),
             _ => None,
         };
         if let Some(result) = done_here {
@@ -94,6 +95,7 @@ impl Node {
                 return;
             }
             Command::ForceQuorum(..) => Err(invalid("a quorum is forced on the node that is asked", "")),
+            Command::AcceptLoss(_) => Err(invalid("a loss is accepted on the node that is asked", "")),
             Command::CallOff(_) => Err(invalid("a switchover is called off on the node that is asked", "")),
             // A command may ask for what the unsettled configuration already has. It can neither be reported
             // as done nor refused as pointless before a quorum has that configuration.
@@ -115,10 +117,13 @@ impl Node {
         match checked {
             Err(error) => self.answer_request(origin, Err(error)),
             Ok(config) if config == self.config => self.answer_request(origin, Ok(())),
-            Ok(config) => match self.check_quorum(&config) {
-                Err(error) => self.answer_request(origin, Err(error)),
-                Ok(()) => self.start_change(Some(origin), config),
-            },
+            Ok(config) => {
+                if let Err(error) =
+                    self.check_quorum(&config).and_then(|()| self.propose(Some(origin), config, None))
+                {
+                    self.answer_request(origin, Err(error));
+                }
+            }
         }
     }
 
@@ -126,7 +131,9 @@ impl Node {
         match &self.role {
             Role::Leader(leader) => {
                 let unknown = leader.change.as_ref().is_some_and(|change| !change.is_on_quorum());
-                unknown || leader.ongoing_handover.is_some()
+                let is_awaited =
+                    leader.admission.as_ref().is_some_and(|admission| admission.origin().is_some());
+                unknown || is_awaited || leader.ongoing_handover.is_some()
             }
             _ => true,
         }
@@ -163,6 +170,10 @@ impl Node {
         config.members.insert(id, Member { joining: true, ..member.clone() });
         admitted.members.insert(id, Member { joining: false, ..member });
         self.check_majority(&admitted)?;
+        if admitted.settings.derives_standbys() {
+            admitted.derive_standbys();
+            self.check_standbys_left(&admitted)?;
+        }
         if !self.guard_admission(&mut admitted) {
             self.check_lossless(&admitted)?;
         }
@@ -201,6 +212,7 @@ impl Node {
         if config.members.remove(&id).or_else(|| config.given_up.remove(&id)).is_none() {
             return Err(not_a_member(id));
         }
+        self.derive_standbys(&mut config);
         check_counts(&self.config, &config)?;
         self.check_standbys_left(&config)?;
         Ok(config)
@@ -221,6 +233,7 @@ impl Node {
             MemberSetting::Priority(value) => member.priority = checked_priority(value)?,
             MemberSetting::Site(value) => member.site = checked_site(value)?,
         }
+        self.derive_standbys(&mut config);
         self.check_readers(&config)?;
         if id == self.hard.node && !config.members.get(&id).is_some_and(Member::is_electable) {
             return Err(invalid(
@@ -237,6 +250,7 @@ impl Node {
     fn config_with_settings(&self, changes: &[Setting]) -> Result<ClusterConfig, CommandError> {
         let mut config = self.config.clone();
         changes.iter().for_each(|change| config.settings.set(change.clone()));
+        self.derive_standbys(&mut config);
         let standbys = config.max_sync_standbys();
         config.settings.keep_to_min(standbys);
         if changes.iter().any(|change| matches!(change, Setting::SyncStandbysMin(_))) {
@@ -251,7 +265,13 @@ impl Node {
         }
         check_times(&config.settings)?;
         check_counts(&self.config, &config)?;
-        check_synchronous(&config)?;
+        // A cluster that waits for its first standby can still change its other settings.
+        let sets_standbys =
+            |change: &Setting| matches!(change, Setting::SyncStandbys(_) | Setting::Durability(..));
+        if changes.iter().any(sets_standbys) || check_synchronous(&self.config).is_ok() {
+            check_synchronous(&config)?;
+        }
+        self.check_readers(&config)?;
         Ok(config)
     }
 
@@ -262,7 +282,14 @@ impl Node {
         let change = leader.change.take().and_then(|c| c.origin);
         let ended = leader.single_leader_waiter.take().map(|(origin, _)| origin);
         let ongoing = leader.ongoing_handover.take();
+        let waiting = leader.give_up_admission();
         self.give_up_awaited_target(|_| true, "the leader lost its leadership meanwhile");
+        if let Some(origin) = waiting {
+            self.answer_request(
+                origin,
+                Err(CommandError::Failed("the leader lost its leadership meanwhile".to_owned())),
+            );
+        }
         if let Some(origin) = change {
             self.answer_request(origin, Err(CommandError::Unknown));
         }
@@ -305,6 +332,7 @@ impl Node {
         }
         let caught_up =
             matches!(config.members.get(&id), Some(m) if m.mode == Mode::Referee) || self.is_caught_up(id);
+        config.derive_standbys();
         let guarded = self.guard_admission(&mut config);
         let fits = self.check_majority(&config).is_ok() && (guarded || self.check_lossless(&config).is_ok());
         if caught_up && fits {
@@ -322,8 +350,8 @@ impl Node {
                 self.begin_admission(id, config, cause);
                 return;
             }
-            self.record_event(EventKind::Config, &cause, Vec::new());
-            self.start_change(None, config);
+            // After a refusal the member stays joining, and its next acknowledgement is another attempt.
+            let _ = self.propose(None, config, Some(cause));
         }
     }
 }

@@ -14,7 +14,7 @@ use super::sync::FlushBarrier;
 use super::{Node, Role};
 
 /// After this many ms without a quorum the user is told that the outcome of the change is unknown.
-const CHANGE_TIMEOUT: Millis = 10_000;
+pub(super) const CHANGE_TIMEOUT: Millis = 10_000;
 
 /// A change that is not settled: either no quorum has the new version yet, or too few standbys have the
 /// commits that were acknowledged before it.
@@ -35,7 +35,7 @@ impl ConfigChange {
     /// Does a quorum have the new version on disk, so that commits are acknowledged by it alone? Another
     /// change may then begin, although this one may still wait for standbys: they could be gone for good.
     pub(super) fn is_on_quorum(&self) -> bool {
-        matches!(self.barrier, FlushBarrier::Until(_))
+        self.barrier.position().is_some()
     }
 
     /// The earlier configurations whose quorums must agree as well until this change is settled. A change of
@@ -83,12 +83,12 @@ impl Node {
         let deadline = self.now + CHANGE_TIMEOUT;
         let promise = config.settings.election_timeout();
         let smaller = promise < old.settings.election_timeout();
-        let mut former = None;
+        let (mut former, mut waiting) = (None, None);
         if let Role::Leader(leader) = &mut self.role {
             if smaller {
                 leader.shorten_promises(promise);
             }
-            leader.give_up_admission();
+            waiting = leader.give_up_admission();
             if old.settings.sync_standbys_min != config.settings.sync_standbys_min {
                 leader.standbys_expected_since = self.now;
             }
@@ -107,6 +107,9 @@ impl Node {
         }
         if let Some(origin) = former.and_then(|former| former.origin) {
             self.answer_request(origin, Err(CommandError::Unknown));
+        }
+        if let Some(origin) = waiting {
+            self.answer_request(origin, Err(CommandError::Busy));
         }
         self.renew_lease();
         for to in self.other_members().into_iter().chain(removed) {

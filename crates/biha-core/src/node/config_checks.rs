@@ -3,7 +3,7 @@
 use crate::command::{CommandError, is_valid_site, not_a_site};
 use crate::config::ClusterConfig;
 use crate::settings::{Lossless, Settings};
-use crate::{Millis, NodeId};
+use crate::{Millis, NodeId, WhenUnavailable, formats};
 
 use super::sync::InheritedWal;
 use super::{Node, Role, invalid};
@@ -57,6 +57,10 @@ impl Node {
                 "too few standbys have the WAL that this leader inherited: after this change, an elected leader could lack it",
                 "Wait until the leader takes writes. If it lacks standbys for good, lower biha.set_sync_standbys first.",
             ));
+        }
+        if new.settings.derives_standbys() {
+            // `propose` brings the earlier commits to enough standbys first.
+            return Ok(());
         }
         let required = |old: &ClusterConfig| old.settings.lossless == Lossless::Require;
         if required(&self.config) && self.config.may_lose_commits(&[], new) {
@@ -147,20 +151,19 @@ impl Node {
 }
 
 impl Node {
-    /// Refuses the first site of a cluster while a member runs a release that could not read the configuration any more.
-    /// Nobody else gets it, so that member would go on with an old one.
+    /// Refuses the first site of a cluster, or a level of durability, while a member runs a release that could not read the configuration any
+    /// more. That member would not get it, and would continue with an old one.
     pub(super) fn check_readers(&self, new: &ClusterConfig) -> Result<(), CommandError> {
-        if !self.config.sites().is_empty() || new.sites().is_empty() {
-            return Ok(());
-        }
-        let reads = |id: &NodeId| {
-            let incarnation = self.hard.peer_memories.get(id).map(|memory| memory.incarnation);
-            *id == self.hard.node || incarnation.is_some() && self.readers.get(id).copied() == incarnation
+        let (revision, needs) = match formats::version_for_config(new) {
+            version if version <= formats::version_for_config(&self.config) => return Ok(()),
+            4.. => (4, "biha 0.4.0 or later, which a level of durability needs"),
+            _ if new.sites().is_empty() => return Ok(()),
+            _ => (3, "biha 0.3.0 or later, which sites need"),
         };
-        match new.members.keys().find(|id| !reads(id)) {
+        match new.members.keys().find(|id| self.revision_of(**id) < revision) {
             None => Ok(()),
             Some(id) => Err(invalid(
-                format!("node {id} is not known to run biha 0.3.0 or later, which sites need"),
+                format!("node {id} is not known to run {needs}"),
                 "Update biha on every node, and start the nodes that are down.",
             )),
         }
@@ -212,6 +215,21 @@ pub(super) fn check_relaxed_mode(settings: &Settings) -> Result<(), CommandError
 /// Refuses more synchronous standbys than there are. PostgreSQL would let every commit wait for ever.
 pub(super) fn check_synchronous(config: &ClusterConfig) -> Result<(), CommandError> {
     let (standbys, wanted) = (config.max_full_sync_standbys(), config.settings.full_sync_standbys());
+    if wanted as usize > standbys && config.settings.derives_standbys() {
+        let level = config.settings.durability.level.name();
+        return match config.settings.when_unavailable() {
+            WhenUnavailable::Continue => Ok(()),
+            WhenUnavailable::Wait => Err(invalid(
+                format!(
+                    "durability {level} needs {wanted} standbys with a vote, and there would be {standbys}"
+                ),
+                format!(
+                    "Every commit would wait for a node that does not exist. Add nodes first, or let commits continue without them: \
+                     biha.set_durability('{level}', 'continue')."
+                ),
+            )),
+        };
+    }
     if wanted as usize > standbys {
         return Err(invalid(
             format!("sync_standbys {wanted} does not fit {standbys} standbys"),

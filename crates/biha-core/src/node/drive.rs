@@ -131,7 +131,7 @@ impl Node {
         }
         match (order, result) {
             (
-                Order::StopReceiving | Order::AwaitEnd { .. } | Order::Fetch { .. },
+                Order::StopReceiving | Order::AwaitEnd | Order::Fetch { .. },
                 OrderResult::Stopped { position, complete, max_timeline },
             ) => {
                 self.on_receiver_stopped(position, complete, max_timeline);

@@ -7,8 +7,8 @@ use crate::event::Step;
 use crate::message::{Message, Refusal, VoteReply, VoteRequest};
 use crate::{Millis, NodeId, Position, Term};
 
-use super::copy_holders::HolderWait;
-use super::fetch::MissingWal;
+use super::fetch::WalFetch;
+use super::wal_wait::WalWait;
 use super::{KnownLeader, Node, Role, Wal};
 
 /// Why this node stands for election.
@@ -43,15 +43,14 @@ pub(super) struct Candidate {
     phase: Phase,
     granted: BTreeSet<NodeId>,
     pub(super) answered: BTreeSet<NodeId>,
-    /// Set once a quorum has agreed, if members of other sites must be heard besides.
-    pub(super) holder_wait: Option<HolderWait>,
+    pub(super) wal_wait: WalWait,
     /// In this round a node has answered that comes first in the ranking, and should stand instead.
     pub(super) outranked: bool,
     /// A voter that cannot lead has more WAL than this node believes to have. What a running receiver reports
     /// is not exact, so it must be stopped and the position read.
     pub(super) must_read_position: bool,
     /// WAL that must be fetched from a voter, because only that voter has it, and it cannot lead.
-    pub(super) missing_wal: MissingWal,
+    pub(super) fetch: WalFetch,
     /// The latest time until which a restarted voter, by its own answer, may not vote. Before that nobody may be
     /// able to win.
     pub(super) voters_silent_until: Millis,
@@ -178,6 +177,10 @@ impl Node {
         if self.now < candidacy.at {
             return;
         }
+        if let Some(until) = self.draining_until() {
+            self.set_candidacy(Candidacy { at: until, ..candidacy });
+            return;
+        }
         if self.leader_still_sends_wal(candidacy) {
             self.schedule_candidacy();
             return;
@@ -229,23 +232,23 @@ impl Node {
         if cause == Cause::Timeout {
             self.record_silent_leader();
         }
-        self.role = Role::Candidate(Candidate {
+        self.role = Role::Candidate(Box::new(Candidate {
             cause,
             leader_lost_at,
             since: self.now,
             phase: Phase::PreVote,
             granted: BTreeSet::new(),
             answered: BTreeSet::new(),
-            holder_wait: None,
+            wal_wait: WalWait::default(),
             outranked: false,
             must_read_position: false,
-            missing_wal: MissingWal::default(),
+            fetch: WalFetch::default(),
             voters_silent_until: self.now,
             pre_vote_rounds: 0,
             term: Term(0),
             retry_at: 0,
             steps: vec![Step { name: "detect".to_owned(), ms: self.now - leader_lost_at }],
-        });
+        }));
         self.start_pre_vote();
     }
 
@@ -261,7 +264,7 @@ impl Node {
         candidate.granted = BTreeSet::from([me]);
         candidate.answered = BTreeSet::from([me]);
         candidate.outranked = false;
-        candidate.missing_wal.start_round();
+        candidate.fetch.start_round();
         candidate.pre_vote_rounds += 1;
         self.send_vote_requests(false);
         self.count_pre_votes();
@@ -272,8 +275,8 @@ impl Node {
     fn send_vote_requests(&mut self, vote: bool) {
         let Role::Candidate(candidate) = &self.role else { return };
         let (handover, Some(position)) = (candidate.handover(), self.position()) else { return };
-        let request = VoteRequest { term: candidate.term, position, config: self.config.version, handover };
-        let holders = if vote { Vec::new() } else { self.holders_of_copies() };
+        let request = self.vote_request(candidate.term, position, handover);
+        let holders = if vote { Vec::new() } else { self.wal_sources_of_election() };
         let voters: BTreeSet<NodeId> =
             self.config.voters().chain(holders).filter(|id| *id != self.hard.node).collect();
         for voter in voters {
@@ -287,8 +290,19 @@ impl Node {
         }
     }
 
+    fn vote_request(&self, term: Term, position: Position, handover: Option<u32>) -> VoteRequest {
+        VoteRequest {
+            term,
+            position,
+            config: self.config.version,
+            handover,
+            accepts_loss: self.accepts_loss(),
+        }
+    }
+
     pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, reply: &VoteReply) {
         self.record_vote_reply(from, reply);
+        self.record_report(from, reply);
         if let (Some(Refusal::PositionBehind), Some(position)) = (reply.refusal, reply.position) {
             self.record_wal_holder(from, position);
         }
@@ -304,8 +318,8 @@ impl Node {
         let electable = voter.is_some_and(Member::is_electable);
         let stands = self.stands_by_itself(from);
         // A holder of copies that still hears the leader may get more commits after this answer.
-        let may_get_more = matches!(reply.refusal, Some(Refusal::LeaderAlive(_)))
-            && self.holders_of_copies().contains(&from);
+        let may_get_more =
+            matches!(reply.refusal, Some(Refusal::LeaderAlive(_))) && self.holds_site_copy(from);
         let Role::Candidate(candidate) = &mut self.role else { return };
         if candidate.phase != Phase::PreVote || reply.term != candidate.term {
             return;
@@ -418,7 +432,7 @@ impl Node {
         if candidate.cause == Cause::Startup && patient && answered < voters {
             return;
         }
-        if self.awaits_holders_of_copies() {
+        if self.awaits_wal() {
             return;
         }
         let Role::Candidate(candidate) = &mut self.role else { return };
@@ -444,8 +458,7 @@ impl Node {
         }
         let Role::Candidate(candidate) = &self.role else { return };
         let Some(position) = self.position() else { return };
-        let handover = candidate.handover();
-        let request = VoteRequest { term, position, config: self.config.version, handover };
+        let request = self.vote_request(term, position, candidate.handover());
         // A candidate votes for itself only if it would vote for another node in the same situation.
         if self.refusal(self.hard.node, &request).is_some() {
             self.become_follower();
@@ -500,12 +513,12 @@ impl Node {
         if self.count_answers().0 < nquorum {
             return;
         }
-        let now = self.now;
+        let (now, discarded) = (self.now, self.discarded_wal());
         let Role::Candidate(candidate) = &mut self.role else { return };
         candidate.finish_step("vote", now);
         let (cause, leader_lost_at, steps) =
             (candidate.cause, candidate.leader_lost_at, std::mem::take(&mut candidate.steps));
-        self.become_leader(cause, leader_lost_at, steps);
+        self.become_leader(cause, leader_lost_at, steps, discarded);
     }
 
     pub(super) fn tick_candidate(&mut self) {

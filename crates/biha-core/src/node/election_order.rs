@@ -173,6 +173,15 @@ impl Node {
             let refused = |(id, answer): (&NodeId, &Option<Refusal>)| answer.filter(is).map(|_| *id);
             order.answers.iter().find_map(refused)
         };
+        if let Some(wal) = self.awaited_wal() {
+            let start =
+                if wal.needs_operator() { format!("Start node {}", wal.node) } else { "Wait".to_owned() };
+            let hint = format!(
+                "{start}, and nothing is lost. To elect a leader without that WAL: bihactl switchover --to {me} --force --reason \
+                 'WHY', or biha.accept_loss() on node {me}."
+            );
+            return not(wal.awaited(), hint);
+        }
         if let Some(id) = who(|refusal| matches!(refusal, Refusal::PositionBehind)) {
             let hint = format!("Nothing is lost if that node leads: SELECT biha.set_leader({id}).");
             return not(format!("node {id} has WAL that node {me} lacks"), hint);

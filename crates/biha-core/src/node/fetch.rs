@@ -10,7 +10,7 @@ use super::{Node, Role, Wal};
 
 /// WAL that a candidate must fetch before it can be elected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct MissingWal {
+pub(super) struct WalFetch {
     /// Of the voters that cannot lead, the one with the most WAL according to this round's answers, and where
     /// its WAL ends.
     holder: Option<(NodeId, Position)>,
@@ -20,24 +20,19 @@ pub(super) struct MissingWal {
     not_before: Millis,
 }
 
-impl MissingWal {
+impl WalFetch {
     /// Forgets the answers of the last pre-vote round, unless WAL is being fetched because of them.
     pub(super) fn start_round(&mut self) {
         if self.begun.is_none() {
             self.holder = None;
         }
     }
-
-    /// Has the last attempt brought no WAL?
-    pub(super) fn was_fetched_in_vain(&self) -> bool {
-        self.not_before > 0
-    }
 }
 
 impl Candidate {
     /// If WAL was being fetched, records how long that took and returns where this node's WAL ended before.
     pub(super) fn finish_fetch(&mut self, now: Millis) -> Option<Position> {
-        let (since, before) = self.missing_wal.begun.take()?;
+        let (since, before) = self.fetch.begun.take()?;
         self.add_step_time("fetch", now - since);
         Some(before)
     }
@@ -61,15 +56,15 @@ impl Node {
     pub(super) fn plan_fetch(&mut self, from: NodeId, until: Position) {
         let is_wanted = self.may_fetch() && Some(until) > self.position();
         let Role::Candidate(candidate) = &mut self.role else { return };
-        if is_wanted && candidate.missing_wal.holder.is_none_or(|(_, known)| known < until) {
-            candidate.missing_wal.holder = Some((from, until));
+        if is_wanted && candidate.fetch.holder.is_none_or(|(_, known)| known < until) {
+            candidate.fetch.holder = Some((from, until));
         }
     }
 
     /// The voter that has the missing WAL has disconnected, so the election no longer waits for it.
     pub(super) fn forget_wal_holder(&mut self, id: NodeId) {
         if let Role::Candidate(candidate) = &mut self.role
-            && candidate.missing_wal.holder.take_if(|(holder, _)| *holder == id).is_some()
+            && candidate.fetch.holder.take_if(|(holder, _)| *holder == id).is_some()
         {
             self.count_pre_votes();
         }
@@ -79,15 +74,14 @@ impl Node {
     /// the election waits for one election timeout, as it does for a better candidate.
     pub(super) fn must_fetch_first(&self) -> bool {
         let Role::Candidate(candidate) = &self.role else { return false };
-        let more = candidate.missing_wal.holder.is_some_and(|(_, position)| Some(position) > self.position());
-        more && self.now >= candidate.missing_wal.not_before
-            && self.now < candidate.since + self.election_timeout()
+        let more = candidate.fetch.holder.is_some_and(|(_, position)| Some(position) > self.position());
+        more && self.now >= candidate.fetch.not_before && self.now < candidate.since + self.election_timeout()
     }
 
     /// Returns to the pre-vote if WAL must be fetched first. The voter may have reported its position only
     /// after a quorum had agreed, while the WAL receiver was being stopped.
     pub(super) fn postpone_vote_for_fetch(&mut self) -> bool {
-        let fetches = self.must_fetch_first();
+        let fetches = self.must_fetch_first() || self.awaits_wal();
         if fetches && let Role::Candidate(candidate) = &mut self.role {
             candidate.return_to_pre_vote();
         }
@@ -100,13 +94,13 @@ impl Node {
         let (Role::Candidate(candidate), Wal::Stopped { position }) = (&self.role, self.wal) else {
             return None;
         };
-        let (from, until) = candidate.missing_wal.holder?;
+        let (from, until) = candidate.fetch.holder?;
         // While a cluster starts, a voter may still appear that has more WAL, of a history to which this WAL
         // does not belong.
         let all = self.count_answers().1 == self.config.voters().count();
         let waits = candidate.cause == Cause::Startup && self.now < self.startup_wait_until() && !all;
         let possible = candidate.is_in_pre_vote() && !candidate.outranked && !waits;
-        let due = until > position && self.now >= candidate.missing_wal.not_before;
+        let due = until > position && self.now >= candidate.fetch.not_before;
         (possible && due).then(|| Order::Fetch { from, until, patience: self.election_timeout() })
     }
 
@@ -115,7 +109,7 @@ impl Node {
         let (now, position) = (self.now, self.position());
         self.wal = Wal::Fetching;
         if let Role::Candidate(candidate) = &mut self.role {
-            candidate.missing_wal.begun = position.map(|position| (now, position));
+            candidate.fetch.begun = position.map(|position| (now, position));
         }
     }
 
@@ -125,7 +119,10 @@ impl Node {
         let Role::Candidate(candidate) = &mut self.role else { return };
         let before = candidate.finish_fetch(now);
         if let Some(before) = before {
-            candidate.missing_wal.not_before = if position <= before { now + patience } else { 0 };
+            candidate.fetch.not_before = if position <= before { now + patience } else { 0 };
+            if position > before {
+                candidate.wal_wait.note_progress(now);
+            }
         }
         if !candidate.is_in_pre_vote() {
             return;

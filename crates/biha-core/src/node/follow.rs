@@ -29,6 +29,9 @@ impl Node {
             return;
         }
         self.observe_term(term);
+        if !matches!(self.role, Role::Leader(_)) {
+            self.observe_leader(from, term, &heartbeat);
+        }
         if heartbeat.promise == 0 && heartbeat.state == NodeState::LeaderRo {
             self.on_leader_without_quorum(from, incarnation, &heartbeat);
             return;
@@ -88,6 +91,7 @@ impl Node {
         // This leader was elected after all earlier leases had ended. So the promises that this node gave
         // before its restart no longer matter, except the one to this leader, which was renewed above.
         self.silent_until = self.silent_until.min(self.now);
+        self.loss_accepted_until = 0;
         self.known_leader = Some(KnownLeader {
             id: from,
             incarnation,
@@ -172,6 +176,7 @@ impl Node {
             state: self.state(),
             position: self.position(),
             streaming,
+            lacks_slots: self.server.lacks_slots,
         };
         self.send(to, Message::HeartbeatAck(ack));
     }
@@ -231,8 +236,17 @@ impl Node {
         let cause = format!("node {} is gone: {why}", known.id);
         let note = self.service_mode_note().unwrap_or_default();
         self.record_event(EventKind::LeaderLost, &(cause + note), Vec::new());
+        if let Some(observed) = &mut self.observed {
+            observed.note_end(clean);
+        }
+        if matches!(self.role, Role::Candidate(_)) && self.draining_until().is_some() {
+            self.become_follower();
+        }
         if let Role::Candidate(candidate) = &mut self.role {
-            candidate.cause = Cause::LeaderDeath;
+            // The end of the stream may arrive before the good-bye. The target of a hand-over stays the chosen candidate.
+            if !clean || candidate.handover().is_none() {
+                candidate.cause = Cause::LeaderDeath;
+            }
             candidate.retry_at = now;
             return;
         }
@@ -245,6 +259,18 @@ impl Node {
             (false, _) => self.candidacy_delay(),
         };
         self.set_candidacy(Candidacy { at: now + wait, cause: Cause::LeaderDeath });
+    }
+
+    /// PostgreSQL reports the received LSN with the timeline that is being replayed. If replay lags behind a change of leader, the WAL ends
+    /// on the timeline that the receiver has requested.
+    pub(super) fn with_received_timeline(&self, hint: Position, requested: Timeline) -> Position {
+        let is_followed = matches!(self.wal, Wal::Receiving { term, .. } if term == Term(requested));
+        let entry = self.hard.timelines.get(&requested).filter(|_| is_followed && requested > hint.timeline);
+        if entry.is_some_and(|entry| hint.lsn > entry.fork) {
+            Position { timeline: requested, ..hint }
+        } else {
+            hint
+        }
     }
 
     /// The leader is stopping, and its WAL stream has ended with the shutdown checkpoint. So this node has
@@ -266,12 +292,18 @@ impl Node {
         let chosen = known.heartbeat.handover.target == Some(self.hard.node);
         if let Wal::Receiving { leader: from, term: in_term, .. } = self.wal {
             let ending = match known.death {
-                Some(death) => death.clean,
+                Some(_) => self.draining_until().is_some(),
                 None => chosen,
             };
             let from_it = from == leader && in_term == term;
             if ending && from_it {
-                return Some(Order::AwaitEnd { timeout: self.election_timeout() });
+                return Some(Order::AwaitEnd);
+            }
+            let awaits_end =
+                self.order.as_ref().is_some_and(|outstanding| outstanding.order == Order::AwaitEnd);
+            if from_it && awaits_end && known.death.is_none() {
+                // The switchover was cancelled.
+                return Some(Order::Follow { leader });
             }
             if from_it && self.is_on_abandoned_timeline(&known.heartbeat.history) {
                 return Some(Order::Restart { rewind: None, drain: false });

@@ -8,12 +8,12 @@
 
 use std::collections::BTreeSet;
 
-use crate::NodeId;
 use crate::command::{CommandError, CommandResult};
 use crate::config::{ClusterConfig, Member, Mode};
 use crate::event::EventKind;
 use crate::message::Message;
 use crate::settings::Lossless;
+use crate::{Level, NodeId, WhenUnavailable};
 
 use super::config_checks::not_a_member;
 use super::{Node, Role, invalid};
@@ -88,7 +88,8 @@ impl Node {
             ));
         }
         let can_lead = |(id, member): (&NodeId, &Member)| remaining.contains(id) && member.is_electable();
-        if self.config.is_quorum(|id| remaining.contains(id)) && members.iter().any(can_lead) {
+        let waits = self.awaited_wal().is_some_and(|wal| wal.needs_operator());
+        if self.config.is_quorum(|id| remaining.contains(id)) && members.iter().any(can_lead) && !waits {
             let hint =
                 "They elect a leader by themselves. The view biha.status_v shows what keeps them from it.";
             return Err(invalid("these nodes are a quorum already", hint));
@@ -130,7 +131,15 @@ impl Node {
         let standbys = u32::try_from(config.max_sync_standbys()).unwrap_or(u32::MAX);
         let full = config.settings.full_sync_standbys().min(standbys);
         (config.settings.sync_standbys, config.settings.sync_standbys_lowered_from) = (full, None);
-        config.settings.sync_sites_now = config.settings.sync_sites_now.min(config.max_sync_sites(|_| true));
+        config.derive_standbys();
+        // A chosen level is not lowered unless the operator has said that commits continue without it.
+        let sites = config.max_sync_sites(|_| true);
+        let settings = &mut config.settings;
+        if settings.durability.level == Level::Site && settings.when_unavailable() == WhenUnavailable::Wait {
+            settings.sync_sites_behind |= sites < settings.sync_sites_now;
+        } else {
+            settings.sync_sites_now = settings.sync_sites_now.min(sites);
+        }
         if config.settings.lossless == Lossless::Require && !config.lossless().0 {
             config.settings.lossless = Lossless::Warn;
         }

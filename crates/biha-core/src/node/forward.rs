@@ -3,10 +3,10 @@
 
 use crate::command::{Command, CommandError, CommandResult, RequestId};
 use crate::message::{Message, NodeState};
-use crate::{Millis, NodeId, Term};
+use crate::{Millis, NodeId, Term, wire};
 
 use super::handover::target::AwaitedTarget;
-use super::{Node, Role};
+use super::{Node, Role, invalid};
 
 /// After this many ms without an answer, the user is told that the outcome is unknown.
 const REQUEST_TIMEOUT: Millis = 15_000;
@@ -87,11 +87,24 @@ impl Node {
                 return;
             }
         };
+        let message = Message::Forward { request, command: command.clone() };
+        // A leader of revision 3 may not have announced it yet.
+        if !wire::can_read(self.revision_of(to).max(3), &message) {
+            let hint = "Update biha on every node.";
+            self.reply(
+                request,
+                Err(invalid(
+                    format!("the leader, node {to}, runs a release of biha that does not know this setting"),
+                    hint,
+                )),
+            );
+            return;
+        }
         if self.pending_requests.len() >= MAX_WAITING {
             self.reply(request, Err(CommandError::Busy));
             return;
         }
-        self.send(to, Message::Forward { request, command: command.clone() });
+        self.send(to, message);
         let until = self.now + REQUEST_TIMEOUT;
         let deadline = if matches!(command, Command::SetLeader(_)) { self.now + ASK_AGAIN } else { until };
         let forwarded =
@@ -258,6 +271,7 @@ impl Node {
 
     /// Sends the outcome of a command to the node at which it was given.
     pub(super) fn answer_request(&mut self, origin: Origin, result: CommandResult) {
+        self.output_commit_rule();
         if origin.node == self.hard.node {
             self.reply(origin.request, result);
         } else {

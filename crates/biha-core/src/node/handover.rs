@@ -1,6 +1,8 @@
 //! Hand-over: the leader passes its role to another node (Ongaro 2014, §3.10). Each hand-over has a number,
 //! which Raft's leadership transfer has not. After a hand-over is cancelled, an acknowledgement that still
 //! belongs to it must not open the gate, and its permission to stand must not elect anybody.
+//!
+//! The leader begins its shutdown only when the target has every acknowledged commit. Until then it can resume writes.
 
 use crate::command::{CommandError, CommandResult, RequestId};
 use crate::config::{ClusterConfig, Mode};
@@ -11,9 +13,16 @@ use crate::{Millis, NodeId};
 
 use super::config_checks::not_a_member;
 use super::forward::Origin;
+use super::sync::FlushBarrier;
 use super::{Node, Role, invalid};
 
+pub(super) mod backlog;
 pub(super) mod target;
+
+/// A switchover is given up after so many attempts in which the target fell behind again. Each may interrupt writes.
+const ATTEMPTS: u8 = 3;
+/// While writes are stopped, the target is asked again after this fraction of the time that has passed.
+const POLL_DIVISOR: Millis = 8;
 
 /// A hand-over that has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -23,6 +32,10 @@ pub(super) struct OngoingHandover {
     pub origin: Option<Origin>,
     pub phase: HandoverPhase,
     pub since: Millis,
+    /// Where the acknowledged commits end, once the gate is shut.
+    pub end: FlushBarrier,
+    /// How many attempts of this switchover have failed before.
+    pub failed_attempts: u8,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -31,7 +44,7 @@ pub(super) enum HandoverPhase {
     Waiting,
     /// A checkpoint is being made, so that the shutdown takes less time. Commits continue meanwhile.
     Preparing,
-    /// The gate is shut and the target is named in the heartbeats. It has not acknowledged that yet.
+    /// The gate is shut and the target is named in the heartbeats. It has not acknowledged that yet, or lacks commits.
     Announced,
     /// The server has been ordered to restart. From here on the hand-over cannot be cancelled.
     Leaving,
@@ -52,6 +65,10 @@ fn too_late(target: NodeId) -> CommandError {
 }
 
 impl OngoingHandover {
+    fn new(target: NodeId, origin: Option<Origin>, phase: HandoverPhase, since: Millis) -> Self {
+        OngoingHandover { target, origin, phase, since, end: FlushBarrier::New, failed_attempts: 0 }
+    }
+
     /// Is the gate shut because of this hand-over?
     pub(super) fn is_announced(&self) -> bool {
         matches!(self.phase, HandoverPhase::Announced | HandoverPhase::Leaving)
@@ -78,17 +95,17 @@ impl Node {
         }
         // A leader whose disk takes no writes hands over at once, whatever that costs.
         if self.disk_sick_since.is_some() {
-            self.begin_handover(origin, target);
+            self.begin_handover(origin, target, 0);
         } else {
-            self.await_target(origin, target);
+            self.await_target(origin, target, 0);
         }
     }
 
-    fn begin_handover(&mut self, origin: Origin, target: NodeId) {
+    fn begin_handover(&mut self, origin: Origin, target: NodeId, failed_attempts: u8) {
         let since = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
-        leader.ongoing_handover =
-            Some(OngoingHandover { target, origin: Some(origin), phase: HandoverPhase::Waiting, since });
+        let ongoing = OngoingHandover::new(target, Some(origin), HandoverPhase::Waiting, since);
+        leader.ongoing_handover = Some(OngoingHandover { failed_attempts, ..ongoing });
         // The promises that this node gave as a follower ended before it was elected. If it kept them on disk, it would
         // not vote for a while after its restart, and the target may need its vote.
         if self.disk_sick_since.is_none() && self.hard.longest_promise > 0 {
@@ -186,6 +203,14 @@ impl Node {
             self.cancel_handover("the target does not stream any more, or the leader was fenced");
             return;
         }
+        // The checkpoint may have taken long, and has written WAL itself.
+        if let Some(obstacle) =
+            self.obstacle_at_target(ongoing.target).filter(|_| self.disk_sick_since.is_none())
+        {
+            self.retry_handover(&obstacle.describe(ongoing.target));
+            return;
+        }
+        let Role::Leader(leader) = &mut self.role else { return };
         let Some(ongoing) = &mut leader.ongoing_handover else { return };
         ongoing.phase = HandoverPhase::Announced;
         ongoing.since = now;
@@ -195,16 +220,24 @@ impl Node {
         self.send_heartbeats();
     }
 
-    /// The target has acknowledged the hand-over: the server can be restarted.
-    pub(super) fn on_handover_acknowledged(&mut self) {
+    /// A member has acknowledged a heartbeat. If the target has heard of the hand-over and has every commit, the server can be restarted.
+    pub(super) fn on_handover_acknowledged(&mut self, from: NodeId) {
+        let (own, received) = (self.position(), self.peers.get(&from).and_then(|peer| peer.position));
         let Role::Leader(leader) = &mut self.role else { return };
         let number = leader.handover.number;
-        let Some(ongoing) =
-            leader.ongoing_handover.filter(|ongoing| ongoing.phase == HandoverPhase::Announced)
+        let is_announced = |ongoing: &&mut OngoingHandover| ongoing.phase == HandoverPhase::Announced;
+        let Some(ongoing) = leader.ongoing_handover.as_mut().filter(is_announced) else { return };
+        ongoing.end.advance(own);
+        let ongoing = *ongoing;
+        let Some(ack) = leader.ack(from).filter(|ack| from == ongoing.target && ack.handover == number)
         else {
             return;
         };
-        if leader.ack(ongoing.target).is_none_or(|a| a.handover != number) {
+        let has_commits =
+            ack.streaming && received.is_some_and(|received| ongoing.end.is_passed_by(received.lsn));
+        if !has_commits && self.disk_sick_since.is_none() {
+            // The arrival of WAL does not wake the target's controller, but a heartbeat does.
+            leader.hasten_heartbeat(self.now + 1 + (self.now - ongoing.since) / POLL_DIVISOR);
             return;
         }
         let since = self.now;
@@ -235,7 +268,7 @@ impl Node {
         let Role::Leader(leader) = &mut self.role else { return };
         let origin = leader.ongoing_handover.and_then(|ongoing| ongoing.origin);
         let phase = HandoverPhase::Preparing;
-        leader.ongoing_handover = Some(OngoingHandover { target, origin, phase, since: now });
+        leader.ongoing_handover = Some(OngoingHandover::new(target, origin, phase, now));
         self.on_handover_prepared();
         // Recorded only now, because writing the event may hang on the same disk.
         self.record_event(EventKind::Demoted, "a disk of the leader takes no writes", Vec::new());
@@ -304,6 +337,7 @@ impl Node {
         }
         let late = self.now >= ongoing.since + timeout / 2;
         let streams = leader.ack(ongoing.target).is_some_and(|a| a.streaming);
+        let answers = leader.ack(ongoing.target).is_some_and(|a| a.handover == leader.handover.number);
         match ongoing.phase {
             HandoverPhase::Waiting if streams => {
                 if let Role::Leader(leader) = &mut self.role
@@ -313,6 +347,10 @@ impl Node {
                 }
             }
             HandoverPhase::Waiting if late => self.cancel_handover("the target does not stream"),
+            HandoverPhase::Announced if late && answers => {
+                let (id, ms) = (ongoing.target, timeout / 2);
+                self.retry_handover(&format!("node {id} did not receive the last commits within {ms} ms"));
+            }
             HandoverPhase::Announced if late => self.cancel_handover("the target does not answer"),
             // Normally the restart ends this process. If the agent or the postmaster hangs, the leader gives
             // up by itself.
@@ -320,6 +358,18 @@ impl Node {
                 self.resign("the server does not stop for the hand-over");
             }
             _ => {}
+        }
+    }
+
+    /// The target has fallen behind again. The leader resumes writes, and waits for the target once more.
+    fn retry_handover(&mut self, why: &str) {
+        let Role::Leader(leader) = &mut self.role else { return };
+        let Some(ongoing) = &mut leader.ongoing_handover else { return };
+        let (target, failed) = (ongoing.target, ongoing.failed_attempts + 1);
+        let origin = ongoing.origin.take_if(|_| failed < ATTEMPTS);
+        self.cancel_handover(why);
+        if let Some(origin) = origin {
+            self.await_target(origin, target, failed);
         }
     }
 

@@ -9,12 +9,13 @@ use crate::history::HistoryEntry;
 use crate::message::{Handover, Heartbeat, HeartbeatAck, Message, NodeState, PeerView};
 use crate::settings::lease_for_promise;
 use crate::step::{Order, Output};
-use crate::{Millis, NodeId, Position, Term, Timeline};
+use crate::{Millis, MissingWal, NodeId, Position, Term, Timeline};
 
 use super::config_change::ConfigChange;
 use super::elect::{Candidacy, Cause};
 use super::forward::Origin;
 use super::handover::OngoingHandover;
+use super::handover::backlog::Backlog;
 use super::relax::{Admission, FormerCount};
 use super::sync::{FlushBarrier, InheritedWal};
 use super::{Node, Role, prune_timelines, voting_site};
@@ -64,6 +65,8 @@ pub(super) struct Leader {
     pub single_leader_waiter: Option<(Origin, Millis)>,
     pub inherited_wal: InheritedWal,
     pub votes: voting_site::Progress,
+    /// The WAL without which this leader was elected.
+    pub discarded_wal: Option<MissingWal>,
     cause: Cause,
     leader_lost_at: Millis,
     step_started: Millis,
@@ -89,12 +92,19 @@ pub(super) struct Ack {
     pub round_trip: Millis,
     pub handover: u32,
     pub streaming: bool,
+    pub lacks_slots: bool,
+    pub backlog: Backlog,
     pub version: ConfigVersion,
 }
 
 impl Leader {
     pub(super) fn deadline(&self) -> Millis {
         self.next_heartbeat
+    }
+
+    /// Sends the next heartbeat no later than this.
+    pub(super) fn hasten_heartbeat(&mut self, at: Millis) {
+        self.next_heartbeat = self.next_heartbeat.min(at);
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -200,7 +210,13 @@ impl Leader {
 }
 
 impl Node {
-    pub(super) fn become_leader(&mut self, cause: Cause, leader_lost_at: Millis, steps: Vec<Step>) {
+    pub(super) fn become_leader(
+        &mut self,
+        cause: Cause,
+        leader_lost_at: Millis,
+        steps: Vec<Step>,
+        discarded_wal: Option<MissingWal>,
+    ) {
         let now = self.now;
         // The former leader has been missing since it was lost.
         let opened_by =
@@ -209,6 +225,8 @@ impl Node {
             opened_by.filter(|id| *id != self.hard.node && self.config.settings.sync_standbys_min >= 0);
         self.known_leader = None;
         self.vote_promise = None;
+        self.observed = None;
+        self.loss_accepted_until = 0;
         // If this node has moved, the others must learn at once where they can stream from it.
         self.addresses.next_announcement = now;
         self.role = Role::Leader(Box::new(Leader {
@@ -236,6 +254,7 @@ impl Node {
             single_leader_waiter: None,
             inherited_wal: InheritedWal::default(),
             votes: voting_site::Progress::default(),
+            discarded_wal,
             cause,
             leader_lost_at,
             step_started: now,
@@ -243,6 +262,9 @@ impl Node {
         }));
         self.republish_config();
         self.send_heartbeats();
+        if let Some(wal) = discarded_wal {
+            self.record_event(EventKind::LeaderLost, &wal.lost(), Vec::new());
+        }
     }
 
     pub(super) fn tick_leader(&mut self) {
@@ -255,6 +277,7 @@ impl Node {
         self.settle_change();
         self.settle_admission();
         self.adjust_sync_standbys();
+        self.adjust_to_durability();
         self.adjust_sync_sites();
         self.settle_sync_sites();
         self.move_votes();
@@ -276,10 +299,33 @@ impl Node {
 
     /// Sends a heartbeat to all other members.
     pub(super) fn send_heartbeats(&mut self) {
-        let period = Millis::from(self.config.settings.heartbeat_send_period);
         let promise = self.promise_to_ask_for();
+        self.send_heartbeats_with(promise, self.position());
+    }
+
+    /// Before a clean shutdown, reports where the acknowledged commits end. The heartbeat asks for no promise.
+    pub(super) fn send_last_heartbeats(&mut self) {
+        let own = self.position();
+        let Role::Leader(leader) = &mut self.role else { return };
+        leader.gate_open_until = 0;
+        let handed_over = leader.ongoing_handover.and_then(|ongoing| ongoing.end.position());
+        let end = own.map(|own| Position { lsn: handed_over.unwrap_or(own.lsn), ..own });
+        // Nobody must wait for WAL on a disk that does not work.
+        self.send_heartbeats_with(0, end.filter(|_| self.disk_sick_since.is_none()));
+    }
+
+    /// A member that is shutting down listens for a moment, to learn whether this leader continues without it.
+    pub(super) fn answer_goodbye(&mut self) {
+        self.renew_lease();
+        if let Role::Leader(leader) = &mut self.role {
+            leader.hasten_heartbeat(self.now + 1);
+        }
+    }
+
+    fn send_heartbeats_with(&mut self, promise: Millis, position: Option<Position>) {
+        let period = Millis::from(self.config.settings.heartbeat_send_period);
         let peers = self.peer_views();
-        let (now, position, checkpointed) = (self.now, self.position(), self.server.checkpointed);
+        let (now, checkpointed) = (self.now, self.server.checkpointed);
         let config = self.config.version;
         let oldest_wal = self.server.oldest_wal;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -334,7 +380,8 @@ impl Node {
             peer.position = ack.position;
             peer.config = ack.config;
         }
-        let (now, incarnation, own_term) = (self.now, self.hard.incarnation, self.hard.term);
+        let (now, incarnation, own_term, end) =
+            (self.now, self.hard.incarnation, self.hard.term, self.position());
         let Role::Leader(leader) = &mut self.role else { return };
         if term != own_term || ack.leader_incarnation != incarnation {
             return;
@@ -342,7 +389,10 @@ impl Node {
         let round = leader.rounds.iter().find(|r| r.seq == ack.seq).copied();
         let Some(round) = round.filter(|r| r.handover == leader.handover.number) else { return };
         let took = now.saturating_sub(round.sent);
+        let backlog = leader.acks.get(&from).map(|old| old.backlog).unwrap_or_default();
         let new = Ack {
+            backlog: backlog.updated(now, ack.position, end),
+            lacks_slots: ack.lacks_slots,
             round_trip: leader.acks.get(&from).map_or(took, |old| old.round_trip.min(took)),
             sent: round.sent,
             promise: round.promise,
@@ -362,7 +412,7 @@ impl Node {
         self.send_config_if_older(from, ack.config);
         self.supersede_version(ack.config);
         self.renew_lease();
-        self.on_handover_acknowledged();
+        self.on_handover_acknowledged(from);
         self.settle_change();
         self.admit_joining_member(from);
     }

@@ -17,9 +17,9 @@
 mod addresses;
 mod cascade;
 mod commands;
+mod commit_rule;
 mod config_change;
 mod config_checks;
-mod copy_holders;
 mod drive;
 mod elect;
 mod election_order;
@@ -32,6 +32,7 @@ mod handover;
 mod lead;
 mod own_settings;
 mod peers;
+mod planned_stop;
 mod ranking;
 mod relax;
 mod repair;
@@ -39,9 +40,11 @@ mod service_mode;
 mod successors;
 mod sync;
 mod sync_sites;
+mod transition;
 mod view;
 mod vote;
 mod voting_site;
+mod wal_wait;
 
 use std::collections::BTreeMap;
 
@@ -51,14 +54,16 @@ use crate::event::{Event, EventKind, Step};
 use crate::hardstate::{HardState, NodeError, NodeErrorKind, RepairFailure, Repaired};
 use crate::message::{Envelope, Goodbye, Heartbeat, Message};
 use crate::step::{Input, Order, OrderId, Output, ServerStatus};
-use crate::{Incarnation, Millis, NodeId, Position, Term, Timeline, wire};
+use crate::{Incarnation, Millis, NodeId, Position, Revision, Term, Timeline};
 
 use addresses::Addresses;
+pub use commit_rule::CommitRule;
 use elect::{Candidacy, Candidate};
 use election_order::ElectionOrder;
 use lead::Leader;
 use own_settings::OwnSettings;
 use peers::Peer;
+use planned_stop::ObservedLeader;
 pub use sync::SyncRule;
 pub use sync_sites::SiteRule;
 pub use view::{MemberView, View};
@@ -94,6 +99,10 @@ pub struct Node {
     receiver_starved: bool,
     /// The newest leader that has been heard since the start: its term, and the target if it hands over.
     last_leader: Option<(Term, Option<NodeId>)>,
+    /// What is known about the WAL of the last leader, unless this node has led since.
+    observed: Option<ObservedLeader>,
+    /// Until then an operator's acceptance of a loss ends the waits for missing WAL and replication slots.
+    loss_accepted_until: Millis,
     /// Before this moment the node neither votes nor stands for election, because of promises that it gave
     /// before it was restarted.
     silent_until: Millis,
@@ -103,8 +112,8 @@ pub struct Node {
     highest_timeline: Timeline,
     peers: BTreeMap<NodeId, Peer>,
     behind: cascade::Behind,
-    /// The nodes that have said that they read version 3 of the formats, each with the incarnation that said so.
-    readers: BTreeMap<NodeId, Incarnation>,
+    /// The newest formats that each node has announced, with the incarnation that did so.
+    readers: BTreeMap<NodeId, (Incarnation, Revision)>,
     order: Option<OutstandingOrder>,
     next_order: OrderId,
     no_order_before: Millis,
@@ -125,13 +134,15 @@ pub struct Node {
     /// When the hard state must be written at the latest, because what other members have said of their
     /// memory has changed.
     persist_by: Millis,
+    /// The rule that was output last.
+    commit_rule: Option<CommitRule>,
     outputs: Vec<Output>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Role {
     Follower(Follower),
-    Candidate(Candidate),
+    Candidate(Box<Candidate>),
     Leader(Box<Leader>),
 }
 
@@ -209,7 +220,7 @@ impl Node {
     pub fn new(
         now: Millis,
         seed: u64,
-        hard: HardState,
+        mut hard: HardState,
         config: ClusterConfig,
         options: Options,
         rewound: Option<Result<Repaired, RepairFailure>>,
@@ -217,6 +228,7 @@ impl Node {
         let silent_until = if hard.longest_promise > 0 { now + hard.longest_promise } else { now };
         let timeline = hard.timelines.keys().next_back().copied().unwrap_or(0);
         let known = hard.term.max(Term(timeline));
+        let observed = hard.at_stop.take().map(ObservedLeader::restored);
         let mut node = Node {
             now,
             started: now,
@@ -231,6 +243,8 @@ impl Node {
             vote_promise: None,
             receiver_starved: false,
             last_leader: None,
+            observed,
+            loss_accepted_until: 0,
             silent_until,
             highest_term: known,
             highest_timeline: timeline,
@@ -251,6 +265,7 @@ impl Node {
             rng: if seed as u32 == 0 { 0 } else { seed | 1 },
             tag: (seed >> 32) as u32,
             persist_by: Millis::MAX,
+            commit_rule: None,
             outputs: Vec::new(),
         };
         node.hard.incarnation.0 += 1;
@@ -269,6 +284,7 @@ impl Node {
         }
         node.schedule_candidacy();
         node.dial();
+        node.output_commit_rule();
         let outputs = std::mem::take(&mut node.outputs);
         (node, outputs)
     }
@@ -279,7 +295,12 @@ impl Node {
         // After its good-bye a node must say nothing more. Another message would renew the promises that the
         // good-bye has released.
         if self.stopping {
-            return Vec::new();
+            if let Input::Message(envelope) = &input
+                && self.awaits_leaders_answer()
+            {
+                self.on_message_after_goodbye(envelope);
+            }
+            return std::mem::take(&mut self.outputs);
         }
         self.begin_step();
         match input {
@@ -299,6 +320,7 @@ impl Node {
         if !self.stopping {
             self.tick();
             self.drive();
+            self.output_commit_rule();
         }
         self.check_invariants();
         std::mem::take(&mut self.outputs)
@@ -320,11 +342,16 @@ impl Node {
         if member && !matches!(message, Message::Refused(_)) && !self.check_peer_memory(from, memory) {
             return;
         }
-        // A node may say so before it is a member, and it does not repeat it.
-        if wire::announces_version_3(&message) {
-            self.readers.insert(from, incarnation);
-        }
         match message {
+            // A node may say so before it is a member, and it does not repeat it.
+            Message::Reads(revision) => {
+                let known = self.readers.entry(from).or_insert((incarnation, revision));
+                *known = if known.0 == incarnation {
+                    (incarnation, revision.max(known.1))
+                } else {
+                    (incarnation, revision)
+                };
+            }
             // Those that the others gave up may have elected a leader of their own.
             Message::Heartbeat(_) if self.is_of_removed_member(from, &message) => {
                 self.on_nonmember_message(from, &message);
@@ -422,7 +449,9 @@ impl Node {
             .max(self.now + 1)
     }
 
-    fn on_server(&mut self, status: ServerStatus) {
+    fn on_server(&mut self, mut status: ServerStatus) {
+        status.position_hint =
+            status.position_hint.map(|hint| self.with_received_timeline(hint, status.requested_timeline));
         let starts_streaming = status.streaming && !self.server.streaming;
         let disk_health_changed = status.disk_sick != self.server.disk_sick;
         self.server = status;
@@ -439,6 +468,7 @@ impl Node {
         {
             *last_hint = status.position_hint;
             *advanced_at = now;
+            self.note_wal_arrival();
         }
         if starts_streaming {
             // The leader learns at once that this node streams, and not only with the answer to its next
@@ -474,8 +504,14 @@ impl Node {
     fn on_stop(&mut self, goodbye: Goodbye) {
         self.stopping = true;
         self.set_gate(0);
+        if goodbye == Goodbye::CleanStop {
+            self.send_last_heartbeats();
+        }
         for peer in self.other_members() {
             self.send(peer, Message::Goodbye(goodbye));
+        }
+        if goodbye == Goodbye::CleanStop {
+            self.remember_leader_wal();
         }
     }
 
@@ -511,8 +547,6 @@ impl Node {
         self.schedule_candidacy();
     }
 
-    // Small helpers, in alphabetical order.
-
     fn enter_node_error(&mut self, kind: NodeErrorKind, text: String) {
         let (position, leader) = (self.position(), self.known_leader.as_ref().map(|known| known.id));
         if self.hard.record_error(NodeError { kind, text: text.clone(), position, leader }) {
@@ -522,6 +556,9 @@ impl Node {
     }
 
     fn set_gate(&mut self, until: Millis) {
+        if until > 0 {
+            self.output_commit_rule();
+        }
         self.outputs.push(Output::Gate(until));
     }
 

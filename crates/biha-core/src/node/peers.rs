@@ -6,7 +6,7 @@ use crate::event::EventKind;
 use crate::hardstate::{HardState, NodeErrorKind, PeerMemory};
 use crate::message::{Envelope, Goodbye, Hello, Message, NodeState};
 use crate::step::{Disconnect, Output};
-use crate::{Incarnation, Millis, NodeId, Position, Term};
+use crate::{Incarnation, Millis, NodeId, Position, Revision, Term, wire};
 
 use super::{Node, Role};
 
@@ -42,7 +42,7 @@ impl Node {
     }
 
     /// Where nobody stands for election no messages are sent. So a node that has lost its leader and leaves the next one to
-    /// an operator tells the others that it is there: in service mode, and if it has data and may not lead.
+    /// an operator tells the others that it is there: in service mode, and if it has data and may not lead or its site is behind.
     pub(super) fn greet_if_operator_decides(&mut self) {
         if self.in_service_mode() || self.is_unelectable_data_node(self.hard.node) {
             for to in self.other_members() {
@@ -156,7 +156,9 @@ impl Node {
 
     fn is_unelectable_data_node(&self, id: NodeId) -> bool {
         let member = self.config.members.get(&id);
-        member.is_some_and(|member| member.mode == Mode::Regular && !member.is_electable())
+        member.is_some_and(|member| {
+            member.mode == Mode::Regular && (!member.is_electable() || self.config.is_site_behind(id))
+        })
     }
 
     pub(super) fn on_hello(&mut self, from: NodeId, term: Term, hello: &Hello) {
@@ -173,6 +175,16 @@ impl Node {
             self.send_heartbeats();
         } else if self.is_unelectable_data_node(from) && !self.is_unelectable_data_node(self.hard.node) {
             self.outputs.push(Output::Send(Box::new(self.hello(from))));
+        }
+    }
+
+    /// The newest formats that this node is known to read.
+    pub(super) fn revision_of(&self, id: NodeId) -> Revision {
+        let current = self.hard.peer_memories.get(&id).map(|memory| memory.incarnation);
+        match self.readers.get(&id) {
+            _ if id == self.hard.node => wire::REVISION,
+            Some((incarnation, revision)) if Some(*incarnation) == current => *revision,
+            _ => wire::UNANNOUNCED,
         }
     }
 
@@ -202,6 +214,9 @@ impl Node {
         }
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.state = NodeState::Unknown;
+        }
+        if clean {
+            self.answer_goodbye();
         }
         // A controller that has failed is started again by its postmaster.
         self.note_end(from, goodbye != Goodbye::Fault);

@@ -6,13 +6,15 @@
 //! data nodes and a referee, a missing standby also loses its vote: it becomes a joining member. The number is in
 //! force only when a quorum knows that, so nobody who lacks a commit can be elected.
 
-use crate::NodeId;
 use crate::config::ClusterConfig;
 use crate::event::EventKind;
+use crate::{Millis, NodeId};
 
 use super::config_checks::check_counts;
+use super::forward::Origin;
 use super::lead::Leader;
 use super::sync::{FlushBarrier, InheritedWal};
+use super::transition::too_few_standbys;
 use super::{Node, Role};
 
 /// A configuration that is safe only when enough of its standbys have everything. Commits wait for those standbys already,
@@ -22,12 +24,30 @@ use super::{Node, Role};
 /// standbys for what it inherited.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Admission {
-    /// The member that gets its vote; `None` if others lose theirs.
-    member: Option<NodeId>,
+    pub purpose: Purpose,
     /// The configuration that follows.
     pub next: ClusterConfig,
     pub barrier: FlushBarrier,
-    cause: String,
+    /// What is recorded when the change is made.
+    pub cause: Option<String>,
+}
+
+/// What an [`Admission`] is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Purpose {
+    /// This member gets its vote.
+    Vote(NodeId),
+    /// Missing members lose their votes.
+    Relax,
+    /// A change under a level of durability (`transition.rs`), with the user who waits for it.
+    Transition { origin: Option<Origin>, deadline: Millis },
+}
+
+impl Admission {
+    /// The user who waits for the change.
+    pub(super) fn origin(&self) -> Option<Origin> {
+        if let Purpose::Transition { origin, .. } = self.purpose { origin } else { None }
+    }
 }
 
 /// Commits go on to wait for so many standbys after an admission was given up. PostgreSQL may still count the member that was to
@@ -40,12 +60,12 @@ pub(super) struct FormerCount {
 }
 
 impl Leader {
-    /// Ends an admission without its change.
-    pub(super) fn give_up_admission(&mut self) {
-        if let Some(Admission { member: Some(_), next, .. }) = self.admission.take() {
-            let standbys = next.settings.sync_standbys;
-            self.former_count = Some(FormerCount { standbys, barrier: FlushBarrier::New });
-        }
+    /// Ends an admission without its change. Returns the user who must be told.
+    pub(super) fn give_up_admission(&mut self) -> Option<Origin> {
+        let admission = self.admission.take().filter(|admission| admission.purpose != Purpose::Relax)?;
+        let standbys = admission.next.settings.sync_standbys;
+        self.former_count = Some(FormerCount { standbys, barrier: FlushBarrier::New });
+        admission.origin()
     }
 
     /// Is the WAL that this leader inherited awaited on fewer standbys than the quorums in force need?
@@ -109,8 +129,12 @@ impl Node {
             self.start_change(None, config);
         } else if let Role::Leader(leader) = &mut self.role {
             // Nothing was acknowledged in this term, so no commit relies on the standbys that are not waited for now.
-            leader.admission =
-                Some(Admission { member: None, next: config, barrier: FlushBarrier::New, cause });
+            leader.admission = Some(Admission {
+                purpose: Purpose::Relax,
+                next: config,
+                barrier: FlushBarrier::New,
+                cause: Some(cause),
+            });
         }
     }
 
@@ -138,7 +162,7 @@ impl Node {
     }
 
     /// Do as many voters stream as commits wait for in this configuration?
-    fn has_enough_standbys(&self, config: &ClusterConfig) -> bool {
+    pub(super) fn has_enough_standbys(&self, config: &ClusterConfig) -> bool {
         config.wal_voters().filter(|id| self.streams(*id)).count() >= config.settings.sync_standbys as usize
     }
 
@@ -171,8 +195,12 @@ impl Node {
         let cause = format!("{cause}, and {}", next.settings.commits_wait_for());
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.admission.is_none() && leader.change.is_none() {
-            leader.admission =
-                Some(Admission { member: Some(member), next, barrier: FlushBarrier::New, cause });
+            leader.admission = Some(Admission {
+                purpose: Purpose::Vote(member),
+                next,
+                barrier: FlushBarrier::New,
+                cause: Some(cause),
+            });
         }
     }
 
@@ -188,28 +216,29 @@ impl Node {
         }
         let Role::Leader(leader) = &self.role else { return };
         let Some(admission) = &leader.admission else { return };
-        let wanted = match admission.member {
-            Some(member) => self.streams(member),
-            None => !self.has_enough_standbys(&self.config),
+        let wanted = match admission.purpose {
+            Purpose::Vote(member) => self.streams(member),
+            Purpose::Relax => !self.has_enough_standbys(&self.config),
+            Purpose::Transition { deadline, .. } => self.now < deadline,
         };
         let given_up =
             !wanted || !self.has_enough_standbys(&admission.next) || leader.ongoing_handover.is_some();
         let Role::Leader(leader) = &mut self.role else { return };
         if given_up {
-            leader.give_up_admission();
+            if let Some(origin) = leader.give_up_admission() {
+                self.answer_request(origin, Err(too_few_standbys()));
+            }
             return;
         }
         let Some(admission) = &mut leader.admission else { return };
-        if admission.barrier == FlushBarrier::InForce
-            && let Some(end) = hint
+        admission.barrier.advance(hint);
+        if admission.barrier.is_passed_by(synced)
+            && let Some(admission) = leader.admission.take()
         {
-            admission.barrier = FlushBarrier::Until(end.lsn);
-        }
-        if matches!(admission.barrier, FlushBarrier::Until(end) if synced >= end)
-            && let Some(Admission { next, cause, .. }) = leader.admission.take()
-        {
-            self.record_event(EventKind::Config, &cause, Vec::new());
-            self.start_change(None, next);
+            if let Some(cause) = &admission.cause {
+                self.record_event(EventKind::Config, cause, Vec::new());
+            }
+            self.start_change(admission.origin(), admission.next);
         }
     }
 }

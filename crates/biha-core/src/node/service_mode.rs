@@ -16,6 +16,7 @@ impl Node {
     /// its own number, so the newest version tells who that was.
     pub(super) fn stands_by_itself(&self, id: NodeId) -> bool {
         self.config.members.get(&id).is_some_and(Member::is_electable)
+            && !self.config.is_site_behind(id)
             && (!self.in_service_mode() || self.config.version.leader == id)
     }
 
@@ -24,8 +25,9 @@ impl Node {
     pub(super) fn may_stand(&self) -> bool {
         let me = self.hard.node;
         let target_of_handover = self.last_leader.is_some_and(|(_, target)| target == Some(me));
+        let is_released = !self.in_service_mode() && (self.accepts_loss() || self.has_final_wal());
         self.stands_by_itself(me)
-            || (target_of_handover || self.election_order.is_some())
+            || (target_of_handover || is_released || self.election_order.is_some())
                 && self.own_member().is_some_and(Member::is_electable)
     }
 

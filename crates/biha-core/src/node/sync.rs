@@ -28,7 +28,7 @@ pub(super) enum InheritedWal {
 }
 
 /// What a commit waits for now.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SyncRule {
     /// So many standbys must have flushed it; 0 if it waits for none.
     pub standbys: u32,
@@ -60,6 +60,25 @@ pub(super) enum FlushBarrier {
     /// All commits acknowledged by the old configuration are before this position. Enough standbys must have
     /// flushed the WAL up to here.
     Until(Lsn),
+}
+
+impl FlushBarrier {
+    /// Fixes the barrier at the end of the WAL once the new rule is in force. `end` is `None` while commits may still pass by the old rule.
+    pub(super) fn advance(&mut self, end: Option<Position>) {
+        if let (FlushBarrier::InForce, Some(end)) = (*self, end) {
+            *self = FlushBarrier::Until(end.lsn);
+        }
+    }
+
+    /// Where the commits of the old rule end, if that is known yet.
+    pub(super) fn position(self) -> Option<Lsn> {
+        if let FlushBarrier::Until(end) = self { Some(end) } else { None }
+    }
+
+    /// Are all commits of the old rule before this position?
+    pub(super) fn is_passed_by(self, flushed: Lsn) -> bool {
+        self.position().is_some_and(|end| flushed >= end)
+    }
 }
 
 impl Node {
@@ -109,7 +128,7 @@ impl Node {
     /// What a commit waits for now. Until a quorum has a new configuration, the next leader may be elected by it or by
     /// the one before. So the higher number of standbys is in force, and only voters of both count. A configuration
     /// that does not enforce synchronous commits has no say. Once a quorum has the new one, only its voters elect.
-    pub fn sync_rule(&self) -> SyncRule {
+    pub(super) fn sync_rule(&self) -> SyncRule {
         let Role::Leader(leader) = &self.role else { return self.rule_without_leadership() };
         let mut rule = Self::rule_of_leader(&self.config, leader);
         if let Some(former) = leader.former_count.filter(|_| rule.standbys > 0) {
@@ -152,7 +171,9 @@ impl Node {
         let change = leader.change.as_mut().map(|change| &mut change.barrier);
         let admission = leader.admission.as_mut().map(|admission| &mut admission.barrier);
         let former = leader.former_count.as_mut().map(|former| &mut former.barrier);
-        for barrier in [change, admission, former, Some(&mut leader.sites_barrier)]
+        let handover = leader.ongoing_handover.as_mut().filter(|ongoing| ongoing.is_announced());
+        let handover = handover.map(|ongoing| &mut ongoing.end);
+        for barrier in [change, admission, former, handover, Some(&mut leader.sites_barrier)]
             .into_iter()
             .flatten()
             .filter(|barrier| **barrier == FlushBarrier::New)
@@ -185,11 +206,7 @@ impl Node {
             // A new leader publishes its configuration again. Its server may still have the standbys of an older one.
             return !self.server.counts_former_standbys;
         }
-        if change.barrier == FlushBarrier::InForce
-            && let Some(end) = hint
-        {
-            change.barrier = FlushBarrier::Until(end.lsn);
-        }
-        !fewer && matches!(change.barrier, FlushBarrier::Until(end) if synced >= end)
+        change.barrier.advance(hint);
+        !fewer && change.barrier.is_passed_by(synced)
     }
 }

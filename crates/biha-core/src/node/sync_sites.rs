@@ -2,7 +2,7 @@
 //!
 //! `synchronous_standby_names` cannot say "so many voters, and a node of another site". So PostgreSQL waits for the voters as always, and
 //! the commit gate waits for the sites. Members without a vote count here.
-//! `copy_holders.rs` has how an election finds the copies.
+//! `wal_wait.rs` has how an election finds the copies.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,13 +10,13 @@ use crate::command::CommandError;
 use crate::config::ClusterConfig;
 use crate::event::EventKind;
 use crate::message::NodeState;
-use crate::{NodeId, Position, commits_wait_for_sites};
+use crate::{Level, NodeId, Position, WhenUnavailable, commits_wait_for_sites};
 
 use super::sync::FlushBarrier;
 use super::{Node, Role, invalid};
 
 /// The sites for which a commit waits now.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SiteRule {
     /// So many of the sites must have flushed it; 0 if it waits for none.
     pub count: u32,
@@ -33,7 +33,7 @@ impl SiteRule {
 
 impl Node {
     /// The sites for which a commit waits now.
-    pub fn site_rule(&self) -> SiteRule {
+    pub(super) fn site_rule(&self) -> SiteRule {
         let count = self.sites_awaited();
         let leader = match &self.role {
             Role::Leader(leader) if count > 0 => leader,
@@ -71,14 +71,16 @@ impl Node {
         let lacking = |config: &ClusterConfig| {
             config.settings.sync_sites_now.saturating_sub(config.max_sync_sites(|_| true))
         };
-        if lacking(new) <= lacking(&self.config) {
+        let continues = new.settings.durability.level == Level::Site
+            && new.settings.when_unavailable() == WhenUnavailable::Continue;
+        if continues || lacking(new) <= lacking(&self.config) {
             return Ok(());
         }
         let (wanted, sites) = (new.settings.sync_sites_now, new.wal_members_by_site().len());
         Err(invalid(
             format!("sync_sites {wanted} needs nodes at {} sites, not at {sites}", u64::from(wanted) + 1),
             "Every commit would wait for a site that does not exist. Say where the nodes are with biha.site, add nodes, or \
-             lower it with biha.set_sync_sites.",
+             lower it with biha.set_sync_sites or biha.set_durability.",
         ))
     }
 
@@ -130,10 +132,8 @@ impl Node {
         if !self.config.settings.sync_sites_behind || !leader.is_free_to_change() {
             return;
         }
-        if let (FlushBarrier::InForce, Some(end)) = (leader.sites_barrier, end) {
-            leader.sites_barrier = FlushBarrier::Until(end.lsn);
-        }
-        let FlushBarrier::Until(lsn) = leader.sites_barrier else { return };
+        leader.sites_barrier.advance(end);
+        let Some(lsn) = leader.sites_barrier.position() else { return };
         let needed = Some(Position { timeline: leader.term.0, lsn });
         if self.site_rule().is_met(|id| self.peers.get(&id).is_some_and(|peer| peer.position >= needed)) {
             self.record_event(EventKind::Config, "other sites have every acknowledged commit", Vec::new());

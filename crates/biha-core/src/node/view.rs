@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::config::Mode;
 use crate::history::{Ancestry, HistoryEntry, ancestry};
 use crate::message::NodeState;
-use crate::{Millis, NodeId, Position, Term};
+use crate::{Millis, MissingWal, NodeId, Position, Term};
 
 use super::sync::SyncRule;
 use super::{Node, Role, Wal};
@@ -50,6 +50,10 @@ pub struct View {
     pub wal_sources: BTreeMap<NodeId, NodeId>,
     /// What a commit waits for.
     pub sync: SyncRule,
+    /// The WAL that keeps this node from being elected.
+    pub awaited_wal: Option<MissingWal>,
+    /// This node leads, and was elected without this WAL.
+    pub discarded_wal: Option<MissingWal>,
 }
 
 impl Node {
@@ -57,6 +61,11 @@ impl Node {
     pub fn is_changing(&self) -> bool {
         matches!(&self.role, Role::Leader(leader)
             if leader.change.is_some() || leader.admission.is_some() || leader.former_count.is_some())
+    }
+
+    /// On the leader: the members to which a switchover would have to wait now, each with the reason. Replay is not considered.
+    pub fn switchover_obstacles(&self) -> BTreeMap<NodeId, String> {
+        self.config.members.keys().filter_map(|id| Some((*id, self.switchover_obstacle(*id)?))).collect()
     }
 
     /// This node's state, as users see it.
@@ -111,7 +120,7 @@ impl Node {
     /// The cluster as this node sees it now.
     pub fn view(&self) -> View {
         let leader = self.leader();
-        let members: Vec<_> = self.config.members.keys().map(|id| self.member_view(*id)).collect();
+        let members = self.member_views();
         let leading = match &self.role {
             Role::Leader(leader) => Some(leader),
             _ => None,
@@ -133,7 +142,13 @@ impl Node {
             members,
             wal_sources,
             sync,
+            awaited_wal: self.awaited_wal(),
+            discarded_wal: leading.and_then(|leader| leader.discarded_wal),
         }
+    }
+
+    pub(super) fn member_views(&self) -> Vec<MemberView> {
+        self.config.members.keys().map(|id| self.member_view(*id)).collect()
     }
 
     fn member_view(&self, id: NodeId) -> MemberView {

@@ -4,7 +4,7 @@ use crate::config::Mode;
 use crate::hardstate::{RewindState, TimelineEntry};
 use crate::message::{Message, Refusal, VoteReply, VoteRequest};
 use crate::step::Order;
-use crate::{Millis, NodeId, Position, Term};
+use crate::{LeaderFate, Millis, NodeId, Position, Term};
 
 use super::elect::{Candidacy, Cause};
 use super::{Node, Role, Wal};
@@ -16,16 +16,27 @@ impl Node {
         if !self.config.members.get(&candidate).is_some_and(|m| m.is_electable()) {
             return Some(Refusal::NotElectable);
         }
-        if self.now < self.silent_until {
-            return Some(Refusal::Silent(self.silent_until - self.now));
-        }
+        // These come first, so that no other refusal lets a candidate fetch WAL that is not the cluster's.
         if self.server.in_production || matches!(self.role, Role::Leader(_)) {
             return Some(Refusal::InProduction);
+        }
+        if self.hard.error.is_some() || self.position().is_some_and(|own| self.is_on_unelected_timeline(own))
+        {
+            return Some(Refusal::NotReady);
+        }
+        if self.now < self.silent_until {
+            return Some(Refusal::Silent(self.silent_until - self.now));
         }
         if let Some(remaining) = self.promise_remaining()
             && !self.released_by_handover(candidate, request)
         {
             return Some(Refusal::LeaderAlive(remaining));
+        }
+        // A vote would end the stream from a leader that is shutting down.
+        if self.draining_until().is_some()
+            && Some(request.position) < self.known_wal().and_then(|known| known.end)
+        {
+            return Some(Refusal::LeaderAlive(self.voting_round_timeout()));
         }
         let voted_in_it = request.term == self.hard.term && self.hard.voted_for == Some(candidate);
         if voted_in_it {
@@ -103,6 +114,10 @@ impl Node {
     }
 
     pub(super) fn on_pre_vote(&mut self, from: NodeId, request: &VoteRequest) {
+        // Only a node that waits takes the acceptance over, so that two candidates do not renew it for each other.
+        if request.accepts_loss && self.awaited_wal().is_some() && !self.accepts_loss() {
+            self.stop_waiting();
+        }
         let refusal = self
             .refusal(from, request)
             .or_else(|| self.would_vote_late().then_some(Refusal::NotReady))
@@ -208,6 +223,8 @@ impl Node {
             position,
             highest_term: self.highest_term,
             last_leader_term,
+            // A node that was stopped under a working leader knows nothing that could hold up another one.
+            known_wal: self.known_wal().filter(|known| pre && known.fate != LeaderFate::Unobserved),
         };
         self.send(to, if pre { Message::PreVoteReply(reply) } else { Message::VoteReply(reply) });
         if refusal == Some(Refusal::PositionBehind) {

@@ -87,9 +87,10 @@ impl Node {
                         let verb = if can_vote { "gets a" } else { "loses its" };
                         let site = &self.config.settings.voting_site;
                         let cause = format!("node {id} {verb} vote, as site \"{site}\" is to vote");
-                        self.record_event(EventKind::Config, &cause, Vec::new());
-                        self.start_change(None, config);
-                        return;
+                        match self.propose(None, config, Some(cause)) {
+                            Ok(()) => return,
+                            Err(error) => refusal = refusal.or(Some(error)),
+                        }
                     }
                     Err(error) => refusal = refusal.or(Some(error)),
                 },
@@ -176,6 +177,7 @@ impl Node {
     fn is_full(&self, id: NodeId) -> bool {
         let mut larger = self.config.clone();
         larger.members.entry(id).and_modify(|member| member.can_vote = true);
+        larger.derive_standbys();
         self.would_lack_commits(&larger) || larger.disjoint_quorums() && !self.config.disjoint_quorums()
     }
 

@@ -7,6 +7,7 @@
 
 mod bites;
 mod cascade;
+mod combined;
 mod fault;
 mod figures;
 mod forced;
@@ -160,6 +161,11 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
+/// The kinds of messages that a replay prints.
+fn traced_messages() -> Vec<String> {
+    std::env::var("TRACE").unwrap_or_default().split_whitespace().map(str::to_owned).collect()
+}
+
 /// Runs one seed, and each tenth twice. Returns its statistics if it passes and both runs are the same.
 fn one(seed: u64, plan: &Plan) -> Result<Figures, String> {
     let test = match plan {
@@ -190,8 +196,7 @@ fn one(seed: u64, plan: &Plan) -> Result<Figures, String> {
 
 fn replay(seed: u64, plan: &Plan) {
     let mut run = Run::new(seed, &Plan { tracing: true, ..plan.clone() });
-    let kinds = std::env::var("TRACE").unwrap_or_default();
-    run.cluster.trace_messages = kinds.split_whitespace().map(str::to_owned).collect();
+    run.cluster.trace_messages = traced_messages();
     let result = catch_unwind(AssertUnwindSafe(|| run.all()));
     for line in &run.cluster.trace {
         println!("{line}");

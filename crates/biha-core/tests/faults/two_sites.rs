@@ -36,6 +36,7 @@ pub fn nodes_at(config: &ClusterConfig, site: &str) -> Vec<NodeId> {
 pub fn start(seed: u64, config: &ClusterConfig, line: Millis) -> Cluster {
     let mut cluster = Cluster::new(seed);
     cluster.tracing = super::number("SEED").is_some();
+    cluster.trace_messages = super::traced_messages();
     cluster.net.line = (nodes_at(config, "b").into_iter().collect(), line);
     let options = Options { autorewind: true, autoreclone: false, trust_refused: false };
     for id in config.members.keys() {
@@ -131,7 +132,11 @@ pub fn mend(cluster: &mut Cluster) {
 
 /// Runs these seeds, and panics at the first one that fails.
 pub fn run_all(usual: u64, run: impl Fn(u64) -> Result<(), String>) {
+    let survey = super::number("SURVEY").is_some();
     for seed in seeds(usual) {
-        run(seed).unwrap_or_else(|text| panic!("SEED={seed}: {text}"));
+        match run(seed) {
+            Err(text) if survey => println!("SEED={seed}: {text}"),
+            result => result.unwrap_or_else(|text| panic!("SEED={seed}: {text}")),
+        }
     }
 }

@@ -146,6 +146,8 @@ impl<'a> Turn<'a> {
                 self.send(*envelope);
                 self.store_consumer_rule(id);
             }
+            Output::PersistStop(known) => self.state.host_mut(id).disk.hard.at_stop = Some(known),
+            Output::CommitRule(rule) => self.state.host_mut(id).rule = *rule,
             Output::Gate(until) => self.gate(id, until),
             Output::Order(number, order) => self.order(id, number, order),
             Output::Reply(request, result) => self.replied(id, request, &result),

@@ -87,6 +87,8 @@ pub struct Host {
     /// The end of the lease in shared memory, by this host's clock.
     pub gate: Millis,
     /// What the agent is doing, and until when if it only waits.
+    /// What commits wait for, as the core has output it.
+    pub rule: CommitRule,
     pub order: Option<(OrderId, Order, Millis)>,
     pub told: ServerStatus,
     /// The newest incarnation that the transport has seen of each peer.
@@ -107,6 +109,7 @@ impl Host {
             disk: Disk { hard: HardState::new(ClusterId(1), 1, id), config },
             server: Server::default(),
             gate: 0,
+            rule: CommitRule::default(),
             order: None,
             told: ServerStatus::default(),
             met: BTreeMap::new(),
@@ -124,7 +127,7 @@ impl Host {
     /// its newest configuration has, whether a quorum knows that or not.
     pub fn synced(&self, at_once: bool) -> Lsn {
         let Some(node) = &self.node else { return Lsn(0) };
-        let mut rule = node.sync_rule();
+        let mut rule = self.rule.standbys.clone();
         if at_once && self.leads() {
             rule.standbys = node.config().settings.sync_standbys;
         }

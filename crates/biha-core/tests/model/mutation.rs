@@ -177,6 +177,7 @@ impl Turn<'_> {
                     state: NodeState::Follower,
                     position: None,
                     streaming: false,
+                    lacks_slots: false,
                 };
                 self.hear(peer, id, Message::HeartbeatAck(ack));
             }

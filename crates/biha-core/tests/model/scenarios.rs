@@ -220,9 +220,8 @@ pub fn unanswered_hand_over() -> Scenario {
         rates: vec![FAST, FAST, FAST],
         commands: vec![Command::SetLeader(NodeId(2))],
         before: |turn| {
-            let told = |turn: &Turn| {
-                matches!(turn.state.host(NodeId(2)).order, Some((_, Order::AwaitEnd { .. }, _)))
-            };
+            let told =
+                |turn: &Turn| matches!(turn.state.host(NodeId(2)).order, Some((_, Order::AwaitEnd, _)));
             turn.command(NodeId(1));
             turn.run_until(told);
             turn.cut(NodeId(1), NodeId(2));

@@ -14,7 +14,7 @@ impl Turn<'_> {
     pub(super) fn order(&mut self, id: NodeId, number: OrderId, order: Order) {
         let local = self.local(id);
         let (until, waits) = match order {
-            Order::AwaitEnd { timeout } if !self.model.impatient => (local + timeout, true),
+            Order::AwaitEnd if !self.model.impatient => (Millis::MAX, true),
             Order::Fetch { .. } if self.model.has(Mutation::FetchBelieved) => (Millis::MAX, false),
             Order::Fetch { from, patience, .. } => {
                 self.state.host_mut(id).server.receiver = Some(from);
@@ -33,7 +33,7 @@ impl Turn<'_> {
     fn comes_to_its_end(&self, id: NodeId) -> bool {
         let host = self.state.host(id);
         match &host.order {
-            Some((_, Order::AwaitEnd { .. }, _)) => host.server.log.complete(),
+            Some((_, Order::AwaitEnd, _)) => host.server.log.complete(),
             Some((_, Order::Fetch { until, .. }, _)) => host.server.log.end() >= *until,
             _ => false,
         }
@@ -65,7 +65,7 @@ impl Turn<'_> {
         }
         let result = match order {
             Order::StopReceiving => self.stop_receiving(id, false),
-            Order::AwaitEnd { .. } => self.stop_receiving(id, self.model.impatient),
+            Order::AwaitEnd => self.stop_receiving(id, self.model.impatient),
             Order::Fetch { until, .. } if self.model.has(Mutation::FetchBelieved) => {
                 OrderResult::Stopped { position: until, complete: false, max_timeline: until.timeline }
             }

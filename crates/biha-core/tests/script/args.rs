@@ -197,6 +197,7 @@ pub fn user(args: &mut Args) -> Parsed<biha_core::Command> {
         "remove_node" => RemoveNode(args.node()?),
         "reset_node_error" => ResetNodeError,
         "reclone" => Reclone,
+        "accept_loss" => AcceptLoss("it will not return".to_owned()),
         "force_quorum" => {
             let ids = args.word()?;
             let ids = ids.split(',').map(|id| parse(id).map(NodeId)).collect::<Parsed<_>>()?;
@@ -206,6 +207,7 @@ pub fn user(args: &mut Args) -> Parsed<biha_core::Command> {
         "set_site" => SetMember(args.node()?, MemberSetting::Site(args.word().unwrap_or_default())),
         "set_can_vote" => SetMember(args.node()?, MemberSetting::CanVote(args.word()? == "on")),
         "set_can_be_leader" => SetMember(args.node()?, MemberSetting::CanBeLeader(args.word()? == "on")),
+        "set_durability" => Set(vec![Setting::Durability(args.number()?, args.number().unwrap_or_default())]),
         "set_nquorum" => Set(vec![Setting::Nquorum(args.number().ok())]),
         "set_minnodes" => Set(vec![Setting::Minnodes(args.number().ok())]),
         "set_period" => Set(vec![Setting::HeartbeatSendPeriod(args.number()?)]),

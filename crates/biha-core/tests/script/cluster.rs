@@ -86,6 +86,30 @@ impl Scene {
                 cluster.host_mut(id).server.lacks_slots = true;
                 cluster.poke(id);
             })?,
+            "slow" => {
+                // 64 kB of WAL take so many ms from the first node to each of the others.
+                let (ms, from) = (args.number()?, args.node()?);
+                self.cluster.net.slow.extend(args.nodes()?.into_iter().map(|to| ((from, to), ms)));
+            }
+            "cut-wal" => {
+                let from = args.node()?;
+                args.nodes()?.into_iter().for_each(|to| self.cluster.net.cut_wal(from, to));
+            }
+            "load" => {
+                let (id, kilobytes) = (args.node()?, args.key_or("kB", 64_u64)?);
+                self.cluster.bulk_load(id, kilobytes / 64);
+            }
+            "lost" => {
+                let id = args.node()?;
+                return Ok(match self.cluster.lost_commit(id, |_| true) {
+                    Some(commit) => format!("n{id} lacks the acknowledged commit {commit}"),
+                    None => format!("n{id} has every acknowledged commit"),
+                });
+            }
+            "has-slots" => self.each(args, |cluster, id| {
+                cluster.host_mut(id).server.lacks_slots = false;
+                cluster.poke(id);
+            })?,
             "heal" => self.cluster.heal(),
             "promote" => self.each(args, Cluster::promote_by_hand)?,
             "reset" => {
@@ -124,14 +148,14 @@ impl Scene {
                 self.cluster.boot(id);
             }
             "announce" => {
-                // The node says to all others that it reads version 3 of the formats.
+                // The node says to all others that it reads the formats of this release.
                 let from = args.node()?;
                 let others: Vec<NodeId> = self.cluster.hosts.keys().filter(|id| *id != from).collect();
                 for to in others {
                     let Some(node) = &self.cluster.host(from).controller else {
                         return Err("it is down".into());
                     };
-                    let said = node.envelope(to, wire::announcement());
+                    let said = node.envelope(to, Message::Reads(wire::REVISION));
                     self.cluster.step(to, Input::Message(said));
                 }
             }
@@ -162,6 +186,14 @@ impl Scene {
             }
             "status" => return Ok(self.status()),
             "config" => return self.config(args),
+            "durability" => {
+                let config = &self.cluster.host(args.node()?).disk.config;
+                return Ok(format!(
+                    "{}; sync_standbys {}",
+                    config.durability().text,
+                    config.settings.sync_standbys
+                ));
+            }
             "error" => return self.error(args),
             other => return Err(format!("no command {other}").into()),
         }

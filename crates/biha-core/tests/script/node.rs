@@ -85,11 +85,11 @@ impl Scene {
             }
             "synchronous" => {
                 let names: Vec<String> =
-                    self.node.sync_rule().members.iter().map(|id| format!("n{id}")).collect();
+                    self.node.view().sync.members.iter().map(|id| format!("n{id}")).collect();
                 return Ok(names.join(" "));
             }
             "rule" => {
-                let SyncRule { standbys, members, enforced } = self.node.sync_rule();
+                let SyncRule { standbys, members, enforced } = self.node.view().sync;
                 let names: Vec<String> = members.iter().map(|id| format!("n{id}")).collect();
                 let enforced = if enforced { "" } else { ", not enforced" };
                 return Ok(format!("commits wait for {standbys} of {}{enforced}", names.join(" ")));
@@ -144,6 +144,7 @@ impl Scene {
             position: Some(at),
             highest_term: Term(term.0 - 1),
             last_leader_term: None,
+            known_wal: None,
         };
         // A starting cluster waits for the positions of all voters.
         let others: Vec<NodeId> = self.node.config().voters().filter(|id| *id != NodeId(1)).collect();
@@ -165,6 +166,7 @@ impl Scene {
             state: NodeState::Follower,
             position: Some(at),
             streaming: true,
+            lacks_slots: false,
         };
         for id in &quorum {
             let from = self.envelope(*id, term, Message::HeartbeatAck(ack.clone()));
@@ -213,8 +215,11 @@ impl Scene {
 
     fn print(&mut self, outputs: Vec<Output>) -> String {
         let mut answer = String::new();
-        // Where the members are is the subject of other scripts.
-        for output in outputs.into_iter().filter(|output| !matches!(output, Output::Dial { .. })) {
+        // Where the members are is the subject of other scripts, and the command `rule` shows what commits wait for.
+        for output in outputs
+            .into_iter()
+            .filter(|output| !matches!(output, Output::Dial { .. } | Output::CommitRule(_)))
+        {
             let text = match &output {
                 Output::Persist(hard) => {
                     let text = persisted(&self.shown, hard);
@@ -253,6 +258,7 @@ impl Scene {
                 state: NodeState::Follower,
                 position: args.position("at")?,
                 streaming: args.switch("streaming", true)?,
+                lacks_slots: false,
             }),
             "prevote" => Message::PreVote(request(args, term, version)?),
             "vote" => Message::Vote(request(args, term, version)?),
@@ -338,7 +344,7 @@ fn heartbeat(args: &mut Args, seq: u64, config: ConfigVersion) -> Parsed<Heartbe
 
 fn request(args: &mut Args, term: Term, config: ConfigVersion) -> Parsed<VoteRequest> {
     let position = args.position("at")?.ok_or("at which position?")?;
-    Ok(VoteRequest { term, position, config, handover: args.key("handover")? })
+    Ok(VoteRequest { term, position, config, handover: args.key("handover")?, accepts_loss: false })
 }
 
 fn reply(args: &mut Args, term: Term) -> Parsed<VoteReply> {
@@ -359,6 +365,7 @@ fn reply(args: &mut Args, term: Term) -> Parsed<VoteReply> {
         position: args.position("at")?,
         highest_term: known,
         last_leader_term: args.key("led")?.map(Term),
+        known_wal: None,
     })
 }
 

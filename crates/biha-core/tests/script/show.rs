@@ -71,6 +71,11 @@ pub fn show(output: &Output) -> String {
         Output::Send(envelope) => {
             format!("to n{} in term {}: {}", envelope.to, envelope.term, describe(&envelope.message))
         }
+        Output::PersistStop(known) => {
+            let end = known.end.map_or("an unknown position".to_owned(), |end| end.to_string());
+            format!("persist for the next start: n{} {:?} at {end}", known.leader, known.fate)
+        }
+        Output::CommitRule(rule) => format!("{rule:?}"),
         Output::Gate(0) => "gate shut".to_owned(),
         Output::Gate(until) => format!("gate open until {until}"),
         Output::Order(_, order) => format!("order {order:?}"),

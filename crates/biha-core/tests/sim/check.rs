@@ -183,7 +183,9 @@ impl Cluster {
         let known = &node.hard().peer_memories;
         let runs = |host: &&Host| {
             let heard = known.get(&host.id).map(|memory| memory.incarnation);
-            host.id != id && host.controller.is_some() && heard == Some(host.disk.hard.incarnation)
+            host.id != id
+                && host.controller.as_ref().is_some_and(|node| !node.has_resigned())
+                && heard == Some(host.disk.hard.incarnation)
         };
         let running: Vec<_> = self.hosts.values().filter(runs).map(|h| (h.id, &h.disk.config)).collect();
         if could_elect(&running) {
@@ -199,6 +201,15 @@ impl Cluster {
             records.get(a.at - 1).is_some_and(|record| record.kind == Kind::Commit(a.number))
         };
         self.checks.acknowledged.iter().find(|a| terms(a.term) && !has(a)).map(|a| a.number)
+    }
+
+    /// Forgets the acknowledged commits that this leader lacks, after a fault that was allowed to lose them.
+    pub fn write_off_commits(&mut self, leader: NodeId) {
+        let records = &self.hosts[&leader].server.log.records;
+        let has = |a: &Acknowledged| {
+            records.get(a.at - 1).is_some_and(|record| record.kind == Kind::Commit(a.number))
+        };
+        self.checks.acknowledged.retain(has);
     }
 
     /// Checks S2. A gate can open only when the controller writes the lease, when the server is promoted, or
@@ -325,8 +336,7 @@ impl Cluster {
     /// Checks that an order is allowed.
     pub(super) fn check_order(&mut self, id: NodeId, order: &Order) {
         let host = &self.hosts[&id];
-        let waits =
-            |o: &Order| matches!(o, Order::AwaitEnd { .. } | Order::Fetch { .. } | Order::PrepareHandover);
+        let waits = |o: &Order| matches!(o, Order::AwaitEnd | Order::Fetch { .. } | Order::PrepareHandover);
         let busy = host.order.as_ref().filter(|(_, o)| !waits(o));
         if let Some((_, busy)) = busy {
             let text = format!("n{id} orders {order:?} while {busy:?} is not done");

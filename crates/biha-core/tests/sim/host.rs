@@ -8,8 +8,8 @@ use super::disk::Writing;
 use super::mutation::OUTLIVES;
 use super::places::Place;
 use super::{
-    After, CRASH_RESTART, Cluster, Disk, LATENCY, Log, Mutation, RETRY_CONNECT, REWIND, Rule, START, Server,
-    ServerMode, What, say,
+    After, CRASH_RESTART, Cluster, DRAIN, Disk, LATENCY, Log, Mutation, RETRY_CONNECT, REWIND, Rule, START,
+    Server, ServerMode, What, say,
 };
 
 /// The clock of a host, with an offset and a wrong rate.
@@ -67,6 +67,8 @@ pub struct Host {
     /// What the server has read from synchronous_standby_names: how many standbys a commit waits for, and
     /// which ones count.
     pub synchronous: (usize, Vec<NodeId>),
+    /// What commits wait for, as the core has output it.
+    pub rule: CommitRule,
     /// A new synchronous_standby_names that the server has not read yet.
     pub names: Option<Vec<NodeId>>,
     pub told: ServerStatus,
@@ -104,6 +106,7 @@ impl Host {
             backlog: Vec::new(),
             order: None,
             synchronous: (0, Vec::new()),
+            rule: CommitRule::default(),
             names: None,
             told: ServerStatus::default(),
             tick_at: Millis::MAX,
@@ -379,6 +382,8 @@ impl Cluster {
         if self.host(id).life != life || self.host(id).server.mode == ServerMode::Down {
             return;
         }
+        let sends = |host: &Host| host.server.receiver == Some(id) && host.server.arrival > Some(self.now);
+        let until = if until > 0 && self.hosts.values().any(sends) { self.now + DRAIN } else { until };
         if self.now < until && !self.drained(id) {
             self.after(5, What::Exit(id, life, until, after));
             return;

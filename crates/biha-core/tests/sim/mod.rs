@@ -49,6 +49,7 @@ const CHECKPOINT: Millis = 200;
 const RETRY_PULL: Millis = 100;
 const RETRY_CONNECT: Millis = 20;
 const DRAIN: Millis = 1000;
+const LEADERS_ANSWER: Millis = 10;
 
 pub struct Cluster {
     pub now: Millis,
@@ -194,6 +195,11 @@ impl Cluster {
                 }
             }
             What::Exit(at, life, until, after) => self.exit(at, life, until, after),
+            What::Leave(at, life, drain, after) => {
+                if self.host(at).life == life && self.host(at).controller.is_some() {
+                    self.leave(at, drain, after);
+                }
+            }
             What::Written(at, life) => self.written(at, life),
             What::Reloaded(at, life) => self.reloaded(at, life),
         }
@@ -246,6 +252,15 @@ impl Cluster {
         if self.chaos.lying_hints && self.rng.below(4) == 0 {
             status.position_hint = self.lie(id, status.position_hint);
         }
+        let source = self.host(id).server.receiver.and_then(|source| self.hosts.get(&source));
+        if self.mutated(Mutation::ProgressUnseen)
+            && source.is_some_and(|source| source.server.mode == ServerMode::Draining)
+        {
+            status.position_hint = self.host(id).told.position_hint;
+        }
+        if self.mutated(Mutation::ReceivedTimelineUnseen) {
+            status.requested_timeline = 0;
+        }
         status.consistent &=
             !self.mutated(Mutation::SessionsAwaited) || self.host(id).server.takes_sessions();
         let host = self.host_mut(id);
@@ -258,7 +273,8 @@ impl Cluster {
     }
 
     fn synced_as_told(&self, id: NodeId) -> Lsn {
-        let relaxes = |node: &Node| node.sync_rule().standbys < node.config().settings.sync_standbys;
+        let relaxes =
+            |node: &Node| self.host(id).rule.standbys.standbys < node.config().settings.sync_standbys;
         if self.mutated(Mutation::SurvivorsUnheard) && self.host(id).controller.as_ref().is_some_and(relaxes)
         {
             return Lsn(0);
@@ -309,6 +325,12 @@ impl Cluster {
     pub(super) fn act(&mut self, id: NodeId, output: Output) {
         match output {
             Output::Persist(_) | Output::PersistConfig(_) => self.write(id, output),
+            Output::PersistStop(known) => {
+                let forgets = self.mutated(Mutation::StopForgotten);
+                let disk = &mut self.host_mut(id).disk;
+                disk.hard.at_stop = Some(known).filter(|_| !disk.full && !forgets);
+            }
+            Output::CommitRule(rule) => self.host_mut(id).rule = *rule,
             Output::Send(envelope) => self.send(id, envelope),
             Output::Gate(until) => self.set_gate(id, until),
             Output::Order(order_id, order) => self.order(id, order_id, order),

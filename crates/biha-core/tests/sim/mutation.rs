@@ -83,6 +83,18 @@ pub enum Mutation {
     SitesNotAwaited,
     /// A candidate does not learn that a member without a vote has more WAL.
     CopiesUnheard,
+    /// A follower does not notice that WAL still arrives from a leader that is shutting down.
+    ProgressUnseen,
+    /// Heartbeats do not say where the leader's WAL ends.
+    EndUnreported,
+    /// A node that is shut down does not store what it knows about the leader's WAL.
+    StopForgotten,
+    /// The leader takes the target of a switchover for one that has all WAL.
+    TargetBelieved,
+    /// The configuration does not say that a site lacks acknowledged commits.
+    SiteBehindUnsaid,
+    /// A standby whose replay is delayed reports its WAL on the timeline that it replays.
+    ReceivedTimelineUnseen,
 }
 
 impl Cluster {
@@ -107,6 +119,11 @@ impl Cluster {
             }
             Message::Config(config) if self.mutated(Mutation::StaleQuorumsUnsaid) => {
                 config.stale_quorums = false
+            }
+            Message::Heartbeat(beat) if self.mutated(Mutation::EndUnreported) => beat.position = None,
+            Message::HeartbeatAck(ack) if self.mutated(Mutation::TargetBelieved) => ack.position = Some(own),
+            Message::Config(config) if self.mutated(Mutation::SiteBehindUnsaid) => {
+                config.settings.sync_sites = config.settings.sync_sites_now;
             }
             Message::Config(config) if self.mutated(Mutation::EpochUnsaid) => {
                 let seq = config.version.seq;

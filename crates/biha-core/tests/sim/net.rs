@@ -15,6 +15,8 @@ pub struct Net {
     cut_control: BTreeSet<(NodeId, NodeId)>,
     /// Pairs of nodes where only WAL does not pass.
     cut_wal: BTreeSet<(NodeId, NodeId)>,
+    /// Links of limited bandwidth: how many ms 64 kB of WAL take from the first node to the second.
+    pub slow: BTreeMap<(NodeId, NodeId), Millis>,
     /// Connections between controllers, with the start number of the controller on each side.
     connections: BTreeMap<(NodeId, NodeId), (u64, u64)>,
     /// Pairs of nodes where the first one's DNS leads to another machine for the second one, and until when.
@@ -60,6 +62,7 @@ impl Net {
         self.cut.clear();
         self.cut_control.clear();
         self.cut_wal.clear();
+        self.slow.clear();
         self.misled.clear();
     }
 

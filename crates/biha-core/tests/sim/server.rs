@@ -3,7 +3,7 @@
 use biha_core::*;
 
 use super::wal::{Kind, Log};
-use super::{After, CHECKPOINT, Cluster, DRAIN, LATENCY, Mutation, PROMOTE, What, say};
+use super::{After, CHECKPOINT, Cluster, DRAIN, LATENCY, LEADERS_ANSWER, Mutation, PROMOTE, What, say};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
@@ -36,6 +36,12 @@ pub struct Server {
     pub checkpointed: bool,
     pub no_walsenders: bool,
     pub pulling: bool,
+    /// The last order to stop the WAL receiver has failed.
+    pub stop_has_failed: bool,
+    /// Replay is delayed, and has not left this timeline.
+    pub replay_timeline: Option<Timeline>,
+    /// When the next 64 kB arrive over a slow link.
+    pub arrival: Option<Millis>,
     /// Number of records that survive a loss of power.
     pub on_disk: usize,
     /// Consumers of the leader's slots could not go on here.
@@ -60,6 +66,7 @@ impl Server {
     fn leave_recovery(&mut self) {
         self.mode = Mode::Production;
         self.was_primary = true;
+        self.replay_timeline = None;
         self.on_disk = self.log.records.len();
         self.receiver = None;
         self.streaming = false;
@@ -89,8 +96,12 @@ impl Server {
             sync_flushed: Lsn(0),
             counts_former_standbys: false,
             min_recovery_point: self.log.end().lsn,
-            requested_timeline: 0,
-            position_hint: up.then(|| self.log.end()),
+            requested_timeline: self.replay_timeline.map_or(0, |_| self.log.end().timeline),
+            // PostgreSQL reports the received LSN with the timeline that is being replayed.
+            position_hint: up.then(|| Position {
+                timeline: self.replay_timeline.unwrap_or(self.log.end().timeline),
+                ..self.log.end()
+            }),
         }
     }
 
@@ -115,7 +126,7 @@ pub fn name(order: &Order) -> &'static str {
         Order::StopReceiving => "StopReceiving",
         Order::Fetch { .. } => "Fetch",
         Order::Follow { .. } => "Follow",
-        Order::AwaitEnd { .. } => "AwaitEnd",
+        Order::AwaitEnd => "AwaitEnd",
         Order::PrepareHandover => "PrepareHandover",
         Order::Promote { .. } => "Promote",
         Order::Restart { .. } => "Restart",
@@ -133,29 +144,30 @@ impl Cluster {
             Order::Promote { .. } => PROMOTE,
             Order::PrepareHandover => 20,
             Order::Restart { .. } | Order::Reclone { .. } | Order::EndWalsenders => 5,
-            Order::AwaitEnd { timeout } => timeout,
+            Order::AwaitEnd => 0,
             Order::Fetch { patience, .. } => patience,
         };
         let mut delay = usual;
         if !self.order_delay.is_empty() {
             delay = self.order_delay.get(&(id, name(&order))).copied().unwrap_or(usual);
         }
-        if self.chaos.jitter > 0 {
+        if self.chaos.jitter > 0 && delay > 0 {
             delay = delay / 4 + self.rng.below(delay * 3);
         }
         if self.demotion_is_hidden(id, &order) {
             delay += 3 * self.host(id).disk.config.settings.election_timeout();
         }
         let life = self.host(id).life;
-        let waits = matches!(order, Order::AwaitEnd { .. });
+        let waits = matches!(order, Order::AwaitEnd);
         if let Order::Fetch { from, .. } = order {
             self.fetch(id, from);
         }
         self.host_mut(id).order = Some((number, order));
         if waits {
             self.after(0, What::AwaitEnds(id, life, number));
+        } else {
+            self.after(delay, What::Agent(id, life, number));
         }
-        self.after(delay, What::Agent(id, life, number));
     }
 
     /// [`Mutation::ProductionVotes`]
@@ -177,6 +189,15 @@ impl Cluster {
         if self.host(id).life != life || self.host(id).controller.is_none() {
             return;
         }
+        // A fetch continues for as long as WAL arrives.
+        let host = self.host(id);
+        if let Some((_, Order::Fetch { until, patience, .. })) =
+            host.order.as_ref().filter(|(n, _)| *n == number)
+            && host.server.arrival > Some(self.now)
+            && host.server.log.end() < *until
+        {
+            return self.after(*patience, What::Agent(id, life, number));
+        }
         let Some((_, order)) = self.host_mut(id).order.take_if(|(n, _)| *n == number) else { return };
         let fails = match self.order_fails.is_empty() {
             true => None,
@@ -186,13 +207,14 @@ impl Cluster {
             let chance = self.chaos.failing_orders;
             self.rng.of_1000(chance).then(|| "as the seed will".to_owned())
         });
+        self.host_mut(id).server.stop_has_failed = fails.is_some() && order == Order::StopReceiving;
         if let Some(text) = fails {
             say!(self, id, "fails to {}", name(&order));
             self.step(id, Input::Done(number, OrderResult::Failed(text)));
             return;
         }
         let result = match order {
-            Order::StopReceiving | Order::AwaitEnd { .. } | Order::Fetch { .. } => self.stop_receiving(id),
+            Order::StopReceiving | Order::AwaitEnd | Order::Fetch { .. } => self.stop_receiving(id),
             Order::Follow { leader } => {
                 let host = self.host_mut(id);
                 (host.server.leader, host.server.receiver) = (Some(leader), Some(leader));
@@ -241,7 +263,9 @@ impl Cluster {
         };
         let ends = host.order.as_ref().is_some_and(|(n, order)| *n == number && end(order));
         if host.life == life && ends {
-            self.after(0, What::Agent(id, life, number));
+            let awaits = matches!(host.order, Some((_, Order::AwaitEnd)));
+            let delay = self.order_delay.get(&(id, "AwaitEnd")).copied().filter(|_| awaits);
+            self.after(delay.unwrap_or(0), What::Agent(id, life, number));
         }
     }
 
@@ -352,6 +376,19 @@ impl Cluster {
     /// The server begins to shut down. The controller says good-bye and ends.
     pub(super) fn begin_exit(&mut self, id: NodeId, drain: bool, after: After) {
         self.step(id, Input::Stop(Goodbye::CleanStop));
+        let host = self.host_mut(id);
+        if !host.controller.as_ref().is_some_and(Node::awaits_leaders_answer) {
+            return self.leave(id, drain, after);
+        }
+        // The WAL receiver and the agent end at once.
+        (host.server.leader, host.server.receiver, host.server.streaming, host.order) =
+            (None, None, false, None);
+        let life = host.life;
+        self.after(LEADERS_ANSWER + 2 * self.net.line.1, What::Leave(id, life, drain, after));
+    }
+
+    /// The controller of a server that shuts down ends.
+    pub(super) fn leave(&mut self, id: NodeId, drain: bool, after: After) {
         self.controller_gone(id);
         let host = self.host_mut(id);
         let life = host.life;
@@ -364,7 +401,7 @@ impl Cluster {
         } else {
             self.host_mut(id).server.no_walsenders = true;
         }
-        let until = if drain { self.now + DRAIN } else { self.now };
+        let until = if drain { self.now + DRAIN } else { 0 };
         self.after(5, What::Exit(id, life, until, after));
     }
 

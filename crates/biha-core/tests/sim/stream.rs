@@ -82,13 +82,15 @@ impl Cluster {
         let mut log = std::mem::replace(&mut self.host_mut(id).server.log, nothing);
         let theirs = &self.host(source).server.log;
         let begins = !self.host(id).server.streaming;
+        let had = log.records.len();
         let received = if begins { log.receive(theirs) } else { log.receive_more(theirs) };
+        let received = received.map(|_| self.limit_bandwidth(source, id, &mut log, had));
         let server = &mut self.host_mut(id).server;
         server.log = log;
         server.streaming = true;
         match received {
-            // Where one term had two leaders, only the node's controller can tell their WAL apart. This one hangs, or has just
-            // woken up and stops the receiver.
+            // Where one term had two leaders, only the node's controller can tell their WAL apart. This controller hangs, or
+            // has not succeeded in stopping the receiver yet.
             Err(_) if self.checks.spoiled && !self.tells_leaders_apart(id) => {}
             Err(text) => {
                 let log = |id: NodeId| (id, &self.hosts[&id].server.log);
@@ -101,15 +103,43 @@ impl Cluster {
             }
         }
         self.poke(id);
-        if let Some((number, Order::AwaitEnd { .. } | Order::Fetch { .. })) = self.host(id).order {
+        if let Some((number, Order::AwaitEnd | Order::Fetch { .. })) = self.host(id).order {
             let life = self.host(id).life;
             self.after(0, What::AwaitEnds(id, life, number));
         }
     }
 
+    /// Over a slow link, takes back the records after the first `had` that have not arrived yet. Returns whether any have.
+    fn limit_bandwidth(&mut self, source: NodeId, id: NodeId, log: &mut Log, had: usize) -> bool {
+        let now = self.now;
+        let has_arrived = self.host_mut(id).server.arrival.take_if(|at| *at <= now).is_some();
+        let mut bulk = (had..log.records.len()).filter(|at| log.records[*at].kind == Kind::Bulk);
+        if let (Some(ms), Some(next)) =
+            (self.net.slow.get(&(source, id)).copied(), bulk.nth(usize::from(has_arrived)))
+        {
+            log.truncate(next);
+            let server = &mut self.host_mut(id).server;
+            let at = *server.arrival.get_or_insert(now + ms);
+            server.pulling = true;
+            self.after(at - now, What::Pull(id));
+        }
+        log.records.len() > had
+    }
+
+    /// A client loads so many times 64 kB, without a commit.
+    pub fn bulk_load(&mut self, id: NodeId, records: u64) {
+        if self.host(id).gate_open(self.now) {
+            (0..records).for_each(|_| self.host_mut(id).server.log.append(Kind::Bulk));
+            self.appended(id);
+            self.poke(id);
+        }
+    }
+
     fn tells_leaders_apart(&self, id: NodeId) -> bool {
         let host = self.host(id);
-        !host.hangs() && !matches!(host.order, Some((_, Order::StopReceiving)))
+        !host.hangs()
+            && !host.server.stop_has_failed
+            && !matches!(host.order, Some((_, Order::StopReceiving)))
     }
 
     /// The standby flushes what it has received, and reports that to its source.
@@ -183,7 +213,7 @@ impl Cluster {
         let relaxed_at_once = self.mutated(Mutation::RelaxedAtOnce);
         let host = self.host_mut(id);
         let Some(node) = &host.controller else { return };
-        let rule = node.sync_rule();
+        let rule = host.rule.standbys.clone();
         let standbys = if relaxed_at_once { node.config().settings.sync_standbys } else { rule.standbys };
         let k = standbys as usize;
         if k == 0 {
@@ -260,13 +290,13 @@ impl Cluster {
             return;
         }
         let Some(enough) = self.flushed_by_enough(id) else { return };
-        let node = host.controller.as_ref().filter(|_| !self.mutated(Mutation::SitesNotAwaited));
-        let sites = node.map(Node::site_rule).unwrap_or_default();
+        let sites = Some(&host.rule.sites).filter(|_| !self.mutated(Mutation::SitesNotAwaited));
         let is_done = |commit: &&Waiting| {
             let has = |server: &Server| {
                 server.receiver == Some(id) && server.streaming && server.on_disk >= commit.at
             };
-            commit.at <= enough && sites.is_met(|member| has(&self.host(member).server))
+            commit.at <= enough
+                && sites.is_none_or(|sites| sites.is_met(|member| has(&self.host(member).server)))
         };
         let done: Vec<Waiting> = host.server.unacknowledged.iter().take_while(is_done).copied().collect();
         self.host_mut(id).server.unacknowledged.drain(..done.len());

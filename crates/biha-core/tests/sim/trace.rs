@@ -113,6 +113,7 @@ pub fn describe(message: &Message) -> String {
         Message::Event(_) => "Event".to_owned(),
         Message::Refused(known) => format!("Refused, life {} known", known.incarnation),
         Message::LeaderWal(_) => "LeaderWal".to_owned(),
+        Message::Reads(revision) => format!("Reads {revision}"),
     }
 }
 

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 
 use biha_core::*;
 
-/// Size of every record in bytes.
+/// Size of a record in bytes, and that of a [`Kind::Bulk`].
 const RECORD: u64 = 0x10;
+const BULK: u64 = 64 * 1024;
 
 /// The content of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -19,6 +20,8 @@ pub enum Kind {
     Shutdown(NodeId),
     /// A transaction begins that has more subtransactions than PostgreSQL tells its standbys of, or ends.
     Batch { open: bool },
+    /// A part of a bulk load. Only these take time on a slow link.
+    Bulk,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -53,7 +56,7 @@ impl Log {
 
     pub fn append(&mut self, kind: Kind) {
         let timeline = self.history.last().expect("a log has a timeline").timeline;
-        let end = Lsn(self.end().lsn.0 + RECORD);
+        let end = Lsn(self.end().lsn.0 + if kind == Kind::Bulk { BULK } else { RECORD });
         self.records.push(Record { timeline, end, kind });
     }
 
@@ -80,8 +83,10 @@ impl Log {
     /// If not, PostgreSQL lets nobody in. A server that leaves recovery or stops has ended them.
     pub fn tells_transactions(&self, at_start: usize) -> bool {
         let (before, since) = self.records.split_at(at_start.min(self.records.len()));
-        let ends = |record: &Record| !matches!(record.kind, Kind::Commit(_) | Kind::Batch { open: true });
-        let decides = |record: &&Record| !matches!(record.kind, Kind::Commit(_));
+        let ends = |record: &Record| {
+            !matches!(record.kind, Kind::Commit(_) | Kind::Bulk | Kind::Batch { open: true })
+        };
+        let decides = |record: &&Record| !matches!(record.kind, Kind::Commit(_) | Kind::Bulk);
         since.iter().any(ends) || before.iter().rev().find(decides).is_none_or(ends)
     }
 

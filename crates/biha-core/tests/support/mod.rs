@@ -100,6 +100,7 @@ impl Numbers {
             position: self.position(),
             config: self.version(),
             handover: self.maybe(4),
+            accepts_loss: false,
         }
     }
 
@@ -111,6 +112,7 @@ impl Numbers {
             position: self.maybe(position),
             highest_term: Term(self.small()),
             last_leader_term: self.maybe(Term(7)),
+            known_wal: None,
         }
     }
 
@@ -147,6 +149,7 @@ impl Numbers {
             state: NodeState::Follower,
             position: self.maybe(position),
             streaming: self.n().is_multiple_of(2),
+            lacks_slots: false,
         }
     }
 
@@ -179,6 +182,14 @@ impl Numbers {
         (config.settings.sync_sites, config.settings.sync_sites_now) = (2, 1);
         config.settings.sync_sites_behind = true;
         config.given_up.insert(NodeId(4), Member { site: "east".to_owned(), ..self.member() });
+        config
+    }
+
+    /// The same with a level of durability and a setting of a later release, for which only version 4 has room.
+    pub fn config_with_numbered_fields(&mut self) -> ClusterConfig {
+        let mut config = self.config_with_sites();
+        config.settings.durability = Durability { level: Level::Site, standbys_overridden: true };
+        config.settings.unknown.insert(60_000, vec![1, 2, 3]);
         config
     }
 
@@ -273,6 +284,24 @@ impl Numbers {
         ]
     }
 
+    /// The messages of version 4, and the announcements.
+    pub fn messages_of_version_4(&mut self) -> Vec<Message> {
+        let (leader, term, end) = (NodeId(2), Term(self.small()), Some(self.position()));
+        let known_wal = Some(KnownWal { leader, term, seq: self.n(), end, fate: LeaderFate::Stopped });
+        let mut messages = vec![
+            Message::PreVote(VoteRequest { accepts_loss: true, ..self.request() }),
+            Message::PreVoteReply(VoteReply { known_wal, ..self.reply() }),
+            Message::HeartbeatAck(HeartbeatAck { lacks_slots: true, ..self.ack() }),
+            Message::Config(Box::new(self.config_with_numbered_fields())),
+            Message::Forward {
+                request: self.n(),
+                command: Command::Set(vec![Setting::Durability(Level::Node, WhenUnavailable::Continue)]),
+            },
+        ];
+        messages.extend(wire::ANNOUNCEMENTS);
+        messages
+    }
+
     pub fn envelope(&mut self, message: Message) -> Envelope {
         Envelope {
             cluster: ClusterId(self.n()),
@@ -305,5 +334,7 @@ pub fn kind(message: &Message) -> &'static str {
         Message::Event(_) => "event",
         Message::Refused(_) => "refused",
         Message::LeaderWal(_) => "leader_wal",
+        Message::Reads(3) => "reads_3",
+        Message::Reads(_) => "reads",
     }
 }

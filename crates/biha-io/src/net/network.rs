@@ -144,10 +144,10 @@ impl Network {
         let Outgoing::Active(token, _) = peer.out else { return Ok(false) };
         let Some(link) = self.links.get_mut(&token) else { return Ok(false) };
         let may_be_first = link.hello_sent || matches!(envelope.message, Message::Hello(_));
-        if !may_be_first || !peer.can_read(&envelope.message) {
+        if !may_be_first || !wire::can_read(peer.revision(), &envelope.message) {
             return Ok(false);
         }
-        peer.queue.push(&envelope.message, wire::encode(envelope)?);
+        peer.queue.push(&envelope.message, wire::encode_for(envelope, peer.revision())?);
         link.hello_sent = true;
         self.drain_queue(token);
         Ok(true)

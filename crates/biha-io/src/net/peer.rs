@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use biha_core::{Envelope, Incarnation, Message, Millis, NodeId, bare_host, wire};
+use biha_core::{Envelope, Incarnation, Millis, NodeId, Revision, bare_host, wire};
 
 use super::queue::SendQueue;
 use super::{Limits, LinkError};
@@ -84,8 +84,8 @@ pub(super) struct Peer {
     pub(super) incoming: Option<usize>,
     /// The newest incarnation that was seen.
     pub(super) incarnation: TaggedIncarnation,
-    /// The incarnation that has said that it reads version 3 of the frames.
-    pub(super) reads_version_3: Option<TaggedIncarnation>,
+    /// The incarnation that has said which formats it reads, and the newest of them.
+    announced: Option<(TaggedIncarnation, Revision)>,
     /// It was heard or connected since [`super::NetEvent::Disconnected`] was last reported.
     up: bool,
     refusal_told: bool,
@@ -107,16 +107,22 @@ impl Peer {
             out: Outgoing::Idle,
             incoming: None,
             incarnation: TaggedIncarnation::default(),
-            reads_version_3: None,
+            announced: None,
             up: false,
             refusal_told: false,
             queue: SendQueue::new(limits.queue_frames, limits.queue_bytes),
         }
     }
 
-    /// Would the peer end the connection if it got this message?
-    pub(super) fn can_read(&self, message: &Message) -> bool {
-        !wire::must_be_announced(message) || self.reads_version_3 == Some(self.incarnation)
+    /// The newest formats that the peer reads. It would end the connection if it got a later one.
+    pub(super) fn revision(&self) -> Revision {
+        let current = self.announced.filter(|(incarnation, _)| *incarnation == self.incarnation);
+        current.map_or(wire::UNANNOUNCED, |(_, revision)| revision)
+    }
+
+    /// Records an announcement of the peer's current incarnation.
+    pub(super) fn note_revision(&mut self, revision: Revision) {
+        self.announced = Some((self.incarnation, revision.max(self.revision())));
     }
 
     /// Host and port, if it is a member.

@@ -247,8 +247,8 @@ impl Network {
                     _ => self.on_hello(token, &envelope)?,
                 }
                 if let Some(peer) = self.peers.get_mut(&envelope.from) {
-                    if wire::announces_version_3(&envelope.message) {
-                        peer.reads_version_3 = Some(TaggedIncarnation::of(&envelope));
+                    if let Message::Reads(revision) = envelope.message {
+                        peer.note_revision(revision);
                     }
                     peer.heard();
                 }

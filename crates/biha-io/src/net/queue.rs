@@ -23,6 +23,7 @@ impl Kind {
             Message::Heartbeat(_) => Kind::Heartbeat,
             Message::HeartbeatAck(_) => Kind::HeartbeatAck,
             Message::Hello(_)
+            | Message::Reads(_)
             | Message::PreVote(_)
             | Message::PreVoteReply(_)
             | Message::Vote(_)
@@ -107,6 +108,7 @@ mod tests {
             state: NodeState::Follower,
             position: None,
             streaming: false,
+            lacks_slots: false,
         })
     }
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use anyhow::{Context, Result, bail};
-use biha_core::{ClusterConfig, ConfigVersion, Member, Mode, NodeId, Settings};
+use biha_core::{ClusterConfig, ConfigVersion, Level, Member, Mode, NodeId, Settings, WhenUnavailable};
 use biha_io::Magic;
 
 use super::restore::{Place, Purpose};
@@ -67,6 +67,19 @@ fn common_settings(findings: &mut Findings, args: &Init) {
     if args.sync_standbys_min > i32::try_from(args.sync_standbys).unwrap_or(i32::MAX) {
         findings.error("--sync-standbys-min is larger than --sync-standbys", "");
     }
+    if let Some((level @ (Level::Node | Level::Site), WhenUnavailable::Wait)) = args.durability {
+        let needed = if level == Level::Site { "a node at another site" } else { "a follower" };
+        findings.warn(
+            format!("with durability {} commits wait until the cluster has {needed}", level.name()),
+            "Add it with \"bihactl add\".",
+        );
+    }
+    if matches!(args.durability, Some((Level::Site, _))) && args.node.site.is_none() {
+        findings.error(
+            "durability site needs the site of this node",
+            "Add --site NAME. In a container, set BIHA_SITE.",
+        );
+    }
     if args.sync_standbys > 0 {
         findings.warn(
             "with --sync-standbys commits wait until the cluster has followers",
@@ -82,7 +95,7 @@ fn first_config(args: &Init, node: &NodeSpec) -> ClusterConfig {
         site: args.node.site.clone().unwrap_or_default(),
         ..Member::new(node.host.clone(), node.port, node.biha_port, Mode::Regular)
     };
-    ClusterConfig {
+    let mut config = ClusterConfig {
         version: ConfigVersion { seq: 1, ..ConfigVersion::default() },
         members: BTreeMap::from([(NodeId(node.id), member)]),
         settings: Settings {
@@ -93,7 +106,13 @@ fn first_config(args: &Init, node: &NodeSpec) -> ClusterConfig {
             ..Settings::default()
         },
         ..ClusterConfig::default()
+    };
+    if let Some((level, when)) = args.durability {
+        config.settings.choose_durability(level, when);
+        config.settings.sync_sites_behind = level == Level::Site;
+        config.derive_standbys();
     }
+    config
 }
 
 fn new_secrets() -> Result<Secrets> {

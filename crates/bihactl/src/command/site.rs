@@ -196,6 +196,11 @@ pub fn force(login: &Login, site: &str, reason: &str, limit: Duration, dry_run: 
         {
             let ms = start.elapsed().as_secs_f64() * 1000.0;
             ui::result(&format!("node {leader} is the leader and takes writes after {}", render::time(ms)));
+            if let Some((durability, advice)) =
+                view.durability.as_ref().and_then(|d| Some((d, render::durability_advice(d)?)))
+            {
+                ui::warn(&durability.verdict, &advice);
+            }
             let (by_itself, by_hand): (Vec<i32>, Vec<i32>) =
                 lost.iter().partition(|id| view.given_up.contains(id));
             if !by_itself.is_empty() {

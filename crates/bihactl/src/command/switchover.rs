@@ -11,7 +11,7 @@ use postgres::error::SqlState;
 use super::{connect, site};
 use crate::cli::Switchover;
 use crate::interrupt;
-use crate::outcome::refused;
+use crate::outcome::{CommitsLost, refused};
 use crate::render;
 use crate::sql::{
     Client, ClusterView, Login, NodeView, SqlError, describe, find_leader, is_loss, read_cluster, read_view,
@@ -22,6 +22,9 @@ use crate::ui;
 const POLL: Duration = Duration::from_millis(20);
 /// How often to tell what a switchover waits for.
 const REPORT: Duration = Duration::from_secs(5);
+
+/// A replication lag of up to so many bytes is usual on a busy leader.
+const RECEIVED_SOON: i64 = 1024 * 1024;
 
 /// Requests the switchover, and waits for its end. Where nobody leads who could hand over, the node that the operator
 /// names is elected.
@@ -40,7 +43,7 @@ pub fn run(args: &Switchover) -> Result<()> {
                  good, this one goes on without them: --force --reason 'WHY'",
             ));
         }
-        None if args.to.is_none() => {
+        None if args.to.is_none() && !args.force => {
             return Err(refused(
                 "the cluster has no leader now\nHINT:  To have a node elected, name it with --to. \"bihactl status\" shows the nodes.",
             ));
@@ -56,6 +59,7 @@ pub fn run(args: &Switchover) -> Result<()> {
             return site::give_votes(&login, &mut client, &view, site, limit, args.dry_run);
         }
         Some(site) => site::target(&view, site)?,
+        None if view.leader.is_none() && args.to.is_none() => Some(best_candidate(&mut client, &view)?),
         None => target(&view, args.to)?,
     };
     let Some(target) = target else {
@@ -71,6 +75,13 @@ pub fn run(args: &Switchover) -> Result<()> {
         return show_requirements(&mut client, target.id);
     }
     let start = Instant::now();
+    if let Some(reason) = &args.reason {
+        // Each node waits for itself: the leader for the slots, a candidate for the WAL.
+        if view.leader.is_none() {
+            client = login.at(&target.host, target.port).connect()?;
+        }
+        client.execute("SELECT biha.accept_loss($1)", &[reason]).map_err(|e| refused(describe(&e)))?;
+    }
     hand_over(&login, &mut client, &view, target, limit)?;
     let ms = start.elapsed().as_secs_f64() * 1000.0;
     ui::result(&format!("node {} is the leader and takes writes after {}", target.id, render::time(ms)));
@@ -105,10 +116,22 @@ pub fn target(view: &ClusterView, to: Option<u32>) -> Result<Option<&NodeView>> 
     if view.leader == Some(id) {
         return Ok(None);
     }
-    if !node.online {
+    // Where nobody leads, nodes that wait are silent. The server knows whether it is connected to the node.
+    if !node.online && (view.leader.is_some() || node.connection.as_deref() != Some("ACTIVE")) {
         return Err(refused(format!("node {to} is not online")));
     }
     Ok(Some(node))
+}
+
+/// The node with the most WAL of those that could be elected, where nobody leads.
+fn best_candidate<'a>(client: &mut Client, view: &'a ClusterView) -> Result<&'a NodeView> {
+    // The function lists the best candidate first, also one that needs an operator's order.
+    let sql = "SELECT id FROM biha.explain_failover()";
+    let rows = client.query(sql, &[]).map_err(|e| refused(describe(&e)))?;
+    let can_lead =
+        |node: &&NodeView| node.online && !node.is_referee() && node.can_be_leader && node.can_vote;
+    let best = rows.iter().filter_map(|row| view.node(row.get(0))).find(can_lead);
+    best.ok_or_else(|| refused("no node that answers can lead\nHINT:  \"bihactl status\" shows the nodes."))
 }
 
 /// The running follower that could take writes soonest: one that has replayed nearly all WAL, then one of the leader's site, then the
@@ -128,6 +151,11 @@ pub(super) fn ready_soonest(view: &ClusterView, wanted: impl Fn(&NodeView) -> bo
     let lag = |node: &NodeView| node.lag.unwrap_or(i64::MAX);
     let fit = view.nodes.iter().filter(fit);
     fit.min_by_key(|node| (to_replay(node).unwrap_or(0), is_far(node), lag(node), node.id))
+}
+
+/// How many bytes of WAL a node must receive before it could take over, if that may take long enough to matter.
+pub(super) fn to_receive(node: &NodeView) -> Option<i64> {
+    node.lag.filter(|bytes| *bytes > RECEIVED_SOON)
 }
 
 /// How many bytes of WAL a node must replay before it could take writes, if that takes long enough to matter.
@@ -213,17 +241,27 @@ fn tell_progress(login: &Login, before: &ClusterView, target: &NodeView, done: &
         let Ok(mut client) = login.at(&old.host, old.port).connect_within(REPORT) else { continue };
         let Ok((view, _)) = read_view(&mut client) else { continue };
         let left = view.node(target.id).and_then(to_replay);
+        let lag = view.node(target.id).and_then(to_receive);
         if !view.writable() || done.load(Ordering::Relaxed) {
             continue;
         }
-        let now = match left {
-            Some(bytes) => format!(
+        let now = match (lag, left) {
+            (Some(bytes), _) => format!(
+                "node {} has {} of WAL to receive; node {} takes writes meanwhile",
+                target.id,
+                render::bytes(bytes),
+                old.id
+            ),
+            (None, Some(bytes)) => format!(
                 "node {} has {} MB of WAL to replay; node {} takes writes meanwhile",
                 target.id,
                 bytes / (1024 * 1024),
                 old.id
             ),
-            None => format!("node {} makes a checkpoint first, and takes writes meanwhile", old.id),
+            (None, None) => format!(
+                "node {} makes a checkpoint first or waits for copies of replication slots, and takes writes meanwhile",
+                old.id
+            ),
         };
         if now != told {
             ui::say(&now);
@@ -252,6 +290,15 @@ fn wait(
         }
         match client.as_mut().map(|client| read_cluster(client, &login)) {
             Some(Ok(view)) => {
+                if let Some(wal) = view.missing_wal.as_ref().filter(|wal| wal.is_discarded())
+                    && view.writable()
+                    && (view.term > before.term || before.leader.is_none())
+                {
+                    let id = view.leader.unwrap_or_default();
+                    return Err(
+                        CommitsLost(format!("node {id} leads, but {}", render::missing_wal(wal))).into()
+                    );
+                }
                 if view.writable() && view.leader == Some(target.id) {
                     return Ok(None);
                 }

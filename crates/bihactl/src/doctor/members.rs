@@ -98,6 +98,12 @@ fn judge_standbys(view: &ClusterView) -> Judged {
         0 => Judged::seen("commits wait for no standby, as sync_standbys is 0"),
         count => Judged::seen(format!("commits wait for as many standbys as sync_standbys says: {count}")),
     };
+    if let Some(durability) = view.chosen_durability() {
+        judged = Judged::seen(&durability.verdict);
+        if let Some(advice) = render::durability_advice(durability) {
+            judged.warn(&durability.verdict, &advice);
+        }
+    }
     if let Some(relaxed) = view.relaxed() {
         let advice = match view.sync_standbys_now {
             Some(0) => {

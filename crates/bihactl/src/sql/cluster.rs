@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use biha_core::{NodeId, commits_wait_for, commits_wait_for_sites};
+use biha_core::{Level, NodeId, WhenUnavailable, commits_wait_for, commits_wait_for_sites};
 
 use super::{Client, Login, NoAnswer};
 use crate::interrupt;
@@ -69,6 +69,39 @@ pub struct KeptSlot {
     pub seconds_left: Option<i64>,
 }
 
+/// How durable commits are: the row of `biha.durability()`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Durability {
+    /// The level that was chosen.
+    pub level: Level,
+    /// What commits do while that level cannot be had.
+    pub when_unavailable: WhenUnavailable,
+    /// The level that commits have now.
+    pub in_force: Level,
+    /// The same as a sentence.
+    pub verdict: String,
+}
+
+/// WAL that an election waits for, or did without: a row of `biha.missing_wal()`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MissingWal {
+    /// waiting, blocked or discarded.
+    pub state: String,
+    /// The node that has the WAL.
+    pub node: i32,
+    /// Its size, if that is known.
+    pub bytes: Option<i64>,
+    /// The same as a sentence.
+    pub detail: String,
+}
+
+impl MissingWal {
+    /// Was the present leader elected without it?
+    pub fn is_discarded(&self) -> bool {
+        self.state == "discarded"
+    }
+}
+
 /// The state of the whole cluster.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct ClusterView {
@@ -100,6 +133,10 @@ pub struct ClusterView {
     pub archive_behind: Option<i64>,
     /// The nodes that were given up with their site. They are no members until they come back.
     pub given_up: Vec<i32>,
+    /// How durable commits are; `None` if the server cannot tell.
+    pub durability: Option<Durability>,
+    /// WAL that an election waits for, or that the leader was elected without.
+    pub missing_wal: Option<MissingWal>,
     /// The members by number.
     pub nodes: Vec<NodeView>,
 }
@@ -140,6 +177,11 @@ impl ClusterView {
     pub fn awaited_sites(&self) -> Option<String> {
         let behind = if self.sync_sites_behind { " (earlier commits are still on their way)" } else { "" };
         (self.sync_sites > 0).then(|| commits_wait_for_sites(self.sync_sites_now, self.sync_sites) + behind)
+    }
+
+    /// The durability, if a level above async was chosen.
+    pub fn chosen_durability(&self) -> Option<&Durability> {
+        self.durability.as_ref().filter(|durability| durability.level > Level::Async)
     }
 
     /// Is there a leader that takes writes?
@@ -191,6 +233,7 @@ pub fn read_cluster(client: &mut Client, login: &Login) -> Result<ClusterView> {
     {
         // It may have ceased to lead a moment ago, so an error does not matter.
         let _ = fill_lags(&mut view, &mut client);
+        view.missing_wal = read_missing_wal(&mut client).unwrap_or_default();
     }
     Ok(view)
 }
@@ -199,6 +242,8 @@ pub fn read_cluster(client: &mut Client, login: &Login) -> Result<ClusterView> {
 /// lags.
 pub fn read_view(client: &mut Client) -> Result<(ClusterView, bool)> {
     let mut view = read_members(client)?;
+    view.missing_wal = read_missing_wal(client)?;
+    view.durability = read_durability(client)?;
     let standby: bool = client.query_one("SELECT pg_is_in_recovery()", &[])?.get(0);
     if !standby {
         fill_lags(&mut view, client)?;
@@ -249,6 +294,41 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
         view.sync_sites_behind = row.get(28);
     }
     Ok(view)
+}
+
+/// Does this server have the function, and may this role call it? Servers of older versions lack some.
+fn can_call(client: &mut Client, signature: &str) -> Result<bool> {
+    let sql = "SELECT coalesce(has_function_privilege(to_regprocedure($1), 'EXECUTE'), false)";
+    Ok(client.query_one(sql, &[&signature])?.get(0))
+}
+
+fn read_durability(client: &mut Client) -> Result<Option<Durability>> {
+    if !can_call(client, "biha.durability()")? {
+        return Ok(None);
+    }
+    let row =
+        client.query_one("SELECT level, when_unavailable, in_force, verdict FROM biha.durability()", &[])?;
+    // A later release may have levels that this one does not know.
+    let parsed = || {
+        let text = |n: usize| row.get::<_, &str>(n);
+        let (level, when_unavailable, in_force) =
+            (text(0).parse().ok()?, text(1).parse().ok()?, text(2).parse().ok()?);
+        Some(Durability { level, when_unavailable, in_force, verdict: row.get(3) })
+    };
+    Ok(parsed())
+}
+
+fn read_missing_wal(client: &mut Client) -> Result<Option<MissingWal>> {
+    if !can_call(client, "biha.missing_wal()")? {
+        return Ok(None);
+    }
+    let rows = client.query("SELECT state, node_id, bytes, detail FROM biha.missing_wal()", &[])?;
+    Ok(rows.first().map(|row| MissingWal {
+        state: row.get(0),
+        node: row.get(1),
+        bytes: row.get(2),
+        detail: row.get(3),
+    }))
 }
 
 /// Adds what only the leader knows.
@@ -328,8 +408,7 @@ fn ask(node: &mut NodeView, login: &Login) -> Result<()> {
     // Servers of older versions have neither.
     node.waiting_settings =
         client.query_one("SELECT current_setting('biha.waiting_settings', true)", &[])?.get(0);
-    let knows = client.query_one("SELECT to_regprocedure('biha.kept_slots()') IS NOT NULL", &[])?;
-    if knows.get(0) {
+    if can_call(&mut client, "biha.kept_slots()")? {
         const SLOTS: &str = "SELECT name, ready, active, kept_bytes, budget_bytes, seconds_left FROM biha.kept_slots() ORDER BY name";
         let slot = |row: &postgres::Row| KeptSlot {
             name: row.get(0),

@@ -12,7 +12,10 @@ mod tls;
 use postgres::error::SqlState;
 
 pub use client::{ANSWER_LIMIT, Client, SqlError};
-pub use cluster::{ClusterView, KeptSlot, NodeView, ask_members, find_leader, read_cluster, read_view};
+pub use cluster::{
+    ClusterView, Durability, KeptSlot, MissingWal, NodeView, ask_members, find_leader, read_cluster,
+    read_view,
+};
 pub use facts::*;
 pub use http::{HttpSetting, HttpSettings, read_http_settings};
 pub use login::{CLOSED_STANDBY, Login, MEMBER_USER, NoAnswer, Refusal, os_user};

@@ -13,10 +13,11 @@ use biha_cluster_tests::scenario::run;
 use crate::common::LONG_ENOUGH;
 
 /// Functions that only read.
-const READING: [&str; 15] = [
+const READING: [&str; 17] = [
     "config",
     "config_v1",
     "configuration_errors",
+    "durability",
     "error_details",
     "explain_failover",
     "free_space",
@@ -24,6 +25,7 @@ const READING: [&str; 15] = [
     "history",
     "kept_slots",
     "lost_transactions",
+    "missing_wal",
     "monitoring",
     "nodes",
     "resilience",
@@ -61,6 +63,7 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
             ("'fire'", &["''", "' '", "repeat('x', 100000)"]),
         ],
     ),
+    ("accept_loss", &[("'fire'", &["''", "' '", "repeat('x', 100000)"])]),
     ("remove_node", &[("2", NO_NODE)]),
     ("set_priority", &[("2", NO_NODE), ("-1", &["-2", "60001", "-2147483648"])]),
     ("set_can_vote", &[("2", NO_NODE), ("true", &[])]),
@@ -144,6 +147,10 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
         ],
     ),
     ("set_voting_site", &[("''", &["'nowhere'", "'a b'", "repeat('x', 100000)"])]),
+    (
+        "set_durability",
+        &[("'async'", &["''", "'sync'", "'site'", "repeat('x', 100000)"]), ("'wait'", &["''", "'on'"])],
+    ),
     ("set_lossless", &[("'warn'", &["''", "'perhaps'", "repeat('x', 100000)"])]),
 ];
 

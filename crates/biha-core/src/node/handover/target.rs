@@ -1,5 +1,6 @@
-//! Before a hand-over the leader waits until the target has replayed nearly all WAL. A promotion replays the rest, and
-//! nobody can write meanwhile. The leader takes writes as long as it waits here.
+//! Before a hand-over the leader waits until the target has received and replayed nearly all WAL, because nobody can write while it
+//! receives and replays the rest. It also waits for the target's copies of the replication slots. The leader takes writes as long as it
+//! waits here.
 
 use crate::command::{Command, CommandError, CommandResult, RequestId};
 use crate::forecast::REPLAYED_SOON;
@@ -8,6 +9,7 @@ use crate::{Lsn, Millis, NodeId};
 
 use super::super::forward::{Origin, Pending, PendingRequest};
 use super::super::{Node, Role, invalid};
+use super::backlog::{Backlog, IN_FLIGHT};
 
 /// A target that needs no longer than so many ms to replay the rest is ready, whatever that is.
 const READY_WITHIN: Millis = 1000;
@@ -15,6 +17,26 @@ const READY_WITHIN: Millis = 1000;
 const PATIENCE: Millis = 10_000;
 /// Less than this many bytes are no progress.
 const PROGRESS: u64 = 1024 * 1024;
+/// The switchover is refused if the target's copies of the replication slots are not ready after so many ms.
+const SLOTS_TIMEOUT: Millis = 30_000;
+
+/// Why the leader must not stop writes for the target yet, apart from its replay.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Obstacle {
+    /// The target could not receive the rest of the WAL within the pause.
+    Backlog(Backlog),
+    /// Consumers of the leader's replication slots could not continue at the target.
+    Slots,
+}
+
+impl Obstacle {
+    pub(super) fn describe(&self, target: NodeId) -> String {
+        match self {
+            Obstacle::Backlog(backlog) => format!("node {target} {}", backlog.describe()),
+            Obstacle::Slots => format!("the copies of the replication slots on node {target} are not ready"),
+        }
+    }
+}
 
 /// An operator's switchover that waits for its target.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -27,6 +49,11 @@ pub(in super::super) struct AwaitedTarget {
     replayed: Option<(Millis, Lsn)>,
     /// The least that it ever had to replay, and since when.
     closest: (u64, Millis),
+    /// The least that it ever had to receive, and since when.
+    least_backlog: (u64, Millis),
+    /// When the wait began.
+    since: Millis,
+    failed_attempts: u8,
 }
 
 /// What the leader makes of an answer.
@@ -38,6 +65,44 @@ enum Judgement {
 }
 
 impl AwaitedTarget {
+    fn new(origin: Origin, target: NodeId, now: Millis, failed_attempts: u8) -> Self {
+        let (closest, least_backlog) = ((u64::MAX, now), (u64::MAX, now));
+        AwaitedTarget {
+            origin,
+            target,
+            heard_at: now,
+            replayed: None,
+            closest,
+            least_backlog,
+            since: now,
+            failed_attempts,
+        }
+    }
+
+    /// The target is not ready because of this obstacle. A backlog is waited for as long as it shrinks.
+    fn judge_obstacle(&mut self, now: Millis, obstacle: Obstacle) -> Judgement {
+        let text = obstacle.describe(self.target);
+        let (least, since) = self.least_backlog;
+        match obstacle {
+            Obstacle::Backlog(backlog) if backlog.bytes.saturating_add(IN_FLIGHT) <= least => {
+                self.least_backlog = (backlog.bytes, now);
+                // Replay cannot catch up before the WAL is there, and neither can the slots.
+                self.closest = (u64::MAX, now);
+                Judgement::Wait
+            }
+            Obstacle::Backlog(_) if now >= since + PATIENCE => Judgement::Refuse(invalid(
+                format!("{text}; it does not catch up"),
+                "The leader still accepts writes. Wait until less is written, or choose another node.",
+            )),
+            Obstacle::Slots if now >= since + SLOTS_TIMEOUT => Judgement::Refuse(invalid(
+                text,
+                "biha.kept_slots() on that node shows which. Start their consumers or drop the slots. To switch over without them: \
+                 bihactl switchover --force --reason 'WHY', or biha.accept_loss() on the leader.",
+            )),
+            Obstacle::Backlog(_) | Obstacle::Slots => Judgement::Wait,
+        }
+    }
+
     /// The target has replayed up to `replayed`, and the leader's WAL ends at `end`.
     fn judge(&mut self, now: Millis, replayed: Lsn, end: Lsn) -> Judgement {
         let left = end.0.saturating_sub(replayed.0);
@@ -86,11 +151,26 @@ fn question_to(target: NodeId) -> RequestId {
 
 impl Node {
     /// Begins to wait for the target of a switchover.
-    pub(super) fn await_target(&mut self, origin: Origin, target: NodeId) {
+    pub(super) fn await_target(&mut self, origin: Origin, target: NodeId, failed_attempts: u8) {
         let now = self.now;
-        let waiting =
-            AwaitedTarget { origin, target, heard_at: now, replayed: None, closest: (u64::MAX, now) };
+        let waiting = AwaitedTarget::new(origin, target, now, failed_attempts);
         self.pending_requests.push(PendingRequest { deadline: now, what: Pending::Target(waiting) });
+    }
+
+    /// What the target's last acknowledgement shows against a switchover now.
+    pub(super) fn obstacle_at_target(&self, target: NodeId) -> Option<Obstacle> {
+        let Role::Leader(leader) = &self.role else { return None };
+        let ack = leader.ack(target)?;
+        // Writes are resumed after half an election timeout. The forecast may be wrong by a factor of two.
+        if ack.backlog.forecast().is_none_or(|ms| ms > self.election_timeout() / 4) {
+            return Some(Obstacle::Backlog(ack.backlog));
+        }
+        (ack.lacks_slots && !self.accepts_loss()).then_some(Obstacle::Slots)
+    }
+
+    /// Why a switchover to this member would have to wait now, apart from its replay.
+    pub(in super::super) fn switchover_obstacle(&self, target: NodeId) -> Option<String> {
+        self.obstacle_at_target(target).map(|obstacle| obstacle.describe(target))
     }
 
     /// Does a switchover wait for its target?
@@ -108,14 +188,18 @@ impl Node {
     /// Asks the awaited target how far it has come, if it is time for that.
     pub(in super::super) fn tick_awaited_target(&mut self) {
         let (now, timeout) = (self.now, self.election_timeout());
-        let Some(AwaitedTarget { origin, target, heard_at, .. }) = self.awaited_target().cloned() else {
+        let Some(AwaitedTarget { origin, target, heard_at, since, failed_attempts, .. }) =
+            self.awaited_target().cloned()
+        else {
             return;
         };
         let Role::Leader(leader) = &self.role else { return };
         let streams = leader.ack(target).is_some_and(|ack| ack.streaming);
+        // A cancelled attempt drops all acknowledgements.
+        let has_acks = failed_attempts == 0 || now >= since + timeout / 2;
         if leader.ongoing_handover.is_some() {
             self.give_up_awaited_target(|_| true, "the leader hands over already");
-        } else if !self.hears(origin.node) {
+        } else if has_acks && !self.hears(origin.node) {
             self.give_up_awaited_target(|_| true, &lost_customer(origin));
         } else if now >= heard_at + timeout / 2 {
             let why = if streams { "the target does not answer" } else { "the target does not stream" };
@@ -149,6 +233,9 @@ impl Node {
         let Role::Leader(leader) = &self.role else { return };
         // The leader may be fenced, or change the configuration: the hand-over begins when that is over.
         let free = leader.is_open() && leader.change.is_none() && leader.ongoing_handover.is_none();
+        // After a failed attempt, clients can write for a while before the next attempt interrupts them again.
+        let may_retry = now >= leader.no_handover_before;
+        let obstacle = self.awaited_target().and_then(|awaited| self.obstacle_at_target(awaited.target));
         let asked =
             self.pending_requests.iter_mut().enumerate().find_map(|(at, pending)| match &mut pending.what {
                 Pending::Target(awaited) if question_to(awaited.target) == request => Some((at, awaited)),
@@ -156,17 +243,25 @@ impl Node {
             });
         let Some((at, awaited)) = asked else { return };
         awaited.heard_at = now;
-        let (origin, target) = (awaited.origin, awaited.target);
+        let (origin, target, failed_attempts) = (awaited.origin, awaited.target, awaited.failed_attempts);
         let replayed = match result {
             Err(CommandError::Failed(text)) => text.parse::<Lsn>().ok(),
             _ => None,
         };
         // A target of an older version cannot tell how far it has replayed.
-        let judgement = replayed.map_or(Judgement::Ready, |replayed| awaited.judge(now, replayed, end));
+        let mut replay = || replayed.map_or(Judgement::Ready, |replayed| awaited.judge(now, replayed, end));
+        let judgement = match obstacle {
+            Some(backlog @ Obstacle::Backlog(_)) => awaited.judge_obstacle(now, backlog),
+            Some(slots) => match replay() {
+                Judgement::Ready => awaited.judge_obstacle(now, slots),
+                other => other,
+            },
+            None => replay(),
+        };
         match judgement {
-            Judgement::Ready if free => {
+            Judgement::Ready if free && (failed_attempts == 0 || may_retry) => {
                 self.pending_requests.swap_remove(at);
-                self.begin_handover(origin, target);
+                self.begin_handover(origin, target, failed_attempts);
             }
             Judgement::Ready | Judgement::Wait => {}
             Judgement::Refuse(error) => {
@@ -207,7 +302,7 @@ mod tests {
 
     fn awaited() -> AwaitedTarget {
         let origin = Origin { node: NodeId(1), request: 1 };
-        AwaitedTarget { origin, target: NodeId(2), heard_at: 0, replayed: None, closest: (u64::MAX, 0) }
+        AwaitedTarget::new(origin, NodeId(2), 0, 0)
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
+use biha_core::{is_valid_site, not_a_site};
 use biha_io::ListenAddress;
 
 use crate::sql::os_user;
@@ -59,6 +60,10 @@ pub struct Environment {
     pub leader_port: Option<u16>,
     /// Port that leads to the followers.
     pub follower_port: Option<u16>,
+    /// The site of a new node.
+    pub site: Option<String>,
+    /// The level of durability of a new cluster, as `--durability` takes it.
+    pub durability: Option<String>,
     /// Does a node that was removed from the cluster join it anew?
     pub rejoin: bool,
 }
@@ -124,6 +129,18 @@ impl Environment {
             })?,
             leader_port: port("BIHA_LEADER_PORT", LEADER_PORT)?,
             follower_port: port("BIHA_FOLLOWER_PORT", FOLLOWER_PORT)?,
+            site: match variable("BIHA_SITE") {
+                Some(site) if !is_valid_site(&site) => bail!("BIHA_SITE is \"{site}\": {}", not_a_site()),
+                site => site,
+            },
+            durability: variable("BIHA_DURABILITY")
+                .map(|text| match crate::cli::durability(&text) {
+                    Ok(_) => Ok(text),
+                    Err(why) => bail!(
+                        "BIHA_DURABILITY is \"{text}\": {why}\nHINT:  For example: node, or node,continue."
+                    ),
+                })
+                .transpose()?,
             rejoin: match variable("BIHA_REJOIN").as_deref().map(str::trim) {
                 None | Some("off") => false,
                 Some("on") => true,

@@ -35,7 +35,9 @@ pub fn make(environment: &Environment, tools: &Tools) -> Result<()> {
         environment.user.clone(),
         format!("--options={options}"),
     ];
-    let words = [&super::node_words("init", environment, &place)[..], &words].concat();
+    let durability: Vec<String> =
+        environment.durability.iter().map(|level| format!("--durability={level}")).collect();
+    let words = [&super::node_words("init", environment, &place)[..], &words, &durability].concat();
     let cli::Command::Init(mut args) = super::parse(&words)? else { bail!("init was not understood") };
     args.node.by_run = true;
     init::run(&args)?;

@@ -104,14 +104,16 @@ fn server_options(given: &[String]) -> Result<Vec<String>> {
 /// The words that `init` and `add` have in common, for a node that is made in this directory.
 fn node_words(command: &str, environment: &Environment, directory: &Path) -> Vec<String> {
     let own = environment.own();
-    vec![
+    let site = environment.site.iter().map(|site| format!("--site={site}"));
+    let words = [
         command.to_owned(),
         format!("--pgdata={}", directory.display()),
         format!("--host={}", own.host),
         format!("--port={}", own.port),
         format!("--biha-port={}", own.control_port()),
         format!("--http-listen={}", environment.http_listen),
-    ]
+    ];
+    words.into_iter().chain(site).collect()
 }
 
 /// A command as if it had been typed.

@@ -118,7 +118,7 @@ impl Server {
     fn stop(&self, server: &Running) -> Result<()> {
         // From here on nothing interrupts the rest.
         interrupt::ignore();
-        if self.leads() {
+        if self.can_hand_over() {
             let options = cli::Switchover {
                 connect: own_server(&self.pgdata),
                 to: None,
@@ -145,15 +145,19 @@ impl Server {
         }
     }
 
-    /// Does this node lead, with others that could follow it in that?
-    fn leads(&self) -> bool {
+    /// Does this node lead, and could another one take over soon? A switchover would accept writes while a lagging follower catches up, and
+    /// the container may be killed before. A shutdown stops the writes, and sends the rest of the WAL at once.
+    fn can_hand_over(&self) -> bool {
         let view = || {
             let mut client = connect::login(&own_server(&self.pgdata))?.connect_within(ASK)?;
             client.set_limit(ASK)?;
             read_view(&mut client)
         };
         view().is_ok_and(|(view, standby)| {
-            !standby && view.writable() && switchover::target(&view, None).is_ok()
+            !standby
+                && view.writable()
+                && switchover::target(&view, None)
+                    .is_ok_and(|target| target.and_then(switchover::to_receive).is_none())
         })
     }
 

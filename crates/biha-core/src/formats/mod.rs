@@ -6,27 +6,36 @@
 //! of the core. The codec writes the fields in their order and without names.
 //!
 //! Version 2 is version 1, followed by the settings that came later. Version 3 is version 2, followed by the sites of the
-//! members, those that were given up, and more settings. In a message the message [`LeaderWal`] comes before these, if it is one. What is written has the lowest version
-//! with room for it, so that nodes of biha 0.1.0 understand all that concerns them, and a node can go back to that release.
+//! members, those that were given up, and more settings. In a message the message [`LeaderWal`] comes before these, if it is one. Version 4 adds
+//! [numbered fields](numbered). What is written has the lowest version with room for it, so that nodes of biha 0.1.0 understand all that concerns them, and a node can go back to that release.
+
+mod numbered;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::numbered::{ConfigV4, EnvelopeV4, Fields};
 use crate::{
-    ClusterConfig, ClusterId, Command, CommandResult, ConfigVersion, Envelope, EventRecord, Goodbye,
-    Heartbeat, HeartbeatAck, Hello, Incarnation, LeaderWal, Lossless, Member, MemberSetting, Message, Mode,
-    NodeId, PeerMemory, RequestId, Setting, Settings, Term, VoteReply, VoteRequest,
+    ClusterConfig, ClusterId, Command, CommandError, CommandResult, ConfigVersion, Envelope, EventRecord,
+    Goodbye, Heartbeat, HeartbeatAck, Hello, Incarnation, LeaderWal, Lossless, Member, MemberSetting,
+    Message, Mode, NodeId, PeerMemory, RequestId, Revision, Setting, Settings, Term, VoteReply, VoteRequest,
 };
 
-/// The newest version of the configuration.
-pub(crate) const NEWEST: u16 = 3;
-/// The newest version of messages.
-pub(crate) const NEWEST_ENVELOPE: u16 = 3;
+/// The newest version of the configuration and of messages.
+pub(crate) const NEWEST: u16 = 4;
+
+/// [`Message::Reads`] travels as the answer to a request that nobody makes, which earlier releases ignore. This is its number for
+/// revision 3.
+const READS_3: RequestId = RequestId::MAX - 2;
+/// For a later revision the number is this one plus the revision.
+const READS_LATER: RequestId = 1 << 62;
 
 /// The lowest version with room for a configuration.
 pub(crate) fn version_for_config(config: &ClusterConfig) -> u16 {
-    if AddedV3::from(config) != AddedV3::default() {
+    if !Fields::of_settings(&config.settings).is_ok_and(|fields| fields.is_empty()) {
+        4
+    } else if AddedV3::from(config) != AddedV3::default() {
         3
     } else if AddedV2::from(&config.settings) != AddedV2::default() {
         2
@@ -35,7 +44,7 @@ pub(crate) fn version_for_config(config: &ClusterConfig) -> u16 {
     }
 }
 
-/// The lowest version with room for a message.
+/// The lowest version with room for a message, without its optional fields.
 pub(crate) fn version_for_message(message: &Message) -> u16 {
     match message {
         Message::Config(config) => version_for_config(config),
@@ -61,6 +70,7 @@ fn version_for_setting(setting: &Setting) -> u16 {
         | Setting::Lossless(_) => 1,
         Setting::ServiceMode(_) => 2,
         Setting::VotingSite(_) | Setting::SyncSites(_) => 3,
+        Setting::Durability(..) => 4,
     }
 }
 
@@ -165,6 +175,8 @@ impl From<&Settings> for SettingsV1 {
             sync_sites: _,
             sync_sites_now: _,
             sync_sites_behind: _,
+            durability: _,
+            unknown: _,
         } = *settings;
         let full = sync_standbys_lowered_from.and_then(|full| i32::try_from(full).ok()).unwrap_or(0);
         SettingsV1 {
@@ -378,6 +390,12 @@ impl From<&Message> for MessageV1 {
             Message::Refused(memory) => MessageV1::Refused(memory),
             // Version 1 has no room for it. This fills its place in version 3.
             Message::LeaderWal(_) => MessageV1::ForwardReply { request: 0, result: Ok(()) },
+            Message::Reads(revision) => MessageV1::ForwardReply {
+                request: if revision == 3 { READS_3 } else { READS_LATER + u64::from(revision) },
+                result: Err(CommandError::Failed(format!(
+                    "this node reads version {revision} of the frames"
+                ))),
+            },
         }
     }
 }
@@ -395,7 +413,13 @@ impl From<MessageV1> for Message {
             MessageV1::Goodbye(goodbye) => Message::Goodbye(goodbye),
             MessageV1::Config(config) => Message::Config(Box::new((*config).into())),
             MessageV1::Forward { request, command } => Message::Forward { request, command: command.into() },
-            MessageV1::ForwardReply { request, result } => Message::ForwardReply { request, result },
+            MessageV1::ForwardReply { request: READS_3, .. } => Message::Reads(3),
+            MessageV1::ForwardReply { request, result } => {
+                match request.checked_sub(READS_LATER).map(Revision::try_from) {
+                    Some(Ok(revision)) => Message::Reads(revision),
+                    _ => Message::ForwardReply { request, result },
+                }
+            }
             MessageV1::Event(record) => Message::Event(record),
             MessageV1::Refused(memory) => Message::Refused(memory),
         }
@@ -414,6 +438,7 @@ enum CommandV1 {
     Reclone,
     ForceQuorum(BTreeSet<NodeId>, String),
     CallOff(RequestId),
+    AcceptLoss(String),
 }
 
 impl From<Command> for CommandV1 {
@@ -422,12 +447,16 @@ impl From<Command> for CommandV1 {
             Command::SetLeader(id) => CommandV1::SetLeader(id),
             Command::AddNode(id, member) => CommandV1::AddNode(id, (&member).into()),
             Command::RemoveNode(id) => CommandV1::RemoveNode(id),
-            Command::Set(settings) => CommandV1::Set(settings),
+            // Later settings travel as numbered fields.
+            Command::Set(settings) => CommandV1::Set(
+                settings.into_iter().filter(|setting| version_for_setting(setting) < 4).collect(),
+            ),
             Command::SetMember(id, setting) => CommandV1::SetMember(id, setting),
             Command::ResetNodeError => CommandV1::ResetNodeError,
             Command::Reclone => CommandV1::Reclone,
             Command::ForceQuorum(remaining, reason) => CommandV1::ForceQuorum(remaining, reason),
             Command::CallOff(request) => CommandV1::CallOff(request),
+            Command::AcceptLoss(reason) => CommandV1::AcceptLoss(reason),
         }
     }
 }
@@ -444,6 +473,7 @@ impl From<CommandV1> for Command {
             CommandV1::Reclone => Command::Reclone,
             CommandV1::ForceQuorum(remaining, reason) => Command::ForceQuorum(remaining, reason),
             CommandV1::CallOff(request) => Command::CallOff(request),
+            CommandV1::AcceptLoss(reason) => Command::AcceptLoss(reason),
         }
     }
 }

@@ -1,0 +1,276 @@
+//! Durability: one choice of what an acknowledged commit survives. The numbers of standbys and sites follow from it.
+
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{ClusterConfig, Lossless, NodeId, Settings};
+
+/// What an acknowledged commit survives. The variants are sent as they are, so a new one comes last.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Level {
+    /// Planned operations. A failover may lose the last commits.
+    #[default]
+    Async,
+    /// The loss of any one node.
+    Node,
+    /// The loss of any one site.
+    Site,
+}
+
+/// What commits do while too few nodes or sites are available for the level.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum WhenUnavailable {
+    /// They wait.
+    #[default]
+    Wait,
+    /// They are acknowledged with fewer copies. No node that is known to lack them is elected.
+    Continue,
+}
+
+/// The level that an operator has chosen, as the configuration stores it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Durability {
+    /// The level.
+    pub level: Level,
+    /// `biha.set_sync_standbys()` was called since, so that number is not derived any more.
+    pub standbys_overridden: bool,
+}
+
+/// How durable commits are now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Verdict {
+    /// The level that was chosen.
+    pub level: Level,
+    /// What commits do while that level cannot be had.
+    pub when_unavailable: WhenUnavailable,
+    /// The level that the present members and settings give.
+    pub in_force: Level,
+    /// The same as a sentence, with the reason.
+    pub text: String,
+}
+
+impl Level {
+    /// The name users write.
+    pub fn name(self) -> &'static str {
+        match self {
+            Level::Async => "async",
+            Level::Node => "node",
+            Level::Site => "site",
+        }
+    }
+}
+
+impl FromStr for Level {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let found = [Level::Async, Level::Node, Level::Site]
+            .into_iter()
+            .find(|level| level.name().eq_ignore_ascii_case(text));
+        found.ok_or_else(|| "the level of durability must be async, node or site".to_owned())
+    }
+}
+
+impl WhenUnavailable {
+    /// The name users write.
+    pub fn name(self) -> &'static str {
+        match self {
+            WhenUnavailable::Wait => "wait",
+            WhenUnavailable::Continue => "continue",
+        }
+    }
+}
+
+impl FromStr for WhenUnavailable {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let found = [WhenUnavailable::Wait, WhenUnavailable::Continue]
+            .into_iter()
+            .find(|when| when.name().eq_ignore_ascii_case(text));
+        found.ok_or_else(|| {
+            "while a level of durability is unavailable, commits must either wait or continue".to_owned()
+        })
+    }
+}
+
+impl Settings {
+    /// Chooses a level, and ends all overrides. [`ClusterConfig::derive_standbys`] must follow.
+    pub fn choose_durability(&mut self, level: Level, when: WhenUnavailable) {
+        let continues = level != Level::Async && when == WhenUnavailable::Continue;
+        self.durability = Durability { level, standbys_overridden: false };
+        self.sync_standbys_min = if continues { 0 } else { -1 };
+        self.sync_sites = u32::from(level == Level::Site);
+        self.sync_sites_now = self.sync_sites;
+        if level == Level::Async {
+            (self.sync_standbys, self.sync_standbys_lowered_from) = (0, None);
+        } else if self.lossless == Lossless::Off {
+            self.lossless = Lossless::Warn;
+        }
+    }
+
+    /// What commits do while standbys or sites are missing.
+    pub fn when_unavailable(&self) -> WhenUnavailable {
+        if self.sync_standbys_min < 0 { WhenUnavailable::Wait } else { WhenUnavailable::Continue }
+    }
+
+    /// Does the number of synchronous standbys follow from the level and the members?
+    pub(crate) fn derives_standbys(&self) -> bool {
+        self.durability.level != Level::Async && !self.durability.standbys_overridden
+    }
+}
+
+impl ClusterConfig {
+    /// The number of synchronous standbys that the chosen level needs; `None` if the number is not derived.
+    pub(crate) fn derived_standbys(&self) -> Option<u32> {
+        if !self.settings.derives_standbys() {
+            return None;
+        }
+        let mut whole = self.clone();
+        if self.settings.is_relaxed() {
+            // Those that have lost their votes in relaxed mode come back.
+            whole.members.values_mut().for_each(|member| member.joining = false);
+        }
+        // A commit must be on a member of every quorum, and on a second disk. At level `site` that disk may have no vote.
+        let for_quorums = whole.voters().count().saturating_sub(whole.nquorum());
+        let for_disks =
+            usize::from(self.settings.durability.level == Level::Node || whole.max_sync_standbys() > 0);
+        u32::try_from(for_quorums.max(for_disks)).ok()
+    }
+
+    /// Sets the number of synchronous standbys that the chosen level needs with these members.
+    pub fn derive_standbys(&mut self) {
+        let Some(count) = self.derived_standbys() else { return };
+        let available = u32::try_from(self.max_sync_standbys()).unwrap_or(u32::MAX);
+        self.settings.set_sync_standbys(count);
+        let in_force = match self.settings.when_unavailable() {
+            WhenUnavailable::Continue => self.settings.sync_standbys,
+            WhenUnavailable::Wait if self.settings.is_relaxed() => count,
+            WhenUnavailable::Wait => return,
+        };
+        // Commits cannot wait for a member that relaxed mode has left without a vote, or that does not exist.
+        self.settings.relax_to(in_force.min(available));
+    }
+
+    /// Does every quorum have every acknowledged commit, whatever an election waits for?
+    pub(crate) fn quorums_are_lossless(&self) -> bool {
+        self.quorums_have_commits() && (self.enforces_sync_commit() || self.settings.is_relaxed())
+    }
+
+    /// Does another site than the leader's have every acknowledged commit?
+    pub(crate) fn has_site_copies(&self) -> bool {
+        self.settings.sync_sites_now > 0 && !self.settings.sync_sites_behind
+    }
+
+    /// Has the last leader acknowledged commits without the site of this member, although they were to have a copy there?
+    pub(crate) fn is_site_behind(&self, id: NodeId) -> bool {
+        self.settings.sync_sites > 0
+            && !self.has_site_copies()
+            && !self.site_of(id).is_empty()
+            && self.is_far(id)
+            && !self.quorums_are_lossless()
+    }
+
+    /// Do members at two sites or more store WAL?
+    pub fn has_other_site(&self) -> bool {
+        self.max_sync_sites(|_| true) > 0
+    }
+
+    /// How durable commits are now.
+    pub fn durability(&self) -> Verdict {
+        let (level, when_unavailable) = (self.settings.durability.level, self.settings.when_unavailable());
+        let (lossless, why) = self.lossless();
+        let has_sites = self.has_other_site();
+        let in_force = if self.has_site_copies() && has_sites && !self.two_leaders_possible() {
+            Level::Site
+        } else if lossless && self.enforces_sync_commit() {
+            Level::Node
+        } else {
+            Level::Async
+        };
+        let settings = &self.settings;
+        let why = match in_force {
+            Level::Site => "no acknowledged commit is lost with any one site".to_owned(),
+            _ if level == Level::Site && self.two_leaders_possible() => why,
+            _ if level == Level::Site && !has_sites => {
+                "the cluster has nodes at fewer than two sites".to_owned()
+            }
+            _ if level == Level::Site && settings.sync_sites == 0 => {
+                "biha.set_sync_sites(0) overrides it".to_owned()
+            }
+            _ if level == Level::Site && settings.sync_sites_now == 0 => {
+                "commits continue without a copy at another site".to_owned()
+            }
+            _ if level == Level::Site => "the other site has not received all earlier commits yet".to_owned(),
+            Level::Node => "no acknowledged commit is lost with any one node".to_owned(),
+            Level::Async if level == Level::Async => "a failover can lose the last commits".to_owned(),
+            Level::Async if self.max_full_sync_standbys() == 0 => {
+                "the cluster has no standby with a vote".to_owned()
+            }
+            Level::Async if settings.is_relaxed() => settings.commits_wait_for(),
+            Level::Async if settings.durability.standbys_overridden => {
+                format!("biha.set_sync_standbys() overrides it: {why}")
+            }
+            Level::Async => why,
+        };
+        let text = match in_force < level {
+            true => format!("durability {} is not in force: {why}", level.name()),
+            false => format!("durability {}: {why}", in_force.name()),
+        };
+        Verdict { level, when_unavailable, in_force, text }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Member, Mode};
+
+    /// A letter for each member: its site, or r for a referee.
+    fn config(members: &str, level: Level, when: WhenUnavailable) -> ClusterConfig {
+        let member = |letter: char| match letter {
+            'r' => Member::new("db", 5432, 5433, Mode::Referee),
+            site => Member { site: site.to_string(), ..Member::new("db", 5432, 5433, Mode::Regular) },
+        };
+        let members = (1..).map(NodeId).zip(members.chars().map(member)).collect();
+        let mut config = ClusterConfig { members, ..ClusterConfig::default() };
+        config.settings.choose_durability(level, when);
+        config.derive_standbys();
+        config
+    }
+
+    #[test]
+    fn the_derived_number_of_standbys_gives_the_level() {
+        for (members, standbys) in
+            [("aa", 1), ("aar", 1), ("aaa", 1), ("aaaa", 1), ("aaaaa", 2), ("aaaar", 2), ("aaaaaaa", 3)]
+        {
+            let config = config(members, Level::Node, WhenUnavailable::Wait);
+            assert_eq!(
+                (config.settings.sync_standbys, config.durability().in_force),
+                (standbys, Level::Node),
+                "{members}"
+            );
+        }
+        assert_eq!(config("aabbr", Level::Site, WhenUnavailable::Wait).durability().in_force, Level::Site);
+    }
+
+    #[test]
+    fn a_level_that_cannot_be_had_is_not_lowered_silently() {
+        let waits = config("a", Level::Node, WhenUnavailable::Wait);
+        let continues = config("a", Level::Node, WhenUnavailable::Continue);
+        assert_eq!((waits.settings.sync_standbys, continues.settings.sync_standbys), (1, 0));
+        for config in [waits, continues] {
+            assert_eq!(
+                config.durability().text,
+                "durability node is not in force: the cluster has no standby with a vote"
+            );
+        }
+        let verdict = config("aaa", Level::Site, WhenUnavailable::Wait).durability();
+        assert_eq!(verdict.in_force, Level::Node);
+        assert_eq!(
+            verdict.text,
+            "durability site is not in force: the cluster has nodes at fewer than two sites"
+        );
+    }
+}

@@ -1,0 +1,139 @@
+//! Version 4 of the formats: version 3, followed by numbered fields. A new setting or message field takes the next number and the next
+//! [`Revision`], and needs no new version.
+//!
+//! A node keeps the fields of the configuration that it does not know, and passes them on. In other messages it ignores them. So these
+//! must be optional, because a node that reads only version 3 gets the message without them. The exception is a forwarded setting: it is
+//! refused unless the leader has announced a revision that knows it.
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{ConfigV3, EnvelopeV3};
+use crate::wire::{self, WireError};
+use crate::{ClusterConfig, Command, Envelope, Message, Setting, Settings};
+
+/// Field of [`VoteRequest::accepts_loss`](crate::VoteRequest::accepts_loss).
+const ACCEPTS_LOSS: u16 = 1;
+/// Field of [`VoteReply::known_wal`](crate::VoteReply::known_wal).
+const KNOWN_WAL: u16 = 2;
+/// Field of [`HeartbeatAck::lacks_slots`](crate::HeartbeatAck::lacks_slots).
+const LACKS_SLOTS: u16 = 3;
+/// Field of [`Settings::durability`].
+const DURABILITY: u16 = 4;
+/// Field of [`Setting::Durability`] in a forwarded command.
+const SET_DURABILITY: u16 = 5;
+
+/// Encoded values by their numbers. A field that has its default value is left out.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Fields(BTreeMap<u16, Vec<u8>>);
+
+impl Fields {
+    fn with<T: Serialize + Default + PartialEq>(mut self, number: u16, value: &T) -> Result<Self, WireError> {
+        if *value != T::default() {
+            self.0.insert(number, wire::pack(value)?);
+        }
+        Ok(self)
+    }
+
+    fn take<T: DeserializeOwned + Default>(&mut self, number: u16) -> Result<T, WireError> {
+        self.0.remove(&number).map_or_else(|| Ok(T::default()), |bytes| wire::unpack(&bytes))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn of_settings(settings: &Settings) -> Result<Self, WireError> {
+        Fields(settings.unknown.clone()).with(DURABILITY, &settings.durability)
+    }
+
+    fn put_into_settings(mut self, settings: &mut Settings) -> Result<(), WireError> {
+        settings.durability = self.take(DURABILITY)?;
+        settings.unknown = self.0;
+        Ok(())
+    }
+
+    pub(crate) fn of_message(message: &Message) -> Result<Self, WireError> {
+        let none = Fields::default();
+        match message {
+            Message::Config(config) => Fields::of_settings(&config.settings),
+            Message::PreVote(request) | Message::Vote(request) => {
+                none.with(ACCEPTS_LOSS, &request.accepts_loss)
+            }
+            Message::PreVoteReply(reply) | Message::VoteReply(reply) => {
+                none.with(KNOWN_WAL, &reply.known_wal)
+            }
+            Message::HeartbeatAck(ack) => none.with(LACKS_SLOTS, &ack.lacks_slots),
+            Message::Forward { command: Command::Set(settings), .. } => {
+                settings.iter().try_fold(none, |fields, setting| match *setting {
+                    Setting::Durability(level, when) => fields.with(SET_DURABILITY, &Some((level, when))),
+                    _ => Ok(fields),
+                })
+            }
+            _ => Ok(none),
+        }
+    }
+
+    fn put_into_message(mut self, message: &mut Message) -> Result<(), WireError> {
+        match message {
+            Message::Config(config) => self.put_into_settings(&mut config.settings)?,
+            Message::PreVote(request) | Message::Vote(request) => {
+                request.accepts_loss = self.take(ACCEPTS_LOSS)?
+            }
+            Message::PreVoteReply(reply) | Message::VoteReply(reply) => {
+                reply.known_wal = self.take(KNOWN_WAL)?
+            }
+            Message::HeartbeatAck(ack) => ack.lacks_slots = self.take(LACKS_SLOTS)?,
+            Message::Forward { command: Command::Set(settings), .. } => {
+                let durability: Option<_> = self.take(SET_DURABILITY)?;
+                settings.extend(durability.map(|(level, when)| Setting::Durability(level, when)));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Version 4 of [`ClusterConfig`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ConfigV4 {
+    v3: ConfigV3,
+    fields: Fields,
+}
+
+impl TryFrom<&ClusterConfig> for ConfigV4 {
+    type Error = WireError;
+
+    fn try_from(config: &ClusterConfig) -> Result<Self, WireError> {
+        Ok(ConfigV4 { v3: config.into(), fields: Fields::of_settings(&config.settings)? })
+    }
+}
+
+impl TryFrom<ConfigV4> for ClusterConfig {
+    type Error = WireError;
+
+    fn try_from(config: ConfigV4) -> Result<Self, WireError> {
+        let mut made = ClusterConfig::from(config.v3);
+        config.fields.put_into_settings(&mut made.settings)?;
+        Ok(made)
+    }
+}
+
+/// Version 4 of [`Envelope`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct EnvelopeV4 {
+    pub(crate) v3: EnvelopeV3,
+    pub(crate) fields: Fields,
+}
+
+impl TryFrom<EnvelopeV4> for Envelope {
+    type Error = WireError;
+
+    fn try_from(envelope: EnvelopeV4) -> Result<Self, WireError> {
+        let mut made = Envelope::from(envelope.v3);
+        envelope.fields.put_into_message(&mut made.message)?;
+        Ok(made)
+    }
+}

@@ -1,0 +1,127 @@
+//! What a node knows about the WAL of the last leader, and what an election does without.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{NodeId, Position, Term};
+
+/// The end of the last leader's WAL, as its newest heartbeat reported it. Voters send this to a candidate, and a node that is shut down
+/// cleanly keeps it on disk. It is sent and stored as it is: a change needs a new field number in `formats/numbered.rs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct KnownWal {
+    /// The leader.
+    pub leader: NodeId,
+    /// Its term.
+    pub term: Term,
+    /// The number of the heartbeat. Together with the term it shows which node has the newest information.
+    pub seq: u64,
+    /// Every acknowledged commit is before this position; `None` if the leader could not read its WAL any more.
+    pub end: Option<Position>,
+    /// What has become of the leader.
+    pub fate: LeaderFate,
+}
+
+/// What has become of the last leader. Of two reports about the same heartbeat, the later variant is believed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum LeaderFate {
+    /// The leader still accepted writes when this node was shut down, so the end of its WAL is not known.
+    Unobserved,
+    /// A planned operation ended the leader's writes. Its WAL is intact on its disk.
+    Stopped,
+    /// The leader crashed, became unreachable, or broke off its shutdown.
+    Failed,
+    /// The leader is shutting down, and the reporting node still receives its WAL.
+    Sending,
+}
+
+/// WAL that is known to exist, and that this node lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct MissingWal {
+    /// The node that has it.
+    pub node: NodeId,
+    /// Its size in bytes, if that is known.
+    pub bytes: Option<u64>,
+    /// Why it is missing.
+    pub cause: MissingCause,
+}
+
+/// Why WAL is missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum MissingCause {
+    /// The node is shutting down, and still sends it.
+    InTransit,
+    /// The node was the last leader before a planned stop, and must be started again.
+    Stopped,
+    /// The node was the last leader, and acknowledged commits without this node's site.
+    SiteBehind,
+    /// The node answers, and its WAL has not been fetched.
+    NotFetched,
+    /// The node does not answer.
+    Silent,
+}
+
+impl MissingWal {
+    /// The WAL of `node` between two positions.
+    pub(crate) fn between(
+        node: NodeId,
+        own: Option<Position>,
+        end: Option<Position>,
+        cause: MissingCause,
+    ) -> Self {
+        let bytes = end.zip(own).and_then(|(end, own)| end.lsn.0.checked_sub(own.lsn.0));
+        MissingWal { node, bytes: bytes.filter(|bytes| *bytes > 0), cause }
+    }
+
+    /// Does the wait end only when the node is started, or when an operator accepts the loss?
+    pub fn needs_operator(&self) -> bool {
+        matches!(self.cause, MissingCause::Stopped | MissingCause::SiteBehind)
+    }
+
+    /// Says why no leader is elected yet.
+    pub fn awaited(&self) -> String {
+        let node = self.node;
+        match self.cause {
+            MissingCause::InTransit => {
+                format!("node {node} is shutting down and still sends WAL{}", self.size())
+            }
+            MissingCause::Stopped => format!(
+                "node {node} was the last leader before a planned stop, and may have acknowledged commits that only it has{}",
+                self.size()
+            ),
+            MissingCause::SiteBehind => {
+                format!("the site of node {node} has acknowledged commits without a copy at this site")
+            }
+            MissingCause::NotFetched => format!("the WAL of node {node} is being fetched{}", self.size()),
+            MissingCause::Silent => format!("node {node} has not reported its WAL position yet"),
+        }
+    }
+
+    /// Says what an election has done without.
+    pub fn lost(&self) -> String {
+        let what = match self.cause {
+            MissingCause::NotFetched => format!("the WAL of node {} could not be fetched", self.node),
+            MissingCause::Silent => format!("node {} has not answered", self.node),
+            _ => format!("the last WAL of node {} has not arrived", self.node),
+        };
+        format!("{what}{}, so acknowledged commits may be lost", self.size())
+    }
+
+    fn size(&self) -> String {
+        self.bytes.map_or(String::new(), |bytes| format!(" ({} missing)", Size(bytes)))
+    }
+}
+
+/// A number of bytes, shown as `pg_size_pretty()` shows it.
+pub(crate) struct Size(pub u64);
+
+impl fmt::Display for Size {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const KB: u64 = 1024;
+        match self.0 {
+            bytes if bytes < 10 * KB => write!(f, "{bytes} bytes"),
+            bytes if bytes < 10 * KB * KB => write!(f, "{} kB", bytes.div_ceil(KB)),
+            bytes => write!(f, "{} MB", bytes.div_ceil(KB * KB)),
+        }
+    }
+}

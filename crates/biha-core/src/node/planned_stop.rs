@@ -1,0 +1,203 @@
+//! What a follower does so that a planned stop loses no commit: a switchover, a clean shutdown of the leader, or one of the whole cluster.
+//!
+//! A leader that is shut down reports the end of its WAL in a last heartbeat. Its followers keep receiving for as long as WAL arrives. Each
+//! voter tells a candidate what it knows of that end, and remembers it over a clean shutdown of its own. `wal_wait.rs` has what the
+//! candidate does with it.
+
+use crate::command::CommandResult;
+use crate::event::EventKind;
+use crate::message::{Envelope, Heartbeat, Message, NodeState};
+use crate::step::Output;
+use crate::{KnownWal, LeaderFate, Millis, NodeId, Term};
+
+use super::{Node, Role, Wal, invalid};
+
+/// A follower that is known to lack WAL keeps its stream open for so many election timeouts without progress. A congested link can stall
+/// for several seconds, and a leader that was killed during its shutdown may be started again.
+const STALL_TIMEOUTS: Millis = 5;
+/// An operator's acceptance of a loss is valid for so many ms. It must not apply to a later, unrelated fault.
+const ACCEPTANCE_VALIDITY: Millis = 60_000;
+
+/// What this node has observed of the last leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct ObservedLeader {
+    /// While the leader is alive, the fate is [`LeaderFate::Failed`]: that is what its silence would mean.
+    known: KnownWal,
+    /// How many heartbeats in a row, up to two, have shown a shut commit gate. The leader reads the position for the first of them before it
+    /// shuts the gate, so only the second has the final one.
+    fenced_heartbeats: u8,
+    /// Until then the leader counts as alive; 0 once it is known to be gone.
+    alive_until: Millis,
+    /// The leader has announced a switchover, so it restarts by itself.
+    returns: bool,
+    /// WAL has arrived since the leader began to shut down.
+    has_sent: bool,
+    /// At the last heartbeat this node received its WAL from another standby.
+    is_cascaded: bool,
+}
+
+impl ObservedLeader {
+    /// What the last incarnation has left on disk.
+    pub(super) fn restored(known: KnownWal) -> Self {
+        ObservedLeader {
+            known,
+            fenced_heartbeats: 0,
+            alive_until: 0,
+            returns: false,
+            has_sent: false,
+            is_cascaded: false,
+        }
+    }
+
+    /// The leader is gone. With `clean` it is being shut down.
+    pub(super) fn note_end(&mut self, clean: bool) {
+        self.alive_until = 0;
+        self.known.fate = if clean { LeaderFate::Stopped } else { LeaderFate::Failed };
+    }
+}
+
+impl Node {
+    /// Records the end of the WAL that a heartbeat reports.
+    pub(super) fn observe_leader(&mut self, leader: NodeId, term: Term, heartbeat: &Heartbeat) {
+        let before = self.observed.filter(|seen| (seen.known.leader, seen.known.term) == (leader, term));
+        if before.is_some_and(|seen| seen.known.seq >= heartbeat.seq) {
+            return;
+        }
+        let known =
+            KnownWal { leader, term, seq: heartbeat.seq, end: heartbeat.position, fate: LeaderFate::Failed };
+        // A last heartbeat that arrives after the good-bye does not bring the leader back.
+        let is_gone = self.known_leader.as_ref().is_some_and(|known| known.death.is_some());
+        if let Some(seen) = before.filter(|_| is_gone && heartbeat.promise == 0) {
+            self.observed =
+                Some(ObservedLeader { known: KnownWal { fate: seen.known.fate, ..known }, ..seen });
+            return;
+        }
+        let fenced_heartbeats = match heartbeat.state {
+            NodeState::LeaderRo => before.map_or(0, |seen| seen.fenced_heartbeats.min(1)) + 1,
+            _ => 0,
+        };
+        self.observed = Some(ObservedLeader {
+            known,
+            fenced_heartbeats,
+            alive_until: self.now + self.election_timeout(),
+            returns: heartbeat.handover.target.is_some(),
+            has_sent: false,
+            is_cascaded: self.is_cascaded(),
+        });
+    }
+
+    /// WAL has arrived. WAL from a cascading standby does not show that the leader sends any.
+    pub(super) fn note_wal_arrival(&mut self) {
+        let Some(seen) = self.observed.filter(|seen| seen.known.fate == LeaderFate::Stopped) else { return };
+        self.observed = Some(ObservedLeader { has_sent: seen.has_sent || !seen.is_cascaded, ..seen });
+    }
+
+    /// What this node knows about the WAL of the last leader now.
+    pub(super) fn known_wal(&self) -> Option<KnownWal> {
+        let seen = self.observed?;
+        let broke_off = seen.has_sent && !seen.returns && self.position() < seen.known.end;
+        let fate = match seen.known.fate {
+            LeaderFate::Stopped if self.draining_until().is_some() => LeaderFate::Sending,
+            LeaderFate::Stopped if broke_off => LeaderFate::Failed,
+            fate => fate,
+        };
+        Some(KnownWal { fate, ..seen.known })
+    }
+
+    /// While this node receives from a leader that is shutting down: when it gives up if no more WAL arrives. Until then it does not stand
+    /// for election, and votes only for a candidate that has everything.
+    pub(super) fn draining_until(&self) -> Option<Millis> {
+        let known = self.known_leader.as_ref()?;
+        let death = known.death.filter(|death| death.clean)?;
+        let Wal::Receiving { leader, term, advanced_at, .. } = self.wal else { return None };
+        let seen = self.observed?;
+        let expects_more = self.position() < seen.known.end && (self.server.streaming || seen.has_sent);
+        let timeouts = if expects_more && !self.config.quorums_are_lossless() { STALL_TIMEOUTS } else { 1 };
+        let until = advanced_at.max(death.at) + timeouts * self.election_timeout();
+        let from_leader = leader == known.id && term == self.hard.term;
+        (from_leader && self.now < until && !self.accepts_loss()).then_some(until)
+    }
+
+    /// This node is being shut down cleanly. Stores what its next incarnation must know before an election without the last leader.
+    pub(super) fn remember_leader_wal(&mut self) {
+        let (Some(seen), Some(known)) = (self.observed, self.known_wal()) else { return };
+        let fate = match known.fate {
+            LeaderFate::Failed if self.now >= seen.alive_until => return,
+            LeaderFate::Failed if seen.fenced_heartbeats < 2 => LeaderFate::Unobserved,
+            LeaderFate::Unobserved => LeaderFate::Unobserved,
+            LeaderFate::Failed | LeaderFate::Stopped | LeaderFate::Sending => LeaderFate::Stopped,
+        };
+        let known = KnownWal { fate, ..known };
+        if !self.config.quorums_are_lossless() && self.hard.at_stop.replace(known) != Some(known) {
+            self.outputs.push(Output::PersistStop(known));
+        }
+    }
+
+    /// Should the controller still listen after its good-bye? If the leader has lost its quorum with this node, its next heartbeats report
+    /// the final end of its WAL. Then the followers need not wait for it at the next start, provided that they have this WAL.
+    pub fn awaits_leaders_answer(&self) -> bool {
+        self.stopping
+            && self.own_member().is_some_and(|member| member.is_voter())
+            && self.hard.at_stop.is_some_and(|known| known.fate == LeaderFate::Unobserved)
+            && self.observed.is_some_and(|seen| self.now < seen.alive_until)
+    }
+
+    /// Handles a message that arrives while [`Node::awaits_leaders_answer`]. Nothing is sent.
+    pub(super) fn on_message_after_goodbye(&mut self, envelope: &Envelope) {
+        let Some(KnownWal { leader, term, .. }) = self.hard.at_stop else { return };
+        if (envelope.from, envelope.term) != (leader, term) {
+            return;
+        }
+        let me = self.hard.node;
+        match (&envelope.message, &mut self.observed) {
+            (Message::Heartbeat(heartbeat), Some(seen)) if heartbeat.state == NodeState::LeaderRw => {
+                let continues_alone =
+                    heartbeat.peers.iter().any(|peer| peer.id == me && peer.state == NodeState::Unknown);
+                seen.alive_until = if continues_alone { 0 } else { seen.alive_until };
+            }
+            (Message::Heartbeat(heartbeat), _) => {
+                self.observe_leader(leader, term, heartbeat);
+                if self.observed.is_some_and(|seen| seen.fenced_heartbeats >= 2) {
+                    self.remember_leader_wal();
+                }
+            }
+            (Message::Goodbye(_), Some(seen)) => {
+                seen.note_end(seen.fenced_heartbeats > 0);
+                self.remember_leader_wal();
+            }
+            _ => {}
+        }
+    }
+
+    /// Has an operator accepted a loss a moment ago?
+    pub(super) fn accepts_loss(&self) -> bool {
+        self.now < self.loss_accepted_until
+    }
+
+    /// Ends the waits for missing WAL, at this node's command or at a candidate's request.
+    pub(super) fn stop_waiting(&mut self) {
+        self.loss_accepted_until = self.now + ACCEPTANCE_VALIDITY;
+        match &mut self.role {
+            Role::Follower(_) => self.schedule_candidacy(),
+            Role::Candidate(candidate) => candidate.retry_at = candidate.retry_at.min(self.now + 1),
+            Role::Leader(_) => {}
+        }
+    }
+
+    /// `biha.accept_loss()`.
+    pub(super) fn accept_loss(&mut self, reason: &str) -> CommandResult {
+        if let (Role::Follower(_), Some(leader)) = (&self.role, self.heard_leader()) {
+            return Err(invalid(
+                format!("node {} follows node {leader}, and waits for no election", self.hard.node),
+                "To switch over to a node that lacks replication slots, call the function on the leader.",
+            ));
+        }
+        self.record_event(
+            EventKind::Config,
+            &format!("an operator has accepted a loss: {reason}"),
+            Vec::new(),
+        );
+        self.stop_waiting();
+        Ok(())
+    }
+}

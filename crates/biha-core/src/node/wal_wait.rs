@@ -1,0 +1,283 @@
+//! An election does not discard acknowledged WAL that can still be had. A quorum need not include the node that has it, so a candidate with
+//! enough pre-votes still waits for:
+//!
+//! - the last leader, if that was stopped on purpose with WAL that the candidate lacks (`planned_stop.rs`), or if it acknowledged commits
+//!   without the candidate's site. Only its return or an operator ends this wait;
+//! - a member that reports more WAL. That member stands itself or its WAL is fetched, for as long as there is progress;
+//! - the answers of the other connected members, for a short time.
+//!
+//! None of this is needed if k + 1 + nquorum > voters: then every quorum has every acknowledged commit.
+
+use std::collections::BTreeMap;
+
+use crate::config::Mode;
+use crate::event::EventKind;
+use crate::message::{NodeState, Refusal, VoteReply};
+use crate::{KnownWal, LeaderFate, Millis, MissingCause, MissingWal, NodeId, Position};
+
+use super::elect::Candidate;
+use super::{Node, Role, Wal};
+
+/// WAL that a member reports is given up after so many election timeouts without progress. That leaves time for the member to stand, for
+/// this node to fetch, and for another candidate to fetch if this node cannot.
+const STALL_TIMEOUTS: Millis = 3;
+
+/// A candidate's wait for WAL.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct WalWait {
+    /// The last answer of each member.
+    reports: BTreeMap<NodeId, Report>,
+    /// Set once a quorum would vote.
+    clock: Option<Clock>,
+    /// What is waited for now.
+    awaited: Option<MissingWal>,
+    /// What the election continues without.
+    given_up: Option<MissingWal>,
+    /// The history says that an operator is needed.
+    recorded: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Report {
+    at: Millis,
+    position: Option<Position>,
+    refusal: Option<Refusal>,
+    known_wal: Option<KnownWal>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Clock {
+    /// Since when a quorum would vote.
+    since: Millis,
+    /// When it last said so.
+    confirmed: Millis,
+    /// When this node or another one last came closer to the node with the most WAL.
+    progress: Millis,
+}
+
+impl WalWait {
+    pub(super) fn note_progress(&mut self, now: Millis) {
+        if let Some(clock) = &mut self.clock {
+            clock.progress = now;
+        }
+    }
+}
+
+impl Node {
+    fn candidate(&self) -> Option<&Candidate> {
+        match &self.role {
+            Role::Candidate(candidate) => Some(candidate),
+            Role::Follower(_) | Role::Leader(_) => None,
+        }
+    }
+
+    /// The members whose WAL counts besides that of a quorum.
+    pub(super) fn wal_sources_of_election(&self) -> Vec<NodeId> {
+        // After a forced quorum, the quorums of those that are left say nothing of the commits before.
+        let is_needed =
+            self.config.version.is_forced() || !self.config.quorums_are_lossless() && !self.has_final_wal();
+        let members = self.config.members.iter().filter(|(id, member)| {
+            is_needed && **id != self.hard.node && member.mode != Mode::Referee && !member.joining
+        });
+        members.map(|(id, _)| *id).collect()
+    }
+
+    /// Does this node have all WAL of a leader that was stopped on purpose?
+    pub(super) fn has_final_wal(&self) -> bool {
+        let has = |known: KnownWal| {
+            known.fate == LeaderFate::Stopped && known.end.is_some() && self.position() >= known.end
+        };
+        let is_newest = |known: &KnownWal| known.term >= self.config.version.term;
+        self.candidate().is_some_and(|candidate| candidate.handover().is_some())
+            || self.newest_known_wal().filter(is_newest).is_some_and(has)
+    }
+
+    /// May this member have the only copy of a commit that was acknowledged as safe at another site?
+    pub(super) fn holds_site_copy(&self, id: NodeId) -> bool {
+        let config = &self.config;
+        let site = config.site_of(id);
+        let is_forced = config.version.is_forced() && !config.given_up.is_empty();
+        let is_other = config.settings.sync_sites_now > 0 && site != config.site_of(config.version.leader);
+        !site.is_empty() && (is_forced || is_other)
+    }
+
+    /// Records an answer to a pre-vote request.
+    pub(super) fn record_report(&mut self, from: NodeId, reply: &VoteReply) {
+        let own = self.known_wal();
+        // A node of an earlier release does not say what became of the leader, but it has outlived this node's stop.
+        let outlived =
+            own.filter(|own| own.fate == LeaderFate::Unobserved && reply.last_leader_term >= Some(own.term));
+        let known_wal = reply.known_wal.or(outlived.map(|own| KnownWal { fate: LeaderFate::Failed, ..own }));
+        let fullest = self.fullest_report().map(|(_, id)| id);
+        let report = Report { at: self.now, position: reply.position, refusal: reply.refusal, known_wal };
+        let Role::Candidate(candidate) = &mut self.role else { return };
+        let before = candidate.wal_wait.reports.insert(from, report);
+        // A member that reports its WAL for the first time gets the whole time to deliver it.
+        if fullest != Some(from) && before.and_then(|before| before.position) < report.position {
+            candidate.wal_wait.note_progress(report.at);
+        }
+    }
+
+    /// The newest information about the last leader's WAL, of this node or of a member that has answered it.
+    fn newest_known_wal(&self) -> Option<KnownWal> {
+        let reports = self.candidate().into_iter().flat_map(|candidate| candidate.wal_wait.reports.values());
+        let reported = reports.filter_map(|report| {
+            let known = report.known_wal?;
+            let is_stale =
+                known.fate == LeaderFate::Sending && self.now >= report.at + self.election_timeout();
+            Some(if is_stale { KnownWal { fate: LeaderFate::Stopped, ..known } } else { known })
+        });
+        reported.chain(self.known_wal()).max_by_key(|known| (known.term, known.seq, known.fate))
+    }
+
+    /// Of the members that answer and whose WAL is valid, the one with the most, if that is more than this node has.
+    fn fullest_report(&self) -> Option<(Position, NodeId)> {
+        let sources = self.wal_sources_of_election();
+        let reports = self.candidate()?.wal_wait.reports.iter().filter(|(id, report)| {
+            sources.contains(id)
+                && self.peers.get(id).is_some_and(|peer| !peer.disconnected)
+                && self.now < report.at + self.election_timeout()
+                && !matches!(
+                    report.refusal,
+                    Some(Refusal::NotReady | Refusal::InProduction | Refusal::NotElectable)
+                )
+        });
+        let fullest = reports.filter_map(|(id, report)| Some((report.position?, *id))).max();
+        fullest.filter(|(position, _)| Some(*position) > self.position())
+    }
+
+    /// The WAL of the last leader that this node must have before it is elected.
+    fn wal_of_last_leader(&self) -> Option<MissingWal> {
+        let me = self.hard.node;
+        // Once the leader has reported its position, it is a member like any other.
+        let is_away = |leader: &NodeId| {
+            let report = self.candidate().and_then(|candidate| candidate.wal_wait.reports.get(leader));
+            let has_failed = self.peers.get(leader).is_some_and(|peer| peer.state == NodeState::NodeError);
+            let is_back = report.is_some_and(|report| report.position.is_some() || has_failed);
+            *leader != me && self.config.members.contains_key(leader) && !is_back
+        };
+        if self.accepts_loss() || self.config.version.is_forced() || self.has_final_wal() {
+            return None;
+        }
+        let newest = self.newest_known_wal().filter(|known| is_away(&known.leader));
+        let planned = newest.filter(|_| !self.config.quorums_are_lossless()).and_then(|known| {
+            let lacks = self.position() < known.end;
+            let cause = match known.fate {
+                LeaderFate::Sending if lacks => MissingCause::InTransit,
+                LeaderFate::Stopped if lacks => MissingCause::Stopped,
+                LeaderFate::Unobserved => MissingCause::Stopped,
+                _ => return None,
+            };
+            Some(MissingWal::between(known.leader, self.position(), known.end, cause))
+        });
+        let last =
+            Some(self.config.version.leader).filter(|last| self.config.is_site_behind(me) && is_away(last));
+        planned.or(last.map(|node| MissingWal { node, bytes: None, cause: MissingCause::SiteBehind }))
+    }
+
+    /// The WAL that keeps this node from being elected now.
+    pub(super) fn awaited_wal(&self) -> Option<MissingWal> {
+        match &self.role {
+            Role::Leader(_) => None,
+            Role::Candidate(candidate) => self.wal_of_last_leader().or(candidate.wal_wait.awaited),
+            Role::Follower(_) if self.heard_leader().is_some() || !self.stores_wal() => None,
+            Role::Follower(_) => self.wal_of_last_leader(),
+        }
+    }
+
+    /// The member whose answer is waited for longest, how long in ms, and whether it may have acknowledged commits that no other has.
+    fn silent_source(&self, candidate: &Candidate) -> Option<(Millis, bool, NodeId)> {
+        let lost = self.newest_known_wal().map(|known| known.leader);
+        let silent = self.wal_sources_of_election().into_iter().filter(|id| !candidate.answered.contains(id));
+        let waits = silent.filter_map(|id| {
+            let peer = self.peers.get(&id).filter(|peer| peer.state != NodeState::NodeError)?;
+            let is_connected = !peer.disconnected && !peer.ended;
+            if self.holds_site_copy(id) && (is_connected || peer.state != NodeState::Unknown) {
+                return Some((self.election_timeout(), true, id));
+            }
+            // A member that was not ahead at the last heartbeat must not slow down a failover if it was lost with the leader.
+            let was_ahead = peer.position > self.position() && peer.state == NodeState::Follower;
+            let wait = if was_ahead { self.election_timeout() } else { self.voting_round_timeout() / 2 };
+            (is_connected && Some(id) != lost).then_some((wait, false, id))
+        });
+        waits.max()
+    }
+
+    /// A quorum would vote. Must the election still wait for WAL? If so, this plans to fetch it where possible.
+    pub(super) fn awaits_wal(&mut self) -> bool {
+        let (now, timeout, own) = (self.now, self.election_timeout(), self.position());
+        let Some(candidate) = self.candidate() else { return false };
+        // After a time without a quorum the members get their whole time again: their links may have been cut, too.
+        let clock = candidate
+            .wal_wait
+            .clock
+            .filter(|clock| now < clock.confirmed + timeout + self.voting_round_timeout());
+        let clock =
+            Clock { confirmed: now, ..clock.unwrap_or(Clock { since: now, confirmed: now, progress: now }) };
+        let (fullest, silent) = (self.fullest_report(), self.silent_source(candidate));
+        let stall = if self.may_fetch() { STALL_TIMEOUTS * timeout } else { timeout };
+        let fetches = fullest.filter(|_| self.wal == Wal::Fetching || now < clock.progress + stall);
+        // A member that can lead has an election timeout to stand itself.
+        let plans = fetches.filter(|(_, id)| now >= candidate.since + timeout || !self.stands_by_itself(*id));
+
+        let ahead = |(end, id)| MissingWal::between(id, own, Some(end), MissingCause::NotFetched);
+        let unanswered = |(_, _, node)| MissingWal { node, bytes: None, cause: MissingCause::Silent };
+        let awaited = (self.wal_of_last_leader())
+            .or(fetches.map(ahead))
+            .or(silent.filter(|(wait, ..)| now < clock.since + wait).map(unanswered));
+        let given_up = fullest.map(ahead).or(silent.filter(|(_, has_copies, _)| *has_copies).map(unanswered));
+        let to_record = awaited.filter(|wal| wal.needs_operator() && !candidate.wal_wait.recorded);
+
+        let Role::Candidate(candidate) = &mut self.role else { return false };
+        candidate.must_read_position |= fetches.is_some();
+        let wait = &mut candidate.wal_wait;
+        (wait.clock, wait.awaited, wait.given_up) = (Some(clock), awaited, given_up);
+        wait.recorded |= to_record.is_some();
+        if let Some((position, id)) = plans {
+            self.plan_fetch(id, position);
+        }
+        if let Some(wal) = to_record {
+            self.record_event(
+                EventKind::LeaderLost,
+                &format!("the election waits: {}", wal.awaited()),
+                Vec::new(),
+            );
+        }
+        awaited.is_some() || self.wal == Wal::Fetching
+    }
+
+    /// This candidate has won. Returns the WAL that it lacks, and that may contain acknowledged commits.
+    pub(super) fn discarded_wal(&self) -> Option<MissingWal> {
+        let given_up = self.candidate()?.wal_wait.given_up;
+        let sources = self.wal_sources_of_election();
+        let known =
+            self.newest_known_wal().filter(|_| !sources.is_empty() || self.config.version.is_forced());
+        // What was received may end inside a record, as may what the leader had flushed.
+        let own = self.position().max(self.server.position_hint);
+        // With copies at other sites, WAL that only the leader had was not acknowledged.
+        let of_leader = known.filter(|_| !self.config.has_site_copies());
+        let of_members = sources.iter().filter_map(|id| {
+            let end = self
+                .peers
+                .get(id)?
+                .position
+                .filter(|end| Some(end.timeline) == known.map(|known| known.term.0))?;
+            (Some(*id) != known.map(|known| known.leader)).then_some((end, *id))
+        });
+        let ends = of_leader.and_then(|known| Some((known.end?, known.leader))).into_iter().chain(of_members);
+        let lacking = ends.max().filter(|(end, _)| Some(*end) > own);
+        let lacking =
+            lacking.map(|(end, id)| MissingWal::between(id, own, Some(end), MissingCause::InTransit));
+        let unobserved = known.filter(|known| {
+            known.fate == LeaderFate::Unobserved
+                && self.candidate().is_some_and(|c| !c.answered.contains(&known.leader))
+        });
+        let behind = self.config.is_site_behind(self.hard.node).then_some(self.config.version.leader);
+        let unknown = unobserved.map(|known| known.leader).or(behind.filter(|_| self.accepts_loss()));
+        given_up.or(lacking).or(unknown.map(|node| MissingWal {
+            node,
+            bytes: None,
+            cause: MissingCause::Silent,
+        }))
+    }
+}

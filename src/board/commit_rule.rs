@@ -1,0 +1,33 @@
+//! What commits wait for. The counts are in the gate, where sessions read them without a lock.
+
+use std::sync::atomic::Ordering;
+
+use biha_core::{CommitRule, SiteRule};
+use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+
+use super::blob::Blob;
+
+// 64 members at a site each need 780 bytes.
+// SAFETY: no other library uses this name.
+static RULE: PgLwLock<Blob<1024>> = unsafe { PgLwLock::new(c"biha site rule") };
+
+/// Stores the rule. Called by the controller.
+pub fn set_commit_rule(rule: &CommitRule) {
+    let blob = Blob::encode(&rule.sites).unwrap_or_default();
+    *RULE.exclusive() = blob;
+    let gate = super::gate();
+    gate.awaits_sites.store(rule.sites.count > 0, Ordering::SeqCst);
+    gate.sync_standbys
+        .store(if rule.standbys.enforced { rule.standbys.standbys } else { 0 }, Ordering::SeqCst);
+    gate.lossless_required.store(rule.required, Ordering::SeqCst);
+}
+
+/// The sites for which commits wait.
+pub fn site_rule() -> Option<SiteRule> {
+    let blob = *RULE.share();
+    blob.decode()
+}
+
+pub(super) fn register() {
+    pg_shmem_init!(RULE);
+}
