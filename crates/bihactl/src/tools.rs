@@ -19,6 +19,43 @@ use crate::{interrupt, ui};
 /// The oldest and the newest major version of PostgreSQL that biha knows.
 pub const VERSIONS: std::ops::RangeInclusive<u32> = 15..=18;
 
+/// The environment variables of libpq and of PostgreSQL's programs, except for those with [`POSTGRES_PREFIXES`]. Other programs
+/// have variables that begin with PG, too. The server must inherit those for its `restore_command` and `archive_command`.
+const POSTGRES_VARIABLES: [&str; 30] = [
+    "PGAPPNAME",
+    "PGCHANNELBINDING",
+    "PGCLIENTENCODING",
+    "PGCLUSTER",
+    "PGCONNECT_TIMEOUT",
+    "PGCTLTIMEOUT",
+    "PGDATA",
+    "PGDATABASE",
+    "PGDATESTYLE",
+    "PGGEQO",
+    "PGHOST",
+    "PGHOSTADDR",
+    "PGKRBSRVNAME",
+    "PGLOADBALANCEHOSTS",
+    "PGLOCALEDIR",
+    "PGMAXPROTOCOLVERSION",
+    "PGMINPROTOCOLVERSION",
+    "PGOPTIONS",
+    "PGPASSFILE",
+    "PGPASSWORD",
+    "PGPORT",
+    "PGSERVICE",
+    "PGSERVICEFILE",
+    "PGSYSCONFDIR",
+    "PGTARGETSESSIONATTRS",
+    "PGTZ",
+    "PGUSER",
+    "PG_COLOR",
+    "PG_COLORS",
+    "PG_GRANDPARENT_PID",
+];
+/// The families of libpq's variables for encryption and authentication.
+const POSTGRES_PREFIXES: [&str; 4] = ["PGGSS", "PGOAUTH", "PGREQUIRE", "PGSSL"];
+
 /// The programs of one installation.
 #[derive(Clone, Debug)]
 pub struct Tools {
@@ -57,7 +94,7 @@ impl Tools {
         Ok(Tools { bindir: bindir.to_owned(), version })
     }
 
-    /// A command that runs one of the programs with English messages, and without PG* variables.
+    /// A command that runs one of the programs with English messages, and without PostgreSQL's environment variables.
     pub fn command(&self, program: &str) -> Command {
         plain_command(self.bindir.join(program))
     }
@@ -86,16 +123,20 @@ impl Tools {
     }
 }
 
-/// A command that runs any program with English messages, and without PG* variables.
+/// A command that runs any program with English messages, and without PostgreSQL's environment variables.
 pub fn plain_command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env("LC_ALL", "C").stdin(Stdio::null());
     for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("PG") {
+        if is_postgres_variable(&name.to_string_lossy()) {
             command.env_remove(name);
         }
     }
     command
+}
+
+fn is_postgres_variable(name: &str) -> bool {
+    POSTGRES_VARIABLES.contains(&name) || POSTGRES_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 /// The major version in the output of `postgres --version`.
@@ -171,7 +212,12 @@ pub enum Show {
 
 /// Runs a program to its end, and gives its standard output. A signal to bihactl ends the program.
 pub fn run(command: &mut Command, show: Show) -> Result<String> {
-    let text = run_to_end(command, show, true);
+    run_in_group(command, show, drop)
+}
+
+/// Like [`run`], and passes the program's process group to `started`. Processes that the program leaves behind are in that group.
+pub fn run_in_group(command: &mut Command, show: Show, started: impl FnOnce(Pid)) -> Result<String> {
+    let text = run_to_end(command, show, true, started);
     interrupt::check()?;
     text
 }
@@ -179,10 +225,10 @@ pub fn run(command: &mut Command, show: Show) -> Result<String> {
 /// Like [`run`], but a signal to bihactl waits for the program's end. A pg_ctl that is killed may leave a postmaster
 /// that has not written its PID file yet, and that nobody would find.
 pub fn run_through(command: &mut Command) -> Result<String> {
-    run_to_end(command, Show::Failure, false)
+    run_to_end(command, Show::Failure, false, drop)
 }
 
-fn run_to_end(command: &mut Command, show: Show, may_end: bool) -> Result<String> {
+fn run_to_end(command: &mut Command, show: Show, may_end: bool, started: impl FnOnce(Pid)) -> Result<String> {
     let name =
         Path::new(command.get_program()).file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut out = tempfile::tempfile()?;
@@ -195,6 +241,7 @@ fn run_to_end(command: &mut Command, show: Show, may_end: bool) -> Result<String
     command.process_group(0);
     let mut child = command.spawn().with_context(|| format!("could not run {name}"))?;
     let pid = Pid::from_child(&child);
+    started(pid);
     let pidfd = pidfd_open(pid, PidfdFlags::empty())?;
     let (mut noticed, mut told) = (false, false);
     let status = loop {
@@ -264,6 +311,16 @@ mod tests {
         assert_eq!(major("postgres (PostgreSQL) 15.20 (Debian 15.20-0+deb12u1)\n"), Some(15));
         assert_eq!(major("postgres (PostgreSQL) 18beta1"), Some(18));
         assert_eq!(major("nonsense"), None);
+    }
+
+    #[test]
+    fn variables_of_other_programs_are_passed_on() {
+        for name in ["PGHOST", "PGDATA", "PGSSLMODE", "PGREQUIREAUTH"] {
+            assert!(is_postgres_variable(name), "{name}");
+        }
+        for name in ["PGBACKREST_REPO1_PATH", "PGHOARD_CONFIG", "PG_ARCHIVE", "PGDATA_ARCHIVE"] {
+            assert!(!is_postgres_variable(name), "{name}");
+        }
     }
 
     #[test]

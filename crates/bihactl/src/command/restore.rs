@@ -256,7 +256,7 @@ impl Place<'_> {
         let (dir, server) = self.take_biha_out(mark)?;
         let begin = begin(&dir, &server)?;
         let archive = self.archive(&dir, &server, &begin)?;
-        let timeline = newest(&begin, |names| archive.read_all(names))?;
+        let timeline = newest_timeline(&begin, &archive)?;
         set_signal(&dir, "recovery.signal")?;
         ui::say(&format!("applying the archive's WAL on timeline {timeline}"));
         remove_settings(&dir, &RECOVERY_TARGETS)?;
@@ -355,7 +355,7 @@ impl Place<'_> {
         let timeline = match server.setting("recovery_target_timeline")?.parse::<Timeline>() {
             // The backup's command was told to.
             Ok(number) => number,
-            Err(_) => newest(&begin, |names| archive.read_all(names))?,
+            Err(_) => newest_timeline(&begin, &archive)?,
         };
         set_signal(dir, "recovery.signal")?;
         mark.begun = true;
@@ -394,14 +394,14 @@ impl Place<'_> {
             write_settings(dir, &[("restore_command", command.clone())])?;
         }
         let command = server.setting("restore_command")?;
-        let archive = Archive::new(&command, &dir.path, &begin.segment);
+        let archive = Archive::new(&command, &dir.path, &begin.segment)?;
         if self.purpose == Purpose::Standby {
             // The leader may have what is missing.
             return Ok(archive);
         }
         let why = if command.is_empty() {
             "no restore_command is known, so only the backup itself is restored, without what was written later".to_owned()
-        } else if archive.has(std::slice::from_ref(&begin.segment))? == [false] {
+        } else if !archive.has(&begin.segment)? {
             format!(
                 "the archive does not have {}, with which the backup begins, so what was written later may be missing: {command}",
                 begin.segment
@@ -491,12 +491,20 @@ fn missing(reached: &Reached, wanted: Timeline, archive: &Archive) -> Result<Opt
             "WAL is missing in the archive: timeline {parent} ends at {at}, before the change to timeline {wanted}"
         )));
     }
-    let names = later_segments(parent, at, reached.segment_size);
-    let there = archive.has(&names)?;
-    let later = names.iter().zip(there).find(|(_, there)| *there);
-    Ok(later.map(|(name, _)| {
-        format!("WAL is missing in the archive: recovery has ended at {at}, but there is {name}, too")
-    }))
+    for name in later_segments(parent, at, reached.segment_size) {
+        if archive.has(&name)? {
+            return Ok(Some(format!(
+                "WAL is missing in the archive: recovery has ended at {at}, but there is {name}, too"
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// The search is announced because it takes a minute with a command that needs a second for each answer.
+fn newest_timeline(begin: &Begin, archive: &Archive) -> Result<Timeline> {
+    ui::say("searching the archive for the newest timeline");
+    newest(begin, |name| archive.read(name))
 }
 
 /// What PostgreSQL says when the WAL ends before the point that was asked for. Anything else is an error.

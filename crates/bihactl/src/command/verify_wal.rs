@@ -93,7 +93,7 @@ fn check_all(args: &VerifyWal, dir: &DataDir, server: &LocalServer, wal: &Wal) -
     }
     match restore_command(args, dir, server) {
         Some(command) => {
-            faults.extend(archive(args, wal, &Archive::new(&command, &dir.path, ""), first, server)?);
+            faults.extend(archive(args, wal, &Archive::new(&command, &dir.path, "")?, first, server)?);
         }
         None => ui::note("no restore_command is set, so no archive was checked"),
     }

@@ -1,17 +1,26 @@
-//! Asks a `restore_command` for files, as PostgreSQL does.
+//! Asks a `restore_command` for files, as PostgreSQL does: one file at a time, and always into the same directory.
+//!
+//! Backup tools rely on both. The asynchronous mode of pgBackRest has one queue, which each call clears for itself. WAL-G
+//! prefetches the next segments into the directory of `%p`.
 
+use std::cell::RefCell;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
+use rustix::process::{Pid, test_kill_process_group};
+use tempfile::TempDir;
 
-use crate::tools::{Failed, Show, run};
+use crate::tools::{Failed, Show, run_in_group};
 use crate::{files, interrupt};
 
-/// How many files are asked for at the same time. Behind most commands is a login by ssh, of which sshd lets only 10 begin at
-/// once.
-const AT_ONCE: usize = 4;
+/// How long to wait for processes that the command has left behind, before their directory is removed.
+const PREFETCH_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// From this exit status on a command has not run, or was ended (`wait_result_is_any_signal`).
 const BROKEN: i32 = 126;
 
@@ -41,11 +50,23 @@ pub struct Archive {
     pgdata: PathBuf,
     /// The file where the recovery begins: `%r` of the command, which may remove older ones.
     oldest: String,
+    /// The directory of `%p`.
+    directory: TempDir,
+    /// The process groups of finished commands that still have processes.
+    background: RefCell<Vec<Pid>>,
 }
 
 impl Archive {
-    pub fn new(command: &str, pgdata: &Path, oldest: &str) -> Archive {
-        Archive { command: command.to_owned(), pgdata: pgdata.to_owned(), oldest: oldest.to_owned() }
+    pub fn new(command: &str, pgdata: &Path, oldest: &str) -> Result<Archive> {
+        let private = Permissions::from_mode(0o700);
+        let directory = tempfile::Builder::new().prefix("bihactl-wal-").permissions(private).tempdir();
+        Ok(Archive {
+            command: command.to_owned(),
+            pgdata: pgdata.to_owned(),
+            oldest: oldest.to_owned(),
+            directory: directory.context("could not create a temporary directory")?,
+            background: RefCell::default(),
+        })
     }
 
     /// The setting for a recovery without an archive. PostgreSQL wants some command.
@@ -62,9 +83,7 @@ impl Archive {
     pub fn fetch_to(&self, name: &str, place: &Path) -> Result<bool> {
         let copy = |path: &Path| {
             // The directory may be on another file system.
-            Ok(path
-                .exists()
-                .then(|| std::fs::rename(path, place).or_else(|_| std::fs::copy(path, place).map(drop))))
+            Ok(path.exists().then(|| fs::rename(path, place).or_else(|_| fs::copy(path, place).map(drop))))
         };
         match self.fetch(name, copy)? {
             Some(done) => {
@@ -74,47 +93,56 @@ impl Archive {
         }
     }
 
-    /// Which of these files does the archive have?
-    pub fn has(&self, names: &[String]) -> Result<Vec<bool>> {
-        self.each(names, |name| Ok(self.fetch(name, |path| Ok(path.exists().then_some(())))?.is_some()))
+    /// Does the archive have this file?
+    pub fn has(&self, name: &str) -> Result<bool> {
+        Ok(self.fetch(name, |path| Ok(path.exists().then_some(())))?.is_some())
     }
 
-    /// The contents of several files.
-    pub fn read_all(&self, names: &[String]) -> Result<Vec<Option<Vec<u8>>>> {
-        self.each(names, |name| self.read(name))
-    }
-
-    fn each<T: Send>(&self, names: &[String], ask: impl Fn(&str) -> Result<T> + Sync) -> Result<Vec<T>> {
-        let mut answers = Vec::new();
-        for some in names.chunks(AT_ONCE) {
-            let asked = thread::scope(|scope| {
-                let threads: Vec<_> = some.iter().map(|name| scope.spawn(|| ask(name))).collect();
-                threads.into_iter().map(|thread| thread.join()).collect::<Vec<_>>()
-            });
-            for answer in asked {
-                answers.push(answer.map_err(|_| anyhow!("a thread has panicked"))??);
-            }
-        }
-        Ok(answers)
-    }
-
-    fn fetch<T>(&self, name: &str, look: impl FnOnce(&Path) -> Result<Option<T>>) -> Result<Option<T>> {
+    fn fetch<T>(&self, name: &str, read: impl FnOnce(&Path) -> Result<Option<T>>) -> Result<Option<T>> {
         if self.command.is_empty() {
             return Ok(None);
         }
-        let place = tempfile::Builder::new().prefix("bihactl-wal-").tempdir()?;
-        let path = place.path().join(name);
+        let path = self.directory.path().join(name);
+        let answer = if self.run(name, &path)? { read(&path)? } else { None };
+        if path.symlink_metadata().is_ok() {
+            fs::remove_file(&path).with_context(|| format!("could not remove \"{}\"", path.display()))?;
+        }
+        Ok(answer)
+    }
+
+    /// Runs the command, and returns whether it has succeeded.
+    fn run(&self, name: &str, path: &Path) -> Result<bool> {
         let text = path.display().to_string();
         let command = shell(&self.command, &[('f', name), ('p', &text), ('r', &self.oldest)]);
         let mut shell = Command::new("sh");
         shell.args(["-c", &command]).current_dir(&self.pgdata).stdin(Stdio::null());
-        let result = run(&mut shell, Show::Failure);
+        let result =
+            run_in_group(&mut shell, Show::Failure, |group| self.background.borrow_mut().push(group));
+        self.forget_finished();
         interrupt::check()?;
-        let Err(error) = result else { return look(&path) };
+        let Err(error) = result else { return Ok(true) };
         match error.downcast_ref::<Failed>().map(Failed::code) {
-            Some(Some(code)) if code < BROKEN => Ok(None),
+            Some(Some(code)) if code < BROKEN => Ok(false),
             Some(_) => bail!("restore_command does not work: {command}\n{error:#}"),
             None => Err(error).context("could not run restore_command"),
+        }
+    }
+
+    /// Forgets the process groups that have ended. Returns whether all have.
+    fn forget_finished(&self) -> bool {
+        let mut groups = self.background.borrow_mut();
+        groups.retain(|group| test_kill_process_group(*group).is_ok());
+        groups.is_empty()
+    }
+}
+
+impl Drop for Archive {
+    /// A process that still prefetches would create the directory again, and its files would stay. It is not killed, because
+    /// the ID of a group that has ended meanwhile may belong to other processes.
+    fn drop(&mut self) {
+        let deadline = Instant::now() + PREFETCH_TIMEOUT;
+        while !self.forget_finished() && Instant::now() < deadline && !interrupt::requested() {
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -132,14 +160,33 @@ mod tests {
     #[test]
     fn a_file_that_is_missing_is_told_from_a_command_that_does_not_work() {
         let dir = tempfile::tempdir().expect("directory");
-        std::fs::write(dir.path().join("one"), "1").expect("written");
+        fs::write(dir.path().join("one"), "1").expect("written");
         // The command runs in the data directory.
-        let archive = |command: &str| Archive::new(command, dir.path(), "");
-        let names = ["none", "one", "two", "three", "four"].map(str::to_owned);
-        assert_eq!(archive("cp %f %p").has(&names).expect("answers"), [false, true, false, false, false]);
+        let archive = |command: &str| Archive::new(command, dir.path(), "").expect("an archive");
+        assert!(archive("cp %f %p").has("one").expect("an answer"));
+        assert!(!archive("cp %f %p").has("none").expect("an answer"));
         assert_eq!(archive("cp %f %p").read("one").expect("an answer"), Some(b"1".to_vec()));
         for broken in ["no-such-program %f %p", "exit 255", "kill -9 $$"] {
             assert!(archive(broken).read("one").is_err(), "{broken}");
         }
+    }
+
+    #[test]
+    fn prefetched_files_are_used_and_removed() {
+        let dir = tempfile::tempdir().expect("directory");
+        // Like WAL-G, the command leaves a process behind that puts the next file beside the requested one.
+        let command = "d=$(dirname %p)/prefetch; mv $d/%f %p || echo downloaded >%p; \
+                       (sleep 0.2; mkdir -p $d; echo prefetched >$d/$((%f + 1)); touch finished-%f) &";
+        let archive = Archive::new(command, dir.path(), "").expect("an archive");
+        assert_eq!(archive.read("1").expect("an answer"), Some(b"downloaded\n".to_vec()));
+        let deadline = Instant::now() + PREFETCH_TIMEOUT;
+        while !dir.path().join("finished-1").exists() {
+            assert!(Instant::now() < deadline, "nothing was prefetched");
+            thread::sleep(POLL_INTERVAL);
+        }
+        assert_eq!(archive.read("2").expect("an answer"), Some(b"prefetched\n".to_vec()));
+        let directory = archive.directory.path().to_owned();
+        drop(archive);
+        assert!(dir.path().join("finished-2").exists() && !directory.exists());
     }
 }

@@ -6,8 +6,6 @@ use biha_core::{Lsn, Timeline, history_file_name};
 /// So many numbers may be missing in an archive one after the other. Elections that open no timeline leave numbers out, and
 /// who streams WAL fetches the newest history file only.
 const LONGEST_GAP: u32 = 64;
-/// So many numbers are asked for together.
-const TOGETHER: u32 = 16;
 /// So many segments are looked for beyond the end.
 const LATER: u64 = 8;
 
@@ -64,21 +62,16 @@ impl Fork {
     }
 }
 
-/// The newest timeline that descends from the backup. `read` gives history files by their names, as far as the archive has
-/// them.
-pub fn newest(begin: &Begin, read: impl Fn(&[String]) -> Result<Vec<Option<Vec<u8>>>>) -> Result<Timeline> {
-    let (mut newest, mut seen, mut next) = (begin.timeline, begin.timeline, begin.timeline);
-    while next - seen < LONGEST_GAP {
-        let numbers: Vec<Timeline> = (1..=TOGETHER).filter_map(|n| next.checked_add(n)).collect();
-        next = *numbers.last().context("there is no higher timeline")?;
-        let names: Vec<String> = numbers.iter().map(|number| history_file_name(*number)).collect();
-        for (number, history) in numbers.into_iter().zip(read(&names)?) {
-            let Some(history) = history else { continue };
-            seen = number;
-            let forks = Fork::all(&String::from_utf8_lossy(&history));
-            if forks.iter().any(|fork| fork.parent == begin.timeline && fork.at >= begin.checkpoint) {
-                newest = number;
-            }
+/// The newest timeline that descends from the backup. `read` gives a history file by its name, if the archive has it.
+pub fn newest(begin: &Begin, read: impl Fn(&str) -> Result<Option<Vec<u8>>>) -> Result<Timeline> {
+    let (mut newest, mut seen, mut number) = (begin.timeline, begin.timeline, begin.timeline);
+    while number - seen < LONGEST_GAP {
+        number = number.checked_add(1).context("there is no higher timeline")?;
+        let Some(history) = read(&history_file_name(number))? else { continue };
+        seen = number;
+        let forks = Fork::all(&String::from_utf8_lossy(&history));
+        if forks.iter().any(|fork| fork.parent == begin.timeline && fork.at >= begin.checkpoint) {
+            newest = number;
         }
     }
     Ok(newest)
@@ -122,9 +115,7 @@ mod tests {
         let found = |histories: &[(Timeline, &str)]| {
             let archive: BTreeMap<String, &str> =
                 histories.iter().map(|(number, text)| (history_file_name(*number), *text)).collect();
-            let read = |names: &[String]| {
-                Ok(names.iter().map(|name| archive.get(name).map(|text| text.as_bytes().to_vec())).collect())
-            };
+            let read = |name: &str| Ok(archive.get(name).map(|text| text.as_bytes().to_vec()));
             newest(&begin(), read).expect("found")
         };
         let ours = "1\t0/1000000\tx\n\n3\t0/3000000\tno recovery target specified\n";
