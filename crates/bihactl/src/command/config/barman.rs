@@ -37,6 +37,7 @@ fn file(servers: &[&NodeView]) -> String {
 ; Barman for the biha cluster {hosts}
 ; Made by \"bihactl config barman\". Write it to /etc/barman.d/pg.conf. Make it anew when a member comes, goes or moves. A change of leader
 ; needs nothing.
+; This file requires Barman 3.12 or later (\"barman --version\").
 ;
 ; Once, on the leader:
 ;   CREATE ROLE barman LOGIN REPLICATION PASSWORD 'PASSWORD' IN ROLE pg_read_all_settings, pg_read_all_stats, pg_checkpoint;
