@@ -1,17 +1,36 @@
-//! Which files of pg_wal are archived, as PostgreSQL's archiver notes it in `pg_wal/archive_status`: `NAME.ready` waits for
-//! the archive, and `NAME.done` is there. biha adds `NAME.refused`: the archive has refused the file, and it is kept from
-//! the archiver until that has archived another one.
+//! Which files of pg_wal are archived, as PostgreSQL's archiver notes it in `pg_wal/archive_status`.
 
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use biha_core::{HistoryEntry, Timeline};
+use biha_core::Timeline;
 
-use super::{DIR, history};
+use super::DIR;
 use crate::board::{self, leader_wal};
-use crate::files::sync_directory;
+use crate::files::{self, sync_directory};
 use crate::pg::{archiver, settings, wal_segment, xact, xlog};
+
+/// The state of a file, which is the suffix of its note in archive_status.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Note {
+    /// The file waits for the archiver.
+    Ready,
+    /// The file is archived.
+    Done,
+    /// The file is not known to be archived, and biha keeps it from the archiver for now. PostgreSQL ignores this note.
+    SetAside,
+}
+
+impl Note {
+    fn suffix(self) -> &'static str {
+        match self {
+            Note::Ready => ".ready",
+            Note::Done => ".done",
+            Note::SetAside => ".refused",
+        }
+    }
+}
 
 /// Does the leader archive, and nobody else? With `archive_mode = always` each node archives what it has.
 pub fn leader_archives() -> bool {
@@ -24,52 +43,63 @@ fn directory() -> PathBuf {
     Path::new(DIR).join("archive_status")
 }
 
-fn note(file: &str, state: &str) -> PathBuf {
-    directory().join(format!("{file}.{state}"))
+fn path(file: &str, note: Note) -> PathBuf {
+    directory().join(format!("{file}{}", note.suffix()))
 }
 
-/// The files with a note of this state.
-fn noted(state: &str) -> io::Result<Vec<String>> {
+pub fn has_note(file: &str, note: Note) -> bool {
+    path(file, note).exists()
+}
+
+/// Changes a note in one step, so that a checkpoint never finds the file without a note. Returns false if the file
+/// does not have the note `from`.
+fn change(file: &str, from: Note, to: Note) -> io::Result<bool> {
+    match fs::rename(path(file, from), path(file, to)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        other => other.map(|()| true),
+    }
+}
+
+/// The files with this note.
+pub fn noted(note: Note) -> io::Result<Vec<String>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory())? {
         let name = entry?.file_name();
-        let file = name.to_str().and_then(|name| name.strip_suffix(state)?.strip_suffix('.'));
-        files.extend(file.map(str::to_owned));
+        files.extend(name.to_str().and_then(|name| name.strip_suffix(note.suffix())).map(str::to_owned));
     }
     Ok(files)
 }
 
+/// The timeline in the name of a segment or history file.
+pub fn timeline_of(file: &str) -> Option<Timeline> {
+    Timeline::from_str_radix(file.get(..8)?, 16).ok()
+}
+
+/// The files of all kinds that are not archived.
+fn unarchived() -> io::Result<Vec<String>> {
+    Ok([noted(Note::Ready)?, noted(Note::SetAside)?].concat())
+}
+
 /// The names of the segments that are not archived, ascending.
 pub fn waiting() -> io::Result<Vec<String>> {
-    let mut waiting = noted("ready")?;
-    waiting.extend(noted("refused")?);
+    let mut waiting = unarchived()?;
     waiting.retain(|name| wal_segment::number(name, xlog::segment_size()).is_some());
     waiting.sort_unstable();
     Ok(waiting)
 }
 
-/// The files that wait for the archive, and of which another leader may have archived one of the same name: the history files
-/// before that of this leader's own timeline, and the beginning of a segment that was never finished.
-pub fn others_may_have(own: Timeline) -> io::Result<Vec<String>> {
-    let own = history::file_name(own);
-    let mut files = noted("ready")?;
-    files.retain(|name| name.ends_with(".partial") || name.ends_with(".history") && *name != own);
-    Ok(files)
-}
-
-/// The file up to which the archive has all WAL of this history (oldest timeline first), as timeline and number of the
-/// segment. Files up to the number `known` do not count as missing. To be called in production.
-pub fn archived_up_to(history: &[HistoryEntry], known: u64) -> io::Result<Option<(Timeline, u64)>> {
+/// The timeline up to which the archive has all history files, and the number up to which it has all segments. Segments
+/// up to the number `known` do not count as missing. To be called on the leader of timeline `own`.
+pub fn archived_up_to(own: Timeline, known: u64) -> io::Result<Option<(Timeline, u64)>> {
     let size = xlog::segment_size();
     // PostgreSQL marks a segment for the archiver before it says that the whole of it is flushed. So this is read first.
     let written = xact::flushed().0 / size;
-    let first = waiting()?
-        .iter()
-        .filter_map(|name| wal_segment::number(name, size))
-        .filter(|number| *number > known)
-        .min();
-    let last = first.unwrap_or(written).min(written).checked_sub(1);
-    Ok(last.and_then(|last| Some((wal_segment::timeline_in_history(history, last, size)?, last))))
+    let files = unarchived()?;
+    let segments = files.iter().filter_map(|name| wal_segment::number(name, size));
+    let first = segments.filter(|number| *number > known).fold(written, u64::min);
+    let histories = files.iter().filter(|name| name.ends_with(".history"));
+    let history = histories.filter_map(|name| timeline_of(name)?.checked_sub(1)).fold(own, Timeline::min);
+    Ok(first.checked_sub(1).map(|last| (history, last)))
 }
 
 /// Size in bytes of the whole WAL files that the leader has not archived; `None` if it archives nothing, or has not said.
@@ -87,58 +117,66 @@ pub fn behind() -> Option<u64> {
     Some((end.lsn.0 / size).saturating_sub(archived + 1) * size)
 }
 
-/// Gives files to the archiver that this node has received. PostgreSQL takes them for archived by the leader before. Files
-/// that wait already stay as they are. Returns the names of those that are given, and of those that this node lacks.
-pub fn give(names: impl Iterator<Item = String>) -> io::Result<(Vec<String>, Vec<String>)> {
-    let (mut given, mut missing) = (Vec::new(), Vec::new());
-    for name in names {
-        if !Path::new(DIR).join(&name).exists() {
-            missing.push(name);
-        } else if !note(&name, "ready").exists() {
-            // In one step, so that a checkpoint never finds the file without a note, or noted as archived.
-            match fs::rename(note(&name, "done"), note(&name, "ready")) {
-                Err(error) if error.kind() == ErrorKind::NotFound => xlog::archive(&name),
-                other => other?,
-            }
-            given.push(name);
+/// Sets aside files that this node has received, which PostgreSQL has marked as archived. Files that this node lacks, or
+/// that wait for the archiver already, are skipped.
+pub fn mark_unarchived<'a>(names: impl Iterator<Item = &'a String>) -> io::Result<()> {
+    let mut marked = false;
+    for name in names.filter(|name| Path::new(DIR).join(name).exists() && !has_note(name, Note::Ready)) {
+        if !change(name, Note::Done, Note::SetAside)? {
+            fs::write(path(name, Note::SetAside), "")?;
         }
+        marked = true;
     }
-    if !given.is_empty() {
-        sync_directory(&directory())?;
-        archiver::wake();
-    }
-    Ok((given, missing))
+    if marked { sync_directory(&directory()) } else { Ok(()) }
 }
 
 /// Keeps a file from the archiver for a while.
 pub fn set_aside(name: &str) -> io::Result<()> {
-    fs::rename(note(name, "ready"), note(name, "refused"))?;
-    archiver::wake();
+    if change(name, Note::Ready, Note::SetAside)? {
+        // A history file that this node once received can have both notes.
+        files::remove(&path(name, Note::Done))?;
+        archiver::wake();
+    }
     Ok(())
 }
 
-/// Gives the archiver a file once more that was set aside.
-pub fn give_again(name: &str) -> io::Result<()> {
-    fs::rename(note(name, "refused"), note(name, "ready"))?;
-    archiver::wake();
+/// Gives the archiver a file that was set aside, unless it has been marked as archived meanwhile. The operator can do that,
+/// and so can the archiver, because a checkpoint gives it a file that has no note of PostgreSQL's.
+pub fn give(name: &str) -> io::Result<()> {
+    if has_note(name, Note::Done) {
+        return files::remove(&path(name, Note::SetAside));
+    }
+    if change(name, Note::SetAside, Note::Ready)? {
+        archiver::wake();
+    }
     Ok(())
 }
 
-/// Gives the archiver all files that a former life of this server has set aside.
-pub fn give_all_again() -> io::Result<()> {
-    noted("refused")?.iter().try_for_each(|name| give_again(name))
+/// Gives the archiver all files that were set aside.
+pub fn give_all() -> io::Result<()> {
+    noted(Note::SetAside)?.iter().try_for_each(|name| give(name))
+}
+
+/// Notes that a file which was set aside is archived. If the archiver has been given the file meanwhile, it finishes
+/// its attempt.
+pub fn release(name: &str) -> io::Result<()> {
+    if has_note(name, Note::Ready) {
+        return files::remove(&path(name, Note::SetAside));
+    }
+    change(name, Note::SetAside, Note::Done).map(drop)
 }
 
 /// Notes that a file is archived.
 pub fn note_archived(name: &str) -> io::Result<()> {
-    let from = if note(name, "refused").exists() { "refused" } else { "ready" };
-    match fs::rename(note(name, from), note(name, "done")) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        other => other,
+    change(name, Note::SetAside, Note::Done)?;
+    if change(name, Note::Ready, Note::Done)? {
+        // The archiver may be pausing because of this file.
+        archiver::wake();
     }
+    Ok(())
 }
 
 /// Does this file still wait, or is it set aside?
 pub fn is_waiting(name: &str) -> bool {
-    note(name, "ready").exists() || note(name, "refused").exists()
+    has_note(name, Note::Ready) || has_note(name, Note::SetAside)
 }

@@ -7,6 +7,7 @@ pub mod history;
 pub mod kept;
 pub mod logical_slots;
 pub mod lost;
+pub mod partial_segment;
 pub mod rate;
 pub mod report;
 pub mod slots;

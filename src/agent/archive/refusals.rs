@@ -1,148 +1,226 @@
-//! Files that the archive has already, and refuses for that reason.
+//! Files of earlier timelines that the archive refuses.
 //!
-//! What one leader has archived just before it was lost, the next one gives to the archive once more. Many commands, that of
-//! PostgreSQL's manual among them, fail for a file that is there, and the archiver then tries that file for ever. So a file
-//! that is refused is set aside. Once the archive has taken another one, it is given again. If the archive refuses it also
-//! then, while it works, it has the file.
+//! A new leader may archive a file that the former one archived just before it was lost. Many commands, that of PostgreSQL's
+//! manual among them, fail for a file that exists, and the archiver would then try that file for ever. But a command fails in the
+//! same way when the archive is full or unreachable, so a refusal proves nothing.
+//!
+//! A refused file is therefore set aside, which lets later files pass, and is retried until the archive accepts it or is
+//! known to have it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
+use std::time::{Duration, Instant};
 
-use pgrx::log;
+use biha_core::Timeline;
+use pgrx::pg_sys::panic::ErrorReport;
+use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
+use super::verification::{Verdict, Verification};
 use crate::pg::archiver::{self, Work};
-use crate::wal::archive_status;
+use crate::wal::archive_status::{self, Note};
 
 /// After so many failed attempts a file counts as refused. PostgreSQL's archiver then pauses for a minute.
 const ATTEMPTS: i64 = 3;
+/// The longest time between two retries. It is the interval of PostgreSQL's archiver.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What became of a refused file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
-    /// It waits for the archive to take another file. So many were archived before.
-    Aside { archived: i64 },
-    /// It was given again. So many attempts had failed before.
-    GivenAgain { failed: i64 },
+/// A file that the archive has refused.
+struct Refused {
+    /// The time of the last refusal.
+    at: Instant,
+    /// How many files the archiver had archived by then.
+    archived: i64,
+    /// Whether the archive's copy has been looked for since then.
+    verified: bool,
+    /// The verdict that was last logged.
+    reported: Option<Verdict>,
 }
 
-/// What is to be done with a file.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Step {
-    SetAside(String),
-    GiveAgain(String),
-    /// The archive has it.
-    Settle(String),
-}
-
-/// Watches the files that the archive may have already.
+/// The refused files of one leadership.
 #[derive(Default)]
 pub struct Refusals {
-    watched: BTreeSet<String>,
-    refused: BTreeMap<String, Stage>,
-    /// The file that fails now, and how many attempts had failed before.
-    failing: Option<(String, i64)>,
-    before: Work,
+    refused: BTreeMap<String, Refused>,
+    failures: Failures,
+    verification: Option<Verification>,
 }
 
 impl Refusals {
-    /// The archive may have these files already.
-    pub fn watch(&mut self, names: impl IntoIterator<Item = String>) {
-        self.watched.extend(names);
+    /// To be called once a second on the leader of timeline `own`. `was_archived` tells whether a former leader has reported
+    /// a file as archived.
+    pub fn maintain(&mut self, own: Timeline, was_archived: impl Fn(&str) -> bool) -> io::Result<()> {
+        let work = archiver::work();
+        let accepted = self.forget_archived(&work)?;
+        let is_earlier = |name: &&str| archive_status::timeline_of(name).is_some_and(|of| of < own);
+        let refused = self.failures.update(&work).filter(is_earlier);
+        match refused.filter(|name| archive_status::has_note(name, Note::Ready)) {
+            Some(name) if was_archived(name) => {
+                archive_status::note_archived(name)?;
+                log!("the archive refuses \"{name}\", which a former leader has archived");
+            }
+            Some(name) => self.set_aside(name, work.archived)?,
+            None => {}
+        }
+        if accepted {
+            // The archive has recovered, and will probably accept the others, too.
+            self.refused.keys().try_for_each(|name| archive_status::give(name))?;
+        } else if !self.refused.is_empty() {
+            self.retry(work.archived)?;
+        }
+        self.verify()
     }
 
-    /// To be called once a second on a leader.
-    pub fn maintain(&mut self) -> io::Result<()> {
-        if self.watched.is_empty() {
-            return Ok(());
+    /// Forgets the files that are archived by now. Returns whether the archiver has archived one of them last.
+    fn forget_archived(&mut self, work: &Work) -> io::Result<bool> {
+        // The archiver leaves no note if it succeeds with a file that was set aside during the attempt.
+        let is_archived = |name: &&String| {
+            **name == work.last_archived
+                || archive_status::has_note(name, Note::Done)
+                || !archive_status::is_waiting(name)
+        };
+        let archived: Vec<String> = self.refused.keys().filter(is_archived).cloned().collect();
+        for name in &archived {
+            archive_status::note_archived(name)?;
+            self.refused.remove(name);
         }
-        let gone: Vec<String> =
-            self.watched.iter().filter(|name| !archive_status::is_waiting(name)).cloned().collect();
-        for name in gone {
-            self.watched.remove(&name);
-            self.refused.remove(&name);
-        }
-        for step in self.steps(archiver::work()) {
-            match step {
-                Step::SetAside(name) => archive_status::set_aside(&name)?,
-                Step::GiveAgain(name) => archive_status::give_again(&name)?,
-                Step::Settle(name) => {
-                    archive_status::note_archived(&name)?;
-                    log!("the archive refuses \"{name}\" and takes other files: it has that file already");
-                }
-            }
-        }
+        Ok(archived.contains(&work.last_archived))
+    }
+
+    fn set_aside(&mut self, name: &str, archived: i64) -> io::Result<()> {
+        archive_status::set_aside(name)?;
+        let reported = self.refused.get(name).and_then(|file| file.reported);
+        self.refused
+            .insert(name.to_owned(), Refused { at: Instant::now(), archived, verified: false, reported });
         Ok(())
     }
 
-    fn steps(&mut self, now: Work) -> Vec<Step> {
-        let mut steps = Vec::new();
-        for (name, stage) in &mut self.refused {
-            match *stage {
-                Stage::Aside { archived } if now.archived > archived => {
-                    *stage = Stage::GivenAgain { failed: now.failed };
-                    steps.push(Step::GiveAgain(name.clone()));
-                }
-                Stage::GivenAgain { failed } if now.failed > failed && now.last_failed == *name => {
-                    steps.push(Step::Settle(name.clone()));
-                }
-                Stage::Aside { .. } | Stage::GivenAgain { .. } => {}
-            }
+    /// Gives the archiver one file at a time, because each refusal holds up newer files for some seconds.
+    fn retry(&self, archived: i64) -> io::Result<()> {
+        let ready = archive_status::noted(Note::Ready)?;
+        if ready.iter().any(|name| self.refused.contains_key(name)) {
+            return Ok(());
         }
-        let is_new = |name: &String| self.watched.contains(name) && !self.refused.contains_key(name);
-        if now.failed > self.before.failed && is_new(&now.last_failed) {
-            let same = self.failing.take().filter(|(name, _)| *name == now.last_failed);
-            let (name, before) = same.unwrap_or((now.last_failed.clone(), self.before.failed));
-            if now.failed >= before + ATTEMPTS {
-                self.refused.insert(name.clone(), Stage::Aside { archived: now.archived });
-                steps.push(Step::SetAside(name));
-            } else {
-                self.failing = Some((name, before));
-            }
-        }
-        self.before = now;
-        steps
+        next_retry(&self.refused, archived, ready.is_empty(), Instant::now())
+            .map_or(Ok(()), archive_status::give)
     }
+
+    fn verify(&mut self) -> io::Result<()> {
+        if self.verification.is_none()
+            && let Some((name, file)) = self.refused.iter_mut().find(|(_, file)| !file.verified)
+        {
+            file.verified = true;
+            self.verification = Some(Verification::start(name)?);
+        }
+        let Some(verification) = &mut self.verification else { return Ok(()) };
+        let Some(verdict) = verification.poll() else { return Ok(()) };
+        let name = verification.name.clone();
+        self.verification = None;
+        let Some(file) = self.refused.get_mut(&name) else { return Ok(()) };
+        let verdict = verdict?;
+        if verdict == Verdict::Archived {
+            archive_status::note_archived(&name)?;
+        }
+        if file.reported.replace(verdict) != Some(verdict) {
+            report(&name, verdict);
+        }
+        Ok(())
+    }
+}
+
+/// The file that has waited longest, if an idle archiver has archived another file since, or nothing was tried for
+/// [`RETRY_INTERVAL`].
+fn next_retry(
+    refused: &BTreeMap<String, Refused>,
+    archived: i64,
+    is_idle: bool,
+    now: Instant,
+) -> Option<&str> {
+    let (name, oldest) = refused.iter().min_by_key(|(_, file)| file.at)?;
+    let is_overdue = refused.values().all(|file| now >= file.at + RETRY_INTERVAL);
+    (is_overdue || is_idle && oldest.archived != archived).then_some(name)
+}
+
+/// Counts the archiver's consecutive failures with one file.
+#[derive(Default)]
+struct Failures {
+    name: String,
+    count: i64,
+    /// The archiver's total at the last update.
+    total: i64,
+}
+
+impl Failures {
+    /// Returns the file that has now failed [`ATTEMPTS`] times.
+    fn update<'a>(&mut self, work: &'a Work) -> Option<&'a str> {
+        if self.name != work.last_failed {
+            (self.name, self.count) = (work.last_failed.clone(), 0);
+        }
+        // The total decreases when the statistics are reset.
+        self.count += (work.failed - std::mem::replace(&mut self.total, work.failed)).max(0);
+        (self.count >= ATTEMPTS).then(|| {
+            self.count = 0;
+            work.last_failed.as_str()
+        })
+    }
+}
+
+fn report(name: &str, verdict: Verdict) {
+    let (reason, hint) = match verdict {
+        Verdict::Archived => {
+            return log!("the archive refuses \"{name}\", and restore_command shows that it has the file");
+        }
+        Verdict::Different => (
+            "The archive has a file of this name with different contents.",
+            "If the archived file is incomplete or belongs to another server, move it out of the archive.".to_owned(),
+        ),
+        Verdict::NotFetched => (
+            "restore_command could not fetch the file from the archive.",
+            "Fix the cause of the failure of archive_command. If the archive has the file, check restore_command.".to_owned(),
+        ),
+        Verdict::NoRestoreCommand => (
+            "The former leader may have archived the file, but that cannot be verified because restore_command is not set.",
+            format!(
+                "Fix the cause of the failure of archive_command. If the archive has the file, set restore_command in \
+                 postgresql.conf, or compare the archived file with \"pg_wal/{name}\" and create the empty file \
+                 \"pg_wal/archive_status/{name}.done\"."
+            ),
+        ),
+    };
+    let text = format!("the archive refuses \"{name}\" and is not known to have it");
+    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
+        .set_detail(format!("{reason} The file is kept and retried, and later files are archived meanwhile."))
+        .set_hint(hint)
+        .report(PgLogLevel::WARNING);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn work(archived: i64, failed: i64, last_failed: &str) -> Work {
-        Work { archived, failed, last_failed: last_failed.to_owned(), ..Work::default() }
-    }
-
-    fn watching(names: &[&str]) -> Refusals {
-        let mut refusals = Refusals::default();
-        refusals.watch(names.iter().map(|name| (*name).to_owned()));
-        refusals
+    #[test]
+    fn a_file_is_refused_after_each_round_of_attempts() {
+        let mut failures = Failures::default();
+        let mut refused = |failed, name: &str| {
+            failures.update(&Work { failed, last_failed: name.to_owned(), ..Work::default() }).is_some()
+        };
+        assert!(!refused(2, "a"));
+        assert!(!refused(3, "b"), "the failures of another file do not count");
+        assert!(refused(5, "b"));
+        assert!(!refused(5, "b"));
+        assert!(!refused(0, ""), "the statistics were reset");
+        assert!(refused(3, "b"));
     }
 
     #[test]
-    fn a_file_is_there_if_the_archive_works_and_refuses_it_again() {
-        let mut refusals = watching(&["a"]);
-        assert_eq!(refusals.steps(work(5, 1, "a")), []);
-        assert_eq!(refusals.steps(work(5, 3, "a")), [Step::SetAside("a".to_owned())]);
-        assert_eq!(refusals.steps(work(5, 3, "a")), [], "nothing else was archived");
-        assert_eq!(refusals.steps(work(6, 3, "a")), [Step::GiveAgain("a".to_owned())]);
-        assert_eq!(refusals.steps(work(6, 3, "a")), []);
-        assert_eq!(refusals.steps(work(6, 4, "a")), [Step::Settle("a".to_owned())]);
-    }
-
-    #[test]
-    fn an_archive_that_takes_nothing_says_nothing() {
-        let mut refusals = watching(&["a"]);
-        assert_eq!(refusals.steps(work(5, 3, "a")), [Step::SetAside("a".to_owned())]);
-        for failed in 4..20 {
-            assert_eq!(refusals.steps(work(5, failed, "b")), []);
+    fn files_are_retried_in_turn_when_the_archive_works_or_a_minute_has_passed() {
+        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        let mut refused = BTreeMap::new();
+        for (name, at) in [("a", start + second), ("b", start)] {
+            refused.insert(name.to_owned(), Refused { at, archived: 5, verified: true, reported: None });
         }
-    }
-
-    #[test]
-    fn other_files_are_left_to_the_archiver() {
-        let mut refusals = watching(&["a"]);
-        for failed in 1..20 {
-            assert_eq!(refusals.steps(work(5, failed, "b")), []);
-        }
+        assert_eq!(next_retry(&refused, 5, true, start + second), None);
+        assert_eq!(next_retry(&refused, 6, false, start + second), None, "newer files come first");
+        assert_eq!(next_retry(&refused, 6, true, start + second), Some("b"));
+        assert_eq!(next_retry(&refused, 5, false, start + RETRY_INTERVAL), None);
+        assert_eq!(next_retry(&refused, 5, false, start + second + RETRY_INTERVAL), Some("b"));
     }
 }

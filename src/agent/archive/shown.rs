@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, pg_guard, pg_sys};
 
+use super::command::expand;
 use crate::board;
-use crate::hooks::shell::expand;
 use crate::pg::exec::OwnedChild;
 use crate::pg::{archiver, recovery, settings, wait, xlog};
 use crate::wal::{self, archive_status, history};
@@ -77,13 +77,9 @@ fn refusal() -> Option<String> {
     let own_history = || xlog::timeline_in_production().map(history::file_name);
     let file = last.filter(is_here).or_else(|| own_history().filter(is_here))?;
     let command = settings::get(c"archive_command").filter(|command| !command.is_empty())?;
-    let command = expand(&command, |letter| match letter {
-        'p' => Some(format!("{}/{file}", wal::DIR)),
-        'f' => Some(file.clone()),
-        _ => None,
-    });
+    let command = expand(&command, &[('p', &format!("{}/{file}", wal::DIR)), ('f', &file)]);
     let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", &command.ok()?]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    shell.args(["-c", &command]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = match OwnedChild::start(&mut shell) {
         Ok(child) => child,
         Err(error) => return Some(format!("archive_command could not be started: {error}")),

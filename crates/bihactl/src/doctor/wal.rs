@@ -161,7 +161,8 @@ fn judge_archiver(is_on: bool, has_command: bool, failure: Option<&str>) -> Judg
         judged.fail(
             format!("the last attempt to archive failed, with {file}"),
             "All WAL since then is kept until the disk is full, and backups lack it. The server's log says why: look for \
-             \"archive command failed\"",
+             \"archive command failed\". If a former leader has archived the file already, set restore_command in \
+             postgresql.conf so that biha can verify that",
         );
     }
     judged
@@ -176,8 +177,8 @@ fn judge_archive_command(refusal: Option<&str>) -> Judged {
     if let Some(refusal) = refusal {
         judged.warn(
             refusal,
-            "After a failover the new leader may archive such a file a second time. Archiving pauses then, until another file is \
-             taken. Use examples/archive.sh, or a command that compares the files as it does",
+            "After a failover the new leader may archive such a file a second time. Unless restore_command is set, the file then \
+             counts as not archived until you confirm it. Use examples/archive.sh, or a command that compares the files as it does",
         );
     }
     judged

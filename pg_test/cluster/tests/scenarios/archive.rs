@@ -14,8 +14,9 @@ use biha_cluster_tests::wait::wait_until;
 
 use crate::common::LONG_ENOUGH;
 
-/// The archiver's line about a file that it could not archive.
-pub const REFUSED: [Expected; 2] = [
+/// The lines about a file that could not be archived.
+pub const REFUSED: [Expected; 3] = [
+    expect("WARNING:  the archive refuses * and is not known to have it", "the file is kept and retried"),
     expect("failed too many times, will try again later", "the archive refuses a file"),
     expect(
         "archiver*could not rename file *.ready",
@@ -50,13 +51,26 @@ impl Archive {
 
     fn by(&self, cluster: Builder, check: &str) -> Builder {
         let (archive, file) = (self.0.display(), format!("{}/%f", self.0.display()));
-        let command = format!("test ! -f {archive}/down && {check}cp %p {file}.new && mv {file}.new {file}");
+        let command = format!(
+            "test ! -f {archive}/down && test ! -f {file}.no && {check}cp %p {file}.new && mv {file}.new {file}"
+        );
         cluster.setting("archive_mode", "on").setting("archive_command", &command)
     }
 
     /// From now on it takes nothing.
     pub fn take_down(&self) -> Result<()> {
         fs::write(self.0.join("down"), "").context("the archive's directory")
+    }
+
+    /// Refuses one file, as a nearly full disk refuses a large one, or accepts it again.
+    pub fn refuse(&self, name: &str, refuses: bool) -> Result<()> {
+        let marker = self.0.join(format!("{name}.no"));
+        Ok(if refuses { fs::write(marker, "") } else { fs::remove_file(marker) }?)
+    }
+
+    /// The `restore_command` for this archive.
+    pub fn restore_command(&self) -> String {
+        format!("cp {}/%f %p 2>/dev/null", self.0.display())
     }
 
     /// It works again.

@@ -6,7 +6,8 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
-use biha_cluster_tests::node::Node;
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::run::{give_to_server_user, make_directory, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 
@@ -60,6 +61,8 @@ fn what_lost_leaders_had_not_archived_the_next_one_archives() {
     let mut expected = failover_lines();
     expected.extend(REFUSED);
     let builder = archive.of(Cluster::builder().setting("wal_keep_size", "0"));
+    // The archive may come back during an attempt whose file is set aside, and then refuses the retry.
+    let builder = builder.setting("restore_command", &archive.restore_command());
     run(test_name!(), builder, &expected, |cluster, figures| {
         let first = cluster.leader()?;
         first.query("CREATE TABLE t (n int)")?;
@@ -92,12 +95,129 @@ fn what_lost_leaders_had_not_archived_the_next_one_archives() {
         let begun = Instant::now();
         let last = write(cluster, third)?;
         archive.wait_for(&last)?;
+        third.wait_value("the files that were set aside", "SHOW biha.archive_behind", "0", LONG_ENOUGH)?;
         figures.time("whole after", begun.elapsed());
         for node in cluster.others(third.id) {
             wait_until("the former leaders know that all is archived", LONG_ENOUGH, || nothing_waits(node))?;
         }
         let (rows, _) = restore(third, &backup, archive.path())?;
         ensure!(rows == "9", "{rows} of 9 rows were restored");
+        Ok(())
+    });
+}
+
+/// Writes a record, and finishes the WAL file. Returns its name.
+fn finish_file(leader: &Node) -> Result<String> {
+    leader.query("SELECT pg_logical_emit_message(true, 'test', 'row')")?;
+    leader.value("SELECT pg_walfile_name(pg_switch_wal())")
+}
+
+/// Has a file archived, and waits until every node has stored the leader's report of that.
+fn archive_all(cluster: &Cluster, archive: &Archive) -> Result<()> {
+    let last = finish_file(cluster.leader()?)?;
+    archive.wait_for(&last)?;
+    wait_until("the report on every node", LONG_ENOUGH, || {
+        for node in cluster.nodes() {
+            let report = fs::read_to_string(node.data.join("pg_biha/archive.progress"))?;
+            ensure!(report.trim_end().ends_with(&last[8..]), "node {} has {report}", node.id);
+        }
+        Ok(())
+    })
+}
+
+fn is_marked_archived(node: &Node, file: &str) -> bool {
+    node.data.join(format!("pg_wal/archive_status/{file}.done")).exists()
+}
+
+/// All nodes crash, and the leader stays away. The archive refuses two of its files: it has the first already, and has no
+/// space for the second.
+#[test]
+fn a_refused_file_is_archived_only_when_the_archive_has_it() {
+    let archive = Archive::make().expect("the archive's directory");
+    let mut expected = failover_lines();
+    expected.extend(REFUSED);
+    run(test_name!(), archive.of(Cluster::builder()), &expected, |cluster, _| {
+        let old = cluster.leader()?;
+        archive_all(cluster, &archive)?;
+        archive.take_down()?;
+        let (duplicate, large) = (finish_file(old)?, finish_file(old)?);
+        old.query("CREATE TABLE t (n int)")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        cluster.kill_servers()?;
+        let copy = archive.path().join(&duplicate);
+        fs::copy(old.data.join("pg_wal").join(&duplicate), &copy)?;
+        give_to_server_user(&copy)?;
+        archive.refuse(&large, true)?;
+        archive.bring_up()?;
+        cluster.others(old.id).into_iter().try_for_each(Node::start)?;
+        let leader = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        leader.wait_log(0, &format!("\"pg_wal/archive_status/{large}.done\""), LONG_ENOUGH)?;
+        ensure!(!is_marked_archived(leader, &duplicate), "nothing shows that the archive has {duplicate}");
+
+        leader.prepend("postgresql.conf", &format!("restore_command = '{}'\n", archive.restore_command()))?;
+        archive.wait_for(&finish_file(leader)?)?;
+        leader.wait_log(0, &format!("\"{duplicate}\", and restore_command shows"), LONG_ENOUGH)?;
+        leader.wait_log(0, "restore_command could not fetch the file", LONG_ENOUGH)?;
+        ensure!(is_marked_archived(leader, &duplicate), "{duplicate} is not marked as archived");
+        ensure!(!is_marked_archived(leader, &large), "{large} is marked as archived");
+        ensure!(leader.value("SHOW biha.archive_behind")? != "0", "the archive counts as complete");
+
+        archive.refuse(&large, false)?;
+        finish_file(leader)?;
+        archive.wait_for(&large)?;
+        leader.wait_value("a complete archive", "SHOW biha.archive_behind", "0", LONG_ENOUGH)
+    });
+}
+
+/// The leader is shut down while the archive fails, and stays away. Its successor is replaced while it still waits for the
+/// former leader's report.
+#[test]
+fn files_of_a_stopped_leader_are_passed_on_at_a_switchover() {
+    let archive = Archive::make().expect("the archive's directory");
+    let mut expected = failover_lines();
+    expected.extend(REFUSED);
+    run(test_name!(), archive.of(Cluster::builder()), &expected, |cluster, _| {
+        let first = cluster.leader()?;
+        archive_all(cluster, &archive)?;
+        archive.take_down()?;
+        let left = finish_file(first)?;
+        first.stop(StopMode::Fast)?;
+        archive.bring_up()?;
+        let second = cluster.wait_leader_other_than(first.id, LONG_ENOUGH)?;
+        let third = cluster.others(first.id).into_iter().find(|node| node.id != second.id);
+        let third = third.context("a third node")?;
+        archive.wait_for(&finish_file(second)?)?;
+        wait_until("the switchover", LONG_ENOUGH, || cluster.set_leader(second, third.id))?;
+        archive.wait_for(&left)
+    });
+}
+
+/// With archiving on, the second promotion renames the segment from which the end of the first timeline is sent.
+#[test]
+fn a_backup_server_streams_across_two_promotions_in_one_segment() {
+    let builder = Cluster::builder().setting("archive_mode", "on").setting("archive_command", "true");
+    run(test_name!(), builder.setting("wal_keep_size", "256MB"), &failover_lines(), |cluster, _| {
+        let mut leader = cluster.leader()?;
+        // pg_receivewal continues after the last file in its directory.
+        let received = cluster.directory.join("received");
+        make_directory(&received)?;
+        let last = finish_file(leader)?;
+        fs::copy(leader.data.join("pg_wal").join(&last), received.join(&last))?;
+        leader.query("CREATE TABLE t (n int)")?;
+        for _ in 0..2 {
+            cluster.wait_caught_up(LONG_ENOUGH)?;
+            leader.kill_all()?;
+            cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?;
+            leader.start()?;
+            leader = cluster.wait_healthy(LONG_ENOUGH)?;
+        }
+        let end = leader.value("SELECT pg_current_wal_lsn()")?;
+        let file = finish_file(leader)?;
+        let mut receive = leader.program("pg_receivewal");
+        receive.args(["-h", &leader.address.host, "-p", &leader.address.port.to_string()]);
+        run_program(receive.args(["-U", "postgres", "-n", "-E", &end, "-D"]).arg(&received))?;
+        let has = |name: &str| received.join(name).exists();
+        ensure!(has(&file) || has(&format!("{file}.partial")), "{file} was not received");
         Ok(())
     });
 }

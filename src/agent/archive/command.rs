@@ -1,0 +1,108 @@
+//! Runs the operator's `restore_command` and `archive_command` with the placeholders that PostgreSQL gives them.
+
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use crate::files;
+use crate::members::libpq_environment;
+use crate::pg::{exec, signal, wait};
+
+/// How long a killed command may take to end when the server stops.
+const KILL_TIMEOUT: Duration = Duration::from_millis(500);
+/// `%r` of the command: the file before which it may remove others from the archive. PostgreSQL gives this name as long as none
+/// may be removed.
+const REMOVE_NOTHING: &str = "000000000000000000000000";
+
+/// Replaces the placeholders. Any other percent sign is passed on, as PostgreSQL 15 does (`BuildRestoreCommand`).
+pub fn expand(command: &str, values: &[(char, &str)]) -> String {
+    let mut text = String::new();
+    let mut rest = command;
+    while let Some((before, after)) = rest.split_once('%') {
+        let mut known = values.iter().chain(&[('%', "%")]);
+        let found = known.find_map(|(letter, value)| Some((*value, after.strip_prefix(*letter)?)));
+        let (value, after) = found.unwrap_or(("%", after));
+        text.extend([before, value]);
+        rest = after;
+    }
+    text + rest
+}
+
+/// How a [`Fetch`] has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Fetched,
+    /// The archive does not have the file, or cannot be reached. The exit status does not tell which.
+    Failed,
+    TimedOut,
+}
+
+/// A `restore_command` that runs in the background, because an election may need the agent at any moment. Dropping the value
+/// ends the command and removes the file.
+pub struct Fetch {
+    path: PathBuf,
+    command: Child,
+    deadline: Instant,
+    killed: bool,
+}
+
+impl Fetch {
+    /// Begins to fetch the archive's file `name` to `path`.
+    pub fn start(command: &str, name: &str, path: &str, timeout: Duration) -> io::Result<Fetch> {
+        let command = expand(command, &[('f', name), ('p', path), ('r', REMOVE_NOTHING)]);
+        files::remove(Path::new(path))?;
+        exec::close_others_on_exec()?;
+        let mut shell = Command::new("/bin/sh");
+        // A missing file is an ordinary answer here, so the command's complaint does not belong in the log.
+        shell.args(["-c", &command]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        shell.process_group(0).envs(libpq_environment::hidden());
+        exec::bind_to_this_process(&mut shell);
+        let command = shell.spawn()?;
+        Ok(Fetch { path: path.into(), command, deadline: Instant::now() + timeout, killed: false })
+    }
+
+    /// `None` as long as the command runs. A killed command may remain for a while, if it waits for a file system that does
+    /// not answer.
+    pub fn poll(&mut self) -> Option<Outcome> {
+        let ended = match self.command.try_wait() {
+            Ok(None) => {
+                if Instant::now() > self.deadline && !std::mem::replace(&mut self.killed, true) {
+                    signal::kill_group(self.command.id());
+                }
+                return None;
+            }
+            ended => ended.ok().flatten(),
+        };
+        // WAL-G leaves a process behind that prefetches the next segments, which nobody will ask for.
+        signal::kill_group(self.command.id());
+        Some(match ended {
+            Some(status) if status.success() && self.path.exists() => Outcome::Fetched,
+            _ if self.killed => Outcome::TimedOut,
+            _ => Outcome::Failed,
+        })
+    }
+}
+
+impl Drop for Fetch {
+    fn drop(&mut self) {
+        if matches!(self.command.try_wait(), Ok(None)) {
+            signal::kill_group(self.command.id());
+            wait::until(KILL_TIMEOUT, || !matches!(self.command.try_wait(), Ok(None)));
+        }
+        // If this fails, the next fetch reports it.
+        let _ = files::remove(&self.path);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_percent_sign_that_is_no_placeholder_is_passed_on() {
+        let expanded = expand("cp my%20wal/%f %p %%f %ä 5%", &[('f', "F"), ('p', "%f")]);
+        assert_eq!(expanded, "cp my%20wal/F %f %f %ä 5%");
+    }
+}

@@ -1,0 +1,153 @@
+//! The files that a new leader must archive because no former leader is known to have archived them.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use biha_core::{HistoryEntry, Lsn, NodeId};
+use pgrx::pg_sys::panic::ErrorReport;
+use pgrx::{PgLogLevel, PgSqlErrorCode, log};
+
+use super::progress::Progress;
+use crate::board::leader_wal::{FormerLeader, await_former_leader, former_leader};
+use crate::pg::walreader::{Files, WalReader};
+use crate::pg::{wal_segment, xlog};
+use crate::wal::{self, archive_status, history};
+
+/// How long to wait for the report of a former leader that was shut down cleanly.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Segments that the former leader had not reported as archived.
+pub struct Inheritance {
+    former: NodeId,
+    /// The numbers and names of the segments, ascending.
+    segments: Vec<(u64, String)>,
+    /// The former leader was shut down cleanly. It has probably archived the segments then, and reports that when it
+    /// is back.
+    awaits_report: bool,
+    since: Instant,
+    /// Whether the archiver has been given the segments.
+    given: bool,
+}
+
+impl Inheritance {
+    /// Marks what `progress` does not cover as not archived. The marks keep checkpoints from removing the files, and pass
+    /// the duty on if this leader is replaced soon. `history` ends with the timeline of node `own`.
+    pub fn claim(progress: Progress, history: &[HistoryEntry], own: NodeId) -> io::Result<Option<Self>> {
+        let [.., parent, newest] = history else { return Ok(None) };
+        if progress.term >= newest.timeline {
+            // The agent was restarted, and has claimed the files before.
+            return Ok(None);
+        }
+        // A node's own marks are exact for the time in which it led.
+        let archived = if progress.leader == own { progress.term } else { progress.history };
+        // The promotion has marked the history files after the parent's.
+        let histories =
+            (archived + 1..=parent.timeline).filter(|number| Path::new(&history::path(*number)).exists());
+        let histories: Vec<String> = histories.map(history::file_name).collect();
+        let size = xlog::segment_size();
+        let named = |number| Some((number, wal_segment::file_name_in_history(history, number, size)?));
+        let segments: Vec<_> = unreported(progress, history, own, size).filter_map(named).collect();
+        archive_status::mark_unarchived(histories.iter().chain(segments.iter().map(|(_, name)| name)))?;
+        histories.iter().try_for_each(|name| archive_status::give(name))?;
+        if segments.is_empty() {
+            return Ok(None);
+        }
+        let awaits_report = parent.timeline == progress.term && ends_with_shutdown(history, newest.fork);
+        await_former_leader(awaits_report.then_some(progress.leader));
+        let former = progress.leader;
+        Ok(Some(Inheritance { former, segments, awaits_report, since: Instant::now(), given: false }))
+    }
+
+    /// To be called once a second. Gives the archiver the segments that the former leader has not archived, or all of them if
+    /// it does not report in time. A late report still counts, because an archive that refuses duplicates depends on it.
+    /// The report advances `archived`, the segment up to which all is known to be archived.
+    pub fn maintain(&mut self, archived: &mut u64) -> io::Result<()> {
+        if self.awaits_report
+            && let FormerLeader::Has { unarchived } = former_leader()
+        {
+            let reported = self.segments.partition_point(|(number, _)| *number < unarchived);
+            for (number, name) in self.segments.drain(..reported) {
+                *archived = number;
+                archive_status::release(&name)?;
+            }
+            self.awaits_report = false;
+        }
+        if self.given || self.awaits_report && self.since.elapsed() < REPORT_TIMEOUT {
+            return Ok(());
+        }
+        let names = self.segments.iter().map(|(_, name)| name);
+        let (present, missing): (Vec<_>, Vec<_>) =
+            names.partition(|name| Path::new(wal::DIR).join(name).exists());
+        present.iter().try_for_each(|name| archive_status::give(name))?;
+        self.given = true;
+        let former = self.former;
+        if let (Some(first), Some(last)) = (present.first(), present.last()) {
+            log!("node {former} had not archived the WAL from \"{first}\" to \"{last}\": this node does");
+        }
+        if let (Some(first), Some(last)) = (missing.first(), missing.last()) {
+            report_missing(former, first, last);
+        }
+        Ok(())
+    }
+}
+
+/// The segment of `history` in which the WAL of the reporting leader ends; `None` if that leader still leads.
+fn end_of_term(progress: Progress, history: &[HistoryEntry], size: u64) -> Option<u64> {
+    history.iter().find(|entry| entry.timeline > progress.term).map(|next| next.fork.0 / size)
+}
+
+/// The last segment of `history` that `progress` reports as archived. The leader may have archived later segments, but
+/// those belong to an abandoned branch.
+pub fn last_reported(progress: Progress, history: &[HistoryEntry], size: u64) -> u64 {
+    let end = end_of_term(progress, history, size);
+    end.map_or(progress.segment, |end| progress.segment.min(end.saturating_sub(1)))
+}
+
+/// The segments that node `own` inherits. PostgreSQL itself archives the segment in which the newest timeline begins.
+fn unreported(progress: Progress, history: &[HistoryEntry], own: NodeId, size: u64) -> Range<u64> {
+    let first = match end_of_term(progress, history, size) {
+        Some(end) if progress.leader == own => end,
+        _ => last_reported(progress, history, size) + 1,
+    };
+    first..history.last().map_or(0, |newest| newest.fork.0 / size)
+}
+
+/// Was the former leader shut down cleanly? Its last record is a shutdown checkpoint then.
+fn ends_with_shutdown(history: &[HistoryEntry], fork: Lsn) -> bool {
+    let reader = WalReader::new(Files::of_server(wal::DIR), history.to_vec());
+    reader.and_then(|mut reader| reader.seek(fork)).is_some_and(|last| last.shutdown_checkpoint)
+}
+
+fn report_missing(former: NodeId, first: &str, last: &str) {
+    let text = format!("the archive has a gap: nobody has archived the WAL files \"{first}\" to \"{last}\"");
+    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
+        .set_detail(format!("Node {former} had not, and this node does not have them any more."))
+        .set_hint(format!(
+            "If node {former} still has them in pg_wal, copy them into the archive. Else make a new base backup: a restore from an \
+             older one ends before these files."
+        ))
+        .report(PgLogLevel::WARNING);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_covers_only_the_wal_of_its_own_leader() {
+        const SIZE: u64 = 16 << 20;
+        let history = [(1, 0), (2, 95), (4, 99)]
+            .map(|(timeline, segment)| HistoryEntry { timeline, fork: Lsn(segment * SIZE + 40) });
+        let inherited = |term, segment, own| {
+            let progress = Progress { leader: NodeId(1), term, history: term, segment };
+            unreported(progress, &history, NodeId(own), SIZE)
+        };
+        assert_eq!(inherited(2, 96, 3), 97..99);
+        assert!(inherited(2, 100, 3).is_empty());
+        assert_eq!(inherited(1, 100, 3), 95..99, "segments 95 to 100 of timeline 1 were abandoned");
+        assert!(inherited(2, 96, 1).is_empty(), "the node has its own marks");
+        assert_eq!(inherited(1, 90, 1), 95..99, "it has no marks for the WAL of another leader");
+    }
+}

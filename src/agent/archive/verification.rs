@@ -1,0 +1,118 @@
+//! Finds out whether the archive has a file of pg_wal, by fetching it with `restore_command` and comparing the contents.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::Path;
+use std::time::Duration;
+
+use super::command::{Fetch, Outcome};
+use crate::files::{self, paths};
+use crate::pg::recovery;
+use crate::wal::{self, history};
+
+/// Receives the archive's copy, and whatever else the command puts beside it.
+const DIRECTORY: &str = "pg_biha/archive.verify";
+/// How long `restore_command` may take for one segment.
+const TIMEOUT: Duration = Duration::from_secs(300);
+/// So many bytes are compared at a time.
+const CHUNK: u64 = 1 << 20;
+
+/// What is known of the archive's copy of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Archived,
+    Different,
+    NotFetched,
+    NoRestoreCommand,
+}
+
+/// A comparison that is in progress.
+pub struct Verification {
+    pub name: String,
+    /// `None` if no `restore_command` is set.
+    fetch: Option<Fetch>,
+}
+
+impl Verification {
+    pub fn start(name: &str) -> io::Result<Self> {
+        let start = |command: String| {
+            files::create_private_directory(DIRECTORY.as_ref())?;
+            Fetch::start(&command, name, &format!("{DIRECTORY}/{name}"), TIMEOUT)
+        };
+        let fetch = recovery::restore_command(paths::SERVER_CONF).map(start).transpose()?;
+        Ok(Verification { name: name.to_owned(), fetch })
+    }
+
+    /// `None` as long as the command runs.
+    pub fn poll(&mut self) -> Option<io::Result<Verdict>> {
+        let Some(fetch) = &mut self.fetch else { return Some(Ok(Verdict::NoRestoreCommand)) };
+        Some(match fetch.poll()? {
+            Outcome::Fetched => compare(wal::DIR.as_ref(), DIRECTORY.as_ref(), &self.name),
+            Outcome::Failed | Outcome::TimedOut => Ok(Verdict::NotFetched),
+        })
+    }
+}
+
+impl Drop for Verification {
+    fn drop(&mut self) {
+        if self.fetch.take().is_some() {
+            // If this fails, the next verification reports it.
+            let _ = files::remove(DIRECTORY.as_ref());
+        }
+    }
+}
+
+fn compare(wal: &Path, fetched: &Path, name: &str) -> io::Result<Verdict> {
+    let own = wal.join(name);
+    // Two leaders can write different files of these kinds under one name, and either file will do. A placeholder only has
+    // to exist, and the WAL of a partial segment is repeated in the first segment of the next timeline.
+    let any_will_do = name.ends_with(".partial")
+        || name.ends_with(".history") && fs::read(&own)? == history::NOBODY_LED.as_bytes();
+    let is_archived = any_will_do || has_same_content(&own, &fetched.join(name))?;
+    Ok(if is_archived { Verdict::Archived } else { Verdict::Different })
+}
+
+fn has_same_content(one: &Path, other: &Path) -> io::Result<bool> {
+    let (one, other) = (File::open(one)?, File::open(other)?);
+    let next_chunk = |file: &File| {
+        let mut bytes = Vec::new();
+        file.take(CHUNK).read_to_end(&mut bytes).map(|_| bytes)
+    };
+    loop {
+        let chunk = next_chunk(&one)?;
+        if chunk != next_chunk(&other)? {
+            return Ok(false);
+        }
+        if chunk.is_empty() {
+            return Ok(true);
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    fn verdict(name: &str, own: &[u8], archived: &[u8]) -> Verdict {
+        let (wal, fetched) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::write(wal.path().join(name), own).unwrap();
+        fs::write(fetched.path().join(name), archived).unwrap();
+        compare(wal.path(), fetched.path(), name).unwrap()
+    }
+
+    #[test]
+    fn a_segment_must_be_equal_to_its_last_byte() {
+        let (name, own) = ("000000010000000000000002", vec![7; 2 << 20]);
+        assert_eq!(verdict(name, &own, &own), Verdict::Archived);
+        assert_eq!(verdict(name, &own, &own[..1 << 20]), Verdict::Different);
+        assert_eq!(verdict(name, &own, &[&own[1..], &[8]].concat()), Verdict::Different);
+    }
+
+    #[test]
+    fn only_a_placeholder_may_differ_from_the_archived_history_file() {
+        let other = b"1\t0/3000000\tno recovery target specified\n";
+        assert_eq!(verdict("00000002.history", history::NOBODY_LED.as_bytes(), other), Verdict::Archived);
+        assert_eq!(verdict("00000002.history", b"1\t0/4000000\treason\n", other), Verdict::Different);
+    }
+}
