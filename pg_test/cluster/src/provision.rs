@@ -99,7 +99,7 @@ fn identity(node: &Node) -> [String; 5] {
 }
 
 /// Adds the settings of the test, and lets its clients log in. Further nodes get both with their base backup.
-fn configure(cluster: &Cluster, node: &Node) -> Result<()> {
+pub fn configure(cluster: &Cluster, node: &Node) -> Result<()> {
     let Settings { first, last } = Settings::of(cluster);
     node.prepend("postgresql.conf", &first)?;
     let common = common_settings(cluster);

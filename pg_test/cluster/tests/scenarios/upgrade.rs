@@ -1,6 +1,7 @@
 //! A cluster of an earlier release becomes one of this release while clients write, and goes back.
 
 use anyhow::{Context, Result, ensure};
+use biha_cluster_tests::client::sqlstate;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
@@ -33,6 +34,7 @@ fn mixed_cluster(name: &str, version: &str) {
         "invalid configuration parameter name \"biha.",
         "the older release does not know all settings",
     ));
+    expected.push(expect("ERROR:  *0.4.0", "the older release does not know levels of durability"));
     run(name, Cluster::builder().release(release), &expected, |cluster, figures| {
         let ids: Vec<u32> = cluster.nodes().iter().map(|node| node.id).collect();
         let oracle = Oracle::start(cluster, Load { patient: ids, ..Load::default() })?;
@@ -58,6 +60,9 @@ fn mixed_cluster(name: &str, version: &str) {
         }
         let leader = cluster.wait_healthy(LONG_ENOUGH)?;
         leader.biha("ALTER EXTENSION biha UPDATE")?;
+        leader.biha("SELECT biha.set_durability('node')")?;
+        leader.biha("SELECT biha.set_durability('async')")?;
+        cluster.settle()?;
         // And back: what this release has written is read by the older one.
         let back = cluster.others(leader.id)[0].id;
         cluster.node(back).stop(StopMode::Fast)?;
@@ -66,6 +71,8 @@ fn mixed_cluster(name: &str, version: &str) {
         cluster.wait_healthy(LONG_ENOUGH)?;
         cluster.set_leader(cluster.node(back), back)?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back, "another node leads");
+        let refused = cluster.others(back)[0].biha("SELECT biha.set_durability('node')").err();
+        ensure!(refused.as_ref().and_then(sqlstate).as_deref() == Some("22023"), "a level was not refused: {refused:?}");
         oracle.wait_acks(50, LONG_ENOUGH)?;
         let record = oracle.stop()?;
         let verdict = judge(cluster, &record)?;

@@ -1,0 +1,125 @@
+//! Planned operations lose no acknowledged commit while the followers need several election timeouts to receive the leader's WAL.
+
+use anyhow::{Result, ensure};
+use biha_cluster_tests::cluster::{Builder, Cluster};
+use biha_cluster_tests::network::Namespaces;
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::scenario::run;
+
+use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::sites::{bihactl, place, wait_votes};
+
+/// At this rate in kbit/s the rows of one load take four election timeouts to arrive.
+const RATE: u64 = 8000;
+const ROWS: u32 = 4000;
+
+fn cluster(name: &str) -> Option<Builder> {
+    if !Namespaces::possible() {
+        eprintln!("{name}: NOT RUN, it needs network namespaces");
+    }
+    Namespaces::possible().then(|| Cluster::builder().heartbeat(100, 10))
+}
+
+/// Limits the bandwidth to these nodes, and commits a bulk load on the leader.
+fn load(cluster: &Cluster, leader: &Node, lagging: &[&Node], rate: u64) -> Result<()> {
+    cluster.heal()?;
+    leader.query("CREATE TABLE IF NOT EXISTS loaded (payload text)")?;
+    let ports: Vec<u16> = cluster.servers().map(|node| node.address.port).collect();
+    lagging.iter().try_for_each(|node| cluster.network()?.limit_wal(node.id, &ports, rate))?;
+    leader.query(&format!("INSERT INTO loaded SELECT repeat('x', 1000) FROM generate_series(1, {ROWS})")).map(drop)
+}
+
+fn expect_loads(leader: &Node, loads: u32) -> Result<()> {
+    let rows = leader.value("SELECT count(*) FROM loaded")?;
+    ensure!(rows == (loads * ROWS).to_string(), "node {} leads with {rows} rows after {loads} loads", leader.id);
+    Ok(())
+}
+
+#[test]
+fn a_switchover_and_a_stop_wait_for_wal_in_transit() {
+    let Some(builder) = cluster(test_name!()) else { return };
+    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+        let (first, second) = (cluster.node(1), cluster.node(2));
+        load(cluster, first, &cluster.others(first.id), RATE)?;
+        let (status, output) = bihactl(cluster, first, "switchover", &["--to", "2", "--timeout", "120"])?;
+        ensure!(status == Some(0), "{output}");
+        expect_loads(second, 1)?;
+
+        cluster.heal()?;
+        cluster.settle()?;
+        load(cluster, second, &cluster.others(second.id), RATE)?;
+        second.signal(rustix::process::Signal::INT)?;
+        let waits = "SELECT count(*) FROM biha.missing_wal() WHERE state = 'waiting' AND node_id = 2 AND bytes > 0";
+        first.wait_biha_value("the missing WAL to be shown", waits, "1", LONG_ENOUGH)?;
+        expect_loads(cluster.wait_leader_other_than(second.id, LONG_ENOUGH)?, 2)
+    });
+}
+
+/// Stops the followers while they lag, and then the leader. Starts the followers, and waits until one reports the blocked election.
+fn restart_without_leader<'a>(cluster: &'a Cluster, leader: &Node) -> Result<&'a Node> {
+    let followers = cluster.others(leader.id);
+    load(cluster, leader, &followers, RATE / 20)?;
+    followers.iter().try_for_each(|node| node.stop(StopMode::Fast))?;
+    cluster.heal()?;
+    leader.stop(StopMode::Fast)?;
+    followers.iter().try_for_each(|node| node.start())?;
+    let recorded = "SELECT count(*) > 0 FROM biha.history() \
+                    WHERE cause LIKE 'the election waits%' AND term = (SELECT max(term) FROM biha.status_v)";
+    biha_cluster_tests::wait::wait_for("an election to wait", LONG_ENOUGH, || {
+        followers.iter().any(|node| node.biha_value(recorded).is_ok_and(|found| found == "t"))
+    })?;
+    let state = followers[0].biha_value("SELECT state || ' ' || node_id FROM biha.missing_wal()")?;
+    ensure!(state == format!("blocked {}", leader.id), "missing_wal() returns {state}");
+    Ok(followers[0])
+}
+
+#[test]
+fn a_stopped_cluster_waits_for_its_last_leader_until_the_loss_is_accepted() {
+    let Some(builder) = cluster(test_name!()) else { return };
+    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+        let last = cluster.leader()?;
+        let follower = restart_without_leader(cluster, last)?;
+        let (status, output) = bihactl(cluster, follower, "status", &[])?;
+        ensure!(status == Some(1) && output.contains("Start node 1, and nothing is lost"), "{output}");
+        last.start()?;
+        let last = cluster.settle()?;
+        expect_loads(last, 1)?;
+
+        let follower = restart_without_leader(cluster, last)?;
+        let (status, output) = bihactl(cluster, follower, "switchover", &["--to", &follower.id.to_string()])?;
+        ensure!(status == Some(1), "a node was elected without --force: {output}");
+        let (status, output) = bihactl(cluster, follower, "switchover", &["--force", "--reason", "a test"])?;
+        ensure!(status == Some(3), "the exit status {status:?} does not report the loss: {output}");
+        let leader = cluster.wait_leader_other_than(last.id, LONG_ENOUGH)?;
+        expect_loads(leader, 1)?;
+        ensure!(leader.biha_value("SELECT state FROM biha.missing_wal()")? == "discarded");
+        last.start()?;
+        cluster.settle()?;
+        ensure!(last.biha_value("SELECT count(*) > 0 FROM biha.lost_transactions()")? == "t", "the commit was not saved");
+        Ok(())
+    });
+}
+
+/// The only node with the last commit has no vote, and its replay has not reached the leader's timeline.
+#[test]
+fn an_election_fetches_wal_from_a_delayed_standby() {
+    let Some(builder) = cluster(test_name!()) else { return };
+    run(test_name!(), builder.nodes(4), &failover_lines(), |cluster, _| {
+        place(cluster, &["north", "north", "north", "south"])?;
+        let (first, leader, delayed) = (cluster.node(1), cluster.node(2), cluster.node(4));
+        first.biha("SELECT biha.set_voting_site('north')")?;
+        wait_votes(cluster, "1 2 3")?;
+        first.biha("SELECT biha.set_sync_sites(1)")?;
+        cluster.settle()?;
+        delayed.set("recovery_min_apply_delay", "1h")?;
+        first.query("CREATE TABLE not_replayed ()")?;
+        cluster.set_leader(first, leader.id)?;
+        let streaming = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
+        leader.wait_value("all followers to stream", streaming, "3", LONG_ENOUGH)?;
+
+        load(cluster, leader, &[first, cluster.node(3)], RATE / 20)?;
+        leader.kill_all()?;
+        cluster.heal()?;
+        expect_loads(cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?, 1)
+    });
+}
