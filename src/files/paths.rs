@@ -15,6 +15,10 @@ pub const COMMAND_RUNS: &str = "pg_biha/biha.commands";
 pub const PAGE_REPAIRS: &str = "pg_biha/biha.repairs";
 /// PostgreSQL settings that change with the node's role; included by postgresql.biha.conf.
 pub const SERVER_CONF: &str = "pg_biha/server.conf";
+/// The newest report of a leader on how much WAL is archived.
+pub const ARCHIVE_PROGRESS: &str = "pg_biha/archive.progress";
+/// Receives the archive's copy of a file that is being verified, and whatever else `restore_command` puts beside it.
+pub const ARCHIVE_VERIFICATION: &str = "pg_biha/archive.verify";
 /// PostgreSQL's lock file.
 pub const PID_FILE: &str = "postmaster.pid";
 /// A hard link to it, which exists while the server runs and restarts in place.

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-use biha_core::{EventKind, Heard, Millis, NodeId};
+use biha_core::{EventKind, Heard, Level, Millis, NodeId};
 use biha_io::History;
 use pgrx::prelude::*;
 
-use super::published_status;
 use super::read::{bigint, sql_id, state_now};
+use super::{durability, published_status};
 use crate::board::{MemberStatus, Status};
 use crate::files::paths;
 
@@ -73,10 +73,13 @@ fn resilience() -> TableIterator<
 > {
     let status = published_status();
     let heard = heard(&status);
-    let sites = status.config.site_losses(&heard);
+    let (sites, verdict) = (status.config.site_losses(&heard), durability::verdict(&status.config));
     let rows = status.config.losses(&heard).into_iter().map(|(lost, mut loss)| {
         if let Some((site, whole)) = sites.iter().find(|(site, _)| site == status.config.site_of(lost)) {
             loss.text = format!("{}. Without all of site {site}, {}", loss.text, whole.text);
+        }
+        if verdict.level > Level::Async && status.leader == Some(lost) {
+            loss.text = format!("{} ({})", loss.text, verdict.text);
         }
         let leader: Option<NodeId> = loss.leader;
         (sql_id(lost), loss.writes, leader.map(sql_id), bigint(loss.bytes), loss.text)

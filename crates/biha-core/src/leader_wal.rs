@@ -17,7 +17,7 @@ const MAX_STATES: usize = 32 * 1024;
 /// The leader sends this beside its heartbeats, when it has changed and once a second.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct LeaderWal {
-    /// The last WAL file up to which the archive has all, as timeline and number of the segment; `None` if that is
+    /// The timeline up to which the archive has all history files, and the number up to which it has all segments; `None` if that is
     /// not known, or nothing is archived.
     pub archived: Option<(Timeline, u64)>,
     /// The physical replication slots that somebody has made on the leader.

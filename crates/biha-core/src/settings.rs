@@ -95,8 +95,7 @@ pub enum Setting {
     VotingSite(String),
     /// See [`Settings::sync_sites`].
     SyncSites(u32),
-    /// See [`Settings::choose_durability`].
-    #[serde(skip)]
+    /// See [`Settings::choose_durability`]. Between nodes it is sent as a numbered field.
     Durability(Level, WhenUnavailable),
 }
 

@@ -249,7 +249,7 @@ impl NodeOptions {
 /// becomes the first node.
 ///
 /// Prints the magic string with which other nodes join. It holds the cluster's secrets: keep it as a password.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct Init {
     /// Options that every node has.
     #[command(flatten)]
@@ -318,7 +318,7 @@ pub struct Init {
 }
 
 /// A backup, and up to when the archive's WAL is applied to it.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct Recovery {
     /// The backup.
     #[command(flatten)]

@@ -12,9 +12,7 @@ use biha_core::{NodeId, Timeline};
 use pgrx::warning;
 
 use crate::board::leader_wal::Told;
-use crate::files;
-
-const FILE: &str = "pg_biha/archive.progress";
+use crate::files::{self, paths::ARCHIVE_PROGRESS as FILE};
 
 /// A leader's report on the archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

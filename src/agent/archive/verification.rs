@@ -6,12 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::command::{Fetch, Outcome};
+use crate::files::paths::ARCHIVE_VERIFICATION as DIRECTORY;
 use crate::files::{self, paths};
 use crate::pg::recovery;
 use crate::wal::{self, history};
 
-/// Receives the archive's copy, and whatever else the command puts beside it.
-const DIRECTORY: &str = "pg_biha/archive.verify";
 /// How long `restore_command` may take for one segment.
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// So many bytes are compared at a time.

@@ -27,7 +27,7 @@ pub struct WithoutEffect {
 }
 
 /// Those of `init`.
-#[derive(Debug, Default, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub struct InitWithoutEffect {
     /// Clusters have a number that is made.
     #[arg(long, hide = true, value_name = "NAME")]

@@ -21,6 +21,7 @@ use crate::local_server::debian::{self, DebianCluster};
 use crate::outcome::refused;
 use crate::plan::{self, Finish, NodeSpec, Step};
 use crate::random;
+use crate::restore::Mark;
 use crate::settings::{ServerSettings, Wanted, first_node};
 use crate::sql::{Login, hba_mistakes, os_user, running_server, superuser_session};
 use crate::steps::{self, CommandLine, Secrets, Work};
@@ -56,17 +57,7 @@ pub fn run(args: &Init) -> Result<()> {
     }
 }
 
-fn common_settings(findings: &mut Findings, args: &Init) {
-    for (name, number) in [("nquorum", args.nquorum), ("minnodes", args.minnodes)] {
-        if let Some(number) = number.filter(|number| *number > 1) {
-            ui::note(&format!(
-                "{name} {number} takes effect once the cluster has {number} nodes. Until then it is the majority."
-            ));
-        }
-    }
-    if args.sync_standbys_min > i32::try_from(args.sync_standbys).unwrap_or(i32::MAX) {
-        findings.error("--sync-standbys-min is larger than --sync-standbys", "");
-    }
+fn check_durability(findings: &mut Findings, args: &Init) {
     if let Some((level @ (Level::Node | Level::Site), WhenUnavailable::Wait)) = args.durability {
         let needed = if level == Level::Site { "a node at another site" } else { "a follower" };
         findings.warn(
@@ -80,6 +71,20 @@ fn common_settings(findings: &mut Findings, args: &Init) {
             "Add --site NAME. In a container, set BIHA_SITE.",
         );
     }
+}
+
+fn common_settings(findings: &mut Findings, args: &Init) {
+    for (name, number) in [("nquorum", args.nquorum), ("minnodes", args.minnodes)] {
+        if let Some(number) = number.filter(|number| *number > 1) {
+            ui::note(&format!(
+                "{name} {number} takes effect once the cluster has {number} nodes. Until then it is the majority."
+            ));
+        }
+    }
+    if args.sync_standbys_min > i32::try_from(args.sync_standbys).unwrap_or(i32::MAX) {
+        findings.error("--sync-standbys-min is larger than --sync-standbys", "");
+    }
+    check_durability(findings, args);
     if args.sync_standbys > 0 {
         findings.warn(
             "with --sync-standbys commits wait until the cluster has followers",
@@ -227,10 +232,12 @@ fn init_from_backup(args: &Init) -> Result<()> {
     if node.dry_run {
         return place.show();
     }
-    let others = place.bring_back()?;
+    let former = place.bring_back()?;
     let (dir, server) = shared::probe(node)?;
-    init_existing(args, &dir, server, Findings::default()).inspect_err(|_| place.note_copy())?;
-    let others = others.iter().filter(|other| other.id != args.biha_node_id).collect::<Vec<_>>();
+    let mut findings = Findings::default();
+    let args = &with_former_durability(args, &former, &mut findings);
+    init_existing(args, &dir, server, findings).inspect_err(|_| place.note_copy())?;
+    let others = former.members.iter().filter(|other| other.id != args.biha_node_id).collect::<Vec<_>>();
     if !others.is_empty() {
         ui::say(
             "the lost cluster had other nodes. To make each anew, on its machine, in an empty directory:",
@@ -238,6 +245,28 @@ fn init_from_backup(args: &Init) -> Result<()> {
         others.iter().for_each(|other| ui::say(&format!("  {}", other.add(&dir.path))));
     }
     Ok(())
+}
+
+/// A restore must not lower the durability silently. The new cluster has the level of the lost one, unless the options choose another.
+fn with_former_durability(args: &Init, former: &Mark, findings: &mut Findings) -> Init {
+    let mut args = args.clone();
+    if args.durability.is_some() || args.sync_standbys > 0 {
+        return args;
+    }
+    if let Some((level, _)) = former.durability {
+        ui::note(&format!(
+            "the new cluster has durability {}, as the lost one had. --durability chooses another level",
+            level.name()
+        ));
+        args.durability = former.durability;
+        check_durability(findings, &args);
+    } else if former.was_synchronous {
+        findings.warn(
+            "the lost cluster had synchronous replication, and the new one is asynchronous",
+            "When the other nodes are added: SELECT biha.set_durability('node').",
+        );
+    }
+    args
 }
 
 /// Would initdb choose the encoding SQL_ASCII by itself? It does so if the environment names no locale, which is

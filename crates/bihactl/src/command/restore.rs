@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use biha_core::{Lsn, Mode, Timeline, history_file_name};
+use biha_core::{Level, Lsn, Mode, Timeline, history_file_name};
 
 use super::node_files::NodeFiles;
 use super::{connect, remove, shared};
@@ -146,9 +146,9 @@ impl Place<'_> {
         }
     }
 
-    /// Restores the backup and recovers it. Leaves a stopped server without biha. Gives the members of the cluster that it was made
+    /// Restores the backup and recovers it. Leaves a stopped server without biha. Returns what is known of the cluster that it was made
     /// from.
-    pub fn bring_back(&self) -> Result<Vec<FormerMember>> {
+    pub fn bring_back(&self) -> Result<Mark> {
         let mark = self.copy()?;
         self.recover(mark).inspect_err(|_| self.note_copy())
     }
@@ -215,8 +215,7 @@ impl Place<'_> {
             debian::set_aside(&path, &mut undo)?;
         }
         self.fill(&path, undo)?;
-        let mark =
-            Mark { command: self.command().to_owned(), target_time, begun: false, members: Vec::new() };
+        let mark = Mark { command: self.command().to_owned(), target_time, ..Mark::default() };
         mark.write(&path)?;
         Ok(mark)
     }
@@ -285,17 +284,23 @@ impl Place<'_> {
         let (dir, server) = self.probe()?;
         make_config_files(&dir, &server)?;
         if dir.biha {
-            mark.members = self.former_members(&dir)?;
+            if let Some(node_files) = NodeFiles::read(&dir.path) {
+                let settings = &node_files.config.settings;
+                let level = Some(settings.durability.level).filter(|level| *level > Level::Async);
+                mark.members = self.former_members(&node_files)?;
+                mark.durability = level.map(|level| (level, settings.when_unavailable()));
+                mark.was_synchronous = settings.full_sync_standbys() > 0 || settings.sync_sites > 0;
+            }
             mark.write(&dir.path)?;
             remove::out_of_copy(&dir, &server)?;
         }
         Ok((dir, server))
     }
 
-    fn recover(&self, mut mark: Mark) -> Result<Vec<FormerMember>> {
+    fn recover(&self, mut mark: Mark) -> Result<Mark> {
         if mark.begun && !self.probe()?.0.recovery {
             ui::say("it is recovered already");
-            return Ok(mark.members);
+            return Ok(mark);
         }
         let (dir, server) = self.take_biha_out(&mut mark)?;
         let reached = self.roll_forward(&dir, &server, &mut mark)?;
@@ -313,7 +318,7 @@ impl Place<'_> {
             )?;
             mark.write(&dir.path)?;
         }
-        Ok(mark.members)
+        Ok(mark)
     }
 
     /// Asks whether to go on although something is missing.
@@ -324,8 +329,7 @@ impl Place<'_> {
 
     /// The members of the cluster that the copy was made from. None of them may run: there would be two clusters with the same
     /// data, and applications that write into both.
-    fn former_members(&self, dir: &DataDir) -> Result<Vec<FormerMember>> {
-        let Some(node_files) = NodeFiles::read(&dir.path) else { return Ok(Vec::new()) };
+    fn former_members(&self, node_files: &NodeFiles) -> Result<Vec<FormerMember>> {
         let mut members = Vec::new();
         for (id, member) in &node_files.config.members {
             let (host, port) = (member.host.clone(), member.port);

@@ -6,14 +6,15 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use biha_core::{Level, WhenUnavailable};
 use serde_json::{Value, json};
 
-use crate::files;
+use crate::{cli, files};
 
 const FILE: &str = "bihactl.restore";
 
 /// What a copy was made for. It is no node yet.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mark {
     /// The command that has restored it.
     pub command: String,
@@ -23,6 +24,10 @@ pub struct Mark {
     pub begun: bool,
     /// The members of the cluster from which it was made.
     pub members: Vec<FormerMember>,
+    /// The level of durability that was chosen for that cluster, if it was above async.
+    pub durability: Option<(Level, WhenUnavailable)>,
+    /// Commits of that cluster waited for standbys or sites.
+    pub was_synchronous: bool,
 }
 
 /// A member of the cluster that was lost.
@@ -69,16 +74,21 @@ impl Mark {
                 target_time: text(&value["target_time"]),
                 begun: value["begun"].as_bool()?,
                 members: value["members"].as_array()?.iter().filter_map(FormerMember::read).collect(),
+                durability: value["durability"].as_str().and_then(|text| cli::durability(text).ok()),
+                was_synchronous: value["was_synchronous"] == true,
             })
         }))
     }
 
     pub fn write(&self, pgdata: &Path) -> Result<()> {
-        let Mark { command, target_time, begun, members } = self;
+        let Mark { command, target_time, begun, members, durability, was_synchronous } = self;
         let member = |FormerMember { id, host, port, mode }: &FormerMember| json!({"id": id, "host": host, "port": port, "mode": mode});
         let members: Vec<Value> = members.iter().map(member).collect();
-        let value =
-            json!({"command": command, "target_time": target_time, "begun": begun, "members": members});
+        let durability = durability.map(|(level, when)| format!("{},{}", level.name(), when.name()));
+        let value = json!({
+            "command": command, "target_time": target_time, "begun": begun, "members": members,
+            "durability": durability, "was_synchronous": was_synchronous,
+        });
         files::replace(&path(pgdata), format!("{value}\n").as_bytes(), 0o600)
     }
 
@@ -109,6 +119,8 @@ mod tests {
             target_time: Some("2026-12-23 23:06:14+00".into()),
             begun: true,
             members: vec![FormerMember { id: 2, host: "db2".into(), port: 5432, mode: "regular".into() }],
+            durability: Some((Level::Site, WhenUnavailable::Continue)),
+            was_synchronous: true,
         };
         mark.write(dir.path()).expect("written");
         assert_eq!(Mark::read(dir.path()).expect("read"), Some(mark));

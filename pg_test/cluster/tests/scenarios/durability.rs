@@ -108,7 +108,9 @@ fn a_new_cluster_has_the_level_from_its_first_follower_on() {
             provision::configure(cluster, &first)?;
             first.start()?;
             first.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
-            ensure!(first.biha_value("SELECT level || ' ' || in_force FROM biha.durability()")? == "node async");
+            ensure!(
+                first.biha_value("SELECT level || ' ' || in_force FROM biha.durability()")? == "node async"
+            );
             cluster.adopt(first)?;
             cluster.add_node()?;
             expect_verdict(cluster, cluster.settle()?, IN_FORCE)

@@ -258,6 +258,9 @@ fn a_backup_server_waits_for_an_absent_node_that_can_be_elected() {
         first.stop(StopMode::Fast)?;
         ensure!(!whole_segments(cluster)?.contains(&lost), "the consumer has WAL that node 2 lacks");
         second.start()?;
+        let blocked = "SELECT count(*) FROM biha.missing_wal() WHERE state = 'blocked'";
+        second.wait_biha_value("the election to wait for node 1", blocked, "1", LONG_ENOUGH)?;
+        second.biha("SELECT biha.accept_loss('node 1 stays down')")?;
         second.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
         second.biha("SELECT biha.set_can_be_leader(1, false)")?;
         wait_received(cluster, fill(second, 1)?)

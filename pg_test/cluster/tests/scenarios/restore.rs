@@ -25,8 +25,9 @@ fn a_lost_cluster_comes_back_with_every_row() {
         first.query("CREATE TABLE t (id int PRIMARY KEY, at timestamptz)")?;
         first.query(&write("1, 1000"))?;
         let follower = cluster.others(first.id)[0];
+        first.biha("SELECT biha.set_durability('node')")?;
         first.query("CHECKPOINT")?;
-        cluster.wait_caught_up(LONG_ENOUGH)?;
+        cluster.settle()?;
         let backup = base_backup(cluster, follower)?;
         first.query(&write("1001, 2000"))?;
         cluster.set_leader(first, follower.id)?;
@@ -56,6 +57,10 @@ fn a_lost_cluster_comes_back_with_every_row() {
         figures.time("three nodes", lost.elapsed());
         let leader = cluster.wait_healthy(LONG_ENOUGH)?;
         leader.query(&write("3001, 3001"))?;
+        ensure!(
+            leader.biha_value("SELECT in_force FROM biha.durability()")? == "node",
+            "the restore lowered the level"
+        );
         cluster.wait_caught_up(LONG_ENOUGH)
     });
 }

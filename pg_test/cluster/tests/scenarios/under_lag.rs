@@ -2,9 +2,12 @@
 
 use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::{Builder, Cluster};
+use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::network::Namespaces;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_for;
+use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
 use crate::sites::{bihactl, place, wait_votes};
@@ -26,12 +29,18 @@ fn load(cluster: &Cluster, leader: &Node, lagging: &[&Node], rate: u64) -> Resul
     leader.query("CREATE TABLE IF NOT EXISTS loaded (payload text)")?;
     let ports: Vec<u16> = cluster.servers().map(|node| node.address.port).collect();
     lagging.iter().try_for_each(|node| cluster.network()?.limit_wal(node.id, &ports, rate))?;
-    leader.query(&format!("INSERT INTO loaded SELECT repeat('x', 1000) FROM generate_series(1, {ROWS})")).map(drop)
+    leader
+        .query(&format!("INSERT INTO loaded SELECT repeat('x', 1000) FROM generate_series(1, {ROWS})"))
+        .map(drop)
 }
 
 fn expect_loads(leader: &Node, loads: u32) -> Result<()> {
     let rows = leader.value("SELECT count(*) FROM loaded")?;
-    ensure!(rows == (loads * ROWS).to_string(), "node {} leads with {rows} rows after {loads} loads", leader.id);
+    ensure!(
+        rows == (loads * ROWS).to_string(),
+        "node {} leads with {rows} rows after {loads} loads",
+        leader.id
+    );
     Ok(())
 }
 
@@ -48,8 +57,9 @@ fn a_switchover_and_a_stop_wait_for_wal_in_transit() {
         cluster.heal()?;
         cluster.settle()?;
         load(cluster, second, &cluster.others(second.id), RATE)?;
-        second.signal(rustix::process::Signal::INT)?;
-        let waits = "SELECT count(*) FROM biha.missing_wal() WHERE state = 'waiting' AND node_id = 2 AND bytes > 0";
+        second.signal(Signal::INT)?;
+        let waits =
+            "SELECT count(*) FROM biha.missing_wal() WHERE state = 'waiting' AND node_id = 2 AND bytes > 0";
         first.wait_biha_value("the missing WAL to be shown", waits, "1", LONG_ENOUGH)?;
         expect_loads(cluster.wait_leader_other_than(second.id, LONG_ENOUGH)?, 2)
     });
@@ -65,7 +75,7 @@ fn restart_without_leader<'a>(cluster: &'a Cluster, leader: &Node) -> Result<&'a
     followers.iter().try_for_each(|node| node.start())?;
     let recorded = "SELECT count(*) > 0 FROM biha.history() \
                     WHERE cause LIKE 'the election waits%' AND term = (SELECT max(term) FROM biha.status_v)";
-    biha_cluster_tests::wait::wait_for("an election to wait", LONG_ENOUGH, || {
+    wait_for("an election to wait", LONG_ENOUGH, || {
         followers.iter().any(|node| node.biha_value(recorded).is_ok_and(|found| found == "t"))
     })?;
     let state = followers[0].biha_value("SELECT state || ' ' || node_id FROM biha.missing_wal()")?;
@@ -76,7 +86,9 @@ fn restart_without_leader<'a>(cluster: &'a Cluster, leader: &Node) -> Result<&'a
 #[test]
 fn a_stopped_cluster_waits_for_its_last_leader_until_the_loss_is_accepted() {
     let Some(builder) = cluster(test_name!()) else { return };
-    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+    let mut expected = failover_lines();
+    expected.push(expect("ERROR:  node * was not elected", "a switchover without --force is refused"));
+    run(test_name!(), builder, &expected, |cluster, _| {
         let last = cluster.leader()?;
         let follower = restart_without_leader(cluster, last)?;
         let (status, output) = bihactl(cluster, follower, "status", &[])?;
@@ -95,7 +107,10 @@ fn a_stopped_cluster_waits_for_its_last_leader_until_the_loss_is_accepted() {
         ensure!(leader.biha_value("SELECT state FROM biha.missing_wal()")? == "discarded");
         last.start()?;
         cluster.settle()?;
-        ensure!(last.biha_value("SELECT count(*) > 0 FROM biha.lost_transactions()")? == "t", "the commit was not saved");
+        ensure!(
+            last.biha_value("SELECT count(*) > 0 FROM biha.lost_transactions()")? == "t",
+            "the commit was not saved"
+        );
         Ok(())
     });
 }

@@ -72,7 +72,10 @@ fn mixed_cluster(name: &str, version: &str) {
         cluster.set_leader(cluster.node(back), back)?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back, "another node leads");
         let refused = cluster.others(back)[0].biha("SELECT biha.set_durability('node')").err();
-        ensure!(refused.as_ref().and_then(sqlstate).as_deref() == Some("22023"), "a level was not refused: {refused:?}");
+        ensure!(
+            refused.as_ref().and_then(sqlstate).as_deref() == Some("22023"),
+            "a level was not refused: {refused:?}"
+        );
         oracle.wait_acks(50, LONG_ENOUGH)?;
         let record = oracle.stop()?;
         let verdict = judge(cluster, &record)?;
