@@ -1,5 +1,5 @@
 //! Tells the controller whether a consumer of one of the leader's slots could not continue on this node
-//! ([`biha_core::ServerStatus::lacks_slots`]).
+//! ([`biha_core::ServerStatus::lacks_slots`]), and on a leader whether there are consumers.
 
 use std::sync::atomic::Ordering;
 
@@ -24,6 +24,8 @@ pub fn reset() {
 pub fn report(status: &Status) {
     if !recovery::in_progress() {
         set(false);
+        let mut all = slots::made_by_users().into_iter().chain(pg_slots::logical());
+        board::agent().has_consumers.store(all.any(|slot| slot.user.is_some()), Ordering::Relaxed);
     } else if recovery::is_consistent() && slots::told(status).is_some() {
         set(slots::kept(status).iter().any(|slot| slot.lacking));
     }

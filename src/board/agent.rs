@@ -25,6 +25,8 @@ pub struct AgentWords {
     pub archived_timeline: AtomicU32,
     /// On a follower: the consumers of the leader's replication slots could not go on here.
     pub lacks_slots: AtomicBool,
+    /// On a leader: a replication slot of a consumer outside of the cluster is in use.
+    pub has_consumers: AtomicBool,
     /// This server has refused a member, as pg_hba.conf has no line for it.
     pub refused_by_hba: AtomicBool,
     /// The controller says that no other member could lead if this node ended now.

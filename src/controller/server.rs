@@ -30,6 +30,7 @@ impl Controller {
             archived_timeline: board::agent().archived_timeline.load(Ordering::SeqCst),
             disk_sick: sick,
             lacks_slots: board::agent().lacks_slots.load(Ordering::Relaxed),
+            has_consumers: read.in_production && board::agent().has_consumers.load(Ordering::Relaxed),
             oldest_wal,
             sync_flushed: synced,
             counts_former_standbys: counts_others,

@@ -88,6 +88,8 @@ pub struct ServerStatus {
     pub disk_sick: bool,
     /// In recovery: consumers of the leader's replication slots, such as a backup server, could not go on if this node led.
     pub lacks_slots: bool,
+    /// In production: a replication slot of a consumer outside of the cluster is in use.
+    pub has_consumers: bool,
     /// `wal_level` is logical.
     pub decodes: bool,
     /// In production: start of the oldest WAL that the server has; 0 if not known.

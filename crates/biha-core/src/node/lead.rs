@@ -281,6 +281,7 @@ impl Node {
         self.adjust_sync_sites();
         self.settle_sync_sites();
         self.move_votes();
+        self.take_vote_of_absent_member();
         self.tick_change();
     }
 

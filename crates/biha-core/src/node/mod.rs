@@ -14,6 +14,7 @@
 //! **Architecture invariant:** no clock, no randomness, no input or output here. Time comes in with each
 //! step, randomness as the seed of a generator.
 
+mod absent_voters;
 mod addresses;
 mod cascade;
 mod commands;

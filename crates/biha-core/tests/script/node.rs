@@ -316,6 +316,7 @@ fn server(args: &mut Args) -> Parsed<Input> {
         checkpointed: args.flag("checkpointed"),
         disk_sick: args.flag("sick"),
         lacks_slots: args.flag("lacks-slots"),
+        has_consumers: args.flag("has-consumers"),
         decodes: false,
         oldest_wal: Lsn(args.key_or("oldest", 0)?),
         sync_flushed: Lsn(args.key_or("synced", 0)?),

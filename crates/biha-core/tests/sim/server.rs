@@ -91,6 +91,7 @@ impl Server {
             checkpointed: self.checkpointed,
             disk_sick: false,
             lacks_slots: self.lacks_slots,
+            has_consumers: false,
             decodes: false,
             oldest_wal: Lsn(0),
             sync_flushed: Lsn(0),

@@ -262,8 +262,12 @@ fn a_backup_server_waits_for_an_absent_node_that_can_be_elected() {
         second.wait_biha_value("the election to wait for node 1", blocked, "1", LONG_ENOUGH)?;
         second.biha("SELECT biha.accept_loss('node 1 stays down')")?;
         second.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
-        second.biha("SELECT biha.set_can_be_leader(1, false)")?;
-        wait_received(cluster, fill(second, 1)?)
+
+        // Node 1 has missed this whole term, so it loses its vote until it has caught up.
+        wait_received(cluster, fill(second, 1)?)?;
+        let mark = second.log_mark();
+        first.start()?;
+        second.wait_log(mark, "node 1 has caught up and votes", LONG_ENOUGH)
     });
 }
 
