@@ -63,6 +63,8 @@ pub fn promote(
     if opened != Some(timeline) {
         return Err(format!("the server opened timeline {opened:?} instead of {timeline}"));
     }
+    history::remove_unreached_parents(timeline)
+        .map_err(|e| format!("could not correct the timeline history: {e}"))?;
     if let Err(error) = archive_placeholders(timeline, first_placeholder) {
         pgrx::warning!("could not have the history files before timeline {timeline} archived: {error}");
     }

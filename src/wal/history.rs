@@ -64,6 +64,30 @@ pub fn parse(timeline: Timeline, text: &str) -> Option<Vec<HistoryEntry>> {
     Some(entries)
 }
 
+/// Corrects the history file that a promotion has written, if necessary.
+///
+/// PostgreSQL names the recovery target timeline as the parent, even if the WAL ended before that timeline began. A standby could then
+/// not stream across the fork.
+pub fn remove_unreached_parents(timeline: Timeline) -> io::Result<()> {
+    let path = path(timeline);
+    match without_unreached_parents(&fs::read_to_string(&path)?) {
+        Some(text) => biha_io::durable_write(path.as_ref(), text.as_bytes()),
+        None => Ok(()),
+    }
+}
+
+/// A history file's text without the timelines that begin after the last switch point; `None` if there are none.
+fn without_unreached_parents(text: &str) -> Option<String> {
+    let entries = parse(0, text)?;
+    let end = entries.last()?.fork;
+    let reached = entries.iter().position(|entry| entry.fork > end)?;
+    let ends = entries.iter().take(reached).skip(1).map(|entry| entry.fork).chain([end]);
+    let line = |(parent, end): (&HistoryEntry, Lsn)| {
+        format!("{}\t{end}\tno recovery target specified\n", parent.timeline)
+    };
+    Some(entries.iter().zip(ends).map(line).collect())
+}
+
 /// Does this history (oldest timeline first) lead through that position?
 pub fn contains(history: &[HistoryEntry], position: Position) -> bool {
     ancestry(position, history) == Ancestry::Contained
@@ -105,6 +129,13 @@ mod tests {
         assert_eq!(parse(5, "").unwrap(), [HistoryEntry { timeline: 5, fork: Lsn(0) }]);
         let written = parse(5, NOBODY_LED).unwrap();
         assert!((1..5).all(|timeline| !contains(&written, at(timeline, 1))));
+    }
+
+    #[test]
+    fn a_parent_that_was_never_reached_is_removed() {
+        assert_eq!(without_unreached_parents(TEXT), None);
+        let corrected = without_unreached_parents("1\t0/100\ta\n\n3\t0/700\tb\n\n4\t0/600\tc\n").unwrap();
+        assert_eq!(parse(37, &corrected).unwrap(), entries(&[(1, 0), (3, 0x100), (37, 0x600)]));
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! One random plan that combines the features: sites, referees, levels of durability, relaxed mode, cascades, moving votes, changes of
-//! members, delayed replay, links of limited bandwidth and bulk loads.
+//! members, consumers of WAL, delayed replay, links of limited bandwidth and bulk loads.
 //!
 //! Each round begins with full redundancy, lets followers fall behind, and then carries out one planned operation or causes one fault.
 //! Besides S1 to S6 these must hold:
@@ -7,6 +7,7 @@
 //! - a planned operation loses no acknowledged commit, whatever the level of durability;
 //! - a fault that the level covers loses none either;
 //! - after any other crash the new leader has all WAL that a surviving node had;
+//! - a consumer has no WAL that a later leader lacks;
 //! - afterwards the cluster returns to full redundancy without an operator.
 
 use biha_core::*;
@@ -57,6 +58,8 @@ struct Run {
     cluster: Cluster,
     rng: Rng,
     requests: RequestId,
+    /// How far a consumer has received WAL, if the run has one.
+    consumer: Option<Position>,
 }
 
 fn some_config(rng: &mut Rng) -> ClusterConfig {
@@ -102,7 +105,8 @@ impl Run {
         }
         cluster.mutations = mutations.to_vec();
         cluster.chaos.slow_start = rng.pick(&[0, 0, 500]);
-        Run { cluster, rng, requests: 0 }
+        let consumer = rng.one_in(2).then_some(Position { timeline: 1, lsn: Lsn(0) });
+        Run { cluster, rng, requests: 0, consumer }
     }
 
     fn config(&self, id: NodeId) -> ClusterConfig {
@@ -148,13 +152,32 @@ impl Run {
         }
         self.cluster.bulk_load(leader, self.rng.below(80));
         write(&mut self.cluster, 5 + self.rng.below(600));
+        self.consume();
     }
 
     /// Clients write for so long, less often than in [`write`].
     fn work(&mut self, ms: Millis) {
         for _ in 0..ms / 100 {
             write(&mut self.cluster, 5);
+            self.consume();
             self.cluster.run(95);
+        }
+    }
+
+    /// The consumer receives as much of the leader's WAL as the leader's rule allows.
+    fn consume(&mut self) {
+        let (Some(received), Some(id)) = (self.consumer, leader(&self.cluster)) else { return };
+        self.cluster.host_mut(id).server.has_consumers = true;
+        let (host, log) = (self.cluster.host(id), &self.cluster.host(id).server.log);
+        let Some(rule) = host.controller.as_ref().and_then(Node::consumer_rule) else { return };
+        let standbys = self.cluster.hosts.values().filter(|other| other.server.receiver == Some(id));
+        let ends = standbys.map(|other| (other.id, other.server.log.end()));
+        let flushed =
+            ends.filter(|(_, end)| end.timeline == log.end().timeline).map(|(id, end)| (id, end.lsn));
+        let fork = log.history.last().map_or(Lsn(0), |entry| entry.fork);
+        let lsn = rule.safe_end(&flushed.collect(), fork).min(log.end().lsn);
+        if lsn > fork && ancestry(received, &log.history) == Ancestry::Contained {
+            self.consumer = Some(received.max(Position { lsn, ..log.end() }));
         }
     }
 
@@ -172,6 +195,10 @@ impl Run {
 
     fn round(&mut self) -> Result<(), String> {
         let leader = self.await_redundancy()?;
+        let history = &self.cluster.host(leader).server.log.history;
+        if let Some(received) = self.consumer.filter(|end| ancestry(*end, history) != Ancestry::Contained) {
+            return Err(format!("a consumer has WAL up to {received}, which n{leader} lacks"));
+        }
         self.cluster.write_off_commits(leader);
         self.cluster.checks.lossless = true;
         self.cause_lag(leader);

@@ -82,6 +82,10 @@ impl Scene {
                 let (ms, site) = (args.number()?, args.nodes()?);
                 self.cluster.net.line = (site.into_iter().collect(), ms);
             }
+            "has-consumers" => self.each(args, |cluster, id| {
+                cluster.host_mut(id).server.has_consumers = true;
+                cluster.poke(id);
+            }),
             "lacks-slots" => self.each(args, |cluster, id| {
                 cluster.host_mut(id).server.lacks_slots = true;
                 cluster.poke(id);

@@ -46,6 +46,7 @@ pub struct Server {
     pub on_disk: usize,
     /// Consumers of the leader's slots could not go on here.
     pub lacks_slots: bool,
+    pub has_consumers: bool,
     /// An fsync of WAL is under way.
     pub flushing: bool,
     /// Recovery is consistent with this number of records.
@@ -91,7 +92,7 @@ impl Server {
             checkpointed: self.checkpointed,
             disk_sick: false,
             lacks_slots: self.lacks_slots,
-            has_consumers: false,
+            has_consumers: self.has_consumers,
             decodes: false,
             oldest_wal: Lsn(0),
             sync_flushed: Lsn(0),

@@ -53,6 +53,7 @@ fn the_number_of_standbys_follows_the_members() {
         wait_standbys(cluster.node(1), "1")?;
         let oracle = Oracle::start(cluster, Load::default())?;
         cluster.add_node()?;
+        oracle.set_hosts(cluster.addresses());
         let leader = cluster.settle()?;
         wait_standbys(leader, "2")?;
         expect_verdict(cluster, leader, IN_FORCE)?;
