@@ -85,7 +85,7 @@ impl Scene {
             "has-consumers" => self.each(args, |cluster, id| {
                 cluster.host_mut(id).server.has_consumers = true;
                 cluster.poke(id);
-            }),
+            })?,
             "lacks-slots" => self.each(args, |cluster, id| {
                 cluster.host_mut(id).server.lacks_slots = true;
                 cluster.poke(id);
