@@ -76,6 +76,10 @@ pub enum Mutation {
     ConsumerReleasedAtShutdown,
     /// A consumer stops waiting for a member before a quorum knows that the member has lost its vote.
     ConsumerTrustsUnsettledConfig,
+    /// A commit is acknowledged before another site has it.
+    SiteCopyNotAwaited,
+    /// A leader does not report the end of its WAL.
+    EndUnreported,
 }
 
 impl Mutation {
@@ -112,6 +116,7 @@ impl Turn<'_> {
         let version = self.state.host(to).disk.config.version;
         match (&mut envelope.message, mutation) {
             (Message::Heartbeat(beat), Mutation::StickinessOff) => bind_nobody(beat),
+            (Message::Heartbeat(beat), Mutation::EndUnreported) => beat.position = None,
             (Message::PreVote(r) | Message::Vote(r), Mutation::PositionNotCompared) => {
                 r.position = Position { timeline: Timeline::MAX, lsn: Lsn(u64::MAX) };
             }

@@ -24,6 +24,7 @@ scenarios! {
     consumer_beside_referee
     consumer_during_shutdown
     consumer_while_relaxing
+    copy_at_other_site
     cut_off
     cut_off_lossless
     failover
@@ -42,6 +43,7 @@ scenarios! {
     relaxing
     respawn
     respawn_lossless
+    shutdown
     site_comes_back
     start
     swap_of_sites

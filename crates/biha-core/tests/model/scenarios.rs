@@ -471,3 +471,34 @@ pub fn site_comes_back() -> Scenario {
         ..two_sites("site comes back", 2)
     }
 }
+
+/// Replication is asynchronous, and the leader is shut down while its last commit is in transit. WAL and messages may be late.
+pub fn shutdown() -> Scenario {
+    let mut model = Scenario::new("shutdown", 3);
+    model.config.settings.sync_standbys = 0;
+    Scenario {
+        before: |turn| {
+            turn.commit(NodeId(1));
+            turn.shut_down(NodeId(1));
+        },
+        left: left(4, 1, 0),
+        faults: Faults { late: true, ..Faults::NONE },
+        reaches: &[SECOND_TERM, COMMITTED],
+        ..model
+    }
+}
+
+/// Commits wait for site "b", whose only node has no vote. The other voter with WAL is cut off from the leader, and any one node may be lost.
+pub fn copy_at_other_site() -> Scenario {
+    let mut model = two_sites("copy at other site", 4);
+    let neighbour = Member { site: "a".to_owned(), ..member(Mode::Regular) };
+    model.config.members.extend([(NodeId(2), neighbour), (NodeId(3), member(Mode::Referee))]);
+    (model.config.settings.sync_sites, model.config.settings.sync_sites_now) = (1, 1);
+    Scenario {
+        before: |turn| turn.cut(NodeId(1), NodeId(2)),
+        left: left(5, 1, 1),
+        faults: Faults { kill: true, isolate: true, ..Faults::NONE },
+        reaches: &[SECOND_TERM, COMMITTED],
+        ..model
+    }
+}

@@ -154,6 +154,14 @@ impl Turn<'_> {
         self.state.push(Item::Start(id, life, rewind));
     }
 
+    /// An operator shuts the server down, and may start it again at any time.
+    pub fn shut_down(&mut self, id: NodeId) {
+        self.restart(id, None, true);
+        let start = Item::Start(id, self.state.host(id).life, None);
+        self.state.queue.retain(|item| *item != start);
+        self.state.hold(start);
+    }
+
     /// Somebody calls pg_promote(): the server opens the next free timeline.
     pub fn promote_by_hand(&mut self, id: NodeId) {
         let server = &mut self.state.host_mut(id).server;
@@ -358,7 +366,12 @@ impl Turn<'_> {
             return;
         }
         let synced = host.synced(self.model.has(Mutation::RelaxedAtOnce));
-        let (done, waiting): (Vec<_>, Vec<_>) = host.server.waiting.iter().partition(|w| w.end <= synced);
+        let has_site_copies = |end: Lsn| {
+            host.rule.sites.is_met(|id| host.server.flushed.get(&id).is_some_and(|flushed| *flushed >= end))
+                || self.model.has(Mutation::SiteCopyNotAwaited)
+        };
+        let (done, waiting): (Vec<_>, Vec<_>) =
+            host.server.waiting.iter().partition(|w| w.end <= synced && has_site_copies(w.end));
         if !done.is_empty() {
             self.state.host_mut(id).server.waiting = waiting;
             let acknowledged = done.into_iter().map(|w| (w.number, Term(w.timeline)));

@@ -34,7 +34,10 @@ fn mixed_cluster(name: &str, version: &str) {
         "invalid configuration parameter name \"biha.",
         "the older release does not know all settings",
     ));
-    expected.push(expect("ERROR:  *0.4.0", "the older release does not know levels of durability"));
+    expected.push(expect(
+        "ERROR:  *does not know this setting",
+        "the older release does not know levels of durability",
+    ));
     run(name, Cluster::builder().release(release), &expected, |cluster, figures| {
         let ids: Vec<u32> = cluster.nodes().iter().map(|node| node.id).collect();
         let oracle = Oracle::start(cluster, Load { patient: ids, ..Load::default() })?;
