@@ -91,7 +91,7 @@ impl ClusterConfig {
         chances
     }
 
-    /// In service mode no member takes over by itself, and neither does one whose site is behind.
+    /// In service mode no member takes over automatically, and neither does one whose site is behind.
     fn left_to_operator(&self, id: NodeId) -> Option<String> {
         if self.is_site_behind(id) {
             return Some(

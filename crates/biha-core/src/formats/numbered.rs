@@ -1,5 +1,5 @@
 //! Version 4 of the formats: version 3, followed by numbered fields. A new setting or message field takes the next number and the next
-//! [`Revision`], and needs no new version.
+//! [`Revision`](crate::Revision), and needs no new version.
 //!
 //! A node keeps the fields of the configuration that it does not know, and passes them on. In other messages it ignores them. So these
 //! must be optional, because a node that reads only version 3 gets the message without them. The exception is a forwarded setting: it is

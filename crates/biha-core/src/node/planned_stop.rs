@@ -28,7 +28,7 @@ pub(super) struct ObservedLeader {
     fenced_heartbeats: u8,
     /// Until then the leader counts as alive; 0 once it is known to be gone.
     alive_until: Millis,
-    /// The leader has announced a switchover, so it restarts by itself.
+    /// The leader has announced a switchover, so it restarts automatically.
     returns: bool,
     /// WAL has arrived since the leader began to shut down.
     has_sent: bool,

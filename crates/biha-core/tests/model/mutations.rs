@@ -96,7 +96,7 @@ mutations! {
     consumers_are_held_back_during_a_shutdown: ConsumerReleasedAtShutdown in consumer_during_shutdown, 1 breaks consumers_go_on;
 
     /// With `sync_sites` a commit waits for the other site.
-    commits_wait_for_the_other_site: SiteCopyNotAwaited in copy_at_other_site, 1 breaks s3;
+    commits_wait_for_the_other_site: SiteCopyNotAwaited in no_copy_at_other_site, 0 breaks s3;
     /// A leader that is shut down reports the end of its WAL.
     a_shutdown_reports_the_end_of_the_wal: EndUnreported in shutdown, 2 breaks s3;
 }

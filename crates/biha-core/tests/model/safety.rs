@@ -33,6 +33,7 @@ scenarios! {
     lossless
     lossless_outages
     missed_change
+    no_copy_at_other_site
     outages
     put_back
     put_back_by_one

@@ -488,7 +488,7 @@ pub fn shutdown() -> Scenario {
     }
 }
 
-/// Commits wait for site "b", whose only node has no vote. The other voter with WAL is cut off from the leader, and any one node may be lost.
+/// Commits wait for site "b", whose only node has no vote. The other voter with WAL is cut off from the leader, and any one node may crash.
 pub fn copy_at_other_site() -> Scenario {
     let mut model = two_sites("copy at other site", 4);
     let neighbour = Member { site: "a".to_owned(), ..member(Mode::Regular) };
@@ -497,8 +497,19 @@ pub fn copy_at_other_site() -> Scenario {
     Scenario {
         before: |turn| turn.cut(NodeId(1), NodeId(2)),
         left: left(5, 1, 1),
-        faults: Faults { kill: true, isolate: true, ..Faults::NONE },
+        faults: Faults { kill: true, ..Faults::NONE },
         reaches: &[SECOND_TERM, COMMITTED],
         ..model
+    }
+}
+
+/// As [`copy_at_other_site`], but the leader is cut off from all nodes while its lease still runs.
+pub fn no_copy_at_other_site() -> Scenario {
+    Scenario {
+        name: "no copy at other site",
+        before: |turn| turn.isolate(NodeId(1)),
+        left: left(5, 0, 1),
+        reaches: &[SECOND_TERM],
+        ..copy_at_other_site()
     }
 }
