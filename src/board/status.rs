@@ -64,6 +64,8 @@ pub struct Status {
     pub awaited_wal: Option<MissingWal>,
     /// This node leads, and was elected without this WAL.
     pub discarded_wal: Option<MissingWal>,
+    /// See [`biha_core::View::raises_durability`].
+    pub raises_durability: bool,
     /// On the leader: the members to which a switchover would have to wait, each with the reason.
     pub switchover_obstacles: BTreeMap<NodeId, String>,
     /// When this was published (CLOCK_BOOTTIME ms).

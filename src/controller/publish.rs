@@ -136,6 +136,7 @@ impl Controller {
             sync: view.sync,
             awaited_wal: view.awaited_wal,
             discarded_wal: view.discarded_wal,
+            raises_durability: view.raises_durability,
             switchover_obstacles: self.node.switchover_obstacles(),
             published: now,
         }

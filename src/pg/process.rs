@@ -48,3 +48,15 @@ pub fn set_latch(address: usize) {
         unsafe { pg_sys::SetLatch(address as *mut pg_sys::Latch) };
     }
 }
+
+/// Is this an autovacuum worker, or one of biha's background workers?
+pub fn is_maintenance_worker() -> bool {
+    // SAFETY: both variables are set at the start of the process and do not change. The entry's names end with a zero byte.
+    unsafe {
+        let is_ours = |worker: &pg_sys::BackgroundWorker| {
+            std::ffi::CStr::from_ptr(worker.bgw_library_name.as_ptr()) == c"biha"
+        };
+        pg_sys::MyBackendType == pg_sys::BackendType::B_AUTOVAC_WORKER
+            || pg_sys::MyBgworkerEntry.as_ref().is_some_and(is_ours)
+    }
+}

@@ -8,7 +8,7 @@ use pgrx::prelude::*;
 
 use super::command::change_settings;
 use super::{invalid, published_status, require};
-use crate::board;
+use crate::board::{self, Status};
 
 #[pg_extern(volatile, parallel_unsafe)]
 fn set_durability(level: Option<&str>, when_unavailable: default!(Option<&str>, "'wait'")) -> bool {
@@ -28,7 +28,7 @@ fn durability() -> TableIterator<
     'static,
     (name!(level, String), name!(when_unavailable, String), name!(in_force, String), name!(verdict, String)),
 > {
-    let Verdict { level, when_unavailable, in_force, text } = verdict(&published_status().config);
+    let Verdict { level, when_unavailable, in_force, text } = verdict(&published_status());
     TableIterator::once((
         level.name().to_owned(),
         when_unavailable.name().to_owned(),
@@ -37,9 +37,17 @@ fn durability() -> TableIterator<
     ))
 }
 
-/// The verdict on this configuration, with the commits on this server that have asked for less.
-pub(super) fn verdict(config: &ClusterConfig) -> Verdict {
-    let verdict = config.durability();
+/// Why a configuration that is lossless does not protect all commits yet.
+pub(super) const CATCHING_UP: &str = "the standbys have not received all earlier commits yet";
+
+/// The verdict on the configuration, with what only this server knows: a change in progress, and commits that have asked for less.
+pub(super) fn verdict(status: &Status) -> Verdict {
+    let verdict = status.config.durability();
+    if status.raises_durability && verdict.in_force == Level::Node {
+        let text =
+            format!("durability {} is not in force: {CATCHING_UP}", verdict.level.max(Level::Node).name());
+        return Verdict { in_force: Level::Async, text, ..verdict };
+    }
     match lowered_commits().filter(|_| verdict.in_force > Level::Async) {
         Some(exception) => Verdict { text: format!("{}; {exception}", verdict.text), ..verdict },
         None => verdict,

@@ -71,9 +71,13 @@ fn resilience() -> TableIterator<
         name!(result, String),
     ),
 > {
-    let status = published_status();
-    let heard = heard(&status);
-    let (sites, verdict) = (status.config.site_losses(&heard), durability::verdict(&status.config));
+    let mut status = published_status();
+    let (heard, verdict) = (heard(&status), durability::verdict(&status));
+    if status.raises_durability {
+        // The earlier commits can still be lost as in an asynchronous cluster.
+        status.config.settings.sync_standbys = 0;
+    }
+    let sites = status.config.site_losses(&heard);
     let rows = status.config.losses(&heard).into_iter().map(|(lost, mut loss)| {
         if let Some((site, whole)) = sites.iter().find(|(site, _)| site == status.config.site_of(lost)) {
             loss.text = format!("{}. Without all of site {site}, {}", loss.text, whole.text);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use biha_core::{ClusterConfig, Level, Mode, NodeId, NodeState};
+use biha_core::{Level, Mode, NodeId, NodeState};
 use biha_io::History;
 use pgrx::datum::Interval;
 use pgrx::prelude::*;
@@ -112,10 +112,11 @@ fn config() -> TableIterator<
         name!(lossless_mode, String),
     ),
 > {
-    let config = published_status().config;
+    let status = published_status();
+    let config = status.config.clone();
     let int = |value: u32| i32::try_from(value).unwrap_or(i32::MAX);
     let (nquorum, minnodes) = (config.nquorum() as i32, config.minnodes() as i32);
-    let (lossless, why) = lossless(&config);
+    let (lossless, why) = lossless(&status);
     let settings = config.settings.clone();
     let rows: Vec<_> = config
         .members
@@ -148,17 +149,19 @@ fn config() -> TableIterator<
 }
 
 /// Whether no acknowledged commit can be lost, and the reason.
-fn lossless(config: &ClusterConfig) -> (bool, String) {
+fn lossless(status: &Status) -> (bool, String) {
+    let config = &status.config;
     let (lossless, mut why) = config.lossless();
     if config.settings.is_relaxed() {
         why = format!("{why}; {}", config.settings.commits_wait_for());
     }
     let lowered = durability::lowered_commits().filter(|_| lossless && config.enforces_sync_commit());
-    let verdict = durability::verdict(config);
+    let verdict = durability::verdict(status);
     match lowered {
         _ if verdict.level > Level::Async => {
             (verdict.in_force >= verdict.level && lowered.is_none(), verdict.text)
         }
+        _ if status.raises_durability => (false, durability::CATCHING_UP.to_owned()),
         Some(exception) => (false, format!("{why}; {exception}")),
         None => (lossless, why),
     }

@@ -15,7 +15,7 @@ use libc::{SIGINT, SIGTERM, c_int, c_void, siginfo_t};
 
 use crate::board;
 use crate::pg::signal::{self, Previous};
-use crate::pg::{compat, interrupts, postmaster, walsender, xact};
+use crate::pg::{compat, interrupts, postmaster, process, walsender, xact};
 
 /// The signals that end PostgreSQL's wait for standbys: cancel and termination.
 const HELD_SIGNALS: [c_int; 2] = [SIGINT, SIGTERM];
@@ -61,7 +61,10 @@ pub fn begin() {
     }
     if LOWERED.load(Relaxed) {
         if !is_required() {
-            board::commits().lowered.fetch_add(1, Relaxed);
+            // These workers never wait for standbys, and acknowledge nothing to a client.
+            if !process::is_maintenance_worker() {
+                board::commits().lowered.fetch_add(1, Relaxed);
+            }
             return;
         }
         xact::commit_synchronously();

@@ -99,7 +99,8 @@ impl Node {
         let (why, hint) = if member.mode != Mode::Regular {
             ("it is a referee", "It votes, and has no data to serve. Choose another node.".to_owned())
         } else if member.joining {
-            ("it has not caught up since it was added", "Choose another node.".to_owned())
+            let hint = "Start the last leader, or choose another node. If the other nodes with data are lost for good: biha.force_quorum().";
+            ("it has not caught up since it was added or lost", hint.to_owned())
         } else if !member.can_vote {
             ("its can_vote is off", off("can_vote", me))
         } else if !member.can_be_leader {

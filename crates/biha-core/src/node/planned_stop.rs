@@ -1,7 +1,7 @@
 //! What a follower does so that a planned stop loses no commit: a switchover, a clean shutdown of the leader, or one of the whole cluster.
 //!
 //! A leader that is shut down reports the end of its WAL in a last heartbeat. Its followers keep receiving for as long as WAL arrives. Each
-//! voter tells a candidate what it knows of that end, and remembers it over a clean shutdown of its own. `wal_wait.rs` has what the
+//! voter tells a candidate what it knows of that end, and remembers it over a restart of its own. `wal_wait.rs` has what the
 //! candidate does with it.
 
 use crate::command::CommandResult;
@@ -127,7 +127,26 @@ impl Node {
             LeaderFate::Unobserved => LeaderFate::Unobserved,
             LeaderFate::Failed | LeaderFate::Stopped | LeaderFate::Sending => LeaderFate::Stopped,
         };
-        let known = KnownWal { fate, ..known };
+        self.persist_known_wal(KnownWal { fate, ..known });
+    }
+
+    /// An election that waits for a stopped leader must still wait after a crash of this node. Nothing is written during an ordinary
+    /// change of leader, which is over within an election timeout.
+    pub(super) fn remember_stopped_leader(&mut self) {
+        let Some(known) = self.known_wal().filter(|_| self.heard_leader().is_none()) else { return };
+        let is_lacking = match known.fate {
+            LeaderFate::Stopped => self.position() < known.end || !self.stores_wal(),
+            LeaderFate::Unobserved => true,
+            LeaderFate::Failed | LeaderFate::Sending => false,
+        };
+        let death = self.known_leader.as_ref().and_then(|leader| leader.death);
+        let has_waited = death.is_none_or(|death| self.now >= death.at + self.election_timeout());
+        if is_lacking && has_waited && known.term >= self.config.version.term && !self.stopping {
+            self.persist_known_wal(known);
+        }
+    }
+
+    fn persist_known_wal(&mut self, known: KnownWal) {
         if !self.config.quorums_are_lossless() && self.hard.at_stop.replace(known) != Some(known) {
             self.outputs.push(Output::PersistStop(known));
         }

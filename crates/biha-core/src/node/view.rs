@@ -54,6 +54,8 @@ pub struct View {
     pub awaited_wal: Option<MissingWal>,
     /// This node leads, and was elected without this WAL.
     pub discarded_wal: Option<MissingWal>,
+    /// This node leads and has raised the durability, but standbys may still lack commits that were acknowledged before.
+    pub raises_durability: bool,
 }
 
 impl Node {
@@ -144,6 +146,8 @@ impl Node {
             sync,
             awaited_wal: self.awaited_wal(),
             discarded_wal: leading.and_then(|leader| leader.discarded_wal),
+            raises_durability: (leading.and_then(|leader| leader.change.as_ref()?.old.first()))
+                .is_some_and(|old| !old.quorums_are_lossless() && self.config.quorums_are_lossless()),
         }
     }
 

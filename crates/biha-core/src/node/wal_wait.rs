@@ -159,7 +159,8 @@ impl Node {
         if self.accepts_loss() || self.config.version.is_forced() || self.has_final_wal() {
             return None;
         }
-        let newest = self.newest_known_wal().filter(|known| is_away(&known.leader));
+        let is_last = |known: &KnownWal| known.term >= self.config.version.term;
+        let newest = self.newest_known_wal().filter(|known| is_last(known) && is_away(&known.leader));
         let planned = newest.filter(|_| !self.config.quorums_are_lossless()).and_then(|known| {
             let lacks = self.position() < known.end;
             let cause = match known.fate {

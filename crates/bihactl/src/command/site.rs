@@ -196,6 +196,9 @@ pub fn force(login: &Login, site: &str, reason: &str, limit: Duration, dry_run: 
         {
             let ms = start.elapsed().as_secs_f64() * 1000.0;
             ui::result(&format!("node {leader} is the leader and takes writes after {}", render::time(ms)));
+            if let Some(wal) = view.missing_wal.as_ref().filter(|wal| wal.is_discarded()) {
+                ui::warn(&render::missing_wal(wal), "");
+            }
             if let Some((durability, advice)) =
                 view.durability.as_ref().and_then(|d| Some((d, render::durability_advice(d)?)))
             {

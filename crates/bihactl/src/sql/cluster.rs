@@ -234,6 +234,11 @@ pub fn read_cluster(client: &mut Client, login: &Login) -> Result<ClusterView> {
         // It may have ceased to lead a moment ago, so an error does not matter.
         let _ = fill_lags(&mut view, &mut client);
         view.missing_wal = read_missing_wal(&mut client).unwrap_or_default();
+        // Only the leader knows of a change in progress, and of commits that have asked for less.
+        if let Ok((leaders, false)) = read_view(&mut client) {
+            (view.lossless, view.lossless_why) = (leaders.lossless, leaders.lossless_why);
+            view.durability = leaders.durability.or(view.durability);
+        }
     }
     Ok(view)
 }

@@ -1,6 +1,8 @@
 //! Planned operations lose no acknowledged commit while the followers need several election timeouts to receive the leader's WAL.
 
-use anyhow::{Result, ensure};
+use std::thread;
+
+use anyhow::{Result, anyhow, ensure};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::network::Namespaces;
@@ -112,6 +114,26 @@ fn a_stopped_cluster_waits_for_its_last_leader_until_the_loss_is_accepted() {
             "the commit was not saved"
         );
         Ok(())
+    });
+}
+
+#[test]
+fn a_raised_level_is_in_force_only_when_the_earlier_commits_have_a_copy() {
+    let Some(builder) = cluster(test_name!()) else { return };
+    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+        let leader = cluster.leader()?;
+        load(cluster, leader, &cluster.others(leader.id), RATE / 20)?;
+        thread::scope(|scope| {
+            let raised = scope.spawn(|| leader.biha("SELECT biha.set_durability('node')"));
+            leader.wait_value("the new level", "SHOW biha.durability", "node", LONG_ENOUGH)?;
+            let claims = "SELECT (SELECT in_force FROM biha.durability()) || ' ' || (SELECT bool_or(lossless) FROM biha.config()) \
+                          || ' ' || (SELECT max(may_lose_bytes) > 0 FROM biha.resilience())";
+            let claims = leader.biha_value(claims)?;
+            cluster.heal()?;
+            ensure!(claims == "async false true", "the verdicts are: {claims}");
+            raised.join().map_err(|_| anyhow!("the thread panicked"))?
+        })?;
+        leader.wait_biha_value("the level", "SELECT in_force FROM biha.durability()", "node", LONG_ENOUGH)
     });
 }
 
