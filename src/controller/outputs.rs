@@ -37,7 +37,13 @@ impl Controller {
                     self.commit_rule = *rule;
                 }
                 Output::Order(id, order) => board::orders::give(id, &order),
-                Output::Reply(request, result) => board::mailbox::answer(request, &result),
+                Output::Reply(request, result) => {
+                    // A caller who has raised the durability must see the new verdict.
+                    if self.published.raises_durability {
+                        self.publish();
+                    }
+                    board::mailbox::answer(request, &result);
+                }
                 Output::Event(event) => self.record_event(event),
                 Output::PeerEvent(record) => self.append_to_history(*record),
                 Output::Dial { members, trials } => self.dial(members, &trials),

@@ -72,6 +72,7 @@ fn the_number_of_standbys_follows_the_members() {
         wait_standbys(leader, "1")?;
         expect_verdict(cluster, leader, IN_FORCE)?;
         cluster.clear_away(lost)?;
+        cluster.forget(lost)?;
         let record = oracle.stop()?;
         judge(cluster, &record)?.expect_nothing_lost()
     });
