@@ -76,11 +76,12 @@ pub fn remove_unreached_parents(timeline: Timeline) -> io::Result<()> {
     }
 }
 
-/// A history file's text without the timelines that begin after the last switch point; `None` if there are none.
+/// A history file's text without the timelines that begin at or after the last switch point; `None` if there are none.
 fn without_unreached_parents(text: &str) -> Option<String> {
     let entries = parse(0, text)?;
-    let end = entries.last()?.fork;
-    let reached = entries.iter().position(|entry| entry.fork > end)?;
+    let (own, parents) = entries.split_last()?;
+    let end = own.fork;
+    let reached = parents.iter().position(|entry| entry.fork >= end)?;
     let ends = entries.iter().take(reached).skip(1).map(|entry| entry.fork).chain([end]);
     let line = |(parent, end): (&HistoryEntry, Lsn)| {
         format!("{}\t{end}\tno recovery target specified\n", parent.timeline)
@@ -136,6 +137,8 @@ mod tests {
         assert_eq!(without_unreached_parents(TEXT), None);
         let corrected = without_unreached_parents("1\t0/100\ta\n\n3\t0/700\tb\n\n4\t0/600\tc\n").unwrap();
         assert_eq!(parse(37, &corrected).unwrap(), entries(&[(1, 0), (3, 0x100), (37, 0x600)]));
+        let empty_parent = without_unreached_parents("1\t0/100\ta\n3\t0/600\tb\n4\t0/600\tc\n");
+        assert_eq!(empty_parent, Some(corrected));
     }
 
     #[test]

@@ -43,6 +43,7 @@ impl Template {
         let ordinary = builder.replication == Replication::Biha
             && builder.network == Network::Namespaces
             && builder.release.is_none()
+            && builder.nodes > 0
             && builder.initdb.is_none();
         if !ordinary {
             return Ok(None);
