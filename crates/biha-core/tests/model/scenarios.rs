@@ -481,7 +481,7 @@ pub fn shutdown() -> Scenario {
             turn.commit(NodeId(1));
             turn.shut_down(NodeId(1));
         },
-        left: left(4, 1, 0),
+        left: left(4, 2, 0),
         faults: Faults { late: true, ..Faults::NONE },
         reaches: &[SECOND_TERM, COMMITTED],
         ..model
