@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use biha_core::{RunningSetting, StartSettings};
 use postgres::{Error, Row};
 
 use super::Client;
@@ -121,57 +122,37 @@ impl Configuration {
         of_cluster.filter_map(|line| Some((line.name.as_str(), place(line)?))).collect()
     }
 
-    /// The value with which the files would start the server, if a standby needed no higher one.
-    fn next_value(&self, name: &str) -> Option<String> {
-        let value = &self.last_line(name)?.value;
-        // `src/lifecycle/start/worker_places.rs` raises a low number at each start.
-        let low = value.parse::<u32>().ok().filter(|number| name == "max_worker_processes" && *number < 8);
-        Some(low.map_or_else(|| value.clone(), |number| (number + 5).min(8).to_string()))
-    }
-
-    /// Does PostgreSQL show this setting as waiting for a restart although nothing is left to do?
-    pub fn only_seems_pending(&self, name: &str) -> bool {
-        let running = self.settings.as_ref().ok().and_then(|settings| settings.get(name));
-        match self.next_value(name) {
-            Some(next) => {
-                name == "max_worker_processes" && running.is_some_and(|running| running.value == next)
-            }
-            // PostgreSQL keeps the mark when a line is removed that was added after the start.
-            None => self.lines.is_ok() && name.starts_with("recovery_target"),
-        }
-    }
-
-    /// The entries of `biha.waiting_settings`, which dates from the server's start, without those that the files no longer ask for.
-    pub fn still_held_back(&self) -> Vec<&str> {
-        let is_current = |entry: &&str| {
-            let Some((name, rest)) = entry.split_once(" = ") else { return false };
-            let has_default = || {
-                self.settings
-                    .as_ref()
-                    .ok()
-                    .and_then(|all| all.get(name))
-                    .is_some_and(|setting| !setting.differs_from_files)
+    fn start_settings(&self) -> StartSettings<'_> {
+        let running = self.settings.iter().flatten().map(|(name, setting)| {
+            let running = RunningSetting {
+                value: &setting.value,
+                differs_from_files: setting.differs_from_files,
+                is_from_command_line: setting.origin == Origin::CommandLine,
             };
-            self.lines.is_err()
-                || self
-                    .next_value(name)
-                    .map_or_else(has_default, |next| rest.starts_with(&format!("{next} (")))
-        };
-        self.held_back.split(", ").filter(is_current).collect()
+            (name.as_str(), running)
+        });
+        let in_files = self.lines.as_ref().ok().map(|lines| {
+            let mut last = BTreeMap::new();
+            last.extend(lines.iter().map(|line| (line.name.as_str(), line.value.as_str())));
+            last
+        });
+        StartSettings { running: running.collect(), in_files, held_back: &self.held_back }
+    }
+
+    /// See [`StartSettings::only_seems_pending`].
+    pub fn only_seems_pending(&self, name: &str) -> bool {
+        self.start_settings().only_seems_pending(name)
+    }
+
+    /// See [`StartSettings::still_held_back`].
+    pub fn still_held_back(&self) -> Vec<&str> {
+        self.start_settings().still_held_back()
     }
 
     /// The settings that a restart of this server would change.
     pub fn pending_restart(&self) -> Answer<Vec<&str>> {
-        // biha has refused these values at the last start, because a standby needs higher ones.
-        let held_back = self.still_held_back();
-        let pending = self.settings.as_ref()?.iter().filter(|(name, setting)| {
-            setting.differs_from_files
-                && setting.origin != Origin::CommandLine
-                && !name.starts_with("recovery_target")
-                && !held_back.iter().any(|entry| entry.starts_with(&format!("{name} = ")))
-                && !self.only_seems_pending(name)
-        });
-        Ok(pending.map(|(name, _)| name.as_str()).collect())
+        self.settings.as_ref()?;
+        Ok(self.start_settings().pending_restart())
     }
 }
 

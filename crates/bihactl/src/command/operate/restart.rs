@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use biha_core::{Contribution, WriteNeeds};
 use clap::Args;
 
 use super::switchover;
@@ -157,21 +158,19 @@ fn followers(view: &ClusterView, id: Option<u32>) -> Result<Vec<&NodeView>> {
 
 /// Would the leader continue to accept writes while any one of these nodes is down?
 fn check_writes_continue(view: &ClusterView, followers: &[&NodeView]) -> Result<()> {
-    let online = view.nodes.iter().filter(|node| node.online).count() as i64;
-    let with_wal = view.nodes.iter().filter(|node| node.online && node.receives_wal()).count() as i64;
-    let votes = view.nodes.iter().filter(|node| node.online && node.can_vote).count() as i64;
+    let count = |number: i32| usize::try_from(number).unwrap_or(0);
+    let needs = WriteNeeds {
+        nquorum: count(view.nquorum),
+        minnodes: count(view.minnodes),
+        sync_standbys: count(view.sync_standbys),
+    };
+    let contribution = |node: &NodeView| Contribution {
+        votes: node.can_vote,
+        is_standby: node.receives_wal() && Some(node.id) != view.leader,
+    };
     for node in followers {
-        let left = (votes - i64::from(node.can_vote), online - 1);
-        let standbys = with_wal - 1 - i64::from(node.receives_wal());
-        let reason = if left.0 < i64::from(view.nquorum) {
-            format!("{} votes are left, and nquorum is {}", left.0, view.nquorum)
-        } else if left.1 < i64::from(view.minnodes) {
-            format!("{} nodes are left, and minnodes is {}", left.1, view.minnodes)
-        } else if standbys < i64::from(view.sync_standbys) {
-            format!("{standbys} followers are left, and sync_standbys is {}", view.sync_standbys)
-        } else {
-            continue;
-        };
+        let others = view.nodes.iter().filter(|other| other.online && other.id != node.id);
+        let Some(reason) = needs.unmet_by(&others.map(contribution).collect::<Vec<_>>()) else { continue };
         return Err(refused(format!(
             "writes would wait while node {} restarts: {reason}\nHINT:  That takes a few seconds. To accept it, add \
              --allow-pause.",

@@ -1,14 +1,13 @@
 //! How soon a follower could take over.
 
-use biha_core::REPLAYED_SOON;
+use biha_core::{REPLAYED_SOON, Successor};
 
 use crate::sql::{ClusterView, NodeView};
 
 /// A replication lag of up to so many bytes is usual on a busy leader.
 const RECEIVED_SOON: i64 = 1024 * 1024;
 
-/// The running follower that could accept writes soonest: one that has replayed nearly all WAL, then one of the
-/// leader's site, then the one with the least lag, and of several the one with the lowest number.
+/// The running follower that could accept writes soonest.
 pub(super) fn ready_soonest(view: &ClusterView, wanted: impl Fn(&NodeView) -> bool) -> Option<&NodeView> {
     let fit = |node: &&NodeView| {
         wanted(node)
@@ -20,10 +19,13 @@ pub(super) fn ready_soonest(view: &ClusterView, wanted: impl Fn(&NodeView) -> bo
             && node.state.as_deref() == Some("FOLLOWER")
             && Some(node.id) != view.leader
     };
-    let is_far = |node: &NodeView| view.leader().is_some_and(|leader| leader.site != node.site);
-    let lag = |node: &NodeView| node.lag.unwrap_or(i64::MAX);
-    let fit = view.nodes.iter().filter(fit);
-    fit.min_by_key(|node| (to_replay(node).unwrap_or(0), is_far(node), lag(node), node.id))
+    let successor = |node: &NodeView| Successor {
+        id: node.node_id(),
+        is_far: view.leader().is_some_and(|leader| leader.site != node.site),
+        lag: node.lag,
+        replay_lag: node.replay_lag,
+    };
+    view.nodes.iter().filter(fit).min_by_key(|node| successor(node).rank())
 }
 
 /// How many bytes of WAL a node must receive before it could take over, if that may take long enough to matter.
