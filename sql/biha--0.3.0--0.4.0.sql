@@ -320,3 +320,54 @@ REVOKE ALL ON FUNCTION biha.apply_parameters(jsonb), biha.check_parameters(), bi
 GRANT EXECUTE ON FUNCTION biha.apply_parameters(jsonb), biha.check_parameters(), biha.parameter_status(),
     biha.reset_parameter(text, text), biha.set_client_rules(text, text[]),
     biha.set_parameter(text, text, text) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+
+CREATE FUNCTION "cancel_scheduled"(
+    "operation" TEXT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'cancel_scheduled_wrapper';
+
+CREATE FUNCTION "schedule_restart"(
+    "at" timestamp with time zone,
+    "if_pending" bool DEFAULT false,
+    "node" INT DEFAULT NULL
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'schedule_restart_wrapper';
+
+CREATE FUNCTION "schedule_switchover"(
+    "at" timestamp with time zone,
+    "to_node" INT DEFAULT NULL
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'schedule_switchover_wrapper';
+
+CREATE FUNCTION "scheduled"() RETURNS TABLE (
+    "operation" TEXT,
+    "at" timestamp with time zone,
+    "node" INT,
+    "if_pending" bool,
+    "running" bool,
+    "current_node" INT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'scheduled_wrapper';
+
+CREATE VIEW biha.scheduled_v AS
+SELECT operation, at, node, if_pending, running, current_node
+FROM biha.scheduled();
+
+COMMENT ON VIEW biha.scheduled_v IS 'the switchover and the restart that are scheduled or running';
+COMMENT ON COLUMN biha.scheduled_v.node IS 'the target of the switchover, or the only node to restart; null if none was named';
+COMMENT ON COLUMN biha.scheduled_v.current_node IS 'the node that is being restarted, or that is handing over';
+
+REVOKE ALL ON FUNCTION biha.cancel_scheduled(text), biha.schedule_restart(timestamptz, boolean, integer),
+    biha.schedule_switchover(timestamptz, integer), biha.scheduled() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.cancel_scheduled(text), biha.schedule_restart(timestamptz, boolean, integer),
+    biha.schedule_switchover(timestamptz, integer), biha.scheduled() TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+GRANT EXECUTE ON FUNCTION biha.scheduled() TO biha_monitoring;
+GRANT SELECT ON biha.scheduled_v TO "BIHA_CLUSTER_MANAGEMENT_ROLE", biha_monitoring;

@@ -46,6 +46,13 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'block_for_leader_wrapper';
 
+CREATE FUNCTION "cancel_scheduled"(
+    "operation" TEXT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'cancel_scheduled_wrapper';
+
 CREATE FUNCTION "check_database"(
     "database" oid
 ) RETURNS TABLE (
@@ -342,6 +349,35 @@ STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'restart_wrapper';
 
+CREATE FUNCTION "schedule_restart"(
+    "at" timestamp with time zone,
+    "if_pending" bool DEFAULT false,
+    "node" INT DEFAULT NULL
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'schedule_restart_wrapper';
+
+CREATE FUNCTION "schedule_switchover"(
+    "at" timestamp with time zone,
+    "to_node" INT DEFAULT NULL
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'schedule_switchover_wrapper';
+
+CREATE FUNCTION "scheduled"() RETURNS TABLE (
+    "operation" TEXT,
+    "at" timestamp with time zone,
+    "node" INT,
+    "if_pending" bool,
+    "running" bool,
+    "current_node" INT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'scheduled_wrapper';
+
 CREATE FUNCTION "service_mode"(
     "enable" bool,
     "force" bool DEFAULT false
@@ -575,6 +611,14 @@ COMMENT ON COLUMN biha.topology_v.site IS 'the site of the node; null if it has 
 COMMENT ON COLUMN biha.topology_v.wal_source IS 'the node that is assigned to send it WAL; null if it receives none';
 COMMENT ON COLUMN biha.topology_v.round_trip IS 'time in which the member answers the leader; null unless this node leads';
 COMMENT ON COLUMN biha.topology_v.evicted IS 'the node was evicted by a forced quorum, and may rejoin';
+
+CREATE VIEW biha.scheduled_v AS
+SELECT operation, at, node, if_pending, running, current_node
+FROM biha.scheduled();
+
+COMMENT ON VIEW biha.scheduled_v IS 'the switchover and the restart that are scheduled or running';
+COMMENT ON COLUMN biha.scheduled_v.node IS 'the target of the switchover, or the only node to restart; null if none was named';
+COMMENT ON COLUMN biha.scheduled_v.current_node IS 'the node that is being restarted, or that is handing over';
 
 -- What the cluster has in common, and what it keeps for each node. What was made with version 0.1.0, such as a view, goes on
 -- with biha.config_v1(), which has no later columns.
@@ -835,7 +879,7 @@ GRANT SELECT ON ALL TABLES IN SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 GRANT biha_monitoring TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 
 -- The watchers: what only reads, and the replication statistics of the server.
-GRANT SELECT ON biha.status_v, biha.nodes_v, biha.topology_v TO biha_monitoring;
+GRANT SELECT ON biha.status_v, biha.nodes_v, biha.topology_v, biha.scheduled_v TO biha_monitoring;
 GRANT pg_monitor TO biha_monitoring;
 DO $$
 DECLARE
@@ -848,7 +892,7 @@ BEGIN
           AND p.proname IN ('status', 'nodes', 'config', 'config_v1', 'history', 'error_details', 'lost_transactions',
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
                             'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
-                            'read_only_default', 'probe_failures', 'topology', 'check_database')
+                            'read_only_default', 'probe_failures', 'topology', 'check_database', 'scheduled')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

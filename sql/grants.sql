@@ -23,7 +23,7 @@ GRANT SELECT ON ALL TABLES IN SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 GRANT biha_monitoring TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 
 -- The watchers: what only reads, and the replication statistics of the server.
-GRANT SELECT ON biha.status_v, biha.nodes_v, biha.topology_v TO biha_monitoring;
+GRANT SELECT ON biha.status_v, biha.nodes_v, biha.topology_v, biha.scheduled_v TO biha_monitoring;
 GRANT pg_monitor TO biha_monitoring;
 DO $$
 DECLARE
@@ -36,7 +36,7 @@ BEGIN
           AND p.proname IN ('status', 'nodes', 'config', 'config_v1', 'history', 'error_details', 'lost_transactions',
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
                             'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
-                            'read_only_default', 'probe_failures', 'topology', 'check_database')
+                            'read_only_default', 'probe_failures', 'topology', 'check_database', 'scheduled')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

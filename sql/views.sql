@@ -36,6 +36,14 @@ COMMENT ON COLUMN biha.topology_v.wal_source IS 'the node that is assigned to se
 COMMENT ON COLUMN biha.topology_v.round_trip IS 'time in which the member answers the leader; null unless this node leads';
 COMMENT ON COLUMN biha.topology_v.evicted IS 'the node was evicted by a forced quorum, and may rejoin';
 
+CREATE VIEW biha.scheduled_v AS
+SELECT operation, at, node, if_pending, running, current_node
+FROM biha.scheduled();
+
+COMMENT ON VIEW biha.scheduled_v IS 'the switchover and the restart that are scheduled or running';
+COMMENT ON COLUMN biha.scheduled_v.node IS 'the target of the switchover, or the only node to restart; null if none was named';
+COMMENT ON COLUMN biha.scheduled_v.current_node IS 'the node that is being restarted, or that is handing over';
+
 -- What the cluster has in common, and what it keeps for each node. What was made with version 0.1.0, such as a view, goes on
 -- with biha.config_v1(), which has no later columns.
 CREATE FUNCTION biha.config()

@@ -72,6 +72,7 @@ extension_sql_file!(
         sqlapi::read::nodes,
         sqlapi::read::config,
         sqlapi::health::probe_failures,
+        sqlapi::schedule::scheduled,
         sqlapi::topology::topology
     ]
 );

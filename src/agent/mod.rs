@@ -13,6 +13,7 @@ mod order;
 pub mod parameters;
 mod promotion;
 pub mod receive;
+mod schedule;
 mod slots;
 mod sync_waits;
 mod timing;
@@ -74,6 +75,7 @@ struct Agent {
     auto_repair: block_repairs::AutoRepair,
     hba: crate::members::hba::Keeper,
     parameters: parameters::Scheduler,
+    schedule: schedule::Launcher,
 }
 
 impl Agent {
@@ -95,6 +97,7 @@ impl Agent {
             auto_repair: block_repairs::AutoRepair::default(),
             hba: crate::members::hba::Keeper::default(),
             parameters: parameters::Scheduler::new(),
+            schedule: schedule::Launcher::default(),
         }
     }
 
@@ -205,6 +208,7 @@ impl Agent {
         crate::members::role::maintain();
         self.hba.maintain();
         self.parameters.maintain();
+        self.schedule.maintain(status);
         self.wal.report();
     }
 }

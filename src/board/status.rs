@@ -1,6 +1,6 @@
 //! What the controller publishes about the cluster, for the SQL functions, the gate's messages and the agent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use biha_core::{
     ClusterConfig, HistoryEntry, Incarnation, Millis, MissingWal, NodeError, NodeId, NodeState, Position,
@@ -67,6 +67,8 @@ pub struct Status {
     pub raises_durability: bool,
     /// On the leader: the members to which a switchover would have to wait, each with the reason.
     pub switchover_obstacles: BTreeMap<NodeId, String>,
+    /// See [`biha_core::Node::active_followers`].
+    pub active_followers: BTreeSet<NodeId>,
     /// The members whose probe has failed.
     pub probe_failures: BTreeMap<NodeId, ProbeFailure>,
     /// Why the probe of this node's own server has failed.

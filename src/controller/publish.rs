@@ -139,6 +139,7 @@ impl Controller {
             discarded_wal: view.discarded_wal,
             raises_durability: view.raises_durability,
             switchover_obstacles: self.node.switchover_obstacles(),
+            active_followers: self.node.active_followers(),
             probe_failures: self.node.probe_failures(),
             probe_detail: self.probe.detail.clone(),
             published: now,

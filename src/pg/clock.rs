@@ -16,10 +16,19 @@ pub fn boottime() -> Millis {
     now.tv_sec.unsigned_abs() * 1000 + now.tv_nsec.unsigned_abs() / 1_000_000
 }
 
-/// The wall clock, in microseconds since 1970-01-01 UTC. It may be set back or forth, so it is only for people to read.
+/// The wall clock, in microseconds since 1970-01-01 UTC. It may be set back or forth, so no lease or election depends on it.
 pub fn wall() -> i64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.map_or(0, |time| i64::try_from(time.as_micros()).unwrap_or(i64::MAX))
+}
+
+/// A time of the wall clock as `2026-01-31 13:45:07+00:00`, or with another separator between date and time.
+pub fn format_utc(unix_us: i64, separator: char) -> String {
+    let Ok(at) = time::OffsetDateTime::from_unix_timestamp(unix_us.div_euclid(1_000_000)) else {
+        return "infinity".to_owned();
+    };
+    let (hour, minute, second) = at.time().as_hms();
+    format!("{}{separator}{hour:02}:{minute:02}:{second:02}+00:00", at.date())
 }
 
 /// The present time in `log_timezone`, formatted as PostgreSQL does for `log_filename`. Only for the main thread.

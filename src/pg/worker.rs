@@ -4,7 +4,9 @@ use std::os::fd::RawFd;
 use std::time::Duration;
 
 use biha_core::Millis;
-use pgrx::bgworkers::{BackgroundWorker, BackgroundWorkerBuilder, BgWorkerStartTime, SignalWakeFlags};
+use pgrx::bgworkers::{
+    BackgroundWorker, BackgroundWorkerBuilder, BgWorkerStartTime, DynamicBackgroundWorker, SignalWakeFlags,
+};
 use pgrx::pg_sys;
 
 use crate::pg::{postmaster, settings};
@@ -25,7 +27,12 @@ pub fn register(name: &str, main: &str) {
 /// Starts such a worker while the server runs. The postmaster does not start it again. Returns false if there is no free
 /// worker (`max_worker_processes`).
 pub fn start(name: &str, main: &str) -> bool {
-    builder(name, main).set_restart_time(None).load_dynamic().is_ok()
+    start_watched(name, main).is_some()
+}
+
+/// As [`start`], with a handle that tells whether the worker still runs.
+pub fn start_watched(name: &str, main: &str) -> Option<DynamicBackgroundWorker> {
+    builder(name, main).set_restart_time(None).load_dynamic().ok()
 }
 
 /// What all of biha's workers have in common.

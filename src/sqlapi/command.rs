@@ -40,7 +40,7 @@ pub(super) fn when_free(mut give: impl FnMut() -> CommandResult) -> CommandResul
     }
 }
 
-fn ask(command: &Command) -> CommandResult {
+pub(super) fn ask(command: &Command) -> CommandResult {
     let request = submit_only(command);
     let end = Instant::now() + ANSWER_TIMEOUT;
     PgTryBuilder::new(|| {

@@ -25,6 +25,7 @@ mod parameters;
 mod read;
 mod repair_block;
 mod restart;
+mod schedule;
 mod service_mode;
 mod standby_names;
 mod switchover;

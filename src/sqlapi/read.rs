@@ -230,9 +230,11 @@ fn history() -> TableIterator<
     TableIterator::new(rows)
 }
 
-/// Converts microseconds since 1970 to PostgreSQL's timestamp, which counts from 2000.
-fn timestamp(unix_us: i64) -> TimestampWithTimeZone {
-    const EPOCH_DIFFERENCE_US: i64 = 946_684_800 * 1_000_000;
+/// PostgreSQL's timestamps count from 2000, and biha's from 1970.
+pub(super) const EPOCH_DIFFERENCE_US: i64 = 946_684_800 * 1_000_000;
+
+/// Converts microseconds since 1970 to PostgreSQL's timestamp.
+pub(super) fn timestamp(unix_us: i64) -> TimestampWithTimeZone {
     TimestampWithTimeZone::try_from(unix_us - EPOCH_DIFFERENCE_US)
         .unwrap_or_else(|_| TimestampWithTimeZone::negative_infinity())
 }

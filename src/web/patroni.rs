@@ -3,7 +3,7 @@
 
 use std::io;
 
-use biha_core::{EventKind, HistoryEntry, NodeState};
+use biha_core::{EventKind, HistoryEntry, NodeId, NodeState, Task};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
@@ -11,6 +11,7 @@ use super::facts::Pending;
 use super::health::replication_state;
 use super::snapshot::{Snapshot, Standby};
 use crate::board::MemberStatus;
+use crate::pg::clock;
 use crate::wal::history;
 
 /// The version of Patroni whose answers these are like. Monitoring plugins decide by it which words they expect: before 3.0.4, for one,
@@ -56,6 +57,7 @@ pub fn node(seen: &Snapshot, is_open: bool) -> Value {
         },
     });
     note_pause(&mut node, seen);
+    note_schedule(&mut node, seen, seen.node());
     if seen.status.as_ref().is_none_or(|status| status.leader.is_none()) {
         node["cluster_unlocked"] = json!(true);
     }
@@ -114,6 +116,7 @@ pub fn cluster(seen: &Snapshot, is_open: bool) -> Value {
         "biha": { "term": term, "leader": leader, "service_mode": service_mode },
     });
     note_pause(&mut cluster, seen);
+    note_schedule(&mut cluster, seen, None);
     cluster
 }
 
@@ -125,6 +128,34 @@ fn in_service_mode(seen: &Snapshot) -> bool {
 fn note_pause(shown: &mut Value, seen: &Snapshot) {
     if in_service_mode(seen) {
         shown["pause"] = json!(true);
+    }
+}
+
+/// Patroni shows a scheduled switchover for the cluster (`member` is `None`), and a scheduled restart for each member that awaits it.
+fn note_schedule(shown: &mut Value, seen: &Snapshot, member: Option<NodeId>) {
+    let Some(status) = &seen.status else { return };
+    for job in status.config.settings.schedule.jobs() {
+        let at = clock::format_utc(job.at, 'T');
+        let remains = |id| job.progress.as_ref().is_none_or(|progress| progress.remaining.contains(&id));
+        match (job.task, member) {
+            (Task::Switchover { to }, None) => {
+                shown["scheduled_switchover"] = json!({ "at": at });
+                for (field, id) in [("from", status.leader), ("to", to)] {
+                    if let Some(id) = id {
+                        shown["scheduled_switchover"][field] = json!(id.server_name());
+                    }
+                }
+            }
+            (Task::Restart { if_pending, node }, Some(id))
+                if node.is_none_or(|node| node == id) && remains(id) =>
+            {
+                shown["scheduled_restart"] = json!({ "schedule": at });
+                if if_pending {
+                    shown["scheduled_restart"]["restart_pending"] = json!(true);
+                }
+            }
+            _ => {}
+        }
     }
 }
 
@@ -154,6 +185,7 @@ fn member(seen: &Snapshot, member: &MemberStatus, is_open: bool) -> Value {
     if let Some(place) = seen.status.as_ref().and_then(|status| status.config.members.get(&member.id)) {
         (shown["host"], shown["port"]) = (json!(place.host), json!(place.port));
     }
+    note_schedule(&mut shown, seen, Some(member.id));
     if !leads {
         shown["lag"] = seen.lag_of(member).map_or_else(|| json!("unknown"), |lag| json!(lag));
     }
@@ -179,6 +211,7 @@ pub fn config(seen: &Snapshot) -> Option<Value> {
     let mut own = json!(settings);
     own["sync_standbys"] = json!(standbys);
     own.as_object_mut()?.remove("sync_standbys_lowered_from");
+    own.as_object_mut()?.remove("schedule");
     let mut config = json!({
         "loop_wait": f64::from(period) / 1000.0,
         "ttl": settings.election_timeout() as f64 / 1000.0,

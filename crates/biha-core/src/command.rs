@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Member, NodeId, Setting, bare_host};
+use crate::{Member, NodeId, ScheduleEdit, Setting, bare_host};
 
 /// Number of a request at the node where it was given; unique within the node's incarnation.
 pub type RequestId = u64;
@@ -71,6 +71,8 @@ pub enum Command {
     /// Stop waiting: elect a leader without the WAL that is missing or, at the leader, switch over to a node that lacks replication slots.
     /// This is carried out at the node where the command is given, and never sent to another one. The text is the operator's reason.
     AcceptLoss(String),
+    /// Change the schedule. The text, if any, is recorded as an event.
+    Schedule(Box<ScheduleEdit>, Option<String>),
 }
 
 /// One change of a member. The nodes send each other these as they are, so a new one comes last.

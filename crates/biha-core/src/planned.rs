@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{NodeId, REPLAYED_SOON};
+use crate::{ClusterConfig, NodeId, REPLAYED_SOON};
 
 /// What a running member contributes to the leader's ability to accept writes.
 #[derive(Clone, Copy, Debug)]
@@ -38,6 +38,33 @@ impl WriteNeeds {
         } else {
             None
         }
+    }
+}
+
+impl ClusterConfig {
+    /// Why writes would wait while a follower restarts, if `runs` tells which members are there otherwise.
+    pub fn pause_without(
+        &self,
+        follower: NodeId,
+        leader: NodeId,
+        runs: impl Fn(NodeId) -> bool,
+    ) -> Option<String> {
+        let is_left = |id: NodeId| id != follower && runs(id);
+        let left = self.members.iter().filter(|(id, member)| !member.joining && is_left(**id));
+        let left = left.map(|(id, member)| Contribution {
+            votes: member.is_voter(),
+            is_standby: member.is_wal_voter() && *id != leader,
+        });
+        let needs = WriteNeeds {
+            nquorum: self.nquorum(),
+            minnodes: self.minnodes(),
+            sync_standbys: self.settings.full_sync_standbys() as usize,
+        };
+        let (sites, needed) = (self.max_sync_sites(is_left), self.settings.sync_sites_now);
+        let reason = needs.unmet_by(&left.collect::<Vec<_>>()).or_else(|| {
+            (sites < needed).then(|| format!("{sites} other sites are left, and sync_sites is {needed}"))
+        })?;
+        Some(format!("writes would wait while node {follower} restarts: {reason}"))
     }
 }
 

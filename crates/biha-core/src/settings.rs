@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Durability, Level, Millis, WhenUnavailable};
+use crate::{Durability, Level, Millis, Schedule, WhenUnavailable};
 
 /// Settings that are the same on all nodes. Times are in ms.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -42,6 +42,8 @@ pub struct Settings {
     pub sync_sites_behind: bool,
     /// The level of durability from which the numbers of standbys and sites are derived.
     pub durability: Durability,
+    /// The switchover and the restart that are scheduled.
+    pub schedule: Schedule,
     /// The settings of later releases by their field numbers. This node keeps them and passes them on.
     pub unknown: BTreeMap<u16, Vec<u8>>,
 }
@@ -64,6 +66,7 @@ impl Default for Settings {
             sync_sites_now: 0,
             sync_sites_behind: false,
             durability: Durability::default(),
+            schedule: Schedule::default(),
             unknown: BTreeMap::new(),
         }
     }

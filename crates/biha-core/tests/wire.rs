@@ -76,6 +76,28 @@ fn a_node_gets_only_what_it_has_announced() {
     }
 }
 
+#[test]
+fn edits_of_the_schedule_need_version_4() {
+    let step = Some(JobStep { node: NodeId(1), server_start: 2, successor: Some(NodeId(3)) });
+    let progress = Some(JobProgress { since: 4, remaining: vec![NodeId(1)], step });
+    let based_on = ConfigVersion::default();
+    let mut all = Vec::new();
+    for edit in [
+        ScheduleEdit::Add(5, Task::Restart { if_pending: true, node: Some(NodeId(6)) }),
+        ScheduleEdit::Add(7, Task::Switchover { to: None }),
+        ScheduleEdit::Cancel(Operation::Switchover),
+        ScheduleEdit::Advance { operation: Operation::Restart, based_on, progress },
+    ] {
+        let command = Command::Schedule(Box::new(edit), Some("why".to_owned()));
+        let envelope = Numbers::counting().envelope(Message::Forward { request: 1, command });
+        assert!(!wire::can_read(3, &envelope.message));
+        let bytes = wire::encode(&envelope).unwrap();
+        assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
+        all.extend(bytes);
+    }
+    support::golden("wire-v4-schedule", &all);
+}
+
 /// Release 0.3.0 sends and expects these messages as forwarded commands and replies.
 #[test]
 fn later_messages_have_the_bytes_of_reserved_requests() {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use biha_core::WhenUnavailable;
 use serde_json::{Value, json};
 
-use crate::sql::{ClusterView, Durability, KeptSlot, MissingWal, NodeView};
+use crate::sql::{ClusterView, Durability, KeptSlot, MissingWal, NodeView, Scheduled};
 
 /// A number of bytes in a short form.
 pub fn bytes(n: i64) -> String {
@@ -180,6 +180,10 @@ fn summary(view: &ClusterView) -> String {
         .as_ref()
         .and_then(durability_advice)
         .map_or(String::new(), |text| format!("\n{text}"));
+    let scheduled = view.scheduled.iter().map(|job| {
+        format!("\n{}. To cancel it: bihactl {} --cancel", job.describe(), job.task.operation().name())
+    });
+    let scheduled: String = scheduled.collect();
     let advice = if needs_both(view) { TWO_NODES } else { "" };
     let service_mode = match view.service_mode {
         true if view.writable() => SERVICE_MODE,
@@ -188,7 +192,7 @@ fn summary(view: &ClusterView) -> String {
         false => "",
     };
     format!(
-        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{relaxed}{sites}{service_mode}{advice}{evicted}{durability}{missing}",
+        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{relaxed}{sites}{service_mode}{advice}{evicted}{durability}{missing}{scheduled}",
         view.term, view.nquorum, view.minnodes
     )
 }
@@ -312,6 +316,7 @@ pub fn json(view: &ClusterView) -> Value {
             "bytes": wal.bytes,
             "detail": wal.detail,
         })),
+        "scheduled": view.scheduled.iter().map(Scheduled::json).collect::<Vec<_>>(),
         "nodes": nodes,
     })
 }

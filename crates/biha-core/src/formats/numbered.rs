@@ -30,6 +30,10 @@ const PROBE_REPORT: u16 = 6;
 const PROBE_SUMMARY: u16 = 7;
 /// Field of [`VoteReply::is_promoted`](crate::VoteReply::is_promoted).
 const IS_PROMOTED: u16 = 8;
+/// Field of [`Settings::schedule`].
+const SCHEDULE: u16 = 9;
+/// Field of a forwarded [`Command::Schedule`].
+const EDIT_SCHEDULE: u16 = 10;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -52,11 +56,14 @@ impl Fields {
     }
 
     pub(crate) fn of_settings(settings: &Settings) -> Result<Self, WireError> {
-        Fields(settings.unknown.clone()).with(DURABILITY, &settings.durability)
+        Fields(settings.unknown.clone())
+            .with(DURABILITY, &settings.durability)?
+            .with(SCHEDULE, &settings.schedule)
     }
 
     fn put_into_settings(mut self, settings: &mut Settings) -> Result<(), WireError> {
         settings.durability = self.take(DURABILITY)?;
+        settings.schedule = self.take(SCHEDULE)?;
         settings.unknown = self.0;
         Ok(())
     }
@@ -81,6 +88,9 @@ impl Fields {
                     _ => Ok(fields),
                 })
             }
+            Message::Forward { command: Command::Schedule(edit, cause), .. } => {
+                none.with(EDIT_SCHEDULE, &Some((edit.clone(), cause.clone())))
+            }
             _ => Ok(none),
         }
     }
@@ -99,6 +109,11 @@ impl Fields {
             Message::HeartbeatAck(ack) => {
                 ack.lacks_slots = self.take(LACKS_SLOTS)?;
                 ack.probe = self.take(PROBE_REPORT)?;
+            }
+            Message::Forward { command, .. } if self.0.contains_key(&EDIT_SCHEDULE) => {
+                if let Some((edit, cause)) = self.take(EDIT_SCHEDULE)? {
+                    *command = Command::Schedule(edit, cause);
+                }
             }
             Message::Forward { command: Command::Set(settings), .. } => {
                 let durability: Option<_> = self.take(SET_DURABILITY)?;

@@ -171,6 +171,7 @@ impl From<&Settings> for SettingsV1 {
             sync_sites_now: _,
             sync_sites_behind: _,
             durability: _,
+            schedule: _,
             unknown: _,
         } = *settings;
         let full = sync_standbys_lowered_from.and_then(|full| i32::try_from(full).ok()).unwrap_or(0);
@@ -496,6 +497,8 @@ impl From<Command> for CommandV1 {
             Command::ForceQuorum(remaining, reason) => CommandV1::ForceQuorum(remaining, reason),
             Command::CallOff(request) => CommandV1::CallOff(request),
             Command::AcceptLoss(reason) => CommandV1::AcceptLoss(reason),
+            // It travels as a numbered field. This fills its place.
+            Command::Schedule(..) => CommandV1::Set(Vec::new()),
         }
     }
 }

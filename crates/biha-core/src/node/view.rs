@@ -1,6 +1,6 @@
 //! What a node shows of itself and of the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::config::Mode;
 use crate::history::{Ancestry, HistoryEntry, ancestry};
@@ -68,6 +68,16 @@ impl Node {
     /// On the leader: the members to which a switchover would have to wait now, each with the reason. Replay is not considered.
     pub fn switchover_obstacles(&self) -> BTreeMap<NodeId, String> {
         self.config.members.keys().filter_map(|id| Some((*id, self.switchover_obstacle(*id)?))).collect()
+    }
+
+    /// On the leader: the members that answer its heartbeats, and stream WAL unless they are referees without WAL.
+    pub fn active_followers(&self) -> BTreeSet<NodeId> {
+        let Role::Leader(leader) = &self.role else { return BTreeSet::new() };
+        let active = self.config.members.iter().filter(|(id, member)| {
+            leader.is_live(**id, self.now, self.election_timeout())
+                && leader.ack(**id).is_some_and(|ack| ack.streaming || member.mode == Mode::Referee)
+        });
+        active.map(|(id, _)| *id).collect()
     }
 
     /// This node's state, as users see it.

@@ -38,7 +38,7 @@ enum Operation {
     SiteCutOffInSteps,
 }
 
-use Operation::*;
+use self::Operation::*;
 
 const OPERATIONS: [Operation; 11] = [
     Switchover,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use biha_core::{Level, Mode, NodeId, WhenUnavailable, commits_wait_for, commits_wait_for_sites};
 
-use super::{Client, Login, NoAnswer};
+use super::{Client, Login, NoAnswer, Scheduled};
 use crate::interrupt;
 
 /// Timeout for querying each member. The answer is only a note in the output, and must not hold up the rest.
@@ -137,6 +137,8 @@ pub struct ClusterView {
     pub durability: Option<Durability>,
     /// WAL that an election waits for, or that the leader was elected without.
     pub missing_wal: Option<MissingWal>,
+    /// What is scheduled; empty unless the caller has read it.
+    pub scheduled: Vec<Scheduled>,
     /// The members by number.
     pub nodes: Vec<NodeView>,
 }

@@ -11,6 +11,7 @@ mod login;
 mod lossy_text;
 mod objects;
 pub mod parameters;
+mod schedule;
 mod service;
 mod tls;
 
@@ -27,6 +28,7 @@ pub use facts::*;
 pub use http::{HttpSetting, HttpSettings, read_http_settings};
 pub use login::{CLOSED_STANDBY, Login, MEMBER_USER, NoAnswer, Refusal, os_user};
 pub use objects::*;
+pub use schedule::Scheduled;
 pub use service::{Connections, FailedProbe, Obstacle, Service};
 
 /// A server's error with its detail and hint, as psql shows it.

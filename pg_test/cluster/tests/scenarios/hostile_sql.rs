@@ -13,7 +13,7 @@ use biha_cluster_tests::scenario::run;
 use crate::common::LONG_ENOUGH;
 
 /// Functions that only read.
-const READING: [&str; 21] = [
+const READING: [&str; 22] = [
     "check_database",
     "config",
     "config_v1",
@@ -32,6 +32,7 @@ const READING: [&str; 21] = [
     "probe_failures",
     "read_only_default",
     "resilience",
+    "scheduled",
     "site_resilience",
     "status",
     "topology",
@@ -59,6 +60,8 @@ const FOR_APPLICATIONS: [&str; 4] = ["commit_outcome", "commit_token", "conninfo
 /// Numbers that no node has.
 const NO_NODE: &[&str] = &["0", "-1", "2147483647", "-2147483648", "99"];
 const NO_PORT: &[&str] = &["0", "-1", "65536", "2147483647"];
+const NO_FUTURE: &[&str] =
+    &["'2001-01-01'", "'4713-01-01 BC'", "'-infinity'", "'infinity'", "'294276-01-01'"];
 
 /// A right argument, and wrong ones for its place.
 type Argument = (&'static str, &'static [&'static str]);
@@ -198,8 +201,14 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
         "set_durability",
         &[("'async'", &["''", "'sync'", "'site'", "repeat('x', 100000)"]), ("'wait'", &["''", "'on'"])],
     ),
+    ("schedule_switchover", &[("'2999-01-01'", NO_FUTURE), ("2", NO_NODE)]),
+    ("schedule_restart", &[("'2999-01-01'", NO_FUTURE), ("false", &[]), ("2", NO_NODE)]),
+    ("cancel_scheduled", &[("'restart'", &["''", "'Restart'", "repeat('x', 100000)"])]),
     ("set_lossless", &[("'warn'", &["''", "'perhaps'", "repeat('x', 100000)"])]),
 ];
+
+/// The functions with an argument that may be NULL, and its position.
+const NULLABLE: [(&str, usize); 2] = [("schedule_switchover", 1), ("schedule_restart", 2)];
 
 /// Calls that look wrong, and succeed because they ask for what is in force already.
 const AS_IT_IS: [&str; 2] = ["set_nquorum(0)", "set_minnodes(0)"];
@@ -245,8 +254,10 @@ fn wrong_arguments(node: &Node) -> Result<usize> {
                 refused(node, "postgres", &call(function, arguments, at, value), "22023")?;
                 calls += 1;
             }
-            refused(node, "postgres", &call(function, arguments, at, "NULL"), "22004")?;
-            calls += 1;
+            if !NULLABLE.contains(&(function, at)) {
+                refused(node, "postgres", &call(function, arguments, at, "NULL"), "22004")?;
+                calls += 1;
+            }
         }
     }
     refused(node, "postgres", "add_node(4, 'db4', 1, 2, 'witness')", "22023")?;
@@ -292,7 +303,7 @@ fn lesser_roles(node: &Node, functions: &[(String, usize)]) -> Result<usize> {
         show("\"BIHA_CLUSTER_MANAGEMENT_ROLE\"")?;
         calls += 2;
     }
-    for view in ["status_v", "nodes_v", "topology_v"] {
+    for view in ["status_v", "nodes_v", "topology_v", "scheduled_v"] {
         refused(node, "nobody", view, "42501")?;
         node.biha(&format!("SET ROLE watcher; SELECT * FROM biha.{view}"))?;
         calls += 2;

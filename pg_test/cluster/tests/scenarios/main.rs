@@ -90,6 +90,7 @@ mod replication_clients;
 mod restart_in_place;
 mod restore;
 mod rewind_interrupted;
+mod schedule;
 mod service_mode;
 mod settings_from_any_node;
 mod settling;

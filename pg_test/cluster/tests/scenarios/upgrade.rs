@@ -40,6 +40,7 @@ fn mixed_cluster(name: &str, version: &str) {
     ));
     expected.push(expect("WARNING:  node * has not checked the parameters", "it is down"));
     expected.push(expect("ERROR:  node * without cluster parameters", "it runs the older release"));
+    expected.push(expect("ERROR:  node * which a schedule needs", "it runs the older release"));
     run(name, Cluster::builder().release(release), &expected, |cluster, figures| {
         let ids: Vec<u32> = cluster.nodes().iter().map(|node| node.id).collect();
         let oracle = Oracle::start(cluster, Load { patient: ids, ..Load::default() })?;
@@ -67,6 +68,7 @@ fn mixed_cluster(name: &str, version: &str) {
         leader.biha("ALTER EXTENSION biha UPDATE")?;
         leader.biha("SELECT biha.set_durability('node')")?;
         leader.biha("SELECT biha.set_durability('async')")?;
+        leader.biha("SELECT biha.schedule_restart('2999-01-01'), biha.cancel_scheduled('restart')")?;
         cluster.settle()?;
         // And back: what this release has written is read by the older one.
         let back = cluster.others(leader.id)[0].id;
@@ -79,6 +81,11 @@ fn mixed_cluster(name: &str, version: &str) {
         ensure!(
             refused.as_ref().and_then(sqlstate).as_deref() == Some("55000"),
             "a cluster parameter was not refused: {refused:?}"
+        );
+        let refused = cluster.leader()?.biha("SELECT biha.schedule_switchover('2999-01-01')").err();
+        ensure!(
+            refused.as_ref().and_then(sqlstate).as_deref() == Some("22023"),
+            "a schedule was not refused: {refused:?}"
         );
         cluster.set_leader(cluster.node(back), back)?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back, "another node leads");

@@ -152,6 +152,9 @@ impl Node {
             return;
         }
         let cleared = !self.config.stale_quorums && change.old.iter().any(|old| old.stale_quorums);
+        // A change of the schedule has an event of its own.
+        let is_of_schedule =
+            change.old.last().is_some_and(|old| old.settings.schedule != self.config.settings.schedule);
         if cleared {
             self.record_event(
                 EventKind::Config,
@@ -160,7 +163,7 @@ impl Node {
             );
         } else if let Some(cause) = self.service_mode_changed(&change.old) {
             self.record_event(EventKind::Config, cause, Vec::new());
-        } else if change.origin.is_some() {
+        } else if change.origin.is_some() && !is_of_schedule {
             self.record_event(EventKind::Config, "the configuration was changed", Vec::new());
         }
         let ended = change.old.iter().any(ClusterConfig::disjoint_quorums) && !self.config.disjoint_quorums();

@@ -105,6 +105,10 @@ impl Node {
             // A command may ask for what the unsettled configuration already has. It can neither be reported
             // as done nor refused as pointless before a quorum has that configuration.
             _ if self.is_changing_or_handing_over() => Err(CommandError::Busy),
+            Command::Schedule(edit, cause) => {
+                self.edit_schedule(origin, *edit, cause);
+                return;
+            }
             Command::AddNode(id, member) if origin == Origin::Address(id) => {
                 self.config_with_address(id, &member)
             }

@@ -3,3 +3,4 @@
 pub(super) mod commands;
 pub(super) mod forward;
 pub(super) mod origin;
+mod schedule;

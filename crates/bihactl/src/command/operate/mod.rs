@@ -4,6 +4,7 @@ pub mod drill;
 pub mod off;
 pub mod repair;
 pub mod restart;
+pub mod schedule;
 pub mod service_mode;
 pub mod settings;
 pub mod switchover;

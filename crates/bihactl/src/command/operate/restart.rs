@@ -3,14 +3,15 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use biha_core::{Contribution, WriteNeeds};
+use biha_core::{Contribution, NodeId, Operation, Task, WriteNeeds};
 use clap::Args;
 
+use super::schedule::When;
 use super::switchover;
 use crate::command::connect::{self, Connect};
 use crate::outcome::refused;
 use crate::sql::{
-    Client, ClusterView, Configuration, Login, NodeView, SqlError, describe, find_leader, is_loss,
+    Client, ClusterView, Configuration, Login, NodeView, Scheduled, SqlError, describe, find_leader, is_loss,
 };
 use crate::{interrupt, render, report, ui};
 
@@ -34,7 +35,7 @@ pub struct Restart {
     #[command(flatten)]
     pub connect: Connect,
     /// Restart all servers, the leader last.
-    #[arg(long, required_unless_present = "id", conflicts_with = "id")]
+    #[arg(long, required_unless_present_any = ["id", "cancel"], conflicts_with = "id")]
     pub rolling: bool,
     /// Restart only the follower with this ID.
     #[arg(short = 'I', long = "id", value_name = "N")]
@@ -43,7 +44,7 @@ pub struct Restart {
     #[arg(long)]
     pub if_pending: bool,
     /// Continue even if writes pause while a follower restarts, as in a two-node cluster.
-    #[arg(long)]
+    #[arg(long, conflicts_with = "when")]
     pub allow_pause: bool,
     /// Seconds to wait for each server.
     #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 300)]
@@ -51,6 +52,9 @@ pub struct Restart {
     /// Check the prerequisites and show the planned restarts, but change nothing.
     #[arg(short = 'n', long)]
     pub dry_run: bool,
+    /// When to do it.
+    #[command(flatten)]
+    pub when: When,
     /// How to print the result.
     #[command(flatten)]
     pub format: report::Format,
@@ -58,9 +62,14 @@ pub struct Restart {
 
 /// Restarts the followers that are asked for and, with `--rolling`, the leader by a switchover.
 pub fn run(args: &Restart) -> Result<()> {
+    let task = Task::Restart { if_pending: args.if_pending, node: args.id.map(NodeId) };
+    if let Some(result) = args.when.run(&args.connect, task) {
+        return result;
+    }
     let login = connect::login(&args.connect)?;
     let found = find_leader(&login).map_err(|e| connect::explain(&args.connect, e))?;
-    let (_, view) = found.ok_or_else(|| refused("the cluster has no leader now"))?;
+    let (client, view) = found.ok_or_else(|| refused("the cluster has no leader now"))?;
+    refuse_beside_scheduled(client)?;
     let mut followers = followers(&view, args.id)?;
     let rolling = Rolling { login: &login, timeout: Duration::from_secs(args.timeout) };
     let mut switches_over = args.rolling;
@@ -113,6 +122,18 @@ pub fn run(args: &Restart) -> Result<()> {
     let servers = if args.if_pending { "all servers with pending settings" } else { "all servers" };
     ui::result(&format!("{servers} were restarted, and follow their leader"));
     Ok(())
+}
+
+/// Two restarts at the same time could take two servers down.
+fn refuse_beside_scheduled(mut leader: Client) -> Result<()> {
+    let is_in_the_way = |job: &Scheduled| job.is_running && job.task.operation() == Operation::Restart;
+    match Scheduled::read(&mut leader)?.into_iter().find(is_in_the_way) {
+        None => Ok(()),
+        Some(job) => Err(refused(format!(
+            "{}\nHINT:  Wait for it, or cancel it: bihactl restart --cancel",
+            job.describe()
+        ))),
+    }
 }
 
 fn leader(view: &ClusterView) -> Result<&NodeView> {

@@ -129,6 +129,7 @@ impl Server {
                 timeout: SWITCHOVER_TIMEOUT_SECONDS,
                 format: Default::default(),
                 dry_run: false,
+                when: Default::default(),
             };
             if let Err(error) = switchover::run(&options) {
                 ui::say(&format!("could not switch over before stopping: {error:#}"));

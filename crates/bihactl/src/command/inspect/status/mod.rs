@@ -13,7 +13,7 @@ use self::verdict::Verdict;
 use crate::command::connect::{self, Connect};
 use crate::command::operate::off;
 use crate::outcome::refused;
-use crate::sql::{Client, ClusterView, Login, ask_members, read_cluster};
+use crate::sql::{Client, ClusterView, Login, Scheduled, ask_members, read_cluster};
 use crate::{datadir, interrupt, render, ui};
 
 /// How long a member may take to answer.
@@ -109,6 +109,7 @@ fn read(args: &Status, login: &Login, client: Option<Client>) -> Result<(Client,
         }
     };
     let mut view = read_cluster(&mut client, login)?;
+    view.scheduled = Scheduled::read(&mut client)?;
     let verdict = Verdict::read(&mut client, login, &args.connect, &mut view)?;
     if args.connect.pgdata.is_some() {
         ask_members(&mut view, login);

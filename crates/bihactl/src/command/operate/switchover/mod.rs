@@ -8,11 +8,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
+use biha_core::{NodeId, Task};
 use clap::Args;
 use postgres::error::SqlState;
 
 use self::readiness::{ready_soonest, to_receive, to_replay};
 use super::off;
+use super::schedule::When;
 use crate::command::connect::{self, Connect};
 use crate::command::inspect::doctor;
 use crate::outcome::{CommitsLost, refused};
@@ -46,11 +48,11 @@ pub struct Switchover {
     #[arg(long, value_name = "N")]
     pub to: Option<u32>,
     /// Switch over to the node of this site that is ready soonest.
-    #[arg(long, value_name = "NAME", conflicts_with = "to", value_parser = parse::site)]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["to", "when"], value_parser = parse::site)]
     pub to_site: Option<String>,
     /// Accept a loss. With --to-site, evict the other sites as permanently lost, and continue without them. Otherwise,
     /// do not wait for missing WAL if there is no leader, nor for the target's copies of replication slots.
-    #[arg(long, requires = "reason")]
+    #[arg(long, requires = "reason", conflicts_with = "when")]
     pub force: bool,
     /// Reason for accepting the loss, which is recorded in the cluster's history.
     #[arg(long, value_name = "TEXT", requires = "force")]
@@ -61,6 +63,9 @@ pub struct Switchover {
     /// Show the target and the requirements, but change nothing.
     #[arg(short = 'n', long)]
     pub dry_run: bool,
+    /// When to do it.
+    #[command(flatten)]
+    pub when: When,
     /// How to print the result.
     #[command(flatten)]
     pub format: report::Format,
@@ -69,6 +74,9 @@ pub struct Switchover {
 /// Requests the switchover, and waits for its end. If the cluster has no leader, the node that the operator
 /// names is elected.
 pub fn run(args: &Switchover) -> Result<()> {
+    if let Some(result) = args.when.run(&args.connect, Task::Switchover { to: args.to.map(NodeId) }) {
+        return result;
+    }
     let login = connect::login(&args.connect)?;
     let timeout = Duration::from_secs(args.timeout);
     if let (Some(site), Some(reason)) = (&args.to_site, &args.reason) {
