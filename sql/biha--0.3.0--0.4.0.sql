@@ -128,6 +128,15 @@ AS 'MODULE_PATHNAME', 'set_durability_wrapper';
 REVOKE ALL ON FUNCTION biha.set_durability(text, text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION biha.set_durability(text, text) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 
+CREATE FUNCTION "set_encryption"(
+    "enable" bool
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_encryption_wrapper';
+REVOKE ALL ON FUNCTION biha.set_encryption(bool) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.set_encryption(bool) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+
 CREATE FUNCTION "check_database"(
     "database" oid
 ) RETURNS TABLE (

@@ -418,6 +418,13 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'set_durability_wrapper';
 
+CREATE FUNCTION "set_encryption"(
+    "enable" bool
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_encryption_wrapper';
+
 CREATE FUNCTION "set_heartbeat_max_lost"(
     "count" INT
 ) RETURNS bool

@@ -17,6 +17,7 @@ mod schedule;
 mod slots;
 mod sync_waits;
 mod timing;
+mod tls_upkeep;
 pub mod trial_start;
 
 use std::panic::AssertUnwindSafe;
@@ -68,6 +69,7 @@ struct Agent {
     seen: Millis,
     maintained_at: Instant,
     files: file_upkeep::FileUpkeep,
+    tls: tls_upkeep::TlsUpkeep,
     wal: report::Reporter,
     wal_rate: rate::WalRate,
     disks: disk_probe::DiskProbe,
@@ -90,6 +92,7 @@ impl Agent {
             seen: 0,
             maintained_at: Instant::now(),
             files: file_upkeep::FileUpkeep::default(),
+            tls: tls_upkeep::TlsUpkeep::default(),
             wal: report::Reporter::default(),
             wal_rate: rate::WalRate::default(),
             disks: disk_probe::DiskProbe::start(),
@@ -173,6 +176,7 @@ impl Agent {
         self.maintained_at = Instant::now();
         event_command::start_if_needed();
         self.disks.log_changes();
+        self.tls.maintain(status.config.settings.encryption);
         if referee::check_mode(&status.config).is_err() {
             // A node takes no part in the cluster if the configuration says that it is a referee and it is none, or the
             // other way round.

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use biha_core::{Lsn, Position};
 use pgrx::{PGRXSharedMemory, PgAtomic, pg_guard, pg_shmem_init, pg_sys};
 
+use crate::pg::intercept::server_tls;
 use crate::pg::{postmaster, process};
 
 /// What the agent tells others, and what it is told. No two of these values have to agree exactly, so atomics are enough.
@@ -77,6 +78,8 @@ pub(super) fn register() {
 /// receiver's settings that were written with this value, and will not start a receiver with older ones.
 #[pg_guard]
 pub unsafe extern "C-unwind" fn receiver_epoch_assigned(value: i32, _extra: *mut c_void) {
+    // Every reload assigns this parameter, and PostgreSQL has no other hook there.
+    server_tls::apply();
     if super::exists() && process::is_startup() {
         agent().receiver_epoch_seen.store(value, Ordering::SeqCst);
         agent().startup_pid.store(postmaster::my_pid(), Ordering::SeqCst);

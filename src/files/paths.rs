@@ -70,6 +70,8 @@ pub const REWIND_RESULT: &str = "pg_biha/rewind.result";
 pub const CA: &str = "pg_biha/ca.crt";
 /// Its private key. Every member has it, so that a node can be added with the help of any of them.
 pub const CA_KEY: &str = "pg_biha/ca.key";
+/// This node's certificate and its key, from `bihactl`. A server whose `ssl` is off offers TLS with them.
+pub const TLS_FILES: [&std::ffi::CStr; 2] = [c"pg_biha/node.crt", c"pg_biha/node.key"];
 /// The password file of biha_replication_user, in libpq's format.
 pub const PASSFILE: &str = "pg_biha/pgpass";
 /// Exists while this node leads, and until it follows another leader.

@@ -120,6 +120,9 @@ pub fn init() {
         }
     }
     start::correct_settings(&image);
+    if !image.only_shows_a_setting() {
+        start::offer_tls();
+    }
     if let Err(error) = config_files::allow_substitution() {
         report(PgLogLevel::FATAL, format!("could not prepare reloads of the configuration: {error}"), None);
     }

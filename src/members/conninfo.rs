@@ -5,7 +5,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{env, io};
 
-use biha_core::{ClusterConfig, Member, Mode, NodeId, conninfo_of_servers, quote_conninfo_value};
+use biha_core::{
+    ClusterConfig, ENCRYPTED_CONNINFO, Member, Mode, NodeId, conninfo_of_servers, quote_conninfo_value,
+};
 
 use crate::board;
 use crate::files::paths;
@@ -33,14 +35,14 @@ pub fn for_repair_by_member(config: &ClusterConfig, source: NodeId) -> Result<St
         .get(&source)
         .or(config.given_up.get(&source))
         .ok_or_else(|| format!("node {source} is not a member"))?;
-    Ok(format!("{} dbname=biha_db", of_servers([member])))
+    Ok(format!("{} dbname=biha_db", of_servers(config, [member])))
 }
 
 /// For a base backup of whichever other member leads, where nothing is known but the configuration. libpq finds the
 /// leader: `session` is its `target_session_attrs`.
 pub fn for_repair_by_any_leader(config: &ClusterConfig, session: &str) -> String {
     let can_lead = |(id, member): &(&NodeId, &Member)| **id != guc::node_id() && member.mode == Mode::Regular;
-    let servers = of_servers(config.members.iter().filter(can_lead).map(|(_, member)| member));
+    let servers = of_servers(config, config.members.iter().filter(can_lead).map(|(_, member)| member));
     format!("{servers} dbname=biha_db target_session_attrs={session}")
 }
 
@@ -55,15 +57,20 @@ pub fn for_transfer(conninfo: &str) -> String {
     format!("{conninfo} keepalives_idle=10 keepalives_interval=5 keepalives_count=3 tcp_user_timeout=20000")
 }
 
+/// `conninfo` as it would be if the cluster required encryption.
+pub fn encrypted(conninfo: &str) -> String {
+    format!("{conninfo} {ENCRYPTED_CONNINFO}")
+}
+
 fn of_member(node: NodeId) -> Result<String, String> {
     let status = board::status().ok_or("no configuration has been published")?;
     let member = status.config.members.get(&node).ok_or_else(|| format!("node {node} is not a member"))?;
-    Ok(of_servers([member]))
+    Ok(of_servers(&status.config, [member]))
 }
 
 /// libpq's parameters for the files that it would find in the home directory of the server's user (~/.postgresql).
 ///
-/// With sslmode=prefer nobody's certificate is verified, unless there is the certificate of an authority. It may be there for other
+/// With sslmode=prefer or require nobody's certificate is verified, unless there is the certificate of an authority. It may be there for other
 /// servers, and then no member that asks for TLS could be reached. A client's certificate is used if it can be: where HOME is
 /// another user's, or others may read the key, libpq would give TLS up. A file that does not exist is no error.
 fn files_at_home(home: Option<&Path>) -> String {
@@ -82,10 +89,12 @@ fn can_use_certificate(directory: &Path) -> bool {
     }
 }
 
-fn of_servers<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+fn of_servers<'a>(config: &ClusterConfig, members: impl IntoIterator<Item = &'a Member>) -> String {
     let passfile = postmaster::data_directory().join(paths::PASSFILE);
+    let protection =
+        if config.settings.encryption.is_required() { ENCRYPTED_CONNINFO } else { "sslmode=prefer" };
     format!(
-        "{} user=biha_replication_user passfile={} sslmode=prefer {} gssencmode=disable{} \
+        "{} user=biha_replication_user passfile={} {protection} {} gssencmode=disable{} \
          connect_timeout=5 keepalives_idle=2 keepalives_interval=1 keepalives_count=3 tcp_user_timeout=5000",
         conninfo_of_servers(members),
         quote_conninfo_value(&passfile.to_string_lossy()),

@@ -23,7 +23,16 @@ pub fn try_all(config: &ClusterConfig) -> Vec<(NodeId, Option<String>)> {
     attempts.map(|(id, error)| (id, error.map(|error| error.to_string()))).collect()
 }
 
+/// Begins the same logins to one member, encrypted and verified.
+pub fn begin_encrypted(member: NodeId, mode: Mode) -> Result<Psql, PsqlError> {
+    Psql::start_encrypted(member, NAME, &commands(mode))
+}
+
 fn begin(member: NodeId, mode: Mode) -> Result<Psql, PsqlError> {
+    Psql::start(member, NAME, &commands(mode))
+}
+
+fn commands(mode: Mode) -> Vec<&'static str> {
     let streams: &[&str] = if mode == Mode::Regular { &STREAM } else { &[] };
-    Psql::start(member, NAME, &[&["SELECT"], streams].concat())
+    [&["SELECT"], streams].concat()
 }

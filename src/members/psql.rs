@@ -70,7 +70,17 @@ impl Psql {
         output: Stdio,
     ) -> Result<Psql, PsqlError> {
         let conninfo = conninfo::for_repair(member).map_err(PsqlError::NotRun)?;
-        let mut psql = command(&conninfo::named(&conninfo, name), commands);
+        Self::spawn(&conninfo, name, commands, output)
+    }
+
+    /// As [`Psql::start`], but with the connection that a cluster makes if it requires encryption.
+    pub fn start_encrypted(member: NodeId, name: &str, commands: &[&str]) -> Result<Psql, PsqlError> {
+        let conninfo = conninfo::for_repair(member).map_err(PsqlError::NotRun)?;
+        Self::spawn(&conninfo::encrypted(&conninfo), name, commands, Stdio::null())
+    }
+
+    fn spawn(conninfo: &str, name: &str, commands: &[&str], output: Stdio) -> Result<Psql, PsqlError> {
+        let mut psql = command(&conninfo::named(conninfo, name), commands);
         psql.stdout(output).stderr(Stdio::piped());
         OwnedChild::start(&mut psql)
             .map(Psql)

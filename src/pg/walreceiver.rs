@@ -109,6 +109,13 @@ pub fn terminate() {
     }
 }
 
+/// Whether the receiver's connection string has this `keyword=value`.
+pub fn has_option(option: &str) -> bool {
+    let text = with_lock(|shared| shared.conninfo).map(|byte| byte.to_ne_bytes()[0]);
+    let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
+    text.split(|byte| *byte == b' ').any(|word| word == option.as_bytes())
+}
+
 /// Reads or changes the receiver's shared state under its spinlock. `work` may only read and write words.
 fn with_lock<R>(work: impl FnOnce(&mut pg_sys::WalRcvData) -> R) -> R {
     // SAFETY: WalRcv lives as long as shared memory, and its fields are protected by this spinlock. Nothing can raise

@@ -109,6 +109,9 @@ settings_of_the_cluster! {
     c"biha.service_mode" Text |config| on_or_off(config.settings.service_mode),
         c"Shows whether service mode is on, which leaves roles and data directories to the operator.",
         c"biha.service_mode() changes it on all nodes.";
+    c"biha.encryption" Text |config| config.settings.encryption.name(),
+        c"Shows whether replication and copies are encrypted: off, offer or require.",
+        c"biha.set_encryption() changes it on all nodes.";
     c"biha.voting_site" Text |config| config.settings.voting_site.clone(),
         c"Shows the site whose nodes vote and can lead.",
         c"biha.set_voting_site() changes it on all nodes. If empty, votes are set per node.";

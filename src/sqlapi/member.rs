@@ -124,6 +124,7 @@ fn magic_string() -> Result<String, String> {
         ca_certificate: read(paths::CA)?,
         ca_key: read(paths::CA_KEY)?,
         password,
+        requires_encryption: status.config.settings.encryption.is_required(),
     };
     magic.encode().map_err(|e| e.to_string())
 }

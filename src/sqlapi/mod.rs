@@ -12,6 +12,7 @@ mod commit_token;
 mod conninfo;
 mod dry_run;
 mod durability;
+mod encryption;
 mod force_quorum;
 mod forecast;
 mod health;

@@ -2,6 +2,11 @@
 
 use crate::{Member, bare_host};
 
+/// Encrypts a connection and verifies the server. With channel binding, the server proves that it has the password's verifier and is
+/// the other end of this TLS session, so its certificate needs no authority. libpq then refuses every other authentication request,
+/// and a login without one (`check_expected_areq` in fe-auth.c).
+pub const ENCRYPTED_CONNINFO: &str = "sslmode=require channel_binding=require";
+
 /// Quotes a value, so that it may have blanks, quotes and backslashes.
 pub fn quote_conninfo_value(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "\\'"))

@@ -44,6 +44,8 @@ pub struct Settings {
     pub durability: Durability,
     /// The switchover and the restart that are scheduled.
     pub schedule: Schedule,
+    /// Whether the connections between the members' servers are encrypted.
+    pub encryption: Encryption,
     /// The settings of later releases by their field numbers. This node keeps them and passes them on.
     pub unknown: BTreeMap<u16, Vec<u8>>,
 }
@@ -67,6 +69,7 @@ impl Default for Settings {
             sync_sites_behind: false,
             durability: Durability::default(),
             schedule: Schedule::default(),
+            encryption: Encryption::default(),
             unknown: BTreeMap::new(),
         }
     }
@@ -100,6 +103,8 @@ pub enum Setting {
     SyncSites(u32),
     /// See [`Settings::choose_durability`]. Between nodes it is sent as a numbered field.
     Durability(Level, WhenUnavailable),
+    /// See [`Settings::encryption`]. Between nodes it is sent as a numbered field.
+    Encryption(Encryption),
 }
 
 impl Settings {
@@ -116,6 +121,7 @@ impl Settings {
                 self.set_sync_standbys(count);
             }
             Setting::Durability(level, when) => self.choose_durability(level, when),
+            Setting::Encryption(encryption) => self.encryption = encryption,
             Setting::SyncStandbysMin(min) => self.sync_standbys_min = min,
             Setting::Lossless(lossless) => self.lossless = lossless,
             Setting::ServiceMode(on) => self.service_mode = on,
@@ -178,6 +184,41 @@ impl Settings {
     /// % less than the promise, because clocks do not run at exactly the same speed (Ongaro 2014, §6.4.1).
     pub fn lease(&self) -> Millis {
         lease_for_promise(self.election_timeout())
+    }
+}
+
+/// How the connections between the members' servers are protected. A cluster passes through [`Encryption::Offer`] in both
+/// directions, because no member may require TLS of a server that does not offer it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Encryption {
+    /// Members use TLS only with a server for which the operator has enabled it, and do not verify that server.
+    #[default]
+    Off,
+    /// Every server offers TLS. Members use it, but do not insist on it.
+    Offer,
+    /// Every server offers TLS, and members connect only with [`ENCRYPTED_CONNINFO`](crate::ENCRYPTED_CONNINFO).
+    Require,
+}
+
+impl Encryption {
+    /// The name that users see.
+    pub fn name(self) -> &'static str {
+        match self {
+            Encryption::Off => "off",
+            Encryption::Offer => "offer",
+            Encryption::Require => "require",
+        }
+    }
+
+    /// Does every server offer TLS?
+    pub fn is_offered(self) -> bool {
+        self != Encryption::Off
+    }
+
+    /// Do the members refuse a server that they cannot verify?
+    pub fn is_required(self) -> bool {
+        self == Encryption::Require
     }
 }
 

@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 
 const NAME: &str = "biha";
 const PREFIX: &str = "biha1:";
+/// Precedes the authority's certificate if encryption is required. The format has no room for another field, and PEM allows text there.
+const REQUIRES_ENCRYPTION: &str = "encryption: require\n";
 
 /// What a node needs to join the cluster.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +30,9 @@ pub struct Magic {
     pub ca_key: String,
     /// Password of the role biha_replication_user.
     pub password: String,
+    /// The cluster requires encryption, so even the first login must verify the server.
+    #[serde(skip)]
+    pub requires_encryption: bool,
 }
 
 /// Why a text is not a valid magic string.
@@ -53,7 +58,11 @@ pub enum MagicError {
 impl Magic {
     /// Encodes the magic string.
     pub fn encode(&self) -> Result<String, MagicError> {
-        let mut bytes = wire::pack(self).map_err(|e| MagicError::Encode(e.to_string()))?;
+        let mut fields = self.clone();
+        if self.requires_encryption {
+            fields.ca_certificate.insert_str(0, REQUIRES_ENCRYPTION);
+        }
+        let mut bytes = wire::pack(&fields).map_err(|e| MagicError::Encode(e.to_string()))?;
         let crc = crc32c::crc32c(&bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
         Ok(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes)))
@@ -96,7 +105,11 @@ impl Magic {
         if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
             return Err(damaged("its checksum does not match"));
         }
-        wire::unpack(body).map_err(|e| MagicError::Damaged(e.to_string()))
+        let mut magic: Magic = wire::unpack(body).map_err(|e| MagicError::Damaged(e.to_string()))?;
+        if let Some(certificate) = magic.ca_certificate.strip_prefix(REQUIRES_ENCRYPTION) {
+            (magic.ca_certificate, magic.requires_encryption) = (certificate.to_owned(), true);
+        }
+        Ok(magic)
     }
 }
 
@@ -130,6 +143,7 @@ mod tests {
             ca_certificate: "-----BEGIN CERTIFICATE-----\nAAAA\n".to_owned(),
             ca_key: "-----BEGIN PRIVATE KEY-----\nBBBB\n".to_owned(),
             password: "s3cret".to_owned(),
+            requires_encryption: false,
         }
     }
 
@@ -146,6 +160,12 @@ mod tests {
         assert_eq!(Magic::decode(VERSION_1), Ok(magic()));
         let (first, last) = text.split_at(30);
         assert_eq!(Magic::decode(&format!("  {first}\r\n   {last}\n")), Ok(magic()));
+    }
+
+    #[test]
+    fn tells_that_encryption_is_required() {
+        let encrypted = Magic { requires_encryption: true, ..magic() };
+        assert_eq!(Magic::decode(&encrypted.encode().unwrap()), Ok(encrypted));
     }
 
     #[test]

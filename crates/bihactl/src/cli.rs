@@ -7,7 +7,7 @@ use crate::checks::awaits_restart;
 use crate::command::connect::Connect;
 use crate::command::inspect::{doctor, history, show_config, status, verify_wal};
 use crate::command::integrate::{config, vip};
-use crate::command::operate::{drill, off, repair, restart, service_mode, settings, switchover};
+use crate::command::operate::{drill, encryption, off, repair, restart, service_mode, settings, switchover};
 use crate::command::run;
 use crate::command::setup::{add, clone, init, rejoin, remove, restore};
 use crate::datadir::DataDir;
@@ -58,6 +58,8 @@ pub enum Command {
     /// Show or change PostgreSQL parameters and client rules for all nodes.
     #[command(subcommand)]
     Settings(settings::Settings),
+    /// Encrypt replication and copies, or stop doing so.
+    Encryption(encryption::Encryption),
     /// Repair corrupt pages from another node.
     Repair(repair::Repair),
     /// Verify the WAL of the local node and of the archive.
@@ -119,6 +121,7 @@ impl Command {
             Command::Drill(args) => args.format,
             Command::ServiceMode(args) => args.format,
             Command::Restart(args) => args.format,
+            Command::Encryption(args) => args.format,
             Command::Repair(args) => args.format,
             Command::Remove(args) => args.format,
             Command::Rejoin(args) => args.format,
@@ -155,6 +158,7 @@ pub fn run(cli: &Cli) -> Result<()> {
         Command::Switchover(args) => (switchover::run(args), &args.connect),
         Command::Drill(args) => (drill::run(args), &args.connect),
         Command::ServiceMode(args) => (service_mode::run(args), &args.connect),
+        Command::Encryption(args) => (encryption::run(args), &args.connect),
         Command::Repair(args) => (repair::run(args), &args.connect),
         Command::VerifyWal(args) => (verify_wal::run(args), &args.connect),
         Command::Restart(args) => (restart::run(args), &args.connect),

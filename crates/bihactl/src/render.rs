@@ -368,6 +368,7 @@ pub(crate) mod tests {
             lossless: Some(false),
             lossless_why: "asynchronous".to_owned(),
             service_mode: false,
+            requires_encryption: false,
             voting_site: Some(String::new()),
             archive_behind: Some(FEW_FILES),
             nodes: vec![leader, node(2, "FOLLOWER"), lost],

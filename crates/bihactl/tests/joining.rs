@@ -25,7 +25,8 @@ impl Leader {
     fn new() -> Leader {
         let (world, ports) = (World::new(), ports());
         let data = world.path("n1").display().to_string();
-        let mut args = vec!["init", "--start", "--magic-file", "magic", "-t", "30"];
+        // The stand-in for the extension offers no TLS.
+        let mut args = vec!["init", "--no-encryption", "--start", "--magic-file", "magic", "-t", "30"];
         args.extend(world.node(&data, &ports));
         args.push("--options=--no-sync --auth-local=trust --auth-host=trust");
         assert!(world.bihactl(&args).status.success());

@@ -18,11 +18,17 @@ fn mode(path: &std::path::Path) -> u32 {
 }
 
 fn init(world: &World, pgdata: &str, ports: &(String, String), more: &[&str]) -> std::process::Output {
-    let mut args = vec!["init"];
+    // The stand-in for the extension offers no TLS.
+    let mut args = vec!["init", "--no-encryption"];
     args.extend(world.node(pgdata, ports));
     args.extend(["--options=--no-sync --auth-local=trust --auth-host=trust", "-t", "30"]);
     args.extend(more);
     world.bihactl(&args)
+}
+
+fn requires_encryption(world: &World, pgdata: &str) -> bool {
+    let image = fs::read(world.path(pgdata).join("pg_biha/biha.conf")).expect("read");
+    image::decode_config(&image).expect("decodes").settings.encryption.is_required()
 }
 
 /// What a controller would do when a node is added: the leader's configuration names it.
@@ -240,6 +246,7 @@ fn a_running_server_is_converted() {
     let output = world.bihactl(&args);
     assert!(output.status.success());
     assert!(text(&output).contains("unlogged"));
+    assert!(requires_encryption(&world, "n1"));
     check_node(&world, "n1", 1);
     let auto = fs::read_to_string(world.path("n1/postgresql.auto.conf")).expect("read");
     assert_eq!(auto, "work_mem = '5MB'\n");
@@ -277,10 +284,12 @@ fn a_stopped_server_is_converted() {
     let data = world.path("n1").display().to_string();
     ordinary(&world, &data, &ports.0, "");
     world.stop(&data);
+    fs::write(world.path("n1/postgresql.auto.conf"), "ssl = off\n").expect("written");
     let mut args = vec!["init", "--convert", "--start", "-t", "30"];
     args.extend(world.node(&data, &ports));
     let output = world.bihactl(&args);
     assert!(output.status.success());
+    assert!(text(&output).contains("bihactl encryption on") && !requires_encryption(&world, "n1"));
     check_node(&world, "n1", 1);
 }
 

@@ -56,6 +56,8 @@ pub struct Builder {
     pub sync_standbys: u32,
     /// How few they may be while others are missing. -1 is never fewer.
     pub sync_standbys_min: i32,
+    /// Are replication and copies encrypted? Unlike with bihactl they are not by default, which saves CPU time.
+    pub encrypted: bool,
     /// Lines for postgresql.conf.
     pub settings: Vec<(String, String)>,
     /// Options for the first node's initdb.
@@ -106,6 +108,12 @@ impl Builder {
     /// How few synchronous standbys a commit may wait for while others are missing.
     pub fn sync_standbys_min(mut self, min: i32) -> Self {
         self.sync_standbys_min = min;
+        self
+    }
+
+    /// Encrypts replication and copies, as `bihactl init` does by default.
+    pub fn encrypted(mut self) -> Self {
+        self.encrypted = true;
         self
     }
 
@@ -241,6 +249,7 @@ impl Cluster {
             network: Network::best(),
             sync_standbys: 0,
             sync_standbys_min: -1,
+            encrypted: false,
             settings: Vec::new(),
             initdb: None,
             heartbeat: None,

@@ -72,6 +72,9 @@ pub fn init(cluster: &Cluster, node: &Node) -> Result<()> {
         command.arg(format!("--sync-standbys={}", cluster.builder.sync_standbys));
         command.arg(format!("--sync-standbys-min={}", cluster.builder.sync_standbys_min));
     }
+    if !cluster.builder.encrypted && cluster.builder.release.is_none() {
+        command.arg("--no-encryption");
+    }
     if let Some(options) = &cluster.builder.initdb {
         command.arg(format!("--options={options}"));
     }

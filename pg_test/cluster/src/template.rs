@@ -85,6 +85,9 @@ impl Template {
         if builder.sync_standbys_min >= 0 {
             name.push_str(&format!("-at-least-{}", builder.sync_standbys_min));
         }
+        if builder.encrypted {
+            name.push_str("-encrypted");
+        }
         for (size, value) in sizes(builder) {
             name.push_str(&format!("-{size}-{value}"));
         }
@@ -103,6 +106,7 @@ impl Template {
             .sync_standbys(wanted.sync_standbys)
             .sync_standbys_min(wanted.sync_standbys_min)
             .directory(&self.directory);
+        builder.encrypted = wanted.encrypted;
         builder.settings = sizes(wanted).cloned().collect();
         let cluster = builder.start_anew()?;
         let leader = cluster.leader()?;

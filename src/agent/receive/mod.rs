@@ -12,12 +12,14 @@ mod server_settings;
 pub mod startup_process;
 mod stream;
 mod stream_repair;
+mod unverified_stream;
 mod wal_source;
 
 use self::held_back::HeldBack;
 use self::hung_replay::HungReplay;
 use self::receiver::Receiver;
 use self::stream_repair::StreamRepair;
+use self::unverified_stream::UnverifiedStream;
 use crate::board::Status;
 
 /// The stream and the replay of a data node. A referee has [`referee_wal::RefereeWal`] instead.
@@ -27,6 +29,7 @@ pub struct Receiving {
     pub hung_replay: HungReplay,
     held_back: HeldBack,
     stream_repair: StreamRepair,
+    unverified_stream: UnverifiedStream,
 }
 
 impl Receiving {
@@ -36,6 +39,7 @@ impl Receiving {
             hung_replay: HungReplay::default(),
             held_back: HeldBack::default(),
             stream_repair: StreamRepair::default(),
+            unverified_stream: UnverifiedStream::default(),
         }
     }
 
@@ -44,6 +48,7 @@ impl Receiving {
         self.held_back.report();
         self.stream_repair.maintain(status);
         self.receiver.maintain(status);
+        self.unverified_stream.maintain(status.config.settings.encryption);
         raised_settings::restart_if_too_low(Some(status));
     }
 }

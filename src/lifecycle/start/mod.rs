@@ -26,6 +26,7 @@ use super::restart::reexec::Image;
 use crate::board::{MemberStatus, Status};
 use crate::files::server_conf::ServerConf;
 use crate::files::{fallback_conf, paths, referee, remove, standby_signal, state_files};
+use crate::pg::intercept::server_tls;
 use crate::pg::{clock, compat, control, settings, xlog};
 use crate::settings::{guc, shadows};
 use crate::wal;
@@ -52,6 +53,19 @@ pub fn correct_settings(image: &Image) {
     lowered_settings::apply_if_possible(image);
     minimum_settings::raise();
     required_settings::put_in_force();
+}
+
+/// Makes the server offer TLS from its first connection on, if the cluster uses encryption. To be called in `_PG_init`.
+pub fn offer_tls() {
+    // The controller reports a configuration that cannot be read.
+    let config = state_files::files().load_config();
+    let is_wanted = config.is_ok_and(|config| config.settings.encryption.is_offered());
+    let [certificate, key] = paths::TLS_FILES;
+    if let Err(error) = server_tls::install(certificate, key, is_wanted) {
+        let hint = "While the cluster requires encryption, the other nodes cannot follow this node. Correct the cause, and reload \
+                    the configuration.";
+        report(PgLogLevel::WARNING, format!("could not enable TLS: {error}"), Some(hint));
+    }
 }
 
 /// Makes the server come up as a standby that receives WAL from nobody. `first` is false at a restart after a crash.

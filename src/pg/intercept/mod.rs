@@ -1,5 +1,5 @@
-//! Replaces parts of PostgreSQL for which it has no hook: entries of `RmgrTable`, `PqCommMethods`, `ConfigFileName`, and the parse
-//! tree of pg_rewind's query.
+//! Replaces parts of PostgreSQL for which it has no hook: entries of `RmgrTable`, `PqCommMethods`, `ConfigFileName`, `EnableSSL`, and
+//! the parse tree of pg_rewind's query.
 //!
 //! PostgreSQL does not promise that these stay as they are, so each module must be checked against each new major version.
 //! ARCHITECTURE.md lists them with their tests, together with the signal handlers and variables that biha changes elsewhere.
@@ -7,6 +7,7 @@
 mod comm_methods;
 pub mod config_files;
 pub mod redo;
+pub mod server_tls;
 pub mod source_view;
 mod throttle;
 pub mod wal_stream;

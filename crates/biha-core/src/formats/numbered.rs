@@ -34,6 +34,10 @@ const IS_PROMOTED: u16 = 8;
 const SCHEDULE: u16 = 9;
 /// Field of a forwarded [`Command::Schedule`].
 const EDIT_SCHEDULE: u16 = 10;
+/// Field of [`Settings::encryption`].
+const ENCRYPTION: u16 = 11;
+/// Field of [`Setting::Encryption`] in a forwarded command.
+const SET_ENCRYPTION: u16 = 12;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -58,12 +62,14 @@ impl Fields {
     pub(crate) fn of_settings(settings: &Settings) -> Result<Self, WireError> {
         Fields(settings.unknown.clone())
             .with(DURABILITY, &settings.durability)?
-            .with(SCHEDULE, &settings.schedule)
+            .with(SCHEDULE, &settings.schedule)?
+            .with(ENCRYPTION, &settings.encryption)
     }
 
     fn put_into_settings(mut self, settings: &mut Settings) -> Result<(), WireError> {
         settings.durability = self.take(DURABILITY)?;
         settings.schedule = self.take(SCHEDULE)?;
+        settings.encryption = self.take(ENCRYPTION)?;
         settings.unknown = self.0;
         Ok(())
     }
@@ -85,6 +91,7 @@ impl Fields {
             Message::Forward { command: Command::Set(settings), .. } => {
                 settings.iter().try_fold(none, |fields, setting| match *setting {
                     Setting::Durability(level, when) => fields.with(SET_DURABILITY, &Some((level, when))),
+                    Setting::Encryption(encryption) => fields.with(SET_ENCRYPTION, &Some(encryption)),
                     _ => Ok(fields),
                 })
             }
@@ -118,6 +125,7 @@ impl Fields {
             Message::Forward { command: Command::Set(settings), .. } => {
                 let durability: Option<_> = self.take(SET_DURABILITY)?;
                 settings.extend(durability.map(|(level, when)| Setting::Durability(level, when)));
+                settings.extend(self.take::<Option<_>>(SET_ENCRYPTION)?.map(Setting::Encryption));
             }
             _ => {}
         }

@@ -8,6 +8,7 @@ use anyhow::{Context, Error, Result, anyhow};
 use clap::Args;
 use clap::builder::ArgPredicate;
 
+use super::node_files::NodeFiles;
 use crate::conf::BihaConf;
 use crate::datadir::{self, is_ready};
 use crate::files;
@@ -79,6 +80,9 @@ fn from_data_directory(args: &Connect, login: &mut Login) -> Result<()> {
         if let Some(password) = password {
             login.user = MEMBER_USER.to_owned();
             login.password = Some(password);
+            if let Some(node) = NodeFiles::read(pgdata) {
+                *login = node.protect(login.clone());
+            }
         }
     }
     if args.host.is_some() {

@@ -37,6 +37,11 @@ impl NodeFiles {
 
     /// The members' login at these servers.
     pub fn login(&self, hosts: Vec<(String, u16)>) -> Login {
-        Login::of_member(hosts, self.password.clone())
+        self.protect(Login::of_member(hosts, self.password.clone()))
+    }
+
+    /// Lets a login use TLS if the cluster does. It must not insist on TLS, or it would miss a member that accepts writes without biha.
+    pub fn protect(&self, login: Login) -> Login {
+        if self.config.settings.encryption.is_offered() { login.preferring_tls() } else { login }
     }
 }

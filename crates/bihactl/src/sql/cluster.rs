@@ -127,6 +127,8 @@ pub struct ClusterView {
     pub lossless_why: String,
     /// Is it left to the operator who leads?
     pub service_mode: bool,
+    /// Do the members encrypt their connections, and verify each other's servers?
+    pub requires_encryption: bool,
     /// The site that has the votes; empty if each node's vote is its own, and `None` if the server does not know of that.
     pub voting_site: Option<String>,
     /// WAL files that the leader has finished and not archived; `None` if nothing is archived.
@@ -223,7 +225,8 @@ SELECT c.id::int, c.host::text, c.port::int, c.biha_port::int, c.mode::text, c.j
        current_setting('biha.voting_site', true),
        nullif(current_setting('biha.sync_sites', true), '')::int, nullif(current_setting('biha.sync_sites_now', true), '')::int,
        ARRAY(SELECT json_object_keys(nullif(current_setting('biha.given_up_nodes', true), '')::json)::int),
-       coalesce(current_setting('biha.sync_sites_behind', true), '') = 'on'
+       coalesce(current_setting('biha.sync_sites_behind', true), '') = 'on',
+       coalesce(current_setting('biha.encryption', true), '') = 'require'
 FROM biha.config() c
      LEFT JOIN biha.status_v s ON s.id = c.id
      LEFT JOIN biha.nodes_v n ON n.id = c.id
@@ -321,6 +324,7 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
         (view.sync_sites, view.sync_sites_now) = (count(25), count(26));
         view.evicted = row.get(27);
         view.sync_sites_behind = row.get(28);
+        view.requires_encryption = row.get(29);
     }
     Ok(view)
 }

@@ -138,6 +138,23 @@ impl Login {
         Login { hosts, user, dbname, password: Some(password), ..Login::default() }
     }
 
+    /// This login with TLS wherever a server offers it. It also reaches a member that runs without biha, and therefore without TLS.
+    pub fn preferring_tls(mut self) -> Login {
+        self.options.tls = TlsOptions::preferred();
+        self
+    }
+
+    /// This login as the members of a cluster make it that requires encryption.
+    pub fn requiring_encryption(mut self) -> Login {
+        self.options.tls = TlsOptions::verified_by_password();
+        self
+    }
+
+    /// Does it refuse a server that it cannot verify by channel binding?
+    pub fn requires_encryption(&self) -> bool {
+        self.options.tls.requires_channel_binding
+    }
+
     /// Reads a connection string. What it leaves out comes from `defaults`.
     pub fn parse(conninfo: &str, defaults: &Login) -> Result<Login> {
         Login::resolve(Parameters::parse(conninfo)?, Variables::Ignored, defaults)

@@ -30,6 +30,7 @@ pub use login::{CLOSED_STANDBY, Login, MEMBER_USER, NoAnswer, Refusal, os_user};
 pub use objects::*;
 pub use schedule::Scheduled;
 pub use service::{Connections, FailedProbe, Obstacle, Service};
+pub use tls::supports_channel_binding;
 
 /// A server's error with its detail and hint, as psql shows it.
 pub fn describe(error: &SqlError) -> String {

@@ -108,7 +108,7 @@ fn show_history(node: &Node) -> Result<()> {
 fn demonstrate(directory: &Path) -> Result<()> {
     say(format!("Making three servers with bihactl init and bihactl add, in {}", directory.display()));
     let started = Instant::now();
-    let cluster = Cluster::builder().network(Network::Loopback).directory(directory).start()?;
+    let cluster = Cluster::builder().encrypted().network(Network::Loopback).directory(directory).start()?;
     say(format!(
         "  {}, after {:.1} s",
         cluster.node(1).value("SELECT split_part(version(), ' on ', 1)")?,

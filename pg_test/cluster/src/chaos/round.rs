@@ -103,7 +103,7 @@ impl fmt::Display for Round {
 pub fn builder(round: &Round) -> Builder {
     let builder = round
         .shape
-        .members(Cluster::builder(), round.lossless)
+        .members(Cluster::builder().encrypted(), round.lossless)
         .network(Network::Namespaces)
         .setting("shared_buffers", "16MB")
         .setting("max_wal_size", "128MB")

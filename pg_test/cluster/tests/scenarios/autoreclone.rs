@@ -119,7 +119,7 @@ fn backup_half_way(node: &Node) -> Result<i32> {
 /// The copy is the other follower's, and made in place: the node's own files stay, and its WAL stays where pg_wal leads to.
 #[test]
 fn a_node_whose_wal_is_removed_copies_the_leader() {
-    run(test_name!(), builder("on"), &lines(), |cluster, figures| {
+    run(test_name!(), builder("on").encrypted(), &lines(), |cluster, figures| {
         let away = left_behind(cluster)?;
         let (wal, elsewhere) = (away.data.join("pg_wal"), cluster.directory.join("wal"));
         fs::rename(&wal, &elsewhere)?;

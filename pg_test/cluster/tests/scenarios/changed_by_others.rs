@@ -44,7 +44,7 @@ const ENVIRONMENT: [(&str, &str); 4] = [
 ];
 
 /// Makes a server's certificate as PostgreSQL's manual does, which has version 1.
-const NEW_CERTIFICATE: &str = "umask 077 && openssl req -new -nodes -subj /CN=biha -newkey rsa:2048 -keyout server.key -out server.csr &&
+pub const NEW_CERTIFICATE: &str = "umask 077 && openssl req -new -nodes -subj /CN=biha -newkey rsa:2048 -keyout server.key -out server.csr &&
     openssl x509 -req -in server.csr -signkey server.key -days 2 -out server.crt";
 const PUT_BACK: &str = "WARNING:  restored the cluster's entries in";
 

@@ -25,6 +25,7 @@ use crate::sites::bihactl;
 /// Three nodes whose WAL needs so little room that every machine has it.
 fn cluster() -> Builder {
     Cluster::builder()
+        .encrypted()
         .setting("max_slot_wal_keep_size", "128MB")
         .setting("wal_keep_size", "64MB")
         .setting("max_wal_size", "128MB")

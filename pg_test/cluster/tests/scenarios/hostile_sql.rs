@@ -167,6 +167,7 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
     ("wait_for_lsn", &[("'0/1'", &[]), ("'1 s'", &["'-1 s'", "'-1 month'"])]),
     // It is off already, so the right arguments change nothing.
     ("service_mode", &[("false", &[]), ("false", &[])]),
+    ("set_encryption", &[("false", &[])]),
     (
         "repair_block",
         &[

@@ -38,6 +38,7 @@ mod damaged_pages;
 mod doctor;
 mod documented_strings;
 mod durability;
+mod encryption;
 mod error_details;
 mod event_command;
 mod fence_command;

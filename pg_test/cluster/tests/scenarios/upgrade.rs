@@ -38,6 +38,7 @@ fn mixed_cluster(name: &str, version: &str) {
         "ERROR:  *does not know this setting",
         "the older release does not know levels of durability",
     ));
+    expected.push(expect("ERROR:  node * which encryption needs", "it runs the older release"));
     expected.push(expect("WARNING:  node * has not checked the parameters", "it is down"));
     expected.push(expect("ERROR:  node * without cluster parameters", "it runs the older release"));
     expected.push(expect("ERROR:  node * which a schedule needs", "it runs the older release"));
@@ -86,6 +87,11 @@ fn mixed_cluster(name: &str, version: &str) {
         ensure!(
             refused.as_ref().and_then(sqlstate).as_deref() == Some("22023"),
             "a schedule was not refused: {refused:?}"
+        );
+        let refused = cluster.wait_healthy(LONG_ENOUGH)?.biha("SELECT biha.set_encryption(true)").err();
+        ensure!(
+            refused.as_ref().and_then(sqlstate).as_deref() == Some("22023"),
+            "encryption was not refused: {refused:?}"
         );
         cluster.set_leader(cluster.node(back), back)?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back, "another node leads");

@@ -74,7 +74,7 @@ fn expect_rows(cluster: &Cluster, rows: &str) -> Result<()> {
 
 #[test]
 fn what_was_written_without_biha_comes_back() {
-    run(test_name!(), Cluster::builder().sync_standbys(1), &lines(), |cluster, _| {
+    run(test_name!(), Cluster::builder().encrypted().sync_standbys(1), &lines(), |cluster, _| {
         let leader = cluster.wait_healthy(LONG_ENOUGH)?;
         let [second, third] = cluster.others(leader.id)[..] else { bail!("three nodes") };
         leader.query("CREATE TABLE kept (n int)")?;

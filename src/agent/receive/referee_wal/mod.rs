@@ -135,6 +135,14 @@ impl RefereeWal {
         Ok(())
     }
 
+    /// Connects again if the leader's address or the cluster's encryption has changed.
+    fn renew_connection(&mut self) {
+        let Some(leader) = self.leader else { return };
+        let is_outdated =
+            |program: &mut Program| conninfo::for_streaming(leader).is_ok_and(|new| new != program.conninfo);
+        self.program.take_if(is_outdated).into_iter().for_each(Program::end_gently);
+    }
+
     /// Requests the stream again after it has ended.
     fn start_again(&mut self, leader: NodeId) -> Result<(), String> {
         let program = self.program.take();
@@ -188,6 +196,7 @@ impl RefereeWal {
     /// The work between orders: requests the stream again if it has ended, tells the controller how far it has come, and
     /// removes WAL that nobody needs.
     pub fn maintain(&mut self, status: &board::Status) {
+        self.renew_connection();
         if let Some(leader) = self.leader
             && !self.is_running()
             && (self.started_at.elapsed() > RETRY || !self.has_compared)
@@ -270,6 +279,7 @@ fn history_of(leader: NodeId, is_superseded: impl Fn() -> bool) -> Result<Vec<Hi
 /// A running pg_receivewal. It can be killed at any moment, because it has flushed whatever it has confirmed.
 struct Program {
     child: OwnedChild,
+    conninfo: String,
     /// When its stream was seen to begin.
     streams_since: Option<Instant>,
 }
@@ -277,12 +287,13 @@ struct Program {
 impl Program {
     fn start(leader: NodeId) -> Result<Program, String> {
         let could_not = |error: std::io::Error| format!("could not start pg_receivewal: {error}");
+        let conninfo = conninfo::for_streaming(leader)?;
         let mut command = postmaster::program("pg_receivewal");
         command.args(["--synchronous", "--no-loop", "--no-password", "--verbose", "-D", paths::RECEIVED_WAL]);
-        command.args(["-S", &guc::node_id().server_name(), "-d", &conninfo::for_streaming(leader)?]);
+        command.args(["-S", &guc::node_id().server_name(), "-d", &conninfo]);
         command.stdout(Stdio::null()).stderr(File::create(paths::RECEIVE_LOG).map_err(could_not)?);
         let child = OwnedChild::start(&mut command).map_err(could_not)?;
-        Ok(Program { child, streams_since: None })
+        Ok(Program { child, conninfo, streams_since: None })
     }
 
     fn is_running(&mut self) -> bool {

@@ -151,14 +151,15 @@ impl Node {
 }
 
 impl Node {
-    /// Refuses the first site of a cluster, a level of durability or a schedule while a member runs a release that could not read the configuration any
-    /// more. That member would not get it, and would continue with an old one.
+    /// Refuses the first site of a cluster, a level of durability, encryption or a schedule while a member runs a release that
+    /// could not read the configuration any more. That member would not get it, and would continue with an old one.
     pub(in crate::node) fn check_readers(&self, new: &ClusterConfig) -> Result<(), CommandError> {
         let (revision, needs) = match formats::version_for_config(new) {
             version if version <= formats::version_for_config(&self.config) => return Ok(()),
             4.. if !new.settings.schedule.jobs().is_empty() => {
                 (4, "biha 0.4.0 or later, which a schedule needs")
             }
+            4.. if new.settings.encryption.is_offered() => (4, "biha 0.4.0 or later, which encryption needs"),
             4.. => (4, "biha 0.4.0 or later, which a level of durability needs"),
             _ if new.sites().is_empty() => return Ok(()),
             _ => (3, "biha 0.3.0 or later, which sites need"),

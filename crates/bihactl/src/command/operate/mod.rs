@@ -1,6 +1,7 @@
 //! Commands for the maintenance of a running cluster, and for emergencies.
 
 pub mod drill;
+pub mod encryption;
 pub mod off;
 pub mod repair;
 pub mod restart;

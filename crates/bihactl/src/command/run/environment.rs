@@ -64,6 +64,8 @@ pub struct Environment {
     pub site: Option<String>,
     /// The level of durability of a new cluster, as `--durability` takes it.
     pub durability: Option<String>,
+    /// Does a new cluster encrypt replication and copies?
+    pub encryption: bool,
     /// Does a node that was removed from the cluster join it again?
     pub rejoin: bool,
 }
@@ -110,6 +112,12 @@ impl Environment {
         }
         let user = setting(&variable, "POSTGRES_USER")?.unwrap_or_else(|| "postgres".to_owned());
         let http_listen = variable("BIHA_HTTP_LISTEN").unwrap_or_else(|| HTTP.to_owned());
+        let switch = |name: &str, default: bool| match variable(name).as_deref().map(str::trim) {
+            None => Ok(default),
+            Some("on") => Ok(true),
+            Some("off") => Ok(false),
+            Some(other) => bail!("{name} is \"{other}\": it must be on or off"),
+        };
         Ok(Environment {
             pgdata: variable("PGDATA")
                 .map(PathBuf::from)
@@ -141,11 +149,8 @@ impl Environment {
                     ),
                 })
                 .transpose()?,
-            rejoin: match variable("BIHA_REJOIN").as_deref().map(str::trim) {
-                None | Some("off") => false,
-                Some("on") => true,
-                Some(other) => bail!("BIHA_REJOIN is \"{other}\": it must be on or off"),
-            },
+            encryption: switch("BIHA_ENCRYPTION", true)?,
+            rejoin: switch("BIHA_REJOIN", false)?,
         })
     }
 

@@ -40,6 +40,7 @@ pub fn make(environment: &Environment, tools: &Tools) -> Result<()> {
     let words = [&super::node_words("init", environment, &place)[..], &words, &durability].concat();
     let mut args: init::Init = super::parse(&words)?;
     args.node.by_run = true;
+    args.no_encryption = !environment.encryption;
     init::run(&args)?;
     let_clients_in(&place, environment)?;
     let server =

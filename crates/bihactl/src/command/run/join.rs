@@ -76,6 +76,7 @@ fn login(environment: &Environment) -> Login {
         password: environment.password.clone(),
         ..Login::default()
     }
+    .preferring_tls()
 }
 
 /// An error names the first node that may have data.

@@ -48,6 +48,9 @@ pub struct CloneCopy {
     /// Name of a superuser of the copy [default: the operating system user].
     #[arg(short = 'U', long, value_name = "NAME")]
     pub username: Option<String>,
+    /// Do not encrypt replication and copies. "bihactl encryption on" can do so later.
+    #[arg(long)]
+    pub no_encryption: bool,
     /// Write the magic string to this file (mode 0600) instead of printing it.
     #[arg(short = 'f', long, value_name = "FILE")]
     pub magic_file: Option<PathBuf>,
@@ -90,7 +93,8 @@ pub fn run(args: &CloneCopy) -> Result<()> {
         write_settings(&dir, &[("port", port.to_string())])?;
     }
     recover(args, &dir, &server)?;
-    init::run(&init::Init::conversion(node.clone(), args.username.clone(), args.magic_file.clone()))?;
+    let conversion = init::Init::conversion(node.clone(), args.username.clone(), args.magic_file.clone());
+    init::run(&init::Init { no_encryption: args.no_encryption, ..conversion })?;
     ui::note(
         "archiving, subscriptions and biha's commands are turned off in postgresql.auto.conf, because they were set up for the \
          original cluster. Change their targets before you turn them on again.",

@@ -112,6 +112,7 @@ impl ExistingNode {
             ca_certificate: read("pg_biha/ca.crt")?,
             ca_key: read("pg_biha/ca.key")?,
             password: self.files.password.clone(),
+            requires_encryption: self.files.config.settings.encryption.is_required(),
         })
     }
 }

@@ -6,17 +6,20 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use anyhow::{Context, Result, bail};
-use biha_core::{ClusterConfig, ConfigVersion, Level, Member, Mode, NodeId, Settings, WhenUnavailable};
+use biha_core::{
+    ClusterConfig, ConfigVersion, Encryption, Level, Member, Mode, NodeId, Settings, WhenUnavailable,
+};
 use biha_io::Magic;
 use clap::Args;
 
 use super::existing_node::ExistingNode;
 use super::options::{NodeOptions, Recovery};
 use super::restore::{Place, Purpose};
-use super::shared;
 use super::without_effect::InitWithoutEffect;
+use super::{default_encryption, shared};
 use crate::checks::configuration::{self, Starter};
 use crate::checks::{self, Findings};
+use crate::conf::{self, Source};
 use crate::datadir::{Control, DataDir, Running, control};
 use crate::local_server::LocalServer;
 use crate::local_server::debian::{self, DebianCluster};
@@ -100,6 +103,9 @@ pub struct Init {
         value_parser = clap::value_parser!(i32).range(-1..=100)
     )]
     pub sync_standbys_min: i32,
+    /// Do not encrypt replication and copies. "bihactl encryption on" can do so later.
+    #[arg(long)]
+    pub no_encryption: bool,
     /// Write the magic string to this file (mode 0600) instead of printing it.
     #[arg(short = 'f', long, value_name = "FILE")]
     pub magic_file: Option<PathBuf>,
@@ -139,6 +145,7 @@ impl Init {
             durability: None,
             sync_standbys: DEFAULT_SYNC_STANDBYS,
             sync_standbys_min: STRICT,
+            no_encryption: false,
             magic_file,
             options: None,
             without_effect: InitWithoutEffect::default(),
@@ -222,7 +229,7 @@ fn common_settings(findings: &mut Findings, args: &Init) {
 }
 
 /// The configuration of a cluster with one member.
-fn first_config(args: &Init, node: &NodeSpec) -> ClusterConfig {
+fn first_config(args: &Init, node: &NodeSpec, encryption: Encryption) -> ClusterConfig {
     let member = Member {
         priority: args.node.priority.unwrap_or(-1),
         site: args.node.site.clone().unwrap_or_default(),
@@ -236,6 +243,7 @@ fn first_config(args: &Init, node: &NodeSpec) -> ClusterConfig {
             minnodes: args.minnodes,
             sync_standbys: args.sync_standbys,
             sync_standbys_min: args.sync_standbys_min,
+            encryption,
             ..Settings::default()
         },
         ..ClusterConfig::default()
@@ -324,6 +332,8 @@ fn init_new(args: &Init, dir: &DataDir, server: LocalServer, mut findings: Findi
     carry_out(
         args,
         Target {
+            // Only a cluster of Debian's packages has configuration files before initdb.
+            settings: cluster.map(|_| conf::sources(&server.config_file, &server.pgdata)).unwrap_or_default(),
             server,
             hba_file,
             node,
@@ -484,6 +494,7 @@ fn init_existing(args: &Init, dir: &DataDir, server: LocalServer, mut findings: 
         args,
         Target {
             server: facts.server,
+            settings: facts.settings.sources,
             hba_file: Some(hba_file),
             node,
             conf,
@@ -583,6 +594,8 @@ fn settings_port(settings: &ServerSettings) -> Result<u16> {
 
 struct Target {
     server: LocalServer,
+    /// What the operator has configured for it.
+    settings: Vec<Source>,
     hba_file: Option<PathBuf>,
     node: NodeSpec,
     conf: crate::conf::BihaConf,
@@ -593,7 +606,11 @@ struct Target {
 
 fn carry_out(args: &Init, target: Target, steps: &[Step], by_hand: Option<String>) -> Result<()> {
     let secrets = new_secrets()?;
-    let Target { server, hba_file, node, conf, superuser, keep_copies, command_line } = target;
+    let Target { server, settings, hba_file, node, conf, superuser, keep_copies, command_line } = target;
+    let encryption = match args.no_encryption {
+        true => Encryption::Off,
+        false => default_encryption::choose(&server, &settings, hba_file.as_deref()),
+    };
     let log = shared::log_file(&args.node, &server.pgdata);
     let start_command = shared::start_command(&server, &log);
     let magic = Magic {
@@ -603,10 +620,11 @@ fn carry_out(args: &Init, target: Target, steps: &[Step], by_hand: Option<String
         ca_certificate: secrets.authority.certificate.clone(),
         ca_key: secrets.authority.key.clone(),
         password: secrets.password.clone(),
+        requires_encryption: encryption.is_required(),
     };
     let cluster = secrets.cluster;
     let work = Work {
-        config: Some(first_config(args, &node)),
+        config: Some(first_config(args, &node, encryption)),
         leader: None,
         timeout: shared::timeout(&args.node),
         undo: Undo::default(),

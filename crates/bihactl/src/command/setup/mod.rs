@@ -2,6 +2,7 @@
 
 pub mod add;
 pub mod clone;
+mod default_encryption;
 mod existing_node;
 pub mod init;
 mod options;

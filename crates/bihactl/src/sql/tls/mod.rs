@@ -21,6 +21,7 @@ use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream}
 use tokio_rustls::TlsConnector;
 
 pub use self::options::{SslMode, TlsOptions};
+pub use self::verify::supports_channel_binding;
 use self::verify::{Verifier, end_point_hash};
 use crate::ui;
 use crate::unverified_tls::AnyCertificate;

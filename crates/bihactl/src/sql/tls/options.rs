@@ -86,6 +86,16 @@ impl TlsOptions {
         })
     }
 
+    /// TLS if the server offers it, and no file of the user's.
+    pub fn preferred() -> TlsOptions {
+        TlsOptions { mode: SslMode::Prefer, ..TlsOptions::default() }
+    }
+
+    /// What [`biha_core::ENCRYPTED_CONNINFO`] is for libpq.
+    pub fn verified_by_password() -> TlsOptions {
+        TlsOptions { mode: SslMode::Require, requires_channel_binding: true, ..TlsOptions::default() }
+    }
+
     /// What the server's certificate is verified against, if it is verified. libpq also verifies it in the modes below `require`,
     /// which protects nothing, because an unencrypted connection is acceptable there.
     pub(super) fn trust(&self) -> Result<Option<Trust>> {

@@ -73,7 +73,7 @@ pub fn login(magic: &Magic, standby: Option<&LocalServer>) -> Login {
             .hosts
             .extend(primary.hosts.into_iter().filter(|host| *host != (magic.host.clone(), magic.port)));
     }
-    login
+    if magic.requires_encryption { login.requiring_encryption() } else { login }
 }
 
 /// Adds a hint to an error, because the magic string names only one node, and any other member can give a new string.
@@ -81,9 +81,10 @@ pub fn explain(error: Error, magic: &Magic) -> Error {
     if error.chain().any(|cause| cause.is::<Refused>()) || crate::interrupt::requested() {
         return error;
     }
+    let encryption = if magic.requires_encryption { ", or encryption was turned off" } else { "" };
     refused(format!(
         "{error:#}\nHINT:  The magic string points to \"{}\", port {}. If that node is gone or has \
-         moved, get a new string from any running member: psql -h MEMBER -d biha_db -Atc 'SELECT \
+         moved{encryption}, get a new string from any running member: psql -h MEMBER -d biha_db -Atc 'SELECT \
          biha.get_magic_string()'",
         magic.host, magic.port
     ))

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use anyhow::{Context, Result, bail};
-use biha_core::{Mode, NodeId, quote_conninfo_value};
+use biha_core::{ENCRYPTED_CONNINFO, Mode, NodeId, quote_conninfo_value};
 use biha_io::Magic;
 use clap::Args;
 
@@ -191,6 +191,8 @@ impl JoinedCluster {
         let others = view.nodes.iter().filter(|node| node.id != at.id && !node.joining);
         let hosts = std::iter::once(at).chain(others).map(|node| (node.host.clone(), node.port)).collect();
         let login = Login { hosts, ..login.clone() };
+        // The magic string may be from the time before encryption was turned on.
+        let login = if view.requires_encryption { login.requiring_encryption() } else { login };
         Ok(JoinedCluster { leader: Leader { login, client: Rc::new(RefCell::new(client)) }, view })
     }
 }
@@ -309,16 +311,22 @@ fn copy(args: &Add, dir: &DataDir, cluster: &JoinedCluster, id: NodeId) -> Resul
 
 /// Keeps a firewall from forgetting the connection while it is idle, and notices a dead one.
 const KEEPALIVES: &str = "keepalives_idle=30 keepalives_interval=10 keepalives_count=6";
+/// What libpq finds in the home directory or the environment may be meant for other servers, and would fail a connection that needs TLS.
+const NO_CREDENTIALS: &str =
+    "gssencmode=disable sslrootcert=/nonexistent/root.crt sslcert=/nonexistent/postgresql.crt";
 
 /// Arguments of pg_basebackup. It gets the password in its environment. It uses the slot of this node, or else a temporary one: on a
 /// follower the node's slot may be lost with the copy's own restartpoint.
 fn backup_args(pgdata: &Path, server: &Login, slot_of: Option<NodeId>, more: Vec<String>) -> Vec<String> {
     let (host, port) = server.hosts.first().cloned().unwrap_or_default();
-    let conninfo = format!(
+    let mut conninfo = format!(
         "host={} port={port} user={} application_name=bihactl {KEEPALIVES}",
         quote_conninfo_value(&host),
         server.user
     );
+    if server.requires_encryption() {
+        conninfo = format!("{conninfo} {ENCRYPTED_CONNINFO} {NO_CREDENTIALS}");
+    }
     let slot = slot_of.into_iter().flat_map(|id| ["-S".to_owned(), id.server_name()]);
     let pgdata = pgdata.display().to_string();
     let args = ["-D", &pgdata, "-d", &conninfo, "-X", "stream", "-c", "fast", "-P", "-w"];

@@ -22,6 +22,7 @@ use x509_parser::oid_registry as oid;
 use x509_parser::prelude::{
     ASN1Time, FromDer, GeneralName, ParsedExtension, X509Certificate, X509Extension, X509Version,
 };
+use x509_parser::public_key::PublicKey;
 
 /// The most intermediate authorities between a certificate of version 1 and its root.
 const MAX_INTERMEDIATES: u32 = 6;
@@ -222,6 +223,20 @@ pub fn end_point_hash(der: &CertificateDer<'_>) -> Option<Vec<u8>> {
     ];
     let (_, hash) = hashes.iter().find(|(id, _)| *id == certificate.signature_algorithm.algorithm)?;
     Some(digest::digest(hash, der).as_ref().to_vec())
+}
+
+/// Can bihactl verify a server with this certificate by channel binding? libpq then can, too.
+pub fn supports_channel_binding(der: &CertificateDer<'_>) -> bool {
+    let has_supported_key = parse(der).is_some_and(|certificate| match certificate.public_key().parsed() {
+        Ok(PublicKey::RSA(key)) => (2048..=8192).contains(&key.key_size()),
+        Ok(PublicKey::EC(_)) => {
+            let curve =
+                certificate.public_key().algorithm.parameters.as_ref().and_then(|curve| curve.as_oid().ok());
+            curve.is_some_and(|curve| [oid::OID_EC_P256, oid::OID_NIST_EC_P384].contains(&curve))
+        }
+        _ => false,
+    });
+    has_supported_key && end_point_hash(der).is_some()
 }
 
 /// Checks that the server has the key of its certificate, and verifies the certificate if there is a [`Trust`].

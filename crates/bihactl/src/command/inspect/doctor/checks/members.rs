@@ -92,6 +92,21 @@ pub(super) fn writes(cluster: &Answers) -> Answer<Judged> {
     }
 }
 
+pub(super) fn encryption(cluster: &Answers) -> Answer<Judged> {
+    let mut judged = Judged::seen("required");
+    if !cluster.view.requires_encryption {
+        judged.warn(
+            "replication and copies do not require encryption",
+            format!(
+                "Others on the network may read or intercept the data, and the cluster's secrets in a copy. To require it: bihactl \
+                 encryption on{}",
+                cluster.options
+            ),
+        );
+    }
+    Ok(judged)
+}
+
 pub(super) fn service_mode(cluster: &Answers) -> Answer<Judged> {
     let mut judged = Judged::seen("off");
     if cluster.view.service_mode {

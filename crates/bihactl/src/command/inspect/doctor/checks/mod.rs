@@ -174,13 +174,14 @@ enum Judge {
 }
 
 /// All checks, in the order in which they are shown. The names are those of `--json`, so they stay.
-const CHECKS: [(&str, Judge); 40] = [
+const CHECKS: [(&str, Judge); 41] = [
     ("leader", Judge::Cluster(members::leader)),
     ("writes", Judge::Cluster(members::writes)),
     ("service_mode", Judge::Cluster(members::service_mode)),
     ("loss_of_a_node", Judge::Cluster(members::loss_of_a_node)),
     ("synchronous_commits", Judge::Cluster(members::synchronous_commits)),
     ("sites", Judge::Cluster(members::sites)),
+    ("encryption", Judge::Cluster(members::encryption)),
     ("server", Judge::Member(members::server)),
     ("control_channel", Judge::Member(members::control_channel)),
     ("state", Judge::Server(Of::All, members::state)),

@@ -1,0 +1,78 @@
+//! `bihactl encryption`.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use biha_core::Encryption as State;
+use clap::Args;
+use postgres::error::SqlState;
+
+use super::service_mode::OnOff;
+use crate::command::connect::{self, Connect};
+use crate::outcome::refused;
+use crate::sql::{Client, SqlError, describe};
+use crate::{report, ui};
+
+/// The server waits for each member in turn, and limits each wait itself.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Encrypt replication and copies, or stop doing so.
+///
+/// Every node first offers TLS: with its own certificate if "ssl" is on, and otherwise with biha's. When an encrypted and
+/// verified login to each node has succeeded, the nodes require such logins, and their streams reconnect. No server is
+/// restarted. All nodes must be running.
+#[derive(Debug, Args)]
+pub struct Encryption {
+    /// Turn encryption on or off.
+    #[arg(value_enum, value_name = "on|off", hide_possible_values = true)]
+    pub state: OnOff,
+    /// How to reach the cluster.
+    #[command(flatten)]
+    pub connect: Connect,
+    /// How to print the result.
+    #[command(flatten)]
+    pub format: report::Format,
+}
+
+/// Turns encryption on or off, through any member.
+pub fn run(args: &Encryption) -> Result<()> {
+    let login = connect::login(&args.connect)?;
+    let mut client = login.connect().map_err(|e| connect::explain(&args.connect, e))?;
+    client.set_timeout(CHANGE_TIMEOUT)?;
+    let before = state(&mut client)?;
+    let called = client.execute("SELECT biha.set_encryption($1)", &[&(args.state == OnOff::On)]);
+    // A call that has failed may have made its first step.
+    let after = state(&mut client);
+    if after.as_ref().ok() != Some(&before) {
+        report::record_change();
+    }
+    match called {
+        Ok(_) => {}
+        Err(SqlError::Interrupted) => bail!("interrupted: repeat the command to complete the change"),
+        Err(e) if e.code() == Some(&SqlState::UNDEFINED_FUNCTION) => {
+            return Err(refused(
+                "this cluster does not have the function biha.set_encryption()\nHINT:  Update biha on every node and restart them, \
+                 then on the leader, in database biha_db: ALTER EXTENSION biha UPDATE",
+            ));
+        }
+        Err(e) => return Err(refused(describe(&e))),
+    }
+    let after = after?;
+    report::set("encryption", after.as_str());
+    if after == State::Offer.name() {
+        return Err(refused(
+            "encryption is no longer required, but the servers still offer it for a node that could not be queried\nHINT:  Repeat \
+             this when all nodes are running.",
+        ));
+    }
+    ui::result(match args.state {
+        OnOff::On => "encryption is on: replication and copies use TLS, and the nodes verify each other",
+        OnOff::Off => "encryption is off",
+    });
+    Ok(())
+}
+
+/// `biha.encryption`, which servers before 0.4.0 lack.
+fn state(client: &mut Client) -> Result<String> {
+    Ok(client.query_one("SELECT coalesce(current_setting('biha.encryption', true), 'off')", &[])?.get(0))
+}

@@ -1,0 +1,143 @@
+//! `biha.set_encryption()`: begins or ends the encryption of replication and copies, in steps that lock no member out.
+//!
+//! An interrupted call leaves [`Encryption::Offer`], which works with members in either other state. The next call continues from there.
+
+use std::time::{Duration, Instant};
+
+use biha_core::{Command, Encryption, Mode, NodeId, Setting};
+use pgrx::pg_sys::panic::ErrorReport;
+use pgrx::prelude::*;
+
+use super::command::submit;
+use super::{error_with_detail, published_status, require};
+use crate::members::logins;
+use crate::members::psql::{Psql, PsqlError};
+use crate::pg::wait;
+
+/// How long a member may take to answer, or to apply a step.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+const USES_TLS: &str = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+
+/// The member at which a step has failed, and the reason.
+type Obstacle = (NodeId, String);
+
+#[pg_extern(volatile, parallel_unsafe)]
+fn set_encryption(enable: Option<bool>) -> bool {
+    let enable = require("enable", enable);
+    let before = published_status().config.settings.encryption;
+    match (before, enable) {
+        (Encryption::Require, true) | (Encryption::Off, false) => {}
+        (_, true) => turn_on(before),
+        (_, false) => turn_off(),
+    }
+    true
+}
+
+fn turn_on(before: Encryption) {
+    if let Err((id, why)) =
+        no_evicted_node().and_then(|()| for_each_member(|id, _| await_true(id, "SELECT true")))
+    {
+        refuse(format!("node {id} could not be queried"), &why, "Start it or remove it, and repeat this.");
+    }
+    change(Encryption::Offer);
+    let verified = for_each_member(|id, mode| {
+        await_true(id, USES_TLS)?;
+        answer(logins::begin_encrypted(id, mode)).map(drop)
+    });
+    if let Err((id, why)) = verified {
+        change(before);
+        refuse(
+            format!("node {id} does not accept an encrypted and verified login"),
+            &why,
+            "Its pg_hba.conf must admit biha_replication_user over TLS with scram-sha-256, and its certificate must be signed with \
+             RSA or ECDSA. Its log shows why a certificate was not loaded.",
+        );
+    }
+    change(Encryption::Require);
+    if let Err((id, why)) = await_everywhere(Encryption::Require) {
+        warn(
+            format!("node {id} has not confirmed that it requires encryption"),
+            &why,
+            "It does when it hears from the leader.",
+        );
+    }
+}
+
+/// The first step needs no login, so it also helps if the members cannot verify each other any more.
+fn turn_off() {
+    change(Encryption::Offer);
+    // A node that still requires TLS could not finish an interrupted re-clone, during which it learns of no change.
+    match no_evicted_node().and_then(|()| await_everywhere(Encryption::Offer)) {
+        Ok(()) => change(Encryption::Off),
+        Err((id, why)) => warn(
+            format!("encryption is no longer required, but the servers still offer it for node {id}"),
+            &why,
+            "Repeat this when that node is back.",
+        ),
+    }
+}
+
+/// Changes the setting, and waits until this node's connection strings follow it.
+fn change(encryption: Encryption) {
+    submit(&Command::Set(vec![Setting::Encryption(encryption)]));
+    wait_for(|| published_status().config.settings.encryption == encryption);
+}
+
+fn no_evicted_node() -> Result<(), Obstacle> {
+    let evicted = published_status().config.given_up.into_keys().next();
+    evicted.map_or(Ok(()), |id| Err((id, "It was evicted with its site, and may rejoin.".to_owned())))
+}
+
+fn await_everywhere(encryption: Encryption) -> Result<(), Obstacle> {
+    let query = format!("SELECT current_setting('biha.encryption') = '{}'", encryption.name());
+    for_each_member(|id, _| await_true(id, &query))
+}
+
+/// Includes this node. A referee without WAL neither makes nor accepts the members' connections.
+fn for_each_member(step: impl Fn(NodeId, Mode) -> Result<(), String>) -> Result<(), Obstacle> {
+    let mut members =
+        published_status().config.members.into_iter().filter(|(_, member)| member.mode != Mode::Referee);
+    members.try_for_each(|(id, member)| step(id, member.mode).map_err(|why| (id, why)))
+}
+
+/// Repeats a query until it returns true, each time in a new session. A failed login ends the wait.
+fn await_true(member: NodeId, query: &str) -> Result<(), String> {
+    let end = Instant::now() + MEMBER_TIMEOUT;
+    while Instant::now() < end {
+        if answer(Psql::ask(member, "biha_set_encryption", &[query]))?.trim() == "t" {
+            return Ok(());
+        }
+        wait::latch(POLL_INTERVAL);
+        pgrx::check_for_interrupts!();
+    }
+    Err(format!("It has not applied the change within {} s.", MEMBER_TIMEOUT.as_secs()))
+}
+
+fn answer(psql: Result<Psql, PsqlError>) -> Result<String, String> {
+    let answered = psql.and_then(|mut psql| {
+        wait_for(|| !psql.is_running());
+        psql.answer(MEMBER_TIMEOUT)
+    });
+    answered.map_err(|error| error.to_string())
+}
+
+/// The wait must not delay a cancel or a shutdown.
+fn wait_for(mut holds: impl FnMut() -> bool) {
+    wait::until(MEMBER_TIMEOUT, || {
+        pgrx::check_for_interrupts!();
+        holds()
+    });
+}
+
+fn refuse(text: String, detail: &str, hint: &str) -> ! {
+    error_with_detail(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, text, detail, hint)
+}
+
+fn warn(text: String, detail: &str, hint: &str) {
+    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
+        .set_detail(detail)
+        .set_hint(hint)
+        .report(PgLogLevel::WARNING);
+}
