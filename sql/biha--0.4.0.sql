@@ -281,6 +281,18 @@ STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'reclone_wrapper';
 
+CREATE FUNCTION "reclone"(
+    "force" bool
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE 
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'reclone_with_force_wrapper';
+
+CREATE FUNCTION "reload"() RETURNS bool
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'reload_wrapper';
+
 CREATE FUNCTION "remove_from_ssn"(
     "id" INT
 ) RETURNS bool

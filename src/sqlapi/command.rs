@@ -134,11 +134,6 @@ fn reset_node_error() -> bool {
     submit(&Command::ResetNodeError)
 }
 
-#[pg_extern(volatile, parallel_unsafe)]
-fn reclone() -> bool {
-    submit(&Command::Reclone)
-}
-
 /// Changes common settings, and warns if acknowledged commits can be lost with the new ones, or two nodes can lead.
 pub(super) fn change_settings(settings: Vec<Setting>) -> bool {
     let done = submit(&Command::Set(settings));

@@ -24,6 +24,8 @@ mod monitoring;
 mod node_error;
 mod parameters;
 mod read;
+mod reclone;
+mod reload;
 mod repair_block;
 mod restart;
 mod schedule;

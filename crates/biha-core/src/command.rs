@@ -73,6 +73,8 @@ pub enum Command {
     AcceptLoss(String),
     /// Change the schedule. The text, if any, is recorded as an event.
     Schedule(Box<ScheduleEdit>, Option<String>),
+    /// As [`Command::Reclone`], but also for a follower without an error. This is never sent to another node.
+    RecloneFollower,
 }
 
 /// One change of a member. The nodes send each other these as they are, so a new one comes last.

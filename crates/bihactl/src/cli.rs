@@ -7,7 +7,9 @@ use crate::checks::awaits_restart;
 use crate::command::connect::Connect;
 use crate::command::inspect::{doctor, history, show_config, status, verify_wal};
 use crate::command::integrate::{config, vip};
-use crate::command::operate::{drill, encryption, off, repair, restart, service_mode, settings, switchover};
+use crate::command::operate::{
+    drill, encryption, off, reclone, reload, repair, restart, service_mode, settings, switchover,
+};
 use crate::command::run;
 use crate::command::setup::{add, clone, init, rejoin, remove, restore};
 use crate::datadir::DataDir;
@@ -55,6 +57,11 @@ pub enum Command {
     ServiceMode(service_mode::ServiceMode),
     /// Perform a rolling restart of the cluster.
     Restart(restart::Restart),
+    /// Reload the configuration files of all nodes.
+    Reload(reload::Reload),
+    /// Replace a follower's database with a new copy.
+    #[command(alias = "reinit")]
+    Reclone(reclone::Reclone),
     /// Show or change PostgreSQL parameters and client rules for all nodes.
     #[command(subcommand)]
     Settings(settings::Settings),
@@ -122,6 +129,8 @@ impl Command {
             Command::ServiceMode(args) => args.format,
             Command::Restart(args) => args.format,
             Command::Encryption(args) => args.format,
+            Command::Reload(args) => args.format,
+            Command::Reclone(args) => args.format,
             Command::Repair(args) => args.format,
             Command::Remove(args) => args.format,
             Command::Rejoin(args) => args.format,
@@ -159,6 +168,8 @@ pub fn run(cli: &Cli) -> Result<()> {
         Command::Drill(args) => (drill::run(args), &args.connect),
         Command::ServiceMode(args) => (service_mode::run(args), &args.connect),
         Command::Encryption(args) => (encryption::run(args), &args.connect),
+        Command::Reload(args) => (reload::run(args), &args.connect),
+        Command::Reclone(args) => (reclone::run(args), &args.connect),
         Command::Repair(args) => (repair::run(args), &args.connect),
         Command::VerifyWal(args) => (verify_wal::run(args), &args.connect),
         Command::Restart(args) => (restart::run(args), &args.connect),

@@ -480,6 +480,7 @@ enum CommandV1 {
     ForceQuorum(BTreeSet<NodeId>, String),
     CallOff(RequestId),
     AcceptLoss(String),
+    RecloneFollower,
 }
 
 impl From<Command> for CommandV1 {
@@ -495,6 +496,7 @@ impl From<Command> for CommandV1 {
             Command::SetMember(id, setting) => CommandV1::SetMember(id, setting),
             Command::ResetNodeError => CommandV1::ResetNodeError,
             Command::Reclone => CommandV1::Reclone,
+            Command::RecloneFollower => CommandV1::RecloneFollower,
             Command::ForceQuorum(remaining, reason) => CommandV1::ForceQuorum(remaining, reason),
             Command::CallOff(request) => CommandV1::CallOff(request),
             Command::AcceptLoss(reason) => CommandV1::AcceptLoss(reason),
@@ -514,6 +516,7 @@ impl From<CommandV1> for Command {
             CommandV1::SetMember(id, setting) => Command::SetMember(id, setting),
             CommandV1::ResetNodeError => Command::ResetNodeError,
             CommandV1::Reclone => Command::Reclone,
+            CommandV1::RecloneFollower => Command::RecloneFollower,
             CommandV1::ForceQuorum(remaining, reason) => Command::ForceQuorum(remaining, reason),
             CommandV1::CallOff(request) => Command::CallOff(request),
             CommandV1::AcceptLoss(reason) => Command::AcceptLoss(reason),

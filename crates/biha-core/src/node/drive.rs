@@ -30,7 +30,7 @@ impl Node {
     }
 
     fn wanted_order(&mut self) -> Option<Order> {
-        if let Some(order) = self.stall_order() {
+        if let Some(order) = self.requested_reclone_order().or_else(|| self.stall_order()) {
             return Some(order);
         }
         // Before replay has begun, nothing is known about the server. It need not be consistent yet: a node

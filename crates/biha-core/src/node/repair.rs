@@ -5,9 +5,9 @@ use crate::event::EventKind;
 use crate::hardstate::{NodeError, NodeErrorKind, RepairFailure, Repaired, RewindState, TimelineEntry};
 use crate::message::NodeState;
 use crate::step::Order;
-use crate::{Millis, NodeId, Position, Term, Timeline};
+use crate::{Millis, Mode, NodeId, Position, Term, Timeline};
 
-use super::{KnownLeader, Node, invalid};
+use super::{KnownLeader, Node, Role, Wal, invalid};
 
 /// As long as the leader can do without this node, a rewind or re-clone that was hindered is repeated after
 /// this many ms.
@@ -101,7 +101,7 @@ impl Node {
         let Some(error) = &self.hard.error else {
             return Err(invalid(
                 "this node is not in NODE_ERROR",
-                "A node without an error does not need a re-clone.",
+                "To re-clone a follower without an error, call biha.reclone(force => true).",
             ));
         };
         let kind = if self.own_member().is_none() { NodeErrorKind::Removed } else { error.kind };
@@ -118,6 +118,40 @@ impl Node {
         self.hard.rewind = RewindState::Recloning;
         self.persist();
         Ok(())
+    }
+
+    /// `biha.reclone(force => true)`. A node does not vote while a re-clone is pending, so the command is accepted only if the order
+    /// can be given in this step.
+    pub(super) fn reclone_follower(&mut self) -> CommandResult {
+        if self.hard.error.is_some() {
+            return self.reclone_by_hand();
+        }
+        if matches!(self.role, Role::Leader(_)) {
+            return Err(invalid("the leader cannot be re-cloned", "Make another node the leader first."));
+        }
+        if self.own_member().is_none_or(|member| member.mode != Mode::Regular) {
+            return Err(invalid("a referee has no copy of the database", ""));
+        }
+        let leader = self.heard_leader().ok_or(CommandError::NoLeader)?;
+        let follows = matches!(self.wal, Wal::Receiving { leader: from, term, .. } if (from, term) == (leader, self.hard.term));
+        let is_idle = self.order.is_none() && !self.restarting && self.now >= self.no_order_before;
+        let hands_over =
+            self.known_leader.as_ref().is_some_and(|known| known.heartbeat.handover.target.is_some());
+        if !follows || !is_idle || hands_over || self.position().is_none() {
+            return Err(CommandError::Busy);
+        }
+        self.hard.rewind = RewindState::Recloning;
+        self.persist();
+        Ok(())
+    }
+
+    /// The order for [`Node::reclone_follower`].
+    pub(super) fn requested_reclone_order(&mut self) -> Option<Order> {
+        if self.hard.rewind != RewindState::Recloning || self.hard.error.is_some() {
+            return None;
+        }
+        let (leader, end) = (self.heard_leader()?, self.position()?);
+        Some(self.begin_reclone(leader, end, "an operator has requested it"))
     }
 
     /// The order to copy the leader, if only that brings this node back: by `biha.autoreclone` once in a

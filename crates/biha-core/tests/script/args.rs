@@ -197,6 +197,7 @@ pub fn user(args: &mut Args) -> Parsed<biha_core::Command> {
         "remove_node" => RemoveNode(args.node()?),
         "reset_node_error" => ResetNodeError,
         "reclone" => Reclone,
+        "reclone_follower" => RecloneFollower,
         "accept_loss" => AcceptLoss("it will not return".to_owned()),
         "force_quorum" => {
             let ids = args.word()?;

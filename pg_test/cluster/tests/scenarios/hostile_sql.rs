@@ -38,7 +38,7 @@ const READING: [&str; 22] = [
     "topology",
 ];
 /// Functions without arguments that change something, show what is not for everybody, or give the servers work.
-const WITHOUT_ARGUMENTS: [&str; 13] = [
+const WITHOUT_ARGUMENTS: [&str; 14] = [
     "check_archive_command",
     "check_logins",
     "check_parameters",
@@ -48,6 +48,7 @@ const WITHOUT_ARGUMENTS: [&str; 13] = [
     "get_magic_string",
     "parameter_status",
     "reclone",
+    "reload",
     "reset_node_error",
     "restart",
     "unloaded_files",
@@ -183,6 +184,7 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
             ("0", &["-1", "1000000", "4294967295"]),
         ],
     ),
+    ("reclone", &[("false", &["false"])]),
     ("damaged_blocks", &[("false", &[])]),
     ("check_database", &[("1", &[])]),
     (

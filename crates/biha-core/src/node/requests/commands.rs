@@ -32,6 +32,7 @@ impl Node {
         let done_here = match command {
             Command::ResetNodeError => Some(self.reset_error()),
             Command::Reclone => Some(self.reclone_by_hand()),
+            Command::RecloneFollower => Some(self.reclone_follower()),
             Command::ForceQuorum(ref remaining, ref reason) => Some(self.force_quorum(remaining, reason)),
             Command::AcceptLoss(ref reason) => Some(self.accept_loss(reason)),
             _ => None,
@@ -89,7 +90,7 @@ impl Node {
                 self.set_leader(origin, target);
                 return;
             }
-            Command::ResetNodeError | Command::Reclone => {
+            Command::ResetNodeError | Command::Reclone | Command::RecloneFollower => {
                 self.answer_request(origin, Ok(()));
                 return;
             }

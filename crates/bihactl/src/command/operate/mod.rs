@@ -2,7 +2,10 @@
 
 pub mod drill;
 pub mod encryption;
+mod member;
 pub mod off;
+pub mod reclone;
+pub mod reload;
 pub mod repair;
 pub mod restart;
 pub mod schedule;

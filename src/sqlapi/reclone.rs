@@ -1,0 +1,41 @@
+//! `biha.reclone()`: replaces this node's database with a new copy.
+
+use biha_core::{Command, NodeState};
+use pgrx::prelude::*;
+
+use super::command::submit;
+use super::forecast::heard;
+use super::{error_with_detail, error_with_hint, published_status, require};
+use crate::agent::handover;
+
+#[pg_extern(volatile, parallel_unsafe)]
+fn reclone() -> bool {
+    submit(&Command::Reclone)
+}
+
+/// With `force`, also re-clones a follower that has no error.
+#[pg_extern(volatile, parallel_unsafe, name = "reclone")]
+fn reclone_with_force(force: Option<bool>) -> bool {
+    if !require("force", force) {
+        return reclone();
+    }
+    let status = published_status();
+    if status.members.iter().any(|member| member.id == status.node && member.state == NodeState::Follower) {
+        let mut members = heard(&status);
+        members.retain(|member| member.state != NodeState::NodeError);
+        let losses = status.config.losses(&members);
+        if let Some((_, loss)) = losses.iter().find(|(id, loss)| *id == status.node && !loss.writes) {
+            error_with_detail(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "the cluster would not accept writes while this node is re-cloned",
+                &format!("Without this node, {}.", loss.text),
+                "Start the members that are down, or add a node first.",
+            );
+        }
+        // The agent checks this as well, but only after the caller has been answered.
+        if let Err(reason) = handover::check_files() {
+            error_with_hint(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, reason, "Nothing was changed.");
+        }
+    }
+    submit(&Command::RecloneFollower)
+}
