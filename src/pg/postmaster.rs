@@ -2,6 +2,7 @@
 
 use std::ffi::{CStr, c_char};
 use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
@@ -126,6 +127,18 @@ pub fn exit_at_once(code: i32) -> ! {
 pub fn my_pid() -> i32 {
     // SAFETY: this is a plain variable of this process.
     unsafe { pg_sys::MyProcPid }
+}
+
+/// The addresses at which this host reaches a server whose `listen_addresses` is `hosts`. Any thread may call this, and it may wait for
+/// a name server.
+pub fn own_addresses(hosts: &str, port: u16) -> Vec<SocketAddr> {
+    let hosts = hosts.split(',').flat_map(|host| match host.trim().trim_matches('"') {
+        "*" => vec!["127.0.0.1", "::1"],
+        "0.0.0.0" => vec!["127.0.0.1"],
+        "::" => vec!["::1"],
+        host => vec![host],
+    });
+    hosts.filter_map(|host| (host, port).to_socket_addrs().ok()).flatten().collect()
 }
 
 /// Sends the postmaster a signal.

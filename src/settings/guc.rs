@@ -53,6 +53,8 @@ pub static WATCHDOG_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(5);
 static HTTP_LISTEN: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
 /// `biha.http_ssl`: whether that is HTTPS.
 pub static HTTP_SSL: GucSetting<bool> = GucSetting::<bool>::new(false);
+/// `biha.http_admin`: whether HTTP requests may change the cluster.
+pub static HTTP_ADMIN: GucSetting<bool> = GucSetting::<bool>::new(false);
 /// `biha.event_command`: shell command that is run when this node's state or its leader changes; unset is none.
 static EVENT_COMMAND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
 /// `biha.fence_command`: shell command that turns off a lost leader's machine before this node takes its place.
@@ -147,6 +149,7 @@ pub fn register() {
         Sighup,
     );
     boolean(c"biha.flw_ro", c"Allow clients to read on this node while it is a follower.", &FLW_RO, Sighup);
+    boolean(c"biha.http_admin", c"Accept administrative requests over HTTP.", &HTTP_ADMIN, Sighup);
     boolean(c"biha.http_ssl", c"Serve only HTTPS, with the server's own certificate.", &HTTP_SSL, Postmaster);
     boolean(c"biha.use_ssl", c"Use TLS on biha's control channel.", &USE_SSL, Postmaster);
     boolean(

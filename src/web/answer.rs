@@ -11,31 +11,35 @@ use hyper::{Method, Request, Response, StatusCode};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
-use super::connection::{Answerer, Content};
+use super::connection::{Answerer, Content, Peer};
 use super::health::{self, Check, Conditions};
 use super::metrics::{self, Now};
 use super::route::{self, File, Subject};
 use super::shared::Shared;
 use super::snapshot::Snapshot;
-use super::{events, patroni, patroni_metrics};
+use super::{admin, events, patroni, patroni_metrics};
 use crate::board;
 use crate::pg::clock;
 
 /// For `Content-Type`.
 pub const JSON: &str = "application/json";
+const READING: [Method; 3] = [Method::GET, Method::HEAD, Method::OPTIONS];
 /// The status page may load its own files only, and no other page may show it in a frame.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
 impl Answerer for Arc<Shared> {
-    async fn answer(&self, request: &Request<Incoming>) -> Response<Content> {
-        to(self, request).await
+    async fn answer(&self, request: Request<Incoming>, peer: &Peer) -> Response<Content> {
+        if !READING.contains(request.method()) && self.fresh().await.facts.allows_admin {
+            return admin::answer(self, request, peer).await;
+        }
+        to(self, &request).await
     }
 }
 
 async fn to(shared: &Arc<Shared>, request: &Request<Incoming>) -> Response<Content> {
     let (method, uri) = (request.method(), request.uri());
-    if ![Method::GET, Method::HEAD, Method::OPTIONS].contains(method) {
+    if !READING.contains(method) {
         let mut refusal = answer(
             StatusCode::METHOD_NOT_ALLOWED,
             JSON,

@@ -3,8 +3,10 @@
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::future::Future;
+use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -34,7 +36,22 @@ const POSTMASTER_STATE: Duration = Duration::from_secs(3600);
 /// Whoever answers the requests.
 pub trait Answerer: 'static {
     /// Answers one request.
-    fn answer(&self, request: &Request<Incoming>) -> impl Future<Output = Response<Content>>;
+    fn answer(&self, request: Request<Incoming>, peer: &Peer) -> impl Future<Output = Response<Content>>;
+}
+
+/// The client of a connection.
+pub struct Peer {
+    pub address: IpAddr,
+    pub is_tls: bool,
+    /// A reference that is released when the connection has ended.
+    pub held_until_closed: Cell<Option<Arc<()>>>,
+}
+
+impl Peer {
+    pub fn new(address: IpAddr, is_tls: bool) -> Self {
+        // A listener for all addresses sees IPv4 clients as IPv4-mapped IPv6 addresses.
+        Peer { address: address.to_canonical(), is_tls, held_until_closed: Cell::new(None) }
+    }
 }
 
 /// Body of an answer.
@@ -80,19 +97,20 @@ impl Body for Content {
 }
 
 /// As [`serve`], after a TLS handshake.
-pub async fn serve_tls(answerer: Rc<impl Answerer>, stream: TcpStream, acceptor: TlsAcceptor) {
+pub async fn serve_tls(answerer: Rc<impl Answerer>, stream: TcpStream, peer: Peer, acceptor: TlsAcceptor) {
     if let Ok(Ok(stream)) = timeout(IDLE, acceptor.accept(stream)).await {
-        serve(answerer, stream).await;
+        serve(answerer, stream, peer).await;
     }
 }
 
 /// Answers all requests of a connection.
-pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(answerer: Rc<impl Answerer>, stream: S) {
+pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(answerer: Rc<impl Answerer>, stream: S, peer: Peer) {
+    let peer = &peer;
     let asked = Cell::new(None);
     let service = service_fn(|request: Request<Incoming>| {
         asked.set(Some(Instant::now()));
         let answerer = Rc::clone(&answerer);
-        async move { Ok::<Response<Content>, Infallible>(answerer.answer(&request).await) }
+        async move { Ok::<Response<Content>, Infallible>(answerer.answer(request, peer).await) }
     });
     let mut connection = pin!(
         http1::Builder::new()

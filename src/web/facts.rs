@@ -9,6 +9,7 @@ use pgrx::pg_sys;
 
 use crate::files::state_files;
 use crate::pg::{compat, settings, status};
+use crate::settings::guc;
 
 /// What is known until the configuration is read again.
 #[derive(Clone, Debug, Default)]
@@ -19,6 +20,11 @@ pub struct Facts {
     pub version: u32,
     /// Settings whose value in the configuration files needs a restart.
     pub pending: Vec<Pending>,
+    /// `biha.http_admin`.
+    pub allows_admin: bool,
+    /// Where the server listens for clients.
+    pub listen_addresses: String,
+    pub port: u16,
 }
 
 /// A setting that was changed in the configuration files, and needs a restart.
@@ -48,7 +54,14 @@ impl Finder {
 
     /// Looks now. Main thread only.
     pub fn find(&self) -> Facts {
-        Facts { cluster: self.cluster, version: compat::server_version(), pending: self.pending() }
+        Facts {
+            cluster: self.cluster,
+            version: compat::server_version(),
+            pending: self.pending(),
+            allows_admin: guc::HTTP_ADMIN.get(),
+            listen_addresses: settings::get(c"listen_addresses").unwrap_or_default(),
+            port: settings::get(c"port").and_then(|port| port.parse().ok()).unwrap_or(0),
+        }
     }
 
     /// The settings that `pg_settings` shows as `pending_restart`. PostgreSQL keeps that for each process, and shows it only in SQL.

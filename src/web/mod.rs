@@ -4,10 +4,11 @@
 //! needs it. The other thread answers requests. It has all signals blocked and never calls PostgreSQL; of shared memory it reads
 //! atomics only.
 //!
-//! **Architecture invariant:** this worker only reads. It runs no SQL, changes no file, carries out no command, and nothing waits
-//! for it.
+//! **Architecture invariant:** this worker itself only reads. An administrative request gets a further thread, which is an ordinary
+//! client of the server and has only the caller's credentials ([`admin`]).
 
 mod address;
+mod admin;
 mod answer;
 mod connection;
 mod events;
@@ -86,8 +87,12 @@ fn files() -> Files {
 fn run(shared: &Shared, finder: &Finder) {
     loop {
         let woken = worker::wait(shared.bell(), LONG);
-        if woken.postmaster_died || worker::told_to_stop() {
+        if woken.postmaster_died {
             return;
+        }
+        let must_stop = worker::told_to_stop();
+        if must_stop {
+            shared.admin().await_responses();
         }
         if worker::reload_if_told() {
             shared.publish_facts(finder.find());
@@ -97,6 +102,7 @@ fn run(shared: &Shared, finder: &Finder) {
         for news in shared.take_news() {
             match news {
                 News::Listens(address) => log!("biha is serving HTTP on {address}"),
+                News::Request(line) => log!("{line}"),
                 News::Complaint(complaint) => {
                     ErrorReport::new(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, complaint.text, "biha")
                         .set_detail(
@@ -110,6 +116,9 @@ fn run(shared: &Shared, finder: &Finder) {
                     return;
                 }
             }
+        }
+        if must_stop {
+            return;
         }
     }
 }

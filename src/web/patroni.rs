@@ -300,7 +300,12 @@ mod tests {
         let mut seen = Snapshot {
             status: Some(status),
             at: 1_000_000_000,
-            facts: Arc::new(Facts { cluster: Some(ClusterId(255)), version: 150_020, pending: Vec::new() }),
+            facts: Arc::new(Facts {
+                cluster: Some(ClusterId(255)),
+                version: 150_020,
+                pending: Vec::new(),
+                ..Facts::default()
+            }),
             details: Arc::new(Details {
                 slots: vec![slot(2, Some(4711)), slot(3, None)],
                 ..Details::default()

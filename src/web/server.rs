@@ -13,7 +13,7 @@ use tokio::task::{AbortHandle, LocalSet, spawn_local};
 use tokio::time::sleep;
 
 use super::address::{self, Complaint};
-use super::connection::{self, Answerer};
+use super::connection::{self, Answerer, Peer};
 use super::shared::{News, Shared};
 use super::tls::ReloadingAcceptor;
 
@@ -93,7 +93,7 @@ pub async fn accept(
 ) {
     let mut open: VecDeque<AbortHandle> = VecDeque::new();
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, client)) = listener.accept().await else {
             sleep(ACCEPT_RETRY_INTERVAL).await;
             continue;
         };
@@ -104,9 +104,10 @@ pub async fn accept(
             oldest.abort();
         }
         let answerer = Rc::clone(answerer);
+        let peer = Peer::new(client.ip(), greeter.is_some());
         let connection = match greeter.map(ReloadingAcceptor::acceptor) {
-            None => spawn_local(connection::serve(answerer, stream)),
-            Some(Some(acceptor)) => spawn_local(connection::serve_tls(answerer, stream, acceptor)),
+            None => spawn_local(connection::serve(answerer, stream, peer)),
+            Some(Some(acceptor)) => spawn_local(connection::serve_tls(answerer, stream, peer, acceptor)),
             // There is no certificate yet. With `biha.http_ssl` nothing is answered without TLS.
             Some(None) => continue,
         };

@@ -1,4 +1,4 @@
-//! What the worker's two threads share.
+//! What the worker's threads share.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::address::Complaint;
+use super::admin;
 use super::facts::Facts;
 use super::snapshot::{Details, Snapshot};
 use super::tls::Files;
@@ -26,11 +27,13 @@ pub enum News {
     Listens(String),
     /// The thread cannot listen, or cannot use its certificate.
     Complaint(Complaint),
+    /// An administrative request has begun or ended.
+    Request(String),
     /// The thread has ended.
     Ended,
 }
 
-/// What both threads use.
+/// What all threads use.
 #[derive(Debug)]
 pub struct Shared {
     /// Event counter that wakes the main thread.
@@ -48,6 +51,7 @@ pub struct Shared {
     /// Certificate and key for HTTPS.
     files: watch::Sender<Files>,
     news: Mutex<Vec<News>>,
+    admin: admin::State,
 }
 
 impl Shared {
@@ -62,6 +66,7 @@ impl Shared {
             facts: Mutex::default(),
             files: watch::Sender::default(),
             news: Mutex::default(),
+            admin: admin::State::new(),
         })
     }
 
@@ -133,6 +138,11 @@ impl Shared {
     /// The certificate's place. It is sent again whenever the certificate must be read again.
     pub fn files(&self) -> watch::Receiver<Files> {
         self.files.subscribe()
+    }
+
+    /// The limits of administrative requests.
+    pub fn admin(&self) -> &admin::State {
+        &self.admin
     }
 
     /// Makes the main thread write something to the server's log.

@@ -22,7 +22,7 @@ use tokio::task::spawn_local;
 use tokio::time::sleep;
 
 use super::answer::{self, JSON};
-use super::connection::{Answerer, Content};
+use super::connection::{Answerer, Content, Peer};
 use super::health::Check;
 use super::route::{self, Subject};
 use super::tls::{Files, ReloadingAcceptor};
@@ -104,7 +104,7 @@ struct Repair {
 }
 
 impl Answerer for Repair {
-    async fn answer(&self, request: &Request<Incoming>) -> Response<Content> {
+    async fn answer(&self, request: Request<Incoming>, _: &Peer) -> Response<Content> {
         let is_alive = route::find(request.uri().path()) == Some(Subject::Check(Check::Liveness))
             && self.postmaster.is_at_work(HUNG);
         let status = if is_alive { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };

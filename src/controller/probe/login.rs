@@ -3,7 +3,7 @@
 //! The read is a function call of the protocol and not an SQL statement, so that pg_stat_statements does not see it.
 
 use std::io::{self, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -75,7 +75,8 @@ pub fn run(shared: &Shared, hosts: &str, port: u16) {
             sleep(Duration::from_millis(SAMPLE_INTERVAL));
             continue;
         }
-        let addresses = known_address.map_or_else(|| own_addresses(hosts, port), |address| vec![address]);
+        let addresses =
+            known_address.map_or_else(|| postmaster::own_addresses(hosts, port), |address| vec![address]);
         let password = role::own_password();
         let mut pending = Pending {
             since: clock::boottime(),
@@ -128,16 +129,6 @@ impl Attempts {
             Err(Abort::Failed(text)) => Some(text),
         };
     }
-}
-
-fn own_addresses(hosts: &str, port: u16) -> Vec<SocketAddr> {
-    let hosts = hosts.split(',').flat_map(|host| match host.trim().trim_matches('"') {
-        "*" => vec!["127.0.0.1", "::1"],
-        "0.0.0.0" => vec!["127.0.0.1"],
-        "::" => vec!["::1"],
-        host => vec![host],
-    });
-    hosts.filter_map(|host| (host, port).to_socket_addrs().ok()).flatten().collect()
 }
 
 /// Connects from the server's own address. The local port is announced first, because the backend logs before it reads from the client.

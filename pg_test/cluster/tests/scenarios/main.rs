@@ -52,6 +52,7 @@ mod freeze_of_leader;
 mod harness_on_plain_servers;
 mod history_survives_failover;
 mod hostile_sql;
+mod http_admin;
 mod http_checks;
 mod http_limits;
 mod http_programs;

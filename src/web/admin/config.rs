@@ -1,0 +1,228 @@
+//! `PATCH /config`: the keys of Patroni's dynamic configuration that have a counterpart in biha.
+
+use std::collections::BTreeMap;
+
+use hyper::StatusCode;
+use serde_json::{Value, json};
+use tokio_postgres::Client;
+
+use super::Fields;
+use super::operations::{boolean, status};
+use super::reply::{Outcome, Reply};
+use crate::settings::parameters::Parameters;
+use crate::web::patroni;
+use crate::web::shared::Shared;
+
+/// Errors that mean a wrong name or value: data exceptions, an unknown or fixed parameter, too much text, a failed trial start.
+const INVALID_VALUES: [(&str, StatusCode); 6] = [
+    ("22", StatusCode::BAD_REQUEST),
+    ("42602", StatusCode::BAD_REQUEST),
+    ("42704", StatusCode::BAD_REQUEST),
+    ("54000", StatusCode::BAD_REQUEST),
+    ("55P02", StatusCode::BAD_REQUEST),
+    ("F0000", StatusCode::BAD_REQUEST),
+];
+
+#[derive(Debug, Default)]
+struct Patch {
+    postgresql: Option<ParametersPatch>,
+    sync_standbys: Option<i32>,
+    service_mode: Option<bool>,
+}
+
+#[derive(Debug, Default)]
+struct ParametersPatch {
+    /// `None` removes a parameter.
+    values: BTreeMap<String, Option<String>>,
+    pg_hba: Option<Vec<String>>,
+    pg_ident: Option<Vec<String>>,
+}
+
+/// Applies the patch, and returns the resulting configuration.
+pub async fn patch(client: &Client, shared: &Shared, fields: &Fields) -> Outcome {
+    let seen = shared.fresh().await;
+    let status = status(&seen)?;
+    let patch = Patch::parse(fields, status.config.settings.full_sync_standbys().cast_signed())?;
+    // The request is not forwarded, because the credentials would have to leave this host.
+    if patch.postgresql.is_some() && status.leader != Some(status.node) {
+        let leader =
+            status.leader.and_then(|id| Some((id.server_name(), &status.config.members.get(&id)?.host)));
+        let hint = leader.map(|(name, host)| format!("\nHINT:  Send the request to {name} on host {host}."));
+        return Err(Reply::unavailable(format!(
+            "parameters are changed on the leader{}",
+            hint.unwrap_or_default()
+        )));
+    }
+    let mut applied = Vec::new();
+    let parameters = patch.apply(client, &mut applied).await.map_err(|mut reply| {
+        if !applied.is_empty() {
+            reply.body += &format!("\nThese keys were applied nevertheless: {}.", applied.join(", "));
+        }
+        reply
+    })?;
+    let mut config = patroni::config(&*shared.fresh().await).unwrap_or_else(|| json!({}));
+    // Only a superuser gets this far with parameters.
+    if let Some(Parameters { all, pg_hba, pg_ident, .. }) = parameters {
+        config["postgresql"] = json!({ "parameters": all, "pg_hba": pg_hba, "pg_ident": pg_ident });
+    }
+    Ok(Reply::json(&config))
+}
+
+impl Patch {
+    fn parse(fields: &Fields, sync_standbys: i32) -> Result<Patch, Reply> {
+        let mut patch = Patch::default();
+        let (mut is_synchronous, mut count) = (None, None);
+        for (key, value) in fields {
+            match key.as_str() {
+                "postgresql" => patch.postgresql = Some(ParametersPatch::parse(object(key, value)?)?),
+                "pause" => patch.service_mode = Some(boolean(key, value)?),
+                "synchronous_mode" => is_synchronous = Some(value == "quorum" || boolean(key, value)?),
+                "synchronous_node_count" => {
+                    let number =
+                        if value.is_null() { Some(1) } else { scalar(value).and_then(|n| n.parse().ok()) };
+                    count =
+                        Some(number.ok_or_else(|| Reply::invalid(format!("\"{key}\" must be an integer")))?);
+                }
+                _ => return Err(unsupported(key)),
+            }
+        }
+        patch.sync_standbys = match (is_synchronous, count) {
+            (None, None) if fields.is_empty() => return Err(Reply::invalid("the request body has no keys")),
+            (None, None) => None,
+            (Some(false), _) => Some(0),
+            (Some(true), None) => Some(sync_standbys.max(1)),
+            (_, Some(..=0)) => return Err(Reply::invalid("\"synchronous_node_count\" must be at least 1")),
+            // Patroni would keep the number for later, but biha has a single setting for both keys.
+            (None, Some(_)) if sync_standbys == 0 => {
+                return Err(Reply::invalid("\"synchronous_node_count\" requires \"synchronous_mode\""));
+            }
+            (_, Some(count)) => Some(count),
+        };
+        Ok(patch)
+    }
+
+    /// The parameters are checked first and committed last, so that a refusal of any key leaves them unchanged. The other settings
+    /// are not transactional: `applied` receives their keys.
+    async fn apply(self, client: &Client, applied: &mut Vec<&str>) -> Result<Option<Parameters>, Reply> {
+        let refusal = |error| Reply::of_error(&error, &INVALID_VALUES);
+        client.batch_execute("BEGIN ISOLATION LEVEL READ COMMITTED").await?;
+        let mut stored = None;
+        if let Some(patch) = self.postgresql {
+            let parameters = patch.merge_into(lock_parameters(client).await?);
+            let sql = "SELECT biha.apply_parameters($1::text::jsonb)";
+            client.execute(sql, &[&parameters.to_json()]).await.map_err(refusal)?;
+            stored = Some(parameters);
+        }
+        if let Some(count) = self.sync_standbys {
+            client.execute("SELECT biha.set_sync_standbys($1)", &[&count]).await.map_err(refusal)?;
+            applied.push("synchronous_mode");
+        }
+        if let Some(on) = self.service_mode {
+            client.execute("SELECT biha.service_mode($1)", &[&on]).await.map_err(refusal)?;
+            applied.push("pause");
+        }
+        client.batch_execute("COMMIT").await?;
+        Ok(stored)
+    }
+}
+
+/// Returns the current parameters, which no other transaction can replace until this one ends.
+async fn lock_parameters(client: &Client) -> Result<Parameters, Reply> {
+    client.batch_execute("LOCK TABLE biha.parameter_versions IN EXCLUSIVE MODE").await?;
+    let sql = "SELECT parameters::text FROM biha.parameter_versions ORDER BY version DESC LIMIT 1";
+    let Some(row) = client.query_opt(sql, &[]).await? else { return Ok(Parameters::default()) };
+    Parameters::from_json(row.try_get::<_, &str>(0)?.as_bytes()).map_err(|error| {
+        Reply::unavailable(format!("the last row of biha.parameter_versions is invalid: {error}"))
+    })
+}
+
+impl ParametersPatch {
+    fn parse(fields: &Fields) -> Result<ParametersPatch, Reply> {
+        let mut patch = ParametersPatch::default();
+        for (key, value) in fields {
+            match key.as_str() {
+                "parameters" => {
+                    for (name, value) in object(key, value)? {
+                        let text = scalar(value);
+                        if text.is_none() && !value.is_null() {
+                            return Err(Reply::invalid(format!(
+                                "parameter \"{name}\" must have a single value"
+                            )));
+                        }
+                        if patch.values.insert(name.to_ascii_lowercase(), text).is_some() {
+                            return Err(Reply::invalid(format!("parameter \"{name}\" is given twice")));
+                        }
+                    }
+                }
+                "pg_hba" => patch.pg_hba = Some(lines(key, value)?),
+                "pg_ident" => patch.pg_ident = Some(lines(key, value)?),
+                _ => return Err(unsupported(&format!("postgresql.{key}"))),
+            }
+        }
+        Ok(patch)
+    }
+
+    fn merge_into(self, mut parameters: Parameters) -> Parameters {
+        for (name, value) in self.values {
+            match value {
+                Some(value) => parameters.all.insert(name, value),
+                None => parameters.all.remove(&name),
+            };
+        }
+        parameters.pg_hba = self.pg_hba.unwrap_or(parameters.pg_hba);
+        parameters.pg_ident = self.pg_ident.unwrap_or(parameters.pg_ident);
+        parameters
+    }
+}
+
+fn object<'a>(key: &str, value: &'a Value) -> Result<&'a Fields, Reply> {
+    value.as_object().ok_or_else(|| Reply::invalid(format!("\"{key}\" must be an object")))
+}
+
+/// Null stands for no lines.
+fn lines(key: &str, value: &Value) -> Result<Vec<String>, Reply> {
+    let lines: Result<Option<Vec<String>>, _> = serde_json::from_value(value.clone());
+    lines
+        .map(Option::unwrap_or_default)
+        .map_err(|_| Reply::invalid(format!("\"{key}\" must be an array of strings")))
+}
+
+/// A string, number or boolean, as it is written in postgresql.conf.
+fn scalar(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(number) => Some(number.to_string()),
+        Value::Bool(on) => Some(if *on { "on" } else { "off" }.to_owned()),
+        Value::Null | Value::Array(_) | Value::Object(_) => None,
+    }
+}
+
+fn unsupported(key: &str) -> Reply {
+    Reply::invalid(format!(
+        "key \"{key}\" is not supported\nHINT:  The keys are postgresql.parameters, postgresql.pg_hba, postgresql.pg_ident, \
+         pause, synchronous_mode and synchronous_node_count. See docs/coming-from-patroni.md for the others."
+    ))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_synchronous_keys_become_one_number() {
+        for (body, current, expected) in [
+            (json!({ "synchronous_mode": true }), 0, Some(1)),
+            (json!({ "synchronous_mode": "quorum" }), 2, Some(2)),
+            (json!({ "synchronous_mode": "on", "synchronous_node_count": "2" }), 0, Some(2)),
+            (json!({ "synchronous_mode": null, "synchronous_node_count": 2 }), 1, Some(0)),
+            (json!({ "synchronous_node_count": null }), 2, Some(1)),
+            (json!({ "synchronous_node_count": 2 }), 0, None),
+            (json!({ "synchronous_node_count": 0 }), 1, None),
+            (json!({ "synchronous_mode": "sometimes" }), 1, None),
+        ] {
+            let patch = Patch::parse(body.as_object().unwrap(), current);
+            assert_eq!(patch.ok().map(|patch| patch.sync_standbys.unwrap()), expected, "{body}");
+        }
+    }
+}
