@@ -81,6 +81,9 @@ fn patronis_requests_administer_the_cluster() {
         expect("ERROR:  permission denied", "roles without the privilege try"),
         expect("ERROR:  invalid value for parameter", "a patch is wrong"),
         expect("ERROR:  *sync_standbys", "a patch is wrong"),
+        expect("ERROR:  the scheduled time is in the past", "it is tried"),
+        expect("ERROR:  date/time field value out of range", "it is tried"),
+        expect("55000 ERROR:  *scheduled", "a second operation is scheduled"),
         expect("ERROR:  the leader cannot be re-cloned", "it is tried"),
         expect("ERROR:  the cluster would not accept writes while", "a follower is down"),
         expect("WARNING:  node * has not checked the parameters", "a trial start may be slow"),
@@ -104,6 +107,7 @@ fn patronis_requests_administer_the_cluster() {
         }
         only_a_checked_password_admits(leader)?;
         the_configuration_is_patched(cluster)?;
+        operations_are_scheduled(cluster)?;
         the_leader_is_changed(cluster)?;
         a_follower_is_recloned(cluster)?;
         a_follower_is_restarted(cluster)?;
@@ -178,6 +182,34 @@ fn the_configuration_is_patched(cluster: &Cluster) -> Result<()> {
     for (on, shown) in [(true, "on"), (false, "off")] {
         check(patch(follower, MANAGER, json!({ "pause": on })), 200, "ttl")?;
         leader.wait_value("service mode", "SHOW biha.service_mode", shown, LONG_ENOUGH)?;
+    }
+    Ok(())
+}
+
+fn operations_are_scheduled(cluster: &Cluster) -> Result<()> {
+    let leader = cluster.settle()?;
+    let node = cluster.others(leader.id)[0];
+    let switchover = json!({ "leader": name(leader), "candidate": name(node) });
+    for (operation, key, mut body) in [
+        ("switchover", "scheduled_at", switchover),
+        ("restart", "schedule", json!({ "restart_pending": true })),
+    ] {
+        for (time, status, part) in [
+            ("2001-01-01T00:00Z", 422, "past"),
+            ("2099-13-01T00:00Z", 422, "out of range"),
+            ("2099-01-01T03:00:00.5+03:00", 202, "scheduled"),
+            ("2099-01-02T00:00Z", 409, ""),
+        ] {
+            body[key] = json!(time);
+            check(call(node, MANAGER, &format!("POST /{operation}"), &body), status, part)?;
+        }
+        let sql = format!(
+            "SELECT node FROM biha.scheduled_v WHERE operation = '{operation}' AND at = '2099-01-01 0:0:0.5Z'"
+        );
+        leader.wait_biha_value("the schedule", &sql, &node.id.to_string(), LONG_ENOUGH)?;
+        let cancel = || local(node, &format!("DELETE /{operation}"), &["-u", MANAGER]);
+        check(cancel(), 200, "deleted")?;
+        check(cancel(), 404, "is scheduled")?;
     }
     Ok(())
 }
