@@ -97,6 +97,26 @@ AS 'MODULE_PATHNAME', 'missing_wal_wrapper';
 REVOKE ALL ON FUNCTION biha.missing_wal() FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION biha.missing_wal() TO "BIHA_CLUSTER_MANAGEMENT_ROLE", biha_monitoring;
 
+CREATE FUNCTION "rotate"(
+    "secret" TEXT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rotate_wrapper';
+
+CREATE FUNCTION "rotation"() RETURNS TABLE (
+    "secret" TEXT,
+    "stage" TEXT,
+    "waiting_for" INT[]
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rotation_wrapper';
+
+REVOKE ALL ON FUNCTION biha.rotate(text), biha.rotation() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.rotate(text), biha.rotation() TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+GRANT EXECUTE ON FUNCTION biha.rotation() TO biha_monitoring;
+
 CREATE FUNCTION "accept_loss"(
     "reason" TEXT
 ) RETURNS bool

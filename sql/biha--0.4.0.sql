@@ -361,6 +361,22 @@ STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'restart_wrapper';
 
+CREATE FUNCTION "rotate"(
+    "secret" TEXT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rotate_wrapper';
+
+CREATE FUNCTION "rotation"() RETURNS TABLE (
+    "secret" TEXT,
+    "stage" TEXT,
+    "waiting_for" INT[]
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rotation_wrapper';
+
 CREATE FUNCTION "schedule_restart"(
     "at" timestamp with time zone,
     "if_pending" bool DEFAULT false,
@@ -911,7 +927,7 @@ BEGIN
           AND p.proname IN ('status', 'nodes', 'config', 'config_v1', 'history', 'error_details', 'lost_transactions',
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
                             'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
-                            'read_only_default', 'probe_failures', 'topology', 'check_database', 'scheduled')
+                            'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

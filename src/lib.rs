@@ -40,6 +40,7 @@ pub extern "C-unwind" fn _PG_init() {
     members::libpq_environment::hide();
     lifecycle::worker_places::add();
     files::state_files::keep_private();
+    files::secrets::prepare();
     board::register();
     board::damaged_pages::init();
     pg::probe_session::init();

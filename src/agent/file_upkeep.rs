@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use pgrx::{log, warning};
 
 use crate::files::{self, paths, state_files};
-use crate::members::role;
 use crate::pg::directories::{self, OFTEN_EMPTY};
 use crate::settings::log_level::AGENT;
 
@@ -44,13 +43,7 @@ impl FileUpkeep {
 
     fn restore_passfile(&mut self) -> io::Result<()> {
         match (fs::read(paths::PASSFILE), &self.passfile) {
-            (Ok(content), known) => {
-                // Until the role has the new password, the nodes that use it cannot log in.
-                if known.as_ref().is_some_and(|known| *known != content) {
-                    role::check_soon();
-                }
-                self.passfile = Some(content);
-            }
+            (Ok(content), _) => self.passfile = Some(content),
             (Err(error), Some(content)) if error.kind() == ErrorKind::NotFound => {
                 biha_io::durable_write(paths::PASSFILE.as_ref(), content)?;
                 warning!("restored file \"{}\", which had been removed", paths::PASSFILE);

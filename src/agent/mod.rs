@@ -76,6 +76,7 @@ struct Agent {
     callbacks: Callbacks,
     auto_repair: block_repairs::AutoRepair,
     hba: crate::members::hba::Keeper,
+    password: crate::members::accepted_password::Checker,
     parameters: parameters::Scheduler,
     schedule: schedule::Launcher,
 }
@@ -99,6 +100,7 @@ impl Agent {
             callbacks: Callbacks::default(),
             auto_repair: block_repairs::AutoRepair::default(),
             hba: crate::members::hba::Keeper::default(),
+            password: crate::members::accepted_password::Checker::default(),
             parameters: parameters::Scheduler::new(),
             schedule: schedule::Launcher::default(),
         }
@@ -182,6 +184,7 @@ impl Agent {
             // other way round.
             return;
         }
+        self.password.maintain();
         if let Some(referee_wal) = &mut self.referee_wal {
             referee_wal.maintain(status);
         }

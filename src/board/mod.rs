@@ -24,6 +24,7 @@ pub mod leader_wal;
 pub mod mailbox;
 pub mod orders;
 pub mod parameters;
+pub mod secrets;
 mod status;
 
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -58,6 +59,7 @@ pub fn register() {
     block_repairs::register();
     leader_wal::register();
     parameters::register();
+    secrets::register();
 }
 
 /// Whether the shared memory was made. It was not if biha is not configured, or is not in `shared_preload_libraries`.

@@ -54,6 +54,11 @@ impl Controller {
         else {
             return;
         };
+        self.use_certificates(read);
+    }
+
+    /// Uses these certificates for new connections, and returns whether that was possible. Older ones that are being read are discarded.
+    pub(super) fn use_certificates(&mut self, read: Result<TlsConfig, String>) -> bool {
         self.certificates.reading = None;
         let taken = read.and_then(|tls| {
             let ends = tls.ends();
@@ -78,5 +83,6 @@ impl Controller {
                 self.certificates.failure = Some(why);
             }
         }
+        self.certificates.failure.is_none()
     }
 }

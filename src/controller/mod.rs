@@ -1,6 +1,6 @@
 //! The background worker "biha controller": it runs the core, the control channel and the state files.
 //!
-//! It is one loop in one thread, apart from the [`probe`]. The loop turns whatever has happened into inputs of the core ([`Node::step`]) and has
+//! It is one loop in one thread, apart from the [`probe`] and the [`secrets`]. The loop turns whatever has happened into inputs of the core ([`Node::step`]) and has
 //! the core's outputs carried out ([`outputs`]).
 //!
 //! **Architecture invariant:** the controller decides nothing. And nothing here blocks but the fsync of a state file. Only when it ends
@@ -16,6 +16,7 @@ mod peers;
 mod probe;
 mod publish;
 mod rejections;
+mod secrets;
 mod server;
 mod shutdown;
 
@@ -34,6 +35,7 @@ use self::peers::Dialled;
 use self::probe::Probe;
 use self::publish::Essentials;
 use self::rejections::Rejections;
+use self::secrets::Secrets;
 use crate::board::{self, counts};
 use crate::files::{paths, referee, state_files};
 use crate::lifecycle::{self, MissingSpace};
@@ -82,6 +84,7 @@ struct Controller {
     commit_rule: CommitRule,
     rejections: Rejections,
     certificates: Certificates,
+    secrets: Secrets,
     dialled: Dialled,
     last_told: LastTold,
     /// When the status was published last (CLOCK_BOOTTIME ms), and what was essential in it.
@@ -124,6 +127,7 @@ impl Controller {
         })
         .map_err(|e| format!("could not listen on port {}: {e}", guc::control_port()))?;
         let mut controller = Controller {
+            secrets: Secrets::new(cluster, &network),
             node,
             network,
             files,
@@ -190,6 +194,7 @@ impl Controller {
                 self.feed(Input::Tick);
             }
             self.publish();
+            self.exchange_secrets();
         }
     }
 

@@ -71,7 +71,11 @@ impl Controller {
 pub(super) fn log_message(direction: &str, node: NodeId, message: &Message) {
     let is_frequent = matches!(
         message,
-        Message::Heartbeat(_) | Message::HeartbeatAck(_) | Message::Event(_) | Message::LeaderWal(_)
+        Message::Heartbeat(_)
+            | Message::HeartbeatAck(_)
+            | Message::Event(_)
+            | Message::LeaderWal(_)
+            | Message::Secrets(_)
     );
     if !is_frequent {
         CONTROLLER.detail(|| format!("biha: {direction} node {node}: {message:?}"));

@@ -1,6 +1,6 @@
 //! The control channel: which nodes this node connects with, and what the core is told of them.
 
-use biha_core::{Disconnect, Input, NodeId, OwnAddress, wire};
+use biha_core::{Disconnect, Input, Message, NodeId, OwnAddress, wire};
 use biha_io::{ConnState, NetEvent, TlsConfig};
 
 use super::Controller;
@@ -29,14 +29,19 @@ impl Controller {
                     self.send(&self.node.envelope(peer, message));
                 }
                 self.send_newest_events(peer);
+                self.send_secrets(peer);
             }
             NetEvent::Unreached(peer) => self.feed(Input::Unreached(peer)),
             NetEvent::Found(peer, host, port) => self.feed(Input::Found(peer, host, port)),
             NetEvent::Message(envelope) => {
+                self.take_secrets(&envelope);
                 self.observer.received(&envelope);
                 log_message("from", envelope.from, &envelope.message);
                 self.take_leader_wal(&envelope);
-                self.feed(Input::Message(envelope));
+                // The core would take these periodic reports as a sign that their sender takes part in elections.
+                if !matches!(envelope.message, Message::Secrets(_)) {
+                    self.feed(Input::Message(envelope));
+                }
             }
             NetEvent::Disconnected(peer, how) => {
                 CHANNEL.detail(|| match how {

@@ -80,6 +80,7 @@ impl Controller {
         gate.term.store(status.term.0, Ordering::SeqCst);
         gate.election_timeout.store(u32::try_from(timeout).unwrap_or(u32::MAX), Ordering::SeqCst);
         board::publish(&status);
+        self.note_members_for_secrets(&status);
         self.published_at = now;
         self.warn_if_history_fails();
         if essentials.service_mode != self.published.service_mode {

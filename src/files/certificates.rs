@@ -1,11 +1,13 @@
 //! The certificates of the control channel.
 
-use std::ffi::CString;
-use std::path::PathBuf;
+use std::ffi::{CStr, CString};
+use std::path::{Path, PathBuf};
 
 use biha_io::TlsConfig;
+use biha_io::secrets::STAGED_FILE;
 use pgrx::GucSetting;
 
+use crate::files::paths;
 use crate::settings::guc;
 
 /// Where the certificates are. Any thread may load them.
@@ -28,9 +30,25 @@ impl CertificateFiles {
         }
     }
 
+    /// Whether these are the files that a rotation replaces.
+    pub fn are_default(&self) -> bool {
+        self.authority == Path::new(paths::CA)
+            && [&self.certificate, &self.key].map(|path| path.as_os_str().as_encoded_bytes())
+                == paths::TLS_FILES.map(CStr::to_bytes)
+    }
+
     /// At a start there is no other certificate to keep, and the clock may not be set yet, so this ignores the validity period.
     pub fn load(&self) -> Result<TlsConfig, String> {
-        TlsConfig::load(&self.authority, &self.certificate, &self.key).map_err(|e| e.to_string())
+        let load = || TlsConfig::load(&self.authority, &self.certificate, &self.key);
+        let staged = Path::new(paths::DIR).join(STAGED_FILE);
+        // While a rotation replaces them, the certificate and the key do not match. Both are in the staged file until they do.
+        let loaded = match load() {
+            Err(_) if self.are_default() => {
+                TlsConfig::load(&self.authority, &staged, &staged).or_else(|_| load())
+            }
+            loaded => loaded,
+        };
+        loaded.map_err(|e| e.to_string())
     }
 
     /// As [`CertificateFiles::load`], but fails if the node's certificate is not valid at this time.

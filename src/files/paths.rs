@@ -68,11 +68,9 @@ pub const LOST: &str = "pg_biha/lost";
 pub const REWIND_RESULT: &str = "pg_biha/rewind.result";
 /// The cluster's certificate authority.
 pub const CA: &str = "pg_biha/ca.crt";
-/// Its private key. Every member has it, so that a node can be added with the help of any of them.
-pub const CA_KEY: &str = "pg_biha/ca.key";
 /// This node's certificate and its key, from `bihactl`. A server whose `ssl` is off offers TLS with them.
 pub const TLS_FILES: [&std::ffi::CStr; 2] = [c"pg_biha/node.crt", c"pg_biha/node.key"];
-/// The password file of biha_replication_user, in libpq's format.
+/// The password file of biha_replication_user, in libpq's format. An operator may edit it.
 pub const PASSFILE: &str = "pg_biha/pgpass";
 /// Exists while this node leads, and until it follows another leader.
 pub const HAS_LED: &str = "pg_biha/has_led";

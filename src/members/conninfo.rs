@@ -10,7 +10,7 @@ use biha_core::{
 };
 
 use crate::board;
-use crate::files::paths;
+use crate::files::{paths, secrets};
 use crate::pg::{compat, postmaster};
 use crate::settings::guc;
 
@@ -62,6 +62,12 @@ pub fn encrypted(conninfo: &str) -> String {
     format!("{conninfo} {ENCRYPTED_CONNINFO}")
 }
 
+/// `conninfo` with the password file that an operator may edit, instead of the one that the controller keeps current.
+pub fn with_edited_password(conninfo: &str) -> String {
+    let passfile = postmaster::data_directory().join(paths::PASSFILE);
+    format!("{conninfo} passfile={}", quote_conninfo_value(&passfile.to_string_lossy()))
+}
+
 fn of_member(node: NodeId) -> Result<String, String> {
     let status = board::status().ok_or("no configuration has been published")?;
     let member = status.config.members.get(&node).ok_or_else(|| format!("node {node} is not a member"))?;
@@ -90,7 +96,7 @@ fn can_use_certificate(directory: &Path) -> bool {
 }
 
 fn of_servers<'a>(config: &ClusterConfig, members: impl IntoIterator<Item = &'a Member>) -> String {
-    let passfile = postmaster::data_directory().join(paths::PASSFILE);
+    let passfile = postmaster::data_directory().join(secrets::login_file());
     let protection =
         if config.settings.encryption.is_required() { ENCRYPTED_CONNINFO } else { "sslmode=prefer" };
     format!(

@@ -3,6 +3,7 @@
 //!
 //! What the controllers say to each other does not come through here (`biha-io`).
 
+pub mod accepted_password;
 pub mod block_repair;
 pub mod block_state;
 pub mod conninfo;

@@ -9,14 +9,14 @@ use std::cell::RefCell;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
-use std::{fs, mem, ptr};
+use std::{mem, ptr};
 
 use once_cell::sync::OnceCell;
 use pgrx::bgworkers::{BackgroundWorker, BackgroundWorkerStatus, DynamicBackgroundWorker};
 use pgrx::{Spi, log, pg_guard, pg_sys, spi};
 
 use crate::board;
-use crate::files::paths;
+use crate::files::secrets;
 use crate::pg::sharedpage::{self, Shareable};
 use crate::pg::utility::UtilityStatement;
 use crate::pg::{database_worker, recovery, xact};
@@ -131,18 +131,15 @@ fn maintain_since(last: &mut Last) {
 #[pg_guard]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_own_role_main(_argument: pg_sys::Datum) {
-    let Some(password) = own_password() else { return };
+    let wanted = board::secrets::login().map(|login| login.wanted);
+    let Some(password) = wanted.or_else(secrets::edited_password) else { return };
     database_worker::connect(DATABASE, None, WORKER_TIMEOUT);
     match BackgroundWorker::transaction(|| put_right(&password)) {
         Ok(done) if done.is_empty() => {}
         Ok(done) => log!("restored what the members need to log in to each other: {}", done.join("; ")),
-        Err(error) => log!("could not check role \"{ROLE}\": {error}"),
+        Err(error) => return log!("could not check role \"{ROLE}\": {error}"),
     }
-}
-
-/// The password that the members use.
-pub fn own_password() -> Option<String> {
-    biha_io::passfile::member_password(&fs::read_to_string(paths::PASSFILE).ok()?)
+    board::secrets::set_accepted(&password);
 }
 
 /// Statements that make roles which are not there. `bihactl` makes them with the cluster.
@@ -232,7 +229,7 @@ const SCRAM_PREFIX: &str = "SCRAM-SHA-256$";
 /// PostgreSQL's `STATUS_OK` (c.h).
 const STATUS_OK: c_int = 0;
 
-fn is_verifier_of(stored: &str, password: &str) -> bool {
+pub(super) fn is_verifier_of(stored: &str, password: &str) -> bool {
     let (Ok(stored_text), Ok(password)) = (CString::new(stored), CString::new(password)) else {
         return false;
     };

@@ -34,6 +34,7 @@ pub mod procedure;
 pub mod process;
 pub mod random;
 pub mod recovery;
+pub mod role_password;
 pub mod scheduler;
 pub mod settings;
 pub mod sharedpage;

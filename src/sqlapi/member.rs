@@ -1,7 +1,5 @@
 //! Functions that add, remove and change members.
 
-use std::fs;
-
 use biha_core::{
     Command, MAX_HOST_LENGTH, Member, MemberSetting, Mode, NodeId, bare_host, is_valid_host, same_address,
 };
@@ -113,16 +111,17 @@ fn magic_string() -> Result<String, String> {
     let status = published_status();
     let node = status.leader.unwrap_or(status.node);
     let member = status.config.members.get(&node).ok_or("the leader is not a member")?;
-    let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("{path}: {e}"));
+    let authority = biha_io::secrets::signing_authority(paths::DIR.as_ref()).map_err(|e| e.to_string())?;
     let hard = state_files::load_state(status::system_identifier()).map_err(|e| e.to_string())?;
-    let password = biha_io::passfile::member_password(&read(paths::PASSFILE)?)
+    let password = crate::files::secrets::password_at(&member.host, member.port)
+        .or_else(crate::files::secrets::edited_password)
         .ok_or_else(|| format!("{} has no password", paths::PASSFILE))?;
     let magic = Magic {
         cluster: hard.cluster,
         host: member.host.clone(),
         port: member.port,
-        ca_certificate: read(paths::CA)?,
-        ca_key: read(paths::CA_KEY)?,
+        ca_certificate: authority.certificate,
+        ca_key: authority.key,
         password,
         requires_encryption: status.config.settings.encryption.is_required(),
     };

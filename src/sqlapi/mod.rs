@@ -28,6 +28,7 @@ mod reclone;
 mod reload;
 mod repair_block;
 mod restart;
+mod rotation;
 mod schedule;
 mod service_mode;
 mod standby_names;

@@ -107,6 +107,18 @@ pub enum Message {
     ReplayQuery,
     /// The answer to [`Message::ReplayQuery`]; `None` from a release that does not know the query.
     ReplayReply(Option<Lsn>),
+    /// The sender's copy of the cluster's secrets. It has version 4 of the frames, and the core ignores it.
+    Secrets(Confidential),
+}
+
+/// Bytes that must not appear in a log.
+#[derive(Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Confidential(pub Vec<u8>);
+
+impl std::fmt::Debug for Confidential {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Confidential").finish_non_exhaustive()
+    }
 }
 
 /// What a node can read. Revisions 1 to 4 are the versions of the formats. A higher one adds numbered fields to version 4.

@@ -5,12 +5,14 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod certs;
 mod durable;
 mod history;
 mod listen;
 mod magic;
 mod net;
 pub mod passfile;
+pub mod secrets;
 mod statefiles;
 
 pub use durable::durable_write;

@@ -1,5 +1,10 @@
 //! libpq's password file.
 
+use std::fs::File;
+use std::io::{self, Read};
+
+/// Letters of a password: none needs quoting in a password file, a connection string or a shell.
+const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 /// The role with which the members log in to each other.
 const MEMBER: &str = "biha_replication_user";
 
@@ -32,7 +37,31 @@ pub fn member_password(text: &str) -> Option<String> {
 
 /// The content of a member's password file.
 pub fn for_member(password: &str) -> String {
-    format!("*:*:*:{MEMBER}:{}\n", password.replace('\\', r"\\").replace(':', r"\:"))
+    format!("*:*:*:{MEMBER}:{}\n", escape(password))
+}
+
+/// A line with the members' password for one server.
+pub fn for_server(host: &str, port: u16, password: &str) -> String {
+    format!("{}:{port}:*:{MEMBER}:{}\n", escape(host), escape(password))
+}
+
+/// The password that libpq sends for the members' role to this server.
+pub fn member_password_at(text: &str, host: &str, port: u16) -> Option<String> {
+    let port = port.to_string();
+    let matches =
+        |line: &Vec<Field>| line[0].matches(host) && line[1].matches(&port) && line[3].matches(MEMBER);
+    Some(entries(text).find(matches)?.swap_remove(4).text)
+}
+
+/// A new password of 32 letters (192 bits).
+pub fn random_password() -> io::Result<String> {
+    let mut bytes = [0_u8; 32];
+    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
+    Ok(bytes.into_iter().map(|byte| char::from(LETTERS[usize::from(byte % 64)])).collect())
+}
+
+fn escape(field: &str) -> String {
+    field.replace('\\', r"\\").replace(':', r"\:")
 }
 
 /// The lines that have a password.
@@ -61,6 +90,14 @@ fn fields(line: &str) -> Vec<Field> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn passwords_differ_and_need_no_quoting() {
+        let (a, b) = (random_password().expect("random"), random_password().expect("random"));
+        assert_ne!(a, b);
+        assert_eq!(a.len(), 32);
+        assert!(a.bytes().all(|c| LETTERS.contains(&c)));
+    }
 
     #[test]
     fn first_match_wins() {

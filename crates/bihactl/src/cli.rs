@@ -8,7 +8,7 @@ use crate::command::connect::Connect;
 use crate::command::inspect::{doctor, history, show_config, status, verify_wal};
 use crate::command::integrate::{config, vip};
 use crate::command::operate::{
-    drill, encryption, off, reclone, reload, repair, restart, service_mode, settings, switchover,
+    drill, encryption, off, reclone, reload, repair, restart, rotate, service_mode, settings, switchover,
 };
 use crate::command::run;
 use crate::command::setup::{add, clone, init, rejoin, remove, restore};
@@ -67,6 +67,8 @@ pub enum Command {
     Settings(settings::Settings),
     /// Encrypt replication and copies, or stop doing so.
     Encryption(encryption::Encryption),
+    /// Replace the cluster's password, certificates or certificate authority.
+    Rotate(rotate::Rotate),
     /// Repair corrupt pages from another node.
     Repair(repair::Repair),
     /// Verify the WAL of the local node and of the archive.
@@ -128,6 +130,7 @@ impl Command {
             Command::Drill(args) => args.format,
             Command::ServiceMode(args) => args.format,
             Command::Restart(args) => args.format,
+            Command::Rotate(args) => args.format,
             Command::Encryption(args) => args.format,
             Command::Reload(args) => args.format,
             Command::Reclone(args) => args.format,
@@ -167,6 +170,7 @@ pub fn run(cli: &Cli) -> Result<()> {
         Command::Switchover(args) => (switchover::run(args), &args.connect),
         Command::Drill(args) => (drill::run(args), &args.connect),
         Command::ServiceMode(args) => (service_mode::run(args), &args.connect),
+        Command::Rotate(args) => (rotate::run(args), &args.connect),
         Command::Encryption(args) => (encryption::run(args), &args.connect),
         Command::Reload(args) => (reload::run(args), &args.connect),
         Command::Reclone(args) => (reclone::run(args), &args.connect),

@@ -1,7 +1,6 @@
 //! The command of biha, as a library: what was typed → facts and checks → plan → run.
 
 pub mod address;
-pub mod certs;
 pub mod checks;
 pub mod cli;
 pub mod command;
@@ -25,3 +24,5 @@ pub mod ui;
 pub mod undo;
 pub mod unverified_tls;
 pub mod wal;
+
+pub use biha_io::certs;

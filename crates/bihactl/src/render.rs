@@ -184,6 +184,7 @@ fn summary(view: &ClusterView) -> String {
         format!("\n{}. To cancel it: bihactl {} --cancel", job.describe(), job.task.operation().name())
     });
     let scheduled: String = scheduled.collect();
+    let rotation = view.rotation.as_ref().map_or(String::new(), |rotation| format!("\n{rotation}"));
     let advice = if needs_both(view) { TWO_NODES } else { "" };
     let service_mode = match view.service_mode {
         true if view.writable() => SERVICE_MODE,
@@ -192,7 +193,7 @@ fn summary(view: &ClusterView) -> String {
         false => "",
     };
     format!(
-        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{relaxed}{sites}{service_mode}{advice}{evicted}{durability}{missing}{scheduled}",
+        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{relaxed}{sites}{service_mode}{advice}{evicted}{durability}{missing}{rotation}{scheduled}",
         view.term, view.nquorum, view.minnodes
     )
 }
@@ -317,6 +318,11 @@ pub fn json(view: &ClusterView) -> Value {
             "detail": wal.detail,
         })),
         "scheduled": view.scheduled.iter().map(Scheduled::json).collect::<Vec<_>>(),
+        "rotation": view.rotation.as_ref().map(|rotation| json!({
+            "secret": rotation.secret,
+            "stage": rotation.stage,
+            "waiting_for": rotation.waiting_for,
+        })),
         "nodes": nodes,
     })
 }

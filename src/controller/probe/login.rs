@@ -12,6 +12,7 @@ use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, Scr
 use socket2::{Domain, Socket, Type};
 
 use super::{SAMPLE_INTERVAL, Shared};
+use crate::files::secrets;
 use crate::members::role;
 use crate::pg::scheduler::{self, Sample};
 use crate::pg::{clock, postmaster, probe_session};
@@ -77,7 +78,7 @@ pub fn run(shared: &Shared, hosts: &str, port: u16) {
         }
         let addresses =
             known_address.map_or_else(|| postmaster::own_addresses(hosts, port), |address| vec![address]);
-        let password = role::own_password();
+        let password = secrets::local_password();
         let mut pending = Pending {
             since: clock::boottime(),
             is_connected: false,

@@ -77,15 +77,20 @@ pub fn run(image: &Image) {
 /// Copies whichever member leads. Tries again until that succeeds.
 fn copy_leader() {
     let _stand_in = StandIn::while_copying();
-    for session in SESSIONS.into_iter().cycle() {
-        let copied = leader(session).map_err(Failure::from).and_then(|leader| reclone::after_rewind(&leader));
+    for (attempt, session) in SESSIONS.into_iter().cycle().enumerate() {
+        // No controller runs that could learn a new password, so every other round uses the one that an operator may have supplied.
+        let is_edited = attempt / SESSIONS.len() % 2 == 1;
+        let source =
+            leader(session).map(|to| if is_edited { conninfo::with_edited_password(&to) } else { to });
+        let copied = source.map_err(Failure::from).and_then(|leader| reclone::after_rewind(&leader));
         let (text, needed) = match copied {
             Ok(()) => return,
             Err(Failure::Failed(why)) => (why.text, 0),
             Err(Failure::Full { text, needed }) => (text, needed),
             Err(Failure::Stopped) => postmaster::exit(0),
         };
-        let hint = "The re-clone will be retried. The server starts when it has succeeded.";
+        let hint = "The re-clone will be retried. The server starts when it has succeeded. If the members' password has \
+                    changed meanwhile, copy pg_biha/pgpass from the leader.";
         report(PgLogLevel::WARNING, format!("could not re-clone this node: {text}"), Some(hint));
         let missing_space = MissingSpace::new(needed);
         pause();

@@ -43,6 +43,7 @@ pub(crate) fn version_for_message(message: &Message) -> u16 {
         Message::Forward { command: Command::SetMember(_, MemberSetting::Site(_)), .. }
         | Message::OwnSetting(MemberSetting::Site(_))
         | Message::LeaderWal(_) => 3,
+        Message::Secrets(_) => 4,
         _ => 1,
     }
 }

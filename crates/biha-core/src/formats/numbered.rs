@@ -38,6 +38,8 @@ const EDIT_SCHEDULE: u16 = 10;
 const ENCRYPTION: u16 = 11;
 /// Field of [`Setting::Encryption`] in a forwarded command.
 const SET_ENCRYPTION: u16 = 12;
+/// Field of [`Message::Secrets`], which takes the place of the message in version 3.
+const SECRETS: u16 = 13;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -98,6 +100,7 @@ impl Fields {
             Message::Forward { command: Command::Schedule(edit, cause), .. } => {
                 none.with(EDIT_SCHEDULE, &Some((edit.clone(), cause.clone())))
             }
+            Message::Secrets(secrets) => none.with(SECRETS, &Some(secrets)),
             _ => Ok(none),
         }
     }
@@ -126,6 +129,11 @@ impl Fields {
                 let durability: Option<_> = self.take(SET_DURABILITY)?;
                 settings.extend(durability.map(|(level, when)| Setting::Durability(level, when)));
                 settings.extend(self.take::<Option<_>>(SET_ENCRYPTION)?.map(Setting::Encryption));
+            }
+            Message::ForwardReply { .. } => {
+                if let Some(secrets) = self.take(SECRETS)? {
+                    *message = Message::Secrets(secrets);
+                }
             }
             _ => {}
         }

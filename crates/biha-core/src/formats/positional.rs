@@ -395,8 +395,10 @@ impl MessageV1 {
             Message::ForwardReply { request, result } => MessageV1::ForwardReply { request, result },
             Message::Event(record) => MessageV1::Event(record),
             Message::Refused(memory) => MessageV1::Refused(memory),
-            // Version 1 cannot represent it. This fills its place in version 3.
-            Message::LeaderWal(_) => MessageV1::ForwardReply { request: 0, result: Ok(()) },
+            // Version 1 cannot represent them. This fills their place in later versions.
+            Message::LeaderWal(_) | Message::Secrets(_) => {
+                MessageV1::ForwardReply { request: 0, result: Ok(()) }
+            }
             Message::Reads(revision) => MessageV1::ForwardReply {
                 request: if revision == 3 { READS_3 } else { READS_LATER + u64::from(revision) },
                 result: Err(CommandError::Failed(format!(

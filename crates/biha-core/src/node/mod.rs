@@ -382,8 +382,8 @@ impl Node {
             Message::ReplayReply(replayed) => self.on_replay_reply(from, replayed),
             Message::Event(record) => self.outputs.push(Output::PeerEvent(record)),
             Message::Refused(known) => self.on_memory_refused(from, known),
-            // The controller passes it on to the agent.
-            Message::LeaderWal(_) => {}
+            // The controller passes them on.
+            Message::LeaderWal(_) | Message::Secrets(_) => {}
         }
     }
 

@@ -355,6 +355,7 @@ pub fn kind(message: &Message) -> &'static str {
         Message::OwnSetting(_) => "own_setting",
         Message::OwnSettingReply(_) => "own_setting_reply",
         Message::EvictionAck(_) => "eviction_ack",
+        Message::Secrets(_) => "secrets",
         Message::ReplayQuery => "replay_query",
         Message::ReplayReply(_) => "replay_reply",
     }

@@ -39,7 +39,7 @@ use biha_core::{ClusterId, Disconnect, Envelope, Incarnation, Millis, NodeId};
 
 pub use error::LinkError;
 pub use listen::selinux_command;
-pub use network::Network;
+pub use network::{ConnectionMark, Network};
 pub use peer::TaggedIncarnation;
 pub use resolver::{Answer, Job, Resolver, ThreadResolver};
 pub use tls::{TlsConfig, TlsError, certificate_end, certificate_name};

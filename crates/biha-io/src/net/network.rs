@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, Sender};
 
 use biha_core::wire::{self, WireError};
-use biha_core::{Disconnect, Envelope, Message, Millis, NodeId};
+use biha_core::{Disconnect, Envelope, Message, Millis, NodeId, Revision};
 use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token, Waker};
 
@@ -20,6 +20,10 @@ use super::{Answer, ConnState, Held, LinkError, NetEvent, NetworkConfig, TlsConf
 pub(super) const LISTENER: usize = 0;
 pub(super) const WAKER: usize = 1;
 const FIRST_LINK: usize = 2;
+
+/// See [`Network::mark`].
+#[derive(Clone, Copy, Debug)]
+pub struct ConnectionMark(usize);
 
 /// All connections of a node. The module's documentation has the rules.
 ///
@@ -145,6 +149,36 @@ impl Network {
         check_certificate(&self.config, tls.as_ref())?;
         self.config.tls = tls;
         Ok(())
+    }
+
+    /// Separates the connections that exist now from those that are opened later.
+    pub fn mark(&self) -> ConnectionMark {
+        ConnectionMark(self.next_token)
+    }
+
+    /// Closes the connections from before the mark, except those with the nodes that `keeps` names. Returns whether any is left.
+    pub fn close_older(&mut self, mark: ConnectionMark, keeps: impl Fn(NodeId) -> bool) -> bool {
+        let is_kept = |link: &Link| match link.side {
+            Side::Out(id) | Side::Trial(id) | Side::Recheck(id) => keeps(id),
+            Side::In => link.peer.is_some_and(|(id, _)| keeps(id)),
+        };
+        let older = self.links.range(..mark.0).filter(|(_, link)| !is_kept(link));
+        for token in older.map(|(token, _)| *token).collect::<Vec<_>>() {
+            self.close_link(token, LinkError::Superseded);
+        }
+        self.links.range(..mark.0).next().is_some()
+    }
+
+    /// The newest formats that this node has announced.
+    pub fn revision_of(&self, id: NodeId) -> Revision {
+        self.peers.get(&id).map_or(wire::UNANNOUNCED, Peer::revision)
+    }
+
+    /// A function with which another thread makes the file descriptor readable.
+    pub fn waker(&self) -> impl Fn() + Send + use<> {
+        let waker = Arc::clone(&self.waker);
+        // The event loop also wakes periodically, so an error only delays it.
+        move || drop(waker.wake())
     }
 
     /// Sends a message, or keeps it for the next polls if the socket takes nothing now. Returns `Ok(false)`

@@ -41,6 +41,7 @@ impl Kind {
             | Message::ReplayQuery
             | Message::ReplayReply(_)
             | Message::Event(_)
+            | Message::Secrets(_)
             | Message::LeaderWal(_) => Kind::Plain,
         }
     }

@@ -83,6 +83,7 @@ fn from_data_directory(args: &Connect, login: &mut Login) -> Result<()> {
             if let Some(node) = NodeFiles::read(pgdata) {
                 *login = node.protect(login.clone());
             }
+            login.options.member_directory = Some(pgdata.clone());
         }
     }
     if args.host.is_some() {

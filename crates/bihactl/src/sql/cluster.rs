@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use biha_core::{Level, Mode, NodeId, WhenUnavailable, commits_wait_for, commits_wait_for_sites};
 
-use super::{Client, Login, NoAnswer, Scheduled};
+use super::{Client, Login, NoAnswer, Rotation, Scheduled};
 use crate::interrupt;
 
 /// Timeout for querying each member. The answer is only a note in the output, and must not hold up the rest.
@@ -141,6 +141,8 @@ pub struct ClusterView {
     pub missing_wal: Option<MissingWal>,
     /// What is scheduled; empty unless the caller has read it.
     pub scheduled: Vec<Scheduled>,
+    /// The rotation of secrets that is in progress.
+    pub rotation: Option<Rotation>,
     /// The members by number.
     pub nodes: Vec<NodeView>,
 }
@@ -262,7 +264,7 @@ pub fn read_cluster(client: &mut Client, login: &Login) -> Result<ClusterView> {
             (node.lag, node.replay_lag) = (seen.lag, seen.replay_lag);
             (node.wal_source, node.round_trip) = (seen.wal_source, seen.round_trip);
         }
-        view.missing_wal = leaders.missing_wal;
+        (view.missing_wal, view.rotation) = (leaders.missing_wal, leaders.rotation);
         // Only the leader knows of a change in progress, and of commits that have asked for less.
         (view.lossless, view.lossless_why) = (leaders.lossless, leaders.lossless_why);
         view.durability = leaders.durability.or(view.durability);
@@ -276,6 +278,7 @@ pub fn read_view(client: &mut Client) -> Result<(ClusterView, bool)> {
     let mut view = read_members(client)?;
     view.missing_wal = read_missing_wal(client)?;
     view.durability = read_durability(client)?;
+    view.rotation = Rotation::read(client)?;
     let standby: bool = client.query_one("SELECT pg_is_in_recovery()", &[])?.get(0);
     if !standby {
         fill_lags(&mut view, client)?;

@@ -122,6 +122,8 @@ pub struct Login {
 pub struct Options {
     tls: TlsOptions,
     passfile: Option<PathBuf>,
+    /// A member's data directory. The members' password is read there for each connection, because it may have been rotated.
+    pub member_directory: Option<PathBuf>,
     /// The hosts and ports for which `hostaddr` replaces the lookup of the name.
     addresses: Vec<((String, u16), IpAddr)>,
 }
@@ -174,6 +176,11 @@ impl Login {
             options: Options {
                 tls,
                 passfile: parameters.get("passfile").map(PathBuf::from),
+                member_directory: defaults
+                    .options
+                    .member_directory
+                    .clone()
+                    .filter(|_| parameters.get("password").is_none()),
                 addresses: addresses(&parameters, &hosts)?,
             },
             dbname: parameters.get("dbname").unwrap_or(&defaults.dbname).to_owned(),
@@ -272,10 +279,22 @@ impl Login {
         if self.options.tls.requires_channel_binding {
             config.channel_binding(ChannelBinding::Require);
         }
-        if let Some(password) = self.password.clone().or_else(|| self.saved_password(host, port)) {
+        let password = self.accepted_password(host, port).or_else(|| self.password.clone());
+        if let Some(password) = password.or_else(|| self.saved_password(host, port)) {
             config.password(password);
         }
         config
+    }
+
+    /// A running member notes which password each server accepts. Otherwise only `pgpass` may be current.
+    fn accepted_password(&self, host: &str, port: u16) -> Option<String> {
+        let pgdata = self.options.member_directory.as_ref().filter(|_| self.user == MEMBER_USER)?;
+        let read = |name: &str| files::read_text(&pgdata.join("pg_biha").join(name)).ok().flatten();
+        let is_running = matches!(crate::datadir::running(pgdata), Ok(Some(_)));
+        match is_running.then(|| read(biha_io::secrets::LOGIN_FILE)).flatten() {
+            Some(logins) => passfile::member_password_at(&logins, host, port),
+            None => passfile::member_password(&read("pgpass")?),
+        }
     }
 
     fn saved_password(&self, host: &str, port: u16) -> Option<String> {

@@ -13,7 +13,7 @@ use biha_cluster_tests::scenario::run;
 use crate::common::LONG_ENOUGH;
 
 /// Functions that only read.
-const READING: [&str; 22] = [
+const READING: [&str; 23] = [
     "check_database",
     "config",
     "config_v1",
@@ -32,6 +32,7 @@ const READING: [&str; 22] = [
     "probe_failures",
     "read_only_default",
     "resilience",
+    "rotation",
     "scheduled",
     "site_resilience",
     "status",
@@ -184,6 +185,7 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
             ("0", &["-1", "1000000", "4294967295"]),
         ],
     ),
+    ("rotate", &[("'password'", &["''", "'Password'", "repeat('x', 100000)"])]),
     ("reclone", &[("false", &["false"])]),
     ("damaged_blocks", &[("false", &[])]),
     ("check_database", &[("1", &[])]),

@@ -92,6 +92,7 @@ mod replication_clients;
 mod restart_in_place;
 mod restore;
 mod rewind_interrupted;
+mod rotation;
 mod schedule;
 mod service_mode;
 mod settings_from_any_node;

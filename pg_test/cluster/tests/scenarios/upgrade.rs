@@ -41,6 +41,7 @@ fn mixed_cluster(name: &str, version: &str) {
     expected.push(expect("ERROR:  node * which encryption needs", "it runs the older release"));
     expected.push(expect("WARNING:  node * has not checked the parameters", "it is down"));
     expected.push(expect("ERROR:  node * without cluster parameters", "it runs the older release"));
+    expected.push(expect("ERROR:  node * rotat", "it runs the older release"));
     expected.push(expect("ERROR:  node * which a schedule needs", "it runs the older release"));
     run(name, Cluster::builder().release(release), &expected, |cluster, figures| {
         let ids: Vec<u32> = cluster.nodes().iter().map(|node| node.id).collect();
@@ -92,6 +93,11 @@ fn mixed_cluster(name: &str, version: &str) {
         ensure!(
             refused.as_ref().and_then(sqlstate).as_deref() == Some("22023"),
             "encryption was not refused: {refused:?}"
+        );
+        let refused = cluster.wait_healthy(LONG_ENOUGH)?.biha("SELECT biha.rotate('password')").err();
+        ensure!(
+            refused.as_ref().and_then(sqlstate).as_deref() == Some("55000"),
+            "a rotation was not refused: {refused:?}"
         );
         cluster.set_leader(cluster.node(back), back)?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back, "another node leads");

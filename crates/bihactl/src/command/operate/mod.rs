@@ -8,6 +8,7 @@ pub mod reclone;
 pub mod reload;
 pub mod repair;
 pub mod restart;
+pub mod rotate;
 pub mod schedule;
 pub mod service_mode;
 pub mod settings;

@@ -258,7 +258,11 @@ fn first_config(args: &Init, node: &NodeSpec, encryption: Encryption) -> Cluster
 
 fn new_secrets() -> Result<Secrets> {
     let cluster = random::cluster_id()?;
-    Ok(Secrets { cluster, authority: certs::authority(cluster)?, password: random::password()? })
+    Ok(Secrets {
+        cluster,
+        authority: certs::authority(cluster)?,
+        password: biha_io::passfile::random_password()?,
+    })
 }
 
 fn wanted<'a>(args: &'a Init, node: &'a NodeSpec) -> Wanted<'a> {

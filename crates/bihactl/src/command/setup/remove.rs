@@ -94,6 +94,11 @@ fn member(args: &Remove, id: u32) -> Result<()> {
              PostgreSQL server"
         }
     });
+    ui::note(&format!(
+        "node {id} still has the cluster's secrets: the password and the key of the certificate authority. To make them \
+         useless: bihactl rotate all{}",
+        connect::typed(&args.connect)
+    ));
     Ok(())
 }
 

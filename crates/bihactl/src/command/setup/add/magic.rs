@@ -7,9 +7,10 @@ use anyhow::{Context, Error, Result, anyhow, bail};
 use biha_io::Magic;
 use clap::Args;
 
+use crate::certs;
 use crate::local_server::LocalServer;
 use crate::outcome::{Refused, refused};
-use crate::sql::{Login, Parameters, SqlError, Variables, describe, os_user};
+use crate::sql::{Client, Login, Parameters, SqlError, Variables, describe, os_user};
 
 /// How a new node finds the cluster.
 #[derive(Clone, Debug, Args)]
@@ -76,6 +77,23 @@ pub fn login(magic: &Magic, standby: Option<&LocalServer>) -> Login {
     if magic.requires_encryption { login.requiring_encryption() } else { login }
 }
 
+/// Refuses a string from before a rotation of the certificate authority, with which the members would not accept the new node.
+pub fn check_authority(leader: &mut Client, magic: &Magic) -> Result<()> {
+    // Releases without this function do not rotate.
+    let query = "SELECT pg_read_binary_file('pg_biha/ca.crt', 0, 1000000, true) \
+                 WHERE to_regprocedure('biha.rotation()') IS NOT NULL AND current_setting('biha.use_ssl', true) = 'on'";
+    let current: Option<Vec<u8>> = leader.query_opt(query, &[])?.and_then(|row| row.get(0));
+    match current.is_some_and(|pem| {
+        certs::are_outdated(&magic.ca_certificate, &String::from_utf8_lossy(&pem), magic.cluster)
+    }) {
+        true => Err(refused(
+            "the magic string has a certificate authority that was replaced\nHINT:  Get a new string from any running member: psql \
+             -h MEMBER -d biha_db -Atc 'SELECT biha.get_magic_string()'",
+        )),
+        false => Ok(()),
+    }
+}
+
 /// Adds a hint to an error, because the magic string names only one node, and any other member can give a new string.
 pub fn explain(error: Error, magic: &Magic) -> Error {
     if error.chain().any(|cause| cause.is::<Refused>()) || crate::interrupt::requested() {
@@ -84,7 +102,7 @@ pub fn explain(error: Error, magic: &Magic) -> Error {
     let encryption = if magic.requires_encryption { ", or encryption was turned off" } else { "" };
     refused(format!(
         "{error:#}\nHINT:  The magic string points to \"{}\", port {}. If that node is gone or has \
-         moved{encryption}, get a new string from any running member: psql -h MEMBER -d biha_db -Atc 'SELECT \
+         moved, or the password was rotated{encryption}, get a new string from any running member: psql -h MEMBER -d biha_db -Atc 'SELECT \
          biha.get_magic_string()'",
         magic.host, magic.port
     ))

@@ -163,7 +163,8 @@ fn add(args: &Add) -> Result<()> {
     findings.report()?;
     let magic = magic::read(&args.source)?;
     let login = magic::login(&magic, args.convert_standby.then_some(&server));
-    let (client, view) = turn::wait_for_turn(args, &login).map_err(|e| magic::explain(e, &magic))?;
+    let (mut client, view) = turn::wait_for_turn(args, &login).map_err(|e| magic::explain(e, &magic))?;
+    magic::check_authority(&mut client, &magic)?;
     let local = LocalNode { dir, server, node, keeps_port };
     join(args, local, magic, JoinedCluster::new(client, view, &login)?)
 }

@@ -122,6 +122,17 @@ pub(super) fn service_mode(cluster: &Answers) -> Answer<Judged> {
     Ok(judged)
 }
 
+pub(super) fn rotation(cluster: &Answers) -> Answer<Judged> {
+    let mut judged = Judged::seen("none in progress");
+    if let Some(rotation) = &cluster.view.rotation {
+        judged.warn(
+            rotation.to_string(),
+            "The old secrets may still be valid. The rotation continues when these nodes are running and have caught up, or are removed.",
+        );
+    }
+    Ok(judged)
+}
+
 pub(super) fn loss_of_a_node(cluster: &Answers) -> Answer<Judged> {
     let (_, facts) = cluster.leader()?;
     Ok(judge_losses(facts.losses.as_ref()?, facts.view.as_ref()?, &cluster.options))

@@ -174,10 +174,11 @@ enum Judge {
 }
 
 /// All checks, in the order in which they are shown. The names are those of `--json`, so they stay.
-const CHECKS: [(&str, Judge); 41] = [
+const CHECKS: [(&str, Judge); 42] = [
     ("leader", Judge::Cluster(members::leader)),
     ("writes", Judge::Cluster(members::writes)),
     ("service_mode", Judge::Cluster(members::service_mode)),
+    ("rotation", Judge::Cluster(members::rotation)),
     ("loss_of_a_node", Judge::Cluster(members::loss_of_a_node)),
     ("synchronous_commits", Judge::Cluster(members::synchronous_commits)),
     ("sites", Judge::Cluster(members::sites)),

@@ -1,17 +1,32 @@
 //! The cluster's certificate authority and the nodes' certificates for the control channel.
 
+use std::fmt;
+
 use biha_core::{ClusterId, NodeId};
-use biha_io::certificate_name;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, date_time_ymd,
 };
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use serde::{Deserialize, Serialize};
+
+use crate::certificate_name;
 
 /// A certificate with its private key, both in PEM.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
+    /// The certificate. That of an authority may be followed by other authorities that are trusted.
     pub certificate: String,
+    /// Its private key.
     pub key: String,
+}
+
+/// Shows no key.
+impl fmt::Debug for Certificate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Certificate").field("certificate", &self.certificate).finish_non_exhaustive()
+    }
 }
 
 /// Validity is wide on purpose: the cluster must not stop on a forgotten date, nor on a wrong clock. Members
@@ -27,7 +42,7 @@ fn params(name: String) -> CertificateParams {
 /// Makes a new authority for a cluster.
 pub fn authority(cluster: ClusterId) -> Result<Certificate, rcgen::Error> {
     let key = KeyPair::generate()?;
-    let mut params = params(format!("biha cluster {cluster}"));
+    let mut params = params(authority_name(cluster));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let certificate = params.self_signed(&key)?;
@@ -49,11 +64,54 @@ pub fn node(authority: &Certificate, cluster: ClusterId, node: NodeId) -> Result
     Ok(Certificate { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
+fn authority_name(cluster: ClusterId) -> String {
+    format!("biha cluster {cluster}")
+}
+
+fn parse(pem: &str) -> Vec<CertificateDer<'static>> {
+    CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect()
+}
+
+/// Whether [`authority`] has made this certificate for this cluster.
+fn is_made_for(certificate: &CertificateDer<'_>, cluster: ClusterId) -> bool {
+    webpki::anchor_from_trusted_cert(certificate)
+        .is_ok_and(|anchor| anchor.subject.ends_with(authority_name(cluster).as_bytes()))
+}
+
+/// Whether [`authority`] has made all these certificates for this cluster, and the key belongs to the first.
+pub fn is_own_authority(authority: &Certificate, cluster: ClusterId) -> bool {
+    let certificates = parse(&authority.certificate);
+    let first = certificates.first().and_then(|first| webpki::anchor_from_trusted_cert(first).ok());
+    let (Some(first), Ok(key)) = (first, KeyPair::from_pem(&authority.key)) else { return false };
+    first.subject_public_key_info.ends_with(key.public_key_raw())
+        && certificates.iter().all(|certificate| is_made_for(certificate, cluster))
+}
+
+/// Whether a node's certificate is valid now under one of these authorities.
+pub fn is_issued_by(certificate: &str, authorities: &str) -> bool {
+    let (chain, authorities) = (parse(certificate), parse(authorities));
+    let anchors: Vec<_> = authorities.iter().flat_map(webpki::anchor_from_trusted_cert).collect();
+    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+    let usage = webpki::KeyUsage::client_auth();
+    chain.first().and_then(|own| webpki::EndEntityCert::try_from(own).ok()).is_some_and(|own| {
+        own.verify_for_usage(algorithms, &anchors, &chain[1..], UnixTime::now(), usage, None, None).is_ok()
+    })
+}
+
+/// Whether a node that has the authorities `known` would lack the one with which the cluster signs, or trust one that the cluster has
+/// dropped. Authorities that an operator has supplied are not judged.
+pub fn are_outdated(known: &str, current: &str, cluster: ClusterId) -> bool {
+    let (known, current) = (parse(known), parse(current));
+    current.iter().all(|authority| is_made_for(authority, cluster))
+        && current.first().is_some_and(|signer| {
+            !known.contains(signer) || known.iter().any(|authority| !current.contains(authority))
+        })
+}
+
 #[cfg(test)]
 mod tests {
-    use biha_io::TlsConfig;
-
     use super::*;
+    use crate::TlsConfig;
 
     #[test]
     fn a_node_certificate_is_made_from_the_authority_in_pem() {

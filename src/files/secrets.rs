@@ -1,0 +1,45 @@
+//! The files that [`biha_io::secrets`] writes, as the other processes use them.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use biha_io::secrets::{LOGIN_FILE, finish_install};
+use biha_io::{durable_write, passfile};
+use pgrx::log;
+
+use crate::files::paths;
+
+/// Completes what a crash has interrupted, and creates the password file for logins, so that connection strings name it from the
+/// beginning. To be called in `_PG_init` of a member.
+pub fn prepare() {
+    let logins = Path::new(paths::DIR).join(LOGIN_FILE);
+    let created = match fs::read(paths::PASSFILE) {
+        Ok(content) if !logins.exists() => durable_write(&logins, &content),
+        _ => Ok(()),
+    };
+    if let Err(error) = finish_install(Path::new(paths::DIR)).and(created) {
+        log!("could not prepare the secrets in \"{}\": {error}", paths::DIR);
+    }
+}
+
+/// The password file with which this node logs in to the members, relative to the data directory.
+pub fn login_file() -> PathBuf {
+    let logins = Path::new(paths::DIR).join(LOGIN_FILE);
+    if logins.exists() { logins } else { paths::PASSFILE.into() }
+}
+
+/// The password that this member's server accepts.
+pub fn password_at(host: &str, port: u16) -> Option<String> {
+    passfile::member_password_at(&fs::read_to_string(login_file()).ok()?, host, port)
+}
+
+/// The password that the local server accepts.
+pub fn local_password() -> Option<String> {
+    // No line names port 0, so only the last one matches.
+    password_at("localhost", 0)
+}
+
+/// The password in the file that an operator may edit.
+pub fn edited_password() -> Option<String> {
+    passfile::member_password(&fs::read_to_string(paths::PASSFILE).ok()?)
+}

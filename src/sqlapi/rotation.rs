@@ -1,0 +1,136 @@
+//! `biha.rotate()` and `biha.rotation()`: replacing the cluster's secrets.
+
+use std::time::{Duration, Instant};
+
+use biha_io::secrets::{Overview, Refusal, Secret, Stage};
+use pgrx::prelude::*;
+
+use super::read::sql_id;
+use super::{error_with_detail, error_with_hint, invalid, published_status, require};
+use crate::board;
+use crate::pg::{recovery, wait};
+
+/// How long a member may take to report.
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the leader may take to store the beginning of a rotation.
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Begins a rotation. Returns false if the same one is in progress already.
+#[pg_extern(volatile, parallel_unsafe)]
+fn rotate(secret: Option<&str>) -> bool {
+    let secret = Secret::parse(require("secret", secret)).unwrap_or_else(|| {
+        invalid("unrecognized secret", "Valid values are \"password\", \"certificates\", \"ca\" and \"all\".")
+    });
+    published_status();
+    if recovery::in_progress() {
+        refuse(Refusal::NotLeader);
+    }
+    let before = wait_for(READY_TIMEOUT, |overview| {
+        !matches!(overview.refusals.get(&secret), Some(Refusal::NotLeader | Refusal::NoReport(_)))
+    });
+    match before.refusals.get(&secret) {
+        Some(Refusal::Unfinished(running)) if *running == secret => return false,
+        Some(refusal) => refuse(*refusal),
+        None => board::secrets::request(secret),
+    }
+    let version = before.rotation.map(|rotation| rotation.version);
+    let has_begun = |overview: &Overview| {
+        overview.rotation.as_ref().is_some_and(|new| Some(new.version) > version && new.secret == secret)
+    };
+    let after =
+        wait_for(BEGIN_TIMEOUT, |overview| has_begun(overview) || overview.refusals.contains_key(&secret));
+    match after.refusals.get(&secret) {
+        _ if has_begun(&after) => {
+            let first = after.rotation.map(|rotation| rotation.version);
+            wait_for(READY_TIMEOUT, |overview| {
+                overview.rotation.as_ref().is_some_and(|now| now.is_distributed || Some(now.version) > first)
+            });
+            true
+        }
+        Some(refusal) => refuse(*refusal),
+        None => error_with_detail(
+            PgSqlErrorCode::ERRCODE_IO_ERROR,
+            "could not begin the rotation",
+            &after.error.unwrap_or_default(),
+            "Check the leader's disk. biha.rotation() shows whether the rotation has begun since.",
+        ),
+    }
+}
+
+/// The unfinished rotation, as this node knows it.
+#[pg_extern(volatile, parallel_safe)]
+fn rotation()
+-> TableIterator<'static, (name!(secret, String), name!(stage, String), name!(waiting_for, Vec<i32>))> {
+    published_status();
+    let last = board::secrets::overview().and_then(|overview| overview.rotation);
+    TableIterator::new(last.filter(|last| last.stage != Stage::Finished).map(|last| {
+        let nodes = last.waiting_for.into_iter().map(sql_id).collect();
+        (last.secret.name().to_owned(), last.stage.name().to_owned(), nodes)
+    }))
+}
+
+/// The overview, once it meets the condition or the timeout has passed.
+fn wait_for(timeout: Duration, is_met: impl Fn(&Overview) -> bool) -> Overview {
+    let start = Instant::now();
+    loop {
+        let is_late = start.elapsed() >= timeout;
+        match board::secrets::overview() {
+            Some(overview) if is_late || is_met(&overview) => return overview,
+            None if is_late => error_with_hint(
+                PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+                "this node has not read its secrets yet",
+                "Check its disk, and try again.",
+            ),
+            _ => wait::latch(POLL_INTERVAL),
+        }
+        check_for_interrupts!();
+    }
+}
+
+fn refuse(refusal: Refusal) -> ! {
+    let (text, detail, hint) = match refusal {
+        Refusal::NotLeader => error_with_hint(
+            PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION,
+            "secrets are rotated on a leader that accepts writes",
+            "SELECT leader_id FROM biha.status_v shows which node leads.",
+        ),
+        Refusal::NoTls => (
+            "cannot rotate secrets while biha.use_ssl is off".to_owned(),
+            "The new secrets would travel unencrypted.",
+            "Turn biha.use_ssl on, or change the password in pg_biha/pgpass on every node.".to_owned(),
+        ),
+        Refusal::Unfinished(secret) => (
+            format!("the rotation of {} is not finished", secret.noun()),
+            "",
+            "Start or remove the nodes for which biha.rotation() is waiting.".to_owned(),
+        ),
+        Refusal::OlderRelease(id) => (
+            format!("node {id} runs a version of biha that cannot rotate secrets"),
+            "It would not receive the new secrets.",
+            "Update biha on every node, restart them with \"bihactl restart --rolling\", and try again."
+                .to_owned(),
+        ),
+        Refusal::NoReport(id) => (
+            format!("node {id} is not known to support the rotation of secrets"),
+            "It has not reported to this leader, and may run a version of biha before 0.4.0.",
+            format!("Start it, or remove it: bihactl remove --id {id}"),
+        ),
+        Refusal::Repairing(id) => (
+            format!("node {id} may be in a rewind or re-clone"),
+            "It would not receive the new password, which it needs to finish.",
+            format!("Wait until it is online, or remove it: bihactl remove --id {id}"),
+        ),
+        Refusal::ForeignCertificates(id) => (
+            format!("node {id} has certificates that biha does not manage"),
+            "Its settings name other files than those in pg_biha, or ca.crt and ca.key are not the authority that biha has created.",
+            "Replace the certificates by hand, and reload the configuration.".to_owned(),
+        ),
+        Refusal::Evicted(id) => (
+            format!("node {id} was evicted, and could not rejoin under a new certificate authority"),
+            "",
+            format!("Wait until it has rejoined, or remove it: bihactl remove --id {id}"),
+        ),
+    };
+    error_with_detail(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, text, detail, &hint)
+}
