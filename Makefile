@@ -116,7 +116,7 @@ test-package: test-deb test-rpm
 test-rpm: deps-all
 test-deb test-rpm: test-%: install-for-tests
 	DPKG_DEB_COMPRESSOR_TYPE=none RPM_PAYLOAD=w0.gzdio $(MAKE) $*-built PROFILE=dev
-	PG_CONFIG=$(PG_CONFIG) scripts/test-debian $(TARGET)/$*/*.$*
+	PG_CONFIG=$(PG_CONFIG) scripts/test-debian $(TARGET)/$*/*biha_*.$*
 
 # Writes the SQL script of this version from what the code declares.
 VERSION   := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
