@@ -1,4 +1,5 @@
-# Creates a biha cluster, or adds the hosts that are not nodes yet:  ansible-playbook -i inventory.yml cluster.yml
+# Creates a biha cluster or adds the hosts that are not nodes yet, and applies the settings:
+#   ansible-playbook -i inventory.yml cluster.yml
 - name: Create a biha cluster
   hosts: biha
   gather_facts: false
@@ -67,3 +68,43 @@
       ansible.builtin.command:
         argv: [bihactl, status, --wait=300, "--pgdata={{ biha_pgdata }}"]
       changed_when: false
+
+- name: Configure the cluster
+  hosts: biha
+  gather_facts: false
+  any_errors_fatal: true
+  become: true
+  become_user: "{{ biha_user }}"
+  tasks:
+    - name: Apply the settings on the leader, where the server's user is a superuser without a password
+      when: biha_settings is defined
+      block:
+        - name: Find the leader
+          ansible.builtin.command:
+            argv: [bihactl, status, --json, "--pgdata={{ biha_pgdata }}"]
+          run_once: true
+          register: biha_status
+          changed_when: false
+
+        # Rules may contain passwords. no_log hides errors too, so a separate task shows them.
+        - name: Replace the cluster parameters and client rules
+          ansible.builtin.command:
+            argv: [bihactl, settings, apply, --file=-, --json, "--pgdata={{ biha_pgdata }}"]
+            stdin: "{{ biha_settings }}"
+          when: biha_node_id | int == (biha_status.stdout | from_json).leader_id
+          register: biha_apply
+          changed_when: (biha_apply.stdout | default('{}', true) | from_json).changed | default(false)
+          failed_when: false
+          no_log: true
+
+        - name: Check the settings
+          ansible.builtin.fail:
+            msg: "{{ biha_apply.stderr | default(biha_apply.msg, true) }}"
+          when: biha_apply.rc | default(0) != 0
+
+        - name: Restart the servers on which a setting waits for that, one at a time
+          ansible.builtin.command:
+            argv: [bihactl, restart, --rolling, --if-pending, --json, "--pgdata={{ biha_pgdata }}"]
+          run_once: true
+          register: biha_restart
+          changed_when: (biha_restart.stdout | default('{}', true) | from_json).changed | default(false)

@@ -16,3 +16,10 @@ biha:
     biha_port: 5432
     # The durability level of a new cluster: async or node.
     biha_durability: async
+    # All cluster parameters and client rules, as "bihactl settings show" prints them. Without this variable they are left alone.
+    biha_settings: |
+      max_connections = 120
+      work_mem = '8MB'
+
+      [pg_hba]
+      host shop app 10.0.0.0/8 scram-sha-256

@@ -1,5 +1,5 @@
-//! The playbook in examples/ansible creates a cluster, changes nothing in a second run, and rebuilds a lost first node as a
-//! follower. `make test-ansible` runs this.
+//! The playbook in examples/ansible creates and configures a cluster, changes nothing in a second run, and rebuilds a lost first
+//! node as a follower. `make test-ansible` runs this.
 
 use std::path::Path;
 use std::{env, fs};
@@ -55,10 +55,15 @@ fn run_playbook(cluster: &Cluster, directory: &Path) -> Result<()> {
         );
         Ok(())
     };
-    expect_changes(["1", "1", "1"])?;
+    // The first node is created, gets the settings, and restarts the servers for max_connections.
+    expect_changes(["3", "1", "1"])?;
     expect_changes(["0", "0", "0"])?;
 
     shell("bihactl switchover -D db1 --to 2 && bihactl status -D db2 --wait=120")?;
+    fs::write(directory.join("inventory.yml"), INVENTORY.replace("'8MB'", "'9MB'"))?;
+    expect_changes(["0", "1", "0"])?;
+    let shown = shell("psql -XAt -p 6020 postgres -c 'SHOW max_connections' -c 'SHOW work_mem'")?;
+    ensure!(shown.split_whitespace().eq(["120", "9MB"]), "{shown}");
     shell("psql -X -p 6020 postgres -c 'CREATE TABLE kept AS SELECT 7'")?;
     shell("pg_ctl stop -D db1 && rm -r db1")?;
     for (options, reason) in [("--limit db1", "Do not use --limit"), ("", "node 1 is already a member")] {
