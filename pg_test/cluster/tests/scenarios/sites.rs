@@ -123,9 +123,12 @@ fn the_leaders_own_site_comes_first() {
         [next, third].into_iter().try_for_each(Node::kill_all)?;
         let alone = "SELECT count(*) FROM biha.status_v WHERE online";
         first.wait_biha_value("the others to be missed", alone, "1", LONG_ENOUGH)?;
-        let (code, text) = bihactl(cluster, first, "switchover", &forced)?;
+        let if_needed = [&forced[..], &["--if-needed"]].concat();
+        let (code, text) = bihactl(cluster, first, "switchover", &if_needed)?;
         ensure!(code == Some(0) && text.contains("node 1 continues without node 2, 3"), "{text}");
         first.query("CREATE TABLE written_alone (n int)")?;
+        let (code, text) = bihactl(cluster, first, "switchover", &[&if_needed[..], &["--json"]].concat())?;
+        ensure!(code == Some(0) && text.contains(r#""changed":false"#), "{text}");
         type_row(cluster, first, "a node of the lost site will not return")?;
         let slots = "SELECT string_agg(slot_name, ' ') FROM pg_replication_slots";
         first.wait_value("WAL to be kept for the other one only", slots, "biha_node_2", LONG_ENOUGH)?;

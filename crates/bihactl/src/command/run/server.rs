@@ -125,6 +125,7 @@ impl Server {
                 to: None,
                 to_site: None,
                 force: false,
+                if_needed: false,
                 reason: None,
                 timeout: SWITCHOVER_TIMEOUT_SECONDS,
                 format: Default::default(),

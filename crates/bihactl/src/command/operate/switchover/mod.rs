@@ -57,6 +57,9 @@ pub struct Switchover {
     /// Reason for accepting the loss, which is recorded in the cluster's history.
     #[arg(long, value_name = "TEXT", requires = "force")]
     pub reason: Option<String>,
+    /// With --to-site and --force: succeed and change nothing if the site leads already, and no other site is lost.
+    #[arg(long, requires_all = ["force", "to_site"])]
+    pub if_needed: bool,
     /// Seconds to wait for the new leader.
     #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 30)]
     pub timeout: u64,
@@ -80,6 +83,13 @@ pub fn run(args: &Switchover) -> Result<()> {
     let login = connect::login(&args.connect)?;
     let timeout = Duration::from_secs(args.timeout);
     if let (Some(site), Some(reason)) = (&args.to_site, &args.reason) {
+        if args.if_needed
+            && let Some(leader) = site::leader_without_loss(&login, site)?
+        {
+            report::set("leader", leader);
+            ui::say(&format!("node {leader} is the leader already, and no node is left to evict"));
+            return Ok(());
+        }
         return site::force(&login, site, reason, timeout, args.dry_run);
     }
     let forwarder = member_beside_closed_leader(&login);

@@ -160,6 +160,15 @@ fn divide(view: &ClusterView, site: &str) -> Result<Division> {
     Ok(Division { stay: ids(stay), lost: ids(lost) })
 }
 
+/// The leader, if it is at this site and accepts writes, and no member elsewhere is lost.
+pub fn leader_without_loss(login: &Login, site: &str) -> Result<Option<i32>> {
+    let (view, _) = read_view(&mut login.connect()?)?;
+    let is_lost = |node: &NodeView| node.site != site && !node.online;
+    let has_returned = |node: &NodeView| node.site != site && node.online && !node.is_referee();
+    let is_done = !view.nodes.iter().any(is_lost) || view.nodes.iter().any(has_returned);
+    Ok(view.leader.filter(|_| is_done && leads(&view, site)))
+}
+
 /// Makes a site continue without the others, and waits until one of its nodes accepts writes.
 pub fn force(login: &Login, site: &str, reason: &str, timeout: Duration, dry_run: bool) -> Result<()> {
     let mut client = login.connect()?;
