@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use biha_core::{Level, Mode, NodeId, WhenUnavailable, commits_wait_for, commits_wait_for_sites};
 
-use super::{Client, Login, NoAnswer, Rotation, Scheduled};
+use super::{Client, Configuration, Login, NoAnswer, Rotation, Scheduled};
 use crate::interrupt;
 
 /// Timeout for querying each member. The answer is only a note in the output, and must not hold up the rest.
@@ -444,6 +444,10 @@ fn ask(node: &mut NodeView, login: &Login) -> Result<()> {
     // Servers of older versions have neither.
     node.waiting_settings =
         client.query_one("SELECT current_setting('biha.waiting_settings', true)", &[])?.get(0);
+    if node.waiting_settings.as_ref().is_some_and(|settings| !settings.is_empty()) {
+        // The value dates from the server's start, and the files may have changed since.
+        node.waiting_settings = Some(Configuration::read(&mut client).still_held_back().join(", "));
+    }
     if can_call(&mut client, "biha.kept_slots()")? {
         const SLOTS: &str = "SELECT name, ready, active, kept_bytes, budget_bytes, seconds_left FROM biha.kept_slots() ORDER BY name";
         let slot = |row: &postgres::Row| KeptSlot {

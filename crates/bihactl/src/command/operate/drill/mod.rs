@@ -51,8 +51,8 @@ pub fn run(args: &Drill) -> Result<()> {
     }
     let ids: Vec<String> = route.iter().map(|node| node.id.to_string()).collect();
     ui::say(&format!(
-        "to lead in turn: node {}; each switchover ends the old leader's sessions",
-        ids.join(", ")
+        "the drill switches over to node {}; each switchover ends the old leader's sessions",
+        ids.join(", then to node ")
     ));
     if args.dry_run {
         return Ok(());

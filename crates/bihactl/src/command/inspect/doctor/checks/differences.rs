@@ -87,6 +87,7 @@ fn rules(own: &Configuration, leaders: &Configuration, leader: i32) -> Answer<Ve
     let (here, there) = (remote(own.rules.as_ref()?), remote(leaders.rules.as_ref()?));
     let mut problems = compare("pg_hba.conf", &here, &there, leader);
     let common = |rules: &[&str], others: &[&str]| -> Vec<String> {
+        let others: BTreeSet<_> = others.iter().collect();
         rules.iter().filter(|rule| others.contains(rule)).map(|rule| (*rule).to_owned()).collect()
     };
     let mut pairs = common(&here, &there).into_iter().zip(common(&there, &here));
@@ -128,6 +129,7 @@ fn compare(file: &str, here: &[&str], there: &[&str], leader: i32) -> Vec<Proble
 }
 
 fn only_in(lines: &[&str], others: &[&str]) -> Option<String> {
+    let others: BTreeSet<_> = others.iter().collect();
     let only: Vec<&str> = lines.iter().copied().filter(|line| !others.contains(line)).collect();
     let (named, rest) = only.split_at(only.len().min(MAX_LINES));
     let more = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };

@@ -75,22 +75,26 @@ pub(super) fn same(subject: &Subject<'_>) -> Answer<Judged> {
     let (leader, facts) = subject.cluster.leader()?;
     let nodes = (subject.node.id, leader.id);
     let (own, leaders) = (subject.facts.settings.as_ref()?, facts.settings.as_ref()?);
-    let mut judged = judge_settings(own, leaders, nodes, &subject.cluster.options);
-    // These findings begin with the name of the setting, and have more specific advice.
-    let name = |problem: &Problem| problem.value.split(' ').next().unwrap_or_default().to_ascii_lowercase();
+    let specific = judge_settings(own, leaders, nodes, &subject.cluster.options).into_iter();
     let (own, leaders) = (&subject.facts.configuration, &facts.configuration);
     // Their advice would override a cluster parameter.
-    judged
-        .problems
-        .retain(|problem| !own.is_of_cluster(&name(problem)) && !leaders.is_of_cluster(&name(problem)));
-    let reported: Vec<String> = judged.problems.iter().map(name).collect();
-    judged.problems.extend(differences::settings(own, leaders, leader.id, &reported)?);
-    Ok(judged)
+    let (reported, mut problems): (Vec<String>, Vec<Problem>) = specific
+        .map(|(name, problem)| (name.to_ascii_lowercase(), problem))
+        .filter(|(name, _)| !own.is_of_cluster(name) && !leaders.is_of_cluster(name))
+        .unzip();
+    problems.extend(differences::settings(own, leaders, leader.id, &reported)?);
+    Ok(Judged { problems, ..Judged::seen("the settings match the leader's") })
 }
 
-/// `nodes` are the numbers of this node and of the leader.
-fn judge_settings(own: &Settings, leaders: &Settings, nodes: (i32, i32), options: &str) -> Judged {
-    let mut judged = Judged::seen("the settings match the leader's");
+/// The differences for which there is specific advice, each with its setting. `nodes` are the numbers of this node and of the leader.
+fn judge_settings(
+    own: &Settings,
+    leaders: &Settings,
+    nodes: (i32, i32),
+    options: &str,
+) -> Vec<(&'static str, Problem)> {
+    let mut problems = Vec::new();
+    let mut warn = |name, text: String, advice: &str| problems.push((name, Problem::warning(text, advice)));
     let (node, leader) = nodes;
     let restart = format!("bihactl restart --id {node}{options}");
     for (name, change, why) in SAME {
@@ -111,51 +115,58 @@ fn judge_settings(own: &Settings, leaders: &Settings, nodes: (i32, i32), options
                 format!("Write {name} = {wanted} into postgresql.biha.conf {place}; then: {restart}")
             }
         };
-        judged.warn(
+        warn(
+            name,
             format!("{name} is \"{here}\", and \"{there}\" on node {leader}, the leader"),
-            format!("{why} {how}"),
+            &format!("{why} {how}"),
         );
     }
     let libraries =
         |settings| items(value(settings, "shared_preload_libraries")).into_iter().collect::<BTreeSet<_>>();
     let missing: Vec<&str> = libraries(leaders).difference(&libraries(own)).copied().collect();
     if !missing.is_empty() {
-        judged.warn(
+        warn(
+            "shared_preload_libraries",
             format!(
                 "shared_preload_libraries lacks {}, which node {leader}, the leader, has",
                 missing.join(", ")
             ),
-            format!(
+            &format!(
                 "Features that need the library fail once this node leads. Install it here, and add it \
                  to shared_preload_libraries in postgresql.biha.conf; then: {restart}"
             ),
         );
     }
     if archives(leaders) && value(own, "archive_mode") == value(leaders, "archive_mode") && !archives(own) {
-        judged.warn(
+        warn(
+            "archive_command",
             format!("archive_command is empty, and set on node {leader}, the leader"),
             "Once this node leads it archives nothing, and keeps all WAL until its disk is full. Set archive_command here, too, \
              with ALTER SYSTEM; then: SELECT pg_reload_conf()",
         );
     }
     if value(own, "biha.http_listen").is_empty() && !value(leaders, "biha.http_listen").is_empty() {
-        judged.warn(
+        warn(
+            "biha.http_listen",
             format!("biha.http_listen is empty, and set on node {leader}, the leader"),
-            format!("Load balancers do not find this node once it leads. Set biha.http_listen in postgresql.conf here; then: {restart}"),
+            &format!(
+                "Load balancers do not find this node once it leads. Set biha.http_listen in postgresql.conf here; then: {restart}"
+            ),
         );
     }
     let megabytes = |settings| value(settings, "shared_buffers").parse::<i64>().unwrap_or(0) / BUFFERS_PER_MB;
     if megabytes(own) < megabytes(leaders) / 2 {
         let there = megabytes(leaders);
-        judged.warn(
+        warn(
+            "shared_buffers",
             format!("shared_buffers is {}MB, and {there}MB on node {leader}, the leader", megabytes(own)),
-            format!(
+            &format!(
                 "Queries are slower after a failover. If this machine has enough memory, as superuser here: ALTER SYSTEM SET shared_buffers = \
                  '{there}MB'; then: {restart}"
             ),
         );
     }
-    judged
+    problems
 }
 
 /// Would a leader with these settings archive its WAL?
@@ -259,6 +270,11 @@ mod tests {
         Settings { values: values.collect(), waiting: Vec::new() }
     }
 
+    fn judge(own: &Settings, leaders: &Settings, options: &str) -> Judged {
+        let problems = judge_settings(own, leaders, (2, 1), options).into_iter().map(|(_, problem)| problem);
+        Judged { problems: problems.collect(), ..Judged::seen("") }
+    }
+
     fn values(judged: &Judged) -> Vec<&str> {
         judged.problems.iter().map(|problem| problem.value.as_str()).collect()
     }
@@ -272,7 +288,7 @@ mod tests {
             ("archive_command", "cp %p /archive/%f"),
             ("shared_buffers", "16384"),
         ]);
-        assert_eq!(judge_settings(&leader, &leader, (2, 1), "").problems, []);
+        assert_eq!(judge(&leader, &leader, "").problems, []);
         let mut other = leader.clone();
         for (name, value) in [
             ("max_connections", "100"),
@@ -283,7 +299,7 @@ mod tests {
         ] {
             other.values.insert(name.to_owned(), value.to_owned());
         }
-        let judged = judge_settings(&other, &leader, (2, 1), " -D /d");
+        let judged = judge(&other, &leader, " -D /d");
         assert_eq!(
             values(&judged),
             [
@@ -299,7 +315,7 @@ mod tests {
                 "here: ALTER SYSTEM SET max_connections = '200'; then: bihactl restart --id 2 -D /d"
             )
         );
-        let judged = judge_settings(&leader, &other, (2, 1), "");
+        let judged = judge(&leader, &other, "");
         assert!(advice(&judged).ends_with(
             "on node 1: ALTER SYSTEM SET max_connections = '200'; then: bihactl restart --rolling"
         ));
@@ -314,8 +330,7 @@ mod tests {
             ("synchronous_commit", "local", "on"),
         ] {
             for (here, there) in [(weak, strong), (strong, weak)] {
-                let judged =
-                    judge_settings(&settings(&[(name, here)]), &settings(&[(name, there)]), (2, 1), "");
+                let judged = judge(&settings(&[(name, here)]), &settings(&[(name, there)]), "");
                 let advice = judged.problems[0].advice.replace('\'', "");
                 assert!(advice.contains(&format!("{name} = {strong}")), "{advice}");
                 assert_eq!(advice.contains("on node 1"), here == strong, "{advice}");
