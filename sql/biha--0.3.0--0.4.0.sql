@@ -64,21 +64,21 @@ COMMENT ON FUNCTION biha.check_archive_command IS 'runs archive_command for a fi
 
 -- A session cannot see this default if its own role overrides it, as biha_replication_user does.
 CREATE FUNCTION biha.read_only_default()
-RETURNS text
+RETURNS TABLE (file text, line integer)
 LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 AS $$
-    SELECT source
-    FROM (SELECT 1, 'ALTER ROLE ALL', split_part(c, '=', 2)
+    SELECT file, line
+    FROM (SELECT 1, NULL::text, NULL::integer, split_part(c, '=', 2)
           FROM pg_db_role_setting s, unnest(s.setconfig) c
           WHERE s.setrole = 0 AND s.setdatabase = 0 AND starts_with(c, 'default_transaction_read_only=')
           UNION ALL
-          SELECT 2, f.sourcefile || ', line ' || f.sourceline, f.setting
+          SELECT 2, f.sourcefile, f.sourceline, f.setting
           FROM pg_file_settings f
           WHERE lower(f.name) = 'default_transaction_read_only' AND f.applied
-          ORDER BY 1 LIMIT 1) first (precedence, source, setting)
+          ORDER BY 1 LIMIT 1) first (precedence, file, line, setting)
     WHERE setting::boolean
 $$;
-COMMENT ON FUNCTION biha.read_only_default IS 'where default_transaction_read_only is turned on for all sessions';
+COMMENT ON FUNCTION biha.read_only_default IS 'where default_transaction_read_only is turned on for all sessions; the file is null for ALTER ROLE ALL';
 
 REVOKE ALL ON FUNCTION biha.check_start(), biha.check_archive_command(), biha.read_only_default() FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION biha.check_start(), biha.check_archive_command(), biha.read_only_default()
@@ -324,6 +324,20 @@ STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'check_parameters_wrapper';
 
+CREATE FUNCTION "client_rule_lines"() RETURNS TABLE (
+    "file" TEXT,
+    "line" bytea,
+    "cluster_rule" bytea
+)
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'client_rule_lines_wrapper';
+
+CREATE FUNCTION "try_client_rules"() RETURNS void
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'try_client_rules_wrapper';
+
 CREATE FUNCTION "parameter_status"() RETURNS TABLE (
     "version" INT,
     "refused_version" INT,
@@ -360,10 +374,10 @@ AS 'MODULE_PATHNAME', 'set_parameter_wrapper';
 
 REVOKE ALL ON FUNCTION biha.apply_parameters(jsonb), biha.check_parameters(), biha.parameter_status(),
     biha.reset_parameter(text, text), biha.set_client_rules(text, text[]),
-    biha.set_parameter(text, text, text) FROM PUBLIC;
+    biha.client_rule_lines(), biha.try_client_rules(), biha.set_parameter(text, text, text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION biha.apply_parameters(jsonb), biha.check_parameters(), biha.parameter_status(),
     biha.reset_parameter(text, text), biha.set_client_rules(text, text[]),
-    biha.set_parameter(text, text, text) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+    biha.client_rule_lines(), biha.try_client_rules(), biha.set_parameter(text, text, text) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 
 CREATE FUNCTION "cancel_scheduled"(
     "operation" TEXT

@@ -15,7 +15,7 @@ pub enum Outcome {
     Unloaded,
     /// The server would not start with them, or the file could not be written.
     Refused,
-    /// The transaction that changes them has not ended yet.
+    /// The transaction that changes them, or tries client rules, has not ended yet.
     Uncommitted,
     /// The table is older than the file, and there is WAL left to replay.
     Behind,

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use crate::files;
 use crate::pg::postmaster;
-use crate::settings::client_rules::RuleFile;
+use crate::settings::client_rules::{MEMBER_ROLE, RuleFile};
 use crate::settings::parameters::Parameters;
 
 const BEGIN: &str = "# BEGIN cluster rules";
@@ -60,12 +60,30 @@ impl Update {
     }
 }
 
+/// Where this server has the file.
+pub fn path_of(file: RuleFile) -> PathBuf {
+    match file {
+        RuleFile::Hba => postmaster::hba_file(),
+        RuleFile::Ident => postmaster::ident_file(),
+    }
+}
+
+/// The rules in the present blocks, without parameters.
+pub fn present() -> Parameters {
+    let [pg_hba, pg_ident] = RuleFile::BOTH.map(|file| {
+        let text = fs::read(path_of(file)).unwrap_or_default();
+        let text = String::from_utf8_lossy(&text);
+        let block = text.lines().skip_while(|line| !line.starts_with(BEGIN)).skip(1);
+        block.take_while(|line| !line.starts_with(END)).map(str::to_owned).collect()
+    });
+    Parameters { pg_hba, pg_ident, ..Parameters::default() }
+}
+
 /// The files whose block differs from these rules. Without rules a file has no block.
 pub fn updates(parameters: &Parameters) -> Result<Vec<Update>, String> {
     let mut updates = Vec::new();
-    for (file, path) in [(RuleFile::Hba, postmaster::hba_file()), (RuleFile::Ident, postmaster::ident_file())]
-    {
-        let rules = parameters.rules(file);
+    for file in RuleFile::BOTH {
+        let (path, rules) = (path_of(file), parameters.rules(file));
         let present = match fs::read(&path) {
             Ok(text) => text,
             Err(_) if rules.is_empty() => continue,
@@ -73,11 +91,24 @@ pub fn updates(parameters: &Parameters) -> Result<Vec<Update>, String> {
         };
         let text = with_block(&present, file, rules)
             .map_err(|marker| format!("file \"{}\" lacks the line \"{marker}\"", path.display()))?;
+        if file == RuleFile::Hba && !rules.is_empty() && !begins_with_members(&text) {
+            return Err(format!(
+                "file \"{}\" has no host rule for {MEMBER_ROLE} above the line \"{MEMBERS_END}\"",
+                path.display()
+            ));
+        }
         if text != present {
             updates.push(Update { file, path, text });
         }
     }
     Ok(updates)
+}
+
+/// Whether the members have rules above the block. Rules that were moved below it would not protect them.
+fn begins_with_members(text: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(text);
+    let mut above = text.lines().take_while(|line| !line.starts_with(BEGIN));
+    above.any(|line| line.trim_start().starts_with("host") && line.contains(MEMBER_ROLE))
 }
 
 /// The text with these rules in place of its block. Fails with the marker that is missing.
@@ -111,6 +142,14 @@ fn with_block(text: &[u8], file: RuleFile, rules: &[String]) -> Result<Vec<u8>, 
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_members_rules_must_come_first() {
+        let rule = "hostssl biha_db biha_replication_user all cert\n";
+        let block = format!("{MEMBERS_END}\n{BEGIN}\nhost all all all reject\n{END}\n");
+        assert!(begins_with_members(format!("{rule}{block}").as_bytes()));
+        assert!(!begins_with_members(format!("# {rule}{block}{rule}").as_bytes()));
+    }
 
     #[test]
     fn the_block_follows_the_members_rules_and_leaves_no_trace() {

@@ -7,6 +7,7 @@ pub mod cluster_rules;
 pub mod fallback_conf;
 pub mod paths;
 pub mod referee;
+pub mod rule_lines;
 pub mod secrets;
 pub mod server_conf;
 pub mod standby_signal;

@@ -25,6 +25,10 @@ pub const CLUSTER_CONF: &str = "postgresql.cluster.conf";
 pub const PROPOSED_PARAMETERS: &str = "pg_biha/parameters.proposed";
 /// The version of the cluster parameters that this node has not applied, and the reason, as JSON.
 pub const REFUSED_PARAMETERS: &str = "pg_biha/parameters.refused";
+/// The cluster's client rules that this node had before a trial of others, as JSON. It exists until they are back.
+pub const RULES_BEFORE_TRIAL: &str = "pg_biha/rules.before-trial";
+/// The process that changes the cluster's client rules in this node's files has a lock on this file.
+pub const RULES_LOCK: &str = "pg_biha/rules.lock";
 /// The settings of ALTER SYSTEM.
 pub const AUTO_CONF: &str = "postgresql.auto.conf";
 /// The newest report of a leader on how much WAL is archived.

@@ -2,6 +2,8 @@
 
 use super::Invalid;
 
+/// The role with which the members log in to each other.
+pub const MEMBER_ROLE: &str = "biha_replication_user";
 /// Without `local`, no change can lock an administrator out of a node's Unix-domain socket.
 const CONNECTION_TYPES: [&str; 5] = ["host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc"];
 
@@ -48,7 +50,7 @@ impl RuleFile {
             Some(
                 "A rule begins with host, hostssl, hostnossl, hostgssenc or hostnogssenc. Local rules belong to each node.",
             )
-        } else if self == RuleFile::Hba && rule.contains("biha_replication_user") {
+        } else if self == RuleFile::Hba && rule.contains(MEMBER_ROLE) {
             Some(
                 "The rules for biha_replication_user belong between \"# BEGIN biha\" and \"# END biha\" on each node.",
             )

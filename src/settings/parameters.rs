@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use biha_core::parameters::{Exclusion, exclusion};
 use serde::{Deserialize, Serialize};
 
 use super::client_rules::RuleFile;
@@ -13,61 +14,6 @@ pub const MAX_SIZE: usize = 30_000;
 const MAX_NAME_LENGTH: usize = 127;
 /// What `bihactl init` sets at least. With fewer WAL senders or slots, members could not stream or be re-cloned.
 const MIN_SENDERS: u32 = 10;
-
-/// The names that cannot be cluster parameters, with the reason. A final `*` stands for any text.
-const EXCLUDED: [(&[&str], &str); 6] = [
-    (&["include", "include_dir", "include_if_exists"], "It is a directive, not a parameter."),
-    (
-        &[
-            "biha.can_be_leader",
-            "biha.can_vote",
-            "biha.host",
-            "biha.http_listen",
-            "biha.id",
-            "biha.node_priority",
-            "biha.port",
-            "biha.site",
-            "cluster_name",
-            "config_file",
-            "data_directory",
-            "external_pid_file",
-            "hba_file",
-            "ident_file",
-            "listen_addresses",
-            "port",
-            "recovery_min_apply_delay",
-            "unix_socket_directories",
-        ],
-        "Each node has its own value.",
-    ),
-    (
-        &[
-            "biha.looks_read_only",
-            "biha.parameters_version",
-            "biha.receiver_epoch",
-            "biha.synchronized_standby_slots",
-            "biha.synchronous_standby_names",
-            "hot_standby",
-            "primary_conninfo",
-            "primary_slot_name",
-            "promote_trigger_file",
-            "recovery_target*",
-            "synchronized_standby_slots",
-            "synchronous_standby_names",
-            "wal_retrieve_retry_interval",
-        ],
-        "biha manages it.",
-    ),
-    (
-        &["db_user_namespace", "unix_socket_group", "unix_socket_permissions"],
-        "A wrong value would lock out the administrator who could undo it.",
-    ),
-    (&["biha.ssl_*", "biha.use_ssl"], "A wrong value would disconnect the nodes from each other."),
-    (
-        &["local_preload_libraries", "session_preload_libraries"],
-        "A missing library would prevent all logins on all nodes, and a trial start does not detect that.",
-    ),
-];
 
 /// Values by name, which is in lower case.
 pub type Values = BTreeMap<String, String>;
@@ -173,10 +119,7 @@ pub fn check(name: &str, value: &str) -> Result<(), Invalid> {
 }
 
 fn why_excluded(name: &str) -> Option<&'static str> {
-    let matches =
-        |pattern: &&str| pattern.strip_suffix('*').map_or(*pattern == name, |start| name.starts_with(start));
-    let listed = EXCLUDED.iter().find(|(names, _)| names.iter().any(matches)).map(|(_, why)| *why);
-    listed.or_else(|| {
+    exclusion(name).map(Exclusion::reason).or_else(|| {
         cluster::SHOWN.iter().find(|(shown, _)| shown.to_bytes() == name.as_bytes())?.1.to_str().ok()
     })
 }

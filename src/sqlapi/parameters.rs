@@ -9,7 +9,8 @@ use pgrx::{JsonB, spi};
 use super::{error_with_detail, error_with_hint, invalid, published_status, require, require_member};
 use crate::agent::parameters::proposal::{self, Verdict};
 use crate::agent::parameters::refusal::Refusal;
-use crate::agent::parameters::{table, try_start};
+use crate::agent::parameters::{rule_trial, table, try_start};
+use crate::files::{cluster_rules, rule_lines};
 use crate::members::role::DATABASE;
 use crate::pg::{recovery, settings};
 use crate::settings::client_rules::RuleFile;
@@ -123,18 +124,57 @@ fn apply_parameters(parameters: Option<JsonB>) -> spi::Result<bool> {
 /// Makes a trial start with the parameters that the leader is about to store. Returns why this server would not start.
 #[pg_extern(volatile, parallel_unsafe)]
 fn check_parameters() -> Option<String> {
+    try_start(&proposed()).err()
+}
+
+/// Puts the client rules that the leader is about to store in force on this node, until the end of the caller's transaction.
+#[pg_extern(volatile, parallel_unsafe)]
+fn try_client_rules() {
+    if let Err(reason) = rule_trial::begin(&proposed()) {
+        let text = format!("could not try the client rules: {reason}");
+        error_with_hint(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text, "");
+    }
+}
+
+fn proposed() -> Parameters {
+    if let Some(own) = proposal::own() {
+        return own;
+    }
     let proposed = published_status().leader.map_or(Ok(None), proposal::fetch).unwrap_or_else(|error| {
         let text = format!("could not read the proposed parameters from the leader: {error}");
         error_with_hint(PgSqlErrorCode::ERRCODE_CONNECTION_FAILURE, text, "")
     });
-    let Some(proposed) = proposed else {
+    proposed.unwrap_or_else(|| {
         error_with_hint(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             "no leader proposes cluster parameters",
-            "The leader calls this function during biha.set_parameter().",
+            "This function is called during a change of the cluster parameters.",
         )
-    };
-    try_start(&proposed).err()
+    })
+}
+
+/// The lines of this server's pg_hba.conf and pg_ident.conf, with the content of the files that they name. They may have any encoding.
+#[pg_extern(volatile, parallel_unsafe)]
+#[allow(clippy::type_complexity, reason = "pgrx reads the columns from the signature")]
+fn client_rule_lines() -> TableIterator<
+    'static,
+    (name!(file, &'static str), name!(line, Vec<u8>), name!(cluster_rule, Option<Vec<u8>>)),
+> {
+    let rows = RuleFile::BOTH.into_iter().flat_map(|file| {
+        let path = cluster_rules::path_of(file);
+        // A server starts without pg_ident.conf.
+        let lines =
+            if file == RuleFile::Ident && !path.exists() { Ok(Vec::new()) } else { rule_lines::read(&path) };
+        let lines = lines.unwrap_or_else(|error| {
+            let text = format!("could not read {}.conf: {error}", file.name());
+            error_with_hint(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text, "")
+        });
+        lines.into_iter().map(move |line| {
+            let rule = line.cluster_rule(file);
+            (file.name(), line.text, rule)
+        })
+    });
+    TableIterator::new(rows.collect::<Vec<_>>())
 }
 
 /// The version of the cluster parameters that this node has loaded, and the one that it has refused.

@@ -38,6 +38,7 @@ mod known_wal;
 mod leader_wal;
 mod message;
 mod node;
+pub mod parameters;
 mod planned;
 mod probe;
 mod quorum;

@@ -58,6 +58,8 @@ pub enum Step {
     BaseBackup(CopyOf),
     /// Remove what belongs to the leader alone from the copy.
     RemoveCopied,
+    /// Copy the leader's settings and client rules, where the base backup has not brought them.
+    CopyConfiguration,
     /// Run the server so that only bihactl can connect.
     StartPrivate,
     /// Make roles, database and extension.
@@ -112,6 +114,9 @@ impl Step {
             }
             Step::BaseBackup(copy) => format!("copying the leader: pg_basebackup {}", Words(&copy.leader)),
             Step::RemoveCopied => "removing the other node's own files from the copy".to_owned(),
+            Step::CopyConfiguration => {
+                format!("copying the leader's settings to \"{}\", and its client rules", config_file.display())
+            }
             Step::StartPrivate => "starting the server so that only bihactl can connect".to_owned(),
             Step::CreateObjects => {
                 "creating the roles, the database biha_db and the extension biha; revoking pg_promote from PUBLIC".to_owned()
@@ -219,6 +224,14 @@ pub fn add(backup: CopyOf, content: Content, finish: Finish) -> Vec<Step> {
     steps.extend(FILES);
     steps.push(Step::StandbySignal);
     steps.extend(finish.steps("FOLLOWER"));
+    steps
+}
+
+/// The steps of a further node, with the leader's settings and client rules. They come before biha's own lines in the same files.
+pub fn with_leaders_configuration(mut steps: Vec<Step>) -> Vec<Step> {
+    if let Some(place) = steps.iter().position(|step| *step == FILES[0]) {
+        steps.insert(place, Step::CopyConfiguration);
+    }
     steps
 }
 

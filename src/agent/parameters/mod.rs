@@ -6,6 +6,7 @@
 
 pub mod proposal;
 pub mod refusal;
+pub mod rule_trial;
 pub mod table;
 mod worker;
 
@@ -14,6 +15,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use pgrx::bgworkers::{BackgroundWorkerStatus, DynamicBackgroundWorker};
+use pgrx::{PgXactCallbackEvent, register_xact_callback, warning};
 
 use super::trial_start;
 use crate::board::parameters::{self as board, Outcome};
@@ -50,6 +52,13 @@ fn announced_by(message: Message<'_>) -> Option<u32> {
     (message.transaction.wrapping_sub(top) <= MAX_SUBTRANSACTION_DISTANCE).then_some(top)
 }
 
+/// Calls `action` when the current transaction ends, in whatever way. It must not raise an ERROR.
+fn at_transaction_end(action: fn()) {
+    for event in [PgXactCallbackEvent::Commit, PgXactCallbackEvent::Abort, PgXactCallbackEvent::Prepare] {
+        register_xact_callback(event, action);
+    }
+}
+
 fn own_role() -> Role {
     if recovery::in_progress() { Role::Follower } else { Role::Leader }
 }
@@ -80,6 +89,8 @@ pub struct Scheduler {
     checks_at_reload: bool,
     /// The configuration files were reloaded after the last worker was started.
     is_reloaded: bool,
+    /// The last attempt to undo a trial of client rules has failed, which was logged.
+    is_trial_stuck: bool,
 }
 
 impl Scheduler {
@@ -91,6 +102,7 @@ impl Scheduler {
             is_used: Path::new(paths::CLUSTER_CONF).exists(),
             checks_at_reload: false,
             is_reloaded: false,
+            is_trial_stuck: false,
         }
     }
 
@@ -101,6 +113,11 @@ impl Scheduler {
 
     /// To be called by the agent of a node with data, again and again.
     pub fn maintain(&mut self) {
+        let failure = rule_trial::recover().err();
+        if let Some(error) = failure.as_ref().filter(|_| !self.is_trial_stuck) {
+            warning!("{error}");
+        }
+        self.is_trial_stuck = failure.is_some();
         if let Some(worker) = &self.worker {
             if matches!(worker.pid(), Ok(_) | Err(BackgroundWorkerStatus::NotYetStarted)) {
                 return;

@@ -3,12 +3,13 @@
 //! A trial start loads libraries and runs commands that the parameters name, and the members' role is no superuser. So a
 //! member does not accept parameters from its caller. It reads them from a file of the leader, which only a superuser's session writes.
 
+use std::cell::RefCell;
 use std::io;
 use std::time::Duration;
 
 use biha_core::{ClusterConfig, Mode, NodeId};
 
-use super::try_start;
+use super::{at_transaction_end, try_start};
 use crate::files::{self, paths};
 use crate::members::psql::{Psql, PsqlError};
 use crate::pg::wait;
@@ -35,14 +36,26 @@ pub enum Verdict {
     NoAnswer(PsqlError),
 }
 
-/// The leader's file. It is removed when this value is dropped.
-struct Published;
+thread_local! {
+    /// What this session's transaction proposes.
+    static OWN: RefCell<Option<Parameters>> = const { RefCell::new(None) };
+}
 
-impl Drop for Published {
-    fn drop(&mut self) {
-        // The next proposal replaces a file that is left.
-        let _ = files::remove(paths::PROPOSED_PARAMETERS.as_ref());
-    }
+/// Writes the leader's file, which stays until the transaction ends.
+fn publish(parameters: &Parameters) -> io::Result<()> {
+    OWN.set(Some(parameters.clone()));
+    at_transaction_end(|| {
+        if OWN.take().is_some() {
+            // A file that is left does not count without the table's lock.
+            let _ = files::remove(paths::PROPOSED_PARAMETERS.as_ref());
+        }
+    });
+    biha_io::durable_write(paths::PROPOSED_PARAMETERS.as_ref(), parameters.to_json().as_bytes())
+}
+
+/// The parameters that this session's transaction proposes.
+pub fn own() -> Option<Parameters> {
+    OWN.with_borrow(Clone::clone)
 }
 
 /// Has all members with data make trial starts, this leader first. The caller holds the table's lock.
@@ -51,8 +64,7 @@ pub fn try_on_all(config: &ClusterConfig, parameters: &Parameters) -> io::Result
     if let Err(reason) = try_start(parameters) {
         return Ok(vec![(own, Verdict::WouldNotStart(reason))]);
     }
-    let _published = Published;
-    biha_io::durable_write(paths::PROPOSED_PARAMETERS.as_ref(), parameters.to_json().as_bytes())?;
+    publish(parameters)?;
     let others = config.members.iter().filter(|(id, member)| **id != own && member.mode == Mode::Regular);
     let (mut verdicts, mut supporting) = (Vec::new(), Vec::new());
     for (id, answer) in ask(others.map(|(id, _)| *id), IS_SUPPORTED, QUERY_TIMEOUT) {
@@ -76,7 +88,9 @@ pub fn try_on_all(config: &ClusterConfig, parameters: &Parameters) -> io::Result
 /// The parameters that the leader proposes; `None` if it proposes none.
 pub fn fetch(leader: NodeId) -> Result<Option<Parameters>, String> {
     let query = format!(
-        "SELECT pg_catalog.encode(pg_catalog.pg_read_binary_file('{}', 0, 65536, true), 'hex')",
+        "SELECT pg_catalog.encode(pg_catalog.pg_read_binary_file('{}', 0, 65536, true), 'hex') \
+         FROM pg_catalog.pg_locks WHERE relation = 'biha.parameter_versions'::pg_catalog.regclass \
+         AND mode = 'ExclusiveLock' AND granted LIMIT 1",
         paths::PROPOSED_PARAMETERS
     );
     let (_, answer) = ask([leader].into_iter(), &query, QUERY_TIMEOUT).pop().ok_or("no answer")?;

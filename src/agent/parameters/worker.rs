@@ -10,6 +10,7 @@ use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, pg_guard, pg_sys};
 
 use super::refusal::Refusal;
+use super::rule_trial::Lock;
 use super::table::{self, Version};
 use super::{own_role, try_start};
 use crate::board::parameters::{self as board, Outcome};
@@ -22,6 +23,8 @@ use crate::settings::parameters::Role;
 
 /// How long the worker may take, including the trial start.
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long it waits for the end of a trial of client rules.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The worker's main function.
 #[pg_guard]
@@ -49,6 +52,7 @@ fn update(version: &Version, has_replayed_all: bool) -> Outcome {
     }
     let is_unused = version.number == 0 && !Path::new(paths::CLUSTER_CONF).exists();
     let outcome = match if is_unused { Ok(Outcome::Unused) } else { apply(version) } {
+        Ok(Outcome::Uncommitted) => return Outcome::Uncommitted,
         Ok(outcome) => outcome,
         Err(reason) => {
             report(&Refusal { version: version.number, reason });
@@ -65,6 +69,7 @@ fn apply(version: &Version) -> Result<Outcome, String> {
     let parameters = version.parameters.as_ref()?;
     // The row may have been inserted without biha's functions.
     parameters.check().map_err(|invalid| invalid.message)?;
+    let Some(_lock) = Lock::acquire(LOCK_TIMEOUT)? else { return Ok(Outcome::Uncommitted) };
     let text_of = |role| cluster_conf::text(version.number, &parameters.of(role));
     let text = text_of(own_role());
     let install = || -> Result<(), String> {

@@ -1,22 +1,38 @@
-//! Settings that a server keeps when it leaves biha.
+//! Settings that bihactl writes into the operator's postgresql.conf.
 
 use super::{lines, setting, setting_line};
 
-const MARK: &str = "# kept from biha";
-
-/// Writes a setting in such a place that a line which the operator adds later overrules it: into the last line that
-/// makes it now, or else into the first line of the file.
+/// Writes a setting that a server keeps when it leaves biha.
 pub fn keep_setting(text: &[u8], name: &str, value: &str) -> Vec<u8> {
-    let kept = format!("{} {MARK}", setting_line(name, value).trim_end());
+    put(text, name, format!("{} # kept from biha", setting_line(name, value).trim_end()).as_bytes())
+}
+
+/// Writes a setting that a new node takes from the leader. The value may have any encoding.
+pub fn copy_setting(text: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
+    let mut line = format!("{name} = '").into_bytes();
+    for byte in value {
+        match byte {
+            b'\\' | b'\'' => line.extend([byte, byte]),
+            b'\n' => line.extend(b"\\n"),
+            _ => line.push(*byte),
+        }
+    }
+    line.extend(b"' # copied from the leader");
+    put(text, name, &line)
+}
+
+/// Puts a line in such a place that a line which the operator adds later overrules it: into the last line that
+/// makes the setting now, or else into the first line of the file.
+fn put(text: &[u8], name: &str, new_line: &[u8]) -> Vec<u8> {
     let makes = |line: &str| setting(line).is_some_and(|(found, _)| found == name);
     let all: Vec<_> = lines(text).collect();
     let Some(last) = all.iter().rposition(|(_, shown)| makes(shown)) else {
-        return [kept.as_bytes(), b"\n", text].concat();
+        return [new_line, b"\n", text].concat();
     };
     let mut new = Vec::new();
     for (n, (line, _)) in all.into_iter().enumerate() {
         if n == last {
-            new.extend(format!("{kept}; it was: ").into_bytes());
+            new.extend([new_line, b"; it was: "].concat());
         }
         new.extend(line);
     }
@@ -34,6 +50,10 @@ mod tests {
         let line = b"port = '5433' # kept from biha; it was: Port = 5432 # ours\n";
         assert_eq!(new, [&b"# R\xe9glage\nport = 1\n"[..], line, b"work_mem = '4MB'\n"].concat());
         assert_eq!(keep_setting(b"#port = 1\n", "port", "2"), b"port = '2' # kept from biha\n#port = 1\n");
+        assert_eq!(
+            copy_setting(b"", "a.b", b"\xfc'\\\n"),
+            b"a.b = '\xfc''\\\\\\n' # copied from the leader\n"
+        );
         assert_eq!(keep_setting(b"", "port", "2"), b"port = '2' # kept from biha\n");
     }
 }

@@ -19,9 +19,9 @@ pub use auto::clean_auto_conf;
 pub use biha::{BihaConf, CLUSTER_FILE as CLUSTER_CONF_FILE, FILE as BIHA_CONF_FILE};
 pub use hba::{FILE as HBA_COPY_FILE, block as hba_block, insert_hba, remove_hba};
 pub use include::{insert_include, remove_include};
-pub use kept::keep_setting;
+pub use kept::{copy_setting, keep_setting};
 pub use libraries::{items, with_biha_first, without_biha};
-pub use parameters::{Change, Parameters, Role};
+pub use parameters::{Change, Parameters, RULE_FILES, Role};
 pub use per_node::is_per_node;
 pub use sources::{Source, sources};
 

@@ -41,7 +41,7 @@ impl Role {
 }
 
 /// The files with rules for clients, as sections and as keys in JSON.
-const RULE_FILES: [&str; 2] = ["pg_hba", "pg_ident"];
+pub const RULE_FILES: [&str; 2] = ["pg_hba", "pg_ident"];
 
 /// A part of the text.
 #[derive(Clone, Copy)]
@@ -101,6 +101,16 @@ impl Parameters {
             }
         }
         Ok(parameters)
+    }
+
+    /// The lines for one of [`RULE_FILES`].
+    pub fn rules(&self, file: &str) -> &[String] {
+        self.rules.get(file).map_or(&[], Vec::as_slice)
+    }
+
+    pub fn set_rules(&mut self, file: &'static str, rules: Vec<String>) {
+        self.rules.remove(file);
+        rules.into_iter().for_each(|rule| self.add_rule(file, rule));
     }
 
     fn add_rule(&mut self, file: &'static str, rule: String) {

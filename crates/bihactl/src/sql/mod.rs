@@ -13,6 +13,7 @@ mod objects;
 pub mod parameters;
 mod rotation;
 mod schedule;
+mod server_files;
 mod service;
 mod tls;
 
@@ -31,6 +32,7 @@ pub use login::{CLOSED_STANDBY, Login, MEMBER_USER, NoAnswer, Refusal, os_user};
 pub use objects::*;
 pub use rotation::Rotation;
 pub use schedule::Scheduled;
+pub use server_files::ServerFiles;
 pub use service::{Connections, FailedProbe, Obstacle, Service};
 pub use tls::supports_channel_binding;
 

@@ -4,6 +4,7 @@
 //! began. A healthy cluster does so at once, so only a faulty one makes the check wait.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -116,6 +117,45 @@ pub struct Obstacle {
     pub advice: String,
 }
 
+/// Where `default_transaction_read_only` is turned on for all sessions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum ReadOnlyDefault {
+    AllRoles,
+    File { path: PathBuf, line: i32 },
+}
+
+impl ReadOnlyDefault {
+    fn read(client: &mut Client) -> Result<Option<ReadOnlyDefault>> {
+        let row = client.query_opt("SELECT file, line FROM biha.read_only_default()", &[])?;
+        Ok(row.map(|row| match row.get(0) {
+            Some(LossyText(path)) => ReadOnlyDefault::File { path: path.into(), line: row.get(1) },
+            None => ReadOnlyDefault::AllRoles,
+        }))
+    }
+
+    fn obstacle(&self) -> Obstacle {
+        let (source, advice) = match self {
+            ReadOnlyDefault::AllRoles => (
+                "ALTER ROLE ALL".to_owned(),
+                "as superuser on the leader: BEGIN READ WRITE; ALTER ROLE ALL RESET default_transaction_read_only; COMMIT",
+            ),
+            ReadOnlyDefault::File { path, line } => (
+                format!("{}, line {line}", path.display()),
+                match path.ends_with(CLUSTER_CONF_FILE) {
+                    true => {
+                        "remove the cluster parameter: bihactl settings reset default_transaction_read_only"
+                    }
+                    false => "remove the setting on the leader, and reload its configuration.",
+                },
+            ),
+        };
+        Obstacle {
+            text: format!("clients cannot write: default_transaction_read_only is on ({source})"),
+            advice: format!("Unless that is intended, {advice}"),
+        }
+    }
+}
+
 /// What was observed on the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Service {
@@ -125,8 +165,7 @@ pub struct Service {
     stuck_commits: usize,
     /// False if `synchronous_commit` lets commits skip the wait for standbys.
     commits_are_synchronous: bool,
-    /// Where `default_transaction_read_only` is turned on for all sessions.
-    read_only_default: Option<String>,
+    read_only_default: Option<ReadOnlyDefault>,
     /// A database that is so old that the server assigns no more transaction IDs.
     exhausted_database: Option<String>,
     pub databases: Databases,
@@ -139,7 +178,7 @@ impl Service {
         let (began, waiting) = (Instant::now(), waiting_commits(client)?);
         let standbys = if row.get(1) { Some(observe_standbys(client, view, row.get(0))?) } else { None };
         let read_only_default = match can_call(client, "biha.read_only_default()")? {
-            true => client.query_one("SELECT biha.read_only_default()", &[])?.get(0),
+            true => ReadOnlyDefault::read(client)?,
             false => None,
         };
         Ok(Service {
@@ -165,20 +204,7 @@ impl Service {
 
     /// All reasons why clients cannot write, or why their commits wait.
     pub fn obstacles(&self, view: &ClusterView) -> Vec<Obstacle> {
-        let read_only = self.read_only_default.as_ref().map(|source| Obstacle {
-            text: format!("clients cannot write: default_transaction_read_only is on ({source})"),
-            advice: match source.as_str() {
-                "ALTER ROLE ALL" => {
-                    "Unless that is intended, as superuser on the leader: BEGIN READ WRITE; ALTER ROLE ALL RESET \
-                     default_transaction_read_only; COMMIT"
-                }
-                _ if source.contains(CLUSTER_CONF_FILE) => {
-                    "Unless that is intended, remove the cluster parameter: bihactl settings reset default_transaction_read_only"
-                }
-                _ => "Unless that is intended, remove the setting on the leader, and reload its configuration.",
-            }
-            .to_owned(),
-        });
+        let read_only = self.read_only_default.as_ref().map(ReadOnlyDefault::obstacle);
         let exhausted = self.exhausted_database.as_ref().map(|database| Obstacle {
             text: format!(
                 "clients cannot write: database \"{database}\" is about to suffer transaction ID wraparound"
@@ -188,8 +214,11 @@ impl Service {
         // A database, a role or a session may require more of the standbys than the server's setting does.
         let stuck = (self.stuck_commits > 0).then(|| Obstacle {
             text: format!(
-                "commits wait: {} of them have waited for synchronous standbys for {} s",
-                self.stuck_commits,
+                "commits wait: synchronous standbys have not confirmed {} within {} s",
+                match self.stuck_commits {
+                    1 => "1 commit".to_owned(),
+                    count => format!("{count} commits"),
+                },
                 CONFIRMATION_TIMEOUT.as_secs()
             ),
             advice: "With synchronous_commit = remote_apply, commits wait for the followers' replay. Run \"bihactl doctor\", which \

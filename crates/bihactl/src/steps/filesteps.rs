@@ -22,7 +22,7 @@ use crate::sql::{describe, hba_mistakes, superuser_session};
 use crate::tools::{Show, run};
 use crate::{certs, files, report, ui};
 
-const SECRET: u32 = 0o600;
+pub(super) const SECRET: u32 = 0o600;
 /// With this file in pg_biha the data directory is a referee's, for as long as it exists.
 const REFEREE: &str = "referee";
 
@@ -105,11 +105,6 @@ impl Work {
 
     /// The copied server keeps its configuration outside of its data directory: this node gets its own, inside.
     fn make_config_files(&self) -> Result<()> {
-        ui::warn(
-            "the postgresql.conf of the copied server is not in its data directory, so it was not copied",
-            "This node gets a new file with biha's settings only; add what else it needs before it \
-             starts.",
-        );
         files::replace(&self.server.config_file, b"", SECRET)?;
         let hba = self.file("pg_hba.conf");
         if !hba.exists() {
@@ -250,7 +245,7 @@ impl Work {
         files::edit(&self.file(HBA_COPY_FILE), hba_block().as_bytes(), SECRET, &mut self.undo)
     }
 
-    fn hba_file(&mut self) -> Result<PathBuf> {
+    pub(super) fn hba_file(&mut self) -> Result<PathBuf> {
         if self.hba_file.is_none() {
             self.hba_file = Some(PathBuf::from(self.setting("hba_file")?));
         }

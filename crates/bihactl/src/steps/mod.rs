@@ -1,6 +1,7 @@
 //! Carries out the steps of a plan.
 
 mod cluster;
+mod configuration;
 mod filesteps;
 mod progress;
 pub mod restore_mark;
@@ -128,6 +129,7 @@ impl Work {
             Step::CreateSlot => self.create_slot(),
             Step::BaseBackup(copy) => self.base_backup(copy),
             Step::RemoveCopied => self.remove_copied(),
+            Step::CopyConfiguration => self.copy_configuration(),
             Step::StartPrivate => self.start_private(),
             Step::CreateObjects => self.check_hba().and_then(|()| self.create_objects()),
             Step::RememberServer => {

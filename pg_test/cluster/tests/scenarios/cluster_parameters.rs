@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, bail, ensure};
-use biha_cluster_tests::client::sqlstate;
+use biha_cluster_tests::client::{Session, sqlstate};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
@@ -251,6 +251,14 @@ fn client_rules_reach_all_nodes_and_lock_nobody_out() {
     lines.push(expect("ERROR:  node * would not start with these parameters", "a rule has a mistake"));
     lines.push(expect("FATAL:  *pg_hba.conf *user \"admin\"", "the rules do not admit this user at times"));
     lines.push(expect("FATAL:  password authentication failed for user \"admin\"", "initdb's rule applies"));
+    lines.push(expect(
+        "FATAL:  *pg_hba.conf *user \"biha_replication_user\"",
+        "a rule is tried that rejects the members",
+    ));
+    lines.push(expect(
+        "WARNING:  version * has no host rule",
+        "the node may read a file that is half written",
+    ));
     lines.push(expect("WARNING:  version * lacks the line", "the node may read a file that is half written"));
     run(test_name!(), Cluster::builder().nodes(2), &lines, |cluster, _| {
         let leader = cluster.leader()?;
@@ -287,10 +295,52 @@ fn client_rules_reach_all_nodes_and_lock_nobody_out() {
             node.wait_biha_value("the members to log in", refused, "0", LONG_ENOUGH)?;
         }
 
+        let version = "SELECT max(version) FROM biha.parameter_versions";
+        let stored = [leader, follower].map(read);
         fs::write(&file, format!("[pg_hba]\n{reject}"))?;
-        let (code, said) = settings_as("admin", cluster, leader, &[&apply[..], &["--timeout=120"]].concat())?;
-        ensure!(code == Some(1) && said.contains("the change was undone"), "{said}");
-        wait_admitted(leader)?;
+        let (code, said) = settings_as("admin", cluster, leader, &apply)?;
+        ensure!(code == Some(1) && said.contains("this login would be locked out"), "{said}");
+        ensure!(!said.contains(", the leader") && leader.biha_value(version)? == "1", "{said}");
+        ensure!([leader, follower].map(read) == stored, "the rules were not taken back");
+
+        // A server dies while it has rules on trial that lock this user out.
+        let proposer = Session::open(&leader.address, "biha_db", LONG_ENOUGH)?;
+        proposer.query("BEGIN; SELECT biha.set_client_rules('pg_hba', '{host all admin all reject}')")?;
+        let trial = Session::open(&follower.address, "biha_db", LONG_ENOUGH)?;
+        trial.query("BEGIN; SELECT biha.try_client_rules()")?;
+        ensure!(read(follower) != stored[1], "the rules are not on trial");
+        follower.kill_all()?;
+        follower.wait_gone(LONG_ENOUGH)?;
+        drop((proposer, trial));
+        follower.start_unawaited()?;
+        wait_admitted(follower)?;
+        wait_until("the previous rules", LONG_ENOUGH, || {
+            ensure!(read(follower) == stored[1], "the files differ");
+            Ok(())
+        })?;
+        cluster.settle()?;
+        let leader = cluster.leader()?;
+        let follower = cluster.others(leader.id)[0];
+
+        // The follower admits the members' WAL receivers only by a line below the block.
+        fs::write(&file, "[pg_hba]\nhost all admin,postgres all trust")?;
+        change(cluster, leader, &apply)?;
+        let streams = "host    replication     biha_replication_user all     scram-sha-256\n";
+        wait_setting(follower, "biha.parameters_version", "2")?;
+        follower.edit("pg_hba.conf", |text| text.replace(streams, "") + streams)?;
+        fs::write(&file, format!("[pg_hba]\n{reject}\n[pg_ident]\nops alice app"))?;
+        let forced = [&apply[..], &["--force", "--timeout=120"]].concat();
+        let (code, said) = settings_as("admin", cluster, leader, &forced)?;
+        ensure!(
+            code == Some(1) && said.contains(&format!("could no longer log in to node {}", follower.id)),
+            "{said}"
+        );
+        follower.edit("pg_hba.conf", |text| {
+            text.replace(streams, "").replace("# END biha", &format!("{streams}# END biha"))
+        })?;
+        let (code, said) = settings_as("admin", cluster, leader, &forced)?;
+        ensure!(code == Some(0) && leader.biha_value(version)? == "3", "{said}");
+        wait_setting(leader, "biha.parameters_version", "3")?;
 
         // A template replaces the file.
         wait_setting(follower, "biha.parameters_version", "3")?;
@@ -306,6 +356,18 @@ fn client_rules_reach_all_nodes_and_lock_nobody_out() {
         }
         wait_setting(follower, "biha.parameters_version", "5")?;
         ensure!(read(follower) == before, "the rules have left a trace");
+
+        // Other nodes lack the file that the rule names, and its comment is not in UTF-8.
+        wait_setting(leader, "biha.parameters_version", "5")?;
+        fs::write(leader.data.join("users"), b"admin # f\xfcr mich\r\n\"all\"\r\n")?;
+        leader.append("pg_hba.conf", "host shop @users \\\n 10.0.0.0/8 md5\n")?;
+        leader.append("pg_ident.conf", "ops \"a b\" admin\n")?;
+        change(cluster, leader, &["import", "--timeout=120"])?;
+        wait_setting(follower, "biha.parameters_version", "6")?;
+        let [hba, ident] =
+            read(follower).map(|text| String::from_utf8_lossy(&text.unwrap_or_default()).into_owned());
+        ensure!(hba.contains("\nhost shop admin,\"all\" 10.0.0.0/8 md5\n# END cluster rules"), "{hba}");
+        ensure!(ident.contains("\nops \"a b\" admin\n"), "{ident}");
         Ok(())
     });
 }

@@ -285,7 +285,7 @@ fn the_advice_brings_writes_back() {
         thread::scope(|scope| {
             let commit = "SET LOCAL synchronous_commit = remote_apply; CREATE TABLE applied ()";
             let writer = scope.spawn(|| query(&leader.address, "postgres", commit, 2 * LONG_ENOUGH));
-            let named = wait_said(cluster, other, "status", 1, &["commits wait: 1 of them"]);
+            let named = wait_said(cluster, other, "status", 1, &["have not confirmed 1 commit within"]);
             away.query("SELECT pg_wal_replay_resume()")?;
             named.and(writer.join().map_err(|_| anyhow!("the writer has panicked"))?)
         })?;

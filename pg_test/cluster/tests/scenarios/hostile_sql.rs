@@ -39,11 +39,12 @@ const READING: [&str; 23] = [
     "topology",
 ];
 /// Functions without arguments that change something, show what is not for everybody, or give the servers work.
-const WITHOUT_ARGUMENTS: [&str; 14] = [
+const WITHOUT_ARGUMENTS: [&str; 16] = [
     "check_archive_command",
     "check_logins",
     "check_parameters",
     "check_start",
+    "client_rule_lines",
     "client_rules",
     "file_settings",
     "get_magic_string",
@@ -52,6 +53,7 @@ const WITHOUT_ARGUMENTS: [&str; 14] = [
     "reload",
     "reset_node_error",
     "restart",
+    "try_client_rules",
     "unloaded_files",
     "user_name_maps",
 ];

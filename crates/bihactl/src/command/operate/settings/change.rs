@@ -3,16 +3,16 @@
 use std::io::Write;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use serde_json::Value;
 
 use super::nodes::{self, Report};
-use super::{Changing, Cluster, input, show};
+use super::{Changing, Cluster, input, logins, show};
 use crate::command::connect;
 use crate::conf::{Change, Parameters};
 use crate::outcome::refused;
 use crate::sql::parameters::{self, Version};
-use crate::sql::{Client, Login, MEMBER_USER, NoAnswer, Refusal, find_leader, os_user};
+use crate::sql::{Client, Login, MEMBER_USER, find_leader, os_user};
 use crate::{report, ui};
 
 const SUPERUSER_HINT: &str = "Only a superuser may change cluster parameters. Run this command with -D on the leader's \
@@ -20,25 +20,27 @@ const SUPERUSER_HINT: &str = "Only a superuser may change cluster parameters. Ru
 
 /// Stores what `make` makes of the current version. It gets the session on the leader, in which other changes are locked out.
 pub fn run(args: &Changing, make: impl FnOnce(&mut Client, Version) -> Result<Parameters>) -> Result<()> {
-    let (Cluster { login, mut leader, view }, superuser) = reach_as_superuser(args)?;
-    let current = parameters::begin(&mut leader)?;
-    let wanted = make(&mut leader, current.clone())?;
-    let changed = parameters::apply(&mut leader, &wanted)?;
+    let (mut cluster, superuser) = reach_as_superuser(args)?;
+    let current = parameters::begin(&mut cluster.leader)?;
+    let wanted = make(&mut cluster.leader, current.clone())?;
+    let changed = parameters::apply(&mut cluster.leader, &wanted)?;
     let is_stored = changed && !args.dry_run;
+    let changes = current.parameters.changes_to(&wanted);
+    if is_stored && changes.iter().any(|change| matches!(change, Change::Rules { .. })) {
+        let tried = logins::require_unbroken(&mut cluster, (!args.force).then_some(&superuser));
+        // The end of the session would take the rules back too, but perhaps only after this command has ended.
+        tried.inspect_err(|_| drop(parameters::roll_back(&mut cluster.leader)))?;
+    }
     if is_stored {
         // The commit may take effect even if it is not acknowledged.
         report::record_change();
-        parameters::commit(&mut leader)?;
+        parameters::commit(&mut cluster.leader)?;
     } else {
-        parameters::roll_back(&mut leader)?;
+        parameters::roll_back(&mut cluster.leader)?;
     }
     let version = current.number + i32::from(is_stored);
     let timeout = if args.dry_run { Duration::ZERO } else { Duration::from_secs(args.timeout) };
-    let changes = current.parameters.changes_to(&wanted);
-    if is_stored && changes.iter().any(|change| matches!(change, Change::Rules { .. })) {
-        undo_if_locked_out(&mut leader, &superuser, &current, timeout)?;
-    }
-    let reports = nodes::ask(&login, &view, version, timeout);
+    let reports = nodes::ask(&cluster.login, &cluster.view, version, timeout);
     report::set("dry_run", args.dry_run);
     report::set("version", version);
     report::set("changes", show::changes_json(&changes));
@@ -55,38 +57,6 @@ pub fn run(args: &Changing, make: impl FnOnce(&mut Client, Version) -> Result<Pa
         (true, true) => "would be changed: no node has refused the parameters".to_owned(),
     });
     Ok(())
-}
-
-/// Restores the `previous` version through the open session if the new rules refuse the login with which they were stored.
-fn undo_if_locked_out(
-    leader: &mut Client,
-    superuser: &Login,
-    previous: &Version,
-    timeout: Duration,
-) -> Result<()> {
-    let stored = previous.number + 1;
-    nodes::wait_for_version(leader, stored, timeout)?;
-    let Err(error) = find_leader(superuser) else { return Ok(()) };
-    let is_denial = |refusal: &Refusal| matches!(refusal, Refusal::NotAllowed | Refusal::NoPassword);
-    if !NoAnswer::refusals(&error).iter().any(is_denial) {
-        return Ok(());
-    }
-    let mut undo = || -> Result<()> {
-        ensure!(parameters::begin(leader)?.number == stored, "another change has followed");
-        parameters::apply(leader, &previous.parameters)?;
-        parameters::commit(leader)?;
-        nodes::wait_for_version(leader, stored + 1, timeout).map(drop)
-    };
-    undo().with_context(|| {
-        format!(
-            "the new rules refuse this login, and could not be undone; on the leader's machine, run: bihactl settings rollback {}",
-            previous.number
-        )
-    })?;
-    Err(refused(format!(
-        "the change was undone, because the new rules refuse this login\nDETAIL:  {error:#}\nHINT:  Add a rule for this login, or \
-         run the command with -D on the leader's machine."
-    )))
 }
 
 /// No session stays open while the operator edits. The file is kept if its content cannot be applied.

@@ -1,31 +1,18 @@
-//! Where new parameters come from: the command line, a file, an editor, or the leader's configuration files.
+//! Where new parameters come from: the command line, a file, or an editor.
 
-use std::collections::BTreeMap;
 use std::env;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 
-use crate::conf::{CLUSTER_CONF_FILE, Parameters, Role, is_per_node};
+use crate::conf::Parameters;
 use crate::outcome::refused;
-use crate::sql::{Client, Configuration};
-use crate::ui;
 
 /// The largest file, in bytes. Most of it may be comments.
 const MAX_FILE_SIZE: u64 = 1 << 20;
-/// The nodes should agree on these settings, but the server does not accept them as cluster parameters.
-const NOT_IMPORTED: [&str; 7] = [
-    "db_user_namespace",
-    "unix_socket_group",
-    "unix_socket_permissions",
-    "biha.use_ssl",
-    "hot_standby",
-    "local_preload_libraries",
-    "session_preload_libraries",
-];
 
 /// Parses `NAME=VALUE`.
 pub fn assignment(text: &str) -> Result<(String, String), String> {
@@ -61,26 +48,4 @@ pub fn run_editor(file: &Path) -> Result<()> {
             Err(refused(format!("the editor \"{editor}\" has failed ({status}), so nothing was changed")))
         }
     }
-}
-
-/// Adds what the leader's configuration files set, except for the node's own settings.
-pub fn import(leader: &mut Client, mut parameters: Parameters) -> Result<Parameters> {
-    let lines = Configuration::read(leader).lines.map_err(|why| anyhow!(why))?;
-    let lines = lines.iter().filter(|line| !line.file.ends_with("pg_biha/server.conf"));
-    let last_lines: BTreeMap<&str, _> = lines.map(|line| (line.name.as_str(), line)).collect();
-    let mut skipped = Vec::new();
-    for (name, line) in last_lines.into_iter().filter(|(_, line)| !line.file.ends_with(CLUSTER_CONF_FILE)) {
-        if is_per_node(name) || NOT_IMPORTED.contains(&name) {
-            skipped.push(name);
-        } else if line.value.contains(char::REPLACEMENT_CHARACTER) {
-            let place = format!("\"{}\", line {}", line.file.display(), line.line);
-            return Err(refused(format!(
-                "the value of {name} in {place} is not valid UTF-8\nHINT:  Convert the file."
-            )));
-        } else {
-            parameters.set(Role::All, name, &line.value);
-        }
-    }
-    ui::note(&format!("these settings remain in each node's own files: {}", skipped.join(", ")));
-    Ok(parameters)
 }

@@ -1,7 +1,9 @@
 //! `bihactl settings`: PostgreSQL parameters and client rules for all nodes.
 
 mod change;
+mod import;
 mod input;
+mod logins;
 mod nodes;
 mod show;
 
@@ -73,7 +75,7 @@ pub enum Settings {
         #[command(flatten)]
         options: Changing,
     },
-    /// Turn the settings in the leader's configuration files into cluster parameters.
+    /// Turn the settings and client rules in the leader's files into those of the cluster.
     Import(Changing),
 }
 
@@ -97,6 +99,9 @@ pub struct Changing {
     /// Seconds to wait until the nodes have applied the change.
     #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 30)]
     pub timeout: u64,
+    /// Store client rules even if they lock out the login that this command uses.
+    #[arg(long)]
+    pub force: bool,
     /// Make the trial starts and show the changes, but change nothing.
     #[arg(short = 'n', long)]
     pub dry_run: bool,
@@ -174,7 +179,7 @@ pub fn run(command: &Settings) -> Result<()> {
             change::run(options, |leader, _| Ok(parameters::numbered(leader, *version)?.parameters))
         }
         Settings::Import(options) => {
-            change::run(options, |leader, current| input::import(leader, current.parameters))
+            change::run(options, |leader, current| import::from_leader(leader, current.parameters))
         }
         Settings::Edit(options) => change::edit(options),
     }

@@ -84,11 +84,7 @@ fn ask_node(login: &Login, node: &NodeView, version: i32, timeout: Duration) -> 
 }
 
 /// Waits until a node has applied or refused this version. Returns the version that it has loaded, and why that is an older one.
-pub fn wait_for_version(
-    client: &mut Client,
-    version: i32,
-    timeout: Duration,
-) -> Result<(i32, Option<String>)> {
+fn wait_for_version(client: &mut Client, version: i32, timeout: Duration) -> Result<(i32, Option<String>)> {
     let start = Instant::now();
     loop {
         let status = ParameterStatus::read(client).map_err(|why| anyhow!(why))?;

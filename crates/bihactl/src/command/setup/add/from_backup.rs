@@ -54,7 +54,8 @@ pub fn run(args: &Add) -> Result<()> {
         files::empty(&std::path::absolute(&args.node.pgdata)?, false)?;
     }
     let backup = Backup { from_backup: None, restore_command: None };
-    add(&Add { node, convert_standby, backup, ..args.clone() }).inspect_err(|_| place.note_copy())
+    add(&Add { node, convert_standby, backup, is_restored: true, ..args.clone() })
+        .inspect_err(|_| place.note_copy())
 }
 
 /// Has the leader the WAL after this position? What it has not archived yet it never removes.

@@ -30,7 +30,7 @@ use crate::local_server::{LocalServer, debian};
 use crate::plan::{self, CopyOf, Finish, Follower, NodeSpec, Step};
 use crate::reachability::NewNode;
 use crate::settings::{Wanted, further_node, referee_node};
-use crate::sql::{Client, ClusterView, Login, mode_name};
+use crate::sql::{Client, ClusterView, Login, ServerFiles, mode_name};
 use crate::steps::{CommandLine, Leader, Secrets, Work};
 use crate::ui;
 use crate::undo::Undo;
@@ -99,6 +99,9 @@ pub struct Add {
     /// Accepted for scripts that were written for BiHA.
     #[command(flatten)]
     pub without_effect: AddWithoutEffect,
+    /// The standby to convert is a backup that this command has restored.
+    #[arg(skip)]
+    pub is_restored: bool,
 }
 
 pub fn run(args: &Add) -> Result<()> {
@@ -244,7 +247,8 @@ fn join(args: &Add, local: LocalNode, magic: Magic, cluster: JoinedCluster) -> R
         nquorum: None,
         site: args.node.site.as_deref(),
     };
-    let libraries = match args.convert_standby {
+    let origin = files_origin(args, &server, &mut cluster.leader.client.borrow_mut())?;
+    let libraries = match args.convert_standby && origin != FilesOrigin::Leader {
         true => Some(server.setting("shared_preload_libraries")?),
         false => None,
     };
@@ -254,7 +258,10 @@ fn join(args: &Add, local: LocalNode, magic: Magic, cluster: JoinedCluster) -> R
         }
         Mode::Regular => further_node(&leader_conf, libraries.as_deref(), &wanted),
     };
-    let (steps, by_hand) = steps(args, &dir, &cluster, node.id)?;
+    let (mut steps, by_hand) = steps(args, &dir, &cluster, node.id)?;
+    if origin == FilesOrigin::Leader {
+        steps = plan::with_leaders_configuration(steps);
+    }
     if !args.no_network_check && !args.node.dry_run {
         let new_node =
             NewNode { cluster: magic.cluster, node: node.id, authority: facts.use_ssl.then_some(&authority) };
@@ -265,7 +272,31 @@ fn join(args: &Add, local: LocalNode, magic: Magic, cluster: JoinedCluster) -> R
         findings.report()?;
     }
     let secrets = Secrets { cluster: magic.cluster, authority, password: magic.password };
-    carry_out(args, Prepared { server, node, conf, secrets, leader: cluster.leader }, &steps, by_hand)
+    carry_out(args, Prepared { server, node, conf, secrets, leader: cluster.leader, origin }, &steps, by_hand)
+}
+
+/// Where the node's postgresql.conf, pg_hba.conf and pg_ident.conf come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FilesOrigin {
+    /// They come with the data directory.
+    Data,
+    /// They are outside of the data directory here or on the leader, and get the leader's content.
+    Leader,
+    /// The same, but the node keeps its own: the operator has prepared them, or the leader's version of biha cannot show its files.
+    Own,
+}
+
+fn files_origin(args: &Add, server: &LocalServer, leader: &mut Client) -> Result<FilesOrigin> {
+    let is_existing = args.convert_standby && !args.is_restored;
+    let is_outside = "SELECT pg_stat_file('postgresql.conf', true) IS NULL";
+    if args.mode != Mode::Regular
+        || !server.has_external_config()
+            && (is_existing || !leader.query_one(is_outside, &[])?.get::<_, bool>(0))
+    {
+        return Ok(FilesOrigin::Data);
+    }
+    let keeps_own = is_existing || args.node.config_file.is_some() || !ServerFiles::can_be_read(leader)?;
+    Ok(if keeps_own { FilesOrigin::Own } else { FilesOrigin::Leader })
 }
 
 fn steps(
@@ -373,10 +404,11 @@ struct Prepared {
     conf: BihaConf,
     secrets: Secrets,
     leader: Leader,
+    origin: FilesOrigin,
 }
 
 fn carry_out(args: &Add, prepared: Prepared, steps: &[Step], by_hand: Option<String>) -> Result<()> {
-    let Prepared { server, node, conf, secrets, leader } = prepared;
+    let Prepared { server, node, conf, secrets, leader, origin } = prepared;
     let cluster = secrets.cluster;
     let old_slot = match args.convert_standby {
         true => server.setting("primary_slot_name")?,
@@ -385,7 +417,6 @@ fn carry_out(args: &Add, prepared: Prepared, steps: &[Step], by_hand: Option<Str
     let log = shared::log_file(&args.node, &server.pgdata);
     let start_command = shared::start_command(&server, &log);
     let id = node.id;
-    let keeps_own_files = node.mode == Mode::Regular && server.has_external_config();
     let new_slot = id.server_name();
     let work = Work {
         hba_file: server.debian().map(|cluster| cluster.hba_file()),
@@ -416,7 +447,7 @@ fn carry_out(args: &Add, prepared: Prepared, steps: &[Step], by_hand: Option<Str
         ui::say(&format!("to start it: {}", by_hand.unwrap_or(start_command)));
     }
     server.advise();
-    if keeps_own_files {
+    if origin == FilesOrigin::Own {
         ui::note(&format!(
             "\"{}\" and pg_hba.conf were not copied from the leader. Before this node may lead, compare them: bihactl doctor",
             server.config_file.display()
