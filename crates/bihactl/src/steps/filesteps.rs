@@ -191,6 +191,10 @@ impl Work {
         let mut names = self.conf.names();
         names.extend(MANAGED);
         names.extend(ONLY_BEFORE_BIHA);
+        // With an empty value "bihactl clone" hides the original's command in other files.
+        if clean_auto_conf(&text, &["restore_command"]).1.iter().all(|(_, value)| value.is_empty()) {
+            names.retain(|name| *name != "restore_command");
+        }
         let (kept, removed) = clean_auto_conf(&text, &names);
         if removed.is_empty() {
             return Ok(());

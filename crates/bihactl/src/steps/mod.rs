@@ -3,6 +3,7 @@
 mod cluster;
 mod configuration;
 mod filesteps;
+pub mod inherited;
 mod progress;
 pub mod restore_mark;
 mod server;

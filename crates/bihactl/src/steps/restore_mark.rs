@@ -9,6 +9,7 @@ use anyhow::Result;
 use biha_core::{Level, WhenUnavailable};
 use serde_json::{Value, json};
 
+use super::inherited::Inherited;
 use crate::{files, parse};
 
 const FILE: &str = "bihactl.restore";
@@ -28,6 +29,8 @@ pub struct Mark {
     pub durability: Option<(Level, WhenUnavailable)>,
     /// Commits of that cluster waited for standbys or sites.
     pub was_synchronous: bool,
+    /// The settings in biha's files, which are gone once biha is removed from the copy.
+    pub inherited: Inherited,
 }
 
 /// A member of the cluster that was lost.
@@ -68,6 +71,7 @@ impl Mark {
         let text = files::read_text(&path(pgdata))?;
         let value: Option<Value> = text.and_then(|text| serde_json::from_str(&text).ok());
         let text = |value: &Value| value.as_str().map(str::to_owned);
+        let names = |value: &Value| value.as_array().into_iter().flatten().filter_map(text).collect();
         Ok(value.and_then(|value| {
             Some(Mark {
                 command: text(&value["command"])?,
@@ -76,18 +80,23 @@ impl Mark {
                 members: value["members"].as_array()?.iter().filter_map(FormerMember::read).collect(),
                 durability: value["durability"].as_str().and_then(|text| parse::durability(text).ok()),
                 was_synchronous: value["was_synchronous"] == true,
+                inherited: Inherited {
+                    parameters: names(&value["parameters"]),
+                    dropped: names(&value["dropped"]),
+                },
             })
         }))
     }
 
     pub fn write(&self, pgdata: &Path) -> Result<()> {
-        let Mark { command, target_time, begun, members, durability, was_synchronous } = self;
+        let Mark { command, target_time, begun, members, durability, was_synchronous, inherited } = self;
         let member = |FormerMember { id, host, port, mode }: &FormerMember| json!({"id": id, "host": host, "port": port, "mode": mode});
         let members: Vec<Value> = members.iter().map(member).collect();
         let durability = durability.map(|(level, when)| format!("{},{}", level.name(), when.name()));
         let value = json!({
             "command": command, "target_time": target_time, "begun": begun, "members": members,
             "durability": durability, "was_synchronous": was_synchronous,
+            "parameters": inherited.parameters, "dropped": inherited.dropped,
         });
         files::replace(&path(pgdata), format!("{value}\n").as_bytes(), 0o600)
     }
@@ -121,6 +130,7 @@ mod tests {
             members: vec![FormerMember { id: 2, host: "db2".into(), port: 5432, mode: "regular".into() }],
             durability: Some((Level::Site, WhenUnavailable::Continue)),
             was_synchronous: true,
+            inherited: Inherited { parameters: vec!["work_mem".into()], dropped: vec!["biha.site".into()] },
         };
         mark.write(dir.path()).expect("written");
         assert_eq!(Mark::read(dir.path()).expect("read"), Some(mark));

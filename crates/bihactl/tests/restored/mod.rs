@@ -125,7 +125,7 @@ fn old_rows_are_looked_at_beside_the_cluster() {
             &command,
         ]
         .into_iter()
-        .chain(["--target-time", time])
+        .chain(["--if-not-exists", "--target-time", time])
         .map(str::to_owned)
         .collect::<Vec<_>>()
     };
@@ -144,9 +144,15 @@ fn old_rows_are_looked_at_beside_the_cluster() {
     }
     let sockets = format!("unix_socket_directories = '{}'\n", lost.world.path("").display());
     fs::write(lost.world.path("backup/postgresql.auto.conf"), sockets).expect("written");
+    let parameters = "archive_mode = 'on'\nwork_mem = '5MB'\nbiha.parameters_version = '1'\n";
+    fs::write(lost.world.path("backup/postgresql.cluster.conf"), parameters).expect("written");
     let output = restore(&until);
     assert!(output.status.success());
     let said = text(&output);
+    assert!(said.contains("kept as lines of postgresql.conf: archive_mode, work_mem\n"), "{said}");
+    let again = restore(&until);
+    assert!(again.status.success() && text(&again).contains("bihactl: unchanged"));
+    assert_eq!(restore("2020-01-01 00:00+00").status.code(), Some(1), "it is another request");
     let printed = said.lines().find_map(|line| line.split_once("To connect: psql ")).expect("a command").1;
     let look = |query: &str| {
         let args: Vec<&str> = printed.split(' ').chain(["-qAtXw", "-c", query]).collect();
@@ -157,6 +163,7 @@ fn old_rows_are_looked_at_beside_the_cluster() {
     );
     assert_eq!(look("SELECT string_agg(id::text, ',' ORDER BY id) FROM t"), "1,2");
     assert_eq!(look("SELECT pg_is_in_recovery() OR current_setting('archive_mode') <> 'off'"), "f");
+    assert_eq!(look("SHOW work_mem"), "5MB");
     look("SELECT pg_switch_wal()");
     assert_eq!(lost.sql(&lost.ports.0, "SELECT count(*) FROM t"), "3", "the cluster goes on");
     assert_eq!(archived(), before, "it archives nothing");

@@ -18,6 +18,10 @@ fn a_copy_with_an_address_of_its_own_is_refused_and_can_be_cloned() {
         let leader = cluster.leader()?;
         let machine = std::mem::replace(&mut copy.id, leader.id);
         leader.query("CREATE TABLE copied AS SELECT 42 AS answer")?;
+        for name in ["archive_command", "restore_command"] {
+            leader.biha(&format!("SELECT biha.set_parameter('{name}', 'false original')"))?;
+        }
+        leader.wait_value("the parameters", "SHOW biha.parameters_version", "2", LONG_ENOUGH)?;
         let mut backup = leader.program("pg_basebackup");
         backup.args(["-h", &leader.address.host, "-p", &leader.address.port.to_string()]);
         run_program(backup.args(["-U", "postgres", "-c", "fast", "--no-sync", "-D"]).arg(&copy.data))?;
@@ -50,23 +54,34 @@ fn a_copy_with_an_address_of_its_own_is_refused_and_can_be_cloned() {
         cluster.wait_healthy(LONG_ENOUGH)?;
 
         let bindir = copy.bindir.display().to_string();
-        let clone = |port: u16| {
-            bihactl(&["clone", "--host", &copy.address.host, "-p", &port.to_string(), "--bindir", &bindir])
+        let (runner, host, data) = (copy.runner.clone(), copy.address.host.clone(), copy.data.clone());
+        let clone_at = |host: &str, port: u16| {
+            let mut command = runner.command(&cluster.bihactl);
+            command.args(["clone", "--if-not-exists", "--host", host, "-p", &port.to_string()]);
+            output(command.args(["--bindir", &bindir, "-U", "postgres", "-D"]).arg(&data))
         };
+        let clone = |port| clone_at(&host, port);
         let said = both_streams(&clone(port)?);
         ensure!(said.contains("a server is running"), "{said}");
         copy.stop(StopMode::Immediate)?;
-        let said = both_streams(&clone(leader.address.port)?);
-        ensure!(said.contains("of the original cluster"), "{said}");
+        let said = both_streams(&clone_at(&leader.address.host, leader.address.port)?);
+        ensure!(said.contains("is the address of node"), "{said}");
         // A plain copy has the port of the original, which is in use on this machine.
         copy.append("postgresql.biha.conf", &format!("port = {}\n", leader.address.port))?;
         let bind = || Ok(TcpListener::bind(("0.0.0.0", leader.address.port))?);
         let _in_use = cluster.network()?.inside(machine, bind)?;
         let cloned = clone(port)?;
-        ensure!(cloned.status.success(), "{}", both_streams(&cloned));
+        let said = both_streams(&cloned);
+        ensure!(cloned.status.success() && said.contains("settings set archive_command="), "{said}");
         copy.id = 1;
         copy.start()?;
         copy.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+        let said = both_streams(&clone(port)?);
+        ensure!(said.contains("bihactl: unchanged"), "{said}");
+        copy.wait_value("the parameters", "SHOW biha.parameters_version", "2", LONG_ENOUGH)?;
+        let in_force = "SELECT string_agg(setting, ',' ORDER BY name) FROM pg_file_settings \
+                        WHERE applied AND name IN ('archive_mode', 'restore_command')";
+        ensure!(copy.value(in_force)? == "off,", "the clone uses the original's archive");
         ensure!(
             copy.value("UPDATE copied SET answer = answer + 1 RETURNING answer")? == "43",
             "the data differs"

@@ -8,9 +8,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
+use biha_core::{Mode, NodeId};
 use clap::Args;
+use serde_json::json;
 
+use super::existing_node::ExistingNode;
 use super::options::NodeOptions;
+use super::receipt::Receipt;
 use super::restore::{make_config_files, remove_settings, set_signal, write_settings};
 use super::{init, remove, shared};
 use crate::checks::configuration::RECOVERY_TARGETS;
@@ -19,6 +23,7 @@ use crate::command::node_files::NodeFiles;
 use crate::datadir::{Content, DataDir};
 use crate::local_server::LocalServer;
 use crate::sql::os_user;
+use crate::steps::inherited::Inherited;
 use crate::steps::{PrivateServer, Recovery};
 use crate::{files, report, ui};
 
@@ -57,6 +62,9 @@ pub struct CloneCopy {
     /// Continue although the address is that of an original node, or the copy uses files outside of its directory.
     #[arg(long)]
     pub force: bool,
+    /// If this command has already cloned the data directory, succeed and only output the magic string again.
+    #[arg(long)]
+    pub if_not_exists: bool,
 }
 
 pub fn run(args: &CloneCopy) -> Result<()> {
@@ -65,6 +73,17 @@ pub fn run(args: &CloneCopy) -> Result<()> {
     checks::user(&mut findings, &node.pgdata);
     checks::host(&mut findings, &node.host);
     findings.report()?;
+    let receipt = Receipt { pgdata: &node.pgdata, request: json!({"clone": node.host, "port": node.port}) };
+    if args.if_not_exists
+        && receipt.exists()?
+        && let Some(existing) = ExistingNode::find(node, NodeId(init::DEFAULT_NODE_ID), Mode::Regular)?
+    {
+        existing.confirm(None)?;
+        return match node.dry_run {
+            true => Ok(()),
+            false => shared::give_magic(&existing.magic()?.encode()?, args.magic_file.as_deref(), None),
+        };
+    }
     let is_pid_file_copied = has_copied_pid_file(&node.pgdata);
     let mut dir = DataDir::probe(&node.pgdata)?;
     if is_pid_file_copied {
@@ -84,6 +103,8 @@ pub fn run(args: &CloneCopy) -> Result<()> {
         return Ok(());
     }
     report::record_change();
+    Receipt::remove(&dir.path)?;
+    Inherited::read(&dir)?.tell(node.successor(), &DETACHED.map(|(name, _)| name));
     if is_pid_file_copied {
         fs::remove_file(dir.file("postmaster.pid"))?;
     }
@@ -94,12 +115,12 @@ pub fn run(args: &CloneCopy) -> Result<()> {
     }
     recover(args, &dir, &server)?;
     let conversion = init::Init::conversion(node.clone(), args.username.clone(), args.magic_file.clone());
-    init::run(&init::Init { no_encryption: args.no_encryption, ..conversion })?;
-    ui::note(
-        "archiving, subscriptions and biha's commands are turned off in postgresql.auto.conf, because they were set up for the \
-         original cluster. Change their targets before you turn them on again.",
-    );
-    Ok(())
+    let converted = init::run(&init::Init { no_encryption: args.no_encryption, ..conversion });
+    // The node is complete even if it has not taken its role in time.
+    if DataDir::probe(&dir.path)?.biha {
+        receipt.write()?;
+    }
+    converted
 }
 
 /// Whether postmaster.pid was copied from a server that is running on this machine in another directory.

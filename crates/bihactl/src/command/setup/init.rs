@@ -32,7 +32,7 @@ use crate::steps::{self, CommandLine, Secrets, Work};
 use crate::undo::Undo;
 use crate::{certs, parse, random, ui};
 
-const DEFAULT_NODE_ID: u32 = 1;
+pub(super) const DEFAULT_NODE_ID: u32 = 1;
 const DEFAULT_SYNC_STANDBYS: u32 = 0;
 /// The value of `sync_standbys_min` that turns relaxed mode off.
 const STRICT: i32 = -1;
@@ -379,6 +379,7 @@ fn init_from_backup(args: &Init) -> Result<()> {
     let mut findings = Findings::default();
     let args = &with_former_durability(args, &former, &mut findings);
     let external_config = server.has_external_config().then(|| server.config_file.clone());
+    former.inherited.tell(node.successor(), &[]);
     init_existing(args, &dir, server, findings).inspect_err(|_| place.note_copy())?;
     if let Some(file) = external_config {
         ui::warn(
@@ -387,7 +388,7 @@ fn init_from_backup(args: &Init) -> Result<()> {
                 file.display()
             ),
             "Compare it with the lost cluster's: archive_mode and archive_command, biha.http_listen, memory settings, and the \
-             clients' rules in pg_hba.conf. Then take a new backup.",
+             clients' rules in pg_hba.conf, except for cluster parameters and cluster rules. Then take a new backup.",
         );
     }
     let others = former.members.iter().filter(|other| other.id != args.biha_node_id).collect::<Vec<_>>();

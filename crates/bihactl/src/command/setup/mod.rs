@@ -6,6 +6,7 @@ mod default_encryption;
 mod existing_node;
 pub mod init;
 mod options;
+mod receipt;
 pub mod rejoin;
 pub mod remove;
 pub mod restore;

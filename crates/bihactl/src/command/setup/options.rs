@@ -7,6 +7,7 @@ use clap::Args;
 
 use super::without_effect::WithoutEffect;
 use crate::local_server::debian;
+use crate::steps::inherited::Successor;
 use crate::{parse, report};
 
 /// Where this node is and how it is reached.
@@ -81,6 +82,11 @@ pub struct NodeOptions {
 }
 
 impl NodeOptions {
+    /// The node as the successor of a restored or cloned one.
+    pub fn successor(&self) -> Successor {
+        Successor::FirstNode { has_site: self.site.is_some(), has_http_listen: self.http_listen.is_some() }
+    }
+
     /// Port of the server: as typed, or that of the existing server. `PGPORT` is for a new one only: it tells to which
     /// server the operator connects otherwise.
     pub fn server_port(&self, existing: Option<u16>) -> anyhow::Result<u16> {

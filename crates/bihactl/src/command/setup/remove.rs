@@ -255,6 +255,7 @@ pub fn out_of_copy(dir: &DataDir, server: &LocalServer) -> Result<()> {
     let aside = files::free_name(&dir.file(KEPT_DIRECTORY));
     let leaving = Leaving { dir: dir.clone(), server: server.clone(), hba_file, writable: true };
     let mut undo = Undo::default();
+    leaving.keep_unread_parameters(&mut undo)?;
     leaving.edit(&aside, &mut undo)?;
     undo.disarm();
     files::empty(&aside, true)
@@ -267,6 +268,23 @@ impl Leaving {
             files::edit(&self.hba_file, &remove_hba(&text), 0o600, undo)?;
         }
         put_aside(&self.dir, aside, undo)
+    }
+
+    /// A postgresql.conf that was not part of the backup does not include the cluster parameters. The recovery needs their limits,
+    /// and the first start their `archive_mode`.
+    fn keep_unread_parameters(&self, undo: &mut Undo) -> Result<()> {
+        let file = &self.server.config_file;
+        let text = files::read(file)?.unwrap_or_default();
+        if remove_include(&text) != text {
+            return Ok(());
+        }
+        let parameters =
+            BihaConf::parse(&files::read_text(&self.dir.file(CLUSTER_CONF_FILE))?.unwrap_or_default());
+        let text = parameters
+            .without_biha()
+            .iter()
+            .fold(text, |text, (name, value)| keep_setting(&text, name, value));
+        files::edit(file, &text, 0o600, undo)
     }
 
     /// Removes the include of biha's settings. Settings that the server needs to start as before are written to

@@ -10,8 +10,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use biha_core::{Level, Lsn, Timeline, history_file_name};
 use clap::Args;
+use serde_json::json;
 
 use super::options::Recovery;
+use super::receipt::Receipt;
 use super::{remove, shared};
 use crate::checks::configuration::RECOVERY_TARGETS;
 use crate::checks::{self, Findings};
@@ -22,6 +24,7 @@ use crate::datadir::{self, Content, DataDir};
 use crate::local_server::{LocalServer, debian};
 use crate::outcome::refused;
 use crate::sql::{describe, mode_name, os_user, superuser_session};
+use crate::steps::inherited::{Inherited, Successor};
 use crate::steps::restore_mark::{FormerMember, Mark};
 use crate::steps::{self, PrivateServer};
 use crate::tools::{self, Show, Tools};
@@ -52,6 +55,9 @@ pub struct Restore {
     /// What it is made from.
     #[command(flatten)]
     pub recovery: Recovery,
+    /// If this restore has already been completed in the data directory, succeed and change nothing.
+    #[arg(long)]
+    pub if_not_exists: bool,
     /// Name of a superuser of the backup [default: the operating system user].
     #[arg(short = 'U', long, value_name = "NAME")]
     pub username: Option<String>,
@@ -106,19 +112,34 @@ pub fn run(args: &Restore) -> Result<()> {
         recovery: &args.recovery,
         purpose: Purpose::Look,
     };
+    let request =
+        json!({"restore": place.command(), "target_time": args.recovery.target_time, "port": args.port});
+    let receipt = Receipt { pgdata: &args.pgdata, request };
+    if args.if_not_exists && receipt.exists()? && Mark::read(&args.pgdata)?.is_none() {
+        ui::say(&format!("this backup is restored in \"{}\" already", args.pgdata.display()));
+        if datadir::running(&args.pgdata)?.is_none() {
+            ui::note("its server is not running, and is not started");
+        }
+        return Ok(());
+    }
     place.check_directory()?;
     checks::free_port(&mut findings, args.port, "--port");
     findings.report()?;
-    place.bring_back()?;
+    let former = place.bring_back()?;
     let (dir, server) = place.probe()?;
-    write_settings(&dir, &beside(args.port))?;
+    let overrides = beside(args.port);
+    write_settings(&dir, &overrides)?;
     let log = args.log.clone().unwrap_or_else(|| {
         let mut name = dir.path.components().as_path().as_os_str().to_owned();
         name.push(".log");
         PathBuf::from(name)
     });
     steps::start_server(&server, &log, place.timeout, &[])?;
+    receipt.write()?;
     Mark::remove(&dir.path)?;
+    let disabled: Vec<&str> =
+        overrides.iter().map(|(name, _)| *name).filter(|name| *name != "port").collect();
+    former.inherited.tell(Successor::Standalone, &disabled);
     let path = connect::quoted(&dir.path.display().to_string());
     let program = server.tools.bindir.join("pg_ctl");
     // The pg_hba.conf that is made for a backup without one admits only the socket.
@@ -261,6 +282,7 @@ impl Place<'_> {
             debian::set_aside(&path, &mut undo)?;
         }
         self.fill(&path, undo)?;
+        Receipt::remove(&path)?;
         let mark = Mark { command: self.command().to_owned(), target_time, ..Mark::default() };
         mark.write(&path)?;
         Ok(mark)
@@ -338,6 +360,7 @@ impl Place<'_> {
                 mark.durability = level.map(|level| (level, settings.when_unavailable()));
                 mark.was_synchronous = settings.full_sync_standbys() > 0 || settings.sync_sites > 0;
             }
+            mark.inherited = Inherited::read(&dir)?;
             mark.write(&dir.path)?;
             remove::out_of_copy(&dir, &server)?;
         }
@@ -628,7 +651,8 @@ pub(super) fn make_config_files(dir: &DataDir, server: &LocalServer, superuser: 
             "the backup has no postgresql.conf, so \"{}\" is created, with PostgreSQL's defaults",
             server.config_file.display()
         ),
-        "Add what your applications need.",
+        "Set again what the original had in that file, such as memory settings and archiving, and the clients' rules in \
+         pg_hba.conf and pg_ident.conf.",
     );
     files::replace(&server.config_file, b"", SECRET)?;
     let (mut hba, mut ident) = ("local   all   all   peer\n".to_owned(), String::new());

@@ -1,0 +1,83 @@
+//! What becomes of a member's settings in a restored or cloned copy, and what the operator must set again.
+
+use anyhow::Result;
+use biha_core::parameters::{Exclusion, exclusion};
+
+use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, setting};
+use crate::datadir::DataDir;
+use crate::{files, report, ui};
+
+/// biha's settings for which the new node gets values of its own, whatever the options are.
+const IDENTITY: [&str; 3] = ["biha.id", "biha.host", "biha.port"];
+
+/// What the copy becomes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Successor {
+    /// A server without biha.
+    Standalone,
+    /// The first node of a new cluster, which may get these settings from the options.
+    FirstNode { has_site: bool, has_http_listen: bool },
+}
+
+/// The names of the settings in biha's files of a copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Inherited {
+    /// The cluster parameters, which the copy keeps.
+    pub parameters: Vec<String>,
+    /// biha's own settings in postgresql.biha.conf, which are removed with that file.
+    pub dropped: Vec<String>,
+}
+
+impl Inherited {
+    /// To be called before biha is removed from the copy.
+    pub fn read(dir: &DataDir) -> Result<Inherited> {
+        let text = |name| anyhow::Ok(files::read_text(&dir.file(name))?.unwrap_or_default());
+        let parameters = text(CLUSTER_CONF_FILE)?;
+        let parameters: Vec<String> = (parameters.lines().filter_map(setting).map(|(name, _)| name))
+            .filter(|name| exclusion(name) != Some(Exclusion::Managed))
+            .collect();
+        let conf = BihaConf::parse(&text(BIHA_CONF_FILE)?);
+        let dropped =
+            conf.names().into_iter().filter(|name| name.starts_with("biha.") && !IDENTITY.contains(name));
+        let dropped = dropped.map(str::to_owned).filter(|name| !parameters.contains(name)).collect();
+        Ok(Inherited { parameters, dropped })
+    }
+
+    /// Names what the new server lacks. `disabled` are the settings that bihactl overrides in postgresql.auto.conf.
+    pub fn tell(&self, successor: Successor, disabled: &[&str]) {
+        let is_missing = |name: &&str| match (successor, *name) {
+            (Successor::Standalone, _) => false,
+            (Successor::FirstNode { has_site, .. }, "biha.site") => !has_site,
+            (Successor::FirstNode { has_http_listen, .. }, "biha.http_listen") => !has_http_listen,
+            (Successor::FirstNode { .. }, name) => !disabled.contains(&name),
+        };
+        let dropped: Vec<&str> = self.dropped.iter().map(String::as_str).filter(is_missing).collect();
+        let is_node = successor != Successor::Standalone;
+        if !self.parameters.is_empty() {
+            let place = if is_node { "in the new cluster" } else { "as lines of postgresql.conf" };
+            ui::note(&format!("these cluster parameters are kept {place}: {}", self.parameters.join(", ")));
+        }
+        if !dropped.is_empty() {
+            ui::warn(
+                &format!("these settings of the original node are not kept: {}", dropped.join(", ")),
+                "Set them again in postgresql.conf if this node needs them.",
+            );
+        }
+        if !disabled.is_empty() {
+            ui::note(&format!(
+                "postgresql.auto.conf overrides these settings, to keep the server apart from the original cluster: {}",
+                disabled.join(", ")
+            ));
+            ui::note(match is_node && self.parameters.iter().any(|name| name == "archive_command") {
+                true => {
+                    "before you turn archiving on, name another archive: bihactl settings set archive_command=COMMAND. The \
+                     cluster parameter still names that of the original"
+                }
+                false => {
+                    "before you remove an override, make sure that no command or subscription still uses the original's resources"
+                }
+            });
+        }
+        report::set("set_again", [&dropped[..], disabled].concat());
+    }
+}
