@@ -57,3 +57,7 @@ CREATE PROCEDURE biha.wait_for_lsn(lsn pg_lsn, timeout interval) LANGUAGE sql AS
 
 CREATE FUNCTION biha.topology() RETURNS TABLE (id int, site text, wal_source int, round_trip interval, evicted bool)
 LANGUAGE sql AS 'SELECT 0, NULL::text, 0, NULL::interval, false WHERE false';
+
+CREATE FUNCTION biha.scheduled()
+RETURNS TABLE (operation text, at timestamptz, node int, if_pending bool, running bool, current_node int)
+LANGUAGE sql AS 'SELECT NULL::text, NULL::timestamptz, 0, false, false, 0 WHERE false';
