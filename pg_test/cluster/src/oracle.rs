@@ -21,13 +21,15 @@ use tokio_postgres::config::TargetSessionAttrs;
 use crate::client::{Address, Connection, connect, connect_writable, is_refusal, runtime, sqlstate};
 use crate::cluster::Cluster;
 use crate::verdict::{Ack, FIRST_PATIENT, Key, LoadRecord};
-use crate::wait::{LONG_ENOUGH, wait_for};
+use crate::wait::{LONG_ENOUGH, judges_times, wait_for};
 
 /// Pause after no host was found writable. Each attempt costs every server a process, and the clients of a few scenarios would
 /// take all processors.
 const RETRY: Duration = Duration::from_millis(300);
-/// The first worker's pause during a failover, so that the outage is measured.
-const RETRY_AT_ONCE: Duration = Duration::from_millis(10);
+/// The first worker's pause during a failover whose outage is measured.
+const RETRY_MEASURED: Duration = Duration::from_millis(10);
+/// Its pause during any other failover.
+const RETRY_SOON: Duration = Duration::from_millis(80);
 /// A failover takes less than this.
 const FAILOVER: Duration = Duration::from_secs(2);
 /// Period of a patient client.
@@ -46,6 +48,8 @@ pub struct Load {
     pub connect_limit: Duration,
     /// Limit for one transaction.
     pub write_limit: Duration,
+    /// The first worker's pause between two searches for a writable server during a failover.
+    pub failover_retry: Duration,
     /// Nodes that get a patient client each.
     pub patient: Vec<u32>,
     /// Where the workers connect; empty is all members' servers.
@@ -55,7 +59,7 @@ pub struct Load {
 impl Load {
     /// With which outages are measured: pauses of 5 ms are seen.
     pub fn measured() -> Self {
-        Load { rate: Some(200), ..Load::default() }
+        Load { rate: Some(200), failover_retry: RETRY_MEASURED, ..Load::default() }
     }
 }
 
@@ -66,6 +70,7 @@ impl Default for Load {
             rate: Some(100),
             connect_limit: Duration::from_millis(250),
             write_limit: Duration::from_secs(1),
+            failover_retry: if judges_times() { RETRY_MEASURED } else { RETRY_SOON },
             patient: Vec::new(),
             hosts: Vec::new(),
         }
@@ -247,7 +252,7 @@ async fn worker(client: u32, load: Load, shared: Arc<Shared>) {
                         shared.note(&error);
                         first += 1;
                         let at_once = client == 0 && written.elapsed() < FAILOVER;
-                        sleep(if at_once { RETRY_AT_ONCE } else { RETRY }).await;
+                        sleep(if at_once { load.failover_retry } else { RETRY }).await;
                         continue;
                     }
                 }

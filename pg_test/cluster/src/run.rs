@@ -7,6 +7,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::OnceLock;
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -113,10 +114,18 @@ pub fn give_to_server_user(path: &Path) -> Result<()> {
     if !is_root() {
         return Ok(());
     }
+    static IDS: OnceLock<(u32, u32)> = OnceLock::new();
     let id = |flag: &str| -> Result<u32> {
         Ok(run(Command::new("id").args([flag, SERVER_USER]))?.trim().parse()?)
     };
-    chown(path, Some(id("-u")?), Some(id("-g")?))
+    let (user, group) = match IDS.get() {
+        Some(ids) => *ids,
+        None => {
+            let ids = (id("-u")?, id("-g")?);
+            *IDS.get_or_init(|| ids)
+        }
+    };
+    chown(path, Some(user), Some(group))
         .with_context(|| format!("could not give {} to {SERVER_USER}", path.display()))
 }
 

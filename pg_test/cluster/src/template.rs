@@ -116,6 +116,8 @@ impl Template {
         cluster.others(leader.id).iter().try_for_each(|node| node.stop(StopMode::Fast))?;
         leader.stop(StopMode::Fast)?;
         for node in cluster.nodes() {
+            // Every process of a server parses the whole file at each reload, and initdb's comments are most of the file.
+            node.edit("postgresql.conf", without_comments)?;
             // Most WAL files are empty for the most part, and each copy would have to write that.
             let files = fs::read_dir(node.data.join("pg_wal"))?.collect::<Result<Vec<_>, _>>()?;
             let files = files.iter().map(fs::DirEntry::path).filter(|path| path.is_file());
@@ -147,6 +149,10 @@ impl Template {
             starts.into_iter().try_for_each(|start| start.join().expect("starting a node does not panic"))
         })
     }
+}
+
+fn without_comments(text: &str) -> String {
+    text.split_inclusive('\n').filter(|line| !line.trim_start().starts_with('#')).collect()
 }
 
 fn sizes(builder: &Builder) -> impl Iterator<Item = &(String, String)> {

@@ -166,7 +166,7 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
     }
     let mut backup = Backup::start(cluster, round.consumer)?;
     let patient = node_ids(cluster);
-    let load = Load { rate: Some(100), patient, ..Load::default() };
+    let load = Load { rate: Some(100), patient, ..Load::measured() };
     let workload = Workload::start(cluster, round.seed)?;
     let oracle = Oracle::start(cluster, load)?;
     let mut record = RoundRecord::default();
