@@ -24,7 +24,8 @@ help:
 	@echo 'make demo       three servers, a write load, a killed leader, a switchover'
 	@echo 'make test       the tests that need no cluster'
 	@echo 'make quick      before each commit: the core, the tests in the server, 25 scenarios'
-	@echo 'make check      everything on this PostgreSQL, and some scenarios on the newest one'
+	@echo 'make check      lints and tests on this PostgreSQL, and some scenarios on the newest one'
+	@echo 'make check-extended  the slow scenarios and proofs that make check omits'
 	@echo 'make check-all  everything on PostgreSQL 15 to 18, older releases, RPM, containers, Kubernetes, backup tools'
 	@echo 'make bench      the figures, beside their targets'
 	@echo 'make docs       the manual as a site with search, in $(TARGET)/book'
@@ -194,10 +195,17 @@ scenarios-newest:
 	else \
 	    echo 'NOT RUN: the tests on the newest PostgreSQL: it could not be installed' >&2; fi
 
+# Runs what `make check` omits in order to finish within 25 minutes.
+EXTENDED = $(shell grep '^[a-z]' pg_test/cluster/extended-scenarios)
+.PHONY: check-extended
+check-extended: deps-tests
+	$(MAKE) test-cluster FILTER="--exact $(EXTENDED)"
+	$(MAKE) test-proofs
+
 # Takes hours. On 16 without the crates' tests: they copy PostgreSQL's programs, and those of conda-forge look for their files
 # where they were installed.
 .PHONY: check-all
-check-all: check test-upgrade test-rpm test-containers test-kubernetes test-backups test-ansible test-major-upgrade
+check-all: check check-extended test-upgrade test-rpm test-containers test-kubernetes test-backups test-ansible test-major-upgrade
 	scripts/with-pg 16 make test-server releases test-cluster
 	set -e; for suite in trixie sid; do scripts/with-pg $$suite make test releases test-cluster; done
 
@@ -223,15 +231,22 @@ build-unit-tests:
 test-proofs:
 	$(CARGO) test $(CRATES) $(PROOFS:%=--test %) -- --nocapture
 
+# The same, but the largest models have one fault instead of two, and the simulation is not tested with mutations.
+LARGE_MODELS = $(addprefix safety::,shutdown missed_change respawn_lossless unanswered_hand_over start lossless)
+.PHONY: test-proofs-short
+test-proofs-short:
+	$(CARGO) test $(CRATES) $(PROOFS:%=--test %) -- --nocapture $(addprefix --skip ,$(LARGE_MODELS) bites:: without_each_rule)
+	MODEL_DEPTH=1 $(CARGO) test $(CRATES) --test model -- --nocapture $(LARGE_MODELS)
+
 # Proofs and lints need the processors, while real servers often wait for time to pass. So all run at the same time, and the servers have
 # precedence (nice). The tests in the server install another build of the library, so they wait for the others on this PostgreSQL.
 .PHONY: test-side-by-side
 test-side-by-side:
 	@run() { log=$(TARGET)/$$1.log; shift; "$$@" >$$log 2>&1; status=$$?; cat $$log; return $$status; }; \
-	run proofs nice -n 19 $(MAKE) -k lint test-proofs build-unit-tests & proofs=$$!; \
+	run proofs nice -n 19 $(MAKE) -k lint test-proofs-short build-unit-tests & proofs=$$!; \
 	$(MAKE) -k test-crates previous-release install-newest build-for-cluster; crates=$$?; \
 	run debian $(MAKE) test-debian test-deb & debian=$$!; \
-	$(MAKE) test-cluster; cluster=$$?; \
+	$(MAKE) test-cluster OMIT="$(EXTENDED)"; cluster=$$?; \
 	run newest $(MAKE) scenarios-newest & newest=$$!; \
 	wait $$debian; debian=$$?; \
 	$(MAKE) test-server; server=$$?; \
@@ -296,8 +311,8 @@ install-library:
 	$(BUILD) --lib
 	@$(MAKE) --no-print-directory install-extension PROFILE=dev
 
-# Runs all scenarios but the random faults and those that need other programs, or those of FILTER="name name", several at a time. With
-# SCENARIO="name name" it runs these one after the other, and shows all that they print.
+# Runs all scenarios but the random faults and those that need other programs, or those of FILTER="name name", several at a time.
+# OMIT="name name" omits further ones. With SCENARIO="name name" it runs these one after the other, and shows all that they print.
 JOBS    ?= $(shell expr 2 '*' $$(nproc))
 # Under root each scenario has a /dev/shm of its own, into which only a subdirectory can be mounted (scripts/isolated).
 SERVERDIR = $(if $(SUDO),$(TESTDIR),$(TESTDIR:/dev/shm=/dev/shm/biha))
@@ -306,7 +321,7 @@ RUNNER   = --config 'target."cfg(all())".runner = [$(patsubst %,"%"$(comma),$(1)
 comma    = ,
 .PHONY: test-cluster
 test-cluster: install-for-tests
-	$(if $(SCENARIO),$(SERVERS) $(call RUNNER,$(CURDIR)/scripts/isolated) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(FILTER),--skip chaos:: --skip ansible:: --skip backup_tools:: --skip major_upgrade:: --skip an_hour_of))
+	$(if $(SCENARIO),$(SERVERS) $(call RUNNER,$(CURDIR)/scripts/isolated) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(FILTER),--skip chaos:: --skip ansible:: --skip backup_tools:: --skip major_upgrade:: --skip an_hour_of $(addprefix --skip ,$(OMIT))))
 
 # Builds what that runs.
 .PHONY: build-for-cluster
