@@ -304,20 +304,18 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'apply_parameters_wrapper';
 
-CREATE FUNCTION "reclone"(
-    "force" bool
-) RETURNS bool
-VOLATILE PARALLEL UNSAFE
+CREATE FUNCTION "reclone_follower"() RETURNS bool
+STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
-AS 'MODULE_PATHNAME', 'reclone_with_force_wrapper';
+AS 'MODULE_PATHNAME', 'reclone_follower_wrapper';
 
 CREATE FUNCTION "reload"() RETURNS bool
 STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'reload_wrapper';
 
-REVOKE ALL ON FUNCTION biha.reclone(boolean), biha.reload() FROM PUBLIC;
-GRANT EXECUTE ON FUNCTION biha.reclone(boolean), biha.reload() TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+REVOKE ALL ON FUNCTION biha.reclone_follower(), biha.reload() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.reclone_follower(), biha.reload() TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 
 CREATE FUNCTION "check_parameters"() RETURNS TEXT
 STRICT VOLATILE PARALLEL UNSAFE

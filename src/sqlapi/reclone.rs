@@ -1,11 +1,11 @@
-//! `biha.reclone()`: replaces this node's database with a new copy.
+//! `biha.reclone()` and `biha.reclone_follower()`: replace this node's database with a new copy.
 
 use biha_core::{Command, NodeState};
 use pgrx::prelude::*;
 
 use super::command::submit;
 use super::forecast::heard;
-use super::{error_with_detail, error_with_hint, published_status, require};
+use super::{error_with_detail, error_with_hint, published_status};
 use crate::agent::handover;
 
 #[pg_extern(volatile, parallel_unsafe)]
@@ -13,12 +13,9 @@ fn reclone() -> bool {
     submit(&Command::Reclone)
 }
 
-/// With `force`, also re-clones a follower that has no error.
-#[pg_extern(volatile, parallel_unsafe, name = "reclone")]
-fn reclone_with_force(force: Option<bool>) -> bool {
-    if !require("force", force) {
-        return reclone();
-    }
+/// Also re-clones a follower that has no error. It is no overload, because `GRANT … ON FUNCTION biha.reclone` needs a unique name.
+#[pg_extern(volatile, parallel_unsafe)]
+fn reclone_follower() -> bool {
     let status = published_status();
     if status.members.iter().any(|member| member.id == status.node && member.state == NodeState::Follower) {
         let mut members = heard(&status);

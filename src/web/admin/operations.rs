@@ -142,7 +142,7 @@ pub async fn reload(client: &Client) -> Outcome {
 
 /// `POST /reinitialize`.
 pub async fn reinitialize(client: &Client) -> Outcome {
-    client.batch_execute("SELECT biha.reclone(force => true)").await?;
+    client.batch_execute("SELECT biha.reclone_follower()").await?;
     Ok(Reply::text(StatusCode::OK, "reinitialize started"))
 }
 

@@ -101,7 +101,7 @@ impl Node {
         let Some(error) = &self.hard.error else {
             return Err(invalid(
                 "this node is not in NODE_ERROR",
-                "To re-clone a follower without an error, call biha.reclone(force => true).",
+                "To re-clone a follower without an error, call biha.reclone_follower().",
             ));
         };
         let kind = if self.own_member().is_none() { NodeErrorKind::Removed } else { error.kind };
@@ -120,7 +120,7 @@ impl Node {
         Ok(())
     }
 
-    /// `biha.reclone(force => true)`. A node does not vote while a re-clone is pending, so the command is accepted only if the order
+    /// `biha.reclone_follower()`. A node does not vote while a re-clone is pending, so the command is accepted only if the order
     /// can be given in this step.
     pub(super) fn reclone_follower(&mut self) -> CommandResult {
         if self.hard.error.is_some() {

@@ -39,7 +39,7 @@ const READING: [&str; 23] = [
     "topology",
 ];
 /// Functions without arguments that change something, show what is not for everybody, or give the servers work.
-const WITHOUT_ARGUMENTS: [&str; 16] = [
+const WITHOUT_ARGUMENTS: [&str; 17] = [
     "check_archive_command",
     "check_logins",
     "check_parameters",
@@ -50,6 +50,7 @@ const WITHOUT_ARGUMENTS: [&str; 16] = [
     "get_magic_string",
     "parameter_status",
     "reclone",
+    "reclone_follower",
     "reload",
     "reset_node_error",
     "restart",
@@ -188,7 +189,6 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
         ],
     ),
     ("rotate", &[("'password'", &["''", "'Password'", "repeat('x', 100000)"])]),
-    ("reclone", &[("false", &["false"])]),
     ("damaged_blocks", &[("false", &[])]),
     ("check_database", &[("1", &[])]),
     (

@@ -47,7 +47,7 @@ pub fn run(args: &Reclone) -> Result<()> {
         ui::say(&format!("the database of node {id} ({}) will be replaced with a new copy", node.host));
         prompt::confirm("nothing was changed")?;
     }
-    match client.change("SELECT biha.reclone(force => true)", &[]) {
+    match client.change("SELECT biha.reclone_follower()", &[]) {
         Err(error) if !is_loss(&error) => {
             return Err(refused(format!("node {id}: {}", member::describe_call(&error))));
         }
