@@ -98,7 +98,8 @@ REVOKE ALL ON FUNCTION biha.missing_wal() FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION biha.missing_wal() TO "BIHA_CLUSTER_MANAGEMENT_ROLE", biha_monitoring;
 
 CREATE FUNCTION "rotate"(
-    "secret" TEXT
+    "secret" TEXT,
+    "force" bool DEFAULT false
 ) RETURNS bool
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
@@ -113,8 +114,8 @@ STRICT VOLATILE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rotation_wrapper';
 
-REVOKE ALL ON FUNCTION biha.rotate(text), biha.rotation() FROM PUBLIC;
-GRANT EXECUTE ON FUNCTION biha.rotate(text), biha.rotation() TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+REVOKE ALL ON FUNCTION biha.rotate(text, boolean), biha.rotation() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.rotate(text, boolean), biha.rotation() TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 GRANT EXECUTE ON FUNCTION biha.rotation() TO biha_monitoring;
 
 CREATE FUNCTION "accept_loss"(

@@ -369,7 +369,8 @@ LANGUAGE c
 AS 'MODULE_PATHNAME', 'restart_wrapper';
 
 CREATE FUNCTION "rotate"(
-    "secret" TEXT
+    "secret" TEXT,
+    "force" bool DEFAULT false
 ) RETURNS bool
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c

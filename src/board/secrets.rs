@@ -1,6 +1,6 @@
 //! The state of the cluster's secrets: what the controller knows, what a worker has found in the catalog, and a session's request.
 
-use biha_io::secrets::{Login, Overview, Secret};
+use biha_io::secrets::{Login, Overview, Request};
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 
 use super::blob::Blob;
@@ -35,13 +35,13 @@ pub fn login() -> Option<Login> {
 }
 
 /// Asks the controller to begin a rotation. The overview shows whether it has.
-pub fn request(secret: Secret) {
-    let blob = Blob::encode(&secret).unwrap_or_default();
+pub fn request(request: Request) {
+    let blob = Blob::encode(&request).unwrap_or_default();
     *REQUEST.exclusive() = blob;
     super::latches().wake_controller();
 }
 
-pub fn take_request() -> Option<Secret> {
+pub fn take_request() -> Option<Request> {
     let blob = std::mem::take(&mut *REQUEST.exclusive());
     blob.decode()
 }

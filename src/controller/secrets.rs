@@ -113,6 +113,7 @@ impl Controller {
         incarnations.retain(|id, _| status.config.members.contains_key(id));
         input.leads = (self.node.state() == NodeState::LeaderRw).then_some(status.term);
         input.evicted = status.config.given_up.keys().copied().collect();
+        input.epoch = status.config.version.epoch;
         input.has_default_paths = CertificateFiles::configured().are_default();
         for seen in status.members.iter().filter(|seen| seen.id != status.node) {
             let Some(member) = status.config.members.get(&seen.id) else { continue };

@@ -97,8 +97,11 @@ fn can_use_certificate(directory: &Path) -> bool {
 
 fn of_servers<'a>(config: &ClusterConfig, members: impl IntoIterator<Item = &'a Member>) -> String {
     let passfile = postmaster::data_directory().join(secrets::login_file());
-    let protection =
-        if config.settings.encryption.is_required() { ENCRYPTED_CONNINFO } else { "sslmode=prefer" };
+    // Optional channel binding protects nothing, and fails with a certificate whose signature has no hash, such as Ed25519.
+    let protection = match config.settings.encryption.is_required() {
+        true => ENCRYPTED_CONNINFO,
+        false => "sslmode=prefer channel_binding=disable",
+    };
     format!(
         "{} user=biha_replication_user passfile={} {protection} {} gssencmode=disable{} \
          connect_timeout=5 keepalives_idle=2 keepalives_interval=1 keepalives_count=3 tcp_user_timeout=5000",

@@ -211,8 +211,8 @@ fn carry_out(query: &str) -> spi::Result<Vec<String>> {
 }
 
 unsafe extern "C-unwind" {
-    /// Makes what is stored of a password (libpq/crypt.h).
-    fn encrypt_password(kind: c_int, role: *const c_char, password: *const c_char) -> *mut c_char;
+    /// Makes the SCRAM verifier of a password (libpq/scram.h). `encrypt_password` would return a password that looks like a hash as it is.
+    fn pg_be_scram_build_secret(password: *const c_char) -> *mut c_char;
     /// Compares a password with what is stored of it.
     fn plain_crypt_verify(
         role: *const c_char,
@@ -222,9 +222,7 @@ unsafe extern "C-unwind" {
     ) -> c_int;
 }
 
-/// `PASSWORD_TYPE_SCRAM_SHA_256`. biha's rules in pg_hba.conf ask for it, whatever `password_encryption` says.
-const SCRAM: c_int = 2;
-/// How what is stored of such a password begins.
+/// How a SCRAM verifier begins. biha's rules in pg_hba.conf ask for one, whatever `password_encryption` says.
 const SCRAM_PREFIX: &str = "SCRAM-SHA-256$";
 /// PostgreSQL's `STATUS_OK` (c.h).
 const STATUS_OK: c_int = 0;
@@ -243,11 +241,10 @@ pub(super) fn is_verifier_of(stored: &str, password: &str) -> bool {
 /// Only the verifier goes into a statement, so that no log and no statistics can have the password.
 fn verifier(password: &str) -> String {
     let Ok(password) = CString::new(password) else { return String::new() };
-    // SAFETY: both texts are NUL-terminated. The function returns a new one, or raises an ERROR.
+    // SAFETY: the text is NUL-terminated. The function returns a new one, or raises an ERROR.
     unsafe {
-        let stored = pg_sys::submodules::ffi::pg_guard_ffi_boundary(|| {
-            encrypt_password(SCRAM, c"".as_ptr(), password.as_ptr())
-        });
+        let stored =
+            pg_sys::submodules::ffi::pg_guard_ffi_boundary(|| pg_be_scram_build_secret(password.as_ptr()));
         CStr::from_ptr(stored).to_string_lossy().into_owned()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use biha_io::secrets::{Overview, Refusal, Secret, Stage};
+use biha_io::secrets::{Overview, Refusal, Request, Secret, Stage};
 use pgrx::prelude::*;
 
 use super::read::sql_id;
@@ -18,29 +18,32 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Begins a rotation. Returns false if the same one is in progress already.
 #[pg_extern(volatile, parallel_unsafe)]
-fn rotate(secret: Option<&str>) -> bool {
+fn rotate(secret: Option<&str>, force: default!(Option<bool>, false)) -> bool {
     let secret = Secret::parse(require("secret", secret)).unwrap_or_else(|| {
         invalid("unrecognized secret", "Valid values are \"password\", \"certificates\", \"ca\" and \"all\".")
     });
+    let request = Request { secret, force: require("force", force) };
+    let refusal_in = |overview: &Overview| {
+        overview.refusals.get(&secret).copied().filter(|refusal| request.is_refused_by(*refusal))
+    };
     published_status();
     if recovery::in_progress() {
         refuse(Refusal::NotLeader);
     }
     let before = wait_for(READY_TIMEOUT, |overview| {
-        !matches!(overview.refusals.get(&secret), Some(Refusal::NotLeader | Refusal::NoReport(_)))
+        !matches!(refusal_in(overview), Some(Refusal::NotLeader | Refusal::NoReport(_)))
     });
-    match before.refusals.get(&secret) {
-        Some(Refusal::Unfinished(running)) if *running == secret => return false,
-        Some(refusal) => refuse(*refusal),
-        None => board::secrets::request(secret),
+    match refusal_in(&before) {
+        Some(Refusal::Unfinished(running)) if running == secret => return false,
+        Some(refusal) => refuse(refusal),
+        None => board::secrets::request(request),
     }
     let version = before.rotation.map(|rotation| rotation.version);
     let has_begun = |overview: &Overview| {
         overview.rotation.as_ref().is_some_and(|new| Some(new.version) > version && new.secret == secret)
     };
-    let after =
-        wait_for(BEGIN_TIMEOUT, |overview| has_begun(overview) || overview.refusals.contains_key(&secret));
-    match after.refusals.get(&secret) {
+    let after = wait_for(BEGIN_TIMEOUT, |overview| has_begun(overview) || refusal_in(overview).is_some());
+    match refusal_in(&after) {
         _ if has_begun(&after) => {
             let first = after.rotation.map(|rotation| rotation.version);
             wait_for(READY_TIMEOUT, |overview| {
@@ -48,7 +51,7 @@ fn rotate(secret: Option<&str>) -> bool {
             });
             true
         }
-        Some(refusal) => refuse(*refusal),
+        Some(refusal) => refuse(refusal),
         None => error_with_detail(
             PgSqlErrorCode::ERRCODE_IO_ERROR,
             "could not begin the rotation",
@@ -130,6 +133,11 @@ fn refuse(refusal: Refusal) -> ! {
             format!("node {id} was evicted, and could not rejoin under a new certificate authority"),
             "",
             format!("Wait until it has rejoined, or remove it: bihactl remove --id {id}"),
+        ),
+        Refusal::ForcedQuorum => (
+            "the certificate authority is not replaced after a forced quorum without confirmation".to_owned(),
+            "The nodes that were left out could no longer learn of their removal. If they returned, they could keep a second leader.",
+            "Make sure that those nodes have rejoined or can never start again. Then add force => true, or --force for bihactl.".to_owned(),
         ),
     };
     error_with_detail(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, text, detail, &hint)

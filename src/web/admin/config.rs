@@ -6,10 +6,12 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio_postgres::Client;
 
-use super::Fields;
 use super::operations::{boolean, status};
 use super::reply::{Outcome, Reply};
+use super::screening::Credentials;
+use super::{Fields, session};
 use crate::settings::parameters::Parameters;
+use crate::web::facts::Facts;
 use crate::web::patroni;
 use crate::web::shared::Shared;
 
@@ -39,7 +41,7 @@ struct ParametersPatch {
 }
 
 /// Applies the patch, and returns the resulting configuration.
-pub async fn patch(client: &Client, shared: &Shared, fields: &Fields) -> Outcome {
+pub async fn patch(client: &Client, shared: &Shared, caller: &Credentials, fields: &Fields) -> Outcome {
     let seen = shared.fresh().await;
     let status = status(&seen)?;
     let patch = Patch::parse(fields, status.config.settings.full_sync_standbys().cast_signed())?;
@@ -54,12 +56,13 @@ pub async fn patch(client: &Client, shared: &Shared, fields: &Fields) -> Outcome
         )));
     }
     let mut applied = Vec::new();
-    let parameters = patch.apply(client, &mut applied).await.map_err(|mut reply| {
-        if !applied.is_empty() {
-            reply.body += &format!("\nThese keys were applied nevertheless: {}.", applied.join(", "));
-        }
-        reply
-    })?;
+    let parameters =
+        patch.apply(client, (&seen.facts, caller), &mut applied).await.map_err(|mut reply| {
+            if !applied.is_empty() {
+                reply.body += &format!("\nThese keys were applied nevertheless: {}.", applied.join(", "));
+            }
+            reply
+        })?;
     let mut config = patroni::config(&*shared.fresh().await).unwrap_or_else(|| json!({}));
     // Only a superuser gets this far with parameters.
     if let Some(Parameters { all, pg_hba, pg_ident, .. }) = parameters {
@@ -103,14 +106,23 @@ impl Patch {
 
     /// The parameters are checked first and committed last, so that a refusal of any key leaves them unchanged. The other settings
     /// are not transactional: `applied` receives their keys.
-    async fn apply(self, client: &Client, applied: &mut Vec<&str>) -> Result<Option<Parameters>, Reply> {
+    async fn apply(
+        self,
+        client: &Client,
+        login: (&Facts, &Credentials),
+        applied: &mut Vec<&str>,
+    ) -> Result<Option<Parameters>, Reply> {
         let refusal = |error| Reply::of_error(&error, &INVALID_VALUES);
         client.batch_execute("BEGIN ISOLATION LEVEL READ COMMITTED").await?;
         let mut stored = None;
         if let Some(patch) = self.postgresql {
+            let has_rules = patch.pg_hba.is_some();
             let parameters = patch.merge_into(lock_parameters(client).await?);
             let sql = "SELECT biha.apply_parameters($1::text::jsonb)";
-            client.execute(sql, &[&parameters.to_json()]).await.map_err(refusal)?;
+            let changed = client.query_one(sql, &[&parameters.to_json()]).await.map_err(refusal)?;
+            if has_rules && changed.try_get(0)? {
+                require_login(client, login).await?;
+            }
             stored = Some(parameters);
         }
         if let Some(count) = self.sync_standbys {
@@ -123,6 +135,25 @@ impl Patch {
         }
         client.batch_execute("COMMIT").await?;
         Ok(stored)
+    }
+}
+
+/// Puts the proposed client rules in force on this node, and ends the transaction if they refuse the caller's login.
+async fn require_login(client: &Client, (facts, caller): (&Facts, &Credentials)) -> Result<(), Reply> {
+    client.batch_execute("SELECT biha.try_client_rules()").await?;
+    match session::open(facts, caller).await {
+        Ok(session) => {
+            session.close().await;
+            Ok(())
+        }
+        Err(refusal) => {
+            // The previous rules must be back before the caller can send the next request.
+            client.batch_execute("ROLLBACK").await?;
+            Err(Reply::invalid(format!(
+                "the rules were not stored, because this login would be locked out\nDETAIL:  {}",
+                refusal.body
+            )))
+        }
     }
 }
 

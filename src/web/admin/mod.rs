@@ -217,7 +217,7 @@ impl Job {
             Action::Restart => operations::restart(client, &seen, &fields).await,
             Action::Reload => operations::reload(client).await,
             Action::Reinitialize => operations::reinitialize(client).await,
-            Action::PatchConfig => config::patch(client, &self.shared, &fields).await,
+            Action::PatchConfig => config::patch(client, &self.shared, &self.credentials, &fields).await,
             Action::CancelSwitchover => operations::cancel(client, "switchover").await,
             Action::CancelRestart => operations::cancel(client, "restart").await,
         }

@@ -1,6 +1,6 @@
 //! Keeps one member's secrets current, and on the leader advances a rotation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 
@@ -8,7 +8,9 @@ use biha_core::{ClusterId, Millis, NodeId, Term};
 
 use super::files::{self, LOGIN_FILE, PASSFILE};
 use super::record::{Authorities, Password, Report, Rotation, Secret, Stage, State, Version};
-use super::view::{Effects, Input, Login, NewTls, Output, Overview, Peer, Presence, Progress, Refusal};
+use super::view::{
+    Effects, Input, Login, NewTls, Output, Overview, Peer, Presence, Progress, Refusal, Request,
+};
 use crate::{certs, passfile};
 
 /// How long a change of the password waits for the report of a member that is online, in ms. That member's disk may hang.
@@ -54,13 +56,13 @@ impl Keeper {
     /// Does what is due. To be called when the input changes, and once a second, because an operator may edit the password file.
     pub fn step(&mut self, now: Millis, input: &Input) -> (Output, Effects) {
         let mut effects = Effects::default();
-        self.read_files(input);
+        let read = self.read_files(input);
         if input.leads.is_none() {
             self.followed_at = now;
         }
         let advanced = self.adopt(now, input).and_then(|()| self.lead(now, input, &mut effects));
         // The members must be able to log in even if a rotation cannot continue.
-        let results = [self.write_login_file(input), advanced, self.install(input, &mut effects)];
+        let results = [self.write_login_file(input), advanced, self.install(input, &mut effects), read];
         let overview = Overview {
             rotation: self.progress(input),
             refusals: Secret::KINDS.into_iter().filter_map(|s| Some((s, self.refusal(s, input)?))).collect(),
@@ -69,14 +71,19 @@ impl Keeper {
         (Output { report: self.report(input), login: self.login(now, input), overview }, effects)
     }
 
-    fn read_files(&mut self, input: &Input) {
-        let text = files::read(&self.directory, PASSFILE).ok();
-        if let Some(text) = text.filter(|text| passfile::member_password(text).is_some()) {
-            self.passfile = text;
-        }
+    fn read_files(&mut self, input: &Input) -> io::Result<()> {
         self.has_own_certificates = input.has_default_paths
             && files::read_authority(&self.directory)
                 .is_ok_and(|authority| certs::is_own_authority(&authority, self.cluster));
+        // The agent restores a file that is missing.
+        let Ok(text) = files::read(&self.directory, PASSFILE) else { return Ok(()) };
+        if passfile::member_password(&text).is_none() {
+            return Err(io::Error::other(format!(
+                "file \"{PASSFILE}\" is ignored, because it has no line like *:*:*:biha_replication_user:PASSWORD"
+            )));
+        }
+        self.passfile = text;
+        Ok(())
     }
 
     /// The password in `pgpass`. If it is not the cluster's, an operator has edited the file.
@@ -155,22 +162,81 @@ impl Keeper {
                 effects.events.push("the members' password was changed in pg_biha/pgpass".to_owned());
             }
         }
-        if let Some(secret) = input.request.filter(|secret| self.refusal(*secret, input).is_none()) {
-            let authorities = self.new_authorities(secret)?;
-            self.enter(now, term, secret, secret.stages()[0], authorities)?;
-            effects.events.push(format!("the rotation of {} has begun", secret.noun()));
-        } else if let Some(rotation) = self.state.rotation.clone()
-            && rotation.stage != Stage::Finished
-            && self.waiting_for(&rotation, input).is_empty()
-        {
-            let later = rotation.secret.stages().iter().skip_while(|stage| **stage != rotation.stage).nth(1);
-            let stage = later.copied().unwrap_or(Stage::Finished);
-            self.enter(now, term, rotation.secret, stage, rotation.authorities)?;
-            if stage == Stage::Finished {
-                effects.events.push(format!("the rotation of {} is finished", rotation.secret.noun()));
+        let is_granted = |request: &Request| {
+            self.refusal(request.secret, input).is_none_or(|refusal| !request.is_refused_by(refusal))
+        };
+        let unfinished = self.state.rotation.clone().filter(|last| last.stage != Stage::Finished);
+        match (input.request.filter(is_granted), unfinished) {
+            (Some(Request { secret, .. }), None) => {
+                let replaces_ca = secret.stages().contains(&Stage::DropOldCa);
+                self.begin(
+                    now,
+                    term,
+                    input,
+                    secret,
+                    if replaces_ca { input.epoch } else { self.allowed_epoch() },
+                )?;
+                effects.events.push(format!("the rotation of {} has begun", secret.noun()));
             }
+            (Some(Request { secret, .. }), Some(held)) => {
+                self.enter(now, term, input, Rotation { epoch: input.epoch, ..held })?;
+                effects
+                    .events
+                    .push(format!("the rotation of {} continues after a forced quorum", secret.noun()));
+            }
+            (None, Some(rotation))
+                if !is_held(&rotation, input) && self.waiting_for(&rotation, input).is_empty() =>
+            {
+                effects.events.extend(self.advance(now, term, input, rotation)?);
+            }
+            (None, _) => {}
         }
         Ok(())
+    }
+
+    /// The number of forced quorums that are no obstacle to a new CA.
+    fn allowed_epoch(&self) -> u32 {
+        self.state.rotation.as_ref().map_or(0, |last| last.epoch)
+    }
+
+    fn begin(
+        &mut self,
+        now: Millis,
+        term: Term,
+        input: &Input,
+        secret: Secret,
+        epoch: u32,
+    ) -> io::Result<()> {
+        let version = self.state.rotation.as_ref().map_or_else(Version::default, |last| last.version);
+        let (stage, authorities) = (secret.stages()[0], self.new_authorities(secret)?);
+        let participants = BTreeSet::new();
+        self.enter(now, term, input, Rotation { version, secret, stage, authorities, epoch, participants })
+    }
+
+    /// Leaves a stage that all members have completed. Returns a sentence for the history.
+    fn advance(
+        &mut self,
+        now: Millis,
+        term: Term,
+        input: &Input,
+        rotation: Rotation,
+    ) -> io::Result<Option<String>> {
+        let Rotation { secret, epoch, .. } = rotation;
+        if let Some(&stage) = secret.stages().iter().skip_while(|stage| **stage != rotation.stage).nth(1) {
+            return self.enter(now, term, input, Rotation { stage, ..rotation }).map(|()| None);
+        }
+        let has_left = |id: &&NodeId| **id != self.node && !input.peers.contains_key(id);
+        let outcome = match rotation.participants.iter().find(has_left) {
+            Some(id) => {
+                self.begin(now, term, input, secret, epoch)?;
+                format!("begins again, because node {id} was removed and may have the new secrets")
+            }
+            None => {
+                self.enter(now, term, input, Rotation { stage: Stage::Finished, ..rotation })?;
+                "is finished".to_owned()
+            }
+        };
+        Ok(Some(format!("the rotation of {} {outcome}", secret.noun())))
     }
 
     fn new_authorities(&self, secret: Secret) -> io::Result<Option<Authorities>> {
@@ -185,18 +251,13 @@ impl Keeper {
         })
     }
 
-    fn enter(
-        &mut self,
-        now: Millis,
-        term: Term,
-        secret: Secret,
-        stage: Stage,
-        authorities: Option<Authorities>,
-    ) -> io::Result<()> {
-        let mut state = self.state.clone();
-        let version = state.rotation.as_ref().map_or_else(Version::default, |last| last.version).next(term);
-        let authorities = authorities.filter(|_| !matches!(stage, Stage::ChangePassword | Stage::Finished));
-        state.rotation = Some(Rotation { version, secret, stage, authorities });
+    /// Stores the next version of a rotation.
+    fn enter(&mut self, now: Millis, term: Term, input: &Input, mut rotation: Rotation) -> io::Result<()> {
+        let (mut state, stage) = (self.state.clone(), rotation.stage);
+        rotation.version = rotation.version.next(term);
+        rotation.authorities.take_if(|_| matches!(stage, Stage::ChangePassword | Stage::Finished));
+        rotation.participants.extend(input.peers.keys().chain([&self.node]));
+        state.rotation = Some(rotation);
         if stage == Stage::ChangePassword {
             state.password =
                 Some(Password::after(state.password.as_ref(), passfile::random_password()?, term));
@@ -316,7 +377,10 @@ impl Keeper {
             return Some(Refusal::NotLeader);
         }
         if let Some(rotation) = self.state.rotation.as_ref().filter(|last| last.stage != Stage::Finished) {
-            return Some(Refusal::Unfinished(rotation.secret));
+            return Some(match rotation.secret == secret && is_held(rotation, input) {
+                true => input.evicted.first().map_or(Refusal::ForcedQuorum, |id| Refusal::Evicted(*id)),
+                false => Refusal::Unfinished(rotation.secret),
+            });
         }
         if has(Stage::IssueCertificates) && !self.has_own_certificates {
             return Some(Refusal::ForeignCertificates(self.node));
@@ -324,7 +388,7 @@ impl Keeper {
         if let Some(id) = input.evicted.first().filter(|_| has(Stage::DropOldCa)) {
             return Some(Refusal::Evicted(*id));
         }
-        input.peers.iter().find_map(|(&id, peer)| match (peer.presence, &peer.report) {
+        let of_peer = input.peers.iter().find_map(|(&id, peer)| match (peer.presence, &peer.report) {
             (Presence::Unable, _) => Some(Refusal::OlderRelease(id)),
             (Presence::Online, None) => Some(Refusal::NoReport(id)),
             _ if !self.state.accepted_by.contains_key(&id) => Some(Refusal::NoReport(id)),
@@ -333,8 +397,19 @@ impl Keeper {
                 Some(Refusal::ForeignCertificates(id))
             }
             _ => None,
-        })
+        });
+        // This comes last, because it is the only refusal that an operator can override.
+        of_peer
+            .or((has(Stage::DropOldCa) && input.epoch > self.allowed_epoch())
+                .then_some(Refusal::ForcedQuorum))
     }
+}
+
+/// Whether the next stage would end the contact with nodes that a forced quorum has left out.
+fn is_held(rotation: &Rotation, input: &Input) -> bool {
+    input.epoch > rotation.epoch
+        && rotation.secret.stages().contains(&Stage::DropOldCa)
+        && matches!(rotation.stage, Stage::TrustNewCa | Stage::IssueCertificates)
 }
 
 fn online(input: &Input) -> impl Iterator<Item = &Peer> {

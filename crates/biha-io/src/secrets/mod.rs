@@ -19,4 +19,4 @@ mod view;
 pub use files::{LOGIN_FILE, STAGED_FILE, finish_install, signing_authority};
 pub use keeper::Keeper;
 pub use record::{Report, Secret, Stage, Version};
-pub use view::{Effects, Input, Login, NewTls, Output, Overview, Peer, Presence, Progress, Refusal};
+pub use view::{Effects, Input, Login, NewTls, Output, Overview, Peer, Presence, Progress, Refusal, Request};

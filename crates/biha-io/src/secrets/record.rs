@@ -1,6 +1,6 @@
 //! What the members store and send to each other. It is encoded as JSON, so a later release may add fields.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use biha_core::{Confidential, NodeId, Term};
 use serde::{Deserialize, Serialize};
@@ -134,6 +134,10 @@ pub(super) struct Rotation {
     pub stage: Stage,
     /// Set in the stages that change certificates.
     pub authorities: Option<Authorities>,
+    /// The number of forced quorums in spite of which an operator has allowed a new CA.
+    pub epoch: u32,
+    /// The nodes that may have received the new secrets.
+    pub participants: BTreeSet<NodeId>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -109,6 +109,12 @@ impl Cluster {
         (member.input.loaded, member.input.accepted, member.output) = (Version::default(), None, None);
     }
 
+    /// The others no longer have these nodes as members.
+    fn lose(&mut self, lost: &[usize]) {
+        let lost: Vec<NodeId> = lost.iter().map(|at| self.members[*at].id).collect();
+        self.members.iter_mut().for_each(|member| member.input.peers.retain(|id, _| !lost.contains(id)));
+    }
+
     fn elect(&mut self, leader: usize) {
         (self.leader, self.term) = (leader, Term(self.term.0 + 1));
     }
@@ -126,7 +132,7 @@ impl Cluster {
     }
 
     fn begin(&mut self, secret: Secret) {
-        self.members[self.leader].input.request = Some(secret);
+        self.members[self.leader].input.request = Some(Request { secret, force: false });
         self.step(self.leader);
         for at in 0..3 {
             self.deliver(self.leader, at);
@@ -198,17 +204,72 @@ fn members_accept_each_other_throughout_a_rotation_with_faults() {
 #[test]
 fn a_member_that_is_away_holds_the_old_authority_until_it_is_removed() {
     let mut cluster = Cluster::new();
-    cluster.members[0].input.request = Some(Secret::Ca);
+    cluster.members[0].input.request = Some(Request { secret: Secret::Ca, force: false });
     cluster.settle(&[0, 1]);
     let progress = cluster.members[1].progress().unwrap();
     assert_eq!((progress.stage, &progress.waiting_for[..]), (Stage::TrustNewCa, &[NodeId(3)][..]));
     cluster.assert_all_trust_each_other();
-    for member in &mut cluster.members {
-        member.input.peers.remove(&NodeId(3));
-    }
+    cluster.lose(&[2]);
     cluster.settle(&[0, 1]);
     assert_eq!(cluster.members[1].progress().unwrap().stage, Stage::Finished);
     assert!(!certs::is_issued_by(&cluster.members[2].read("node.crt"), &cluster.members[0].read("ca.crt")));
+}
+
+#[test]
+fn a_member_that_is_removed_during_a_rotation_keeps_no_valid_secret() {
+    let mut cluster = Cluster::new();
+    cluster.begin(Secret::All);
+    while cluster.members[2].progress().unwrap().stage != Stage::ChangePassword {
+        for at in 0..3 {
+            (0..3).for_each(|from| cluster.deliver(from, at));
+            cluster.step(at);
+        }
+    }
+    cluster.lose(&[2]);
+    cluster.settle(&[0, 1]);
+    let (leader, removed) = (&cluster.members[0], &cluster.members[2]);
+    assert_eq!(leader.progress().unwrap().stage, Stage::Finished);
+    assert!(leader.password() != removed.password() && leader.read("ca.key") != removed.read("ca.key"));
+}
+
+#[test]
+fn a_forced_quorum_keeps_the_authority_until_an_operator_confirms() {
+    for has_begun in [false, true] {
+        let mut cluster = Cluster::new();
+        let ask = |cluster: &mut Cluster, force| {
+            cluster.members[0].input.request = Some(Request { secret: Secret::All, force });
+            cluster.settle(&[0]);
+        };
+        if has_begun {
+            ask(&mut cluster, false);
+        }
+        cluster.lose(&[1, 2]);
+        cluster.members[0].input.epoch = 1;
+        ask(&mut cluster, false);
+        cluster.assert_all_trust_each_other();
+        let refusal = |cluster: &Cluster| {
+            cluster.members[0].output.as_ref().unwrap().overview.refusals.get(&Secret::All).copied()
+        };
+        assert_eq!(refusal(&cluster), Some(Refusal::ForcedQuorum));
+        ask(&mut cluster, true);
+        assert_eq!(
+            (cluster.members[0].progress().unwrap().stage, refusal(&cluster)),
+            (Stage::Finished, None)
+        );
+        assert!(!certs::is_issued_by(
+            &cluster.members[1].read("node.crt"),
+            &cluster.members[0].read("ca.crt")
+        ));
+    }
+}
+
+#[test]
+fn a_password_file_without_a_password_is_reported_and_ignored() {
+    let mut cluster = Cluster::new();
+    let member = &mut cluster.members[0];
+    member.write("pgpass", "bare\n");
+    let output = member.keeper.step(cluster.now, &member.input).0;
+    assert!(output.overview.error.is_some() && output.login.unwrap().wanted == FIRST);
 }
 
 #[test]
@@ -270,7 +331,7 @@ fn a_report_is_not_logged_and_not_sent_to_older_releases() {
 #[test]
 fn a_leader_that_cannot_store_a_password_recognizes_and_keeps_it() {
     let mut cluster = Cluster::new();
-    cluster.members[0].input.request = Some(Secret::Password);
+    cluster.members[0].input.request = Some(Request { secret: Secret::Password, force: false });
     cluster.settle(&[0, 1]);
     cluster.deliver(1, 2);
     let (new, now, member) = (cluster.catalog.clone(), cluster.now, &mut cluster.members[2]);

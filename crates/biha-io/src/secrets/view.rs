@@ -17,6 +17,8 @@ pub struct Input {
     pub peers: BTreeMap<NodeId, Peer>,
     /// The nodes that were evicted, and are expected to rejoin.
     pub evicted: Vec<NodeId>,
+    /// How often a quorum was forced.
+    pub epoch: u32,
     /// Secrets are exchanged only if the control channel uses TLS.
     pub has_tls: bool,
     /// The settings name the certificate files in biha's directory.
@@ -26,7 +28,23 @@ pub struct Input {
     /// The last [`NewTls`] that is in effect.
     pub loaded: Version,
     /// A rotation to begin.
-    pub request: Option<Secret>,
+    pub request: Option<Request>,
+}
+
+/// An operator's request for a rotation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    /// What is to be replaced.
+    pub secret: Secret,
+    /// Overrides [`Refusal::ForcedQuorum`].
+    pub force: bool,
+}
+
+impl Request {
+    /// Whether this refusal of the secret's rotation applies to the request.
+    pub fn is_refused_by(self, refusal: Refusal) -> bool {
+        !(self.force && refusal == Refusal::ForcedQuorum)
+    }
 }
 
 /// Another member.
@@ -141,4 +159,6 @@ pub enum Refusal {
     ForeignCertificates(NodeId),
     /// The node was evicted, and could not rejoin under another CA.
     Evicted(NodeId),
+    /// A quorum was forced. Under another CA, the nodes that it left out could not learn of that, and would keep their own leader.
+    ForcedQuorum,
 }

@@ -25,6 +25,16 @@ impl Rotation {
         let row = client.query_opt("SELECT secret, stage, waiting_for FROM biha.rotation()", &[])?;
         Ok(row.map(|row| Rotation { secret: row.get(0), stage: row.get(1), waiting_for: row.get(2) }))
     }
+
+    /// What to do if the rotation makes no progress.
+    pub fn advice(&self) -> String {
+        match self.waiting_for.is_empty() {
+            true => format!("If the rotation does not continue, \"bihactl rotate {}\" gives the reason.", self.secret),
+            false => "The rotation continues when these nodes are running and have caught up, or are removed. Their server logs name \
+                      any error."
+                .to_owned(),
+        }
+    }
 }
 
 impl fmt::Display for Rotation {

@@ -188,7 +188,7 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
             ("0", &["-1", "1000000", "4294967295"]),
         ],
     ),
-    ("rotate", &[("'password'", &["''", "'Password'", "repeat('x', 100000)"])]),
+    ("rotate", &[("'password'", &["''", "'Password'", "repeat('x', 100000)"]), ("false", &[])]),
     ("damaged_blocks", &[("false", &[])]),
     ("check_database", &[("1", &[])]),
     (

@@ -18,9 +18,12 @@ use crate::sites::bihactl;
 
 const SUPERUSER: &str = "admin:first secret";
 const MANAGER: &str = "boss:second:secret";
+/// A superuser whom only a line below the cluster's rules admits.
+const DEPUTY: &str = "deputy:fourth secret";
 const STRANGER: &str = "nobody:third secret";
 const ROLES: &str = "CREATE ROLE admin LOGIN SUPERUSER PASSWORD 'first secret';
     CREATE ROLE boss LOGIN PASSWORD 'second:secret' IN ROLE \"BIHA_CLUSTER_MANAGEMENT_ROLE\";
+    CREATE ROLE deputy LOGIN SUPERUSER PASSWORD 'fourth secret';
     CREATE ROLE nobody LOGIN PASSWORD 'third secret'";
 /// All other roles are trusted.
 const RULE: &str = "host biha_db admin,boss,nobody samehost scram-sha-256\n";
@@ -78,6 +81,7 @@ fn patronis_requests_administer_the_cluster() {
     lines.extend([
         expect("FATAL:  password authentication failed", "wrong passwords are tried"),
         expect("FATAL:  connection to client lost", "a login without a password check is abandoned"),
+        expect("FATAL:  pg_hba.conf rejects connection", "a rule would lock out the caller"),
         expect("ERROR:  permission denied", "roles without the privilege try"),
         expect("ERROR:  invalid value for parameter", "a patch is wrong"),
         expect("ERROR:  *sync_standbys", "a patch is wrong"),
@@ -165,6 +169,9 @@ fn the_configuration_is_patched(cluster: &Cluster) -> Result<()> {
     let mut wrong = first.clone();
     wrong["synchronous_node_count"] = json!(3);
     check(patch(leader, SUPERUSER, wrong), 400, "sync_standbys")?;
+    let lockout = json!({ "postgresql": { "pg_hba": ["host all deputy all reject"] } });
+    check(patch(leader, DEPUTY, lockout), 400, "locked out")?;
+    check(call(leader, DEPUTY, "POST /reload", &json!({})), 202, "reload")?;
     check(patch(leader, MANAGER, first.clone()), 403, "permission denied")?;
     check(patch(follower, SUPERUSER, first.clone()), 503, &name(leader))?;
     let standbys = leader.value("SHOW biha.sync_standbys")?;

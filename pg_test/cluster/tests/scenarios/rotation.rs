@@ -143,12 +143,14 @@ fn a_rotation_survives_the_failure_of_its_leader() {
         }
 
         // The procedure by hand, interrupted before the leader's file is edited.
+        // PostgreSQL would take this password for a hash.
+        let edited = format!("md5{}", "0".repeat(32));
         for node in cluster.others(leader.id) {
-            node.edit("pg_biha/pgpass", |_| "*:*:*:biha_replication_user:edited\n".to_owned())?;
+            node.edit("pg_biha/pgpass", |_| format!("*:*:*:biha_replication_user:{edited}\n"))?;
         }
         fail_over(cluster, &oracle)?;
         wait_until("the former leader to learn the password", LONG_ENOUGH, || {
-            ensure!(password(leader)? == "edited" && accepts(leader, "edited")?, "it has another");
+            ensure!(password(leader)? == edited && accepts(leader, &edited)?, "it has another");
             Ok(())
         })?;
         judge(cluster, &oracle.stop()?)?.expect_nothing_lost()

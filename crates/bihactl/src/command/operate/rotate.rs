@@ -33,6 +33,9 @@ pub struct Rotate {
     /// How to reach the cluster.
     #[command(flatten)]
     pub connect: Connect,
+    /// Replace the CA after a forced quorum. Make sure first that the lost nodes have rejoined or can never start again.
+    #[arg(long)]
+    pub force: bool,
     /// Seconds to wait while the rotation makes no progress.
     #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 60)]
     pub timeout: u64,
@@ -52,7 +55,7 @@ pub fn run(args: &Rotate) -> Result<()> {
     let found = find_leader(&login).map_err(|e| connect::explain(&args.connect, e))?;
     let (mut leader, view) = found.ok_or_else(|| refused("the cluster has no leader now"))?;
     let noun = args.secret.noun();
-    match begin(&mut leader, args.secret)? {
+    match begin(&mut leader, args.secret, args.force)? {
         true => ui::say(&format!("rotating {noun}")),
         false => ui::say(&format!("the rotation of {noun} is in progress already")),
     }
@@ -62,10 +65,7 @@ pub fn run(args: &Rotate) -> Result<()> {
         .context("the rotation continues, and \"bihactl status\" shows its progress")?;
     report::set("waiting_for", unfinished.as_ref().map_or(&[][..], |rotation| &rotation.waiting_for));
     if let Some(rotation) = unfinished {
-        return Err(refused(format!(
-            "{rotation}\nHINT:  It continues by itself when these nodes are running and have caught up, or are removed. Their \
-             server logs name any error."
-        )));
+        return Err(refused(format!("timed out: {rotation}\nHINT:  {}", rotation.advice())));
     }
     ui::result(&format!("the rotation of {noun} is finished"));
     if args.secret != Secret::Certificates {
@@ -75,8 +75,8 @@ pub fn run(args: &Rotate) -> Result<()> {
 }
 
 /// Returns false if this rotation is in progress already.
-fn begin(leader: &mut Client, secret: Secret) -> Result<bool> {
-    match leader.query_one("SELECT biha.rotate($1)", &[&secret.name()]).map(|row| row.get(0)) {
+fn begin(leader: &mut Client, secret: Secret, force: bool) -> Result<bool> {
+    match leader.query_one("SELECT biha.rotate($1, $2)", &[&secret.name(), &force]).map(|row| row.get(0)) {
         Ok(true) => {
             report::record_change();
             Ok(true)

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use biha_io::certs::is_issued_by;
 use clap::Args;
 
 use crate::command::connect::{self, Connect};
@@ -86,6 +87,7 @@ pub fn run(args: &Rejoin) -> Result<()> {
     let members = Login { hosts: hosts.collect(), ..login.clone() };
     let found = find_leader(&members)?.filter(|(_, view)| view.writable());
     let (mut leader, view) = found.ok_or_else(|| refused("the cluster has no leader that accepts writes"))?;
+    check_certificate(&mut own, &mut leader, id)?;
     let must_remove = is_refused && view.node(id).is_some_and(|member| !member.joining);
     if must_remove {
         check_replacement(&view, &node)?;
@@ -135,6 +137,26 @@ fn removed(client: &mut Client) -> Result<Removed> {
         mode: row.get(4),
         error: row.get(5),
     })
+}
+
+/// Fails if the cluster has rotated its certificate authority since the node was removed. The members would not accept the node.
+fn check_certificate(own: &mut Client, leader: &mut Client, id: i32) -> Result<()> {
+    let read = |client: &mut Client, file: &str| -> Result<Option<String>> {
+        let query =
+            "SELECT pg_read_binary_file($1, 0, 1000000, true) WHERE current_setting('biha.use_ssl') = 'on'";
+        let content: Option<Vec<u8>> = client.query_opt(query, &[&file])?.and_then(|row| row.get(0));
+        Ok(content.map(|pem| String::from_utf8_lossy(&pem).into_owned()))
+    };
+    let (Some(current), Some(known)) = (read(leader, "pg_biha/ca.crt")?, read(own, "pg_biha/ca.crt")?) else {
+        return Ok(());
+    };
+    if current != known && read(own, "pg_biha/node.crt")?.is_some_and(|own| !is_issued_by(&own, &current)) {
+        return Err(refused(format!(
+            "the certificate authority was replaced after node {id} was removed\nHINT:  Recreate the node with a new magic string: \
+             bihactl remove -D, then bihactl add"
+        )));
+    }
+    Ok(())
 }
 
 /// Has an earlier run entered this node? Fails if another server has its number by now.

@@ -125,10 +125,8 @@ pub(super) fn service_mode(cluster: &Answers) -> Answer<Judged> {
 pub(super) fn rotation(cluster: &Answers) -> Answer<Judged> {
     let mut judged = Judged::seen("none in progress");
     if let Some(rotation) = &cluster.view.rotation {
-        judged.warn(
-            rotation.to_string(),
-            "The old secrets may still be valid. The rotation continues when these nodes are running and have caught up, or are removed.",
-        );
+        judged
+            .warn(rotation.to_string(), format!("The old secrets may still be valid. {}", rotation.advice()));
     }
     Ok(judged)
 }
