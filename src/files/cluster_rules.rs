@@ -104,6 +104,20 @@ pub fn updates(parameters: &Parameters) -> Result<Vec<Update>, String> {
     Ok(updates)
 }
 
+/// Whether these rules change pg_hba.conf so that a member's login could be refused, because the operator has narrowed the
+/// members' rules above the block.
+pub fn may_refuse_members(parameters: &Parameters) -> bool {
+    let text = fs::read(path_of(RuleFile::Hba)).unwrap_or_default();
+    parameters.pg_hba != present().pg_hba && !admits_members_everywhere(&String::from_utf8_lossy(&text))
+}
+
+fn admits_members_everywhere(text: &str) -> bool {
+    ["biha_db", "replication"].into_iter().all(|database| {
+        let mut above = text.lines().take_while(|line| !line.starts_with(MEMBERS_END));
+        above.any(|line| line.split_whitespace().take(4).eq(["host", database, MEMBER_ROLE, "all"]))
+    })
+}
+
 /// Whether the members have rules above the block. Rules that were moved below it would not protect them.
 fn begins_with_members(text: &[u8]) -> bool {
     let text = String::from_utf8_lossy(text);

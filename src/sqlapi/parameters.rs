@@ -121,10 +121,14 @@ fn apply_parameters(parameters: Option<JsonB>) -> spi::Result<bool> {
     change(|_| new)
 }
 
-/// Makes a trial start with the parameters that the leader is about to store. Returns why this server would not start.
+/// Makes a trial start with the parameters that the leader is about to store. Returns why this server would not start, or
+/// would refuse a member.
 #[pg_extern(volatile, parallel_unsafe)]
 fn check_parameters() -> Option<String> {
-    try_start(&proposed()).err()
+    let proposed = proposed();
+    try_start(&proposed)
+        .and_then(|()| proposal::try_member_logins(&published_status().config, &proposed))
+        .err()
 }
 
 /// Puts the client rules that the leader is about to store in force on this node, until the end of the caller's transaction.
@@ -284,10 +288,10 @@ fn require_trial_starts(parameters: &Parameters) {
     });
     for (id, verdict) in verdicts {
         match verdict {
-            Verdict::WouldStart => {}
-            Verdict::WouldNotStart(reason) => error_with_detail(
+            Verdict::Accepts => {}
+            Verdict::Refuses(reason) => error_with_detail(
                 PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR,
-                format!("node {id} would not start with these parameters"),
+                format!("node {id} cannot use these parameters"),
                 &format!("Its trial start shows that {reason}."),
                 "Correct the change or that node's files. ALTER SYSTEM gives a node its own value of a parameter.",
             ),

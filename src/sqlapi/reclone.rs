@@ -18,6 +18,13 @@ fn reclone() -> bool {
 fn reclone_follower() -> bool {
     let status = published_status();
     if status.members.iter().any(|member| member.id == status.node && member.state == NodeState::Follower) {
+        if status.config.settings.schedule.jobs().iter().any(|job| job.progress.is_some()) {
+            error_with_hint(
+                PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
+                "a scheduled restart or switchover is in progress",
+                "Wait until biha.scheduled_v no longer shows it.",
+            );
+        }
         let mut members = heard(&status);
         members.retain(|member| member.state != NodeState::NodeError);
         let losses = status.config.losses(&members);

@@ -56,6 +56,6 @@ fn refuse_older_members(config: &ClusterConfig, force: bool) {
     refuse(
         format!("node {id} could not be asked whether it supports service mode"),
         &why.join("; "),
-        "Start it first. If it is down on purpose and does not have biha 0.1.0: biha.service_mode(true, force => true).",
+        "Start it first. If it is down on purpose and runs biha 0.2.0 or later, call biha.service_mode(true, force => true).",
     );
 }

@@ -4,13 +4,14 @@
 //! member does not accept parameters from its caller. It reads them from a file of the leader, which only a superuser's session writes.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
 use biha_core::{ClusterConfig, Mode, NodeId};
 
-use super::{at_transaction_end, try_start};
-use crate::files::{self, paths};
+use super::{at_transaction_end, rule_trial, try_start};
+use crate::files::{self, cluster_rules, paths};
 use crate::members::psql::{Psql, PsqlError};
 use crate::pg::wait;
 use crate::settings::guc;
@@ -29,8 +30,8 @@ const IS_SUPPORTED: &str =
 /// What a member has answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    WouldStart,
-    WouldNotStart(String),
+    Accepts,
+    Refuses(String),
     /// It runs a release without cluster parameters.
     TooOld,
     NoAnswer(PsqlError),
@@ -62,7 +63,7 @@ pub fn own() -> Option<Parameters> {
 pub fn try_on_all(config: &ClusterConfig, parameters: &Parameters) -> io::Result<Vec<(NodeId, Verdict)>> {
     let own = guc::node_id();
     if let Err(reason) = try_start(parameters) {
-        return Ok(vec![(own, Verdict::WouldNotStart(reason))]);
+        return Ok(vec![(own, Verdict::Refuses(reason))]);
     }
     publish(parameters)?;
     let others = config.members.iter().filter(|(id, member)| **id != own && member.mode == Mode::Regular);
@@ -74,15 +75,47 @@ pub fn try_on_all(config: &ClusterConfig, parameters: &Parameters) -> io::Result
             Err(error) => verdicts.push((id, Verdict::NoAnswer(error))),
         }
     }
-    for (id, answer) in ask(supporting.into_iter(), "SELECT biha.check_parameters()", TRIAL_TIMEOUT) {
+    // New rules go to one follower at a time, and to no further node after a refusal.
+    let has_new_rules = parameters.pg_hba != cluster_rules::present().pg_hba;
+    let groups = supporting.chunks(if has_new_rules { 1 } else { usize::MAX });
+    for (id, answer) in
+        groups.flat_map(|ids| ask(ids.iter().copied(), "SELECT biha.check_parameters()", TRIAL_TIMEOUT))
+    {
         let verdict = match answer {
-            Ok(reason) if reason.is_empty() => Verdict::WouldStart,
-            Ok(reason) => Verdict::WouldNotStart(reason),
+            Ok(reason) if reason.is_empty() => Verdict::Accepts,
+            Ok(reason) => {
+                verdicts.push((id, Verdict::Refuses(reason)));
+                return Ok(verdicts);
+            }
             Err(error) => Verdict::NoAnswer(error),
         };
         verdicts.push((id, verdict));
     }
+    verdicts.extend(try_member_logins(config, parameters).err().map(|why| (own, Verdict::Refuses(why))));
     Ok(verdicts)
+}
+
+/// Fails if another member can log in to this node now, but could not with these client rules.
+pub fn try_member_logins(config: &ClusterConfig, parameters: &Parameters) -> Result<(), String> {
+    if !cluster_rules::may_refuse_members(parameters) {
+        return Ok(());
+    }
+    let own = guc::node_id();
+    let query = format!("SELECT error FROM biha.check_logins() WHERE id = {own}");
+    let errors = || -> BTreeMap<NodeId, String> {
+        let others = config.members.iter().filter(|(id, member)| **id != own && member.mode != Mode::Referee);
+        let answers = ask(others.map(|(id, _)| *id), &query, QUERY_TIMEOUT).into_iter();
+        answers.filter_map(|(id, answer)| Some((id, answer.ok()?))).collect()
+    };
+    let before = errors();
+    let is_new =
+        |(id, error): &(NodeId, String)| !error.is_empty() && before.get(id).is_some_and(String::is_empty);
+    match rule_trial::during(parameters, errors)?.into_iter().find(is_new) {
+        None => Ok(()),
+        Some((id, error)) => Err(format!(
+            "node {id} could no longer log in to node {own}, whose pg_hba.conf must admit it above the line \"# END biha\": {error}"
+        )),
+    }
 }
 
 /// The parameters that the leader proposes; `None` if it proposes none.

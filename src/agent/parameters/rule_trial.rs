@@ -81,8 +81,19 @@ fn load(rules: &Parameters) -> Result<(), String> {
 
 /// Puts the rules in force until the current transaction ends.
 pub fn begin(proposed: &Parameters) -> Result<(), String> {
-    end();
     settings::set_for_session(c"idle_in_transaction_session_timeout", IDLE_TIMEOUT);
+    put_in_force(proposed)
+}
+
+/// Has the rules in force while `test` runs.
+pub fn during<T>(proposed: &Parameters, test: impl FnOnce() -> T) -> Result<T, String> {
+    let result = put_in_force(proposed).map(|()| test());
+    end();
+    result
+}
+
+fn put_in_force(proposed: &Parameters) -> Result<(), String> {
+    end();
     let lock = Lock::acquire(LOCK_TIMEOUT)?.ok_or("another process is changing the client rules")?;
     biha_io::durable_write(paths::RULES_BEFORE_TRIAL.as_ref(), cluster_rules::present().to_json().as_bytes())
         .map_err(|error| format!("could not write file \"{}\": {error}", paths::RULES_BEFORE_TRIAL))?;

@@ -44,7 +44,10 @@ struct ParametersPatch {
 pub async fn patch(client: &Client, shared: &Shared, caller: &Credentials, fields: &Fields) -> Outcome {
     let seen = shared.fresh().await;
     let status = status(&seen)?;
-    let patch = Patch::parse(fields, status.config.settings.full_sync_standbys().cast_signed())?;
+    let sync_standbys = status.config.settings.full_sync_standbys().cast_signed();
+    let mut patch = Patch::parse(fields, sync_standbys)?;
+    // Setting the number would detach it from the durability level, even if it stays the same.
+    patch.sync_standbys.take_if(|count| *count == sync_standbys);
     // The request is not forwarded, because the credentials would have to leave this host.
     if patch.postgresql.is_some() && status.leader != Some(status.node) {
         let leader =
@@ -159,6 +162,12 @@ async fn require_login(client: &Client, (facts, caller): (&Facts, &Credentials))
 
 /// Returns the current parameters, which no other transaction can replace until this one ends.
 async fn lock_parameters(client: &Client) -> Result<Parameters, Reply> {
+    if client.query_one("SELECT current_setting('is_superuser')", &[]).await?.try_get::<_, &str>(0)? != "on" {
+        return Err(Reply::text(
+            StatusCode::FORBIDDEN,
+            "permission denied: only a superuser may change parameters",
+        ));
+    }
     client.batch_execute("LOCK TABLE biha.parameter_versions IN EXCLUSIVE MODE").await?;
     let sql = "SELECT parameters::text FROM biha.parameter_versions ORDER BY version DESC LIMIT 1";
     let Some(row) = client.query_opt(sql, &[]).await? else { return Ok(Parameters::default()) };

@@ -219,7 +219,7 @@ impl Job {
             Action::Reinitialize => operations::reinitialize(client).await,
             Action::PatchConfig => config::patch(client, &self.shared, &self.credentials, &fields).await,
             Action::CancelSwitchover => operations::cancel(client, "switchover").await,
-            Action::CancelRestart => operations::cancel(client, "restart").await,
+            Action::CancelRestart => operations::cancel_restart(client, &seen).await,
         }
     }
 

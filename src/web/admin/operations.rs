@@ -1,6 +1,6 @@
 //! Patroni's requests for switchovers, restarts, reloads and re-clones, as calls of biha's functions.
 
-use biha_core::NodeId;
+use biha_core::{NodeId, Operation};
 use hyper::StatusCode;
 use serde_json::Value;
 use tokio_postgres::Client;
@@ -146,7 +146,17 @@ pub async fn reinitialize(client: &Client) -> Outcome {
     Ok(Reply::text(StatusCode::OK, "reinitialize started"))
 }
 
-/// `DELETE /switchover` and `DELETE /restart`.
+/// `DELETE /restart`. As in Patroni, it leaves the restart of another node alone.
+pub async fn cancel_restart(client: &Client, seen: &Snapshot) -> Outcome {
+    let status = status(seen)?;
+    let node = status.config.settings.schedule.job(Operation::Restart).and_then(|job| job.task.node());
+    if node.is_some_and(|node| node != status.node) {
+        return Err(Reply::text(StatusCode::NOT_FOUND, "no restart of this node is scheduled"));
+    }
+    cancel(client, "restart").await
+}
+
+/// Cancels a scheduled operation.
 pub async fn cancel(client: &Client, operation: &str) -> Outcome {
     match client.query_one("SELECT biha.cancel_scheduled($1)", &[&operation]).await?.try_get(0)? {
         true => Ok(Reply::text(StatusCode::OK, format!("scheduled {operation} deleted"))),

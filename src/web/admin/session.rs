@@ -22,6 +22,11 @@ use crate::web::facts::Facts;
 /// How long the server may take to finish its last reply. A statement that has timed out is still running.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The server's defaults are meant for applications. A standby refuses a serializable transaction, for example.
+const OPTIONS: &str = "-c search_path=pg_catalog,pg_temp -c default_transaction_isolation=read\\ committed \
+    -c default_transaction_read_only=off -c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0 \
+    -c idle_in_transaction_session_timeout=0";
+
 pub struct Session {
     pub client: Client,
     connection: JoinHandle<Result<(), tokio_postgres::Error>>,
@@ -40,10 +45,7 @@ impl Session {
 pub async fn open(facts: &Facts, credentials: &Credentials) -> Result<Session, Reply> {
     let mut config = Config::new();
     config.user(&credentials.role).password(&credentials.password).dbname(DATABASE);
-    config
-        .application_name("biha http")
-        .options("-c search_path=pg_catalog,pg_temp")
-        .ssl_mode(SslMode::Disable);
+    config.application_name("biha http").options(OPTIONS).ssl_mode(SslMode::Disable);
     let stream = RequirePassword { stream: connect(facts).await?, beginning: Vec::new() };
     let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(|error| refusal(&error))?;
     Ok(Session { client, connection: tokio::spawn(connection) })

@@ -3,6 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, bail, ensure};
+use biha_cluster_tests::client::server_message;
 use biha_cluster_tests::client::{Session, sqlstate};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
@@ -69,7 +70,7 @@ fn wait_shown(cluster: &Cluster, node: &Node, part: &str) -> Result<()> {
 fn parameters_are_versioned_and_follow_the_role() {
     let mut lines = failover_lines();
     lines.push(expect("ERROR:  permission denied to change cluster parameters", "a manager is no superuser"));
-    lines.push(expect("ERROR:  node * would not start with these parameters", "a library is missing"));
+    lines.push(expect("ERROR:  node * cannot use these parameters", "a library is missing"));
     lines.push(expect("WARNING:  configuration files are not usable", "a file has a mistake"));
     run(test_name!(), Cluster::builder().nodes(2).referee(), &lines, |cluster, _| {
         let leader = cluster.leader()?;
@@ -162,7 +163,7 @@ fn parameters_are_versioned_and_follow_the_role() {
 #[test]
 fn a_node_applies_only_what_it_can_start_with() {
     let mut lines = failover_lines();
-    lines.push(expect("ERROR:  node * would not start with these parameters", "it lacks the directory"));
+    lines.push(expect("ERROR:  node * cannot use these parameters", "it lacks the directory"));
     lines.push(expect("WARNING:  node * has not checked the parameters", "it is down"));
     lines.push(expect(
         "WARNING:  version * of the cluster parameters is not applied",
@@ -248,7 +249,7 @@ fn a_node_applies_only_what_it_can_start_with() {
 #[test]
 fn client_rules_reach_all_nodes_and_lock_nobody_out() {
     let mut lines = failover_lines();
-    lines.push(expect("ERROR:  node * would not start with these parameters", "a rule has a mistake"));
+    lines.push(expect("ERROR:  node * cannot use these parameters", "a rule has a mistake"));
     lines.push(expect("FATAL:  *pg_hba.conf *user \"admin\"", "the rules do not admit this user at times"));
     lines.push(expect("FATAL:  password authentication failed for user \"admin\"", "initdb's rule applies"));
     lines.push(expect(
@@ -328,6 +329,10 @@ fn client_rules_reach_all_nodes_and_lock_nobody_out() {
         let streams = "host    replication     biha_replication_user all     scram-sha-256\n";
         wait_setting(follower, "biha.parameters_version", "2")?;
         follower.edit("pg_hba.conf", |text| text.replace(streams, "") + streams)?;
+        let by_sql =
+            leader.biha("SELECT biha.set_client_rules('pg_hba', '{host replication all all reject}')");
+        let (_, detail, _) = by_sql.err().as_ref().and_then(server_message).unwrap_or_default();
+        ensure!(detail.contains("could no longer log in"), "SQL has locked out the members: {detail}");
         fs::write(&file, format!("[pg_hba]\n{reject}\n[pg_ident]\nops alice app"))?;
         let forced = [&apply[..], &["--force", "--timeout=120"]].concat();
         let (code, said) = settings_as("admin", cluster, leader, &forced)?;

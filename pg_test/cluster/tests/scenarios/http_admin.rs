@@ -23,6 +23,8 @@ const DEPUTY: &str = "deputy:fourth secret";
 const STRANGER: &str = "nobody:third secret";
 const ROLES: &str = "CREATE ROLE admin LOGIN SUPERUSER PASSWORD 'first secret';
     CREATE ROLE boss LOGIN PASSWORD 'second:secret' IN ROLE \"BIHA_CLUSTER_MANAGEMENT_ROLE\";
+    ALTER ROLE boss SET default_transaction_isolation = serializable;
+    ALTER ROLE admin SET default_transaction_read_only = on;
     CREATE ROLE deputy LOGIN SUPERUSER PASSWORD 'fourth secret';
     CREATE ROLE nobody LOGIN PASSWORD 'third secret'";
 /// All other roles are trusted.
@@ -215,6 +217,9 @@ fn operations_are_scheduled(cluster: &Cluster) -> Result<()> {
         );
         leader.wait_biha_value("the schedule", &sql, &node.id.to_string(), LONG_ENOUGH)?;
         let cancel = || local(node, &format!("DELETE /{operation}"), &["-u", MANAGER]);
+        if operation == "restart" {
+            check(local(leader, "DELETE /restart", &["-u", MANAGER]), 404, "of this node")?;
+        }
         check(cancel(), 200, "deleted")?;
         check(cancel(), 404, "is scheduled")?;
     }

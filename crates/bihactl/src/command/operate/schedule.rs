@@ -49,6 +49,7 @@ fn schedule(connect: &Connect, task: Task, time: &str) -> Result<()> {
     let node = task.node().map(|id| i32::try_from(id.0)).transpose();
     let node = node.map_err(|_| refused("that node is not a member of the cluster"))?;
     let mut client = leader(connect)?;
+    client.batch_execute("SET intervalstyle = postgres")?;
     let row = client.query_one(PARSE, &[&time]).map_err(|error| match error.as_db_error() {
         Some(db) if db.code().code().starts_with("22") => {
             anyhow!("{}\nHINT:  Give a date and a time, such as --at '2030-01-31 03:00+01'.", db.message())
