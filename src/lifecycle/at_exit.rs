@@ -60,7 +60,8 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
     // image gets it.
     signal::block_all();
     signals::leave_shutdown();
-    let Some(request) = life.page.take_request().filter(|_| life.has_started()) else { return };
+    let request = life.page.take_request().or_else(|| life.page.request_after_exit(code));
+    let Some(request) = request.filter(|_| life.has_started()) else { return };
     correct_directory_mode();
     let stopping = || life.page.operator_stopping() || signals::operator_stop_came();
     match (act(stopping(), code, control::read().map(|file| file.state)), request.repair) {

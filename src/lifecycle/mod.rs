@@ -177,6 +177,14 @@ pub fn request_restart(repair: Option<Repair>) -> Result<(), String> {
     })
 }
 
+/// While this is set, a failure of the startup process restarts the server in place instead of ending it. The caller must know that
+/// the next start does not repeat the failure.
+pub fn set_restart_after_failure(is_wanted: bool) {
+    if let Some(life) = POSTMASTER_STATE.get() {
+        life.page.set_restart_after_failure(is_wanted);
+    }
+}
+
 /// Has the postmaster been told to shut the server down, by an operator or by biha? Any child of the postmaster may
 /// call this, and hears of it before the postmaster's signal reaches any of them. (postmaster.pid is no source for
 /// this: it is on a disk, and if that is sick the file may be old.)

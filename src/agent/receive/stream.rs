@@ -8,6 +8,7 @@
 //! the WAL receiver (`WalReceiverMain` in walreceiver.c). The agent does so only after the startup process has proven
 //! that it has read an empty `primary_conninfo`.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use biha_core::{Lsn, Position, Timeline};
@@ -15,8 +16,9 @@ use biha_core::{Lsn, Position, Timeline};
 use super::raised_settings;
 use super::startup_process::{SETTLING_TIME, cancel_conflicting_queries};
 use crate::agent::order::OrderError;
+use crate::lifecycle;
 use crate::pg::walreceiver::{self, State};
-use crate::pg::{recovery, wait, xlog};
+use crate::pg::{recovery, settings, wait, xlog};
 use crate::settings::log_level::AGENT;
 use crate::wal::history;
 
@@ -45,6 +47,11 @@ impl Stream {
     pub fn begin(conninfo: String, slot: Option<String>, from: Position, target: Timeline) -> Self {
         let (requested_at, pause) = (Instant::now(), MIN_BACKOFF);
         let stream = Stream { conninfo, slot, from, target, replayed_then: None, requested_at, pause };
+        // A startup process that reads from pg_wal does not look for new timelines before it turns to a running stream, and then ends in
+        // a PANIC at the first record of a timeline that it does not know. A new startup process finds the history file.
+        let is_unknown = from.timeline < target && !Path::new(&history::path(target)).exists();
+        let may_restart = settings::get(c"restart_after_crash").is_some_and(|value| value == "on");
+        lifecycle::set_restart_after_failure(is_unknown && may_restart);
         stream.request(from);
         stream
     }
@@ -160,6 +167,12 @@ impl Stream {
             }
         }
         Ok(())
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        lifecycle::set_restart_after_failure(false);
     }
 }
 

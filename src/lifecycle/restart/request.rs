@@ -70,6 +70,7 @@ pub struct SharedPage {
     requester: AtomicI32,
     operator_stop: AtomicBool,
     fast_stop: AtomicBool,
+    restarts_after_failure: AtomicBool,
     repair: AtomicU32,
     end_timeline: AtomicU32,
     end_lsn: AtomicU64,
@@ -133,6 +134,16 @@ impl SharedPage {
         Some(Request { repair })
     }
 
+    /// Says whether the server is to start again if it ends with a failure.
+    pub fn set_restart_after_failure(&self, is_wanted: bool) {
+        self.restarts_after_failure.store(is_wanted, Ordering::SeqCst);
+    }
+
+    /// The request that stands for a postmaster with this exit code, if no other was made.
+    pub fn request_after_exit(&self, code: i32) -> Option<Request> {
+        (code == 1 && self.restarts_after_failure.load(Ordering::SeqCst)).then_some(Request { repair: None })
+    }
+
     /// Drops the request, if there is one.
     pub fn withdraw_request(&self) {
         self.state.store(EMPTY, Ordering::SeqCst);
@@ -170,6 +181,7 @@ mod tests {
             requester: AtomicI32::new(0),
             operator_stop: AtomicBool::new(false),
             fast_stop: AtomicBool::new(false),
+            restarts_after_failure: AtomicBool::new(false),
             repair: AtomicU32::new(0),
             end_timeline: AtomicU32::new(0),
             end_lsn: AtomicU64::new(0),

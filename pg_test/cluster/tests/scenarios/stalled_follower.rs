@@ -219,7 +219,10 @@ fn a_follower_whose_pg_wal_was_emptied_is_recloned() {
 /// Only the delayed follower receives the last commit of a leader that is then lost.
 #[test]
 fn a_delayed_follower_discards_unreplayed_wal_and_keeps_its_delay() {
-    run(test_name!(), Cluster::builder().nodes(4), &lines(&[]), |cluster, figures| {
+    let why = "replay reaches a timeline that only the agent's stream knows";
+    let expected =
+        [expect("XX000 PANIC:  unexpected timeline ID", why), expect("was terminated by signal 6", why)];
+    run(test_name!(), Cluster::builder().nodes(4), &lines(&expected), |cluster, figures| {
         let (old, delayed) = prepare(cluster)?;
         old.biha(&format!("SELECT biha.set_can_be_leader({}, false)", delayed.id))?;
         old.biha(&format!("SELECT biha.set_can_vote({}, false)", delayed.id))?;
@@ -263,7 +266,16 @@ fn a_delayed_follower_discards_unreplayed_wal_and_keeps_its_delay() {
         let rows = "SELECT coalesce(string_agg(n::text, ',' ORDER BY n), '') FROM t";
         ensure!(delayed.value(rows)?.is_empty(), "the delay was lost");
         ensure!(delayed.biha_value("SELECT count(*) FROM biha.lost_transactions()")? == "1");
+        // On a busy cluster, WAL arrives before the agent notices that replay has reached the end of the old timeline.
+        let (agent, mark) = (wait_process(delayed, "biha agent", LONG_ENOUGH)?.pid, delayed.log_mark());
+        signal(agent, Signal::STOP)?;
         delayed.set("recovery_min_apply_delay", "0")?;
+        wait_until("the startup process to fail", LONG_ENOUGH, || {
+            new.query("SELECT pg_logical_emit_message(true, 'test', '')")?;
+            ensure!(delayed.log_since(mark)?.contains("was terminated by signal 6"), "it runs");
+            Ok(())
+        })?;
+        signal(agent, Signal::CONT).ok();
         delayed.wait_value("the rows of the cluster", rows, "1,3", LONG_ENOUGH)
     });
 }
