@@ -180,7 +180,7 @@ fn a_node_applies_only_what_it_can_start_with() {
             away.query("ALTER SYSTEM SET log_directory = '/nowhere/log'")?;
             let collect = "SELECT biha.set_parameter('logging_collector', 'on')";
             let error = leader.biha(collect).err().context("the change was accepted")?;
-            ensure!(format!("{error:#}").contains(&format!("node {} would not start", away.id)), "{error:#}");
+            ensure!(format!("{error:#}").contains(&format!("node {} cannot use", away.id)), "{error:#}");
 
             away.stop(StopMode::Fast)?;
             leader.biha(&format!("SELECT biha.set_parameter('work_mem', '5MB'); {collect}"))?;
