@@ -18,6 +18,8 @@ fn pgbench(cluster: &Cluster) -> Result<Command> {
     let leader = cluster.leader()?;
     let mut command = Command::new(leader.bindir.join("pgbench"));
     command.args(["-h", &leader.address.host, "-p", &leader.address.port.to_string(), "-U", "postgres"]);
+    // A server with encrypted replication also offers TLS to its clients, whose cost is not biha's.
+    command.env("PGSSLMODE", "disable");
     Ok(command)
 }
 

@@ -54,15 +54,20 @@ const fn repeated(name: &'static str, target_ms: f64, measure: fn(&Cluster) -> R
     Repeated { name, target_ms, measure }
 }
 
+/// A cluster with the defaults of `bihactl init`.
+fn default_cluster() -> Builder {
+    Cluster::builder().encrypted()
+}
+
 /// The clusters that are made one after the other, and what is measured on each.
 fn plan() -> Vec<(Builder, Vec<Repeated>)> {
-    let namespaces = || Cluster::builder().network(Network::Namespaces);
+    let namespaces = || default_cluster().network(Network::Namespaces);
     let switchover = |cluster: &Cluster| faults::switchover(cluster, Load::measured());
     let crash = |cluster: &Cluster| faults::crash(cluster, Load::measured());
     let silent_loss = |cluster: &Cluster| faults::silent_loss(cluster, Load::measured());
     vec![
         (
-            Cluster::builder(),
+            default_cluster(),
             vec![
                 repeated("switchover", 200.0, switchover),
                 repeated("crash of the leader's postmaster", 150.0, crash),
@@ -80,7 +85,7 @@ fn plan() -> Vec<(Builder, Vec<Repeated>)> {
             ],
         ),
         (
-            Cluster::builder().sync_standbys(1),
+            default_cluster().sync_standbys(1),
             vec![
                 repeated("switchover, one synchronous standby", 250.0, switchover),
                 repeated("crash, one synchronous standby", 250.0, crash),
@@ -110,11 +115,9 @@ fn measure_faults(options: &Options, figures: &mut Vec<Figure>) -> Result<()> {
 }
 
 fn measure_steady(options: &Options, figures: &mut Vec<Figure>) -> Result<()> {
-    const THROUGHPUT: &str = "pgbench throughput, of plain streaming";
-    const CPU: &str = "CPU of a transaction, of plain streaming";
     const IDLE: &str = "idle CPU of biha's workers, each node";
     if options.wanted(IDLE) {
-        let cluster = Cluster::builder().start()?;
+        let cluster = default_cluster().start()?;
         let series = steady::idle_cpu(&cluster, Duration::from_secs(60))?;
         figures.push(Figure {
             name: IDLE.to_owned(),
@@ -123,15 +126,14 @@ fn measure_steady(options: &Options, figures: &mut Vec<Figure>) -> Result<()> {
             series,
         });
     }
-    if options.wanted(THROUGHPUT) {
-        let (throughput, cpu) = measure_throughput(options)?;
-        figures.push(Figure {
-            name: THROUGHPUT.to_owned(),
-            unit: "%",
-            target: Target::AtLeast(98.0),
-            series: throughput,
-        });
-        figures.push(Figure { name: CPU.to_owned(), unit: "%", target: Target::AtMost(102.0), series: cpu });
+    for (kind, builder) in [("without TLS", Cluster::builder()), ("with TLS", default_cluster())] {
+        let name = format!("pgbench throughput {kind}, of plain streaming");
+        if options.wanted(&name) {
+            let (throughput, cpu) = measure_throughput(options, &builder)?;
+            figures.push(Figure { name, unit: "%", target: Target::AtLeast(98.0), series: throughput });
+            let name = format!("CPU of a transaction {kind}, of plain streaming");
+            figures.push(Figure { name, unit: "%", target: Target::AtMost(102.0), series: cpu });
+        }
     }
     Ok(())
 }
@@ -139,10 +141,10 @@ fn measure_steady(options: &Options, figures: &mut Vec<Figure>) -> Result<()> {
 /// biha's throughput and CPU time for a transaction, in percent of plain streaming replication's. Two new clusters
 /// are made each time, because the places of memory and files make a difference of several percent for as long as a
 /// cluster lives.
-fn measure_throughput(options: &Options) -> Result<(Vec<f64>, Vec<f64>)> {
+fn measure_throughput(options: &Options, biha: &Builder) -> Result<(Vec<f64>, Vec<f64>)> {
     let (mut throughput, mut cpu) = (Vec::new(), Vec::new());
     for time in 1..=options.times {
-        let (with, without) = throughput_of_a_pair(options.seconds, time % 2 == 0)?;
+        let (with, without) = throughput_of_a_pair(biha, options.seconds, time % 2 == 0)?;
         eprintln!(
             "pgbench {time}: biha {:.0} tps at {:.0} µs of CPU, plain {:.0} tps at {:.0} µs",
             with.tps, with.cpu, without.tps, without.cpu
@@ -154,11 +156,11 @@ fn measure_throughput(options: &Options) -> Result<(Vec<f64>, Vec<f64>)> {
 }
 
 /// Measures a cluster with biha and one without in turns. Which of them is made and measured first alternates.
-fn throughput_of_a_pair(seconds: u32, biha_first: bool) -> Result<(Throughput, Throughput)> {
+fn throughput_of_a_pair(biha: &Builder, seconds: u32, biha_first: bool) -> Result<(Throughput, Throughput)> {
     // Both clusters exist at the same time, and pgbench can be in one network namespace only.
     let make = |plain: bool| {
-        let builder = Cluster::builder().network(Network::Loopback);
-        if plain { builder.plain().start() } else { builder.start() }
+        let builder = if plain { Cluster::builder().plain() } else { biha.clone() };
+        builder.network(Network::Loopback).start()
     };
     let clusters = [make(!biha_first)?, make(biha_first)?];
     clusters.iter().try_for_each(steady::prepare)?;
