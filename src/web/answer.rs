@@ -17,7 +17,7 @@ use super::metrics::{self, Now};
 use super::route::{self, File, Subject};
 use super::shared::Shared;
 use super::snapshot::Snapshot;
-use super::{admin, events, patroni, patroni_metrics};
+use super::{admin, events, patroni, patroni_metrics, routing};
 use crate::board;
 use crate::pg::clock;
 
@@ -33,11 +33,11 @@ impl Answerer for Arc<Shared> {
         if !READING.contains(request.method()) && self.fresh().await.facts.allows_admin {
             return admin::answer(self, request, peer).await;
         }
-        to(self, &request).await
+        to(self, &request, peer).await
     }
 }
 
-async fn to(shared: &Arc<Shared>, request: &Request<Incoming>) -> Response<Content> {
+async fn to(shared: &Arc<Shared>, request: &Request<Incoming>, peer: &Peer) -> Response<Content> {
     let (method, uri) = (request.method(), request.uri());
     if !READING.contains(method) {
         let mut refusal = answer(
@@ -70,6 +70,7 @@ async fn to(shared: &Arc<Shared>, request: &Request<Incoming>) -> Response<Conte
             answer(StatusCode::OK, metrics::TYPE, metrics::text(&seen, now) + &patroni)
         }
         Some(Subject::Events) => live(events::stream(shared)),
+        Some(Subject::Routing) => live(routing::answer(shared, peer)),
         Some(Subject::File(file)) => page(file),
         None => answer(StatusCode::NOT_FOUND, JSON, error("not found; see docs/http.md")),
     };

@@ -1,6 +1,6 @@
 //! One connection, which speaks HTTP/1.1. Requests are limited in size and time.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::convert::Infallible;
 use std::future::Future;
 use std::net::IpAddr;
@@ -17,7 +17,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
-use tokio::sync::mpsc;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
@@ -45,12 +45,19 @@ pub struct Peer {
     pub is_tls: bool,
     /// A reference that is released when the connection has ended.
     pub held_until_closed: Cell<Option<Arc<()>>>,
+    /// The permit of a connection that counts against the limit of `/routing` instead of the general one.
+    pub subscription: OnceCell<OwnedSemaphorePermit>,
 }
 
 impl Peer {
     pub fn new(address: IpAddr, is_tls: bool) -> Self {
         // A listener for all addresses sees IPv4 clients as IPv4-mapped IPv6 addresses.
-        Peer { address: address.to_canonical(), is_tls, held_until_closed: Cell::new(None) }
+        Peer {
+            address: address.to_canonical(),
+            is_tls,
+            held_until_closed: Cell::new(None),
+            subscription: OnceCell::new(),
+        }
     }
 }
 
@@ -97,15 +104,24 @@ impl Body for Content {
 }
 
 /// As [`serve`], after a TLS handshake.
-pub async fn serve_tls(answerer: Rc<impl Answerer>, stream: TcpStream, peer: Peer, acceptor: TlsAcceptor) {
+pub async fn serve_tls(
+    answerer: Rc<impl Answerer>,
+    stream: TcpStream,
+    peer: Rc<Peer>,
+    acceptor: TlsAcceptor,
+) {
     if let Ok(Ok(stream)) = timeout(IDLE, acceptor.accept(stream)).await {
         serve(answerer, stream, peer).await;
     }
 }
 
 /// Answers all requests of a connection.
-pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(answerer: Rc<impl Answerer>, stream: S, peer: Peer) {
-    let peer = &peer;
+pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
+    answerer: Rc<impl Answerer>,
+    stream: S,
+    peer: Rc<Peer>,
+) {
+    let peer = &*peer;
     let asked = Cell::new(None);
     let service = service_fn(|request: Request<Incoming>| {
         asked.set(Some(Instant::now()));

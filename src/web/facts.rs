@@ -5,6 +5,7 @@ use std::ffi::{CStr, CString, c_char};
 use std::ptr;
 
 use biha_core::ClusterId;
+use biha_io::ListenAddress;
 use pgrx::pg_sys;
 
 use crate::files::state_files;
@@ -25,6 +26,8 @@ pub struct Facts {
     /// Where the server listens for clients.
     pub listen_addresses: String,
     pub port: u16,
+    /// The port of `biha.http_listen`.
+    pub http_port: Option<u16>,
 }
 
 /// A setting that was changed in the configuration files, and needs a restart.
@@ -61,6 +64,7 @@ impl Finder {
             allows_admin: guc::HTTP_ADMIN.get(),
             listen_addresses: settings::get(c"listen_addresses").unwrap_or_default(),
             port: settings::get(c"port").and_then(|port| port.parse().ok()).unwrap_or(0),
+            http_port: guc::http_listen().and_then(|value| Some(value.parse::<ListenAddress>().ok()?.port)),
         }
     }
 

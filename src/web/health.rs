@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use biha_core::NodeState;
+use biha_io::wal_amount;
 
 use super::snapshot::{Snapshot, Standby};
 use crate::pg::clock;
@@ -98,7 +99,7 @@ impl Conditions {
             let wrong = || {
                 format!("lag=\"{text}\" is not a valid amount of WAL: write it as 1048576, 1024kB or 1.5GB")
             };
-            bytes(text).ok_or_else(wrong)
+            wal_amount(text).ok_or_else(wrong)
         });
         Ok(Conditions {
             lag: lag.transpose()?,
@@ -107,22 +108,6 @@ impl Conditions {
             tagged: found.keys().any(|name| name.starts_with("tag_")),
         })
     }
-}
-
-/// Parses an amount of WAL: a number, and a unit if it is not bytes. More than 64 bits can hold is the greatest of them.
-fn bytes(text: &str) -> Option<u64> {
-    let text = text.trim();
-    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let shift = match text[number.len()..].to_ascii_lowercase().as_str() {
-        "" | "b" => 0,
-        "k" | "kb" | "kib" => 10,
-        "m" | "mb" | "mib" => 20,
-        "g" | "gb" | "gib" => 30,
-        "t" | "tb" | "tib" => 40,
-        _ => return None,
-    };
-    let number: f64 = number.trim_end().parse().ok()?;
-    (number >= 0.0).then(|| (number * (1_u64 << shift) as f64).round() as u64)
 }
 
 /// Answers a question: an error means "no", and gives the reason. `is_open` is the present state of the commit
@@ -277,32 +262,6 @@ fn ready(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(), 
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-
-    #[test]
-    fn amounts_of_wal_are_read_however_they_are_written() {
-        for (text, expected) in [
-            ("0", Some(0)),
-            ("1048576", Some(1 << 20)),
-            ("1024kB", Some(1 << 20)),
-            ("10MB", Some(10 << 20)),
-            ("10mb", Some(10 << 20)),
-            ("10M", Some(10 << 20)),
-            (" 10 MB ", Some(10 << 20)),
-            ("1.5GB", Some(3 << 29)),
-            (".5 kB", Some(512)),
-            ("1e3", Some(1000)),
-            ("2TiB", Some(2 << 40)),
-            ("99999999999999999999TB", Some(u64::MAX)),
-            ("-1", None),
-            ("MB", None),
-            ("inf", None),
-            ("NaN", None),
-            ("10%", None),
-            ("10 minutes", None),
-        ] {
-            assert_eq!(bytes(text), expected, "{text}");
-        }
-    }
 
     #[test]
     fn queries_are_decoded_and_words_that_mean_nothing_are_passed_over() {

@@ -1,4 +1,5 @@
-//! Worker 3, "biha web": health checks, metrics and a status page over HTTP, where `biha.http_listen` is set.
+//! Worker 3, "biha web": health checks, metrics and a status page over HTTP, where `biha.http_listen` is set. Under
+//! `bihactl run` it also runs without that setting, for [`routing_socket`].
 //!
 //! It has two threads. The main thread may use PostgreSQL's locks. It copies shared memory when something has changed or a request
 //! needs it. The other thread answers requests. It has all signals blocked and never calls PostgreSQL; of shared memory it reads
@@ -18,6 +19,8 @@ mod metrics;
 mod patroni;
 mod patroni_metrics;
 mod route;
+mod routing;
+mod routing_socket;
 mod server;
 mod shared;
 mod snapshot;
@@ -44,7 +47,7 @@ const LONG: Millis = 3_600_000;
 
 /// Registers the worker and its shared memory. Called in `_PG_init`, and only on a configured node.
 pub fn register() {
-    if guc::http_listen().is_none() {
+    if guc::http_listen().is_none() && routing_socket::name().is_none() {
         return;
     }
     counts::register();
@@ -71,9 +74,12 @@ fn begin() -> std::io::Result<(Arc<Shared>, Finder)> {
     shared.take_snapshot();
     shared.publish_files(files());
     let theirs = Arc::clone(&shared);
-    let address = guc::http_listen().unwrap_or_default();
+    let address = guc::http_listen();
     let is_tls = guc::HTTP_SSL.get();
-    worker::spawn_without_signals("biha http", Box::new(move || server::run(&theirs, &address, is_tls)))?;
+    worker::spawn_without_signals(
+        "biha http",
+        Box::new(move || server::run(&theirs, address.as_deref(), is_tls)),
+    )?;
     Ok((shared, finder))
 }
 

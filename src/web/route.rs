@@ -21,6 +21,8 @@ pub enum Subject {
     Metrics,
     /// The stream of events.
     Events,
+    /// The stream of reports for `bihactl proxy`.
+    Routing,
     /// A file of the status page.
     File(&'static File),
 }
@@ -38,13 +40,14 @@ const PAGE: File = File { kind: "text/html; charset=utf-8", text: include_str!("
 const STYLE: File = File { kind: "text/css; charset=utf-8", text: include_str!("ui/style.css") };
 const SCRIPT: File = File { kind: "text/javascript; charset=utf-8", text: include_str!("ui/script.js") };
 
-const SUBJECTS: [(&str, Subject); 9] = [
+const SUBJECTS: [(&str, Subject); 10] = [
     ("patroni", Subject::Node),
     ("cluster", Subject::Cluster),
     ("history", Subject::History),
     ("config", Subject::Config),
     ("metrics", Subject::Metrics),
     ("events", Subject::Events),
+    ("routing", Subject::Routing),
     ("ui", Subject::File(&PAGE)),
     ("ui/style.css", Subject::File(&STYLE)),
     ("ui/script.js", Subject::File(&SCRIPT)),

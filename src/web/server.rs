@@ -1,9 +1,9 @@
 //! The thread that answers requests. It limits how many connections there are.
 
 use std::collections::VecDeque;
-use std::future::Future;
+use std::future::{Future, pending};
 use std::io;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,11 +14,12 @@ use tokio::time::sleep;
 
 use super::address::{self, Complaint};
 use super::connection::{self, Answerer, Peer};
+use super::routing_socket;
 use super::shared::{News, Shared};
 use super::tls::ReloadingAcceptor;
 
 /// Largest number of connections. When there is one more, the oldest is closed. So a health check is answered however many
-/// connections others leave open.
+/// connections others leave open. Subscribers of `/routing` have a limit of their own.
 const CONNECTIONS: usize = 128;
 /// Pause between two attempts to listen.
 const RETRY: Duration = Duration::from_secs(5);
@@ -35,9 +36,13 @@ impl Drop for Last<'_> {
 }
 
 /// Answers until the process ends.
-pub fn run(shared: &Arc<Shared>, value: &str, is_tls: bool) {
+pub fn run(shared: &Arc<Shared>, value: Option<&str>, is_tls: bool) {
     let _last = Last(shared);
     block_on(async {
+        if let Some(name) = routing_socket::name() {
+            spawn_local(routing_socket::serve(Arc::clone(shared), name));
+        }
+        let Some(value) = value else { return pending().await };
         let listener = listen(shared, value).await;
         let greeter = is_tls.then(Rc::<ReloadingAcceptor>::default);
         if let Some(greeter) = greeter.clone() {
@@ -91,26 +96,29 @@ pub async fn accept(
     listener: &TcpListener,
     greeter: Option<&ReloadingAcceptor>,
 ) {
-    let mut open: VecDeque<AbortHandle> = VecDeque::new();
+    let mut open: VecDeque<(AbortHandle, Weak<Peer>)> = VecDeque::new();
     loop {
         let Ok((stream, client)) = listener.accept().await else {
             sleep(ACCEPT_RETRY_INTERVAL).await;
             continue;
         };
-        open.retain(|connection| !connection.is_finished());
+        open.retain(|(_, peer)| peer.upgrade().is_some_and(|peer| peer.subscription.get().is_none()));
         if open.len() >= CONNECTIONS
-            && let Some(oldest) = open.pop_front()
+            && let Some((oldest, _)) = open.pop_front()
         {
             oldest.abort();
         }
+        // Otherwise an event would wait until the client has acknowledged the previous one.
+        let _ = stream.set_nodelay(true);
         let answerer = Rc::clone(answerer);
-        let peer = Peer::new(client.ip(), greeter.is_some());
+        let peer = Rc::new(Peer::new(client.ip(), greeter.is_some()));
+        let watched = Rc::downgrade(&peer);
         let connection = match greeter.map(ReloadingAcceptor::acceptor) {
             None => spawn_local(connection::serve(answerer, stream, peer)),
             Some(Some(acceptor)) => spawn_local(connection::serve_tls(answerer, stream, peer, acceptor)),
             // There is no certificate yet. With `biha.http_ssl` nothing is answered without TLS.
             Some(None) => continue,
         };
-        open.push_back(connection.abort_handle());
+        open.push_back((connection.abort_handle(), watched));
     }
 }

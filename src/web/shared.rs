@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use super::address::Complaint;
 use super::admin;
 use super::facts::Facts;
+use super::routing;
 use super::snapshot::{Details, Snapshot};
 use super::tls::Files;
 
@@ -52,6 +53,7 @@ pub struct Shared {
     files: watch::Sender<Files>,
     news: Mutex<Vec<News>>,
     admin: admin::State,
+    routing: routing::Feed,
 }
 
 impl Shared {
@@ -67,6 +69,7 @@ impl Shared {
             files: watch::Sender::default(),
             news: Mutex::default(),
             admin: admin::State::new(),
+            routing: routing::Feed::new(),
         })
     }
 
@@ -143,6 +146,11 @@ impl Shared {
     /// The limits of administrative requests.
     pub fn admin(&self) -> &admin::State {
         &self.admin
+    }
+
+    /// The reports for proxies.
+    pub fn routing(&self) -> &routing::Feed {
+        &self.routing
     }
 
     /// Makes the main thread write something to the server's log.

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod amount;
 pub mod certs;
 mod durable;
 mod history;
@@ -12,9 +13,11 @@ mod listen;
 mod magic;
 mod net;
 pub mod passfile;
+pub mod routing;
 pub mod secrets;
 mod statefiles;
 
+pub use amount::wal_amount;
 pub use durable::durable_write;
 pub use history::{History, HistoryFile};
 pub use listen::ListenAddress;

@@ -6,7 +6,7 @@ use clap::{Parser, Subcommand};
 use crate::checks::awaits_restart;
 use crate::command::connect::Connect;
 use crate::command::inspect::{doctor, history, show_config, status, verify_wal};
-use crate::command::integrate::{config, vip};
+use crate::command::integrate::{config, proxy, vip};
 use crate::command::operate::{
     drill, encryption, off, reclone, reload, repair, restart, rotate, service_mode, settings, switchover,
 };
@@ -83,6 +83,8 @@ pub enum Command {
     On(off::OffOn),
     /// Generate a configuration file for HAProxy or another program.
     Config(config::Config),
+    /// Forward connections to the leader and to the followers.
+    Proxy(proxy::Proxy),
     /// Hold a virtual IP address while the local server is the leader.
     Vip(vip::Vip),
     /// Report by the exit status whether the local server accepts writes. Keepalived runs this check.
@@ -156,6 +158,7 @@ pub fn run(cli: &Cli) -> Result<()> {
         Command::Node(NodeCommand::Add(args)) => return add::run(args),
         Command::Restore(args) => return restore::run(args),
         Command::Clone(args) => return clone::run(args),
+        Command::Proxy(args) => return proxy::run(args),
         Command::Vip(args) => return vip::run(args),
         Command::Leads(args) => return vip::leads::run(args),
         Command::Run(args) => return run::run(args),

@@ -7,9 +7,14 @@ use biha_core::ClusterId;
 
 /// A new cluster's number; never 0.
 pub fn cluster_id() -> io::Result<ClusterId> {
+    Ok(ClusterId(number()?.max(1)))
+}
+
+/// Any number.
+pub fn number() -> io::Result<u64> {
     let mut bytes = [0; 8];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(ClusterId(u64::from_le_bytes(bytes).max(1)))
+    Ok(u64::from_le_bytes(bytes))
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ pub mod oracle;
 pub mod pause_point;
 pub mod process;
 pub mod provision;
+pub mod proxy;
 pub mod random;
 pub mod release;
 pub mod run;

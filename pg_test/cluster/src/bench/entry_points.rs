@@ -14,6 +14,7 @@ use crate::entry_points::{
 };
 use crate::http::with_http;
 use crate::oracle::Load;
+use crate::proxy::Proxy;
 use crate::tools::{self, Running};
 
 /// The shortest `connect_timeout` that libpq knows. Clients of one address have no other host to try.
@@ -29,8 +30,9 @@ const FAULTS: [Fault; 4] = [
 ];
 /// What clients connect to, and how much longer than the target it may take, in ms: a client with a list may try the lost host
 /// first, and Keepalived asks once a second.
-const ENTRIES: [(&str, f64); 5] = [
+const ENTRIES: [(&str, f64); 6] = [
     ("a host list", 1000.0),
+    ("bihactl proxy", 0.0),
     ("HAProxy", 0.0),
     ("PgBouncer", 200.0),
     ("Keepalived", 1000.0),
@@ -50,6 +52,7 @@ pub fn measure(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure
     let cluster = with_http().start()?;
     let _haproxy = start_haproxy(&cluster, &find("haproxy")?)?;
     let _pgbouncer = start_pgbouncer(&cluster, &find("pgbouncer")?)?;
+    let proxy = Proxy::start(&cluster, cluster.nodes(), &[])?;
     let mut figures = Vec::new();
     for (entry, extra_ms) in ENTRIES {
         // Both keep the same address, so only one of them runs.
@@ -64,7 +67,8 @@ pub fn measure(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure
         for (fault, target_ms, measure) in FAULTS {
             let name = name(entry, fault);
             if wanted(&name) {
-                let series = repeat(&name, times, &cluster, || measure(&cluster, load(&cluster, entry)))?;
+                let series =
+                    repeat(&name, times, &cluster, || measure(&cluster, load(&cluster, &proxy, entry)))?;
                 figures.push(Figure {
                     name,
                     unit: "ms",
@@ -79,11 +83,12 @@ pub fn measure(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure
 }
 
 /// Clients of this entry point.
-fn load(cluster: &Cluster, entry: &str) -> Load {
+fn load(cluster: &Cluster, proxy: &Proxy, entry: &str) -> Load {
     let one = |hosts: Vec<Address>| Load { hosts, connect_limit: CONNECT_LIMIT, ..Load::measured() };
     match entry {
         // libpq would take 2 s for each host that is silent, too.
         "a host list" => one(cluster.addresses()),
+        "bihactl proxy" => one(vec![proxy.leader()]),
         "HAProxy" => one(vec![local(HAPROXY)]),
         "PgBouncer" => one(vec![local(PGBOUNCER)]),
         _ => Load { hosts: virtual_addresses(cluster), ..Load::measured() },

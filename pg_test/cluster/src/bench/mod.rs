@@ -3,6 +3,7 @@
 pub mod entry_points;
 pub mod faults;
 mod figure;
+pub mod proxy;
 pub mod sites;
 pub mod steady;
 

@@ -22,6 +22,7 @@ mod autoreclone;
 mod backup_tools;
 mod behind_a_proxy;
 mod bihactl_json;
+mod bihactl_proxy;
 mod bihactl_run;
 mod bihactl_tls;
 mod busy_leader;

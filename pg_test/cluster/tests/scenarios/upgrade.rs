@@ -1,11 +1,13 @@
 //! A cluster of an earlier release becomes one of this release while clients write, and goes back.
 
 use anyhow::{Context, Result, ensure};
-use biha_cluster_tests::client::sqlstate;
+use biha_cluster_tests::client::{Session, query, sqlstate};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::http::with_http;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::proxy::Proxy;
 use biha_cluster_tests::release::{Release, has_loaded_installed};
 use biha_cluster_tests::run::{copy_program, find_bihactl, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
@@ -131,6 +133,27 @@ fn nodes_of_0_2_0_and_new_ones_run_in_one_cluster() {
 #[test]
 fn nodes_of_0_3_0_and_new_ones_run_in_one_cluster() {
     mixed_cluster(test_name!(), "0.3.0");
+}
+
+/// Nodes of this release have no stream of reports, so the proxy polls them.
+#[test]
+fn the_proxy_follows_nodes_of_0_3_0() {
+    let name = test_name!();
+    let Some(release) = release(name, "0.3.0") else { return };
+    run(name, with_http().release(release), &failover_lines(), |cluster, _| {
+        let proxy = Proxy::start(cluster, &cluster.nodes()[..1], &[])?;
+        proxy.wait_metric("ready_followers", 2)?;
+        let old = cluster.leader()?;
+        let session = Session::open(&proxy.leader(), "postgres", LONG_ENOUGH)?;
+        cluster.silence(old.id)?;
+        ensure!(session.query("SELECT 1").is_err(), "a silent node has answered");
+        proxy.wait_metric("terminated_connections_total{port=\"leader\"}", 1)?;
+        proxy.wait_metric("leader", cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?.id.into())?;
+        query(&proxy.leader(), "postgres", "CREATE TABLE written ()", LONG_ENOUGH)?;
+        cluster.heal()?;
+        cluster.wait_healthy(LONG_ENOUGH)?;
+        proxy.wait_metric("ready_followers", 2)
+    });
 }
 
 #[test]

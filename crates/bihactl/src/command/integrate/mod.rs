@@ -1,4 +1,5 @@
 //! Commands that connect a cluster to its clients and to other programs.
 
 pub mod config;
+pub mod proxy;
 pub mod vip;

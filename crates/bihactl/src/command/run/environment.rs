@@ -18,6 +18,8 @@ const SCRIPTS: &str = "/docker-entrypoint-initdb.d";
 /// Ports that lead to the leader and to the followers, unless variables say otherwise.
 const LEADER_PORT: u16 = 5000;
 const FOLLOWER_PORT: u16 = 5001;
+/// The lag limit of the followers' port. It is that of `/readiness`, so that the port avoids the pods that a Service avoids.
+const MAX_LAG: u64 = 1 << 20;
 
 /// Where a node's server is reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,6 +62,8 @@ pub struct Environment {
     pub leader_port: Option<u16>,
     /// Port that leads to the followers.
     pub follower_port: Option<u16>,
+    /// Bytes of unreplayed WAL above which that port avoids a follower.
+    pub max_lag: u64,
     /// The site of a new node.
     pub site: Option<String>,
     /// The level of durability of a new cluster, as `--durability` takes it.
@@ -137,6 +141,11 @@ impl Environment {
             })?,
             leader_port: port("BIHA_LEADER_PORT", LEADER_PORT)?,
             follower_port: port("BIHA_FOLLOWER_PORT", FOLLOWER_PORT)?,
+            max_lag: variable("BIHA_MAX_LAG").map_or(Ok(MAX_LAG), |text| {
+                biha_io::wal_amount(&text).with_context(|| {
+                    format!("BIHA_MAX_LAG is \"{text}\": it must be an amount of WAL, such as 16MB")
+                })
+            })?,
             site: match variable("BIHA_SITE") {
                 Some(site) if !is_valid_site(&site) => bail!("BIHA_SITE is \"{site}\": {}", not_a_site()),
                 site => site,
@@ -304,6 +313,7 @@ mod tests {
         for (name, value) in [
             ("BIHA_LEADER_PORT", "x"),
             ("BIHA_FOLLOWER_PORT", "0"),
+            ("BIHA_MAX_LAG", "5s"),
             ("BIHA_REJOIN", "yes"),
             ("BIHA_HTTP_LISTEN", "8008"),
             ("PGPORT", "off"),

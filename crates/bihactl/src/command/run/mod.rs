@@ -9,7 +9,6 @@ mod environment;
 mod first_node;
 mod forward;
 mod join;
-mod members;
 mod no_data;
 mod server;
 mod volume;
@@ -21,7 +20,6 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 
 use self::environment::Environment;
-use self::members::Role;
 use self::server::Server;
 use self::volume::Found;
 use crate::checks::{self, Findings};
@@ -66,11 +64,7 @@ pub fn run(args: &Run) -> Result<()> {
     let mut findings = Findings::default();
     checks::user(&mut findings, pgdata);
     findings.report()?;
-    let members = members::follow(pgdata.clone(), environment.id)?;
-    let ports = [(environment.leader_port, Role::Leader), (environment.follower_port, Role::Follower)];
-    let ports: Vec<_> = ports.into_iter().filter_map(|(port, role)| Some((port?, role))).collect();
-    forward::start(&ports, &members)?;
-    drop(members);
+    let routing_socket = forward::start(&environment)?;
     if volume::inspect(pgdata)? == Found::Node {
         volume::check_owner(&environment)?;
         volume::rejoin(&environment)?;
@@ -78,7 +72,9 @@ pub fn run(args: &Run) -> Result<()> {
     if volume::inspect(pgdata)? == Found::Nothing {
         join::join(&environment, &Tools::find(None, None)?)?;
     }
-    Server::new(&LocalServer::probe(&DataDir::probe(pgdata)?, None, None)?, &options).run()
+    Server::new(&LocalServer::probe(&DataDir::probe(pgdata)?, None, None)?, &options)
+        .reporting_at(routing_socket)
+        .run()
 }
 
 /// The options for the server. Some would make another server of it.

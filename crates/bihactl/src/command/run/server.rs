@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use biha_io::routing::SOCKET_VARIABLE;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{
     Pid, PidfdFlags, Signal, WaitOptions, WaitStatus, getpid, kill_process, pidfd_open, set_child_subreaper,
@@ -17,9 +18,8 @@ use rustix::process::{
 };
 use signal_hook::consts::SIGHUP;
 
-use super::members::own_server;
 use super::volume;
-use crate::command::connect;
+use crate::command::connect::{self, Connect};
 use crate::command::operate::switchover;
 use crate::local_server::LocalServer;
 use crate::sql::read_view;
@@ -43,6 +43,8 @@ pub struct Server {
     program: PathBuf,
     arguments: Vec<String>,
     pgdata: PathBuf,
+    /// The socket at which the server reports to the forwarding ports.
+    routing_socket: Option<String>,
 }
 
 /// The server while it runs.
@@ -60,7 +62,17 @@ impl Server {
             arguments.extend(["-c".to_owned(), format!("unix_socket_directories={}", directory.display())]);
         }
         arguments.extend(options.iter().cloned());
-        Server { program: server.tools.bindir.join("postgres"), arguments, pgdata: server.pgdata.clone() }
+        Server {
+            program: server.tools.bindir.join("postgres"),
+            arguments,
+            pgdata: server.pgdata.clone(),
+            routing_socket: None,
+        }
+    }
+
+    /// Makes the server report to the forwarding ports at this socket.
+    pub fn reporting_at(self, routing_socket: Option<String>) -> Server {
+        Server { routing_socket, ..self }
     }
 
     /// Runs the server until a stop is requested or the server exits.
@@ -105,6 +117,7 @@ impl Server {
         volume::correct_pid_file(&self.pgdata)?;
         let mut command = Command::new(&self.program);
         command.args(&self.arguments);
+        command.envs(self.routing_socket.iter().map(|name| (SOCKET_VARIABLE, name)));
         for name in SECRETS {
             command.env_remove(name);
         }
@@ -212,6 +225,17 @@ impl Running {
     fn pause(&self) {
         let limit = Timespec::try_from(POLL_INTERVAL).ok();
         let _ = poll(&mut [PollFd::from_borrowed_fd(self.pidfd.as_fd(), PollFlags::IN)], limit.as_ref());
+    }
+}
+
+/// The options that lead to the server of this data directory.
+pub fn own_server(pgdata: &Path) -> Connect {
+    Connect {
+        host: None,
+        port: None,
+        username: None,
+        dbname: "biha_db".to_owned(),
+        pgdata: Some(pgdata.to_owned()),
     }
 }
 

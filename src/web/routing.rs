@@ -1,0 +1,135 @@
+//! `/routing`: the stream of reports from which `bihactl proxy` learns where to send clients.
+//!
+//! One task makes each report for all subscribers, and runs only while there are any.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use biha_io::routing::{Member, MemberState, PERIOD_MS, Report, Role};
+use hyper::body::Bytes;
+use serde_json::json;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::spawn_local;
+use tokio::time::timeout;
+
+use super::connection::{Content, Peer};
+use super::health::{self, Check, Conditions};
+use super::shared::Shared;
+use super::snapshot::Snapshot;
+use crate::board::{self, MemberStatus};
+
+/// Largest number of streams. With the other connections it stays below the usual limit of 1024 open files. A further client gets a
+/// single report, and so has to poll.
+const SUBSCRIBERS: usize = 512;
+
+/// The newest report and its subscribers. Only the thread that answers requests uses it.
+#[derive(Debug)]
+pub struct Feed {
+    /// The newest report as a server-sent event; `None` while no task keeps it current.
+    newest: watch::Sender<Option<Bytes>>,
+    is_published: AtomicBool,
+    permits: Arc<Semaphore>,
+}
+
+impl Feed {
+    pub fn new() -> Self {
+        Feed {
+            newest: watch::Sender::new(None),
+            is_published: AtomicBool::new(false),
+            permits: Arc::new(Semaphore::new(SUBSCRIBERS)),
+        }
+    }
+}
+
+/// A reader of reports. A slow one skips to the newest.
+pub struct Subscription(watch::Receiver<Option<Bytes>>);
+
+impl Subscription {
+    pub fn new(shared: &Arc<Shared>) -> Self {
+        let mut reports = shared.routing().newest.subscribe();
+        reports.mark_changed();
+        if !shared.routing().is_published.swap(true, Relaxed) {
+            spawn_local(publish(Arc::clone(shared)));
+        }
+        Subscription(reports)
+    }
+
+    /// Returns the current report at the first call, and afterwards waits for the next one.
+    pub async fn next(&mut self) -> Option<Bytes> {
+        self.0.changed().await.ok()?;
+        self.0.wait_for(Option::is_some).await.ok()?.clone()
+    }
+}
+
+/// The body of the response.
+pub fn answer(shared: &Arc<Shared>, peer: &Peer) -> Content {
+    if let Ok(permit) = Arc::clone(&shared.routing().permits).try_acquire_owned() {
+        // A connection that asks again keeps its first permit.
+        let _ = peer.subscription.set(permit);
+    }
+    let continues = peer.subscription.get().is_some();
+    let (sender, receiver) = mpsc::channel(1);
+    let mut subscription = Subscription::new(shared);
+    spawn_local(async move {
+        while let Some(event) = subscription.next().await {
+            if sender.send(event).await.is_err() || !continues {
+                return;
+            }
+        }
+    });
+    Content::Live(receiver)
+}
+
+async fn publish(shared: Arc<Shared>) {
+    let (feed, mut changes) = (shared.routing(), shared.changes());
+    while feed.newest.receiver_count() > 0 {
+        let seen = shared.fresh().await;
+        let report = report(&seen, board::gate().is_open());
+        feed.newest.send_replace(Some(format!("event: routing\ndata: {}\n\n", json!(report)).into()));
+        // The periodic report carries the lag, and shows that this node is alive.
+        let _ = timeout(Duration::from_millis(PERIOD_MS), changes.changed()).await;
+    }
+    feed.newest.send_replace(None);
+    feed.is_published.store(false, Relaxed);
+}
+
+/// `None` until the controller has published its status.
+fn report(seen: &Snapshot, is_open: bool) -> Option<Report> {
+    let status = seen.status.as_ref()?;
+    let passes = |check| health::judge(check, &Conditions::default(), seen, is_open).is_ok();
+    let role = match seen.server.in_recovery {
+        _ if passes(Check::Primary) => Role::Primary,
+        true => Role::Standby,
+        false => Role::Fenced,
+    };
+    let serves_reads = match role {
+        Role::Primary => true,
+        // A leader that hands over is about to end its sessions.
+        Role::Fenced => passes(Check::ReadOnly) && !status.handover_has_begun,
+        Role::Standby => passes(Check::Replica) && seen.server.streaming,
+    };
+    let member = |member: &MemberStatus| {
+        let configured = status.config.members.get(&member.id)?;
+        Some(Member {
+            id: member.id,
+            host: configured.host.clone(),
+            port: configured.port,
+            referee: seen.is_referee(member.id),
+            state: MemberState::of(member.state.name(), seen.is_online(member), member.since_heard.is_some()),
+            receive_lag: seen.lag_of(member),
+        })
+    };
+    Some(Report {
+        cluster: seen.facts.cluster?.to_string(),
+        node: status.node,
+        term: status.term,
+        leader: status.leader,
+        role,
+        serves_reads,
+        lag: seen.replay_lag(),
+        http_port: seen.facts.http_port,
+        version: Some(status.config.version.into()),
+        members: status.members.iter().filter_map(member).collect(),
+    })
+}
