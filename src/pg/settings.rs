@@ -108,3 +108,10 @@ pub fn needs_restart(name: &CStr) -> bool {
     let setting = unsafe { compat::find_setting(name).as_ref() };
     setting.is_some_and(|setting| setting.context == pg_sys::GucContext::PGC_POSTMASTER)
 }
+
+/// Whether the server's command line has given this setting its value.
+pub fn is_from_command_line(name: &CStr) -> bool {
+    // SAFETY: the pointer is null, or leads to a record that stays valid until a setting is defined.
+    let setting = unsafe { compat::find_setting(name).as_ref() };
+    setting.is_some_and(|setting| setting.source == pg_sys::GucSource::PGC_S_ARGV)
+}

@@ -81,7 +81,9 @@ impl Finder {
         changed
             .chain(removed.map(|(name, _)| (name, None)))
             .filter_map(|(name, new)| {
-                let known = CString::new(name.as_str()).ok()?;
+                // The command line overrides the files after a restart, too.
+                let known =
+                    CString::new(name.as_str()).ok().filter(|name| !settings::is_from_command_line(name))?;
                 // SAFETY: the name is NUL-terminated. For an unknown one the call returns 0.
                 let flags = unsafe { pg_sys::GetConfigOptionFlags(known.as_ptr(), true) };
                 let is_public = flags & pg_sys::GUC_SUPERUSER_ONLY as i32 == 0;

@@ -127,6 +127,22 @@ pub fn edit(path: &Path, content: &[u8], mode: u32, undo: &mut Undo) -> Result<(
     Ok(())
 }
 
+/// Removes a file, if it exists.
+pub fn remove(path: &Path) -> Result<()> {
+    match fs::remove_file(path) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => {
+            Err(e).with_context(|| format!("could not remove \"{}\"", path.display()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Whether a directory is missing or has no entries.
+pub fn is_empty(directory: &Path) -> bool {
+    fs::read_dir(directory)
+        .map_or_else(|e| e.kind() == io::ErrorKind::NotFound, |mut entries| entries.next().is_none())
+}
+
 /// Removes everything in a directory, and with `itself` the directory, too. A missing directory is no error. Of a
 /// symbolic link (a tablespace, pg_wal) only the link is removed. The caller empties what it points to.
 pub fn empty(directory: &Path, itself: bool) -> Result<()> {

@@ -2,7 +2,7 @@
 
 use biha_core::NodeId;
 
-use super::{directive, setting, setting_line, with_biha_first, without_biha};
+use super::{directive, lines, setting, setting_line, with_biha_first, without_biha};
 
 /// Its name; it lies in the data directory.
 pub const FILE: &str = "postgresql.biha.conf";
@@ -85,6 +85,19 @@ impl BihaConf {
         self.set("shared_preload_libraries", &with_biha_first(list));
     }
 
+    /// The value that a node gets if the operator asks for `wanted` in another file: that value, as far as a node can run with it.
+    pub fn reconcile(&self, name: &str, wanted: &str) -> String {
+        let Some(own) = self.get(name) else { return wanted.to_owned() };
+        let keeps_own = match name {
+            "shared_preload_libraries" => return with_biha_first(wanted),
+            "biha.id" | "biha.host" | "biha.port" | "port" | "hot_standby" | "wal_log_hints" => true,
+            "wal_level" => wanted.eq_ignore_ascii_case("minimal"),
+            "max_wal_senders" | "max_replication_slots" => wanted.parse::<u32>().ok() < own.parse().ok(),
+            _ => false,
+        };
+        if keeps_own { own } else { wanted }.to_owned()
+    }
+
     /// The names of all settings, for cleaning postgresql.auto.conf.
     pub fn names(&self) -> Vec<&str> {
         self.settings.iter().map(|(name, _)| name.as_str()).collect()
@@ -118,6 +131,22 @@ impl BihaConf {
     }
 }
 
+/// Adds a line to the file's text, unless it is there: after the settings, and before the files of biha that override them.
+pub fn insert_before_includes(text: &[u8], new_line: &str) -> Vec<u8> {
+    if lines(text).any(|(_, line)| line.trim_end() == new_line.trim_end()) {
+        return text.to_vec();
+    }
+    let is_bihas = |line: &str| {
+        directive(line).is_some_and(|(name, path)| {
+            name.starts_with("include") && (path == CLUSTER_FILE || path.starts_with("pg_biha/"))
+        })
+    };
+    let length = lines(text).take_while(|(_, line)| !is_bihas(line)).map(|(line, _)| line.len()).sum();
+    let (before, after) = text.split_at(length);
+    let line_end = if before.is_empty() || before.ends_with(b"\n") { "" } else { "\n" };
+    [before, line_end.as_bytes(), new_line.as_bytes(), after].concat()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -147,6 +176,29 @@ mod tests {
         }
         assert!(text.contains("biha, auto_explain") && text.contains("max_wal_senders = '10'"));
         assert_eq!(conf.names().len(), example().names().len());
+    }
+
+    #[test]
+    fn the_operator_gets_what_a_node_can_run_with() {
+        for (name, wanted, expected) in [
+            ("shared_preload_libraries", "a,b", "biha, a, b"),
+            ("port", "1", "5432"),
+            ("max_wal_senders", "3", "10"),
+            ("max_wal_senders", "30", "30"),
+            ("listen_addresses", "a", "a"),
+        ] {
+            assert_eq!(example().reconcile(name, wanted), expected);
+        }
+    }
+
+    #[test]
+    fn an_added_line_does_not_override_the_clusters_settings() {
+        let (own, included) =
+            (&b"# f\xfcr mich\r\nport = 1\n"[..], b"include_if_exists 'postgresql.cluster.conf'\n");
+        let once = insert_before_includes(&[own, included].concat(), "a = 1\n");
+        assert_eq!(once, [own, b"a = 1\n", included].concat());
+        assert_eq!(insert_before_includes(&once, "a = 1\n"), once);
+        assert_eq!(insert_before_includes(b"port = 1", "a = 1\n"), b"port = 1\na = 1\n");
     }
 
     #[test]

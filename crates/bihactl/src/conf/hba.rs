@@ -28,6 +28,12 @@ pub fn insert_hba(text: &[u8]) -> Vec<u8> {
     [block().into_bytes(), remove_hba(text)].concat()
 }
 
+/// Does any rule name the members' role?
+pub fn names_members(text: &[u8]) -> bool {
+    lines(text)
+        .any(|(_, line)| line.split('#').next().is_some_and(|rule| rule.contains("biha_replication_user")))
+}
+
 /// Takes the block out. A block whose end is missing loses only the lines that biha writes.
 pub fn remove_hba(text: &[u8]) -> Vec<u8> {
     let ours = |line: &str| {

@@ -22,6 +22,11 @@ pub fn insert_include(text: &[u8], file: &str) -> Vec<u8> {
     text
 }
 
+/// A line that includes a file if it exists.
+pub fn include_line(file: &str) -> String {
+    format!("include_if_exists {}\n", quoted(file))
+}
+
 pub fn remove_include(text: &[u8]) -> Vec<u8> {
     lines(text).filter(|(_, shown)| !is_ours(shown)).flat_map(|(line, _)| line).copied().collect()
 }

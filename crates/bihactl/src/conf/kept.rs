@@ -4,7 +4,12 @@ use super::{lines, setting, setting_line};
 
 /// Writes a setting that a server keeps when it leaves biha.
 pub fn keep_setting(text: &[u8], name: &str, value: &str) -> Vec<u8> {
-    put(text, name, format!("{} # kept from biha", setting_line(name, value).trim_end()).as_bytes())
+    replace_setting(text, name, value, "kept from biha")
+}
+
+/// Gives a setting another value, with a comment that says why.
+pub fn replace_setting(text: &[u8], name: &str, value: &str, comment: &str) -> Vec<u8> {
+    put(text, name, format!("{} # {comment}", setting_line(name, value).trim_end()).as_bytes())
 }
 
 /// Writes a setting that a new node takes from the leader. The value may have any encoding.

@@ -11,6 +11,10 @@ pub fn without_biha(list: &str) -> String {
     others.join(", ")
 }
 
+pub fn lists_biha(list: &str) -> bool {
+    items(list).into_iter().any(is_biha)
+}
+
 fn is_biha(item: &str) -> bool {
     matches!(item.trim_matches('"').rsplit('/').next(), Some("biha" | "biha.so"))
 }

@@ -16,11 +16,11 @@ mod sources;
 use std::borrow::Cow;
 
 pub use auto::clean_auto_conf;
-pub use biha::{BihaConf, CLUSTER_FILE as CLUSTER_CONF_FILE, FILE as BIHA_CONF_FILE};
-pub use hba::{FILE as HBA_COPY_FILE, block as hba_block, insert_hba, remove_hba};
-pub use include::{insert_include, remove_include};
-pub use kept::{copy_setting, keep_setting};
-pub use libraries::{items, with_biha_first, without_biha};
+pub use biha::{BihaConf, CLUSTER_FILE as CLUSTER_CONF_FILE, FILE as BIHA_CONF_FILE, insert_before_includes};
+pub use hba::{FILE as HBA_COPY_FILE, block as hba_block, insert_hba, names_members, remove_hba};
+pub use include::{include_line, insert_include, remove_include};
+pub use kept::{copy_setting, keep_setting, replace_setting};
+pub use libraries::{items, lists_biha, with_biha_first, without_biha};
 pub use parameters::{Change, Parameters, RULE_FILES, Role};
 pub use per_node::is_per_node;
 pub use sources::{Source, sources};
@@ -69,7 +69,12 @@ fn value(text: &str) -> String {
                 value.push('\'');
             }
             '\'' => break,
-            '\\' => value.extend(chars.next()),
+            '\\' => value.extend(chars.next().map(|c| match c {
+                'n' => '\n',
+                'r' => '\r',
+                't' => '\t',
+                c => c,
+            })),
             c => value.push(c),
         }
     }
@@ -83,7 +88,7 @@ pub fn setting_line(name: &str, value: &str) -> String {
 
 /// A value between quotes, as guc-file.l reads it back.
 fn quoted(value: &str) -> String {
-    format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''"))
+    format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
 }
 
 #[cfg(test)]
@@ -105,7 +110,7 @@ mod tests {
 
     #[test]
     fn written_lines_read_back() {
-        for value in ["", "a b", "it's", "back\\slash", "#"] {
+        for value in ["", "a b", "it's", "back\\nslash", "#", "two\nlines"] {
             assert_eq!(setting(&setting_line("x", value)), Some(("x".into(), value.into())));
         }
     }

@@ -107,6 +107,13 @@ impl Configuration {
         self.last_line(name).is_some_and(|line| line.file.ends_with(CLUSTER_CONF_FILE))
     }
 
+    /// Does the command line determine this setting? Then no restart gives it the value of the files.
+    pub fn is_from_command_line(&self, name: &str) -> bool {
+        let setting =
+            self.settings.as_ref().ok().and_then(|settings| settings.get(&name.to_ascii_lowercase()));
+        setting.is_some_and(|setting| setting.origin == Origin::CommandLine)
+    }
+
     /// The cluster parameters for which this node has another value of its own, each with the place of that value.
     pub fn overrides(&self) -> Vec<(&str, String)> {
         let lines = || self.lines.iter().flatten().filter(|line| !line.file.ends_with("pg_biha/server.conf"));

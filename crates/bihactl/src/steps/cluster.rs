@@ -10,7 +10,7 @@ use super::{Leader, Work};
 use crate::outcome::refused;
 use crate::plan::{CopyOf, Follower, NodeSpec};
 use crate::sql::{Client, SqlError, describe, find_leader, is_loss, mode_name};
-use crate::tools::{Failed, Show, run};
+use crate::tools::{Failed, Show};
 use crate::{interrupt, ui};
 
 /// How long the leader has to make a slot.
@@ -203,7 +203,7 @@ impl Work {
         // The password is passed in the environment, which only the owner can read. A file with it would stay if
         // bihactl were killed.
         command.args(args).env("PGPASSWORD", &self.secrets.password);
-        run(&mut command, Show::All).map(drop)
+        self.fill_directory(&mut command, Show::All)
     }
 
     /// Waits until the follower has replayed what the leader had written when that made the new node's slot.

@@ -3,13 +3,14 @@
 use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, anyhow, bail};
 use biha_core::{HardState, Incarnation, Mode, image};
 
-use super::Work;
 use super::restore_mark::Mark;
+use super::{Work, staging};
 use crate::checks::Findings;
 use crate::checks::configuration::hba;
 use crate::conf::{
@@ -50,7 +51,7 @@ impl Work {
 
     pub(super) fn initdb(&mut self, args: &[String]) -> Result<()> {
         self.will_fill_directory();
-        run(self.server.tools.command_in_locale("initdb").args(args), Show::Failure)?;
+        self.fill_directory(self.server.tools.command_in_locale("initdb").args(args), Show::Failure)?;
         if self.server.has_external_config() {
             // The server reads its configuration elsewhere.
             for name in ["postgresql.conf", "pg_hba.conf", "pg_ident.conf"] {
@@ -58,6 +59,15 @@ impl Work {
             }
         }
         mark_unfinished(&self.server.pgdata)
+    }
+
+    /// Runs initdb or pg_basebackup. Both obey their last -D.
+    pub(super) fn fill_directory(&self, program: &mut Command, show: Show) -> Result<()> {
+        if !self.by_run {
+            return run(program, show).map(drop);
+        }
+        run(program.arg("-D").arg(staging::begin(&self.server.pgdata)?), show)?;
+        staging::move_in(&self.server.pgdata)
     }
 
     /// Everything that comes into the data directory from now on is removed if a later step fails.
@@ -243,7 +253,8 @@ impl Work {
     }
 
     pub(super) fn insert_hba(&mut self) -> Result<()> {
-        let path = self.hba_file()?;
+        // "bihactl run" combines any other file with the members' rules at each start.
+        let path = if self.by_run { self.file("pg_hba.conf") } else { self.hba_file()? };
         let text = files::read(&path)?.unwrap_or_default();
         files::edit(&path, &insert_hba(&text), SECRET, &mut self.undo)?;
         files::edit(&self.file(HBA_COPY_FILE), hba_block().as_bytes(), SECRET, &mut self.undo)
@@ -298,7 +309,9 @@ impl Work {
     }
 
     pub(super) fn commit(&mut self) -> Result<()> {
-        remove_mark(&self.server.pgdata)?;
+        if !self.by_run {
+            remove_mark(&self.server.pgdata)?;
+        }
         Mark::remove(&self.server.pgdata)?;
         self.undo.disarm();
         report::record_change();
@@ -307,6 +320,9 @@ impl Work {
 }
 
 fn mark_unfinished(pgdata: &Path) -> Result<()> {
+    if staging::is_unfinished(pgdata) && pgdata.join(UNFINISHED).exists() {
+        return Ok(());
+    }
     make_private_directory(&pgdata.join("pg_biha"))?;
     files::replace(&pgdata.join(UNFINISHED), b"", SECRET)
 }
@@ -315,6 +331,10 @@ fn mark_unfinished(pgdata: &Path) -> Result<()> {
 /// directory never looks like a server that is in use.
 fn remove_biha_of_source(pgdata: &Path) -> Result<()> {
     mark_unfinished(pgdata)?;
+    empty_but_mark(pgdata)
+}
+
+fn empty_but_mark(pgdata: &Path) -> Result<()> {
     files::empty_but(
         &pgdata.join("pg_biha"),
         Path::new(UNFINISHED).file_name().and_then(|name| name.to_str()),
@@ -354,15 +374,19 @@ pub fn wipe(pgdata: &Path, itself: bool) -> Result<()> {
             "its server still runs\nHINT:  When it has ended, repeat the command: it empties the directory first."
         );
     }
-    let mut links = vec![pgdata.join("pg_wal")];
-    if let Ok(entries) = fs::read_dir(pgdata.join("pg_tblspc")) {
-        links.extend(entries.flatten().map(|entry| entry.path()));
+    let mut links = Vec::new();
+    for directory in [pgdata, &pgdata.join(staging::STAGE)] {
+        links.push(directory.join("pg_wal"));
+        if let Ok(entries) = fs::read_dir(directory.join("pg_tblspc")) {
+            links.extend(entries.flatten().map(|entry| entry.path()));
+        }
     }
-    for link in links.iter().filter(|link| link.is_symlink()) {
+    for link in links.iter().filter(|link| link.is_symlink() && link.exists()) {
         files::empty(&fs::canonicalize(link)?, false)?;
     }
     // The mark is removed last, so that a later run can finish this if it is interrupted.
     files::empty_but(pgdata, Some("pg_biha"))?;
+    empty_but_mark(pgdata)?;
     files::empty(pgdata, itself)
 }
 

@@ -7,6 +7,7 @@ pub mod inherited;
 mod progress;
 pub mod restore_mark;
 mod server;
+pub mod staging;
 mod start_check;
 
 use std::cell::RefCell;
@@ -73,6 +74,8 @@ pub struct Work {
     pub superuser: Login,
     /// Are copies kept of files from which something is removed?
     pub keep_copies: bool,
+    /// The node is made for `bihactl run`, in [`staging`], and stays marked as unfinished.
+    pub by_run: bool,
     /// Log of a server that is started.
     pub log: PathBuf,
     /// How long to wait for a server.

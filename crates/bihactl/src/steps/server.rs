@@ -56,10 +56,26 @@ impl PrivateServer {
     pub fn start(server: &LocalServer, timeout: Duration) -> Result<PrivateServer> {
         let private = PrivateServer::new(server)?;
         private.launch(timeout, &[])?;
-        let log = private.log();
-        await_ready(&server.pgdata, timeout)
-            .with_context(|| format!("the server did not start; its log says:\n{}", tail(&log)))?;
-        Ok(private)
+        private.when_ready(timeout)
+    }
+
+    /// Starts it with the operator's options and libraries, and with sockets in further directories, which only this user can use.
+    /// The caller keeps biha inactive.
+    pub fn start_with(
+        server: &LocalServer,
+        timeout: Duration,
+        options: &[String],
+        sockets: &[String],
+    ) -> Result<PrivateServer> {
+        let private = PrivateServer::new(server)?;
+        private.launch_with(timeout, options, sockets, &[])?;
+        private.when_ready(timeout)
+    }
+
+    fn when_ready(self, timeout: Duration) -> Result<PrivateServer> {
+        await_ready(&self.server.pgdata, timeout)
+            .with_context(|| format!("the server did not start; its log says:\n{}", tail(&self.log())))?;
+        Ok(self)
     }
 
     /// Starts a server that has recovery.signal with these settings, and waits for the end of its recovery, however long that
@@ -100,22 +116,38 @@ impl PrivateServer {
     }
 
     fn launch(&self, timeout: Duration, more: &[String]) -> Result<()> {
+        let libraries = without_biha(&self.server.setting("shared_preload_libraries")?);
+        self.launch_with(
+            timeout,
+            &["-c".to_owned(), format!("shared_preload_libraries={libraries}")],
+            &[],
+            more,
+        )
+    }
+
+    /// `options` yield to the settings that make the server private, and these to `more`.
+    fn launch_with(
+        &self,
+        timeout: Duration,
+        options: &[String],
+        sockets: &[String],
+        more: &[String],
+    ) -> Result<()> {
         let PrivateServer { directory, server } = self;
         let hba = directory.path().join("hba");
         fs::write(&hba, "local all all trust\n")?;
-        let libraries = without_biha(&server.setting("shared_preload_libraries")?);
+        let sockets = [&[directory.path().display().to_string()], sockets].concat();
         let overrides = [
             "listen_addresses=".to_owned(),
-            format!("unix_socket_directories={}", directory.path().display()),
+            format!("unix_socket_directories={}", sockets.join(",")),
             "unix_socket_permissions=0700".to_owned(),
             format!("hba_file={}", hba.display()),
-            format!("shared_preload_libraries={libraries}"),
             "synchronous_standby_names=".to_owned(),
             "external_pid_file=".to_owned(),
             "logging_collector=off".to_owned(),
             "log_destination=stderr".to_owned(),
         ];
-        let mut options = server.options();
+        let mut options = [&server.options(), options].concat();
         let settings = overrides.into_iter().chain(more.iter().cloned());
         options.extend(settings.flat_map(|setting| ["-c".to_owned(), setting]));
         pg_ctl_start(server, &self.log(), timeout, &options)

@@ -1,16 +1,21 @@
 //! `bihactl run` on each node, as in containers: nobody types anything else, whatever happens to servers and volumes.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use biha_cluster_tests::client::Address;
+use biha_cluster_tests::client::{self, Address};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process;
-use biha_cluster_tests::run::make_directory;
+use biha_cluster_tests::run::{both_streams, make_directory, output};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::{wait_for, wait_until};
@@ -27,15 +32,17 @@ const COPIES: Duration = Duration::from_secs(180);
 const SCRIPT: &str = r#"
 echo run >>"$DIRECTORY/runs"
 while [ -e "$DIRECTORY/hold" ]; do sleep 0.05; done
-echo "host all postgres samenet trust" | cat - "$PGDATA/pg_hba.conf" >"$DIRECTORY/hba"
-cat "$DIRECTORY/hba" >"$PGDATA/pg_hba.conf"
+echo "host all postgres samenet trust" >"$PGDATA/pg_hba.conf"
+echo "local all all trust" >>"$PGDATA/pg_hba.conf"
+echo "lock_timeout = 1h" >"$PGDATA/more.conf"
 cat >>"$PGDATA/postgresql.conf" <<END
 log_line_prefix = '%m [%p] %b %e '
 log_min_error_statement = panic
-unix_socket_directories = '$DIRECTORY/sockets'
 shared_buffers = 64MB
+shared_preload_libraries = 'auto_explain'
+include '$PGDATA/more.conf'
 END
-psql -c "CREATE TABLE made (n int)"
+"${psql[@]}" -c "CREATE TABLE made AS SELECT current_setting('work_mem') AS setting"
 "#;
 
 /// The port of a node's machine that leads to the leader.
@@ -44,19 +51,24 @@ fn to_the_leader(node: &Node) -> Address {
 }
 
 fn start(cluster: &Cluster, node: &Node, more: &[(&str, &str)]) -> Result<Running> {
+    Running::start(container(cluster, node).envs(more.iter().copied()), &node.log)
+}
+
+/// The first process of a node's container.
+fn container(cluster: &Cluster, node: &Node) -> Command {
     let nodes: Vec<_> =
         cluster.nodes().iter().map(|node| format!("{}:{}", node.address.host, node.address.port)).collect();
     let port = |offset: u16| (node.address.port + offset).to_string();
     let mut command = node.runner.command(&cluster.bihactl);
-    command.arg("run").args(["-c", "work_mem=5MB"]);
+    command.arg("run").args(["-c", "work_mem=5MB", "-k"]).arg(cluster.directory.join("sockets"));
     command.env("PGDATA", &node.data).env("DIRECTORY", &cluster.directory);
     command.env("BIHA_NODES", nodes.join(" ")).env("BIHA_NODE_ID", node.id.to_string());
     command
         .env("POSTGRES_PASSWORD", "not for everybody")
         .env("BIHA_INITDB_DIR", cluster.directory.join("scripts"));
     command.env("BIHA_LEADER_PORT", port(5)).env("BIHA_FOLLOWER_PORT", port(6));
-    command.env("BIHA_HTTP_LISTEN", format!("127.0.0.1:{}", port(7))).envs(more.iter().copied());
-    Running::start(&mut command, &node.log)
+    command.env("BIHA_HTTP_LISTEN", format!("127.0.0.1:{}", port(7)));
+    command
 }
 
 /// Writes the scripts, and chooses the addresses of three nodes.
@@ -64,7 +76,7 @@ fn prepare(cluster: &mut Cluster) -> Result<&Cluster> {
     let scripts = cluster.directory.join("scripts");
     make_directory(&scripts)?;
     fs::write(scripts.join("1.sh"), SCRIPT)?;
-    fs::write(scripts.join("2.sql"), "INSERT INTO made VALUES (1);")?;
+    fs::write(scripts.join("2.sql"), "INSERT INTO made VALUES ('sql');")?;
     for _ in 1..=3 {
         let node = cluster.next_node()?;
         cluster.adopt(node)?;
@@ -80,7 +92,7 @@ fn interrupted_start(cluster: &Cluster, node: &Node) -> Result<()> {
     wait_for("the first script to begin", COPIES, || runs.exists())?;
     // The server that it has started for the scripts goes on.
     drop(first);
-    ensure!(!node.data.exists(), "a node that is not complete has a data directory");
+    ensure!(node.data.join("pg_biha/bihactl.unfinished").exists(), "an incomplete node is not marked");
     Ok(fs::remove_file(hold)?)
 }
 
@@ -100,7 +112,18 @@ fn nodes_look_after_themselves() {
         let begun = Instant::now();
         let leader = cluster.wait_healthy(COPIES)?;
         figures.time("made", begun.elapsed());
-        ensure!(leader.value("SELECT count(*) FROM made")? == "1", "the scripts were not run once");
+        let made = leader.value("SELECT string_agg(setting, ' ' ORDER BY setting) FROM made")?;
+        ensure!(made == "5MB sql", "the scripts were not run once with the server's options: {made}");
+        for node in cluster.nodes() {
+            let settings = node.value(
+                "SELECT current_setting('shared_preload_libraries') || current_setting('lock_timeout')",
+            )?;
+            ensure!(
+                settings == "biha, auto_explain1h",
+                "node {} lacks the script's settings: {settings}",
+                node.id
+            );
+        }
         ensure!(
             fs::read_to_string(cluster.directory.join("runs"))?.lines().count() == 2,
             "nothing was interrupted"
@@ -144,8 +167,9 @@ fn nodes_look_after_themselves() {
         );
         oracle.wait_acks(20, LONG_ENOUGH)?;
 
-        // Its volume is lost.
+        // Its volume is replaced by an empty one.
         fs::remove_dir_all(&stopped.data)?;
+        make_directory(&stopped.data)?;
         running[index] = start(cluster, stopped, &[])?;
         cluster.wait_healthy(COPIES)?;
 
@@ -168,6 +192,150 @@ fn nodes_look_after_themselves() {
             ensure!(!log.contains("not for everybody"), "the log of node {} has the password", node.id);
         }
         running.iter_mut().try_for_each(Running::end)
+    });
+}
+
+/// Runs a container that must end by itself, and returns its messages.
+fn refusal(command: &mut Command) -> Result<String> {
+    let output = output(command)?;
+    ensure!(!output.status.success(), "it was not refused: {}", both_streams(&output));
+    Ok(both_streams(&output))
+}
+
+#[test]
+fn the_operators_files_and_arguments_never_displace_biha() {
+    let builder = Cluster::builder().nodes(0).network(Network::Loopback);
+    let mut lines = failover_lines();
+    lines.push(expect("FATAL:  password authentication failed", "node 2 has an old password at first"));
+    lines.push(expect("FATAL:  pg_hba.conf rejects connection", "the test waits for a new rule"));
+    run(test_name!(), builder, &lines, |cluster, _| {
+        for _ in 1..=2 {
+            let node = cluster.next_node()?;
+            cluster.adopt(node)?;
+        }
+        let cluster = &*cluster;
+        let (first, second) = (cluster.node(1), cluster.node(2));
+        let path = |name: &str| cluster.directory.join(name);
+        // These files belong to the harness, as mounted ones belong to root.
+        let settings = "log_line_prefix = '%m [%p] %b %e '\nwal_level = logical\nport = 1\nmax_wal_senders = 1\n\
+                        shared_preload_libraries = 'auto_explain'\nshared_buffers = 16MB\nautovacuum = off\nhba_file = '/overridden'\n";
+        fs::write(path("my.conf"), settings)?;
+        let rules = "host all @admins all trust\nhost all all all scram-sha-256\n";
+        fs::write(path("my_hba.conf"), rules)?;
+        fs::write(path("admins"), "postgres\n")?;
+        fs::write(path("password"), "secret\n")?;
+        fs::write(path("old_password"), "old\n")?;
+        make_directory(&path("scripts"))?;
+        let container = |node: &Node, password: &str| {
+            let mut command = container(cluster, node);
+            command.arg(format!("--config-file={}", path("my.conf").display()));
+            command.arg(format!("-chba_file={}", path("my_hba.conf").display()));
+            command.args(["-c", "restore_command=false\n# of the operator", "-c", "shared_buffers=20MB"]);
+            command.env_remove("POSTGRES_PASSWORD").env("POSTGRES_PASSWORD_FILE", path(password));
+            command
+                .env("POSTGRES_USER", "owner")
+                .env("POSTGRES_INITDB_WALDIR", path(&format!("wal{}", node.id)));
+            command
+        };
+        let alone = || {
+            let mut command = container(first, "password");
+            command.env("BIHA_NODES", format!("{}:{}", first.address.host, first.address.port));
+            command
+        };
+
+        // A failed script leaves nothing, and a sourced one may restart the server with a library that it has configured.
+        fs::write(path("scripts/1.sql"), "CREATE ROLE postgres SUPERUSER LOGIN; SELECT 1/0;")?;
+        let said = refusal(&mut alone())?;
+        ensure!(said.contains("1.sql\" failed"), "{said}");
+        ensure!(
+            fs::read_dir(&first.data)?.count() + fs::read_dir(path("wal1"))?.count() == 0,
+            "files are left"
+        );
+        fs::write(path("scripts/1.sql"), "CREATE ROLE postgres SUPERUSER LOGIN;")?;
+        fs::write(
+            path("scripts/2.sh"),
+            r#"[ "$POSTGRES_PASSWORD" = secret ]
+psql -c "ALTER SYSTEM SET shared_preload_libraries = 'pg_stat_statements'"
+pg_ctl restart
+docker_process_sql -c "CREATE EXTENSION pg_stat_statements" -c "SELECT pg_stat_statements_reset()"
+"#,
+        )?;
+        let mut leader = Running::start(&mut alone(), &first.log)?;
+        first.wait_state(&["LEADER_RW"], COPIES)?;
+        let said = refusal(alone().env("BIHA_LEADER_PORT", "off").env("BIHA_FOLLOWER_PORT", "off"))?;
+        ensure!(said.contains("is in use"), "{said}");
+
+        // A node waits for the right password, and then joins with the operator's rules.
+        let mut follower = Running::start(&mut container(second, "old_password"), &second.log)?;
+        second.wait_log(0, "POSTGRES_PASSWORD must be", LONG_ENOUGH)?;
+        fs::write(path("old_password"), "secret\n")?;
+        cluster.settle_within(COPIES)?;
+        for node in cluster.nodes() {
+            let shown = node.value(
+                "SELECT string_agg(setting, '|' ORDER BY name) FROM pg_settings \
+                 WHERE name IN ('max_wal_senders', 'shared_preload_libraries', 'wal_level')",
+            )?;
+            ensure!(shown == "10|biha, auto_explain|logical", "node {} has {shown}", node.id);
+            ensure!(
+                fs::read_link(node.data.join("pg_wal"))? == path(&format!("wal{}", node.id)),
+                "the WAL is elsewhere"
+            );
+        }
+        let source = second.value("SELECT source FROM pg_settings WHERE name = 'restore_command'")?;
+        ensure!(source == "configuration file", "biha cannot override restore_command: {source}");
+        let command = "false\n# of the operator";
+        cluster.leader()?.wait_value(
+            "the operator's command",
+            "SHOW restore_command",
+            command,
+            LONG_ENOUGH,
+        )?;
+        let doctor = both_streams(&output(
+            first.runner.command(&cluster.bihactl).args(["doctor", "-D"]).arg(&first.data),
+        )?);
+        ensure!(doctor.contains("checks passed") && !doctor.contains("wait for a restart"), "{doctor}");
+        let (mut http, mut status) =
+            (TcpStream::connect(("127.0.0.1", second.address.port + 7))?, String::new());
+        http.write_all(b"GET /patroni HTTP/1.0\r\n\r\n")?;
+        http.read_to_string(&mut status)?;
+        ensure!(status.contains("\"role\"") && !status.contains("pending_restart"), "{status}");
+
+        // Changes of both files arrive.
+        fs::write(path("my.conf"), format!("{settings}lock_timeout = 1h\n"))?;
+        fs::write(path("my_hba.conf"), format!("host template1 all all reject\n{rules}"))?;
+        second.wait_value("the new setting", "SHOW lock_timeout", "1h", LONG_ENOUGH)?;
+        wait_for("the new rule", LONG_ENOUGH, || {
+            let answer = client::query(&second.address, "template1", "SELECT 1", LONG_ENOUGH);
+            answer.is_err_and(|error| format!("{error:#}").contains("rejects"))
+        })?;
+
+        // The volume is given to a group, and biha is edited out of its files.
+        follower.end()?;
+        fs::set_permissions(&second.data, fs::Permissions::from_mode(0o2770))?;
+        second.edit("postgresql.conf", |text| text.replace("include 'postgresql.biha.conf'", ""))?;
+        second.append("postgresql.auto.conf", "shared_preload_libraries = 'pg_stat_statements'\n")?;
+        follower = Running::start(&mut container(second, "password"), &second.log)?;
+        cluster.settle()?;
+        let libraries = second.value("SHOW shared_preload_libraries")?;
+        ensure!(libraries == "biha, pg_stat_statements", "node 2 has {libraries}");
+
+        // A promotion by hand forces a restart in place without a trial start, with files that lack biha.
+        let standby = cluster.others(cluster.leader()?.id)[0];
+        let mark = standby.log_mark();
+        standby.append("postgresql.auto.conf", "shared_preload_libraries = ''\n")?;
+        // pg_ctl must not wait for the promotion, because biha may undo it before pg_ctl sees it.
+        let asked = output(standby.program("pg_ctl").args(["promote", "-W", "-D"]).arg(&standby.data))?;
+        ensure!(asked.status.success(), "pg_ctl promote failed: {asked:?}");
+        standby.wait_log(mark, "added biha to shared_preload_libraries", LONG_ENOUGH)?;
+        standby.wait_value(
+            "biha to be loaded again",
+            "SHOW shared_preload_libraries",
+            "biha",
+            LONG_ENOUGH,
+        )?;
+        cluster.settle()?;
+        follower.end()?;
+        leader.end()
     });
 }
 

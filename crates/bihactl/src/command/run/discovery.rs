@@ -2,9 +2,9 @@
 
 use std::thread;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 
-use crate::sql::{Client, ClusterView, Login, find_leader};
+use crate::sql::{Client, ClusterView, Login, NoAnswer, find_leader};
 
 /// A connection to the leader that any of the hosts knows. All are asked at the same time, because some may be gone.
 pub fn find_cluster(login: &Login) -> Result<(Client, ClusterView)> {
@@ -19,13 +19,13 @@ pub fn find_cluster(login: &Login) -> Result<(Client, ClusterView)> {
             .map(|thread| thread.join().unwrap_or_else(|_| Err(anyhow!("a thread has panicked"))))
             .collect()
     });
-    let mut reasons = Vec::new();
+    let mut reasons = vec![anyhow!("no leader was found")];
     for answer in answers {
         match answer {
             Ok(Some(found)) => return Ok(found),
-            Ok(None) => reasons.push("a node runs, but knows no leader".to_owned()),
-            Err(error) => reasons.push(format!("{error:#}")),
+            Ok(None) => reasons.push(anyhow!("a node runs, but knows no leader")),
+            Err(error) => reasons.push(error),
         }
     }
-    bail!("no leader was found\n{}", reasons.join("\n"))
+    Err(NoAnswer::join(&reasons).into())
 }

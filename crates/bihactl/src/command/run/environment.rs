@@ -7,8 +7,10 @@ use anyhow::{Context, Result, bail};
 use biha_core::{is_valid_site, not_a_site};
 use biha_io::ListenAddress;
 
+use crate::command::connect::quoted;
 use crate::sql::os_user;
 
+const PASSWORD: &str = "POSTGRES_PASSWORD";
 /// Port of a server that none is given for.
 const SERVER_PORT: u16 = 5432;
 /// Where health checks are answered unless `BIHA_HTTP_LISTEN` says otherwise.
@@ -54,6 +56,10 @@ pub struct Environment {
     pub database: String,
     /// Further options for initdb.
     pub initdb_args: String,
+    /// Where a new node keeps its WAL, if not in the data directory.
+    pub wal_directory: Option<PathBuf>,
+    /// How clients of a new cluster log in over the network, as the end of a line of pg_hba.conf.
+    pub host_auth_method: Option<String>,
     /// Directory of the scripts that fill a new cluster.
     pub scripts: PathBuf,
     /// Where health checks are answered.
@@ -81,7 +87,8 @@ impl Environment {
         Environment::from(|name| std::env::var(name).ok(), hostname.trim())
     }
 
-    fn from(variable: impl Fn(&str) -> Option<String>, hostname: &str) -> Result<Environment> {
+    /// Reads the variables that this function knows.
+    pub fn from(variable: impl Fn(&str) -> Option<String>, hostname: &str) -> Result<Environment> {
         let variable = |name: &str| variable(name).filter(|value| !value.trim().is_empty());
         let port = |name: &str, default: u16| match variable(name).as_deref().map(str::trim) {
             None => Ok(Some(default)),
@@ -122,16 +129,22 @@ impl Environment {
             Some("off") => Ok(false),
             Some(other) => bail!("{name} is \"{other}\": it must be on or off"),
         };
+        let absolute =
+            |path: String| std::path::absolute(path).map(|path| path.components().collect::<PathBuf>());
         Ok(Environment {
-            pgdata: variable("PGDATA")
-                .map(PathBuf::from)
-                .context("PGDATA is not set: it must name the data directory, which need not exist yet")?,
+            pgdata: absolute(
+                variable("PGDATA").context(
+                    "PGDATA is not set: it must name the data directory, which need not exist yet",
+                )?,
+            )?,
             id,
             nodes,
             database: setting(&variable, "POSTGRES_DB")?.unwrap_or_else(|| user.clone()),
             user,
-            password: setting(&variable, "POSTGRES_PASSWORD")?,
+            password: setting(&variable, PASSWORD)?,
             initdb_args: setting(&variable, "POSTGRES_INITDB_ARGS")?.unwrap_or_default(),
+            wal_directory: setting(&variable, "POSTGRES_INITDB_WALDIR")?.map(absolute).transpose()?,
+            host_auth_method: setting(&variable, "POSTGRES_HOST_AUTH_METHOD")?,
             scripts: variable("BIHA_INITDB_DIR").unwrap_or_else(|| SCRIPTS.to_owned()).into(),
             http_listen: http_listen.parse().map_err(|why| {
                 anyhow::anyhow!(
@@ -173,9 +186,40 @@ impl Environment {
         (1..).zip(&self.nodes).filter(|(id, _)| *id != self.id)
     }
 
-    /// The superuser's password, without which no node can be made.
+    /// The option of initdb and pg_basebackup for the WAL directory, quoted as in a shell.
+    pub fn wal_option(&self) -> Option<String> {
+        self.wal_directory.as_ref().map(|directory| quoted(&format!("--waldir={}", directory.display())))
+    }
+
+    /// The variables whose values may come from files, with these values.
+    pub fn file_variables(&self) -> [(&'static str, String); 6] {
+        let wal_directory = self.wal_directory.as_ref().map(|directory| directory.display().to_string());
+        [
+            (PASSWORD, self.password.clone().unwrap_or_default()),
+            ("POSTGRES_USER", self.user.clone()),
+            ("POSTGRES_DB", self.database.clone()),
+            ("POSTGRES_INITDB_ARGS", self.initdb_args.clone()),
+            ("POSTGRES_INITDB_WALDIR", wal_directory.unwrap_or_default()),
+            ("POSTGRES_HOST_AUTH_METHOD", self.host_auth_method.clone().unwrap_or_default()),
+        ]
+    }
+
+    /// Reads the password again, because Kubernetes updates the file of a Secret in a running container. Returns whether it has changed.
+    pub fn reread_password(&mut self) -> bool {
+        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.trim().is_empty());
+        // The file may be missing while it is replaced.
+        let password = setting(&variable, PASSWORD).ok().flatten();
+        let has_changed = password.is_some() && password != self.password;
+        if has_changed {
+            self.password = password;
+        }
+        has_changed
+    }
+
+    /// The superuser's password. A node can be made without one only if clients need none.
     pub fn needed_password(&self) -> Result<&str> {
-        self.password.as_deref().context(
+        let is_trusted = self.host_auth_method.as_deref() == Some("trust");
+        self.password.as_deref().or(is_trusted.then_some("")).context(
             "POSTGRES_PASSWORD is not set, and the data directory is empty\nHINT:  Set it, or \
              POSTGRES_PASSWORD_FILE, to the same value on each node. It becomes the superuser's \
              password, and the nodes use it to join the cluster.",
@@ -197,10 +241,10 @@ fn setting(variable: &impl Fn(&str) -> Option<String>, name: &str) -> Result<Opt
             let text = fs::read_to_string(&file)
                 .with_context(|| format!("could not read \"{file}\", which {file_name} names"))?;
             let text = text.trim_end_matches(['\r', '\n']);
-            if text.is_empty() {
+            if text.is_empty() && name == PASSWORD {
                 bail!("\"{file}\", which {file_name} names, is empty");
             }
-            Ok(Some(text.to_owned()))
+            Ok(Some(text.to_owned()).filter(|text| !text.is_empty()))
         }
         (value, None) => Ok(value),
     }
@@ -266,6 +310,8 @@ mod tests {
         assert_eq!((one.leader_port, one.follower_port, one.rejoin), (Some(5000), Some(5001), false));
         assert_eq!((one.user.as_str(), one.database.as_str()), ("postgres", "postgres"));
         assert!(one.needed_password().is_err());
+        let trusting = read("box", &[("POSTGRES_HOST_AUTH_METHOD", "trust")]).expect("read");
+        assert_eq!(trusting.needed_password().expect("none is needed"), "");
     }
 
     #[test]

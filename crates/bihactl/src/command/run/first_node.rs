@@ -1,189 +1,203 @@
 //! Makes the first node of a new cluster, with the data that the operator has prepared for it.
+//!
+//! The operator's scripts find an ordinary server, as in the official image: biha's settings are not included while they run. Afterwards
+//! biha adopts what they have configured.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 
+use super::arguments::Arguments;
+use super::configuration::{check_data_directory, effective, is_writable, socket_directories};
 use super::environment::Environment;
+use super::init_scripts::InitScripts;
 use super::volume;
+use crate::command::connect::quoted;
 use crate::command::setup::init;
+use crate::conf::{
+    self, BIHA_CONF_FILE, BihaConf, MANAGED, clean_auto_conf, hba_block, insert_hba, insert_include,
+    names_members, remove_include,
+};
+use crate::datadir::{self, State};
 use crate::local_server::LocalServer;
-use crate::sql::{describe, superuser_session};
-use crate::steps::PrivateServer;
-use crate::tools::{Show, Tools, run};
-use crate::{files, interrupt, ui};
+use crate::sql::{Login, describe, superuser_session};
+use crate::steps::{self, PrivateServer, staging};
+use crate::tools::Tools;
+use crate::{files, ui};
 
 /// How long the private server may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Makes the node, and fills its databases.
-pub fn make(environment: &Environment, tools: &Tools) -> Result<()> {
-    let place = volume::prepare(&environment.pgdata, tools)?;
+/// Makes the node, and fills its databases. After an error the data directory is empty.
+pub fn make(environment: &Environment, arguments: &Arguments, tools: &Tools) -> Result<()> {
+    let scripts = InitScripts::find(&environment.scripts)?;
+    volume::prepare(environment, tools)?;
+    initialize(environment)?;
+    let pgdata = environment.pgdata.clone();
+    let server = LocalServer { tools: tools.clone(), config_file: pgdata.join("postgresql.conf"), pgdata };
+    if let Err(error) = customize(environment, arguments, &server, scripts.as_ref()) {
+        if let Err(error) = volume::prepare(environment, tools) {
+            ui::warn(&format!("{error:#}"), "The next start removes the incomplete node.");
+        }
+        return Err(error);
+    }
+    staging::finish(&server.pgdata)
+}
+
+fn initialize(environment: &Environment) -> Result<()> {
     let secrets =
         tempfile::tempdir().context("could not create a temporary directory: mount a writable /tmp")?;
-    let password_file = secrets.path().join("password");
-    files::replace_secret(&password_file, environment.needed_password()?.as_bytes())?;
-    let options = format!("--pwfile={} {}", quoted(&password_file), environment.initdb_args);
-    let words = [
-        "--biha-node-id".to_owned(),
-        environment.id.to_string(),
-        "--username".to_owned(),
-        environment.user.clone(),
-        format!("--options={options}"),
-    ];
-    let durability: Vec<String> =
-        environment.durability.iter().map(|level| format!("--durability={level}")).collect();
-    let words = [&super::node_words("init", environment, &place)[..], &words, &durability].concat();
+    let mut options = Vec::new();
+    if let Some(password) = &environment.password {
+        let file = secrets.path().join("password");
+        files::replace_secret(&file, password.as_bytes())?;
+        options.push(quoted(&format!("--pwfile={}", file.display())));
+    }
+    options.push(environment.initdb_args.clone());
+    options.extend(environment.wal_option());
+    let mut words = super::node_words("init", environment);
+    words.extend([format!("--username={}", environment.user), format!("--options={}", options.join(" "))]);
+    words.extend(environment.durability.iter().map(|level| format!("--durability={level}")));
     let mut args: init::Init = super::parse(&words)?;
     args.node.by_run = true;
     args.no_encryption = !environment.encryption;
-    init::run(&args)?;
-    let_clients_in(&place, environment)?;
-    let server =
-        LocalServer { tools: tools.clone(), config_file: place.join("postgresql.conf"), pgdata: place };
-    fill(environment, &server)?;
-    volume::complete(&environment.pgdata)
+    init::run(&args)
 }
 
-fn quoted(path: &Path) -> String {
-    crate::command::connect::quoted(&path.display().to_string())
-}
-
-/// Clients log in with a password from wherever they reach the server. The user who runs the server is the superuser,
-/// whatever that one's name is.
-fn let_clients_in(pgdata: &Path, environment: &Environment) -> Result<()> {
-    let hba = pgdata.join("pg_hba.conf");
-    let mut text = files::read_text(&hba)?.unwrap_or_default();
-    text.push_str("\n# Clients on other machines\nhost all all all scram-sha-256\n");
-    if !environment.is_own_name() {
-        let superuser = format!("\"{}\"", environment.user);
-        text = format!("local all {superuser} peer map=superuser\n{text}");
-        let ident = pgdata.join("pg_ident.conf");
-        let map = format!("superuser {} {superuser}\n", crate::sql::os_user());
-        let before = files::read_text(&ident)?.unwrap_or_default();
-        files::replace(&ident, (before + &map).as_bytes(), 0o600)?;
-    }
-    files::replace(&hba, text.as_bytes(), 0o600)
-}
-
-/// Makes the database that was asked for, and runs the operator's scripts, while only bihactl can connect.
-fn fill(environment: &Environment, server: &LocalServer) -> Result<()> {
-    let scripts = scripts(&environment.scripts)?;
-    if scripts.is_empty() && environment.database == "postgres" {
-        return Ok(());
-    }
-    let private = PrivateServer::start(server, START_TIMEOUT)?;
-    let filled = fill_running(environment, server, &private, &scripts);
-    private.stop()?;
-    filled
-}
-
-fn fill_running(
+fn customize(
     environment: &Environment,
+    arguments: &Arguments,
     server: &LocalServer,
-    private: &PrivateServer,
-    scripts: &[PathBuf],
+    scripts: Option<&InitScripts>,
 ) -> Result<()> {
-    let login = private.login(&environment.user)?;
-    if environment.database != "postgres" {
-        let name = environment.database.replace('"', "\"\"");
-        let made = superuser_session(&login)?.batch_execute(&format!("CREATE DATABASE \"{name}\""));
-        made.map_err(|error| {
-            anyhow!("could not create database \"{}\": {}", environment.database, describe(&error))
-        })?;
+    edit(&server.config_file, remove_include)?;
+    let mut arguments = arguments.clone();
+    arguments.set("port", &environment.own().port.to_string());
+    // The operator's config_file may include biha's settings itself.
+    arguments.set("biha.id", "0");
+    // This server restores nothing, and "pg_ctl restart" fails if an argument has several lines.
+    arguments.take("restore_command");
+    // Only a script could create a file in the data directory.
+    if arguments.path("config_file")?.is_some_and(|file| !file.exists()) {
+        arguments.take("config_file");
     }
-    let (host, port) = login.hosts.first().context("the server has no socket")?;
-    for script in scripts {
-        interrupt::check()?;
-        let Some(mut command) = command(script, &server.tools, &environment.database) else {
-            ui::note(&format!("ignoring \"{}\"", script.display()));
-            continue;
-        };
-        ui::say(&format!("running \"{}\"", script.display()));
-        command.env("PGHOST", host).env("PGPORT", port.to_string()).env("PGUSER", &environment.user);
-        command.env("PGDATABASE", &environment.database).env("POSTGRES_USER", &environment.user);
-        command.env("POSTGRES_DB", &environment.database).env("PGDATA", &server.pgdata);
-        command.env("PATH", path_with(&server.tools.bindir)?).stdin(Stdio::null());
-        let said = run(&mut command, Show::All).with_context(|| format!("\"{}\"", script.display()))?;
-        if !said.trim().is_empty() {
-            ui::say(said.trim_end());
-        }
+    check_data_directory(server, &arguments)?;
+    let method = match &environment.host_auth_method {
+        Some(method) => method.clone(),
+        None => effective(server, &arguments, "password_encryption")?,
+    };
+    let_clients_in(environment, &method)?;
+    if scripts.is_some() || environment.database != "postgres" {
+        fill(
+            &Environment { host_auth_method: Some(method), ..environment.clone() },
+            &arguments,
+            server,
+            scripts,
+        )?;
+    }
+    adopt_settings(server)?;
+    edit(&server.config_file, |text| insert_include(text, BIHA_CONF_FILE))?;
+    edit(&server.pgdata.join("pg_hba.conf"), with_members_first)?;
+    // A node starts as a standby, which needs a control file without wal_level minimal. After a crash it would suspect a promotion.
+    let control = datadir::control(&server.tools, &server.pgdata)?;
+    if control.wal_level == "minimal" || control.state != State::ShutDown {
+        PrivateServer::start(server, START_TIMEOUT)?.stop()?;
     }
     Ok(())
 }
 
-/// The scripts, in the order of their names.
-fn scripts(directory: &Path) -> Result<Vec<PathBuf>> {
-    if !directory.exists() {
-        return Ok(Vec::new());
-    }
-    let entries =
-        fs::read_dir(directory).with_context(|| format!("could not read \"{}\"", directory.display()))?;
-    let mut scripts = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
-    // Kubernetes keeps the files of a ConfigMap in directories that begin with two dots, and links to them.
-    scripts.retain(|path| path.is_file());
-    scripts.sort();
-    Ok(scripts)
+fn edit(file: &Path, change: impl FnOnce(&[u8]) -> Vec<u8>) -> Result<()> {
+    files::replace(file, &change(&files::read(file)?.unwrap_or_default()), 0o600)
 }
 
-/// How a script is run; `None` if it is not known what it is.
-fn command(script: &Path, tools: &Tools, database: &str) -> Option<Command> {
-    const PSQL: [&str; 5] = ["-v", "ON_ERROR_STOP=1", "--no-password", "--no-psqlrc", "--dbname"];
-    let name = script.file_name()?.to_string_lossy().into_owned();
-    let psql = tools.bindir.join("psql");
-    if name.ends_with(".sql") {
-        let mut command = Command::new(psql);
-        command.args(PSQL).arg(database).arg("-f").arg(script);
-        return Some(command);
+/// Clients log in from wherever they reach the server. The user who runs the server is the superuser, whatever that one's name is.
+fn let_clients_in(environment: &Environment, method: &str) -> Result<()> {
+    if method == "trust" {
+        ui::warn(
+            "POSTGRES_HOST_AUTH_METHOD is trust: anybody who reaches a node can log in as any role, without a password",
+            "Unset it unless the network is private, and set POSTGRES_PASSWORD.",
+        );
     }
-    if name.ends_with(".sql.gz") {
-        let mut command = Command::new("bash");
-        let pipe = r#"set -o pipefail; script=$1; shift; gunzip -c "$script" | "$@""#;
-        command.args(["-c", pipe, "bash"]).arg(script).arg(psql).args(PSQL).arg(database);
-        return Some(command);
+    let hba = environment.pgdata.join("pg_hba.conf");
+    let rule = format!("\n# Clients on other machines\nhost all all all {method}\n");
+    edit(&hba, |text| [text, rule.as_bytes()].concat())?;
+    if environment.is_own_name() {
+        return Ok(());
     }
-    if !name.ends_with(".sh") {
-        return None;
-    }
-    let is_program = fs::metadata(script).is_ok_and(|file| file.permissions().mode() & 0o111 != 0);
-    let mut command = Command::new(if is_program { script } else { Path::new("bash") });
-    if !is_program {
-        command.arg(script);
-    }
-    Some(command)
+    let token = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
+    let superuser = token(&environment.user);
+    let map = format!("superuser {} {superuser}\n", token(&crate::sql::os_user()));
+    edit(&environment.pgdata.join("pg_ident.conf"), |text| [text, map.as_bytes()].concat())?;
+    let rule = format!("local all {superuser} peer map=superuser\n");
+    edit(&hba, |text| {
+        // POSTGRES_INITDB_ARGS may have chosen another method for local connections.
+        let is_peer = |line: &str| line.split_whitespace().eq(["local", "all", "all", "peer"]);
+        let rule = if String::from_utf8_lossy(text).lines().any(is_peer) { rule.as_str() } else { "" };
+        [rule.as_bytes(), text].concat()
+    })
 }
 
-/// Scripts call `psql` and other programs by their names.
-fn path_with(bindir: &Path) -> Result<std::ffi::OsString> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    Ok(std::env::join_paths([bindir.to_owned()].into_iter().chain(std::env::split_paths(&path)))?)
+/// A script may have replaced pg_hba.conf, or put its own rules first. Rules for the members that it has changed are respected.
+fn with_members_first(text: &[u8]) -> Vec<u8> {
+    let is_intact = String::from_utf8_lossy(text).contains(&hba_block());
+    if is_intact || !names_members(text) { insert_hba(text) } else { text.to_vec() }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Creates the database that was asked for, and runs the scripts. Only this user can connect meanwhile, and not over the network.
+fn fill(
+    environment: &Environment,
+    arguments: &Arguments,
+    server: &LocalServer,
+    scripts: Option<&InitScripts>,
+) -> Result<()> {
+    let mut sockets = socket_directories(server, arguments)?;
+    sockets.retain(|directory| directory.starts_with('/') && is_writable(directory.as_ref()));
+    let private = PrivateServer::start_with(server, START_TIMEOUT, &arguments.words(), &sockets)?;
+    let login = private.login(&environment.user)?;
+    let filled = create_database(&login, &environment.database).and_then(|()| {
+        let Some(scripts) = scripts else { return Ok(()) };
+        // A script that starts the server with its own options finds it in the usual directory again.
+        let socket = sockets.first().or(login.hosts.first().map(|(directory, _)| directory));
+        scripts.run(environment, &server.tools, socket.context("the server has no socket")?)?;
+        // A script may have stopped the server, or restarted it elsewhere.
+        let _ = steps::warn_of_unlogged_tables(&login);
+        Ok(())
+    });
+    let stopped = if datadir::running(&server.pgdata)?.is_some() { private.stop() } else { Ok(()) };
+    filled.and(stopped)
+}
 
-    #[test]
-    fn scripts_are_run_by_name_and_kind() {
-        let dir = tempfile::tempdir().expect("directory");
-        assert!(scripts(&dir.path().join("missing")).expect("none").is_empty());
-        fs::create_dir(dir.path().join("..data")).expect("made");
-        for name in ["2.sql.gz", "1.sh", "3.txt", "0.sql", "4.sh"] {
-            fs::write(dir.path().join(name), "").expect("written");
-        }
-        fs::set_permissions(dir.path().join("4.sh"), fs::Permissions::from_mode(0o755)).expect("mode");
-        let tools = Tools { bindir: "/b".into(), version: 15 };
-        let programs: Vec<_> = scripts(dir.path())
-            .expect("read")
-            .iter()
-            .map(|script| Some(command(script, &tools, "app")?.get_program().to_string_lossy().into_owned()))
-            .collect();
-        let own = dir.path().join("4.sh").display().to_string();
-        let expected = [Some("/b/psql"), Some("bash"), Some("bash"), None, Some(&own)];
-        assert_eq!(programs.iter().map(Option::as_deref).collect::<Vec<_>>(), expected);
+fn create_database(login: &Login, name: &str) -> Result<()> {
+    let failed = |error| anyhow!("could not create database \"{name}\": {}", describe(&error));
+    let mut session = superuser_session(login)?;
+    if session.query_opt("SELECT FROM pg_database WHERE datname = $1", &[&name]).map_err(failed)?.is_none() {
+        session
+            .batch_execute(&format!("CREATE DATABASE \"{}\"", name.replace('"', "\"\"")))
+            .map_err(failed)?;
     }
+    Ok(())
+}
+
+/// Moves the values into postgresql.biha.conf that it would otherwise override, or that would override biha.
+fn adopt_settings(server: &LocalServer) -> Result<()> {
+    const OVERRIDDEN_AT_TIMES: [&str; 2] = ["restore_command", "wal_retrieve_retry_interval"];
+    let file = server.pgdata.join(BIHA_CONF_FILE);
+    let present = BihaConf::parse(&files::read_text(&file)?.unwrap_or_default());
+    let lines = conf::sources(&server.config_file, &server.pgdata);
+    let last = |name: &&str| lines.iter().rfind(|line| line.name == *name);
+    let mut adopted = present.clone();
+    let own = present.names();
+    let in_auto_conf = OVERRIDDEN_AT_TIMES
+        .iter()
+        .filter_map(last)
+        .filter(|line| line.file.ends_with("postgresql.auto.conf"));
+    for line in own.iter().filter_map(last).chain(in_auto_conf) {
+        adopted.set(&line.name, &present.reconcile(&line.name, &line.value));
+    }
+    if adopted != present {
+        files::replace(&file, adopted.text().as_bytes(), 0o600)?;
+    }
+    let names = [adopted.names(), MANAGED.to_vec()].concat();
+    edit(&server.pgdata.join("postgresql.auto.conf"), |text| clean_auto_conf(text, &names).0)
 }

@@ -6,36 +6,46 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 
+use super::arguments::Arguments;
 use super::discovery::find_cluster;
 use super::environment::Environment;
 use super::no_data::{Key, NoData, has_no_data};
 use super::{first_node, volume};
 use crate::command::setup::add;
 use crate::outcome::refused;
-use crate::sql::{Client, ClusterView, Login, describe};
+use crate::sql::{Client, ClusterView, Login, NoAnswer, Refusal, describe};
+use crate::steps::staging;
 use crate::tools::Tools;
 use crate::{interrupt, ui};
 
 /// Interval at which the other nodes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval while a node rejects the login. Each attempt leaves lines in its log.
+const REJECTED_INTERVAL: Duration = Duration::from_secs(3);
 /// Delay before the reason for a wait is reported. Other nodes may be starting, too.
 const REPORT_DELAY: Duration = Duration::from_secs(5);
 /// After this time the reason is reported again, if it has changed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Makes this node, however long it has to wait for others.
-pub fn join(environment: &Environment, tools: &Tools) -> Result<()> {
-    let key = Arc::new(Key::new(environment.needed_password()?));
-    volume::prepare(&environment.pgdata, tools)?;
+pub fn join(environment: &Environment, arguments: &Arguments, tools: &Tools) -> Result<()> {
+    let environment = &mut environment.clone();
+    environment.needed_password()?;
+    volume::prepare(environment, tools)?;
     let may_make = environment.id == 1 && !volume::was_removed(&environment.pgdata);
     let mut waiting = Waiting::default();
-    loop {
+    'attempts: loop {
+        let key = Arc::new(Key::new(environment.needed_password()?));
         let told = match volume::was_removed(&environment.pgdata) {
             true => None,
             false => Some(NoData::tell(environment.id, environment.own().control_port(), &key)?),
         };
         let why = loop {
             interrupt::check()?;
+            if environment.reread_password() {
+                ui::say("the file that POSTGRES_PASSWORD_FILE names has changed: using the new password");
+                continue 'attempts;
+            }
             let why = match find_cluster(&login(environment)) {
                 Ok((client, view)) => match is_free(environment, client, &view) {
                     Ok(client) => {
@@ -48,14 +58,21 @@ pub fn join(environment: &Environment, tools: &Tools) -> Result<()> {
                     Ok(()) => {
                         drop(told);
                         ui::say("no node has data: creating a new cluster");
-                        return first_node::make(environment, tools);
+                        return first_node::make(environment, arguments, tools);
                     }
                     Err(doubt) => why.context(doubt),
                 },
                 Err(why) => why,
             };
-            waiting.tell(&why);
-            interrupt::pause(POLL_INTERVAL)?;
+            let is_rejection =
+                |refusal: &Refusal| matches!(refusal, Refusal::NotAllowed | Refusal::NoPassword);
+            if NoAnswer::refusals(&why).iter().any(is_rejection) {
+                waiting.tell(format!("{why:#}\nHINT:  {}", login_hint(&environment.user)));
+                interrupt::pause(REJECTED_INTERVAL)?;
+            } else {
+                waiting.tell(format!("{why:#}"));
+                interrupt::pause(POLL_INTERVAL)?;
+            }
         };
         interrupt::heed();
         match why {
@@ -65,6 +82,13 @@ pub fn join(environment: &Environment, tools: &Tools) -> Result<()> {
         }
         interrupt::pause(REPORT_DELAY)?;
     }
+}
+
+fn login_hint(user: &str) -> String {
+    format!(
+        "A node joins as \"{user}\", in database biha_db. POSTGRES_PASSWORD must be the present password of that role; a file that \
+         POSTGRES_PASSWORD_FILE names is read again at each attempt. The other nodes' pg_hba.conf or hba_file must allow this login."
+    )
 }
 
 /// The superuser's login at the other nodes.
@@ -129,14 +153,15 @@ fn enter(environment: &Environment, tools: &Tools, mut client: Client) -> Result
     let magic = client.query_one("SELECT biha.get_magic_string()", &[]);
     let magic: String = magic.map_err(|error| anyhow!(describe(&error)))?.try_get(0)?;
     drop(client);
-    let place = volume::prepare(&environment.pgdata, tools)?;
+    volume::prepare(environment, tools)?;
     ui::say(&format!("joining the cluster as node {}", environment.id));
-    let words = ["--biha-node-id".to_owned(), environment.id.to_string(), format!("--magic-string={magic}")];
-    let words = [&super::node_words("add", environment, &place)[..], &words].concat();
+    let mut words = super::node_words("add", environment);
+    words.push(format!("--magic-string={magic}"));
+    words.extend(environment.wal_option().map(|option| format!("--backup-options={option}")));
     let mut args: add::Add = super::parse(&words)?;
     args.node.by_run = true;
     add::run(&args)?;
-    volume::complete(&environment.pgdata).context("the copy of the leader is complete")
+    staging::finish(&environment.pgdata).context("the copy of the leader is complete")
 }
 
 /// Logs why a node waits, except for transient causes.
@@ -152,8 +177,7 @@ impl Default for Waiting {
 }
 
 impl Waiting {
-    fn tell(&mut self, why: &anyhow::Error) {
-        let text = format!("{why:#}");
+    fn tell(&mut self, text: String) {
         let is_due = match &self.told {
             None => self.since.elapsed() > REPORT_DELAY,
             Some((told, at)) => *told != text && at.elapsed() > REPORT_INTERVAL,

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,15 +19,20 @@ use rustix::process::{
 };
 use signal_hook::consts::SIGHUP;
 
+use super::arguments::Arguments;
+use super::configuration::Configuration;
+use super::environment::Environment;
 use super::volume;
 use crate::command::connect::{self, Connect};
 use crate::command::operate::switchover;
 use crate::local_server::LocalServer;
 use crate::sql::read_view;
-use crate::{datadir, interrupt, ui};
+use crate::{datadir, files, interrupt, ui};
 
 /// Poll interval for changes that no event announces.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the operator's files are checked for changes.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of the switchover before a stop, in seconds. Kubernetes waits 30 s before it kills.
 const SWITCHOVER_TIMEOUT_SECONDS: u64 = 20;
 /// How long the local server may take to report whether it leads.
@@ -39,9 +45,11 @@ const ORPHAN_TIMEOUT: Duration = Duration::from_secs(10);
 const SECRETS: [&str; 2] = ["POSTGRES_PASSWORD", "PGPASSWORD"];
 
 /// The server of a data directory.
-pub struct Server {
+pub struct Server<'a> {
+    local: &'a LocalServer,
+    environment: &'a Environment,
+    arguments: &'a Arguments,
     program: PathBuf,
-    arguments: Vec<String>,
     pgdata: PathBuf,
     /// The socket at which the server reports to the forwarding ports.
     routing_socket: Option<String>,
@@ -53,25 +61,23 @@ struct Running {
     pidfd: OwnedFd,
 }
 
-impl Server {
+/// Why the supervision of a server has ended.
+enum End {
+    Exited(WaitStatus),
+    StopRequested,
+    /// It has restarted in place with files that no longer load biha.
+    WithoutBiha,
+}
+
+impl<'a> Server<'a> {
     /// A server with these further options.
-    pub fn new(server: &LocalServer, options: &[String]) -> Server {
-        let mut arguments = vec!["-D".to_owned(), server.pgdata.display().to_string()];
-        arguments.extend(server.options());
-        if let Some(directory) = other_socket_directory(server, options) {
-            arguments.extend(["-c".to_owned(), format!("unix_socket_directories={}", directory.display())]);
-        }
-        arguments.extend(options.iter().cloned());
-        Server {
-            program: server.tools.bindir.join("postgres"),
-            arguments,
-            pgdata: server.pgdata.clone(),
-            routing_socket: None,
-        }
+    pub fn new(local: &'a LocalServer, environment: &'a Environment, arguments: &'a Arguments) -> Server<'a> {
+        let (program, pgdata) = (local.tools.bindir.join("postgres"), local.pgdata.clone());
+        Server { local, environment, arguments, program, pgdata, routing_socket: None }
     }
 
     /// Makes the server report to the forwarding ports at this socket.
-    pub fn reporting_at(self, routing_socket: Option<String>) -> Server {
+    pub fn reporting_at(self, routing_socket: Option<String>) -> Server<'a> {
         Server { routing_socket, ..self }
     }
 
@@ -83,18 +89,19 @@ impl Server {
         interrupt::leave_out_hangup();
         signal_hook::flag::register(SIGHUP, Arc::clone(&reload))?;
         loop {
-            let server = self.start()?;
-            let status = loop {
-                if let Some(status) = reap(Some(server.pid)) {
-                    break status;
+            let mut configuration = Configuration::prepare(self.local, self.environment, self.arguments)?;
+            let server = self.start(&configuration)?;
+            let status = match self.supervise(&server, &mut configuration, &reload) {
+                End::Exited(status) => status,
+                End::StopRequested => return self.stop(&server),
+                End::WithoutBiha => {
+                    ui::say(
+                        "the server has restarted with configuration files that do not load biha: stopping it",
+                    );
+                    server.shut_down();
+                    interrupt::check()?;
+                    continue;
                 }
-                if interrupt::requested() {
-                    return self.stop(&server);
-                }
-                if reload.swap(false, Ordering::Relaxed) {
-                    server.signal(Signal::HUP);
-                }
-                server.pause();
             };
             let was_ready = datadir::is_ready(&self.pgdata)?;
             match (status.terminating_signal(), status.exit_status()) {
@@ -113,10 +120,53 @@ impl Server {
         }
     }
 
-    fn start(&self) -> Result<Running> {
+    fn supervise(&self, server: &Running, configuration: &mut Configuration, reload: &AtomicBool) -> End {
+        let mut checked_start = self.last_start();
+        let (mut refreshed, mut reported) = (Instant::now(), None);
+        loop {
+            if let Some(status) = reap(Some(server.pid)) {
+                return End::Exited(status);
+            }
+            if interrupt::requested() {
+                return End::StopRequested;
+            }
+            // A restart in place reads the files anew. If they have an error, the server exits by itself.
+            let start = self.last_start();
+            if start.is_some() && start != checked_start {
+                checked_start = start;
+                if configuration.lacks_biha().is_ok_and(|lacks| lacks) {
+                    return End::WithoutBiha;
+                }
+            }
+            let mut reloads = reload.swap(false, Ordering::Relaxed);
+            if reloads || refreshed.elapsed() > REFRESH_INTERVAL {
+                refreshed = Instant::now();
+                let result = configuration.refresh().map_err(|error| format!("{error:#}"));
+                reloads |= result == Ok(true);
+                let error = result.err();
+                if let Some(text) = error.as_ref().filter(|_| error != reported) {
+                    ui::warn(text, "The server keeps its previous configuration.");
+                }
+                reported = error;
+            }
+            if reloads {
+                server.signal(Signal::HUP);
+            }
+            server.pause();
+        }
+    }
+
+    /// Identifies the server's last start, also one in place: the inode of postmaster.pid, and the time in its third line.
+    fn last_start(&self) -> Option<(u64, String)> {
+        let file = self.pgdata.join("postmaster.pid");
+        let text = files::read_text(&file).ok()??;
+        Some((fs::metadata(file).ok()?.ino(), text.lines().nth(2)?.to_owned()))
+    }
+
+    fn start(&self, configuration: &Configuration) -> Result<Running> {
         volume::correct_pid_file(&self.pgdata)?;
         let mut command = Command::new(&self.program);
-        command.args(&self.arguments);
+        command.args(configuration.words()).env("PGDATA", &self.pgdata);
         command.envs(self.routing_socket.iter().map(|name| (SOCKET_VARIABLE, name)));
         for name in SECRETS {
             command.env_remove(name);
@@ -150,16 +200,8 @@ impl Server {
             }
         }
         ui::say("stopping the server");
-        loop {
-            server.signal(Signal::INT);
-            let told = Instant::now();
-            while told.elapsed() < STOP_RETRY_INTERVAL {
-                if reap(Some(server.pid)).is_some() {
-                    return Ok(());
-                }
-                server.pause();
-            }
-        }
+        server.shut_down();
+        Ok(())
     }
 
     /// Does this node lead, and could another one take over soon? A switchover would accept writes while a lagging follower catches up, and
@@ -216,6 +258,20 @@ impl Server {
 }
 
 impl Running {
+    /// Requests a fast shutdown, and waits for its end.
+    fn shut_down(&self) {
+        loop {
+            self.signal(Signal::INT);
+            let told = Instant::now();
+            while told.elapsed() < STOP_RETRY_INTERVAL {
+                if reap(Some(self.pid)).is_some() {
+                    return;
+                }
+                self.pause();
+            }
+        }
+    }
+
     fn signal(&self, signal: Signal) {
         // It may have ended meanwhile. It has not been reaped, so the PID is still its own.
         let _ = kill_process(self.pid, signal);
@@ -248,24 +304,4 @@ fn reap(wanted: Option<Pid>) -> Option<WaitStatus> {
         }
     }
     None
-}
-
-/// Another directory for the socket, where the server could not make it in the one that its files name. With a read-only root that is
-/// often a new file system that belongs to root.
-fn other_socket_directory(server: &LocalServer, options: &[String]) -> Option<PathBuf> {
-    const NAME: &str = "unix_socket_directories";
-    if options.iter().any(|option| option.contains(NAME)) {
-        return None;
-    }
-    let closed =
-        |directory: &&str| rustix::fs::access(Path::new(directory), rustix::fs::Access::WRITE_OK).is_err();
-    // Where the files have an error, the server itself reports it.
-    let now = server.setting(NAME).ok()?;
-    let first = now.split(',').map(str::trim).find(closed)?;
-    let other = std::env::temp_dir();
-    ui::warn(
-        &format!("\"{first}\" cannot be written: the server's socket is in \"{}\"", other.display()),
-        &format!("For psql in this container, set PGHOST={}", other.display()),
-    );
-    Some(other)
 }

@@ -1,63 +1,150 @@
 //! The data directory and what lies beside it.
 //!
-//! A node is made in a directory beside the data directory, and renamed when it is complete. So whatever interrupts that, the next
-//! run finds either a whole node or none, and never takes something for rubbish that is not its own.
+//! A new node is marked as unfinished until it is complete ([`staging`]). So whatever interrupts its creation, the next run starts over,
+//! and never removes anything that is not its own.
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use rustix::fs::{Access, access};
+use rustix::process::geteuid;
 
 use super::discovery::find_cluster;
 use super::environment::Environment;
+use super::layout;
+use crate::command::connect::quoted;
 use crate::command::node_files::NodeFiles;
 use crate::conf::{BIHA_CONF_FILE, BihaConf};
 use crate::datadir::{self, Content, DataDir};
 use crate::local_server::LocalServer;
+use crate::steps::staging;
 use crate::tools::Tools;
 use crate::{files, steps, ui};
 
 /// How long a server at the volume's recorded address has to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The usual name of a data directory within a volume.
+const SUBDIRECTORY: &str = "pgdata";
+
 /// What the data directory has in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
     /// A node of a cluster.
     Node,
-    /// Nothing.
+    /// Nothing, or an unfinished node.
     Nothing,
 }
 
 /// Inspects the data directory. Fails if it contains anything that this command must not touch.
-pub fn inspect(pgdata: &Path) -> Result<Found> {
-    let dir = DataDir::probe(pgdata)?;
+pub fn inspect(environment: &Environment) -> Result<Found> {
+    let dir = DataDir::probe(&environment.pgdata)?;
+    if staging::is_unfinished(&dir.path) {
+        return Ok(Found::Nothing);
+    }
     // While a node is rewound or re-cloned, its directory has little more than these files.
     if ["pg_biha/biha.state", BIHA_CONF_FILE].iter().any(|name| dir.file(name).exists()) {
         return Ok(Found::Node);
     }
-    let holder = dir.path.parent().unwrap_or(Path::new("/"));
     let shown = dir.path.display();
-    match dir.content {
-        Content::Missing if holder.join("PG_VERSION").exists() => bail!(
-            "\"{}\" has a PostgreSQL server, and PGDATA is a directory in it\nHINT:  To keep using \
-             that server, set PGDATA to \"{0}\".",
-            holder.display()
-        ),
-        Content::Missing | Content::Empty => Ok(Found::Nothing),
-        Content::Cluster(_) => bail!(
+    if let Content::Cluster(_) = dir.content {
+        bail!(
             "\"{shown}\" has a PostgreSQL server without biha\nHINT:  To make it the first node of a cluster, run this once, here or in \
-             another container with the same volume: bihactl init --convert -D {shown} --host HOST. HOST is its name in BIHA_NODES."
-        ),
-        Content::Unfinished | Content::Other => bail!(
+             another container with the same volume: bihactl init --convert {} --host HOST. HOST is its name in BIHA_NODES: {}.",
+            conversion_options(environment),
+            environment.own().host
+        );
+    }
+    layout::check(&dir.path)?;
+    match dir.content {
+        Content::Missing | Content::Empty => Ok(Found::Nothing),
+        _ => bail!(
             "\"{shown}\" is neither empty nor a data directory\nHINT:  Set PGDATA to a directory of \
              its own, such as {}",
-            dir.path.join("pgdata").display()
+            dir.path.join(SUBDIRECTORY).display()
         ),
     }
+}
+
+/// The options with which a converted server becomes the node that the environment describes.
+fn conversion_options(environment: &Environment) -> String {
+    let options = [
+        ("-D", Some(environment.pgdata.display().to_string())),
+        ("-I", Some(environment.id.to_string()).filter(|_| environment.id != 1)),
+        ("--port", Some(environment.own().port.to_string())),
+        ("--username", Some(environment.user.clone())),
+        ("--http-listen", Some(environment.http_listen.to_string())),
+        ("--site", environment.site.clone()),
+        ("--durability", environment.durability.clone()),
+    ];
+    let words = options.into_iter().filter_map(|(name, value)| Some(format!("{name} {}", quoted(&value?))));
+    words.chain((!environment.encryption).then(|| "--no-encryption".to_owned())).collect::<Vec<_>>().join(" ")
+}
+
+/// While this value exists, no other `bihactl run` changes the data directory.
+pub struct Lock {
+    _directory: File,
+}
+
+/// Creates the data directory if it is missing, and locks it.
+pub fn claim(environment: &Environment) -> Result<Lock> {
+    let pgdata = &environment.pgdata;
+    if pgdata.join("PG_VERSION").exists() {
+        correct_mode(pgdata);
+    }
+    if inspect(environment)? == Found::Nothing {
+        create(pgdata)?;
+    }
+    let directory = File::open(pgdata).with_context(|| format!("could not open \"{}\"", pgdata.display()))?;
+    // Some network file systems cannot lock a directory. The server has a lock of its own.
+    if let Err(TryLockError::WouldBlock) = directory.try_lock() {
+        bail!(
+            "\"{}\" is in use by another \"bihactl run\"\nHINT:  Two servers would destroy the data. Stop the other one first, or \
+             give this one a volume of its own.",
+            pgdata.display()
+        );
+    }
+    Ok(Lock { _directory: directory })
+}
+
+/// PostgreSQL does not start if the group may write to the data directory, and Kubernetes' `fsGroup` allows that at each mount.
+fn correct_mode(pgdata: &Path) {
+    if fs::metadata(pgdata).is_ok_and(|found| ![0o700, 0o750].contains(&(found.mode() & 0o777))) {
+        // If this fails, the server reports the wrong owner or mode.
+        let _ = fs::set_permissions(pgdata, Permissions::from_mode(0o700));
+    }
+}
+
+/// Makes sure that the directory exists and belongs to this user, as PostgreSQL demands.
+fn create(pgdata: &Path) -> Result<()> {
+    let uid = geteuid().as_raw();
+    // Only an empty directory that is no mount point can be removed.
+    if fs::metadata(pgdata).is_ok_and(|found| found.uid() != uid) && fs::remove_dir(pgdata).is_err() {
+        bail!(
+            "\"{}\" does not belong to user {uid}, who runs the server\nHINT:  Change its owner, or set PGDATA to a directory in \
+             it, such as {}",
+            pgdata.display(),
+            pgdata.join(SUBDIRECTORY).display()
+        );
+    }
+    let missing: Vec<_> = pgdata.ancestors().take_while(|path| !path.exists()).collect();
+    if let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(pgdata) {
+        bail!(
+            "could not create \"{}\": {error}\nHINT:  The volume must be writable by user {uid}, who runs the server. On Kubernetes \
+             set fsGroup.",
+            pgdata.display()
+        );
+    }
+    Ok(missing.iter().filter_map(|path| path.parent()).try_for_each(files::sync_directory)?)
+}
+
+/// Whether a server runs in this directory. Process IDs start over in each container, so postmaster.pid alone does not tell.
+pub fn has_server(pgdata: &Path) -> Result<bool> {
+    let Some(server) = datadir::running(pgdata)? else { return Ok(false) };
+    let is_own = Path::new(&format!("/proc/self/task/{}", server.pid)).exists();
+    Ok(!is_own && fs::read_link(format!("/proc/{}/cwd", server.pid)).ok() == Some(fs::canonicalize(pgdata)?))
 }
 
 /// A name beside the data directory.
@@ -65,11 +152,6 @@ fn beside(pgdata: &Path, ending: &str) -> PathBuf {
     let mut name = pgdata.components().as_path().as_os_str().to_owned();
     name.push(ending);
     name.into()
-}
-
-/// Where a node is made, until it is complete.
-pub fn unfinished(pgdata: &Path) -> PathBuf {
-    beside(pgdata, ".unfinished")
 }
 
 /// Where the directory of a removed member is kept.
@@ -83,53 +165,55 @@ pub fn was_removed(pgdata: &Path) -> bool {
 }
 
 /// Makes sure that a node can be made, and removes what an interrupted run has left of one.
-pub fn prepare(pgdata: &Path, tools: &Tools) -> Result<PathBuf> {
-    let holder = pgdata.parent().context("PGDATA must not be the root directory")?;
-    let hint = format!("Set PGDATA to a directory in it, such as {}", pgdata.join("pgdata").display());
-    let device = |path: &Path| fs::metadata(path).map(|found| found.dev());
-    if pgdata.exists() && device(pgdata)? != device(holder)? {
+pub fn prepare(environment: &Environment, tools: &Tools) -> Result<()> {
+    let pgdata = &environment.pgdata;
+    // Version 0.3.0 made a node beside the data directory.
+    let former = beside(pgdata, ".unfinished");
+    if former.exists() {
+        stop_server(&former, tools)?;
+        files::empty(&former, true)?;
+    }
+    if staging::is_unfinished(pgdata) {
+        ui::say(&format!("removing the unfinished node from \"{}\"", pgdata.display()));
+        stop_server(pgdata, tools)?;
+        remove_tablespaces(pgdata, tools)?;
+        steps::wipe(pgdata, false)?;
+    }
+    if let Some(directory) =
+        environment.wal_directory.as_ref().filter(|directory| !files::is_empty(directory))
+    {
         bail!(
-            "PGDATA is \"{}\", which is a volume itself: a new node is first created next to its data \
-             directory\nHINT:  {hint}",
-            pgdata.display()
+            "POSTGRES_INITDB_WALDIR is \"{}\", which is not an empty directory\nHINT:  If it has the WAL of a data directory that \
+             was lost or replaced, move those files away. If it is the root of a volume, use a directory in it.",
+            directory.display()
         );
     }
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(holder)
-        .with_context(|| format!("could not create \"{}\"", holder.display()))?;
-    if let Err(error) = access(holder, Access::WRITE_OK) {
-        bail!(
-            "\"{}\" cannot be written: {}\nHINT:  It must belong to user {}, who runs the server. On Kubernetes set \
-             fsGroup.",
-            holder.display(),
-            files::reason(error),
-            rustix::process::geteuid().as_raw()
-        );
-    }
-    let place = unfinished(pgdata);
-    if place.exists() {
-        ui::say("starting over: an earlier start was interrupted");
-        if datadir::running(&place)?.is_some_and(|server| server.is_private()) {
-            let server = LocalServer {
-                tools: tools.clone(),
-                config_file: place.join("postgresql.conf"),
-                pgdata: place.clone(),
-            };
-            steps::stop(&server, "immediate")?;
-        }
-        files::empty(&place, true)?;
-    }
-    Ok(place)
+    Ok(())
 }
 
-/// The node is complete: its directory becomes the data directory.
-pub fn complete(pgdata: &Path) -> Result<()> {
-    let place = unfinished(pgdata);
-    fs::rename(&place, pgdata)
-        .with_context(|| format!("could not rename \"{}\" to \"{}\"", place.display(), pgdata.display()))?;
-    Ok(files::sync_directory(pgdata.parent().unwrap_or(Path::new("/")))?)
+fn stop_server(pgdata: &Path, tools: &Tools) -> Result<()> {
+    if has_server(pgdata)? {
+        let config_file = pgdata.join("postgresql.conf");
+        steps::stop(
+            &LocalServer { tools: tools.clone(), config_file, pgdata: pgdata.to_owned() },
+            "immediate",
+        )?;
+    }
+    files::remove(&pgdata.join("postmaster.pid"))
+}
+
+/// A script may have created a tablespace in a directory that has other files, too. Those stay.
+fn remove_tablespaces(pgdata: &Path, tools: &Tools) -> Result<()> {
+    let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
+    let prefix = format!("PG_{}_", tools.version);
+    for link in entries(&pgdata.join("pg_tblspc")).map(|entry| entry.path()).filter(|path| path.is_symlink())
+    {
+        for own in entries(&link).filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix)) {
+            files::empty(&own.path(), true)?;
+        }
+        files::remove(&link)?;
+    }
+    Ok(())
 }
 
 /// Fails if the volume is evidently that of a node on another host: two volumes were swapped, or this is a copy of a node that is
@@ -173,12 +257,13 @@ fn is_running(node: &NodeFiles, address: (String, u16)) -> bool {
     id.is_ok_and(|row| row.get::<_, String>(0) == node.id.to_string())
 }
 
-/// Moves the directory of a member that was removed from its cluster aside, if the environment asks for that.
-pub fn rejoin(environment: &Environment) -> Result<()> {
-    let pgdata = &environment.pgdata;
-    let Some(node) = NodeFiles::read(pgdata) else { return Ok(()) };
+/// Moves the directory of a member that was removed from its cluster aside, if the environment asks for that. Returns the lock on
+/// the directory that is then in its place.
+pub fn rejoin(environment: &mut Environment, lock: Lock) -> Result<Lock> {
+    let pgdata = &environment.pgdata.clone();
+    let Some(node) = NodeFiles::read(pgdata) else { return Ok(lock) };
     if !is_removed(&node, environment.rejoin) {
-        return Ok(());
+        return Ok(lock);
     }
     if !environment.rejoin {
         ui::warn(
@@ -190,18 +275,50 @@ pub fn rejoin(environment: &Environment) -> Result<()> {
             "To rejoin with its data, run in its container: bihactl rejoin. With BIHA_REJOIN=on it is \
              re-cloned, and its old data is saved next to the new directory.",
         );
-        return Ok(());
+        return Ok(lock);
     }
-    let aside = files::free_name(&removed(pgdata));
-    fs::rename(pgdata, &aside).with_context(|| format!("could not rename \"{}\"", pgdata.display()))?;
-    files::sync_directory(pgdata.parent().unwrap_or(Path::new("/")))?;
+    let aside = if layout::is_mount_point(pgdata) {
+        environment.pgdata = pgdata.join(SUBDIRECTORY);
+        let aside = removed(&environment.pgdata);
+        move_entries(pgdata, &aside)
+            .with_context(|| format!("could not move the old data into \"{}\"", aside.display()))?;
+        aside
+    } else {
+        let aside = files::free_name(&removed(pgdata));
+        fs::rename(pgdata, &aside).with_context(|| format!("could not rename \"{}\"", pgdata.display()))?;
+        files::sync_directory(pgdata.parent().unwrap_or(Path::new("/")))?;
+        aside
+    };
     ui::say(&format!(
         "node {} was removed from its cluster, and joins again. Its old data is in \"{}\": delete it \
          when you no longer need it",
         node.id,
         aside.display()
     ));
-    Ok(())
+    claim(environment)
+}
+
+/// The root of a volume cannot be renamed. The files that identify the node are moved last, so that the next start can continue.
+fn move_entries(volume: &Path, aside: &Path) -> std::io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(aside)?;
+    let mut entries = fs::read_dir(volume)?.collect::<Result<Vec<_>, _>>()?;
+    entries.retain(|entry| entry.path() != aside && entry.file_name() != "lost+found");
+    entries.sort_by_key(|entry| entry.file_name() == "pg_biha" || entry.file_name() == BIHA_CONF_FILE);
+    for entry in entries {
+        let target = aside.join(entry.file_name());
+        if target.exists() {
+            return Err(std::io::ErrorKind::AlreadyExists.into());
+        }
+        fs::rename(entry.path(), target)?;
+    }
+    files::sync_directory(aside).and_then(|()| files::sync_directory(volume))
+}
+
+/// The data directory for this value of PGDATA. After [`rejoin`] in the root of a volume, it is a subdirectory.
+pub fn data_directory(pgdata: &Path) -> PathBuf {
+    let inner = pgdata.join(SUBDIRECTORY);
+    let has_server = ["PG_VERSION", "pg_biha", BIHA_CONF_FILE].iter().any(|name| pgdata.join(name).exists());
+    if !has_server && was_removed(&inner) { inner } else { pgdata.to_owned() }
 }
 
 /// Has the cluster no member with this node's number? A node that was away does not know it, so with `ask` a leader is asked.
@@ -236,6 +353,10 @@ mod tests {
     fn only_what_is_empty_is_filled() {
         let dir = tempfile::tempdir().expect("directory");
         let pgdata = dir.path().join("d");
+        let inspect = |pgdata: &Path| {
+            let variable = |name: &str| (name == "PGDATA").then(|| pgdata.display().to_string());
+            inspect(&Environment::from(variable, "db1")?)
+        };
         let error = || format!("{:#}", inspect(&pgdata).expect_err("left alone"));
         assert_eq!(inspect(&pgdata).expect("looked"), Found::Nothing);
         fs::create_dir(&pgdata).expect("made");
@@ -245,12 +366,52 @@ mod tests {
         fs::create_dir(pgdata.join("global")).expect("made");
         fs::write(pgdata.join("global/pg_control"), "").expect("written");
         fs::write(pgdata.join("PG_VERSION"), "15\n").expect("written");
-        assert!(error().contains("--convert"), "{}", error());
+        assert!(error().contains("--http-listen '*:8008' --host"), "{}", error());
         let inside = inspect(&pgdata.join("pgdata")).expect_err("the volume has a server");
         assert!(format!("{inside:#}").contains("keep using that server"));
         fs::create_dir(pgdata.join("pg_biha")).expect("made");
         fs::write(pgdata.join("pg_biha/biha.state"), "").expect("written");
         assert_eq!(inspect(&pgdata).expect("looked"), Found::Node);
+    }
+
+    #[test]
+    fn an_unfinished_node_is_removed_without_its_neighbors() {
+        let dir = tempfile::tempdir().expect("directory");
+        let (pgdata, space) = (dir.path().join("d"), dir.path().join("space"));
+        let variable = |name: &str| (name == "PGDATA").then(|| pgdata.display().to_string());
+        let environment = Environment::from(variable, "db1").expect("read");
+        for directory in
+            [pgdata.join("pg_tblspc"), pgdata.join("pg_biha"), space.join("PG_15_1"), space.join("PG_14_1")]
+        {
+            fs::create_dir_all(directory).expect("made");
+        }
+        std::os::unix::fs::symlink(&space, pgdata.join("pg_tblspc/1")).expect("linked");
+        fs::write(pgdata.join(BIHA_CONF_FILE), "").expect("written");
+        // In a new container, the former server's process ID may be that of this program.
+        fs::write(pgdata.join("postmaster.pid"), format!("{}\n", std::process::id())).expect("written");
+        let tools = Tools { bindir: "/nonexistent".into(), version: 15 };
+        prepare(&environment, &tools).expect("nothing is to be done");
+        assert_eq!(inspect(&environment).expect("looked"), Found::Node);
+        fs::write(pgdata.join(datadir::UNFINISHED), "bihactl run\n").expect("written");
+        assert_eq!(inspect(&environment).expect("looked"), Found::Nothing);
+        prepare(&environment, &tools).expect("removed");
+        assert!(
+            files::is_empty(&pgdata) && !space.join("PG_15_1").exists() && space.join("PG_14_1").exists()
+        );
+    }
+
+    #[test]
+    fn a_removed_node_leaves_the_root_of_its_volume() {
+        let dir = tempfile::tempdir().expect("directory");
+        let (volume, aside) = (dir.path(), dir.path().join("pgdata.removed"));
+        // An earlier attempt was interrupted.
+        for directory in [aside.join("base"), volume.join("global"), volume.join("pg_biha")] {
+            fs::create_dir_all(directory).expect("made");
+        }
+        assert_eq!(data_directory(volume), volume);
+        move_entries(volume, &aside).expect("moved");
+        assert_eq!(fs::read_dir(&aside).expect("read").count(), 3);
+        assert_eq!(data_directory(volume), volume.join("pgdata"));
     }
 
     #[test]

@@ -641,6 +641,7 @@ fn carry_out(args: &Init, target: Target, steps: &[Step], by_hand: Option<String
         secrets,
         superuser,
         keep_copies,
+        by_run: args.node.by_run,
         log,
         command_line,
     };

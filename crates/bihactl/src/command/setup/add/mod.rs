@@ -426,6 +426,7 @@ fn carry_out(args: &Add, prepared: Prepared, steps: &[Step], by_hand: Option<Str
         superuser: if node.mode == Mode::Regular { leader.login.clone() } else { referee::superuser() },
         leader: Some(leader),
         keep_copies: args.convert_standby,
+        by_run: args.node.by_run,
         command_line: CommandLine::default(),
         timeout: shared::timeout(&args.node),
         undo: Undo::default(),

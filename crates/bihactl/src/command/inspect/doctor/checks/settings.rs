@@ -187,8 +187,11 @@ pub(super) fn waiting(subject: &Subject<'_>) -> Answer<Judged> {
         return Err("its configuration files have errors".to_owned());
     }
     let mut settings = subject.facts.settings.clone()?;
-    settings.waiting.retain(|name| !subject.facts.configuration.only_seems_pending(name));
-    let held_back = subject.facts.configuration.still_held_back().join(", ");
+    let configuration = &subject.facts.configuration;
+    settings
+        .waiting
+        .retain(|name| !configuration.only_seems_pending(name) && !configuration.is_from_command_line(name));
+    let held_back = configuration.still_held_back().join(", ");
     settings.values.insert("biha.waiting_settings".to_owned(), held_back);
     Ok(judge_waiting(&settings, &subject.cluster.options))
 }
