@@ -428,3 +428,33 @@ GRANT EXECUTE ON FUNCTION biha.cancel_scheduled(text), biha.schedule_restart(tim
     biha.schedule_switchover(timestamptz, integer), biha.scheduled() TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 GRANT EXECUTE ON FUNCTION biha.scheduled() TO biha_monitoring;
 GRANT SELECT ON biha.scheduled_v TO "BIHA_CLUSTER_MANAGEMENT_ROLE", biha_monitoring;
+
+CREATE FUNCTION "open_transactions"() RETURNS TABLE (
+    "pid" INT,
+    "usename" TEXT,
+    "datname" TEXT,
+    "application_name" TEXT,
+    "age" interval
+)
+STRICT VOLATILE PARALLEL RESTRICTED
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'open_transactions_wrapper';
+
+CREATE FUNCTION "switchover"(
+    "id" INT,
+    "drain" interval DEFAULT '2 s',
+    "on_drain_timeout" TEXT DEFAULT 'terminate'
+) RETURNS TABLE (
+    "pid" INT,
+    "usename" TEXT,
+    "datname" TEXT,
+    "application_name" TEXT,
+    "age" interval
+)
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'switchover_wrapper';
+
+REVOKE ALL ON FUNCTION biha.open_transactions(), biha.switchover(integer, interval, text) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.open_transactions(), biha.switchover(integer, interval, text) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+GRANT EXECUTE ON FUNCTION biha.open_transactions() TO biha_monitoring;

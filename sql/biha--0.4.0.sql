@@ -267,6 +267,17 @@ STRICT STABLE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'nodes_wrapper';
 
+CREATE FUNCTION "open_transactions"() RETURNS TABLE (
+    "pid" INT,
+    "usename" TEXT,
+    "datname" TEXT,
+    "application_name" TEXT,
+    "age" interval
+)
+STRICT VOLATILE PARALLEL RESTRICTED
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'open_transactions_wrapper';
+
 CREATE FUNCTION "parameter_status"() RETURNS TABLE (
     "version" INT,
     "refused_version" INT,
@@ -606,6 +617,21 @@ STRICT STABLE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'status_wrapper';
 
+CREATE FUNCTION "switchover"(
+    "id" INT,
+    "drain" interval DEFAULT '2 s',
+    "on_drain_timeout" TEXT DEFAULT 'terminate'
+) RETURNS TABLE (
+    "pid" INT,
+    "usename" TEXT,
+    "datname" TEXT,
+    "application_name" TEXT,
+    "age" interval
+)
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'switchover_wrapper';
+
 CREATE FUNCTION "topology"() RETURNS TABLE (
     "id" INT,
     "site" TEXT,
@@ -940,7 +966,8 @@ BEGIN
           AND p.proname IN ('status', 'nodes', 'config', 'config_v1', 'history', 'error_details', 'lost_transactions',
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
                             'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
-                            'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled')
+                            'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled',
+                            'open_transactions')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

@@ -36,7 +36,8 @@ BEGIN
           AND p.proname IN ('status', 'nodes', 'config', 'config_v1', 'history', 'error_details', 'lost_transactions',
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
                             'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
-                            'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled')
+                            'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled',
+                            'open_transactions')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

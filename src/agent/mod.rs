@@ -232,7 +232,7 @@ fn carry_out_on_data_node(
         }
         Order::Follow { leader } => receiver.follow(id, leader),
         Order::AwaitEnd => receiver.await_end(id),
-        Order::PrepareHandover { target } => handover::prepare(id, target),
+        Order::PrepareHandover { target, drain } => handover::prepare(id, target, drain),
         Order::Promote { timeline, first_placeholder, replaces } => {
             crate::replay::may_lead()?;
             promotion::promote(receiver, id, timeline, first_placeholder, replaces)

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use biha_core::{ClusterConfig, Envelope, Message, NodeId, Output};
+use biha_core::{ClusterConfig, Envelope, Message, NodeId, Order, Output};
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, ereport, warning};
 
@@ -40,7 +40,12 @@ impl Controller {
                     board::set_commit_rule(&rule);
                     self.commit_rule = *rule;
                 }
-                Output::Order(id, order) => board::orders::give(id, &order),
+                Output::Order(id, order) => {
+                    if matches!(order, Order::PrepareHandover { .. }) {
+                        board::hold().set_current(Some(id));
+                    }
+                    board::orders::give(id, &order);
+                }
                 Output::Reply(request, result) => {
                     // A caller who has raised the durability must see the new verdict.
                     if self.published.raises_durability {

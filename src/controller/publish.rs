@@ -80,6 +80,10 @@ impl Controller {
         gate.term.store(status.term.0, Ordering::SeqCst);
         gate.election_timeout.store(u32::try_from(timeout).unwrap_or(u32::MAX), Ordering::SeqCst);
         board::publish(&status);
+        // The released transactions must find that the lease is renewable again, or their writes would be refused.
+        if !status.handover_has_begun {
+            board::hold().set_current(None);
+        }
         self.note_members_for_secrets(&status);
         self.published_at = now;
         self.warn_if_history_fails();

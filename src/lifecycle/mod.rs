@@ -11,7 +11,7 @@
 mod at_exit;
 mod data_directory;
 mod messages;
-mod pause_point;
+pub mod pause_point;
 mod repair;
 mod restart;
 mod server_lock;

@@ -410,6 +410,16 @@ pub fn backends() -> impl Iterator<Item = *mut pg_sys::PGPROC> {
         .filter(|process| !process.is_null())
 }
 
+/// An entry of this process's copy of `pg_stat_activity`, counted from 1; null if there is no such entry.
+pub fn backend_status(index: std::ffi::c_int) -> *const pg_sys::LocalPgBackendStatus {
+    #[cfg(feature = "pg15")]
+    let fetch = pg_sys::pgstat_fetch_stat_local_beentry;
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    let fetch = pg_sys::pgstat_get_local_beentry_by_index;
+    // SAFETY: the function checks the index, and needs no database.
+    unsafe { fetch(index) }
+}
+
 /// The numbers that PostgreSQL's functions know a relation's files by.
 #[cfg(feature = "pg15")]
 fn files_of(place: &Place) -> pg_sys::RelFileNode {

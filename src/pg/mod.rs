@@ -3,6 +3,7 @@
 //!
 //! The wrappers know nothing of the cluster: no module in here uses one outside of it.
 
+pub mod activity;
 pub mod archiver;
 pub mod backends;
 pub mod block;

@@ -18,6 +18,15 @@ pub fn my_latch() -> usize {
     unsafe { if pg_sys::MyProc.is_null() { 0 } else { &raw mut (*pg_sys::MyProc).procLatch as usize } }
 }
 
+/// The index of this process among all PGPROCs. Clients' sessions have the first `max_connections` (`InitProcGlobal` in proc.c).
+pub fn my_index() -> Option<usize> {
+    // SAFETY: MyProc is null or points into the array of all PGPROCs.
+    unsafe {
+        let own = std::ptr::NonNull::new(pg_sys::MyProc)?;
+        usize::try_from(own.as_ptr().offset_from((*pg_sys::ProcGlobal).allProcs)).ok()
+    }
+}
+
 /// Process ID of the owner of a latch, whose address is one that [`my_latch`] has returned; 0 if nobody owns it.
 pub fn latch_owner(latch: usize) -> i32 {
     if latch == 0 {

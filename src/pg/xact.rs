@@ -10,6 +10,8 @@ unsafe extern "C-unwind" {
     /// Declared here to be called without pgrx's error boundary: it only reads this process's memory and raises no
     /// ERROR.
     fn GetTopTransactionIdIfAny() -> pg_sys::TransactionId;
+    /// Declared here for the same reason.
+    fn GetCurrentStatementStartTimestamp() -> pg_sys::TimestampTz;
     /// Declared here for the same reason (src/include/utils/timeout.h).
     fn get_timeout_indicator(id: c_int, reset: bool) -> bool;
     /// Set by the signal that the kernel sends when the postmaster dies (src/include/storage/pmsignal.h).
@@ -36,6 +38,14 @@ pub fn register(callback: unsafe extern "C-unwind" fn(Event, *mut c_void)) {
 pub fn wrote() -> bool {
     // SAFETY: this reads a plain variable of this process, and the function only reads its memory.
     unsafe { pg_sys::XactLastRecEnd != 0 && GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId }
+}
+
+/// When the client's current message was received. All statements of one message have the same value, as have all transactions of one
+/// procedure call.
+#[inline]
+pub fn statement_timestamp() -> i64 {
+    // SAFETY: the function only reads a variable of this process.
+    unsafe { GetCurrentStatementStartTimestamp() }
 }
 
 /// Raises the ERROR of a write in a read-only transaction, if this is one. On a standby every transaction is. `command` is named

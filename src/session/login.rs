@@ -12,6 +12,7 @@ use pgrx::{PgLogLevel, PgSqlErrorCode, pg_guard, pg_sys};
 
 use crate::pg::intercept::source_view;
 use crate::pg::{compat, probe_session};
+use crate::session::gate::hold;
 use crate::session::{consumer, consumer_limits};
 
 /// The role with which members and bihactl connect.
@@ -85,5 +86,11 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
         let text = "remaining connection slots are reserved for the members of the biha cluster";
         ErrorReport::new(PgSqlErrorCode::ERRCODE_TOO_MANY_CONNECTIONS, text, "biha")
             .report(PgLogLevel::FATAL);
+    }
+    // SAFETY: this process has a client.
+    let (user, database) = unsafe { compat::client_names() };
+    // A member that needed no password was not recognized above.
+    if !sends_wal && user.as_c_str() != USER {
+        hold::register(&user, &database);
     }
 }

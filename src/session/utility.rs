@@ -57,7 +57,8 @@ unsafe extern "C-unwind" fn process_utility(
 ) {
     // SAFETY: PostgreSQL passes a valid statement, and all arguments are passed on as they came.
     unsafe {
-        // BEGIN and COMMIT are in every transaction, and neither the guard nor the gate has anything to do for them.
+        gate::hold_utility_statement((*planned).utilityStmt);
+        // BEGIN and COMMIT are in every transaction, and neither the guard nor the gate has anything else to do for them.
         let transaction_control = gate::is_transaction_control((*planned).utilityStmt);
         let to_confirm = !transaction_control && before_statement(planned);
         let next = match PREVIOUS.get() {

@@ -22,6 +22,7 @@ mod member;
 mod missing_wal;
 mod monitoring;
 mod node_error;
+mod open_transactions;
 mod parameters;
 mod read;
 mod reclone;

@@ -1,17 +1,22 @@
-//! `biha.set_leader()`: waits for as long as the switchover needs. If it ends sooner, the switchover is called off.
+//! `biha.set_leader()` and `biha.switchover()`: the call waits for as long as the switchover needs. If it ends sooner, the switchover is called off.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use biha_core::{Command, CommandError, CommandResult, NodeId, RequestId};
+use biha_core::{Command, CommandError, CommandResult, Drain, NodeId, OnDrainTimeout, RequestId};
+use pgrx::datum::Interval;
 use pgrx::pg_sys::panic::CaughtError;
 use pgrx::prelude::*;
 
 use super::command::{answer, submit_only, when_free};
 use super::dry_run::left_to_replay;
-use super::{error_with_detail, node_id, published_status};
+use super::open_transactions::{open_for, row};
+use super::{error_with_detail, invalid, node_id, published_status, require};
+use crate::agent::handover::DETAIL_SEPARATOR;
 use crate::board;
-use crate::pg::{interrupts, wait};
+use crate::board::clients::Description;
+use crate::pg::{interrupts, recovery, wait};
+use crate::session::gate::hold;
 
 /// How often to check whether the client is still there.
 const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -30,12 +35,67 @@ enum Ended {
 
 #[pg_extern(volatile, parallel_unsafe)]
 fn set_leader(id: Option<i32>) -> bool {
-    let target = node_id(id);
-    answer(when_free(|| switch_over(target)))
+    for session in change_leader(node_id(id), Drain::DEFAULT) {
+        notice!("the switchover terminates {session}");
+    }
+    true
 }
 
-fn switch_over(target: NodeId) -> CommandResult {
-    let request = submit_only(&Command::SetLeader(target));
+/// This is not a form of `set_leader`, because a second argument of unknown type would no longer select its dry run.
+#[pg_extern(volatile, parallel_unsafe)]
+#[allow(clippy::type_complexity, reason = "pgrx reads the columns from the signature")]
+fn switchover(
+    id: Option<i32>,
+    drain: default!(Option<Interval>, "'2 s'"),
+    on_drain_timeout: default!(Option<&str>, "'terminate'"),
+) -> TableIterator<
+    'static,
+    (
+        name!(pid, i32),
+        name!(usename, String),
+        name!(datname, String),
+        name!(application_name, String),
+        name!(age, Interval),
+    ),
+> {
+    let target = node_id(id);
+    let drain = checked_drain(require("drain", drain), require("on_drain_timeout", on_drain_timeout));
+    TableIterator::new(change_leader(target, drain).into_iter().filter_map(row))
+}
+
+fn checked_drain(timeout: Interval, on_timeout: &str) -> Drain {
+    let micros = u32::try_from(timeout.as_micros()).ok().filter(|us| *us <= Drain::MAX_SECONDS * 1_000_000);
+    let Some(timeout) = micros.map(|us| us.div_ceil(1000)) else {
+        invalid(format!("drain must be between 0 and {} seconds", Drain::MAX_SECONDS), "")
+    };
+    let on_timeout = on_timeout.parse().unwrap_or_else(|why| invalid(format!("on_drain_timeout {why}"), ""));
+    if timeout == 0 && on_timeout == OnDrainTimeout::Cancel {
+        invalid("a switchover without a drain cannot be canceled by its timeout", "Set drain above 0.");
+    }
+    Drain { timeout, on_timeout }
+}
+
+/// Makes `target` the leader, or raises an ERROR. On the old leader it returns the sessions whose transaction has outlasted the drain.
+fn change_leader(target: NodeId, drain: Drain) -> Vec<Description> {
+    hold::exempt_transaction();
+    let was_primary = !recovery::in_progress();
+    let result = when_free(|| switch_over(target, drain));
+    if let Err(CommandError::Failed(text)) = &result
+        && let Some((message, detail)) = text.split_once(DETAIL_SEPARATOR)
+    {
+        error_with_detail(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            message,
+            detail,
+            "Nothing was changed. End these transactions, allow a longer drain, or let the switchover terminate them.",
+        );
+    }
+    answer(result);
+    if was_primary && target != published_status().node { open_for(drain.timeout.into()) } else { Vec::new() }
+}
+
+fn switch_over(target: NodeId, drain: Drain) -> CommandResult {
+    let request = submit_only(&Command::set_leader(target, drain));
     // Whatever ends the wait, the switchover is not left to itself.
     let waited = PgTryBuilder::new(|| wait_for_answer(request, target))
         .catch_others(|cause| {
@@ -88,11 +148,14 @@ fn controller() -> u64 {
     board::gate().incarnation.load(Ordering::SeqCst)
 }
 
-/// What holds up the switchover, as far as this server knows. The leader accepts writes meanwhile.
+/// What holds up the switchover, as far as this server knows.
 fn what_is_waited_for(target: NodeId) -> String {
     let status = published_status();
+    if board::hold().is_on() {
+        return "the leader is holding new transactions until the open ones have finished".to_owned();
+    }
     if status.handover_has_begun {
-        return "the leader is performing a checkpoint before the switchover, and accepts writes meanwhile"
+        return "the leader is performing a checkpoint or waiting for old transactions, and accepts writes meanwhile"
             .to_owned();
     }
     if let Some(obstacle) = status.switchover_obstacles.get(&target) {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Member, NodeId, ScheduleEdit, Setting, bare_host};
+use crate::{Drain, Member, NodeId, ScheduleEdit, Setting, bare_host};
 
 /// Number of a request at the node where it was given; unique within the node's incarnation.
 pub type RequestId = u64;
@@ -47,7 +47,7 @@ pub fn same_address(one: &Member, other: &Member) -> bool {
 /// A user's command. It is carried out by the leader unless its description says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Command {
-    /// Make this node the leader.
+    /// Make this node the leader, with [`Drain::DEFAULT`].
     SetLeader(NodeId),
     /// Add a member. It becomes a voter once it has caught up.
     AddNode(NodeId, Member),
@@ -75,6 +75,26 @@ pub enum Command {
     Schedule(Box<ScheduleEdit>, Option<String>),
     /// As [`Command::Reclone`], but also for a follower without an error. This is never sent to another node.
     RecloneFollower,
+    /// As [`Command::SetLeader`], with another drain.
+    SetLeaderWithDrain(NodeId, Drain),
+}
+
+impl Command {
+    /// The command that makes `target` the leader. With the default drain it is one that every release understands.
+    pub fn set_leader(target: NodeId, drain: Drain) -> Command {
+        match drain {
+            Drain::DEFAULT => Command::SetLeader(target),
+            _ => Command::SetLeaderWithDrain(target, drain),
+        }
+    }
+
+    /// The node that this command makes the leader, if it is such a command.
+    pub(crate) fn new_leader(&self) -> Option<NodeId> {
+        match *self {
+            Command::SetLeader(target) | Command::SetLeaderWithDrain(target, _) => Some(target),
+            _ => None,
+        }
+    }
 }
 
 /// One change of a member. The nodes send each other these as they are, so a new one comes last.

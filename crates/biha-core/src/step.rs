@@ -12,7 +12,7 @@ use crate::event::{Event, EventRecord};
 use crate::hardstate::HardState;
 use crate::history::HistoryEntry;
 use crate::message::{Envelope, Goodbye};
-use crate::{CommitRule, KnownWal, Lsn, Millis, NodeId, Position, ProbeReport, Timeline};
+use crate::{CommitRule, Drain, KnownWal, Lsn, Millis, NodeId, Position, ProbeReport, Timeline};
 
 /// An input of [`Node::step`](crate::Node::step).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -165,6 +165,8 @@ pub enum Order {
     PrepareHandover {
         /// The next leader.
         target: NodeId,
+        /// How open transactions are treated.
+        drain: Drain,
     },
     /// Promote the server to this timeline. Answer: [`OrderResult::Promoted`].
     Promote {

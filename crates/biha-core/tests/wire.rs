@@ -77,6 +77,21 @@ fn a_node_gets_only_what_it_has_announced() {
 }
 
 #[test]
+fn only_a_drain_other_than_the_default_needs_version_4() {
+    let forward = |drain| Message::Forward { request: 1, command: Command::set_leader(NodeId(2), drain) };
+    assert!(wire::can_read(wire::UNANNOUNCED, &forward(Drain::DEFAULT)));
+    let mut all = Vec::new();
+    for drain in [Drain::NONE, Drain { timeout: 2000, on_timeout: OnDrainTimeout::Cancel }] {
+        let envelope = Numbers::counting().envelope(forward(drain));
+        assert!(!wire::can_read(3, &envelope.message));
+        let bytes = wire::encode(&envelope).unwrap();
+        assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
+        all.extend(bytes);
+    }
+    support::golden("wire-v4-drain", &all);
+}
+
+#[test]
 fn edits_of_the_schedule_need_version_4() {
     let step = Some(JobStep { node: NodeId(1), server_start: 2, successor: Some(NodeId(3)) });
     let progress = Some(JobProgress { since: 4, remaining: vec![NodeId(1)], step });

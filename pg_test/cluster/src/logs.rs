@@ -50,7 +50,7 @@ pub const fn expect(pattern: &'static str, why: &'static str) -> Expected {
 
 /// Lines that every scenario may cause. The oracle's clients connect to servers that start and stop, and write to
 /// followers. A server with biha starts as a standby that does not know its leader yet.
-pub const ANYWHERE: [Expected; 10] = [
+pub const ANYWHERE: [Expected; 11] = [
     expect("autovacuum worker*ERROR:  canceling autovacuum task", "a statement needs the table"),
     expect("FATAL:  canceling authentication due to timeout", "the server stops during a session's login"),
     expect("client backend*FATAL:  connection to client lost", "a client gave up waiting"),
@@ -59,6 +59,7 @@ pub const ANYWHERE: [Expected; 10] = [
     expect("FATAL:  the database system is shutting down", "a client dials a server that stops"),
     expect("FATAL:  the database system is not yet accepting connections", "a client dials too early"),
     expect("FATAL:  terminating connection due to administrator command", "a client's server stops"),
+    expect("FATAL:  terminating connection because of a switchover", "a client's transaction was held"),
     expect("ERROR:  cannot execute INSERT in a read-only transaction", "a patient client at a follower"),
     expect("FATAL:  terminating walreceiver process due to administrator command", "a voter stops receiving"),
 ];

@@ -1,22 +1,25 @@
 //! The agent's part in a planned change of leader, and in restarts of this server.
 
 mod segment_padding;
+mod transactions;
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use biha_core::{Ancestry, Lsn, NodeId, OrderId, OrderResult, Position, ancestry};
+use biha_core::{Ancestry, Drain, Lsn, Millis, NodeId, OrderId, OrderResult, Position, ancestry};
 use pgrx::log;
 
+pub use self::transactions::DETAIL_SEPARATOR;
+use self::transactions::Transactions;
 use super::order::{OrderError, is_superseded};
 pub use super::trial_start::check as check_files;
 use crate::board;
-use crate::lifecycle::{self, Repair};
+use crate::lifecycle::{self, Repair, pause_point};
 use crate::members::conninfo;
 use crate::pg::{
     backends, control, postmaster, process, recovery, slots, wait, walreceiver, walsender, worker, xact, xlog,
 };
-use crate::session::gate::drain::drain;
+use crate::session::gate::drain::drain as drain_commits;
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
 use crate::wal::end;
@@ -28,27 +31,46 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often the agent checks whether it has ended.
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// After a longer wait for transactions, in ms, the checkpoint is repeated, because the shutdown would have much to write.
+const CHECKPOINT_VALIDITY: Millis = 5000;
 /// How long the startup process and the WAL receiver may take to end when a standby restarts.
 const RECOVERY_END_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a switchover waits for `biha.event_command`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// See [`biha_core::Order::PrepareHandover`].
-pub fn prepare(id: OrderId, target: NodeId) -> Result<OrderResult, OrderError> {
+pub fn prepare(id: OrderId, target: NodeId, drain: Drain) -> Result<OrderResult, OrderError> {
     let latches = board::latches();
     latches.handover_is_near.store(false, Ordering::SeqCst);
     check_files()?;
     checkpoint(id)?;
+    let transactions = Transactions::drain(id, target, drain);
+    if let Some(transactions) = &transactions
+        && transactions.await_old()? > CHECKPOINT_VALIDITY
+    {
+        checkpoint(id)?;
+    }
     segment_padding::send_in_advance(id, target);
+    expect_wanted(id)?;
     latches.handover_is_near.store(true, Ordering::SeqCst);
     latches.wake_events();
     await_event_command(id);
-    drain(|| is_superseded(id));
+    // The hold comes last, because a pooler that pauses waits for the transactions that it has already sent.
+    if let Some(transactions) = &transactions {
+        pause_point::reach("switchover-hold");
+        transactions.hold_new()?;
+    }
+    drain_commits(|| is_superseded(id));
     // The target must receive the commits that did not wait for their flush, and the WAL writer would take up to 0.6 s.
     if board::commits().lowered_end.load(Ordering::SeqCst) > xact::flushed().0 {
         xlog::flush();
     }
     Ok(OrderResult::Done)
+}
+
+/// Fails if the hand-over that this order prepares was canceled, or has proceeded without it.
+fn expect_wanted(id: OrderId) -> Result<(), OrderError> {
+    if is_superseded(id) || !board::hold().is_current(id) { Err(OrderError::Superseded) } else { Ok(()) }
 }
 
 /// Lets `biha.event_command` tell poolers that they must hold back new transactions. This leader accepts writes meanwhile.
@@ -70,9 +92,7 @@ fn checkpoint(id: OrderId) -> Result<(), OrderError> {
     })?;
     let end = Instant::now() + CHECKPOINT_TIMEOUT;
     while last() <= before {
-        if is_superseded(id) {
-            return Err(OrderError::Superseded);
-        }
+        expect_wanted(id)?;
         if Instant::now() > end {
             return Err("the checkpoint did not finish".into());
         }

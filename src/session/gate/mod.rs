@@ -9,12 +9,14 @@
 //! client PostgreSQL still deletes files (of dropped tables, temporary tables and notifications), and the lease may end
 //! meanwhile.
 //!
-//! Statements that cannot be rolled back are stopped before they begin ([`statement`]).
+//! Statements that cannot be rolled back are stopped before they begin ([`statement`]). During a switchover new transactions wait
+//! before their first statement ([`hold`]).
 //!
 //! **Architecture invariant:** while the gate is open no commit blocks, waits for a lock or makes a system call here. The
 //! exceptions are commits that wait for other nodes, and the moment before the gate is shut in good order ([`drain`]).
 
 pub mod drain;
+pub mod hold;
 mod readers;
 mod report;
 mod settle;
@@ -29,7 +31,7 @@ use std::time::Duration;
 use biha_core::{Lsn, Millis};
 use pgrx::pg_guard;
 use pgrx::pg_sys::XactEvent::{
-    XACT_EVENT_ABORT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE, XACT_EVENT_PREPARE,
+    XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PRE_COMMIT, XACT_EVENT_PRE_PREPARE, XACT_EVENT_PREPARE,
 };
 
 use crate::board;
@@ -37,7 +39,9 @@ use crate::pg::{clock, process, wait, xact};
 
 pub use readers::admit as admit_client;
 pub use settle::{await_open, settle};
-pub use statement::{admit_utility_statement, confirm_utility_statement, is_transaction_control};
+pub use statement::{
+    admit_utility_statement, confirm_utility_statement, hold_utility_statement, is_transaction_control,
+};
 
 /// Pause, in ms, between two polls of the gate while the lease has expired or commits are held back.
 const POLL_INTERVAL: Millis = 5;
@@ -114,6 +118,9 @@ fn wait_until_open(reserve: Millis) -> Option<u64> {
 /// It has no pgrx error boundary, which would cost more than all that is done here: nearly every transaction ends in
 /// [`is_done_at_once`]. An ERROR may jump over this function, because nothing in it can panic or has a destructor.
 unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_void) {
+    if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) {
+        hold::after_transaction();
+    }
     if !is_done_at_once(event) {
         // SAFETY: the arguments are passed on as they came.
         unsafe { on_xact_event_guarded(event, argument) }

@@ -56,6 +56,22 @@ pub fn refuse_reader() -> ! {
     unreachable!("a FATAL error ends the process")
 }
 
+/// Ends the session of a held transaction, if this leader is handing over.
+///
+/// PostgreSQL would end it with 57P01 (admin_shutdown), after which a client cannot know whether its statement was committed. 57P03
+/// (cannot_connect_now) says that nothing was executed.
+pub fn refuse_held_if_leaving() {
+    let Some(status) = board::status().filter(|status| status.hands_over_to.is_some()) else { return };
+    ErrorReport::new(
+        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+        "terminating connection because of a switchover",
+        "biha",
+    )
+    .set_detail("The statement was not executed, and can be retried on the new leader.")
+    .set_hint(hint(Some(&status), status.node.0))
+    .report(PgLogLevel::FATAL);
+}
+
 fn raise(code: PgSqlErrorCode, message: String) -> ! {
     counts::count_refusal();
     let status = board::status();

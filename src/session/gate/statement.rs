@@ -9,6 +9,7 @@ use once_cell::sync::OnceCell;
 use pgrx::pg_sys::{CmdType, ExecutorStart_hook_type, NodeTag, TransactionStmtKind};
 use pgrx::{PgList, pg_guard, pg_sys};
 
+use super::hold::{self, Statement};
 use super::{
     GateState, confirm, drain, gate_state, readers, report, synchronous, wait_to_pass, wait_until_open,
 };
@@ -53,11 +54,13 @@ unsafe extern "C-unwind" {
 unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, flags: i32) {
     // SAFETY: PostgreSQL passes a valid query, and the arguments are passed on as they came.
     unsafe {
+        let writes = writes(&*(*query).plannedstmt, flags);
+        hold::before_statement(if writes { Statement::Write } else { Statement::Other });
         // Where the gate is open the node leads.
         if readers::are_unwanted() && !board::gate().seems_open() {
             before_reading();
         }
-        if writes(&*(*query).plannedstmt, flags) && !board::gate().seems_open() {
+        if writes && !board::gate().seems_open() {
             before_execution(query);
         }
         match PREVIOUS.get() {
@@ -134,6 +137,25 @@ fn is_temporary(relation: pg_sys::Oid) -> bool {
     // SAFETY: this only looks into the catalog cache. For a table that is gone it returns 0, which is not "temporary".
     let persistence = unsafe { pg_sys::get_rel_persistence(relation) };
     persistence as u8 == pg_sys::RELPERSISTENCE_TEMP
+}
+
+/// Waits if this utility statement begins a transaction while a switchover holds new ones. COMMIT PREPARED and ROLLBACK PREPARED are not
+/// held, because they release locks for which open transactions may wait.
+///
+/// # Safety
+/// `node` is a utility statement.
+#[inline]
+pub unsafe fn hold_utility_statement(node: *const pg_sys::Node) {
+    use TransactionStmtKind::{TRANS_STMT_BEGIN, TRANS_STMT_START};
+    // SAFETY: the caller promises a valid node, and its tag says which struct it is.
+    let kind = unsafe {
+        ((*node).type_ == NodeTag::T_TransactionStmt).then(|| (*node.cast::<pg_sys::TransactionStmt>()).kind)
+    };
+    match kind {
+        Some(TRANS_STMT_BEGIN | TRANS_STMT_START) => hold::before_statement(Statement::Begin),
+        Some(_) => {}
+        None => hold::before_statement(Statement::Other),
+    }
 }
 
 /// The gate before a utility statement is executed; called by biha's ProcessUtility hook. Raises an ERROR to refuse the

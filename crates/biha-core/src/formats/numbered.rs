@@ -40,6 +40,8 @@ const ENCRYPTION: u16 = 11;
 const SET_ENCRYPTION: u16 = 12;
 /// Field of [`Message::Secrets`], which takes the place of the message in version 3.
 const SECRETS: u16 = 13;
+/// Field of the drain in a forwarded [`Command::SetLeaderWithDrain`].
+const DRAIN: u16 = 14;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -100,6 +102,9 @@ impl Fields {
             Message::Forward { command: Command::Schedule(edit, cause), .. } => {
                 none.with(EDIT_SCHEDULE, &Some((edit.clone(), cause.clone())))
             }
+            Message::Forward { command: Command::SetLeaderWithDrain(_, drain), .. } => {
+                none.with(DRAIN, &Some(*drain))
+            }
             Message::Secrets(secrets) => none.with(SECRETS, &Some(secrets)),
             _ => Ok(none),
         }
@@ -123,6 +128,11 @@ impl Fields {
             Message::Forward { command, .. } if self.0.contains_key(&EDIT_SCHEDULE) => {
                 if let Some((edit, cause)) = self.take(EDIT_SCHEDULE)? {
                     *command = Command::Schedule(edit, cause);
+                }
+            }
+            Message::Forward { command, .. } if self.0.contains_key(&DRAIN) => {
+                if let Some((target, drain)) = command.new_leader().zip(self.take(DRAIN)?) {
+                    *command = Command::SetLeaderWithDrain(target, drain);
                 }
             }
             Message::Forward { command: Command::Set(settings), .. } => {

@@ -488,7 +488,8 @@ enum CommandV1 {
 impl From<Command> for CommandV1 {
     fn from(command: Command) -> Self {
         match command {
-            Command::SetLeader(id) => CommandV1::SetLeader(id),
+            // The drain travels as a numbered field.
+            Command::SetLeader(id) | Command::SetLeaderWithDrain(id, _) => CommandV1::SetLeader(id),
             Command::AddNode(id, member) => CommandV1::AddNode(id, (&member).into()),
             Command::RemoveNode(id) => CommandV1::RemoveNode(id),
             // Later settings travel as numbered fields.

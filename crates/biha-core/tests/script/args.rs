@@ -183,7 +183,10 @@ pub fn own_settings(args: &mut Args) -> Parsed<Vec<MemberSetting>> {
 pub fn user(args: &mut Args) -> Parsed<biha_core::Command> {
     use biha_core::Command::*;
     Ok(match args.word()?.as_str() {
-        "set_leader" => SetLeader(args.node()?),
+        "set_leader" => {
+            let timeout = args.key_or("drain", Drain::DEFAULT.timeout)?;
+            biha_core::Command::set_leader(args.node()?, Drain { timeout, ..Drain::DEFAULT })
+        }
         "call_off" => CallOff(args.number()?),
         "add_node" => {
             let (id, referee) = (args.node()?, args.flag("referee"));

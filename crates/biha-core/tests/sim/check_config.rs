@@ -11,7 +11,10 @@ use super::{Cluster, Host, Rule};
 impl Checks {
     /// Records a command that changes the configuration, and where it was given.
     pub(super) fn asked(&mut self, request: RequestId, command: &Command, leads: bool) {
-        if !matches!(command, Command::SetLeader(_) | Command::ResetNodeError) {
+        if !matches!(
+            command,
+            Command::SetLeader(_) | Command::SetLeaderWithDrain(..) | Command::ResetNodeError
+        ) {
             self.asked.insert(request, leads);
         }
     }

@@ -203,14 +203,12 @@ impl Client {
 
     /// Runs a statement that changes the cluster, and records the change unless the server has refused it.
     pub fn change(&mut self, query: &str, params: Params<'_>) -> Result<u64, SqlError> {
-        let answer = self.execute(query, params);
-        let is_refusal = |error: &SqlError| {
-            error.code().is_some_and(|code| *code != SqlState::QUERY_CANCELED) && !super::is_loss(error)
-        };
-        if !answer.as_ref().is_err_and(is_refusal) {
-            report::record_change();
-        }
-        answer
+        record_change(self.execute(query, params))
+    }
+
+    /// As [`Client::change`], and gives the statement's rows.
+    pub fn query_change(&mut self, query: &str, params: Params<'_>) -> Result<Vec<Row>, SqlError> {
+        record_change(self.query(query, params))
     }
 
     /// Runs statements without parameters.
@@ -244,6 +242,17 @@ impl Client {
             runtime.block_on(async { drop(time::timeout(CANCEL_TIMEOUT, cancel.cancel_query(tls)).await) });
         }
     }
+}
+
+/// Records a change, unless the answer is the server's refusal.
+fn record_change<T>(answer: Result<T, SqlError>) -> Result<T, SqlError> {
+    let is_refusal = |error: &SqlError| {
+        error.code().is_some_and(|code| *code != SqlState::QUERY_CANCELED) && !super::is_loss(error)
+    };
+    if !answer.as_ref().is_err_and(is_refusal) {
+        report::record_change();
+    }
+    answer
 }
 
 #[cfg(test)]

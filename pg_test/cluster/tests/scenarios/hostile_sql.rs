@@ -13,7 +13,7 @@ use biha_cluster_tests::scenario::run;
 use crate::common::LONG_ENOUGH;
 
 /// Functions that only read.
-const READING: [&str; 23] = [
+const READING: [&str; 24] = [
     "check_database",
     "config",
     "config_v1",
@@ -29,6 +29,7 @@ const READING: [&str; 23] = [
     "missing_wal",
     "monitoring",
     "nodes",
+    "open_transactions",
     "probe_failures",
     "read_only_default",
     "resilience",
@@ -75,6 +76,14 @@ type Argument = (&'static str, &'static [&'static str]);
 const FUNCTIONS: &[(&str, &[Argument])] = &[
     ("set_leader", &[("2", NO_NODE)]),
     ("set_leader", &[("2", &["0", "-1", "-2147483648"]), ("true", &["false"])]),
+    (
+        "switchover",
+        &[
+            ("2", NO_NODE),
+            ("'1 s'", &["'-1 ms'", "'601 s'", "'1000 years'"]),
+            ("'terminate'", &["''", "'Cancel'", "repeat('x', 100000)"]),
+        ],
+    ),
     ("set_ssn", &[("2", NO_NODE)]),
     ("add_to_ssn", &[("2", NO_NODE)]),
     ("remove_from_ssn", &[("2", NO_NODE)]),
@@ -268,11 +277,12 @@ fn wrong_arguments(node: &Node) -> Result<usize> {
         }
     }
     refused(node, "postgres", "add_node(4, 'db4', 1, 2, 'witness')", "22023")?;
+    refused(node, "postgres", "switchover(2, '0 s', 'cancel')", "22023")?;
     refused(node, "postgres", "conninfo(readers => NULL)", "22004")?;
     for call in AS_IT_IS {
         ensure!(node.biha_value(&format!("SELECT biha.{call}"))? == "t", "{call} on node {}", node.id);
     }
-    Ok(calls + 2 + AS_IT_IS.len())
+    Ok(calls + 3 + AS_IT_IS.len())
 }
 
 /// The roles `nobody` and the one for replication may call no function, and `watcher` only those that read. Gives the

@@ -107,6 +107,7 @@ mod stalled_follower;
 mod stands_aside;
 mod stream_breaks;
 mod switchover;
+mod switchover_drain;
 mod switchover_target_dies;
 mod switchover_waits;
 mod synchronous;

@@ -181,6 +181,9 @@ fn upgrade_with_one_command(name: &str, version: &str) {
         bihactl(cluster, &["status", &format!("--wait={}", LONG_ENOUGH.as_secs())])?;
         let said = bihactl(cluster, &["doctor"])?;
         ensure!(said.contains("ALTER EXTENSION biha UPDATE") && !said.contains("ERROR"), "{said}");
+        let refusal =
+            bihactl(cluster, &["switchover", "--drain", "5"]).err().context("--drain was ignored")?;
+        ensure!(format!("{refusal:#}").contains("does not support --drain"), "{refusal:#}");
         let said = rolling_restart(cluster)?;
         // Only the first release cannot restart a follower.
         ensure!(said.contains("each node leads for a moment") == (version == "0.1.0"), "{said}");

@@ -9,7 +9,7 @@ use crate::config::Mode;
 use crate::event::EventKind;
 use crate::message::Goodbye;
 use crate::step::Order;
-use crate::{Millis, NodeId, Position};
+use crate::{Drain, Millis, NodeId, Position};
 
 use super::commit::barrier::FlushBarrier;
 use super::membership::config_checks::not_a_member;
@@ -32,6 +32,7 @@ pub(super) struct OngoingHandover {
     pub target: NodeId,
     /// The command that asked for it. `None` if the leader hands over on its own initiative.
     pub origin: Option<Origin>,
+    pub drain: Drain,
     pub phase: HandoverPhase,
     pub since: Millis,
     /// Where the acknowledged commits end, once the gate is shut.
@@ -48,7 +49,7 @@ pub(super) struct OngoingHandover {
 pub(super) enum HandoverPhase {
     /// The target is not known to stream. It may have begun a moment ago, so the leader waits a little.
     Waiting,
-    /// A checkpoint is being made, so that the shutdown takes less time. Commits continue meanwhile.
+    /// A checkpoint is being made, so that the shutdown takes less time, and transactions are drained. Commits continue meanwhile.
     Preparing,
     /// The gate is shut and the target is named in the heartbeats. It has not acknowledged that yet, or lacks commits.
     Announced,
@@ -75,6 +76,7 @@ impl OngoingHandover {
         OngoingHandover {
             target,
             origin,
+            drain: Drain::NONE,
             phase,
             since,
             end: FlushBarrier::New,
@@ -91,7 +93,9 @@ impl OngoingHandover {
 
     pub(super) fn order(&self) -> Option<Order> {
         match self.phase {
-            HandoverPhase::Preparing => Some(Order::PrepareHandover { target: self.target }),
+            HandoverPhase::Preparing => {
+                Some(Order::PrepareHandover { target: self.target, drain: self.drain })
+            }
             HandoverPhase::Waiting | HandoverPhase::Announced => None,
             HandoverPhase::Leaving => Some(Order::Restart { rewind: None, drain: true }),
         }
@@ -99,7 +103,7 @@ impl OngoingHandover {
 }
 
 impl Node {
-    pub(super) fn set_leader(&mut self, origin: Origin, target: NodeId) {
+    pub(super) fn set_leader(&mut self, origin: Origin, target: NodeId, drain: Drain) {
         if let Err(error) = self.may_hand_over_to(target) {
             self.answer_request(origin, Err(error));
             return;
@@ -110,17 +114,17 @@ impl Node {
         }
         // A leader that serves no clients hands over at once, however long the target needs for its replay.
         if self.disk_sick_since.is_some() || self.leader_failure().is_some() {
-            self.begin_handover(origin, target, 0);
+            self.begin_handover(origin, target, drain, 0);
         } else {
-            self.await_target(origin, target, 0);
+            self.await_target(origin, target, drain, 0);
         }
     }
 
-    fn begin_handover(&mut self, origin: Origin, target: NodeId, failed_attempts: u8) {
+    fn begin_handover(&mut self, origin: Origin, target: NodeId, drain: Drain, failed_attempts: u8) {
         let since = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
         let ongoing = OngoingHandover::new(target, Some(origin), HandoverPhase::Waiting, since);
-        leader.ongoing_handover = Some(OngoingHandover { failed_attempts, ..ongoing });
+        leader.ongoing_handover = Some(OngoingHandover { drain, failed_attempts, ..ongoing });
         // The promises that this node gave as a follower ended before it was elected. If it kept them on disk, it would
         // not vote for a while after its restart, and the target may need its vote.
         if self.disk_sick_since.is_none() && self.hard.longest_promise > 0 {
@@ -327,11 +331,11 @@ impl Node {
     fn retry_handover(&mut self, why: &str) {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(ongoing) = &mut leader.ongoing_handover else { return };
-        let (target, failed) = (ongoing.target, ongoing.failed_attempts + 1);
+        let (target, drain, failed) = (ongoing.target, ongoing.drain, ongoing.failed_attempts + 1);
         let origin = ongoing.origin.take_if(|_| failed < MAX_ATTEMPTS);
         self.cancel_handover(why);
         if let Some(origin) = origin {
-            self.await_target(origin, target, failed);
+            self.await_target(origin, target, drain, failed);
         }
     }
 
@@ -342,6 +346,8 @@ impl Node {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(ongoing) = leader.ongoing_handover.take() else { return };
         leader.no_handover_before = again;
+        // The next hand-over needs a preparation of its own, with its own drain, and must not get the result of this one.
+        self.order.take_if(|outstanding| matches!(outstanding.order, Order::PrepareHandover { .. }));
         if ongoing.is_announced() {
             leader.handover.number += 1;
             leader.handover.target = None;

@@ -4,7 +4,7 @@ use crate::command::CommandError;
 use crate::forecast::REPLAYED_SOON;
 use crate::node::invalid;
 use crate::node::requests::origin::Origin;
-use crate::{Lsn, Millis, NodeId};
+use crate::{Drain, Lsn, Millis, NodeId};
 
 use super::backlog::{Backlog, IN_FLIGHT};
 
@@ -40,6 +40,7 @@ impl Obstacle {
 pub(in crate::node) struct AwaitedTarget {
     pub(in crate::node) origin: Origin,
     pub(super) target: NodeId,
+    pub(super) drain: Drain,
     /// When the target has answered last, or the switchover was ordered.
     pub(super) heard_at: Millis,
     /// How far the target had replayed when it answered last, and when that was.
@@ -62,11 +63,18 @@ pub(super) enum Judgement {
 }
 
 impl AwaitedTarget {
-    pub(super) fn new(origin: Origin, target: NodeId, now: Millis, failed_attempts: u8) -> Self {
+    pub(super) fn new(
+        origin: Origin,
+        target: NodeId,
+        drain: Drain,
+        now: Millis,
+        failed_attempts: u8,
+    ) -> Self {
         let (closest, least_backlog) = ((u64::MAX, now), (u64::MAX, now));
         AwaitedTarget {
             origin,
             target,
+            drain,
             heard_at: now,
             replayed: None,
             closest,
@@ -149,7 +157,7 @@ mod tests {
 
     fn awaited() -> AwaitedTarget {
         let origin = Origin::User(NodeId(1), 1);
-        AwaitedTarget::new(origin, NodeId(2), 0, 0)
+        AwaitedTarget::new(origin, NodeId(2), Drain::DEFAULT, 0, 0)
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use crate::command::CommandError;
 use crate::message::Message;
-use crate::{Lsn, NodeId};
+use crate::{Drain, Lsn, NodeId};
 
 use super::readiness::{AwaitedTarget, Judgement, Obstacle};
 use crate::node::requests::forward::{Pending, PendingRequest};
@@ -13,9 +13,9 @@ use crate::node::{Node, Role};
 
 impl Node {
     /// Begins to wait for the target of a switchover.
-    pub(super) fn await_target(&mut self, origin: Origin, target: NodeId, failed_attempts: u8) {
+    pub(super) fn await_target(&mut self, origin: Origin, target: NodeId, drain: Drain, failed_attempts: u8) {
         let now = self.now;
-        let waiting = AwaitedTarget::new(origin, target, now, failed_attempts);
+        let waiting = AwaitedTarget::new(origin, target, drain, now, failed_attempts);
         self.pending_requests.push(PendingRequest { deadline: now, what: Pending::Target(waiting) });
     }
 
@@ -92,7 +92,7 @@ impl Node {
             });
         let Some((at, awaited)) = asked else { return };
         awaited.heard_at = now;
-        let (origin, target, failed_attempts) = (awaited.origin, awaited.target, awaited.failed_attempts);
+        let AwaitedTarget { origin, target, drain, failed_attempts, .. } = *awaited;
         // A target of an older version cannot tell how far it has replayed.
         let mut replay = || replayed.map_or(Judgement::Ready, |replayed| awaited.judge(now, replayed, end));
         let judgement = match obstacle {
@@ -106,7 +106,7 @@ impl Node {
         match judgement {
             Judgement::Ready if free && (failed_attempts == 0 || may_retry) => {
                 self.pending_requests.swap_remove(at);
-                self.begin_handover(origin, target, failed_attempts);
+                self.begin_handover(origin, target, drain, failed_attempts);
             }
             Judgement::Ready | Judgement::Wait => {}
             Judgement::Refuse(error) => {

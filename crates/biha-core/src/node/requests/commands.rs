@@ -5,7 +5,7 @@ use crate::config::{ClusterConfig, Member, Mode};
 use crate::event::EventKind;
 use crate::hardstate::{NodeErrorKind, RewindState};
 use crate::settings::Setting;
-use crate::{NodeId, Term};
+use crate::{Drain, NodeId, Term};
 
 use super::origin::Origin;
 use crate::node::membership::config_checks::{
@@ -87,7 +87,11 @@ impl Node {
     pub(in crate::node) fn execute(&mut self, origin: Origin, command: Command) {
         let made = match command {
             Command::SetLeader(target) => {
-                self.set_leader(origin, target);
+                self.set_leader(origin, target, Drain::DEFAULT);
+                return;
+            }
+            Command::SetLeaderWithDrain(target, drain) => {
+                self.set_leader(origin, target, drain);
                 return;
             }
             Command::ResetNodeError | Command::Reclone | Command::RecloneFollower => {

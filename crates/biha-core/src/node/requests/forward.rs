@@ -66,10 +66,11 @@ impl Node {
     /// Sends a command to the leader, and keeps the request until its answer comes. If nobody leads, the node that an
     /// operator wants to lead gets the order to stand for election.
     pub(in crate::node) fn forward_command(&mut self, origin: Origin, command: Command) {
-        let to = match (self.heard_leader(), &command) {
-            (Some(leader), _) => Ok(leader),
-            (None, Command::SetLeader(target)) => self.who_shall_lead(*target),
-            (None, _) => Err(CommandError::NoLeader),
+        let (to, command) = match (self.heard_leader(), command.new_leader()) {
+            (Some(leader), _) => (Ok(leader), command),
+            // An election has no transactions to drain.
+            (None, Some(target)) => (self.who_shall_lead(target), Command::SetLeader(target)),
+            (None, None) => (Err(CommandError::NoLeader), command),
         };
         let to = match to {
             Ok(to) if to == self.hard.node => {
@@ -104,8 +105,7 @@ impl Node {
         }
         self.send(to, message);
         let until = self.now + REQUEST_TIMEOUT;
-        let deadline =
-            if matches!(command, Command::SetLeader(_)) { self.now + RESEND_INTERVAL } else { until };
+        let deadline = if command.new_leader().is_some() { self.now + RESEND_INTERVAL } else { until };
         let forwarded =
             Forwarded { origin, command, to, until, asked_again: false, new_leader: None, called_off: None };
         self.pending_requests.push(PendingRequest { deadline, what: Pending::Forwarded(forwarded) });
@@ -149,7 +149,7 @@ impl Node {
     pub(in crate::node) fn on_forward(&mut self, origin: Origin, command: Command) {
         if matches!(self.role, Role::Leader(_)) {
             self.execute(origin, command);
-        } else if command == Command::SetLeader(self.hard.node) {
+        } else if command.new_leader() == Some(self.hard.node) {
             self.stand_by_order(origin);
         } else {
             self.answer_request(origin, Err(CommandError::NoLeader));
@@ -176,7 +176,7 @@ impl Node {
             return;
         }
         if result.is_ok()
-            && let Command::SetLeader(target) = forwarded.command
+            && let Some(target) = forwarded.command.new_leader()
         {
             forwarded.new_leader = Some((target, term));
             forwarded.until = now + REQUEST_TIMEOUT;
@@ -238,7 +238,7 @@ impl Node {
             }
             // As long as the leader that was asked is there, its answer will come: it prepares the switchover. A node that was
             // to stand for election would take the same message for an order to stay the leader.
-            if matches!(forwarded.command, Command::SetLeader(target) if target != forwarded.to)
+            if forwarded.command.new_leader().is_some_and(|target| target != forwarded.to)
                 && leader == Some(forwarded.to)
                 && forwarded.new_leader.is_none()
                 && forwarded.called_off.is_none()

@@ -8,7 +8,7 @@
 use crate::command::{CommandError, CommandResult, MemberSetting};
 use crate::config::{ClusterConfig, Member, Mode};
 use crate::event::EventKind;
-use crate::{Millis, NodeId};
+use crate::{Drain, Millis, NodeId};
 
 use crate::node::requests::origin::Origin;
 use crate::node::{Node, Role, invalid};
@@ -79,7 +79,7 @@ impl Node {
         for step in self.moves() {
             match step {
                 Move::HandOver(target) => {
-                    self.set_leader(Origin::VotingSite(self.hard.node), target);
+                    self.set_leader(Origin::VotingSite(self.hard.node), target, Drain::DEFAULT);
                     return;
                 }
                 Move::Vote(id, can_vote) => match self.config_with_moved_vote(id, can_vote) {

@@ -364,7 +364,7 @@ impl Rolling<'_> {
         let before = self.server(old)?;
         ui::say(&format!("switching over from node {} to node {}", old.id, target.id));
         let start = Instant::now();
-        switchover::switch_over(self.login, &mut client, &view, target, self.timeout)?;
+        switchover::switch_over(self.login, &mut client, &view, target, Default::default(), self.timeout)?;
         let ms = start.elapsed().as_secs_f64() * 1000.0;
         ui::say(&format!("node {}: the leader, accepts writes after {}", target.id, render::time(ms)));
         self.wait_until_it_follows(target, old, &before)

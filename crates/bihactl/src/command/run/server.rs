@@ -192,6 +192,7 @@ impl<'a> Server<'a> {
                 reason: None,
                 timeout: SWITCHOVER_TIMEOUT_SECONDS,
                 format: Default::default(),
+                drain: Default::default(),
                 dry_run: false,
                 when: Default::default(),
             };

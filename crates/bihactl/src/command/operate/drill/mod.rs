@@ -127,7 +127,7 @@ fn rehearse(
     let (mut client, view) = settled_under(login, old, timeout)?;
     ui::say(&format!("switching over from node {} to node {}", old.id, new.id));
     let commits = load::during(login, old, new, timeout, || {
-        switchover::switch_over(login, &mut client, &view, new, timeout)
+        switchover::switch_over(login, &mut client, &view, new, Default::default(), timeout)
     })?;
     let mut leader = login.at(&new.host, new.port).connect()?;
     let lost = load::count_lost(&mut leader, &commits).map_err(|e| refused(describe(&e)))?;

@@ -1,5 +1,6 @@
 //! `bihactl switchover`.
 
+pub mod drain;
 pub mod readiness;
 mod site;
 
@@ -34,8 +35,9 @@ const LEADER_LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Make another node the leader.
 ///
-/// The leader stops accepting writes, the followers receive its remaining WAL, the target is promoted, and the old
-/// leader becomes a follower. No acknowledged commit is lost. The command waits until the new leader accepts writes.
+/// The leader holds new transactions and lets the open ones finish, the followers receive its remaining WAL, the target
+/// is promoted, and the old leader becomes a follower. No acknowledged commit is lost. The command waits until the new
+/// leader accepts writes.
 ///
 /// If there is no leader, the node named by --to starts an election immediately. Use this to choose a leader in service
 /// mode.
@@ -63,7 +65,10 @@ pub struct Switchover {
     /// Seconds to wait for the new leader.
     #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 30)]
     pub timeout: u64,
-    /// Show the target and the requirements, but change nothing.
+    /// How to treat open transactions.
+    #[command(flatten)]
+    pub drain: drain::Options,
+    /// Show the target, the requirements and the open transactions, but change nothing.
     #[arg(short = 'n', long)]
     pub dry_run: bool,
     /// When to do it.
@@ -80,6 +85,7 @@ pub fn run(args: &Switchover) -> Result<()> {
     if let Some(result) = args.when.run(&args.connect, Task::Switchover { to: args.to.map(NodeId) }) {
         return result;
     }
+    args.drain.check()?;
     let login = connect::login(&args.connect)?;
     let timeout = Duration::from_secs(args.timeout);
     if let (Some(site), Some(reason)) = (&args.to_site, &args.reason) {
@@ -119,8 +125,15 @@ pub fn run(args: &Switchover) -> Result<()> {
             (client, view)
         }
     };
+    args.drain.check_server(&mut client)?;
     let target = match &args.to_site {
         Some(site) if site::is_without_votes(&view, site) => {
+            if args.drain.is_given() {
+                return Err(refused(format!(
+                    "site \"{site}\" has no votes, and the switchover that moves them uses the default drain\nHINT:  Omit \
+                     --drain and --on-drain-timeout."
+                )));
+            }
             return site::give_votes(&login, &mut client, &view, site, timeout, args.dry_run);
         }
         Some(site) => site::target(&view, site)?,
@@ -140,6 +153,7 @@ pub fn run(args: &Switchover) -> Result<()> {
     if args.dry_run {
         if let Some(leader) = view.leader().filter(|_| !is_forwarded) {
             warn_of_differences(&login, &mut client, leader, target);
+            drain::show_open(&mut client).map_err(|e| refused(describe(&e)))?;
         }
         return show_requirements(&mut client, target.id);
     }
@@ -152,7 +166,7 @@ pub fn run(args: &Switchover) -> Result<()> {
         }
         client.change("SELECT biha.accept_loss($1)", &[reason]).map_err(|e| refused(describe(&e)))?;
     }
-    switch_over(&login, &mut client, &view, target, timeout)?;
+    switch_over(&login, &mut client, &view, target, args.drain, args.drain.extend(timeout))?;
     let ms = start.elapsed().as_secs_f64() * 1000.0;
     report::set("leader", target.id);
     ui::result(&format!("node {} is the leader and accepts writes after {}", target.id, render::time(ms)));
@@ -247,6 +261,7 @@ pub(super) fn switch_over(
     client: &mut Client,
     before: &ClusterView,
     target: &NodeView,
+    drain: drain::Options,
     timeout: Duration,
 ) -> Result<()> {
     let start = Instant::now();
@@ -255,13 +270,13 @@ pub(super) fn switch_over(
     let done = AtomicBool::new(false);
     let answer = thread::scope(|scope| {
         scope.spawn(|| tell_progress(login, before, target, &done));
-        let answer = client.change("SELECT biha.set_leader($1)", &[&target.id]);
+        let answer = drain.request(client, target.id, timeout);
         done.store(true, Ordering::Relaxed);
         answer
     });
     let late = || format!("node {} did not take over within {} s", target.id, timeout.as_secs());
     let unfinished = match answer {
-        Ok(_) => wait(login, before, target, start, timeout)?,
+        Ok(()) => wait(login, before, target, start, timeout)?,
         // The old leader restarts as a follower, so the connection may end before the answer comes.
         Err(e) if is_loss(&e) => wait(login, before, target, start, timeout)?,
         Err(e) if e.code() == Some(&SqlState::QUERY_CANCELED) => Some(Unfinished::Late(late())),
@@ -306,7 +321,7 @@ fn stays_leader(login: &Login, old: i32) -> Result<bool> {
     Ok(true)
 }
 
-/// Periodically prints what the switchover waits for. The old leader accepts writes meanwhile.
+/// Periodically prints what the switchover waits for.
 fn tell_progress(login: &Login, before: &ClusterView, target: &NodeView, done: &AtomicBool) {
     let Some(old) = before.leader() else { return };
     let (mut next, mut told) = (Instant::now() + REPORT_INTERVAL, String::new());
@@ -337,8 +352,7 @@ fn tell_progress(login: &Login, before: &ClusterView, target: &NodeView, done: &
                 old.id
             ),
             (None, None) => format!(
-                "node {} is running a checkpoint or waiting for copies of replication slots, and \
-                 accepts writes meanwhile",
+                "node {} is running a checkpoint, or waiting for copies of replication slots or for open transactions",
                 old.id
             ),
         };
