@@ -10,9 +10,9 @@ use biha_cluster_tests::client::{Address, Session, query, single, sqlstate};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http::{self, with_http};
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::netns::nft;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
-use biha_cluster_tests::process;
 use biha_cluster_tests::proxy::Proxy;
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::tools::Running;
@@ -132,15 +132,15 @@ fn clients_of_the_proxy_reach_the_right_node() {
         leader.query("CREATE TABLE lag AS SELECT generate_series(1, 5000)")?;
         open_at(&proxy.follower(), |node| node == other.id)?;
         reader.query("SELECT pg_wal_replay_resume()")?;
-        open_at(&proxy.follower(), |node| node == lagging.id)?;
+        proxy.wait_metric("ready_followers", 2)?;
 
         // A leader whose HTTP port is silent keeps its sessions, and gets new ones.
         let writer = open(&proxy.leader())?;
-        let web = leader.processes_titled("biha web").first().context("no web worker")?.pid;
-        process::signal(web, Signal::STOP)?;
+        let namespace = leader.runner.namespace.as_deref().context("no namespace")?;
+        nft(namespace, &format!("add rule ip biha losing tcp dport {} drop\n", http::PORT))?;
         proxy.wait_metric(&node_up(leader)?, 0)?;
         ensure!(node_of(&writer)? == leader.id && node_of(&open(&proxy.leader())?)? == leader.id);
-        process::signal(web, Signal::CONT)?;
+        cluster.heal()?;
         proxy.wait_metric(&node_up(leader)?, 1)?;
 
         let load = Load { hosts: vec![proxy.leader()], connect_limit: LONG_ENOUGH, ..Load::default() };
