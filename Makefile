@@ -26,7 +26,7 @@ help:
 	@echo 'make quick      before each commit: the core, the tests in the server, 25 scenarios'
 	@echo 'make check      lints and tests on this PostgreSQL, and some scenarios on the newest one'
 	@echo 'make check-extended  the slow scenarios and proofs that make check omits'
-	@echo 'make check-all  everything on PostgreSQL 15 to 18, older releases, RPM, containers, Kubernetes, backup tools'
+	@echo 'make check-all  everything on PostgreSQL 15 to 18, older releases, RPM, containers, Kubernetes, backup tools, drivers'
 	@echo 'make bench      the figures, beside their targets'
 	@echo 'make docs       the manual as a site with search, in $(TARGET)/book'
 	@echo 'make deb | rpm  a package for the PostgreSQL of $(PG_CONFIG), in $(TARGET)/deb or $(TARGET)/rpm'
@@ -205,7 +205,7 @@ check-extended: deps-tests
 # Takes hours. On 16 without the crates' tests: they copy PostgreSQL's programs, and those of conda-forge look for their files
 # where they were installed.
 .PHONY: check-all
-check-all: check check-extended test-upgrade test-rpm test-containers test-kubernetes test-backups test-ansible test-major-upgrade
+check-all: check check-extended test-upgrade test-rpm test-containers test-kubernetes test-backups test-ansible test-drivers test-major-upgrade
 	scripts/with-pg 16 make test-server releases test-cluster
 	set -e; for suite in trixie sid; do scripts/with-pg $$suite make test releases test-cluster; done
 
@@ -321,7 +321,7 @@ RUNNER   = --config 'target."cfg(all())".runner = [$(patsubst %,"%"$(comma),$(1)
 comma    = ,
 .PHONY: test-cluster
 test-cluster: install-for-tests
-	$(if $(SCENARIO),$(SERVERS) $(call RUNNER,$(CURDIR)/scripts/isolated) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(FILTER),--skip chaos:: --skip ansible:: --skip backup_tools:: --skip major_upgrade:: --skip an_hour_of $(addprefix --skip ,$(OMIT))))
+	$(if $(SCENARIO),$(SERVERS) $(call RUNNER,$(CURDIR)/scripts/isolated) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(FILTER),--skip chaos:: --skip ansible:: --skip backup_tools:: --skip drivers:: --skip major_upgrade:: --skip an_hour_of $(addprefix --skip ,$(OMIT))))
 
 # Builds what that runs.
 .PHONY: build-for-cluster
@@ -377,6 +377,13 @@ test-ansible: export ANSIBLE_PLAYBOOK := $(abspath $(TARGET))/ansible/bin/ansibl
 test-ansible:
 	@PG_CONFIG=$(PG_CONFIG) scripts/deps ansible
 	$(MAKE) test-cluster SCENARIO=ansible::
+
+# Runs each driver of docs/drivers.md through changes of leader, with the text that bihactl prints for it.
+.PHONY: test-drivers
+test-drivers: export BIHA_DRIVERS := $(abspath $(TARGET))/drivers
+test-drivers:
+	@PG_CONFIG=$(PG_CONFIG) scripts/deps drivers
+	$(MAKE) test-cluster SCENARIO=drivers::
 
 # Types docs/major-upgrade.md, from PostgreSQL 16 to 18, both of conda-forge.
 .PHONY: test-major-upgrade

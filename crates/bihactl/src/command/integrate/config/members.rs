@@ -12,14 +12,16 @@ use crate::checks::Findings;
 use crate::command::connect::{self, Connect};
 use crate::outcome::refused;
 use crate::render;
-use crate::sql::{HttpSetting, HttpSettings, NodeView, describe, read_cluster, read_http_settings};
+use crate::sql::{
+    Client, ClusterView, HttpSetting, HttpSettings, Login, NodeView, describe, read_cluster,
+    read_http_settings,
+};
 
 /// How long the member that is asked first may take to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-const SERVER: &str = "\
-SELECT current_setting('max_connections')::int,
-       ARRAY(SELECT datname::text FROM pg_database
+const DATABASES: &str = "\
+SELECT ARRAY(SELECT datname::text FROM pg_database
              WHERE datallowconn AND NOT datistemplate AND datname NOT IN ('postgres', 'biha_db') ORDER BY 1)";
 
 /// The cluster that a configuration is for.
@@ -89,12 +91,12 @@ pub enum Wanted {
     All,
 }
 
-/// Reads the members from the cluster. Everything that stands in the way is said at once.
-pub fn read(args: &ConfigCluster, wanted: Wanted) -> Result<ReachableMembers> {
-    let login = connect::login(&args.connect)?;
-    let mut client = login.connect().map_err(|e| connect::explain(&args.connect, e))?;
+/// Connects to a member that has the applications' databases, and reads the members.
+pub fn connect_to_server(args: &Connect) -> Result<(Login, Client, ClusterView)> {
+    let login = connect::login(args)?;
+    let mut client = login.connect().map_err(|e| connect::explain(args, e))?;
     client.set_timeout(QUERY_TIMEOUT)?;
-    let mut view = read_cluster(&mut client, &login).map_err(|e| connect::explain(&args.connect, e))?;
+    let view = read_cluster(&mut client, &login).map_err(|e| connect::explain(args, e))?;
     let own: i32 = client.query_one("SELECT current_setting('biha.id')::int", &[])?.get(0);
     if view.node(own).is_some_and(NodeView::is_referee) {
         // It knows the members, but not the applications' databases.
@@ -103,16 +105,29 @@ pub fn read(args: &ConfigCluster, wanted: Wanted) -> Result<ReachableMembers> {
         client = login.at(&server.host, server.port).connect_within(QUERY_TIMEOUT)?;
         client.set_timeout(QUERY_TIMEOUT)?;
     }
+    Ok((login, client, view))
+}
+
+/// The names of the applications' databases.
+pub fn application_databases(client: &mut Client) -> Result<Vec<String>> {
+    Ok(client.query_one(DATABASES, &[]).map_err(|e| anyhow!(describe(&e)))?.try_get(0)?)
+}
+
+/// Reads the members from the cluster. Everything that stands in the way is said at once.
+pub fn read(args: &ConfigCluster, wanted: Wanted) -> Result<ReachableMembers> {
+    let (login, mut client, mut view) = connect_to_server(&args.connect)?;
     if wanted == Wanted::Servers {
         view.nodes.retain(|node| !node.is_referee());
     }
     let settings = read_http_settings(&mut client, &view, &login)?;
-    let row = client.query_one(SERVER, &[]).map_err(|e| anyhow!(describe(&e)))?;
+    let row = client
+        .query_one("SELECT current_setting('max_connections')::int", &[])
+        .map_err(|e| anyhow!(describe(&e)))?;
     let mut findings = Findings::default();
     let members = judge(&mut findings, &view.nodes, &settings, args);
     findings.report()?;
     let max_connections = u32::try_from(row.try_get::<_, i32>(0)?)?;
-    Ok(ReachableMembers { members, max_connections, databases: row.try_get(1)? })
+    Ok(ReachableMembers { members, max_connections, databases: application_databases(&mut client)? })
 }
 
 /// Why a running member answers no HTTP that others could reach.
@@ -138,13 +153,7 @@ fn judge(
     let mut members = Vec::new();
     let mut closed = Vec::new();
     for node in nodes {
-        if !is_plain(&node.host) {
-            findings.error(
-                format!("the host of node {} is {:?}, which is neither an address nor a host name", node.id, node.host),
-                "Set biha.host on that node to an address, or to a name of letters, digits, dots, hyphens and underscores, and \
-                 restart it.",
-            );
-        }
+        check_host(findings, node);
         let found = match settings.get(&node.id) {
             Some(Ok(setting)) => listens(setting, &node.host),
             _ if args.http_port.is_some() => Ok((None, args.http_port.unwrap_or_default())),
@@ -176,6 +185,17 @@ fn judge(
             settings.get(&member.id).and_then(|answer| answer.as_ref().ok()).map_or(tls, |own| own.tls);
     }
     members
+}
+
+/// Reports a host that cannot be written into the files of other programs.
+pub fn check_host(findings: &mut Findings, node: &NodeView) {
+    if !is_plain(&node.host) {
+        findings.error(
+            format!("the host of node {} is {:?}, which is neither an address nor a host name", node.id, node.host),
+            "Set biha.host on that node to an address, or to a name of letters, digits, dots, hyphens and underscores, and \
+             restart it.",
+        );
+    }
 }
 
 /// Where others reach the health checks of a member at `host`: another host, if it is one, and the port.
@@ -225,7 +245,7 @@ fn explain(findings: &mut Findings, closed: &[(Closed, i32)], options: &Connect)
 
 /// Is it an address, or a name that is the same text in every program's file? Others have letters that separate words,
 /// begin comments or are replaced by variables.
-fn is_plain(host: &str) -> bool {
+pub fn is_plain(host: &str) -> bool {
     let letter = |c: char| c.is_ascii_alphanumeric() || c == '_';
     host.parse::<IpAddr>().is_ok()
         || host.starts_with(letter) && host.chars().all(|c| letter(c) || c == '.' || c == '-')

@@ -1,6 +1,7 @@
 //! `bihactl config`: prints complete files for the programs around a cluster, with its members as they are now.
 
 mod barman;
+mod client;
 mod haproxy;
 pub mod keepalived;
 mod members;
@@ -10,6 +11,7 @@ mod prometheus;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 
+use self::client::ConfigClient;
 use self::keepalived::{ConfigAddress, Programs};
 use self::members::{ConfigCluster, Wanted};
 use crate::command::connect::Connect;
@@ -18,7 +20,7 @@ use crate::ui;
 /// Generate a configuration file for another program.
 ///
 /// The file is complete and lists the current members. Regenerate it when a member is added, removed or moved. Except
-/// for Barman, every member must serve health checks (biha.http_listen).
+/// for Barman and for clients without a proxy, every member must serve health checks (biha.http_listen).
 #[derive(Debug, Args)]
 pub struct Config {
     /// Whose configuration.
@@ -44,6 +46,8 @@ pub enum ConfigProgram {
     },
     /// Backups from a follower, WAL from the leader. The file remains valid after a failover.
     Barman(Connect),
+    /// Connection settings for an application's driver, without a password.
+    Client(ConfigClient),
     /// Monitoring: scrape targets and alerting rules.
     Prometheus {
         /// The cluster that it is for.
@@ -60,6 +64,7 @@ impl ConfigProgram {
     pub fn connect(&self) -> &Connect {
         match self {
             ConfigProgram::Barman(connect) => connect,
+            ConfigProgram::Client(client) => &client.cluster.connect,
             ConfigProgram::Haproxy(cluster)
             | ConfigProgram::Pgbouncer(cluster)
             | ConfigProgram::Keepalived { cluster, .. }
@@ -77,6 +82,7 @@ pub fn run(args: &Config) -> Result<()> {
             keepalived::file(&members::read(cluster, Wanted::Servers)?, address, &Programs::here()?)?
         }
         ConfigProgram::Barman(connect) => barman::read(connect)?,
+        ConfigProgram::Client(client) => client::read(client)?,
         ConfigProgram::Prometheus { alerts: true, .. } => prometheus::ALERTS.to_owned(),
         ConfigProgram::Prometheus { cluster, .. } => prometheus::file(&members::read(cluster, Wanted::All)?),
     };
