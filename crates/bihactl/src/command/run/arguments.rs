@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 
 use super::environment::Environment;
+use crate::ui;
 
 /// The option letters of `postgres` that take a value (`PostmasterMain` in postmaster.c).
 const WITH_VALUE: &str = "BCDNSWcdfhkprt-";
@@ -34,6 +35,11 @@ impl Arguments {
     pub fn read(words: &[String], environment: &Environment) -> Result<Arguments> {
         let mut arguments = Arguments::parse(words)?;
         arguments.check_identity(&environment.pgdata, environment.own().port)?;
+        // Single-user mode would record this level in the control file, and the server could never start as a standby again.
+        if arguments.get("wal_level").is_some_and(|level| level.eq_ignore_ascii_case("minimal")) {
+            ui::note("wal_level is replica, and not minimal: every node starts as a standby");
+            arguments.set("wal_level", "replica");
+        }
         for name in ["config_file", "hba_file"] {
             let Some(file) = arguments.path(name)? else { continue };
             // A file in the data directory may not have been created yet.
