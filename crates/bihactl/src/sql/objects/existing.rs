@@ -51,8 +51,9 @@ pub fn running_server(client: &mut Client) -> Result<RunningServer> {
 
 /// Lines of pg_hba.conf, as it is now, with which no server starts.
 pub fn hba_mistakes(client: &mut Client) -> Result<Vec<(i32, String)>> {
-    let query =
-        "SELECT line_number, error FROM pg_hba_file_rules WHERE error IS NOT NULL ORDER BY line_number";
+    // A line with a type was parsed. Its error is only a remark, such as that "hostssl" cannot match while ssl is off.
+    let query = "SELECT line_number, error FROM pg_hba_file_rules WHERE error IS NOT NULL AND type IS NULL \
+                 ORDER BY line_number";
     all(client, query)?.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?))).collect()
 }
 
