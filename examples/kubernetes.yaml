@@ -1,4 +1,4 @@
-# Three PostgreSQL servers that look after themselves, without an operator. docs/containers.md
+# Three PostgreSQL servers that look after themselves, without an operator. docs/kubernetes.md
 #
 #   kubectl apply -f kubernetes.yaml
 #
@@ -74,6 +74,8 @@ spec:
         env:
         - {name: BIHA_NODES, value: pg-0.pg pg-1.pg pg-2.pg}
         - {name: POSTGRES_PASSWORD_FILE, value: /secret/password}
+        # The same directory in the volume for every version of PostgreSQL
+        - {name: PGDATA, value: /var/lib/postgresql/data/pgdata}
         ports:
         - {name: postgres, containerPort: 5432}
         - {name: leader, containerPort: 5000}

@@ -1,17 +1,43 @@
+# docs/kubernetes.md explains these values. Unknown keys are refused.
+
 # The image that packaging/container/Dockerfile makes
 image: biha
-# 3 or 5. To have fewer nodes, remove them from the cluster first: docs/containers.md
+# For a private registry, such as [{name: registry}]
+imagePullSecrets: []
+# 3 or 5. To have fewer nodes, remove them from the cluster first.
 replicas: 3
-# The superuser's password, or the name of a Secret that has it as "password"
+
+# The superuser's password, in quotes, or the name of a Secret that has it as "password"
 password: ""
 existingSecret: ""
-storage:
-  size: 10Gi
-  # Empty is the default of the cluster.
-  storageClassName: ""
-resources:
-  requests: {cpu: 250m, memory: 512Mi}
+tls:
+  # A Secret with tls.crt and tls.key, signed with RSA or ECDSA. It is mounted at /tls.
+  secretName: ""
+# All pg_hba.conf rules for clients on the network, such as ["hostssl shop app all scram-sha-256"]. Other clients are rejected.
+# [] removes the rules, so that every role with a password can log in. null leaves the cluster's rules as they are.
+pgHba: null
+
+# async, node or site, optionally followed by ",continue". Empty leaves the cluster's level as it is; a new cluster has async.
+# A change restarts the pods one at a time.
+durability: ""
 # Settings of PostgreSQL, such as shared_buffers: 1GB
 settings: {}
 # Further variables of docs/containers.md, such as BIHA_REJOIN: "on"
 variables: {}
+# Files that run once, when the cluster is created, such as 1-shop.sql: CREATE DATABASE shop
+initScripts: {}
+
+storage:
+  size: 10Gi
+  # Empty is the default of the cluster.
+  storageClassName: ""
+# The following have the same form as in a Pod.
+resources:
+  requests: {cpu: 250m, memory: 512Mi}
+extraVolumes: []
+extraVolumeMounts: []
+nodeSelector: {}
+tolerations: []
+
+# true starts pods without a server, in which you can restore or clone a data directory.
+idle: false

@@ -1,10 +1,24 @@
 {{- $name := .Release.Name -}}
+{{- $variables := .Values.variables | default dict -}}
+{{- /* With --reuse-values, keys that an earlier version of the chart lacked have no default. */ -}}
+{{- $tlsSecret := (.Values.tls).secretName -}}
 {{- if not .Values.existingSecret }}
 apiVersion: v1
 kind: Secret
 metadata: {name: {{ $name }}}
 stringData:
-  password: {{ required "set password, the superuser's, or existingSecret" .Values.password | quote }}
+  password: {{ include "biha.password" . | quote }}
+---
+{{- end }}
+{{- with .Values.initScripts }}
+# Not a ConfigMap, because such scripts often contain passwords.
+apiVersion: v1
+kind: Secret
+metadata: {name: {{ $name }}-init}
+data:
+  {{- range $file, $text := . }}
+  {{ quote $file }}: {{ b64enc $text | quote }}
+  {{- end }}
 ---
 {{- end }}
 # Names for the nodes, also while they are not ready: they find each other by them.
@@ -53,32 +67,37 @@ spec:
     spec:
       # A leader hands over before it stops.
       terminationGracePeriodSeconds: 60
-      automountServiceAccountToken: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 999
-        runAsGroup: 999
-        fsGroup: 999
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+      {{- include "biha.pod" . | nindent 6 }}
       topologySpreadConstraints:
       - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {app: {{ $name }}}}}
       - {topologyKey: kubernetes.io/hostname, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway, labelSelector: {matchLabels: {app: {{ $name }}}}}
       containers:
       - name: postgres
         image: {{ .Values.image }}
-        {{- with .Values.settings }}
+        {{- if .Values.idle }}
+        args: [sh, -c, 'trap exit TERM; sleep infinity & wait']
+        {{- else if or $tlsSecret .Values.settings }}
         args:
-        {{- range $setting, $value := . }}
-        - -c
-        - {{ printf "%s=%v" $setting $value | quote }}
+        {{- if $tlsSecret }}
+        {{- include "biha.settings" (dict "ssl" "on" "ssl_cert_file" "/tls/tls.crt" "ssl_key_file" "/tls/tls.key") | trim | nindent 8 }}
         {{- end }}
+        {{- include "biha.settings" .Values.settings | trim | nindent 8 }}
         {{- end }}
         env:
         - {name: BIHA_NODES, value: {{ range $n := until (int .Values.replicas) }}{{ if $n }} {{ end }}{{ $name }}-{{ $n }}.{{ $name }}{{ end }}}
         - {name: POSTGRES_PASSWORD_FILE, value: /secret/password}
-        {{- range $variable, $value := .Values.variables }}
-        - {name: {{ $variable }}, value: {{ $value | quote }}}
+        {{- if not (hasKey $variables "PGDATA") }}
+        # The same directory in the volume for every version of PostgreSQL
+        - {name: PGDATA, value: /var/lib/postgresql/data/pgdata}
+        {{- end }}
+        {{- with .Values.durability }}
+        {{- if hasKey $variables "BIHA_DURABILITY" }}{{ fail "both durability and variables.BIHA_DURABILITY are set: remove the variable" }}{{ end }}
+        - {name: BIHA_DURABILITY, value: {{ quote . }}}
+        {{- end }}
+        {{- range $variable, $value := $variables }}
+        {{- /* YAML reads on and off as Booleans. */}}
+        {{- if and (hasPrefix "BIHA_" $variable) (kindIs "bool" $value) }}{{ $value = ternary "on" "off" $value }}{{ end }}
+        - {name: {{ $variable }}, value: {{ include "biha.text" $value | quote }}}
         {{- end }}
         ports:
         - {name: postgres, containerPort: 5432}
@@ -90,10 +109,7 @@ spec:
         livenessProbe: {httpGet: {path: /liveness, port: http}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 12}
         # While nobody leads no pod is ready, and a Service without any refuses clients. They can rather wait: hence the ten seconds.
         readinessProbe: {httpGet: {path: /readiness, port: http}, periodSeconds: 1, timeoutSeconds: 2, failureThreshold: 10}
-        securityContext:
-          readOnlyRootFilesystem: true
-          allowPrivilegeEscalation: false
-          capabilities: {drop: [ALL]}
+        {{- include "biha.container" . | nindent 8 }}
         resources: {{ toJson .Values.resources }}
         volumeMounts:
         - {name: data, mountPath: /var/lib/postgresql/data}
@@ -101,10 +117,29 @@ spec:
         - {name: run, mountPath: /tmp}
         - {name: shm, mountPath: /dev/shm}
         - {name: secret, mountPath: /secret}
+        {{- if $tlsSecret }}
+        - {name: tls, mountPath: /tls}
+        {{- end }}
+        {{- if .Values.initScripts }}
+        - {name: init, mountPath: /docker-entrypoint-initdb.d}
+        {{- end }}
+        {{- range .Values.extraVolumeMounts }}
+        - {{ toJson . }}
+        {{- end }}
       volumes:
       - {name: run, emptyDir: {}}
       - {name: shm, emptyDir: {medium: Memory}}
       - {name: secret, secret: {secretName: {{ .Values.existingSecret | default $name }}}}
+      {{- with $tlsSecret }}
+      # PostgreSQL refuses a key that everybody can read. The mode is 0440.
+      - {name: tls, secret: {secretName: {{ quote . }}, defaultMode: 288}}
+      {{- end }}
+      {{- if .Values.initScripts }}
+      - {name: init, secret: {secretName: {{ $name }}-init}}
+      {{- end }}
+      {{- range .Values.extraVolumes }}
+      - {{ toJson . }}
+      {{- end }}
   volumeClaimTemplates:
   - metadata: {name: data}
     spec:
