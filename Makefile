@@ -349,20 +349,21 @@ test-upgrade: releases
 test-debian: install-for-tests
 	PG_CONFIG=$(PG_CONFIG) scripts/test-debian $(TARGET)/debug/bihactl
 
-# Starts three containers with examples/compose.yaml, and stops, kills and loses them. Where that is not possible, it says so.
+# Builds the Dockerfile, starts three containers with examples/compose.yaml, and stops, kills and loses them. Where that is not possible,
+# it says so. With PACKAGE=FILE.deb the image gets that package, and nothing is compiled.
 .PHONY: test-containers
-test-containers: deps-all install-for-tests
-	BIHA_TEST_DIR=$(TESTDIR) PG_CONFIG=$(PG_CONFIG) scripts/test-containers $(TARGET)/debug/bihactl
+test-containers: deps-all
+	BIHA_TEST_DIR=$(TESTDIR) PROFILE=dev scripts/test-containers $(PACKAGE)
 
-# The same with examples/kubernetes.yaml, on a Kubernetes of three nodes that it starts here.
+# The same with examples/kubernetes.yaml and the Helm chart, on a Kubernetes of three nodes that it starts here.
 .PHONY: test-kubernetes
-test-kubernetes: deps-all install-for-tests
-	BIHA_TEST_DIR=$(TESTDIR) PG_CONFIG=$(PG_CONFIG) scripts/test-kubernetes $(TARGET)/debug/bihactl
+test-kubernetes: deps-all
+	BIHA_TEST_DIR=$(TESTDIR) PROFILE=dev scripts/test-kubernetes $(PACKAGE)
 
 # Measures how long clients of that Kubernetes cannot write, FIGURES times for each kind of fault. Nothing else should run beside it.
 .PHONY: bench-kubernetes
-bench-kubernetes: deps-all install
-	FIGURES=$(or $(FIGURES),5) BIHA_TEST_DIR=$(TESTDIR) PG_CONFIG=$(PG_CONFIG) scripts/test-kubernetes $(TARGET)/release/bihactl
+bench-kubernetes: deps-all
+	FIGURES=$(or $(FIGURES),5) BIHA_TEST_DIR=$(TESTDIR) PROFILE=release scripts/test-kubernetes $(PACKAGE)
 
 # Backs clusters up with Barman and pgBackRest as the documentation says, and restores them after changes of leader.
 .PHONY: test-backups

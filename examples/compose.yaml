@@ -7,6 +7,8 @@ x-node: &node
   image: ${BIHA_IMAGE:-biha}
   environment:
     BIHA_NODES: db1 db2 db3
+    # The same directory in the volume for every version of PostgreSQL
+    PGDATA: /var/lib/postgresql/data/pgdata
     POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?set it to the password that the superuser gets}
   read_only: true
   tmpfs: [/tmp]

@@ -2,30 +2,88 @@
 #
 #   docker build -t biha -f packaging/container/Dockerfile .
 #
-# Debian 12 (bookworm) has PostgreSQL 15. With --build-arg DEBIAN=trixie it is Debian 13 with PostgreSQL 17.
+# docs/containers.md describes the arguments.
 ARG DEBIAN=bookworm
+ARG PG_MAJOR=
+ARG BASE_IMAGE=debian:${DEBIAN}-slim
+ARG RUST_IMAGE=rust:1.95-slim-bookworm
 
-FROM rust:1.95-${DEBIAN} AS build
-WORKDIR /biha
-COPY . .
-RUN apt-get update && make deb
+FROM ${RUST_IMAGE} AS toolchain
 
-FROM debian:${DEBIAN}-slim
-# The user has the number that it has in the official image, so that volumes of either fit. No cluster is made with the packages.
-RUN --mount=type=bind,from=build,source=/biha/target/deb,target=/deb \
-    groupadd --gid 999 postgres \
+FROM ${BASE_IMAGE} AS server
+ARG PG_MAJOR
+ARG DEBIAN_FRONTEND=noninteractive
+# The user's ID and the locale are those of the official image, so that its volumes and dumps fit. An ID that is not in /etc/passwd needs
+# nss_wrapper, and init scripts may be compressed. Slim images omit locale.alias, which locale-gen reads.
+RUN groupadd --gid 999 postgres \
  && useradd --uid 999 --gid 999 --home-dir /var/lib/postgresql --shell /bin/bash postgres \
+ && echo 'path-include /usr/share/locale/locale.alias' >/etc/dpkg/dpkg.cfg.d/locale-alias \
  && apt-get update \
- && apt-get install -y --no-install-recommends postgresql-common \
+ && apt-get install -y --no-install-recommends libnss-wrapper locales postgresql-common xz-utils zstd \
+ && echo 'en_US.UTF-8 UTF-8' >>/etc/locale.gen \
+ && locale-gen \
  && echo 'create_main_cluster = false' >/etc/postgresql-common/createcluster.conf \
- && apt-get install -y --no-install-recommends /deb/postgresql-*-biha_*.deb \
- && rm -rf /var/lib/apt/lists/* \
- && install -d -o postgres -g postgres -m 700 /var/lib/postgresql/data \
+ && apt-get install -y --no-install-recommends "postgresql${PG_MAJOR:+-$PG_MAJOR}" \
+ && rm -rf /var/lib/apt/lists/*
+
+# Building on top of the server guarantees that biha is compiled for its version of PostgreSQL and of the C library.
+FROM server AS build
+WORKDIR /biha
+COPY scripts/deps scripts/pg-config scripts/
+RUN apt-get update \
+ && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ca-certificates libc6-dev make \
+ && scripts/deps
+COPY --from=toolchain /usr/local/rustup /usr/local/rustup
+COPY --from=toolchain /usr/local/cargo /usr/local/cargo
+ENV RUSTUP_HOME=/usr/local/rustup CARGO_HOME=/usr/local/cargo PATH=/usr/local/cargo/bin:$PATH
+COPY . .
+ARG PROFILE=release
+# The cache holds the compiled dependencies for each build of PostgreSQL. cargo compares only modification times, and the cache may be from
+# another checkout, so the sources are touched.
+RUN --mount=type=cache,id=biha-crates,target=/usr/local/cargo/registry,sharing=locked \
+    --mount=type=cache,id=biha-target,target=/cache,sharing=locked \
+    export CARGO_TARGET_DIR="/cache/$(uname -m)-$("$(scripts/pg-config)" --version | cksum | cut -d' ' -f1)" \
+ && find . -type f -exec touch {} + \
+ && DPKG_DEB_COMPRESSOR_TYPE=gzip make deb PROFILE="$PROFILE" \
+ && mkdir /package \
+ && cp "$CARGO_TARGET_DIR"/deb/postgresql-*-biha_*.deb /package
+
+# "--build-context package=DIRECTORY" replaces this stage with a package that is already built.
+FROM scratch AS package
+COPY --from=build /package /
+
+FROM server AS node
+# Not a mount, because podman 4.3 would reuse the layer although the package has changed.
+COPY --from=package / /package/
+# The directories are writable for all, so that the container can run with any user ID.
+RUN dpkg --install /package/postgresql-*-biha_*.deb \
+ && rm -r /package \
+ && install -d -o postgres -g postgres -m 1777 /var/lib/postgresql /var/lib/postgresql/data \
  && install -d -o postgres -g postgres -m 3777 /var/run/postgresql \
  && install -d /docker-entrypoint-initdb.d
-# A node is made beside its data directory, so that one is a directory in the volume.
-ENV LANG=C.UTF-8 PGDATA=/var/lib/postgresql/data/pgdata
+COPY --chmod=755 packaging/container/bihactl /usr/local/bin/bihactl
+
+# The official image has other paths from version 18 on. ENV and VOLUME cannot be conditional, so each version has a stage.
+FROM node AS postgresql-15
+ENV PG_MAJOR=15 PGDATA=/var/lib/postgresql/data
 VOLUME /var/lib/postgresql/data
+
+FROM postgresql-15 AS postgresql-16
+ENV PG_MAJOR=16
+
+FROM postgresql-15 AS postgresql-17
+ENV PG_MAJOR=17
+
+FROM node AS postgresql-18
+ENV PG_MAJOR=18 PGDATA=/var/lib/postgresql/18/docker
+VOLUME /var/lib/postgresql
+
+FROM postgresql-15 AS postgresql-bookworm
+FROM postgresql-17 AS postgresql-trixie
+
+FROM postgresql-${PG_MAJOR:-$DEBIAN}
+ENV LANG=en_US.utf8 PATH=$PATH:/usr/lib/postgresql/$PG_MAJOR/bin
+RUN postgres --version || { echo "BASE_IMAGE does not have PostgreSQL $PG_MAJOR by default: set PG_MAJOR" >&2; exit 1; }
 USER 999:999
 # The server, biha's control channel, the ways to the leader and to a follower, health checks
 EXPOSE 5432 5433 5000 5001 8008

@@ -3,8 +3,8 @@
 //!
 //! | Image | Volume | Data directory in it |
 //! |---|---|---|
-//! | official, up to 17 | /var/lib/postgresql/data | its root |
-//! | biha, up to 17 | /var/lib/postgresql/data | pgdata |
+//! | both, up to 17 | /var/lib/postgresql/data | its root |
+//! | biha 0.3.0 | /var/lib/postgresql/data | pgdata |
 //! | both, from 18 on | /var/lib/postgresql | MAJOR/docker |
 
 use std::fs;
