@@ -205,7 +205,7 @@ check-extended: deps-tests
 # Takes hours. On 16 without the crates' tests: they copy PostgreSQL's programs, and those of conda-forge look for their files
 # where they were installed.
 .PHONY: check-all
-check-all: check check-extended test-upgrade test-rpm test-containers test-kubernetes test-backups test-ansible test-drivers test-major-upgrade
+check-all: check check-extended test-upgrade test-rpm test-containers test-kubernetes test-backups test-ansible test-drivers test-poolers test-major-upgrade
 	scripts/with-pg 16 make test-server releases test-cluster
 	set -e; for suite in trixie sid; do scripts/with-pg $$suite make test releases test-cluster; done
 
@@ -321,7 +321,7 @@ RUNNER   = --config 'target."cfg(all())".runner = [$(patsubst %,"%"$(comma),$(1)
 comma    = ,
 .PHONY: test-cluster
 test-cluster: install-for-tests
-	$(if $(SCENARIO),$(SERVERS) $(call RUNNER,$(CURDIR)/scripts/isolated) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(FILTER),--skip chaos:: --skip ansible:: --skip backup_tools:: --skip drivers:: --skip major_upgrade:: --skip an_hour_of $(addprefix --skip ,$(OMIT))))
+	$(if $(SCENARIO),$(SERVERS) $(call RUNNER,$(CURDIR)/scripts/isolated) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(FILTER),--skip chaos:: --skip ansible:: --skip backup_tools:: --skip drivers:: --skip major_upgrade:: --skip poolers:: --skip an_hour_of $(addprefix --skip ,$(OMIT))))
 
 # Builds what that runs.
 .PHONY: build-for-cluster
@@ -385,6 +385,14 @@ test-drivers: export BIHA_DRIVERS := $(abspath $(TARGET))/drivers
 test-drivers:
 	@PG_CONFIG=$(PG_CONFIG) scripts/deps drivers
 	$(MAKE) test-cluster SCENARIO=drivers::
+
+# Runs psycopg and asyncpg, of PyPI, through switchovers behind a current PgBouncer. With BIHA_LONG=1 there are 100 switchovers.
+.PHONY: test-poolers
+test-poolers: export BIHA_POOLER_TOOLS := $(or $(BIHA_CACHE),/var/cache/biha-test)/poolers
+test-poolers: deps-tests
+	@PG_CONFIG=$(PG_CONFIG) scripts/deps poolers
+	scripts/pooler-tools $(BIHA_POOLER_TOOLS)
+	$(MAKE) test-cluster FILTER=poolers::
 
 # Types docs/major-upgrade.md, from PostgreSQL 16 to 18, both of conda-forge.
 .PHONY: test-major-upgrade

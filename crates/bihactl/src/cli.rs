@@ -6,7 +6,7 @@ use clap::{Parser, Subcommand};
 use crate::checks::awaits_restart;
 use crate::command::connect::Connect;
 use crate::command::inspect::{doctor, history, show_config, status, verify_wal};
-use crate::command::integrate::{config, proxy, vip};
+use crate::command::integrate::{balancer_check, config, proxy, vip};
 use crate::command::operate::{
     drill, encryption, off, reclone, reload, repair, restart, rotate, service_mode, settings, switchover,
 };
@@ -90,6 +90,9 @@ pub enum Command {
     /// Report by the exit status whether the local server accepts writes. Keepalived runs this check.
     #[command(hide = true)]
     Leads(vip::OwnHttp),
+    /// Report by the exit status whether a local balancer or pooler works. Keepalived runs this check.
+    #[command(hide = true)]
+    CheckBalancer(balancer_check::CheckBalancer),
     /// Create or start the local node, as the first process of a container.
     Run(run::Run),
     /// BiHA-compatible names of the cluster commands.
@@ -161,6 +164,7 @@ pub fn run(cli: &Cli) -> Result<()> {
         Command::Proxy(args) => return proxy::run(args),
         Command::Vip(args) => return vip::run(args),
         Command::Leads(args) => return vip::leads::run(args),
+        Command::CheckBalancer(args) => return balancer_check::run(args),
         Command::Run(args) => return run::run(args),
         Command::Off(args) => return off::off(args),
         Command::On(args) => return off::on(args),

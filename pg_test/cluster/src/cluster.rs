@@ -509,6 +509,14 @@ impl Cluster {
         self.namespaces.as_ref().context("links can be cut only in network namespaces, which need root")
     }
 
+    /// Adds a host that has no server to the network. Its number must be above those of the nodes.
+    pub fn add_host(&mut self, id: u32) -> Result<()> {
+        self.namespaces
+            .as_mut()
+            .context("a further host needs network namespaces, which need root")?
+            .add_node(id)
+    }
+
     /// Silently cuts a node off from everyone, clients included.
     pub fn silence(&self, id: u32) -> Result<()> {
         self.network()?.cut(id, CLIENT)?;

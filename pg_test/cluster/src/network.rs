@@ -59,7 +59,8 @@ impl Namespaces {
         let hub = made.hub();
         ip(&["netns", "add", &hub])?;
         ip(&["-n", &hub, "link", "set", "lo", "up"])?;
-        ip(&["-n", &hub, "link", "add", "br0", "type", "bridge"])?;
+        // Otherwise the bridge has the lowest hardware address of its links, which changes when that link is taken off.
+        ip(&["-n", &hub, "link", "add", "br0", "address", "02:00:00:00:00:fe", "type", "bridge"])?;
         ip(&["-n", &hub, "address", "add", &format!("{}/24", address(CLIENT)), "dev", "br0"])?;
         ip(&["-n", &hub, "link", "set", "br0", "up"])?;
         made.prepare_cuts(&hub)?;
@@ -199,6 +200,12 @@ impl Namespaces {
     /// Takes a node's link down or up. The node's kernel notices that, as when a cable is pulled.
     pub fn set_link(&self, node: u32, up: bool) -> Result<()> {
         ip(&["-n", &self.hub(), "link", "set", &port(node), if up { "up" } else { "down" }])
+    }
+
+    /// Takes a node's link off the bridge, or puts it back. Its kernel notices nothing, and unlike after a cut it answers no ARP request.
+    pub fn set_attached(&self, node: u32, attached: bool) -> Result<()> {
+        let master: &[&str] = if attached { &["master", "br0"] } else { &["nomaster"] };
+        ip(&[&["-n", &self.hub(), "link", "set", &port(node)], master].concat())
     }
 
     fn hub(&self) -> String {

@@ -1,19 +1,48 @@
 //! HAProxy: a port to write and a port to read, by the members' health checks.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
+
+use clap::Args;
 
 use super::members::{Member, ReachableMembers};
+use super::pgbouncer;
+use crate::render;
 
 /// Leads to the member that accepts writes.
 pub const WRITE_PORT: u16 = 5000;
 /// Leads to the followers.
 pub const READ_PORT: u16 = 5001;
 
-pub fn file(cluster: &ReachableMembers) -> String {
+/// Connections that are reserved for HAProxy's own health checks.
+const HEALTH_CONNECTIONS: u32 = 20;
+
+/// HAProxy's place among the other programs.
+#[derive(Debug, Default, Args)]
+pub struct ConfigHaproxy {
+    /// Answer /liveness and /health at this address, such as 127.0.0.1:8009, for "bihactl config keepalived --for haproxy".
+    #[arg(long, value_name = "ADDRESS:PORT")]
+    pub http_listen: Option<SocketAddr>,
+    /// Route to a PgBouncer on each member, configured by "bihactl config pgbouncer --node", instead of to its server.
+    #[arg(long)]
+    pub to_pgbouncer: bool,
+}
+
+pub fn file(cluster: &ReachableMembers, options: &ConfigHaproxy) -> String {
     let title = cluster.title();
-    let maxconn =
-        cluster.max_connections.saturating_mul(u32::try_from(cluster.members.len()).unwrap_or(u32::MAX));
-    let servers: String = cluster.members.iter().map(server).collect();
+    let (global_limit, port_limit) = limits(cluster, options);
+    let port = |member: &Member| if options.to_pgbouncer { pgbouncer::PORT } else { member.port };
+    let servers: String = cluster.members.iter().map(|member| server(member, port(member))).collect();
+    let (connect, pooler, bypass, direct) = if options.to_pgbouncer {
+        (
+            "    http-check connect default\n",
+            format!("    http-check connect port {}\n", pgbouncer::PORT),
+            "    use_backend direct if { nbsrv(write) eq 0 }\n",
+            direct(cluster),
+        )
+    } else {
+        Default::default()
+    };
+    let health = options.http_listen.map(|address| health(address, options)).unwrap_or_default();
     let lookup = if cluster.members.iter().any(|member| member.host.parse::<IpAddr>().is_err()) {
         "\n    # Names are resolved when HAProxy starts. An unresolvable name must not prevent the \
          start.\n    default-server init-addr last,libc,none"
@@ -32,11 +61,9 @@ global
     user haproxy
     group haproxy
     log /dev/log local0
-    # The sum of max_connections of all servers.
-    maxconn {maxconn}
-
+{global_limit}
 defaults
-    mode tcp
+{port_limit}    mode tcp
     log global
     option tcplog
     # Log the members' state changes and failed connections, not every connection.
@@ -57,9 +84,9 @@ defaults
 listen write
     bind *:{WRITE_PORT}
     option httpchk
-    http-check send meth GET uri /primary
+{connect}    http-check send meth GET uri /primary
     http-check expect status 200
-    # A new leader is found within 100 ms. One refused connection makes HAProxy check the old leader immediately.
+{pooler}{bypass}    # A new leader is found within 100 ms. One refused connection makes HAProxy check the old leader immediately.
     default-server inter 250ms fastinter 50ms downinter 100ms observe layer4 error-limit 1 on-error sudden-death
     # Clients of a former leader are disconnected, because it no longer accepts writes.
     default-server on-marked-down shutdown-sessions
@@ -69,25 +96,91 @@ listen read
     balance leastconn
     option httpchk
     # A follower that has not replayed the last 16 MB of WAL gets no new sessions.
-    http-check send meth GET uri /replica?lag=16MB
+{connect}    http-check send meth GET uri /replica?lag=16MB
     http-check expect status 200
-    use_backend last_resort if {{ nbsrv(read) eq 0 }}
+{pooler}    use_backend last_resort if {{ nbsrv(read) eq 0 }}
 {servers}
 # The leader, even if it has lost its quorum, and followers that are far behind.
 backend last_resort
     balance leastconn
     option httpchk
-    http-check send meth GET uri /read-only
+{connect}    http-check send meth GET uri /read-only
     http-check expect status 200
+{pooler}{servers}{direct}{health}"
+    )
+}
+
+/// The lines that limit connections, for the sections global and defaults.
+fn limits(cluster: &ReachableMembers, options: &ConfigHaproxy) -> (String, String) {
+    let (each, what) = if options.to_pgbouncer {
+        (pgbouncer::MAX_CLIENTS, "max_client_conn of all poolers")
+    } else {
+        (cluster.max_connections, "max_connections of all servers")
+    };
+    let sum = each.saturating_mul(u32::try_from(cluster.members.len()).unwrap_or(u32::MAX));
+    let clients = format!("    # The sum of {what}.\n    maxconn {sum}\n");
+    if options.http_listen.is_none() {
+        return (clients, String::new());
+    }
+    let all = sum.saturating_mul(2).saturating_add(HEALTH_CONNECTIONS);
+    (
+        format!(
+            "    # More than both ports admit, so that health checks are answered when they are full.\n    maxconn {all}\n"
+        ),
+        clients,
+    )
+}
+
+/// The route that keeps the leader's PgBouncer from being a single point of failure.
+fn direct(cluster: &ReachableMembers) -> String {
+    let servers: String = cluster.members.iter().map(|member| server(member, member.port)).collect();
+    let maxconn = cluster.client_connections();
+    format!(
+        "
+# The leader's server itself, while its PgBouncer is down.
+backend direct
+    option httpchk
+    http-check send meth GET uri /primary
+    http-check expect status 200
+    # A new leader counts only after 2 s, so that clients do not bypass the pool at each change of leader.
+    default-server inter 250ms fastinter 250ms downinter 250ms rise 8 fall 1 on-marked-down shutdown-sessions
+    # Further clients wait, so that the server keeps connections for its administration.
+    default-server maxconn {maxconn}
 {servers}"
     )
 }
 
-fn server(member: &Member) -> String {
+/// The same two checks as "bihactl proxy" has.
+fn health(address: SocketAddr, options: &ConfigHaproxy) -> String {
+    let backends: &[&str] = if options.to_pgbouncer { &["write", "direct"] } else { &["write"] };
+    let rule = |backend| {
+        format!("    http-request return status 200 if {{ path /health }} {{ nbsrv({backend}) gt 0 }}\n")
+    };
+    let rules: String = backends.iter().map(rule).collect();
+    format!(
+        "
+# For Keepalived: /liveness succeeds while HAProxy runs, and /health while it has a route to the leader.
+frontend health
+    bind {address}
+    mode http
+    maxconn {HEALTH_CONNECTIONS}
+    timeout client 5s
+    http-request return status 200 if {{ path /liveness }}
+{rules}    http-request return status 503
+"
+    )
+}
+
+fn server(member: &Member, port: u16) -> String {
     let own = member.http_host.as_ref().map(|host| format!(" addr {host}")).unwrap_or_default();
     // That is about the checks alone. Nothing secret is in them, and the certificate may be the server's own.
     let tls = if member.tls { " check-ssl verify none" } else { "" };
-    format!("    server {} {} check{tls}{own} port {}\n", member.name(), member.server(), member.http_port)
+    format!(
+        "    server {} {} check{tls}{own} port {}\n",
+        member.name(),
+        render::address(&member.host, port),
+        member.http_port
+    )
 }
 
 #[cfg(test)]
@@ -99,7 +192,7 @@ mod tests {
     fn every_part_has_all_members_with_their_health_checks() {
         let mut cluster = cluster();
         cluster.members[2].tls = true;
-        let text = file(&cluster);
+        let text = file(&cluster, &ConfigHaproxy::default());
         for line in [
             "    server biha_node_1 db1:5432 check port 8008\n",
             "    server biha_node_2 192.0.2.2:5432 check addr 198.51.100.2 port 8008\n",

@@ -22,18 +22,32 @@ const SHORT_INTERVALS: [u32; 3] = [2, 3, 2];
 /// The address that Keepalived moves.
 #[derive(Debug, Args)]
 pub struct ConfigAddress {
-    /// Unused address in the members' network, with prefix length, such as 10.0.0.100/24.
+    /// Unused address in the hosts' network, with prefix length, such as 10.0.0.100/24.
     #[arg(long, value_name = "ADDRESS/LENGTH")]
     pub virtual_ip: IpAndLength,
-    /// The members' network interface for the address, such as eth0.
+    /// The hosts' network interface for the address, such as eth0.
     #[arg(long, value_name = "NAME", value_parser = interface)]
     pub interface: String,
+}
+
+impl ConfigAddress {
+    /// Refuses the address of a member.
+    pub fn check_unused(&self, cluster: &ReachableMembers) -> Result<()> {
+        let address = self.virtual_ip.address;
+        match cluster.members.iter().find(|member| member.host.parse() == Ok(address)) {
+            Some(member) => Err(refused(format!(
+                "{address} is the address of node {}\nHINT:  Choose a free address of the members' network with --virtual-ip.",
+                member.id
+            ))),
+            None => Ok(()),
+        }
+    }
 }
 
 /// The machine's programs, on which the file depends.
 pub struct Programs {
     /// This program, by the name that it keeps when it is upgraded.
-    bihactl: PathBuf,
+    pub bihactl: PathBuf,
     /// Keepalived takes an interval below a second.
     short_intervals: bool,
 }
@@ -61,14 +75,7 @@ fn version(said: &str) -> Option<[u32; 3]> {
 /// The whole keepalived.conf, which is the same for all members.
 pub fn file(cluster: &ReachableMembers, wanted: &ConfigAddress, programs: &Programs) -> Result<String> {
     let server = own_server(&cluster.members)?;
-    if let Some(member) =
-        cluster.members.iter().find(|member| member.host.parse() == Ok(wanted.virtual_ip.address))
-    {
-        return Err(refused(format!(
-            "{} is the address of node {}\nHINT:  Choose a free address of the members' network with --virtual-ip.",
-            wanted.virtual_ip.address, member.id
-        )));
-    }
+    wanted.check_unused(cluster)?;
     let (title, interface) = (cluster.title(), &wanted.interface);
     let IpAndLength { address, length } = wanted.virtual_ip;
     let bihactl = programs.bihactl.display();

@@ -75,6 +75,11 @@ pub struct ReachableMembers {
 }
 
 impl ReachableMembers {
+    /// How many connections a pool or a balancer may open to a server. The rest is for administration and for biha.
+    pub fn client_connections(&self) -> u32 {
+        self.max_connections - self.max_connections / 5
+    }
+
     /// The members' addresses, for people. The usual port is left out.
     pub fn title(&self) -> String {
         let name = |member: &Member| if member.port == 5432 { member.host.clone() } else { member.server() };

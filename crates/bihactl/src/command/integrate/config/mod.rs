@@ -1,5 +1,6 @@
 //! `bihactl config`: prints complete files for the programs around a cluster, with its members as they are now.
 
+mod balancers;
 mod barman;
 mod client;
 mod haproxy;
@@ -11,9 +12,12 @@ mod prometheus;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 
+use self::balancers::ConfigBalancers;
 use self::client::ConfigClient;
+use self::haproxy::ConfigHaproxy;
 use self::keepalived::{ConfigAddress, Programs};
 use self::members::{ConfigCluster, Wanted};
+use self::pgbouncer::ConfigPgbouncer;
 use crate::command::connect::Connect;
 use crate::ui;
 
@@ -32,10 +36,24 @@ pub struct Config {
 #[derive(Debug, Subcommand)]
 pub enum ConfigProgram {
     /// Load balancer: port 5000 for the leader, port 5001 for the followers.
-    Haproxy(ConfigCluster),
-    /// Connection pool in front of HAProxy on the same host.
-    Pgbouncer(ConfigCluster),
-    /// Virtual IP address on the leader. The file is the same on every member.
+    Haproxy {
+        /// The cluster that it is for.
+        #[command(flatten)]
+        cluster: ConfigCluster,
+        /// What is in front of it and behind it.
+        #[command(flatten)]
+        options: ConfigHaproxy,
+    },
+    /// Connection pool in front of HAProxy or "bihactl proxy" on the same host, or on a member.
+    Pgbouncer {
+        /// The cluster that it is for.
+        #[command(flatten)]
+        cluster: ConfigCluster,
+        /// Which PgBouncer it is for.
+        #[command(flatten)]
+        options: ConfigPgbouncer,
+    },
+    /// Virtual IP address on the leader, or on one of two balancers. The file is the same on every host.
     Keepalived {
         /// The cluster that it is for.
         #[command(flatten)]
@@ -43,6 +61,9 @@ pub enum ConfigProgram {
         /// The address.
         #[command(flatten)]
         address: ConfigAddress,
+        /// The hosts that share it.
+        #[command(flatten)]
+        balancers: ConfigBalancers,
     },
     /// Backups from a follower, WAL from the leader. The file remains valid after a failover.
     Barman(Connect),
@@ -65,8 +86,8 @@ impl ConfigProgram {
         match self {
             ConfigProgram::Barman(connect) => connect,
             ConfigProgram::Client(client) => &client.cluster.connect,
-            ConfigProgram::Haproxy(cluster)
-            | ConfigProgram::Pgbouncer(cluster)
+            ConfigProgram::Haproxy { cluster, .. }
+            | ConfigProgram::Pgbouncer { cluster, .. }
             | ConfigProgram::Keepalived { cluster, .. }
             | ConfigProgram::Prometheus { cluster, .. } => &cluster.connect,
         }
@@ -76,10 +97,18 @@ impl ConfigProgram {
 /// Prints the file. Nothing is printed if a member cannot be part of it.
 pub fn run(args: &Config) -> Result<()> {
     let text = match &args.program {
-        ConfigProgram::Haproxy(cluster) => haproxy::file(&members::read(cluster, Wanted::Servers)?),
-        ConfigProgram::Pgbouncer(cluster) => pgbouncer::file(&members::read(cluster, Wanted::Servers)?),
-        ConfigProgram::Keepalived { cluster, address } => {
-            keepalived::file(&members::read(cluster, Wanted::Servers)?, address, &Programs::here()?)?
+        ConfigProgram::Haproxy { cluster, options } => {
+            haproxy::file(&members::read(cluster, Wanted::Servers)?, options)
+        }
+        ConfigProgram::Pgbouncer { cluster, options } => {
+            pgbouncer::file(&members::read(cluster, Wanted::Servers)?, &options.with_local_version())?
+        }
+        ConfigProgram::Keepalived { cluster, address, balancers } => {
+            let (cluster, programs) = (members::read(cluster, Wanted::Servers)?, Programs::here()?);
+            match balancers.balancer {
+                Some(balancer) => balancers::file(&cluster, address, balancer, balancers, &programs)?,
+                None => keepalived::file(&cluster, address, &programs)?,
+            }
         }
         ConfigProgram::Barman(connect) => barman::read(connect)?,
         ConfigProgram::Client(client) => client::read(client)?,
