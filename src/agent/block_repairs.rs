@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use biha_core::{Member, Mode, NodeId};
-use pgrx::bgworkers::{BackgroundWorker, BackgroundWorkerStatus, DynamicBackgroundWorker};
+use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
 use pgrx::{PgRelation, Spi, log, pg_guard, pg_sys, spi};
 
 use crate::board::block_repairs::{Answer, Refusal, Repair, answer, answer_to};
@@ -18,6 +18,7 @@ use crate::members::block_repair::{self, Reasons};
 use crate::members::psql::Psql;
 use crate::pg::block::{self, Fork, Place, Stored};
 use crate::pg::block_range::BlockRange;
+use crate::pg::worker::is_active;
 use crate::pg::{catalog_files, clock, compat, database_worker};
 use crate::settings::guc;
 
@@ -133,7 +134,7 @@ impl Job {
     /// Does not wait.
     pub fn poll(&mut self) -> Progress {
         if let Stage::Connected(worker) | Stage::Unconnected(worker) = &self.stage
-            && matches!(worker.pid(), Ok(_) | Err(BackgroundWorkerStatus::NotYetStarted))
+            && is_active(worker)
         {
             return Progress::Running;
         }

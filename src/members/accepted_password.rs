@@ -6,13 +6,14 @@ use std::mem;
 use std::time::{Duration, Instant};
 
 use biha_io::secrets::Login;
-use pgrx::bgworkers::{BackgroundWorker, BackgroundWorkerStatus, DynamicBackgroundWorker};
+use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
 use pgrx::{Spi, log, pg_guard, pg_sys, spi};
 use postgres_protocol::password::scram_sha_256;
 
 use super::role::{DATABASE, ROLE, is_verifier_of};
 use crate::board;
 use crate::files::referee;
+use crate::pg::worker::is_active;
 use crate::pg::{database_worker, recovery, role_password};
 
 /// Bounds of the pause between two checks while a change is expected.
@@ -37,10 +38,7 @@ impl Checker {
     /// A cluster whose password has never changed needs no worker.
     pub fn maintain(&mut self) {
         let Some(login) = board::secrets::login().filter(|login| login.candidates.len() > 1) else { return };
-        let is_running = self
-            .worker
-            .as_ref()
-            .is_some_and(|worker| matches!(worker.pid(), Ok(_) | Err(BackgroundWorkerStatus::NotYetStarted)));
+        let is_running = self.worker.as_ref().is_some_and(is_active);
         if is_running || !recovery::accepts_sessions() {
             return;
         }

@@ -12,13 +12,14 @@ use std::time::{Duration, Instant};
 use std::{mem, ptr};
 
 use once_cell::sync::OnceCell;
-use pgrx::bgworkers::{BackgroundWorker, BackgroundWorkerStatus, DynamicBackgroundWorker};
+use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
 use pgrx::{Spi, log, pg_guard, pg_sys, spi};
 
 use crate::board;
 use crate::files::secrets;
 use crate::pg::sharedpage::{self, Shareable};
 use crate::pg::utility::UtilityStatement;
+use crate::pg::worker::is_active;
 use crate::pg::{database_worker, recovery, xact};
 
 pub const ROLE: &str = "biha_replication_user";
@@ -101,10 +102,7 @@ fn maintain_since(last: &mut Last) {
         last.due = None;
         return;
     }
-    let running = |worker: &DynamicBackgroundWorker| {
-        matches!(worker.pid(), Ok(_) | Err(BackgroundWorkerStatus::NotYetStarted))
-    };
-    if last.worker.as_ref().is_some_and(running) {
+    if last.worker.as_ref().is_some_and(is_active) {
         return;
     }
     let changed = CHANGED.get().is_some_and(|changed| changed.0.load(SeqCst));

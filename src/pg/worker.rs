@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use biha_core::Millis;
 use pgrx::bgworkers::{
-    BackgroundWorker, BackgroundWorkerBuilder, BgWorkerStartTime, DynamicBackgroundWorker, SignalWakeFlags,
+    BackgroundWorker, BackgroundWorkerBuilder, BackgroundWorkerStatus, BgWorkerStartTime, DynamicBackgroundWorker,
+    SignalWakeFlags,
 };
 use pgrx::pg_sys;
 
@@ -33,6 +34,11 @@ pub fn start(name: &str, main: &str) -> bool {
 /// As [`start`], with a handle that tells whether the worker still runs.
 pub fn start_watched(name: &str, main: &str) -> Option<DynamicBackgroundWorker> {
     builder(name, main).set_restart_time(None).load_dynamic().ok()
+}
+
+/// Whether a worker is running or waiting to be started.
+pub fn is_active(worker: &DynamicBackgroundWorker) -> bool {
+    matches!(worker.pid(), Ok(_) | Err(BackgroundWorkerStatus::NotYetStarted))
 }
 
 /// What all of biha's workers have in common.

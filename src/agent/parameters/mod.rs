@@ -14,7 +14,7 @@ use std::ffi::CStr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pgrx::bgworkers::{BackgroundWorkerStatus, DynamicBackgroundWorker};
+use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::{PgXactCallbackEvent, register_xact_callback, warning};
 
 use super::trial_start;
@@ -22,6 +22,7 @@ use crate::board::parameters::{self as board, Outcome};
 use crate::files::cluster_rules::{self, Update};
 use crate::files::{cluster_conf, paths};
 use crate::pg::intercept::redo::{self, Message};
+use crate::pg::worker::is_active;
 use crate::pg::{database_worker, recovery};
 use crate::settings::parameters::{Parameters, Role};
 
@@ -119,7 +120,7 @@ impl Scheduler {
         }
         self.is_trial_stuck = failure.is_some();
         if let Some(worker) = &self.worker {
-            if matches!(worker.pid(), Ok(_) | Err(BackgroundWorkerStatus::NotYetStarted)) {
+            if is_active(worker) {
                 return;
             }
             self.worker = None;

@@ -12,11 +12,12 @@ mod worker;
 
 use std::mem;
 
-use pgrx::bgworkers::{BackgroundWorkerStatus, DynamicBackgroundWorker};
+use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode};
 
 use crate::board::{self, Status};
+use crate::pg::worker::is_active;
 use crate::pg::{self, clock};
 
 /// Starts the worker when a job is due, one at a time.
@@ -31,10 +32,7 @@ impl Launcher {
     /// To be called by the agent, again and again.
     pub fn maintain(&mut self, status: &Status) {
         let is_due = status.config.settings.schedule.jobs().iter().any(|job| job.is_due(clock::wall()));
-        let runs = |worker: &DynamicBackgroundWorker| {
-            matches!(worker.pid(), Ok(_) | Err(BackgroundWorkerStatus::NotYetStarted))
-        };
-        if !is_due || !may_act(status) || self.worker.as_ref().is_some_and(runs) {
+        if !is_due || !may_act(status) || self.worker.as_ref().is_some_and(is_active) {
             return;
         }
         self.worker = pg::worker::start_watched("biha schedule", "biha_schedule_main");

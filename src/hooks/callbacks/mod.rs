@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use biha_core::Millis;
-use pgrx::bgworkers::{BackgroundWorkerStatus, DynamicBackgroundWorker};
+use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 
@@ -22,6 +22,7 @@ use crate::board::Status;
 use crate::board::callbacks::{self, Callback, CallbackTask, Event};
 use crate::files::{self, paths};
 use crate::hooks::runs;
+use crate::pg::worker::is_active;
 use crate::pg::{clock, database_worker};
 use crate::settings::guc;
 
@@ -64,7 +65,7 @@ impl Callbacks {
                 Some(CallbackTask::Found(found)) => self.plan(&found),
                 Some(CallbackTask::Called) => call.into_iter().for_each(|call| call.ended("succeeded")),
                 // After an ERROR it ends without an answer.
-                _ if matches!(worker.pid(), Ok(_) | Err(BackgroundWorkerStatus::NotYetStarted)) => {
+                _ if is_active(&worker) => {
                     (self.worker, self.call) = (Some(worker), call);
                     return;
                 }
