@@ -14,7 +14,10 @@ use crate::datadir::{self, is_ready};
 use crate::files;
 use crate::local_server::debian;
 use crate::outcome::refused;
-use crate::sql::{CLOSED_STANDBY, Login, MEMBER_USER, NoAnswer, Parameters, Refusal, Variables, os_user};
+use crate::sql::{
+    CLOSED_STANDBY, Client, ClusterView, Login, MEMBER_USER, NoAnswer, Parameters, Refusal, Variables,
+    find_leader, no_leader, os_user,
+};
 
 /// Tells clap that an option has no default.
 pub const NO_DEFAULT: Option<&str> = None;
@@ -99,6 +102,11 @@ fn from_data_directory(args: &Connect, login: &mut Login) -> Result<()> {
         login.hosts = vec![("localhost".to_owned(), port)];
     }
     Ok(())
+}
+
+/// Connects to the leader with the login that these options have given.
+pub fn leader(args: &Connect, login: &Login) -> Result<(Client, ClusterView)> {
+    find_leader(login).map_err(|error| explain(args, error))?.ok_or_else(no_leader)
 }
 
 /// Adds a hint to the error of a server that could not be asked.

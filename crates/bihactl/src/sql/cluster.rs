@@ -3,11 +3,12 @@
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Error, Result};
 use biha_core::{Level, Mode, NodeId, WhenUnavailable, commits_wait_for, commits_wait_for_sites};
 
 use super::{Client, Configuration, Login, NoAnswer, Rotation, Scheduled};
 use crate::interrupt;
+use crate::outcome::refused;
 
 /// Timeout for querying each member. The answer is only a note in the output, and must not hold up the rest.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -407,6 +408,16 @@ pub fn find_leader(login: &Login) -> Result<Option<(Client, ClusterView)>> {
         interrupt::check()?;
     }
     if answered { Ok(None) } else { Err(NoAnswer::join(&failures).into()) }
+}
+
+/// As [`find_leader`], but refuses a cluster without a leader.
+pub fn require_leader(login: &Login) -> Result<(Client, ClusterView)> {
+    find_leader(login)?.ok_or_else(no_leader)
+}
+
+/// The refusal of a command that needs a leader.
+pub fn no_leader() -> Error {
+    refused("the cluster has no leader now")
 }
 
 fn leader_known_to(login: &Login) -> Result<Option<(Client, ClusterView)>> {

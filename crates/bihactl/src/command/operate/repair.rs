@@ -11,7 +11,7 @@ use postgres::error::SqlState;
 use crate::command::connect::{self, Connect};
 use crate::command::prompt;
 use crate::outcome::refused;
-use crate::sql::{Client, Login, NodeView, SqlError, describe, find_leader};
+use crate::sql::{Client, Login, NodeView, SqlError, describe};
 use crate::{interrupt, report, ui};
 
 /// How long a node may take to read all of its files: nearly the longest time that PostgreSQL knows.
@@ -51,8 +51,7 @@ type Page = (String, i64);
 /// Searches for corrupt pages on all nodes, and has the leader repair them.
 pub fn run(args: &Repair) -> Result<()> {
     let login = connect::login(&args.connect)?;
-    let found = find_leader(&login).map_err(|e| connect::explain(&args.connect, e))?;
-    let (mut leader, view) = found.ok_or_else(|| refused("the cluster has no leader now"))?;
+    let (mut leader, view) = connect::leader(&args.connect, &login)?;
     ui::say(match args.scan {
         true => "reading all files of the databases on every node",
         false => {

@@ -11,7 +11,8 @@ use super::switchover;
 use crate::command::connect::{self, Connect};
 use crate::outcome::refused;
 use crate::sql::{
-    Client, ClusterView, Configuration, Login, NodeView, Scheduled, SqlError, describe, find_leader, is_loss,
+    Client, ClusterView, Configuration, Login, NodeView, Scheduled, SqlError, describe, is_loss,
+    require_leader,
 };
 use crate::{interrupt, render, report, ui};
 
@@ -67,8 +68,7 @@ pub fn run(args: &Restart) -> Result<()> {
         return result;
     }
     let login = connect::login(&args.connect)?;
-    let found = find_leader(&login).map_err(|e| connect::explain(&args.connect, e))?;
-    let (client, view) = found.ok_or_else(|| refused("the cluster has no leader now"))?;
+    let (client, view) = connect::leader(&args.connect, &login)?;
     refuse_beside_scheduled(client)?;
     let mut followers = followers(&view, args.id)?;
     let rolling = Rolling { login: &login, timeout: Duration::from_secs(args.timeout) };
@@ -353,7 +353,7 @@ impl Rolling<'_> {
     fn switch_over(&self, to: Option<u32>) -> Result<()> {
         let start = Instant::now();
         let (mut client, view) = loop {
-            let found = find_leader(self.login)?.ok_or_else(|| refused("the cluster has no leader now"))?;
+            let found = require_leader(self.login)?;
             if switchover::target(&found.1, to).is_ok() || start.elapsed() >= STATE_TIMEOUT {
                 break found;
             }

@@ -52,8 +52,7 @@ fn secret_parser() -> impl TypedValueParser<Value = Secret> {
 /// Begins a rotation on the leader, and waits until it is finished.
 pub fn run(args: &Rotate) -> Result<()> {
     let login = connect::login(&args.connect)?;
-    let found = find_leader(&login).map_err(|e| connect::explain(&args.connect, e))?;
-    let (mut leader, view) = found.ok_or_else(|| refused("the cluster has no leader now"))?;
+    let (mut leader, view) = connect::leader(&args.connect, &login)?;
     let noun = args.secret.noun();
     match begin(&mut leader, args.secret, args.force)? {
         true => ui::say(&format!("rotating {noun}")),

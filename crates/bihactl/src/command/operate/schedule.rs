@@ -7,7 +7,7 @@ use postgres::error::SqlState;
 
 use crate::command::connect::{self, Connect};
 use crate::outcome::refused;
-use crate::sql::{Client, Scheduled, SqlError, describe, find_leader, is_loss};
+use crate::sql::{Client, Scheduled, SqlError, describe, is_loss};
 use crate::{report, ui};
 
 /// A time as ISO 8601, for people, and as the wait until then. PostgreSQL parses it once, because it may be relative.
@@ -41,8 +41,7 @@ impl When {
 
 /// Only the leader is sure to know the present schedule, and its time zone applies.
 fn leader(connect: &Connect) -> Result<Client> {
-    let found = find_leader(&connect::login(connect)?).map_err(|e| connect::explain(connect, e))?;
-    Ok(found.ok_or_else(|| refused("the cluster has no leader now"))?.0)
+    Ok(connect::leader(connect, &connect::login(connect)?)?.0)
 }
 
 fn schedule(connect: &Connect, task: Task, time: &str) -> Result<()> {

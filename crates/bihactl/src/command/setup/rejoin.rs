@@ -8,7 +8,9 @@ use clap::Args;
 
 use crate::command::connect::{self, Connect};
 use crate::outcome::refused;
-use crate::sql::{Client, ClusterView, Login, NodeView, SqlError, describe, find_leader, read_view};
+use crate::sql::{
+    Client, ClusterView, Login, NodeView, SqlError, describe, find_leader, read_view, require_leader,
+};
 use crate::{interrupt, report, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -67,7 +69,7 @@ pub fn run(args: &Rejoin) -> Result<()> {
     let id = node.id;
     if args.if_removed && node.error == "NO_ERROR" {
         // A server that has just started may not have learned of its removal yet, so the leader is asked.
-        let (mut leader, _) = find_leader(&login)?.ok_or_else(|| refused("the cluster has no leader now"))?;
+        let (mut leader, _) = require_leader(&login)?;
         if read_view(&mut leader)?.0.node(id).is_some() {
             ui::say(&format!("node {id} is a member of the cluster already"));
             return Ok(());

@@ -17,7 +17,7 @@ use crate::conf::{
 use crate::datadir::{Content, Control, DataDir, control};
 use crate::local_server::{LocalServer, debian};
 use crate::outcome::refused;
-use crate::sql::{ClusterView, describe, find_leader, read_cluster};
+use crate::sql::{ClusterView, describe, read_cluster, require_leader};
 use crate::undo::Undo;
 use crate::{files, interrupt, report, steps, ui};
 
@@ -69,7 +69,7 @@ pub fn run(args: &Remove) -> Result<()> {
 
 fn member(args: &Remove, id: u32) -> Result<()> {
     let login = connect::login(&with_usual_member(&args.connect))?;
-    let (mut client, view) = find_leader(&login)?.ok_or_else(|| refused("the cluster has no leader now"))?;
+    let (mut client, view) = require_leader(&login)?;
     let id = i32::try_from(id)?;
     let mut remove =
         || client.change("SELECT biha.remove_node($1)", &[&id]).map(drop).map_err(|e| refused(describe(&e)));

@@ -13,7 +13,7 @@ use crate::command::connect::{self, Connect};
 use crate::command::inspect::status::settle;
 use crate::command::prompt;
 use crate::outcome::refused;
-use crate::sql::{Client, ClusterView, Login, NodeView, describe, find_leader};
+use crate::sql::{Client, ClusterView, Login, NodeView, describe, require_leader};
 use crate::{render, report, ui};
 
 /// Rehearse a switchover to every node that can lead, and back.
@@ -104,7 +104,7 @@ fn settled(login: &Login, timeout: Duration) -> Result<(Client, ClusterView)> {
             unmet.join("\n         ")
         )));
     }
-    find_leader(login)?.ok_or_else(|| refused("the cluster has no leader now"))
+    require_leader(login)
 }
 
 /// Like [`settled`], but fails if another node than `leader` leads.

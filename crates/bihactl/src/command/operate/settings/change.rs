@@ -12,7 +12,7 @@ use crate::command::connect;
 use crate::conf::{Change, Parameters};
 use crate::outcome::refused;
 use crate::sql::parameters::{self, Version};
-use crate::sql::{Client, Login, MEMBER_USER, find_leader, os_user};
+use crate::sql::{Client, Login, MEMBER_USER, find_leader, no_leader, os_user};
 use crate::{report, ui};
 
 const SUPERUSER_HINT: &str = "Only a superuser may change cluster parameters. Run this command with -D on the leader's \
@@ -94,7 +94,7 @@ fn reach_as_superuser(args: &Changing) -> Result<(Cluster, Login)> {
         (login.user, login.password) = (os_user(), None);
         let found =
             find_leader(&login).map_err(|error| refused(format!("{error:#}\nHINT:  {SUPERUSER_HINT}")))?;
-        (cluster.leader, _) = found.ok_or_else(|| refused("the cluster has no leader now"))?;
+        (cluster.leader, _) = found.ok_or_else(no_leader)?;
     }
     let row =
         cluster.leader.query_one("SELECT current_setting('is_superuser')::bool, current_user::text", &[])?;

@@ -14,9 +14,8 @@ use clap::{Args, Subcommand};
 
 use crate::command::connect::{self, Connect};
 use crate::conf::Role;
-use crate::outcome::refused;
 use crate::report::Format;
-use crate::sql::{Client, ClusterView, Login, find_leader, parameters};
+use crate::sql::{Client, ClusterView, Login, parameters};
 
 /// `bihactl settings ...`.
 #[derive(Debug, Subcommand)]
@@ -150,8 +149,7 @@ struct Cluster {
 impl Cluster {
     fn reach(args: &Connect) -> Result<Cluster> {
         let login = connect::login(args)?;
-        let found = find_leader(&login).map_err(|e| connect::explain(args, e))?;
-        let (mut leader, view) = found.ok_or_else(|| refused("the cluster has no leader now"))?;
+        let (mut leader, view) = connect::leader(args, &login)?;
         parameters::require_support(&mut leader)?;
         Ok(Cluster { login, leader, view })
     }

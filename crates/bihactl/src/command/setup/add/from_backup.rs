@@ -9,8 +9,7 @@ use crate::command::setup::options::{Backup, NodeOptions, Recovery};
 use crate::command::setup::restore::{Place, Purpose};
 use crate::command::setup::shared;
 use crate::local_server::debian::DebianCluster;
-use crate::outcome::refused;
-use crate::sql::{Client, describe, find_leader, os_user};
+use crate::sql::{Client, describe, os_user, require_leader};
 use crate::{files, ui};
 
 pub fn run(args: &Add) -> Result<()> {
@@ -40,7 +39,7 @@ pub fn run(args: &Add) -> Result<()> {
     }
     let reached = place.standby()?;
     let login = magic::login(&magic::read(&args.source)?, None);
-    let (mut client, _) = find_leader(&login)?.ok_or_else(|| refused("the cluster has no leader now"))?;
+    let (mut client, _) = require_leader(&login)?;
     let convert_standby = has_wal_since(&mut client, reached)?;
     drop(client);
     if !convert_standby {
