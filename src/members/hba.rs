@@ -17,7 +17,7 @@ use crate::{board, files};
 
 /// Copy of the lines in the data directory, from `bihactl`.
 const LINES: &str = "pg_hba.biha.conf";
-const ROLE: &str = "biha_replication_user";
+const ROLE: &str = biha_io::passfile::MEMBER_ROLE;
 /// The beginning of PostgreSQL's message, in English. A line that rejects the role has another one, and is respected.
 const NO_LINE: &[u8] = b"no pg_hba.conf entry";
 /// How often the file is checked, at most.

@@ -22,7 +22,7 @@ use crate::pg::utility::UtilityStatement;
 use crate::pg::worker::is_active;
 use crate::pg::{database_worker, recovery, xact};
 
-pub const ROLE: &str = "biha_replication_user";
+pub const ROLE: &str = biha_io::passfile::MEMBER_ROLE;
 /// The database that it connects to.
 pub const DATABASE: &str = "biha_db";
 /// How often it is checked when nobody seems to have changed anything.

@@ -3,7 +3,7 @@
 use super::Invalid;
 
 /// The role with which the members log in to each other.
-pub const MEMBER_ROLE: &str = "biha_replication_user";
+pub const MEMBER_ROLE: &str = biha_io::passfile::MEMBER_ROLE;
 /// Without `local`, no change can lock an administrator out of a node's Unix-domain socket.
 const CONNECTION_TYPES: [&str; 5] = ["host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc"];
 

@@ -6,7 +6,7 @@ use std::io::{self, Read};
 /// Letters of a password: none needs quoting in a password file, a connection string or a shell.
 const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 /// The role with which the members log in to each other.
-const MEMBER: &str = "biha_replication_user";
+pub const MEMBER_ROLE: &str = "biha_replication_user";
 
 /// A field between colons.
 #[derive(Default)]
@@ -31,25 +31,25 @@ pub fn lookup(text: &str, host: &str, port: u16, dbname: &str, user: &str) -> Op
 
 /// The password that libpq sends for the members' role, whichever host the line names.
 pub fn member_password(text: &str) -> Option<String> {
-    let mut line = entries(text).find(|line| line[3].matches(MEMBER))?;
+    let mut line = entries(text).find(|line| line[3].matches(MEMBER_ROLE))?;
     Some(line.swap_remove(4).text).filter(|password| !password.is_empty())
 }
 
 /// The content of a member's password file.
 pub fn for_member(password: &str) -> String {
-    format!("*:*:*:{MEMBER}:{}\n", escape(password))
+    format!("*:*:*:{MEMBER_ROLE}:{}\n", escape(password))
 }
 
 /// A line with the members' password for one server.
 pub fn for_server(host: &str, port: u16, password: &str) -> String {
-    format!("{}:{port}:*:{MEMBER}:{}\n", escape(host), escape(password))
+    format!("{}:{port}:*:{MEMBER_ROLE}:{}\n", escape(host), escape(password))
 }
 
 /// The password that libpq sends for the members' role to this server.
 pub fn member_password_at(text: &str, host: &str, port: u16) -> Option<String> {
     let port = port.to_string();
     let matches =
-        |line: &Vec<Field>| line[0].matches(host) && line[1].matches(&port) && line[3].matches(MEMBER);
+        |line: &Vec<Field>| line[0].matches(host) && line[1].matches(&port) && line[3].matches(MEMBER_ROLE);
     Some(entries(text).find(matches)?.swap_remove(4).text)
 }
 

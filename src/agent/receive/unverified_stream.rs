@@ -1,6 +1,6 @@
 //! Ends a stream that was begun before the cluster required encryption.
 //!
-//! The startup process reconnects by itself only when it next waits for WAL, which may be hours away while replay is delayed or paused.
+//! The startup process reconnects on its own initiative only when it next waits for WAL, which may be hours away while replay is delayed or paused.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use biha_core::{ENCRYPTED_CONNINFO, Encryption};
 
 use crate::pg::walreceiver;
 
-/// How long the startup process has to reconnect by itself.
+/// How long the startup process has to reconnect before biha intervenes.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Default)]

@@ -75,7 +75,7 @@ impl Restart<'_> {
                 (true, Some(_)) => return Err(Hindrance::Final("its switchover was interrupted".to_owned())),
                 // The follower was elected before it was restarted.
                 (true, None) => return record(remaining.to_vec()),
-                // The former leader restarts by itself.
+                // The former leader restarts as part of the switchover.
                 (false, Some(_)) => {}
                 (false, None) => self.restart_follower(step)?,
             }

@@ -16,7 +16,7 @@ use super::{Client, Parameters, SqlError, Variables};
 use crate::files;
 
 /// The user as which the members connect to each other. Every member has the password.
-pub const MEMBER_USER: &str = "biha_replication_user";
+pub const MEMBER_USER: &str = biha_io::passfile::MEMBER_ROLE;
 
 const DEFAULT_PORT: u16 = 5432;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

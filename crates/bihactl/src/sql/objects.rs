@@ -12,7 +12,7 @@ use crate::{interrupt, ui};
 
 pub use existing::{RunningServer, hba_mistakes, running_server, unlogged_tables};
 
-const USER: &str = "biha_replication_user";
+const USER: &str = biha_io::passfile::MEMBER_ROLE;
 const DATABASE: &str = "biha_db";
 const GROUPS: [&str; 3] = ["BIHA_CLUSTER_MANAGEMENT_ROLE", "BIHA_REPLICATION_ROLE", "biha_monitoring"];
 const PROMOTE: &str = "pg_catalog.pg_promote(boolean, integer)";

@@ -24,7 +24,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// "ca" also replaces the certificates. "all" replaces the CA and then the password, which makes old magic strings and
 /// the secrets in backups and on removed nodes useless.
 ///
-/// The cluster finishes a rotation by itself, also after a failover. Repeat the command to wait for an unfinished one.
+/// The cluster finishes a rotation automatically, also after a failover. Repeat the command to wait for an unfinished one.
 #[derive(Debug, Args)]
 pub struct Rotate {
     /// What to replace.
