@@ -72,6 +72,7 @@ fn one_command_encrypts_a_running_cluster() {
         expect("ERROR:  node * could not be queried", "it is down"),
         expect("ERROR:  node * does not accept an encrypted and verified login", "it trusts the members"),
         expect("WARNING:  encryption is no longer required", "a node is down"),
+        expect("FATAL:  terminating connection due to administrator command", "the streams are ended"),
     ]);
     let builder = Cluster::builder().nodes(2).referee_with_wal().sync_standbys(1);
     run(test_name!(), builder, &expected, |cluster, figures| {
@@ -116,7 +117,15 @@ fn one_command_encrypts_a_running_cluster() {
             .servers()
             .try_for_each(|node| node.wait_value("TLS to end", "SHOW ssl", "off", LONG_ENOUGH))?;
         turn(cluster, leader, "off", 0, false)?;
-        cluster.settle().map(drop)
+
+        // An Ed25519 certificate does not support channel binding, which libpq would prefer.
+        let leader = cluster.settle()?;
+        let script = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=db -days 2 -keyout server.key -out server.crt";
+        run_program(leader.runner.command("sh").args(["-c", script]).current_dir(&leader.data))?;
+        leader.set("ssl", "on")?;
+        wait_certificate(leader, "server.crt")?;
+        leader.query("SELECT pg_terminate_backend(pid) FROM pg_stat_replication")?;
+        wait_encrypted_streams(leader, "2")
     });
 }
 

@@ -188,6 +188,11 @@ fn the_configuration_is_patched(cluster: &Cluster) -> Result<()> {
     let public = http::ask(http::address(leader)?, "GET", "/config")?.body;
     ensure!(!public.contains("motto"), "parameters are shown without a login: {public}");
 
+    leader.biha_value("SELECT biha.set_durability('node')")?;
+    check(patch(leader, SUPERUSER, json!({ "synchronous_mode": true })), 200, "ttl")?;
+    let level = leader.biha_value("SELECT level FROM biha.durability()")?;
+    ensure!(level == "node", "an unchanged synchronous_mode has changed the level to \"{level}\"");
+
     for (on, shown) in [(true, "on"), (false, "off")] {
         check(patch(follower, MANAGER, json!({ "pause": on })), 200, "ttl")?;
         leader.wait_value("service mode", "SHOW biha.service_mode", shown, LONG_ENOUGH)?;

@@ -211,6 +211,11 @@ fn a_rotation_reaches_referees_and_nodes_that_lag_or_are_away() {
         let said =
             both_streams(&output(&mut bihactl(cluster, leader, &format!("remove --id {}", follower.id)))?);
         ensure!(said.contains("bihactl rotate all"), said);
+        let error = "SELECT type FROM biha.error_details()";
+        follower.wait_biha_value("the removal", error, "NODE_REMOVED", LONG_ENOUGH)?;
+        rotate(cluster, leader, "ca")?;
+        let said = both_streams(&output(&mut bihactl(cluster, follower, "rejoin"))?);
+        ensure!(said.contains("certificate authority was replaced"), said);
         follower.kill_all()?;
         fs::remove_dir_all(&follower.data)?;
         provision::write_magic(cluster)?;
