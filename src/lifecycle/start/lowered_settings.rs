@@ -20,7 +20,7 @@ use super::{BACKUP_LABEL, RECOVERY_SIGNAL, STANDBY_SIGNAL, minimum_settings};
 use crate::lifecycle::messages::report;
 use crate::lifecycle::restart::reexec::Image;
 use crate::pg::control::{self, State};
-use crate::pg::{exec, postmaster};
+use crate::pg::{exec, postmaster, settings};
 
 /// Environment variable that tells the next image of this process that this was tried.
 const TRIED: &str = "BIHA_LOWERED_SETTINGS";
@@ -36,7 +36,8 @@ pub fn apply_if_possible(image: &Image) {
         return;
     }
     let lowered = minimum_settings::lowered();
-    if lowered.is_empty() {
+    // Single-user mode would record the level "minimal" in the control file, with which no standby starts.
+    if lowered.is_empty() || settings::get(c"wal_level").as_deref() == Some("minimal") {
         return;
     }
     report(PgLogLevel::LOG, format!("applying lowered settings: {}", lowered.join(", ")), None);

@@ -24,6 +24,8 @@ fn a_lowered_max_connections_waits_and_comes_into_force() {
         "WARNING:  settings are pending: max_connections = 50 (runs with 100)",
         "what this is about",
     ));
+    lines.push(expect("WARNING:  parameter \"wal_level\" is ignored", "it is minimal"));
+    lines.push(expect("WARNING:  settings are pending: max_wal_senders = 0", "the level minimal needs that"));
     run(test_name!(), Cluster::builder().nodes(2), &lines, |cluster, _| {
         let leader = cluster.leader()?;
         for node in cluster.nodes() {
@@ -41,7 +43,13 @@ fn a_lowered_max_connections_waits_and_comes_into_force() {
         cluster.wait_caught_up(LONG_ENOUGH)?;
         follower.restart(StopMode::Fast)?;
         cluster.wait_healthy(LONG_ENOUGH)?;
-        expect_settings(follower, "50", "")
+        expect_settings(follower, "50", "")?;
+
+        // With these values in force, the node could neither start as a standby nor have a follower.
+        leader.query("ALTER SYSTEM SET wal_level = minimal")?;
+        leader.query("ALTER SYSTEM SET max_wal_senders = 0")?;
+        leader.restart(StopMode::Fast)?;
+        cluster.settle().map(drop)
     });
 }
 
