@@ -195,7 +195,7 @@ fn nodes_look_after_themselves() {
     });
 }
 
-/// Runs a container that must end by itself, and returns its messages.
+/// Runs a container that must exit, and returns its messages.
 fn refusal(command: &mut Command) -> Result<String> {
     let output = output(command)?;
     ensure!(!output.status.success(), "it was not refused: {}", both_streams(&output));

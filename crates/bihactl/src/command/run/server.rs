@@ -130,7 +130,7 @@ impl<'a> Server<'a> {
             if interrupt::requested() {
                 return End::StopRequested;
             }
-            // A restart in place reads the files anew. If they have an error, the server exits by itself.
+            // A restart in place reads the files again. If they have an error, the server exits.
             let start = self.last_start();
             if start.is_some() && start != checked_start {
                 checked_start = start;
