@@ -232,7 +232,7 @@ test-proofs:
 	$(CARGO) test $(CRATES) $(PROOFS:%=--test %) -- --nocapture
 
 # The same, but the largest models have one fault instead of two, and the simulation is not tested with mutations.
-LARGE_MODELS = $(addprefix safety::,shutdown missed_change respawn_lossless unanswered_hand_over start lossless outages refused by_hand two_tails)
+LARGE_MODELS = $(addprefix safety::,shutdown missed_change unanswered_hand_over start lossless outages refused by_hand two_tails consumer referee respawn)
 .PHONY: test-proofs-short
 test-proofs-short:
 	$(CARGO) test $(CRATES) $(PROOFS:%=--test %) -- --nocapture $(addprefix --skip ,$(LARGE_MODELS) bites:: without_each_rule)
