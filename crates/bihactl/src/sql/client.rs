@@ -176,6 +176,12 @@ impl Client {
         Ok(())
     }
 
+    /// Closes the connection from now on if an answer takes longer. Unlike [`Client::set_timeout`], this needs nothing from the server.
+    pub fn give_up_after(mut self, timeout: Duration) -> Client {
+        self.timeout = timeout;
+        self
+    }
+
     /// Has the connection ended, as far as is known? A firewall that forgot it does not say so.
     pub fn is_closed(&self) -> bool {
         self.client.as_ref().is_none_or(tokio_postgres::Client::is_closed)

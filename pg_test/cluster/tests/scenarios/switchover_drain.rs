@@ -320,3 +320,34 @@ fn a_hold_ends_without_the_agent_and_without_the_target() {
         Ok(())
     });
 }
+
+#[test]
+fn bihactl_notices_the_successor_of_a_frozen_target() {
+    let mut lines = expected_lines();
+    lines.push(expect("ERROR:  node * became leader instead", "the target is frozen"));
+    // The command keeps the target in its promotion until it is frozen.
+    let builder = builder().setting("recovery_end_command", "if rm delay; then sleep 9; fi");
+    run(test_name!(), builder, &lines, |cluster, _| {
+        let leader = cluster.leader()?;
+        let target = cluster.others(leader.id)[0];
+        let delay = target.data.join("delay");
+        std::fs::write(&delay, "")?;
+        let mut command = leader.runner.command(&cluster.bihactl);
+        command
+            .args(["switchover", "--timeout", "55", "--to", &target.id.to_string(), "-D"])
+            .arg(&leader.data);
+        let said = thread::scope(|scope| {
+            let switchover = scope.spawn(|| output(&mut command));
+            wait_until("the promotion", LONG_ENOUGH, || {
+                let sql = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'bihactl'";
+                ensure!(!delay.exists() && target.value(sql)? != "0", "bihactl does not wait at the target");
+                Ok(())
+            })?;
+            target.freeze()?;
+            join(switchover).map(|ended| both_streams(&ended))
+        })?;
+        target.kill_all()?;
+        ensure!(said.contains("became the leader instead"), said);
+        Ok(())
+    });
+}

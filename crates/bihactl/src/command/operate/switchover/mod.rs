@@ -30,6 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often to print what a switchover waits for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
+/// While waiting for the new leader, another member is asked if one does not answer within this time.
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A leader that admits no session within this time is bypassed: another member forwards the request.
 const LEADER_LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -371,17 +373,24 @@ fn wait(
     start: Instant,
     timeout: Duration,
 ) -> Result<Option<Unfinished>> {
-    // The target is asked first, and then the hosts of the login.
+    // The target is asked first, then the hosts of the login, and then the other members.
     let mut hosts = vec![(target.host.clone(), target.port)];
     hosts.extend(login.hosts.iter().cloned());
-    let login = Login { hosts, ..login.clone() };
+    let others = before.nodes.iter().filter(|node| node.id != target.id && !node.is_referee());
+    hosts.extend(others.map(|node| (node.host.clone(), node.port)));
+    let mut login = Login { hosts, ..login.clone() };
     let mut client: Option<Client> = None;
     let mut last = before.clone();
     while start.elapsed() < timeout {
         if client.as_ref().is_none_or(Client::is_closed) {
-            client = login.connect().ok();
+            client = login.connect_within(POLL_TIMEOUT).ok().map(|client| client.give_up_after(POLL_TIMEOUT));
         }
-        match client.as_mut().map(|client| read_cluster(client, &login)) {
+        // Only the leader knows what WAL it lacks, but a leader that accepts no writes yet may hang.
+        let read = |client: &mut Client| match read_view(client)? {
+            (view, true) if view.writable() => read_cluster(client, &login),
+            (view, _) => Ok(view),
+        };
+        match client.as_mut().map(read) {
             Some(Ok(view)) => {
                 if let Some(wal) = view.missing_wal.as_ref().filter(|wal| wal.is_discarded())
                     && view.writable()
@@ -404,7 +413,10 @@ fn wait(
                 }
                 last = view;
             }
-            Some(Err(_)) => client = None,
+            Some(Err(_)) => {
+                client = None;
+                login.hosts.rotate_left(1);
+            }
             None => {}
         }
         if interrupt::pause(POLL_INTERVAL).is_err() {
