@@ -28,10 +28,22 @@ pub fn insert_hba(text: &[u8]) -> Vec<u8> {
     [block().into_bytes(), remove_hba(text)].concat()
 }
 
-/// Does any rule name the members' role?
-pub fn names_members(text: &[u8]) -> bool {
-    lines(text)
-        .any(|(_, line)| line.split('#').next().is_some_and(|rule| rule.contains("biha_replication_user")))
+/// Do rules that name the members' role admit it both for replication and to `biha_db`?
+pub fn admits_members(text: &[u8]) -> bool {
+    let admits = |databases: &[&str]| {
+        lines(text).any(|(_, line)| {
+            let words: Vec<&str> = line.split('#').next().unwrap_or_default().split_whitespace().collect();
+            let [kind, named_databases, users, rest @ ..] = &words[..] else { return false };
+            let lists = |list: &str, names: &[&str]| {
+                list.split(',').any(|name| names.contains(&name.trim_matches('"')))
+            };
+            kind.starts_with("host")
+                && lists(named_databases, databases)
+                && lists(users, &["biha_replication_user"])
+                && !rest.contains(&"reject")
+        })
+    };
+    admits(&["replication"]) && admits(&["biha_db", "all"])
 }
 
 /// Takes the block out. A block whose end is missing loses only the lines that biha writes.

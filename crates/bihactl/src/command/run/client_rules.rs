@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
-use crate::conf::{hba_block, names_members};
+use crate::conf::{admits_members, hba_block};
 use crate::{files, ui};
 
 const COPY: &str = "pg_biha/pg_hba.conf";
@@ -34,7 +34,7 @@ impl RuleCopy {
     pub fn prepare(pgdata: &Path, source: &Path) -> Result<Option<RuleCopy>> {
         let copy = RuleCopy { pgdata: pgdata.to_owned(), source: source.to_owned(), copied: read(source)? };
         // The extension restores the members' rules in the data directory's own file.
-        if source == pgdata.join("pg_hba.conf") || names_members(&copy.copied) {
+        if source == pgdata.join("pg_hba.conf") || admits_members(&copy.copied) {
             return if source == copy.path() { Ok(None) } else { files::remove(&copy.path()).map(|()| None) };
         }
         copy.write(&copy.copied)?;
@@ -156,6 +156,13 @@ mod tests {
         prepare("local all all trust").expect("a copy");
         assert!(read().starts_with(&(hba_block() + "host of the cluster\n")), "{}", read());
         assert!(read().ends_with("lost.\nlocal all all trust") && !read().contains("peer"), "{}", read());
-        assert!(prepare("hostssl all biha_replication_user all cert\n").is_none() && !copy.exists());
+        for incomplete in
+            ["all biha_replication_user all cert", "all,replication biha_replication_user all reject"]
+        {
+            assert!(prepare(&format!("hostssl {incomplete}\n")).is_some(), "{incomplete}");
+        }
+        assert!(
+            prepare("hostssl all,replication biha_replication_user all cert\n").is_none() && !copy.exists()
+        );
     }
 }

@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result, anyhow, bail};
 
 use super::arguments::Arguments;
 use super::configuration::{check_data_directory, effective, is_writable, socket_directories};
@@ -16,21 +16,25 @@ use super::volume;
 use crate::command::connect::quoted;
 use crate::command::setup::init;
 use crate::conf::{
-    self, BIHA_CONF_FILE, BihaConf, MANAGED, clean_auto_conf, hba_block, insert_hba, insert_include,
-    names_members, remove_include,
+    self, BIHA_CONF_FILE, BihaConf, MANAGED, admits_members, clean_auto_conf, hba_block, insert_hba,
+    insert_include, remove_include,
 };
 use crate::datadir::{self, State};
 use crate::local_server::LocalServer;
-use crate::sql::{Login, describe, superuser_session};
+use crate::sql::{Login, MEMBER_USER, describe, superuser_session};
 use crate::steps::{self, PrivateServer, staging};
 use crate::tools::Tools;
 use crate::{files, ui};
 
 /// How long the private server may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// The methods that a `host` rule of pg_hba.conf may have on Linux.
+const HOST_METHODS: [&str; 11] =
+    ["scram-sha-256", "md5", "password", "trust", "reject", "gss", "ident", "ldap", "oauth", "pam", "radius"];
 
 /// Makes the node, and fills its databases. After an error the data directory is empty.
 pub fn make(environment: &Environment, arguments: &Arguments, tools: &Tools) -> Result<()> {
+    check_variables(environment)?;
     let scripts = InitScripts::find(&environment.scripts)?;
     volume::prepare(environment, tools)?;
     initialize(environment)?;
@@ -43,6 +47,24 @@ pub fn make(environment: &Environment, arguments: &Arguments, tools: &Tools) -> 
         return Err(error);
     }
     staging::finish(&server.pgdata)
+}
+
+/// Refuses values that would go into the new data directory, where correcting the variable would have no effect.
+fn check_variables(environment: &Environment) -> Result<()> {
+    if environment.user == MEMBER_USER {
+        bail!(
+            "POSTGRES_USER is \"{MEMBER_USER}\", which is the role of the cluster's members\nHINT:  Choose another name."
+        );
+    }
+    // Options may follow the method.
+    let method = environment.host_auth_method.as_deref().and_then(|text| text.split_whitespace().next());
+    if let Some(method) = method.filter(|method| !HOST_METHODS.contains(method)) {
+        bail!(
+            "POSTGRES_HOST_AUTH_METHOD is \"{method}\", which is no authentication method for \"host\" rules\nHINT:  Use one of: {}.",
+            HOST_METHODS.join(", ")
+        );
+    }
+    Ok(())
 }
 
 fn initialize(environment: &Environment) -> Result<()> {
@@ -141,7 +163,7 @@ fn let_clients_in(environment: &Environment, method: &str) -> Result<()> {
 /// A script may have replaced pg_hba.conf, or put its own rules first. Rules for the members that it has changed are respected.
 fn with_members_first(text: &[u8]) -> Vec<u8> {
     let is_intact = String::from_utf8_lossy(text).contains(&hba_block());
-    if is_intact || !names_members(text) { insert_hba(text) } else { text.to_vec() }
+    if is_intact || !admits_members(text) { insert_hba(text) } else { text.to_vec() }
 }
 
 /// Creates the database that was asked for, and runs the scripts. Only this user can connect meanwhile, and not over the network.

@@ -20,6 +20,7 @@ mod server;
 mod volume;
 
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -57,7 +58,7 @@ pub struct Run {
 /// Runs until a signal comes or the server ends.
 pub fn run(args: &Run) -> Result<()> {
     let options = match args.arguments.split_first() {
-        Some((first, rest)) if first == "postgres" => rest,
+        Some((first, rest)) if Path::new(first).ends_with("postgres") => rest,
         // As in the official image, anything else is another command to run.
         Some((first, rest)) if !first.starts_with('-') => return execute(Command::new(first).args(rest)),
         _ => &args.arguments[..],
