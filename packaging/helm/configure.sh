@@ -11,8 +11,9 @@ SELECT biha.set_durability(split_part(:'durability', ',', 1), coalesce(nullif(sp
 WHERE :'durability' <> '';
 
 -- New nodes and this Job log in to biha_db as the superuser. Without the last rule, a node's own rule would admit all other clients.
+-- The method md5 uses SCRAM unless the stored password is an MD5 hash.
 SELECT biha.set_client_rules('pg_hba', CASE WHEN rules = '{}' THEN rules ELSE
-    format('host biha_db "%s" all scram-sha-256', replace(current_user, '"', '""')) || rules || text 'host all all all reject' END)
+    format('host biha_db "%s" all md5', replace(current_user, '"', '""')) || rules || text 'host all all all reject' END)
 FROM (SELECT ARRAY(SELECT json_array_elements_text(nullif(:'rules', '')::json))) AS given (rules)
 WHERE :'rules' <> '';
 SQL

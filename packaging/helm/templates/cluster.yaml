@@ -145,6 +145,6 @@ spec:
     spec:
       accessModes: [ReadWriteOnce]
       {{- with .Values.storage.storageClassName }}
-      storageClassName: {{ . }}
+      storageClassName: {{ quote . }}
       {{- end }}
       resources: {requests: {storage: {{ .Values.storage.size }}}}

@@ -60,7 +60,7 @@ impl FromStr for Version {
     fn from_str(text: &str) -> Result<Version, Self::Err> {
         match text.split('.').map(str::parse).collect::<Result<Vec<u32>, _>>().as_deref() {
             Ok(&[major, minor] | &[major, minor, _]) => Ok(Version { major, minor }),
-            _ => Err("expected a version such as 1.24 or 1.24.1, as \"pgbouncer --version\" prints it"),
+            _ => Err("expected a version number such as 1.24 or 1.24.1; \"pgbouncer --version\" shows it"),
         }
     }
 }
