@@ -265,6 +265,7 @@ fn the_operators_files_and_arguments_never_displace_biha() {
         fs::write(
             path("scripts/2.sh"),
             r#"[ "$POSTGRES_PASSWORD" = secret ]
+[ "$PGDATABASE" = owner ]
 psql -c "ALTER SYSTEM SET shared_preload_libraries = 'pg_stat_statements'"
 pg_ctl restart
 docker_process_sql -c "CREATE EXTENSION pg_stat_statements" -c "SELECT pg_stat_statements_reset()"

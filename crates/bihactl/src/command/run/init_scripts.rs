@@ -44,6 +44,8 @@ impl InitScripts {
             ("PGHOST", socket_directory.into()),
             ("PGPORT", environment.own().port.to_string().into()),
             ("PGUSER", environment.user.clone().into()),
+            // The official image does not set this, but scripts for version 0.3.0 rely on it.
+            ("PGDATABASE", environment.database.clone().into()),
             ("POSTGRES_USER", environment.user.clone().into()),
             ("POSTGRES_DB", environment.database.clone().into()),
             ("POSTGRES_PASSWORD", password.clone().into()),
