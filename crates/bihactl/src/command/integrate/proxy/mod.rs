@@ -1,6 +1,6 @@
 //! `bihactl proxy`: one address for the leader, and one for the followers. `bihactl run` runs the same service.
 //!
-//! [`cluster`] listens to the nodes and publishes [`routes`], by which [`clients`] connects, relays and ends connections.
+//! `cluster` listens to the nodes and publishes `routes`, by which `clients` connects, relays and ends connections.
 
 mod clients;
 mod cluster;
