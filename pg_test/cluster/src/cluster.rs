@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::client::Address;
+use crate::cpu_share::CpuShare;
 use crate::disk::{self, Disk};
 use crate::network::{CLIENT, Namespaces, Network, address};
 use crate::node::Node;
@@ -72,6 +73,8 @@ pub struct Builder {
     pub disks: bool,
     /// Has each node a wall clock of its own?
     pub clocks: bool,
+    /// Has each node an equal share of the processors?
+    pub cpu_shares: bool,
 }
 
 impl Builder {
@@ -156,6 +159,12 @@ impl Builder {
     /// Gives each node a wall clock of its own.
     pub fn clocks(mut self) -> Self {
         self.clocks = true;
+        self
+    }
+
+    /// Gives each node an equal share of the processors, however many processes it has. This requires root.
+    pub fn cpu_shares(mut self) -> Self {
+        self.cpu_shares = true;
         self
     }
 
@@ -257,6 +266,7 @@ impl Cluster {
             directory: None,
             disks: false,
             clocks: false,
+            cpu_shares: false,
         }
     }
 
@@ -288,6 +298,9 @@ impl Cluster {
             let clock = WallClock::create(self.directory.join(format!("clock{id}")))?;
             runner.environment = clock.environment(library);
             self.clocks.insert(id, clock);
+        }
+        if self.builder.cpu_shares {
+            runner.cpu_share = Some(Arc::new(CpuShare::create()?));
         }
         if self.builder.disks {
             self.disks.insert(id, Disk::create(&self.directory.join(format!("disk{id}")))?);

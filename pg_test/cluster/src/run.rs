@@ -7,9 +7,11 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context, Result, bail, ensure};
+
+use crate::cpu_share::CpuShare;
 
 /// Covers files with others, in pairs up to "--", and runs the rest of its arguments.
 const COVER: &str =
@@ -32,12 +34,14 @@ pub struct Runner {
     pub environment: Vec<(String, String)>,
     /// Files of another release, each with the installed file that it covers for this node.
     pub covers: Vec<(PathBuf, PathBuf)>,
+    /// The node's own share of the processors, if it has one.
+    pub cpu_share: Option<Arc<CpuShare>>,
 }
 
 impl Runner {
     /// A command that will run as the servers' user, in the node's namespace.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        let mut words: Vec<String> = Vec::new();
+        let mut words: Vec<String> = self.cpu_share.iter().flat_map(|share| share.command_prefix()).collect();
         if let Some(namespace) = &self.namespace {
             words.extend(["nsenter".into(), format!("--net=/run/netns/{namespace}"), "--".into()]);
         }

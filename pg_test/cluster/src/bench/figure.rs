@@ -27,6 +27,8 @@ pub enum Target {
     AtMost(f64),
     /// This or more.
     AtLeast(f64),
+    /// None: other figures are compared with this one.
+    Reference,
 }
 
 /// A figure with its series.
@@ -47,6 +49,7 @@ impl Target {
         match self {
             Target::AtMost(limit) => value <= limit,
             Target::AtLeast(limit) => value >= limit,
+            Target::Reference => true,
         }
     }
 }
@@ -56,7 +59,7 @@ pub fn repeat(
     name: &str,
     times: usize,
     cluster: &Cluster,
-    measure: impl Fn() -> Result<f64>,
+    mut measure: impl FnMut() -> Result<f64>,
 ) -> Result<Vec<f64>> {
     let once = |time| {
         let value = measure().with_context(|| format!("{name}\n{}", cluster.dump()))?;
@@ -85,13 +88,13 @@ pub fn table(figures: &[Figure]) -> String {
     );
     for figure in figures {
         let Some(Spread { median, min, max, count }) = spread(&figure.series) else { continue };
-        let (sign, limit) = match figure.target {
-            Target::AtMost(limit) => ('≤', limit),
-            Target::AtLeast(limit) => ('≥', limit),
+        let target = match figure.target {
+            Target::AtMost(limit) => format!("≤ {}", short(limit)),
+            Target::AtLeast(limit) => format!("≥ {}", short(limit)),
+            Target::Reference => String::new(),
         };
         let range = format!("({}–{})", short(min), short(max));
         let missed = if figure.target.met(median) { "" } else { "  MISSED" };
-        let target = format!("{sign} {}", short(limit));
         // Writing to a string can't fail.
         writeln!(
             text,

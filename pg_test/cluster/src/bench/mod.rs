@@ -1,5 +1,6 @@
 //! Figures: what `make bench` measures, each beside its target.
 
+pub mod busy;
 pub mod entry_points;
 pub mod faults;
 mod figure;

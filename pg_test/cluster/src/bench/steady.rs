@@ -1,32 +1,22 @@
 //! What biha costs while no fault happens: throughput beside plain streaming replication, and CPU time without load.
 
-use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 
 use crate::cluster::Cluster;
+use crate::pgbench;
 use crate::run::run;
 
 /// Connections of pgbench; the same as the oracle's.
 const CLIENTS: &str = "4";
 /// pgbench's scale factor: 150 MB, more than shared_buffers, less than the page cache.
-const SCALE: &str = "10";
-
-fn pgbench(cluster: &Cluster) -> Result<Command> {
-    let leader = cluster.leader()?;
-    let mut command = Command::new(leader.bindir.join("pgbench"));
-    command.args(["-h", &leader.address.host, "-p", &leader.address.port.to_string(), "-U", "postgres"]);
-    // A server with encrypted replication also offers TLS to its clients, whose cost is not biha's.
-    command.env("PGSSLMODE", "disable");
-    Ok(command)
-}
+const SCALE: u32 = 10;
 
 /// Makes pgbench's tables.
 pub fn prepare(cluster: &Cluster) -> Result<()> {
-    run(pgbench(cluster)?.args(["-i", "-q", "-s", SCALE, "postgres"]))?;
-    cluster.wait_caught_up(Duration::from_secs(60))
+    pgbench::initialize(cluster, SCALE)
 }
 
 /// The result of a run of pgbench.
@@ -43,8 +33,8 @@ pub fn throughput(cluster: &Cluster, seconds: u32) -> Result<Throughput> {
     cluster.leader()?.query("CHECKPOINT")?;
     let seconds = seconds.to_string();
     let before = server_cpu(cluster);
-    let told =
-        run(pgbench(cluster)?.args(["-n", "-N", "-c", CLIENTS, "-j", "2", "-T", &seconds, "postgres"]))?;
+    let told = run(pgbench::command(cluster.leader()?)
+        .args(["-n", "-N", "-c", CLIENTS, "-j", "2", "-T", &seconds, "postgres"]))?;
     cluster.wait_caught_up(Duration::from_secs(60))?;
     let used = server_cpu(cluster).saturating_sub(before);
     let figure = |label: &str| -> Result<f64> {

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use biha_cluster_tests::bench::steady::Throughput;
-use biha_cluster_tests::bench::{Figure, Target, entry_points, faults, proxy, repeat, sites, steady, table};
+use biha_cluster_tests::bench::{
+    Figure, Target, busy, entry_points, faults, proxy, repeat, sites, steady, table,
+};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::oracle::Load;
@@ -182,6 +184,7 @@ fn measure() -> Result<String> {
     let mut figures = Vec::new();
     measure_faults(&options, &mut figures)?;
     let wanted = |name: &str| options.wanted(name);
+    figures.extend(busy::measure(options.times, options.seconds, wanted)?);
     figures.extend(entry_points::measure(options.times, wanted)?);
     figures.extend(proxy::measure(options.times, options.seconds, wanted)?);
     measure_steady(&options, &mut figures)?;
