@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use biha_core::{
-    ClusterConfig, HistoryEntry, Incarnation, Millis, MissingWal, NodeError, NodeId, NodeState, Position,
-    ProbeFailure, SyncRule, Term,
+    Ancestry, ClusterConfig, HistoryEntry, Incarnation, Lsn, Millis, MissingWal, NodeError, NodeId,
+    NodeState, Position, ProbeFailure, SyncRule, Term, ancestry,
 };
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
@@ -78,6 +78,19 @@ pub struct Status {
 }
 
 impl Status {
+    /// Is the leader heard?
+    pub fn is_leader_online(&self) -> bool {
+        self.members.iter().any(|member| Some(member.id) == self.leader && member.online)
+    }
+
+    /// Where WAL that ends at `end` has left the leader's, if that is on the timeline on which it ends.
+    pub fn fork_before(&self, end: Position) -> Option<Position> {
+        match ancestry(end, &self.leader_history) {
+            Ancestry::Diverged(lsn) if lsn > Lsn(0) => Some(Position { lsn, ..end }),
+            Ancestry::Diverged(_) | Ancestry::Contained => None,
+        }
+    }
+
     /// Does this member receive no WAL from the leader, although it hears the leader?
     pub fn is_stalled(&self, id: NodeId) -> bool {
         self.probe_failures.get(&id) == Some(&ProbeFailure::Wal)

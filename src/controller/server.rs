@@ -8,6 +8,7 @@ use super::Controller;
 use crate::agent::receive::receiver::synchronous_standby_names;
 use crate::board;
 use crate::files::referee;
+use crate::lifecycle;
 use crate::pg::{clock, settings, slots, status, walsender};
 use crate::settings::guc;
 
@@ -32,6 +33,7 @@ impl Controller {
             lacks_slots: board::agent().lacks_slots.load(Ordering::Relaxed),
             has_consumers: read.in_production && board::agent().has_consumers.load(Ordering::Relaxed),
             oldest_wal,
+            replay: lifecycle::held_replay().unwrap_or(read.replay),
             sync_flushed: synced,
             counts_former_standbys: counts_others,
             ..read

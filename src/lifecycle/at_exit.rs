@@ -68,9 +68,15 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
         (Act::End, _) => return log("not restarting in place: the server is to be stopped", None),
         (Act::Restart, Some(Repair::Rewind { source, fork })) => {
             let _stand_in = StandIn::while_rewinding();
-            match fork.filter(|fork| unreplayed_wal::begins_before(*fork)) {
-                Some(fork) => unreplayed_wal::discard_after(fork),
-                None => rewind_or_copy(&source),
+            let recovery = &life.page.crash_recovery;
+            match fork {
+                Some(fork) if recovery.trimmable_at() == Some(fork) => unreplayed_wal::trim_after_crash(fork),
+                // Without a result the core orders the rewind again.
+                _ if recovery.was_interrupted(fork) => {
+                    log("postponing the rewind until crash recovery has ended", None)
+                }
+                Some(fork) if unreplayed_wal::begins_before(fork) => unreplayed_wal::discard_after(fork),
+                _ => rewind_or_copy(&source),
             }
         }
         (Act::Restart, Some(Repair::Reclone { source, end })) => {

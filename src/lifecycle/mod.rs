@@ -3,12 +3,13 @@
 //! data directory is repaired in between: by pg_rewind, or by a new copy of the leader.
 //!
 //! All of this runs in the postmaster, except [`request_restart`], [`is_stopping`] and [`repair_result`], which its
-//! children call.
+//! children call, and the wait of the startup process in [`crash_recovery`].
 //!
 //! **Architecture invariant:** nothing here decides about roles, and nothing here promotes: only the agent of an elected leader
 //! does. A leader is known here only as the server that is copied.
 
 mod at_exit;
+mod crash_recovery;
 mod data_directory;
 mod messages;
 pub mod pause_point;
@@ -19,7 +20,7 @@ mod start;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use biha_core::{RepairFailure, Repaired};
+use biha_core::{Position, RepairFailure, Repaired, Replay};
 use once_cell::sync::OnceCell;
 use pgrx::PgLogLevel;
 use pgrx::prelude::*;
@@ -35,7 +36,7 @@ use self::restart::signals;
 pub use self::start::{minimum_settings, trial, worker_places};
 use crate::board;
 use crate::files::paths;
-use crate::pg::intercept::config_files;
+use crate::pg::intercept::{config_files, redo};
 use crate::pg::{postmaster, sharedpage, status};
 use crate::settings::guc;
 
@@ -132,6 +133,9 @@ pub fn init() {
     if POSTMASTER_STATE.set(PostmasterState { page, image, started: AtomicBool::new(false) }).is_err() {
         return;
     }
+    redo::before_first_record(|| {
+        POSTMASTER_STATE.get().inspect(|life| life.page.crash_recovery.hold(is_stopping));
+    });
     postmaster::at_exit(at_exit::callback);
     postmaster::chain_shmem_startup(&PREVIOUS_STARTUP_HOOK, shmem_startup);
 }
@@ -146,6 +150,7 @@ unsafe extern "C-unwind" fn shmem_startup() {
     // A restart request from before a crash of the server's processes is void. If it stayed, the next request
     // would be refused.
     life.page.withdraw_request();
+    life.page.crash_recovery.note_start(start::BACKUP_LABEL.as_ref());
     if let Err(refusal) = start::prepare(!life.has_started()) {
         report(PgLogLevel::FATAL, refusal.text, Some(refusal.hint));
     }
@@ -206,6 +211,16 @@ pub fn is_ending() -> bool {
 /// Is the server being shut down for a restart in place, and not by an operator?
 pub fn is_restarting() -> bool {
     POSTMASTER_STATE.get().is_some_and(|life| life.page.stopping_fast() && !life.page.operator_stopping())
+}
+
+/// What replay is doing, if this server has crashed as a primary and its recovery waits for the leader's history.
+pub fn held_replay() -> Option<Replay> {
+    POSTMASTER_STATE.get()?.page.crash_recovery.activity()
+}
+
+/// The fork at which a restart could trim this server's WAL.
+pub fn trimmable_at() -> Option<Position> {
+    POSTMASTER_STATE.get()?.page.crash_recovery.trimmable_at()
 }
 
 /// The result of the rewind or re-clone before this start; `None` if there is none. A requested repair leaves no result

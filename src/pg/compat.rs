@@ -440,6 +440,15 @@ fn files_of(place: &Place) -> pg_sys::RelFileLocator {
     }
 }
 
+/// Tablespace, database and name of the files to which a WAL record refers.
+pub fn files_of_block(block: &pg_sys::DecodedBkpBlock) -> [u32; 3] {
+    #[cfg(feature = "pg15")]
+    let numbers = [block.rnode.spcNode, block.rnode.dbNode, block.rnode.relNode];
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    let numbers = [block.rlocator.spcOid, block.rlocator.dbOid, block.rlocator.relNumber];
+    numbers.map(pg_sys::Oid::to_u32)
+}
+
 /// Tablespace, database and name of a relation's files.
 pub fn files(relation: &pg_sys::RelationData) -> [u32; 3] {
     #[cfg(feature = "pg15")]

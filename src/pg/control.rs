@@ -47,6 +47,8 @@ pub struct ControlFile {
     pub timeline: u32,
     /// Whether data pages have checksums.
     pub checksums: bool,
+    /// As of the last checkpoint, the first change of a page writes a full-page image, even if it only sets a hint bit.
+    pub logs_page_images: bool,
     /// The primary's max_connections, max_worker_processes, max_wal_senders, max_prepared_transactions and
     /// max_locks_per_transaction: a standby must not have less.
     pub limits: [i32; 5],
@@ -104,6 +106,8 @@ pub fn read_in(data: &CStr) -> Option<ControlFile> {
         in_backup: file.backupEndRequired || (file.backupStartPoint, file.backupEndPoint) != (0, 0),
         timeline: file.checkPointCopy.ThisTimeLineID.max(file.minRecoveryPointTLI),
         checksums: file.data_checksum_version != 0,
+        logs_page_images: file.checkPointCopy.fullPageWrites
+            && (file.wal_log_hints || file.data_checksum_version != 0),
         limits: [
             file.MaxConnections,
             file.max_worker_processes,
@@ -165,6 +169,7 @@ mod tests {
             in_backup,
             timeline: 1,
             checksums: false,
+            logs_page_images: true,
             limits: [0; 5],
         };
         assert!(file(100, false).is_consistent_at(Lsn(100)));

@@ -46,6 +46,7 @@ pub mod unreadable;
 pub mod utility;
 pub mod wait;
 pub mod waits;
+pub mod wal_effects;
 pub mod wal_page;
 pub mod wal_segment;
 pub mod walreader;

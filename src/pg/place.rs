@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use pgrx::pg_sys;
 
 /// A relation's fork, of which each has files of its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fork {
     Main,
     /// The free space map.
@@ -43,7 +43,7 @@ impl Fork {
 }
 
 /// Where a block is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Place {
     /// Number of the tablespace.
     pub tablespace: u32,

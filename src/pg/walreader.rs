@@ -11,6 +11,7 @@ use std::ptr;
 use biha_core::{HistoryEntry, Lsn};
 use pgrx::pg_sys;
 
+use crate::pg::wal_effects::{self, Effect};
 use crate::pg::xlog::{self, PAGE};
 use crate::pg::{status, wal_segment};
 
@@ -199,6 +200,13 @@ impl WalReader {
                     && kind == pg_sys::XLOG_CHECKPOINT_SHUTDOWN,
             })
         }
+    }
+
+    /// The next record, and what it changes.
+    pub fn next_with_effect(&mut self) -> Option<(Record, Effect)> {
+        let record = self.next()?;
+        // SAFETY: the record was decoded just now.
+        Some((record, unsafe { wal_effects::of((*self.state).record) }))
     }
 
     /// The transaction that the last record returned has committed or prepared, if it has.

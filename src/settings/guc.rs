@@ -21,6 +21,8 @@ pub static HOST: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::ne
 pub static PORT: GucSetting<i32> = GucSetting::<i32>::new(0);
 /// `biha.autorewind`: whether the node is rewound automatically when its WAL has diverged from the leader's.
 pub static AUTOREWIND: GucSetting<bool> = GucSetting::<bool>::new(true);
+/// `biha.autowaltrim`: whether a crashed leader's diverged WAL is trimmed where that makes pg_rewind unnecessary.
+pub static AUTOWALTRIM: GucSetting<bool> = GucSetting::<bool>::new(true);
 /// `biha.autoreclone`: whether the leader is copied automatically when this node can neither follow it nor be rewound.
 pub static AUTORECLONE: GucSetting<bool> = GucSetting::<bool>::new(true);
 /// `biha.autorepair`: whether a page that this server could not read is repaired automatically.
@@ -134,6 +136,12 @@ pub fn register() {
         c"biha.autorewind",
         c"Rewind this node automatically when its WAL has diverged.",
         &AUTOREWIND,
+        Sighup,
+    );
+    boolean(
+        c"biha.autowaltrim",
+        c"Trim a crashed leader's diverged WAL instead of running pg_rewind, if that WAL has not reached the data files.",
+        &AUTOWALTRIM,
         Sighup,
     );
     boolean(

@@ -11,6 +11,9 @@ use crate::board::{self, leader_wal};
 use crate::files::{self, sync_directory};
 use crate::pg::{archiver, settings, wal_segment, xact, xlog};
 
+/// The directory of the notes, in pg_wal.
+const NOTES: &str = "archive_status";
+
 /// The state of a file, which is the suffix of its note in archive_status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Note {
@@ -40,7 +43,7 @@ pub fn leader_archives() -> bool {
 }
 
 fn directory() -> PathBuf {
-    Path::new(DIR).join("archive_status")
+    Path::new(DIR).join(NOTES)
 }
 
 fn path(file: &str, note: Note) -> PathBuf {
@@ -58,6 +61,12 @@ fn change(file: &str, from: Note, to: Note) -> io::Result<bool> {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         other => other.map(|()| true),
     }
+}
+
+/// Removes the notes by which a file of the directory `wal` waits to be archived.
+pub fn withdraw_in(wal: &Path, file: &str) -> io::Result<()> {
+    let note = |note: Note| wal.join(NOTES).join(format!("{file}{}", note.suffix()));
+    [Note::Ready, Note::SetAside].map(note).iter().try_for_each(|path| files::remove(path))
 }
 
 /// The files with this note.

@@ -12,6 +12,7 @@ pub mod partial_segment;
 pub mod rate;
 pub mod report;
 pub mod slots;
+pub mod tail;
 
 /// PostgreSQL's directory for WAL, in the data directory.
 pub const DIR: &str = "pg_wal";

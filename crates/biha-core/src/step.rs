@@ -128,8 +128,10 @@ pub enum Replay {
     Busy,
     /// It has replayed all WAL that it can find.
     AwaitsWal,
-    /// An operator has paused it.
+    /// An operator has paused it, or crash recovery waits for the leader's history.
     Paused,
+    /// Crash recovery waits, and the WAL after the fork has not reached the data files. A rewind only has to discard that WAL.
+    Trimmable,
 }
 
 /// Identifies an order in all incarnations of a node. A newer order cancels an older one that only waits.

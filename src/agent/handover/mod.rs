@@ -6,7 +6,7 @@ mod transactions;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use biha_core::{Ancestry, Drain, Lsn, Millis, NodeId, OrderId, OrderResult, Position, ancestry};
+use biha_core::{Drain, Lsn, Millis, NodeId, OrderId, OrderResult, Position};
 use pgrx::log;
 
 pub use self::transactions::DETAIL_SEPARATOR;
@@ -143,11 +143,12 @@ pub fn restart_standby(timeout: Duration) -> Result<(), String> {
 /// Where this node's WAL has left that of `leader`, if that is on the timeline on which it ends.
 fn find_fork(leader: NodeId) -> Option<Position> {
     let status = board::status().filter(|status| status.leader == Some(leader))?;
-    let end = end::find().ok()?.position;
-    match ancestry(end, &status.leader_history) {
-        Ancestry::Diverged(lsn) if lsn > Lsn(0) => Some(Position { lsn, ..end }),
-        Ancestry::Diverged(_) | Ancestry::Contained => None,
-    }
+    let end = match lifecycle::trimmable_at() {
+        // A crashed leader's WAL is known to extend beyond this fork, and reading it again could take seconds.
+        Some(fork) => Position { lsn: Lsn(fork.lsn.0 + 1), ..fork },
+        None => end::find().ok()?.position,
+    };
+    status.fork_before(end)
 }
 
 /// Process IDs of the WAL senders of members that are not heard, as of one that is cut off. The others get all WAL before the

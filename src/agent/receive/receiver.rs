@@ -365,7 +365,7 @@ impl Receiver {
         let now = Instant::now();
         let broke = std::mem::replace(&mut self.was_streaming, is_streaming) && !is_streaming;
         let follows = !self.settings.conf().primary_conninfo.is_empty();
-        if broke && self.wakeups.is_none() && follows && leader_is_heard(status) {
+        if broke && self.wakeups.is_none() && follows && status.is_leader_online() {
             self.wakeups = Some(Wakeups::after_break(now));
         }
         if walreceiver::timeline() == Some(status.term.0) {
@@ -391,15 +391,12 @@ fn is_referee(member: NodeId) -> bool {
     status.is_some_and(|status| status.config.members.get(&member).is_some_and(|m| m.mode != Mode::Regular))
 }
 
-fn leader_is_heard(status: &board::Status) -> bool {
-    status.members.iter().any(|member| Some(member.id) == status.leader && member.online)
-}
-
-/// Is this node a leader that may not confirm commits, and not just for a moment?
+/// Is this node a leader that may not confirm commits, and not just for a moment? A hand-over does not count: the reload would make
+/// every session read the configuration files during the write pause.
 fn is_fenced(status: &board::Status) -> bool {
     let own = status.members.iter().find(|member| member.id == status.node);
     let read_only = own.is_some_and(|own| own.state == NodeState::LeaderRo);
-    read_only && !status.lease_renewable && !recovery::in_progress()
+    read_only && !status.lease_renewable && status.hands_over_to.is_none() && !recovery::in_progress()
 }
 
 /// Ends the WAL receiver and waits until it has stopped. The settings in force must keep it from coming back.

@@ -1,5 +1,5 @@
-//! A rewind of a node that has received WAL after the fork but has not replayed it, as a delayed follower. The data files need no change,
-//! so only that WAL is discarded, and the node keeps its delay.
+//! A rewind of a node whose WAL after the fork has not reached its data files: a delayed follower, which keeps its delay, or a crashed
+//! leader. Only that WAL is discarded.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,6 +12,7 @@ use super::disk_error::disk_error;
 use super::{keep_lost_wal, result};
 use crate::files::{self, sync_directory};
 use crate::lifecycle::messages::log;
+use crate::lifecycle::pause_point;
 use crate::pg::control::{self, State};
 use crate::pg::{wal_segment, xlog};
 use crate::wal::{self, archive_status};
@@ -26,20 +27,45 @@ pub fn begins_before(fork: Position) -> bool {
     })
 }
 
-/// Keeps the WAL after `fork` aside, removes it from pg_wal, and notes the result for the next start.
+/// [`discard_after`] for a crashed leader. Like pg_rewind, it also drops the replication slots, which may point beyond the fork.
+pub fn trim_after_crash(fork: Position) {
+    log("trimming the WAL before the restart in place", None);
+    pause_point::reach("trim-slots");
+    match drop_slots() {
+        Ok(()) => discard_after(fork),
+        Err(error) => result::write(Err(&disk_error("drop the replication slots", &error))),
+    }
+}
+
+/// Drops all replication slots, and the snapshots of logical decoding, whose names have an LSN but no timeline.
+fn drop_slots() -> io::Result<()> {
+    let (slots, snapshots) = (Path::new("pg_replslot"), Path::new("pg_logical/snapshots"));
+    for slot in files::entries(slots)?.iter().map(|name| slots.join(name)).filter(|path| path.is_dir()) {
+        // PostgreSQL removes such directories when it starts. A partly removed slot would cause a PANIC.
+        files::move_over(&slot, &files::with_suffix(&slot, ".tmp"))?;
+    }
+    sync_directory(slots)?;
+    files::remove_contents(snapshots)?;
+    sync_directory(snapshots)
+}
+
+/// Saves the WAL after `fork`, removes it from pg_wal, and notes the result for the next start.
 pub fn discard_after(fork: Position) {
     let run = |data: &Path| {
+        pause_point::reach("trim-save");
         if keep_lost_wal::is_wanted()
             && keep_lost_wal::keep_before("the rewind", data, fork.timeline, fork).is_err()
         {
             return Ok(false);
         }
+        pause_point::reach("trim-cut");
         truncate(&data.join(wal::DIR), fork, xlog::segment_size()).map(|()| true)
     };
     match std::env::current_dir().and_then(|data| run(&data)) {
         // An operator has stopped the server.
         Ok(false) => {}
         Ok(true) => {
+            pause_point::reach("trim-result");
             log(&format!("discarded the WAL after {fork}, which had not been replayed"), None);
             result::write(Ok(Repaired::Rewound));
         }
@@ -51,14 +77,19 @@ pub fn discard_after(fork: Position) {
 fn truncate(directory: &Path, end: Position, segment_size: u64) -> io::Result<()> {
     let mut later: Vec<String> =
         files::entries(directory)?.into_iter().filter_map(|name| name.into_string().ok()).collect();
-    later.retain(|name| {
+    let begins_from = |name: &str, lsn: u64| {
         archive_status::timeline_of(name) == Some(end.timeline)
-            && wal_segment::start(name, segment_size).is_some_and(|start| start >= end.lsn)
-    });
+            && wal_segment::start(name, segment_size).is_some_and(|start| start.0 >= lsn)
+    };
+    let offset = end.lsn.0 % segment_size;
+    // The archive may already have a segment with its former contents, and would refuse the shortened one.
+    for name in later.iter().filter(|name| begins_from(name, end.lsn.0 - offset)) {
+        archive_status::withdraw_in(directory, name)?;
+    }
+    later.retain(|name| begins_from(name, end.lsn.0));
     later.sort_unstable();
     later.iter().rev().try_for_each(|name| fs::remove_file(directory.join(name)))?;
     sync_directory(directory)?;
-    let offset = end.lsn.0 % segment_size;
     if offset == 0 {
         return Ok(());
     }
@@ -85,7 +116,13 @@ mod tests {
             for (timeline, number) in [(1, 6), (2, 4), (2, 5), (2, 6)] {
                 fs::write(path(timeline, number), vec![7; SIZE as usize]).unwrap();
             }
+            let notes = wal.path().join("archive_status");
+            fs::create_dir(&notes).unwrap();
+            let ready =
+                [4, 5, 6].map(|number| notes.join(wal_segment::file_name(2, number, SIZE) + ".ready"));
+            ready.iter().for_each(|note| fs::write(note, "").unwrap());
             truncate(wal.path(), Position { timeline: 2, lsn: Lsn(5 * SIZE + offset) }, SIZE).unwrap();
+            assert_eq!(ready.map(|note| note.exists()), [true, false, false]);
             let kept = |timeline, number| {
                 let bytes = fs::read(path(timeline, number)).ok()?;
                 Some((bytes.iter().filter(|byte| **byte == 7).count() as u64, bytes.len() as u64))

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU8, AtomicU32, AtomicU64, A
 
 use biha_core::{Lsn, Position};
 
+use crate::lifecycle::crash_recovery::CrashRecovery;
 use crate::pg::sharedpage::Shareable;
 
 /// Longest conninfo of a repair's source, in bytes.
@@ -66,6 +67,7 @@ impl Repair {
 /// What the postmaster and its children tell each other. All zeros means that nothing has happened yet.
 #[repr(C)]
 pub struct SharedPage {
+    pub crash_recovery: CrashRecovery,
     state: AtomicU32,
     requester: AtomicI32,
     operator_stop: AtomicBool,
@@ -177,6 +179,7 @@ mod tests {
 
     fn page() -> Box<SharedPage> {
         Box::new(SharedPage {
+            crash_recovery: CrashRecovery::default(),
             state: AtomicU32::new(0),
             requester: AtomicI32::new(0),
             operator_stop: AtomicBool::new(false),

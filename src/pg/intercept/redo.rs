@@ -1,6 +1,6 @@
 //! Lets biha inspect a WAL record before PostgreSQL replays it, where that needs more of this server than its WAL: a
 //! directory for a tablespace, or disk space for the copy of a database. It also shows biha the logical decoding messages, with
-//! which a transaction on the leader notifies the followers.
+//! which a transaction on the leader notifies the followers, and lets biha act before the first record.
 //!
 //! PostgreSQL has a table of the functions that replay each kind of record (`RmgrTable`, rmgr.c). Since version 15 it can be
 //! written, for extensions that bring kinds of their own.
@@ -49,6 +49,7 @@ type Redo = Option<unsafe extern "C-unwind" fn(*mut pg_sys::XLogReaderState)>;
 static BEFORE: OnceCell<fn(&Record)> = OnceCell::new();
 static TABLESPACE_REDO: OnceCell<Redo> = OnceCell::new();
 static DATABASE_REDO: OnceCell<Redo> = OnceCell::new();
+static BEFORE_FIRST: OnceCell<fn()> = OnceCell::new();
 static MESSAGE_SEEN: OnceCell<fn(Message<'_>)> = OnceCell::new();
 static MESSAGE_REDO: OnceCell<Redo> = OnceCell::new();
 
@@ -83,6 +84,24 @@ pub fn watch_messages(seen: fn(Message<'_>)) {
     if MESSAGE_SEEN.set(seen).is_ok() {
         replace(pg_sys::RmgrIds::RM_LOGICALMSG_ID, &MESSAGE_REDO, Some(replay_message));
     }
+}
+
+/// Has `before` called in the startup process before the first record is replayed. Called as [`install`] is.
+pub fn before_first_record(before: fn()) {
+    if BEFORE_FIRST.set(before).is_ok() {
+        // SAFETY: as in `replace`. This resource manager has no startup function of its own (rmgrlist.h).
+        unsafe {
+            let entry = (&raw mut pg_sys::RmgrTable)
+                .cast::<pg_sys::RmgrData>()
+                .add(pg_sys::RmgrIds::RM_XLOG_ID as usize);
+            (*entry).rm_startup = Some(start_replay);
+        }
+    }
+}
+
+#[pg_guard]
+extern "C-unwind" fn start_replay() {
+    BEFORE_FIRST.get().inspect(|before| before());
 }
 
 fn replace(manager: pg_sys::RmgrIds::Type, original: &OnceCell<Redo>, replacement: Redo) {
@@ -189,9 +208,14 @@ unsafe fn path(text: *const c_char) -> PathBuf {
     Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(text) }.to_bytes())).to_owned()
 }
 
-/// Has the startup process wait within a record. As between two records it does what it is told by signals: it reads its
-/// settings, and it ends when the server is stopped.
+/// Has the startup process handle its signals and wait, within a record or before the first one.
 pub fn pause(duration: Duration) {
+    handle_signals();
+    wait::latch(duration);
+}
+
+/// Lets the startup process do what it does between two records: it reads its settings, and it ends when the server is stopped.
+pub fn handle_signals() {
     // SAFETY: the name is NUL-terminated.
     let function = unsafe { libc::dlsym(libc::RTLD_DEFAULT, compat::STARTUP_INTERRUPTS.as_ptr()) };
     if !function.is_null() {
@@ -201,5 +225,4 @@ pub fn pause(duration: Duration) {
             pg_guard_ffi_boundary(|| serve());
         }
     }
-    wait::latch(duration);
 }

@@ -383,7 +383,9 @@ impl Node {
         // after the fork. It would also end an operator's pause.
         let awaits_replay = self.server.min_recovery_point <= fork
             && (self.server.replay == Replay::Paused || !self.is_stalled_for(self.election_timeout()));
-        if !leader_is_ready || awaits_replay || self.must_wait_to_retry() {
+        // Trimming needs neither replay nor the leader's checkpoint.
+        let is_ready = self.server.replay == Replay::Trimmable || leader_is_ready && !awaits_replay;
+        if !is_ready || self.must_wait_to_retry() {
             return None;
         }
         self.hard.rewind = RewindState::Requested(self.hard.term);

@@ -342,6 +342,7 @@ fn server(args: &mut Args) -> Parsed<Input> {
         position_hint: hint,
         written: Lsn(args.key_or("written", 0)?),
         replay: match (args.flag("paused"), args.flag("awaits-wal")) {
+            _ if args.flag("trimmable") => Replay::Trimmable,
             (true, _) => Replay::Paused,
             (false, true) => Replay::AwaitsWal,
             (false, false) => Replay::Busy,

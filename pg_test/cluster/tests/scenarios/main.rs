@@ -126,6 +126,7 @@ mod waiting_parameters;
 mod wal_checks;
 mod wal_of_others;
 mod wal_removed;
+mod wal_trimming;
 mod way_out_and_back;
 mod whole_cluster_restart;
 mod without_biha;

@@ -44,7 +44,15 @@ fn switchover_from_each_node_no_row_lost_same_pid() {
         let after: Vec<Option<i32>> = cluster.nodes().iter().map(Node::postmaster).collect();
         ensure!(before == after, "postmasters before {before:?}, after {after:?}");
         for (node, mark) in cluster.nodes().iter().zip(marks) {
-            ensure!(!node.log_since(mark)?.contains("pg_rewind"), "node {} was rewound", node.id);
+            let log = node.log_since(mark)?;
+            ensure!(!log.contains("pg_rewind"), "node {} was rewound", node.id);
+            let mut pauses =
+                log.split("DEMOTED: switchover").skip(1).filter_map(|rest| rest.split_once("fast shutdown"));
+            ensure!(
+                !pauses.any(|(pause, _)| pause.contains("looks_read_only")),
+                "node {} reloaded during the pause",
+                node.id
+            );
         }
         vacuum_removes_dead_rows(cluster)
     });

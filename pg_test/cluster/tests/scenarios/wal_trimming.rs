@@ -1,0 +1,279 @@
+//! A crashed leader's diverged WAL is trimmed if none of it has reached the data files. Otherwise the node is rewound. Either way, the
+//! node ends with the leader's data.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use biha_cluster_tests::client::Session;
+use biha_cluster_tests::cluster::{Builder, Cluster};
+use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::pause_point::PausePoint;
+use biha_cluster_tests::pgbench;
+use biha_cluster_tests::run::run as run_program;
+use biha_cluster_tests::scenario::run;
+
+use crate::common::{LONG_ENOUGH, failover_lines, has_disks};
+
+const TRIMMED: &str = "which had not been replayed";
+const REWOUND: &str = "rewinding before the restart in place";
+const UPDATE: &str = "UPDATE t SET n = n + 1 WHERE id = 1";
+/// Reads more pages than the server has buffers, often enough to displace pages that were used repeatedly.
+const EVICT: &str = "SELECT pg_prewarm('filler') FROM generate_series(1, 12)";
+
+/// Pages are written only when the scenario causes it. The long election timeout gives a starting node time to hear the leader.
+fn builder() -> Builder {
+    Cluster::builder()
+        .heartbeat(200, 50)
+        .setting("shared_buffers", "4MB")
+        .setting("bgwriter_lru_maxpages", "0")
+}
+
+fn create_tables(cluster: &Cluster) -> Result<()> {
+    let sql = "CREATE EXTENSION amcheck; CREATE EXTENSION pg_prewarm;
+        CREATE TABLE t (id serial PRIMARY KEY, n int); INSERT INTO t (n) SELECT 0 FROM generate_series(1, 1000);
+        CREATE TABLE filler WITH (fillfactor = 10) AS SELECT repeat('x', 500) FROM generate_series(1, 700)";
+    cluster.leader()?.query(sql).map(drop)
+}
+
+/// A session on the leader, whose pages have just been written by a checkpoint.
+fn checkpointed_leader(cluster: &Cluster) -> Result<(&Node, Session)> {
+    let leader = cluster.settle()?;
+    let session = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
+    session.query("VACUUM")?;
+    session.query("CHECKPOINT")?;
+    Ok((leader, session))
+}
+
+/// Replicates all WAL so far, and none that follows.
+fn stop_replication(cluster: &Cluster, leader: &Node) -> Result<()> {
+    // This commit also flushes the WAL of open transactions.
+    leader.query("SELECT pg_logical_emit_message(true, 'test', '')")?;
+    cluster.wait_caught_up(LONG_ENOUGH)?;
+    leader.freeze_walsenders().map(drop)
+}
+
+/// Kills the leader after statements that no follower receives.
+fn crash_after<'a>(cluster: &'a Cluster, statements: &[&str]) -> Result<&'a Node> {
+    let (old, session) = checkpointed_leader(cluster)?;
+    stop_replication(cluster, old)?;
+    statements.iter().try_for_each(|sql| session.query(sql).map(drop))?;
+    old.kill_all()?;
+    cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+    Ok(old)
+}
+
+/// Starts the crashed node, checks its data, and returns what it has logged.
+fn rejoin(cluster: &Cluster, old: &Node) -> Result<String> {
+    // The new leader gives the IDs of the lost transactions to others, with the opposite outcome.
+    let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+    new.query(&"BEGIN; INSERT INTO t (n) VALUES (-1); ROLLBACK;".repeat(5))?;
+    new.query("INSERT INTO t (n) VALUES (7)")?;
+    let mark = old.log_mark();
+    old.start()?;
+    expect_leaders_data(cluster, old)?;
+    let log = old.log_since(mark)?;
+    ensure!(!log.contains("re-cloning"), "the node was re-cloned");
+    Ok(log)
+}
+
+/// Runs amcheck on the node, and compares each of its tables with the leader's, including the rows' positions.
+fn expect_leaders_data(cluster: &Cluster, node: &Node) -> Result<()> {
+    let leader = cluster.settle()?;
+    let own = "relnamespace = 'public'::regnamespace";
+    node.query(&format!("SELECT bt_index_check(oid, true) FROM pg_class WHERE relkind = 'i' AND {own}"))?;
+    let corrupt = node.query("SELECT relname, msg FROM pg_class, verify_heapam(oid) WHERE relkind = 'r'")?;
+    ensure!(corrupt.is_empty(), "amcheck reports {corrupt:?}");
+    let contents = format!(
+        "SELECT relname, query_to_xml(
+             format('SELECT count(*), sum(hashtextextended(r.ctid::text || r::text, 0)) FROM %I r', relname), false, true, '')
+         FROM pg_class WHERE relkind = 'r' AND {own} ORDER BY 1"
+    );
+    let (theirs, leaders) = (node.query(&contents)?, leader.query(&contents)?);
+    ensure!(theirs == leaders, "node {} has {theirs:?}, and the leader has {leaders:?}", node.id);
+    Ok(())
+}
+
+fn expect_trimmed(log: &str) -> Result<()> {
+    ensure!(log.contains(TRIMMED) && !log.contains(REWOUND), "the WAL was not trimmed:\n{log}");
+    Ok(())
+}
+
+fn expect_rewound(log: &str, reason: &str) -> Result<()> {
+    ensure!(
+        log.contains(reason) && log.contains(REWOUND) && !log.contains(TRIMMED),
+        "no rewind with '{reason}':\n{log}"
+    );
+    Ok(())
+}
+
+/// The file of table t, relative to the data directory.
+fn table_file(cluster: &Cluster) -> Result<PathBuf> {
+    Ok(cluster.leader()?.value("SELECT pg_relation_filepath('t')")?.into())
+}
+
+#[test]
+fn wal_is_trimmed_unless_a_page_was_written() {
+    run(test_name!(), builder(), &failover_lines(), |cluster, _| {
+        create_tables(cluster)?;
+        let nested = "BEGIN; SAVEPOINT s; INSERT INTO t (n) SELECT generate_series(1, 500); COMMIT";
+        let slot = "SELECT pg_create_physical_replication_slot('only_here', true)";
+        let old = crash_after(cluster, &[UPDATE, "BEGIN; DELETE FROM t; ROLLBACK", nested, slot])?;
+        expect_trimmed(&rejoin(cluster, old)?)?;
+        let lost: u32 = old.biha_value("SELECT count(*) FROM biha.lost_transactions()")?.parse()?;
+        ensure!(lost >= 2, "only {lost} lost transactions are listed");
+        ensure!(
+            old.query("SELECT 1 FROM pg_replication_slots WHERE slot_name = 'only_here'")?.is_empty(),
+            "a slot is left"
+        );
+
+        let old = crash_after(cluster, &[UPDATE, EVICT])?;
+        expect_rewound(&rejoin(cluster, old)?, "was written after the fork")
+    });
+}
+
+#[test]
+fn hint_bits_of_a_lost_commit_do_not_survive_trimming() {
+    run(test_name!(), builder(), &failover_lines(), |cluster, _| {
+        create_tables(cluster)?;
+        let (old, session) = checkpointed_leader(cluster)?;
+        let file = old.data.join(table_file(cluster)?);
+        session.query(&format!("BEGIN; INSERT INTO t (n) VALUES (99); {EVICT}"))?;
+        stop_replication(cluster, old)?;
+        let without_hints = fs::read(&file)?;
+        session.query("COMMIT")?;
+        session.query(&format!("SELECT sum(n) FROM t; {EVICT}"))?;
+        ensure!(fs::read(&file)? != without_hints, "no hint bit was written");
+        old.kill_all()?;
+        // Nothing is written on the new leader, whose full-page image would hide a wrong hint bit.
+        cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        let mark = old.log_mark();
+        old.start()?;
+        expect_leaders_data(cluster, old)?;
+        expect_trimmed(&old.log_since(mark)?)
+    });
+}
+
+#[test]
+fn wal_that_may_have_changed_files_is_rewound() {
+    let builder = builder().setting("max_prepared_transactions", "4");
+    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+        create_tables(cluster)?;
+        let cases: [(&[&str], &str); 6] = [
+            (&[UPDATE, "CHECKPOINT"], "the last checkpoint"),
+            (&["DROP TABLE t"], "Transaction/COMMIT"),
+            (&["TRUNCATE t"], "Storage/CREATE"),
+            (&["DELETE FROM t WHERE id > 500", "VACUUM t"], "Storage/TRUNCATE"),
+            (&["BEGIN", UPDATE, "PREPARE TRANSACTION 'p'"], "Transaction/PREPARE"),
+            (&["BEGIN; SELECT FROM t WHERE id = 1 FOR SHARE; SAVEPOINT s", UPDATE, "COMMIT"], "MultiXact/"),
+        ];
+        for (statements, reason) in cases {
+            expect_rewound(&rejoin(cluster, crash_after(cluster, statements)?)?, reason)?;
+        }
+
+        // So many transactions displace the page of pg_xact from its buffers. They write no data page.
+        let many = "DO $$BEGIN FOR i IN 1..600000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END$$";
+        expect_rewound(&rejoin(cluster, crash_after(cluster, &[many, UPDATE])?)?, "pg_xact has the outcome")?;
+
+        // A power failure has left the header of a page as it was, and has changed its last sector.
+        let old = crash_after(cluster, &[UPDATE])?;
+        let file = File::options().write(true).open(old.data.join(table_file(cluster)?))?;
+        file.write_all_at(&[1; 512], 8192 - 512)?;
+        expect_rewound(&rejoin(cluster, old)?, "is corrupt")?;
+
+        let old = crash_after(cluster, &[UPDATE])?;
+        old.append("postgresql.conf", "biha.autowaltrim = off\n")?;
+        expect_rewound(&rejoin(cluster, old)?, REWOUND)
+    });
+}
+
+#[test]
+fn without_checksums_a_page_that_may_be_torn_is_rewound() {
+    let builder = builder().setting("wal_log_hints", "on");
+    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+        create_tables(cluster)?;
+        for node in cluster.nodes().iter().rev() {
+            node.stop(StopMode::Fast)?;
+            run_program(node.program("pg_checksums").arg("--disable").arg(&node.data))?;
+        }
+        cluster.nodes().iter().try_for_each(Node::start)?;
+        expect_rewound(&rejoin(cluster, crash_after(cluster, &[UPDATE])?)?, "may be torn")
+    });
+}
+
+#[test]
+fn trimming_survives_a_kill_and_a_power_failure_at_each_step() {
+    let name = test_name!();
+    if !has_disks(name) {
+        return;
+    }
+    run(name, builder().disks(true), &failover_lines(), |cluster, _| {
+        create_tables(cluster)?;
+        for step in ["trim-slots", "trim-save", "trim-cut", "trim-result"] {
+            for loses_power in [false, true] {
+                let old = crash_after(cluster, &[UPDATE])?;
+                let (mark, point) = (old.log_mark(), PausePoint::arm(old, step)?);
+                old.start_unawaited()?;
+                point.reached()?;
+                old.kill_all()?;
+                if loses_power {
+                    cluster.disk(old.id)?.lose_power()?;
+                    cluster.disk(old.id)?.mend()?;
+                    // The power failure may have restored the file that arms the point.
+                    run_program(old.runner.command("rm").arg("-f").args(
+                        ["pause", "paused"].map(|prefix| old.data.join(format!("pg_biha/{prefix}.{step}"))),
+                    ))?;
+                }
+                rejoin(cluster, old).with_context(|| format!("after {step}"))?;
+                ensure!(old.log_since(mark)?.contains("saved the WAL"), "after {step} no WAL was saved");
+            }
+        }
+        Ok(())
+    });
+}
+
+/// `CRASHES=200` gives the long run.
+#[test]
+fn crashes_under_load_leave_the_leaders_data() {
+    let crashes: u32 = std::env::var("CRASHES").map_or(4, |text| text.parse().expect("CRASHES is a number"));
+    // The buffers hold most of the data, so some crashes come after a write of a diverged page.
+    let builder = Cluster::builder()
+        .setting("shared_buffers", "12MB")
+        .setting("autovacuum_naptime", "1")
+        .setting("wal_keep_size", "256MB");
+    let mut lines = failover_lines();
+    lines.push(expect("canceling autovacuum task", "the scenario truncates a table"));
+    run(test_name!(), builder, &lines, |cluster, figures| {
+        create_tables(cluster)?;
+        pgbench::initialize(cluster, 1)?;
+        let (mut trimmed, mut rewound) = (0, 0);
+        for crash in 0..crashes {
+            let old = cluster.settle()?;
+            old.query("TRUNCATE pgbench_history")?;
+            let load = pgbench::start(cluster, old, 4)?;
+            let await_commits = |more: u32| {
+                let goal = old.value(&format!("SELECT count(*) + {more} FROM pgbench_history"))?;
+                old.wait_value(
+                    "commits",
+                    &format!("SELECT count(*) >= {goal} FROM pgbench_history"),
+                    "t",
+                    LONG_ENOUGH,
+                )
+            };
+            await_commits(500)?;
+            old.freeze_walsenders()?;
+            await_commits([1, 10, 100, 1000][crash as usize % 4])?;
+            old.kill_all()?;
+            drop(load);
+            let log = rejoin(cluster, old).with_context(|| format!("crash {crash}"))?;
+            trimmed += u32::from(log.contains(TRIMMED));
+            rewound += u32::from(log.contains(REWOUND));
+        }
+        figures.note("trimmed", trimmed);
+        figures.note("rewound", rewound);
+        ensure!(trimmed > 0, "no WAL was trimmed");
+        Ok(())
+    });
+}
