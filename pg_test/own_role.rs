@@ -52,7 +52,7 @@ mod tests {
                 "pg_read_binary_file(text)",
             ),
             ("ALTER ROLE biha_replication_user SET statement_timeout = '1s'", "statement_timeout = '0'"),
-            ("DROP OWNED BY \"BIHA_CLUSTER_MANAGEMENT_ROLE\"", "ALL FUNCTIONS IN SCHEMA biha"),
+            ("DROP OWNED BY \"BIHA_CLUSTER_MANAGEMENT_ROLE\"", "ALL ROUTINES IN SCHEMA biha"),
         ] {
             let done = after(change);
             assert!(done.contains(cure), "{change}: {done}");

@@ -458,3 +458,24 @@ AS 'MODULE_PATHNAME', 'switchover_wrapper';
 REVOKE ALL ON FUNCTION biha.open_transactions(), biha.switchover(integer, interval, text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION biha.open_transactions(), biha.switchover(integer, interval, text) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 GRANT EXECUTE ON FUNCTION biha.open_transactions() TO biha_monitoring;
+
+CREATE FUNCTION "hot_pages"(
+    "max_pages" INT
+) RETURNS TABLE (
+    "database" oid,
+    "tablespace" oid,
+    "filenode" oid,
+    "fork" TEXT,
+    "frequent" bool,
+    "blocks" bigint[]
+)
+VOLATILE PARALLEL RESTRICTED
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'hot_pages_wrapper';
+REVOKE ALL ON FUNCTION biha.hot_pages(integer) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.hot_pages(integer) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+
+CREATE PROCEDURE biha."prewarm"("timeout" interval DEFAULT '10 min')
+LANGUAGE c AS 'MODULE_PATHNAME', 'prewarm_wrapper';
+REVOKE ALL ON PROCEDURE biha.prewarm(interval) FROM PUBLIC;
+GRANT EXECUTE ON PROCEDURE biha.prewarm(interval) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";

@@ -204,6 +204,20 @@ STRICT STABLE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'history_wrapper';
 
+CREATE FUNCTION "hot_pages"(
+    "max_pages" INT
+) RETURNS TABLE (
+    "database" oid,
+    "tablespace" oid,
+    "filenode" oid,
+    "fork" TEXT,
+    "frequent" bool,
+    "blocks" bigint[]
+)
+VOLATILE PARALLEL RESTRICTED
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'hot_pages_wrapper';
+
 CREATE FUNCTION "kept_slots"() RETURNS TABLE (
     "name" TEXT,
     "node_id" INT,
@@ -287,6 +301,9 @@ STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'parameter_status_wrapper';
 
+CREATE PROCEDURE biha."prewarm"("timeout" interval DEFAULT '10 min')
+LANGUAGE c AS 'MODULE_PATHNAME', 'prewarm_wrapper';
+
 CREATE FUNCTION "probe_failures"() RETURNS TABLE (
     "id" INT,
     "failed_check" TEXT,
@@ -302,7 +319,7 @@ LANGUAGE c
 AS 'MODULE_PATHNAME', 'reclone_wrapper';
 
 CREATE FUNCTION "reclone_follower"() RETURNS bool
-STRICT VOLATILE PARALLEL UNSAFE 
+STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'reclone_follower_wrapper';
 
@@ -951,6 +968,9 @@ GRANT USAGE ON SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE", "BIHA_REPLICATION_
 GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 GRANT SELECT ON ALL TABLES IN SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 GRANT biha_monitoring TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+-- ALL FUNCTIONS does not include procedures.
+REVOKE ALL ON PROCEDURE biha.prewarm(interval) FROM PUBLIC;
+GRANT EXECUTE ON PROCEDURE biha.prewarm(interval) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 
 -- The watchers: what only reads, and the replication statistics of the server.
 GRANT SELECT ON biha.status_v, biha.nodes_v, biha.topology_v, biha.scheduled_v TO biha_monitoring;

@@ -21,6 +21,9 @@ GRANT USAGE ON SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE", "BIHA_REPLICATION_
 GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 GRANT SELECT ON ALL TABLES IN SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 GRANT biha_monitoring TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+-- ALL FUNCTIONS does not include procedures.
+REVOKE ALL ON PROCEDURE biha.prewarm(interval) FROM PUBLIC;
+GRANT EXECUTE ON PROCEDURE biha.prewarm(interval) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 
 -- The watchers: what only reads, and the replication statistics of the server.
 GRANT SELECT ON biha.status_v, biha.nodes_v, biha.topology_v, biha.scheduled_v TO biha_monitoring;

@@ -11,6 +11,7 @@ mod file_upkeep;
 pub mod handover;
 mod order;
 pub mod parameters;
+pub mod prewarm;
 mod promotion;
 pub mod receive;
 mod schedule;
@@ -79,6 +80,7 @@ struct Agent {
     password: crate::members::accepted_password::Checker,
     parameters: parameters::Scheduler,
     schedule: schedule::Launcher,
+    prewarm: prewarm::Periodic,
 }
 
 impl Agent {
@@ -103,6 +105,7 @@ impl Agent {
             password: crate::members::accepted_password::Checker::default(),
             parameters: parameters::Scheduler::new(),
             schedule: schedule::Launcher::default(),
+            prewarm: prewarm::Periodic::default(),
         }
     }
 
@@ -145,6 +148,9 @@ impl Agent {
         }
         if matches!(order, Order::Promote { .. }) {
             self.files.check();
+        }
+        if matches!(order, Order::PrepareHandover { .. }) {
+            self.prewarm.stop();
         }
         let begun = Instant::now();
         let (referee_wal, receiver) = (&mut self.referee_wal, &mut self.receiving.receiver);
@@ -216,6 +222,7 @@ impl Agent {
         self.hba.maintain();
         self.parameters.maintain();
         self.schedule.maintain(status);
+        self.prewarm.maintain(status);
         self.wal.report();
     }
 }

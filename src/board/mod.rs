@@ -26,6 +26,7 @@ pub mod leader_wal;
 pub mod mailbox;
 pub mod orders;
 pub mod parameters;
+pub mod requester;
 pub mod secrets;
 mod status;
 
@@ -64,6 +65,7 @@ pub fn register() {
     block_repairs::register();
     leader_wal::register();
     parameters::register();
+    requester::register();
     secrets::register();
 }
 

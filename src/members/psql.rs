@@ -5,6 +5,9 @@
 //! which waits on their latch; an exiting postmaster has no latch, and uses `lifecycle/repair/source_server.rs`.
 
 use std::fmt::{self, Display, Formatter};
+use std::io::{ErrorKind, Read};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -117,16 +120,40 @@ impl Psql {
         if status.success() {
             let mut output = String::new();
             if let Some(mut answer) = self.0.0.stdout.take() {
-                std::io::Read::read_to_string(&mut answer, &mut output).map_err(could_not)?;
+                answer.read_to_string(&mut output).map_err(could_not)?;
             }
             return Ok(output);
         }
         let mut messages = Vec::new();
         if let Some(mut errors) = self.0.0.stderr.take() {
-            std::io::Read::read_to_end(&mut errors, &mut messages).map_err(could_not)?;
+            errors.read_to_end(&mut messages).map_err(could_not)?;
         }
         Err(PsqlError::Failed(reason(&String::from_utf8_lossy(&messages))))
     }
+}
+
+/// Runs the commands as [`Psql::start`] does, and waits for an output of any length until `gives_up` returns true.
+pub fn long_answer(
+    member: NodeId,
+    name: &str,
+    commands: &[&str],
+    mut gives_up: impl FnMut() -> bool,
+) -> Result<String, PsqlError> {
+    let could_not = |error| PsqlError::NotRun(format!("could not read from psql: {error}"));
+    let (mut reader, writer) = UnixStream::pair().map_err(could_not)?;
+    reader.set_nonblocking(true).map_err(could_not)?;
+    let mut psql = Psql::start_with_output(member, name, commands, OwnedFd::from(writer).into())?;
+    let mut output = Vec::new();
+    loop {
+        let has_ended = !psql.is_running();
+        match reader.read_to_end(&mut output) {
+            Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(could_not(error)),
+            _ if has_ended => break,
+            _ if gives_up() => return Err(PsqlError::Abandoned),
+            _ => wait::latch(Duration::from_millis(1)),
+        }
+    }
+    psql.result(Duration::ZERO).map(|()| String::from_utf8_lossy(&output).into_owned())
 }
 
 /// Runs psql on every other member that has the cluster's WAL, as [`run_on`] does.

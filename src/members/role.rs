@@ -169,8 +169,8 @@ const MISSING_RIGHTS: &str = r#"
     FROM pg_namespace
     WHERE nspname IN ('pg_catalog', 'biha') AND NOT has_schema_privilege('biha_replication_user', oid, 'USAGE')
   UNION ALL
-    SELECT 'GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE"'
-    WHERE EXISTS (SELECT FROM pg_proc WHERE pronamespace = to_regnamespace('biha') AND prokind = 'f'
+    SELECT 'GRANT EXECUTE ON ALL ROUTINES IN SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE"'
+    WHERE EXISTS (SELECT FROM pg_proc WHERE pronamespace = to_regnamespace('biha')
                   AND NOT has_function_privilege('BIHA_CLUSTER_MANAGEMENT_ROLE', oid, 'EXECUTE'))
   UNION ALL
     SELECT format('ALTER ROLE biha_replication_user SET %I = %L', name, value)

@@ -458,6 +458,15 @@ pub fn files(relation: &pg_sys::RelationData) -> [u32; 3] {
     numbers.map(pg_sys::Oid::to_u32)
 }
 
+/// Tablespace, database and name of the files that a buffer's page belongs to.
+pub fn files_in_tag(tag: &pg_sys::BufferTag) -> [u32; 3] {
+    #[cfg(feature = "pg15")]
+    let numbers = [tag.rnode.spcNode, tag.rnode.dbNode, tag.rnode.relNode];
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    let numbers = [tag.spcOid, tag.dbOid, tag.relNumber];
+    numbers.map(pg_sys::Oid::to_u32)
+}
+
 /// Pins the buffer that has this block; `None` if none has it. To be called in a transaction. The file must have the block.
 pub fn find_buffer(place: &Place) -> Option<pg_sys::Buffer> {
     /// `InvalidBackendId` and `INVALID_PROC_NUMBER`: the relation is not a temporary one.

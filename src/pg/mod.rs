@@ -8,6 +8,7 @@ pub mod archiver;
 pub mod backends;
 pub mod block;
 pub mod block_range;
+pub mod buffer_cache;
 pub mod catalog_files;
 pub mod client;
 pub mod client_rules;

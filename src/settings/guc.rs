@@ -5,6 +5,7 @@
 //! which differ by type.
 
 use std::ffi::CString;
+use std::time::Duration;
 
 use biha_core::{Millis, NodeId};
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, pg_sys};
@@ -35,6 +36,12 @@ pub static KEEP_LOST_WAL: GucSetting<i32> = GucSetting::<i32>::new(1024);
 static RECLONE_MAX_RATE: GucSetting<i32> = GucSetting::<i32>::new(0);
 /// `biha.rewind_max_rate`: the same for a rewind against the leader.
 static REWIND_MAX_RATE: GucSetting<i32> = GucSetting::<i32>::new(0);
+/// `biha.prewarm_max_rate`: how many kB a second this node reads at most when it is prewarmed; 0 is no limit.
+static PREWARM_MAX_RATE: GucSetting<i32> = GucSetting::<i32>::new(128 * 1024);
+/// `biha.prewarm_timeout`: how many ms a switchover from this node waits at most while its target is prewarmed; 0 is off.
+static PREWARM_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(10_000);
+/// `biha.prewarm_interval`: every how many seconds this node, as leader, prewarms its followers; 0 is off.
+static PREWARM_INTERVAL: GucSetting<i32> = GucSetting::<i32>::new(0);
 /// `biha.use_ssl`: whether the control channel uses TLS.
 pub static USE_SSL: GucSetting<bool> = GucSetting::<bool>::new(true);
 /// `biha.ssl_certificate`: certificate of this node.
@@ -217,6 +224,36 @@ pub fn register() {
         GucFlags::UNIT_KB,
     );
     int(
+        c"biha.prewarm_max_rate",
+        c"Maximum amount of data per second that this node reads to load the leader's hot pages.",
+        c"0 means no limit. Less than 32 kB counts as 32 kB.",
+        &PREWARM_MAX_RATE,
+        0,
+        i32::MAX,
+        Sighup,
+        GucFlags::UNIT_KB,
+    );
+    int(
+        c"biha.prewarm_timeout",
+        c"How long a switchover waits for its target to load the leader's hot pages.",
+        c"0 turns it off.",
+        &PREWARM_TIMEOUT,
+        0,
+        240_000,
+        Sighup,
+        GucFlags::UNIT_MS,
+    );
+    int(
+        c"biha.prewarm_interval",
+        c"How often the leader has its followers load its hot pages.",
+        c"0 turns it off.",
+        &PREWARM_INTERVAL,
+        0,
+        86_400,
+        Sighup,
+        GucFlags::UNIT_S,
+    );
+    int(
         c"biha.parameters_version",
         c"Shows the version of the cluster parameters that this server has loaded.",
         c"0 means that there are none.",
@@ -303,8 +340,23 @@ pub fn rewind_max_rate() -> Option<i32> {
     max_rate(&REWIND_MAX_RATE)
 }
 
+/// `biha.prewarm_max_rate`, likewise.
+pub fn prewarm_max_rate() -> Option<i32> {
+    max_rate(&PREWARM_MAX_RATE)
+}
+
 fn max_rate(setting: &GucSetting<i32>) -> Option<i32> {
     Some(setting.get()).filter(|rate| *rate > 0).map(|rate| rate.max(32))
+}
+
+/// `biha.prewarm_timeout`.
+pub fn prewarm_timeout() -> Duration {
+    Duration::from_millis(PREWARM_TIMEOUT.get().unsigned_abs().into())
+}
+
+/// `biha.prewarm_interval`, unless it is off.
+pub fn prewarm_interval() -> Option<Duration> {
+    Some(Duration::from_secs(PREWARM_INTERVAL.get().unsigned_abs().into())).filter(|time| !time.is_zero())
 }
 
 /// `biha.event_command`, if it is set.

@@ -24,6 +24,7 @@ mod monitoring;
 mod node_error;
 mod open_transactions;
 mod parameters;
+mod prewarm;
 mod read;
 mod reclone;
 mod reload;

@@ -78,6 +78,7 @@ fn checked_drain(timeout: Interval, on_timeout: &str) -> Drain {
 /// Makes `target` the leader, or raises an ERROR. On the old leader it returns the sessions whose transaction has outlasted the drain.
 fn change_leader(target: NodeId, drain: Drain) -> Vec<Description> {
     hold::exempt_transaction();
+    let _requester = board::requester::Requester::session();
     let was_primary = !recovery::in_progress();
     let result = when_free(|| switch_over(target, drain));
     if let Err(CommandError::Failed(text)) = &result
@@ -155,7 +156,7 @@ fn what_is_waited_for(target: NodeId) -> String {
         return "the leader is holding new transactions until the open ones have finished".to_owned();
     }
     if status.handover_has_begun {
-        return "the leader is performing a checkpoint or waiting for old transactions, and accepts writes meanwhile"
+        return "the leader is performing a checkpoint, prewarming the target or waiting for old transactions, and accepts writes meanwhile"
             .to_owned();
     }
     if let Some(obstacle) = status.switchover_obstacles.get(&target) {

@@ -12,6 +12,7 @@ use pgrx::log;
 pub use self::transactions::DETAIL_SEPARATOR;
 use self::transactions::Transactions;
 use super::order::{OrderError, is_superseded};
+use super::prewarm;
 pub use super::trial_start::check as check_files;
 use crate::board;
 use crate::lifecycle::{self, Repair, pause_point};
@@ -43,7 +44,12 @@ pub fn prepare(id: OrderId, target: NodeId, drain: Drain) -> Result<OrderResult,
     let latches = board::latches();
     latches.handover_is_near.store(false, Ordering::SeqCst);
     check_files()?;
+    let prewarming = prewarm::Request::for_switchover(target, drain);
     checkpoint(id)?;
+    // What clients write during the wait must not be left to the shutdown.
+    if prewarming.is_some_and(|request| request.wait(|| expect_wanted(id).is_err())) {
+        checkpoint(id)?;
+    }
     let transactions = Transactions::drain(id, target, drain);
     if let Some(transactions) = &transactions
         && transactions.await_old()? > CHECKPOINT_VALIDITY

@@ -14,6 +14,7 @@ use super::followers::Goal;
 use super::next::{Decision, Hindrance, Next};
 use super::restart::Restart;
 use super::{may_act, switchover};
+use crate::board::requester::Requester;
 use crate::board::{self, Status, mailbox};
 use crate::pg::{clock, wait, worker};
 
@@ -154,6 +155,7 @@ impl Run {
 
     /// Hands over to the target. Only a busy controller is asked again, because another error may mean that an operator has canceled.
     fn switch_over(&self, status: &Status, target: NodeId) -> CommandResult {
+        let _requester = Requester::with_timeout(GRACE_MINUTES * 60_000);
         loop {
             if let Some(reason) = self.reason_to_call_off() {
                 return Err(CommandError::Failed(reason));

@@ -199,6 +199,8 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
     ),
     ("rotate", &[("'password'", &["''", "'Password'", "repeat('x', 100000)"]), ("false", &[])]),
     ("damaged_blocks", &[("false", &[])]),
+    ("hot_pages", &[("1", &["-1", "-2147483648"])]),
+    ("prewarm", &[("'1 s'", &["'-1 s'", "'25 hours'", "'1000 years'"])]),
     ("check_database", &[("1", &[])]),
     (
         "block_for_leader",
@@ -251,7 +253,11 @@ fn call(function: &str, arguments: &[Argument], changed: usize, value: &str) -> 
 /// The call fails with this SQLSTATE.
 fn refused(node: &Node, role: &str, call: &str, state: &str) -> Result<()> {
     let short: String = call.chars().take(60).collect();
-    let verb = if call.starts_with("wait_for_lsn") { "CALL" } else { "SELECT * FROM" };
+    let verb = if call.starts_with("wait_for_lsn") || call.starts_with("prewarm") {
+        "CALL"
+    } else {
+        "SELECT * FROM"
+    };
     let error = match node.biha(&format!("SET ROLE {role}; {verb} biha.{call}")) {
         Ok(rows) => bail!("{short} on node {} as {role} was done: {rows:?}", node.id),
         Err(error) => error,

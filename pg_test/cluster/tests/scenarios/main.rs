@@ -84,6 +84,7 @@ mod pooler;
 mod poolers;
 mod power_loss;
 mod prepared_transactions;
+mod prewarm;
 mod probed_leader;
 mod procedures;
 mod promotion_by_hand;
