@@ -36,6 +36,8 @@ pub struct ControlFile {
     pub state: State,
     /// Start of the last checkpoint's record.
     pub checkpoint: Lsn,
+    /// Where that checkpoint began. The data files have all changes before this position.
+    pub redo: Lsn,
     pub checkpoint_timeline: u32,
     /// The number, with the epoch, that the next transaction was to get at that checkpoint.
     pub next_transaction: u64,
@@ -100,6 +102,7 @@ pub fn read_in(data: &CStr) -> Option<ControlFile> {
         system_identifier: file.system_identifier,
         state,
         checkpoint: Lsn(file.checkPoint),
+        redo: Lsn(file.checkPointCopy.redo),
         checkpoint_timeline: file.checkPointCopy.ThisTimeLineID,
         next_transaction: file.checkPointCopy.nextXid.value,
         min_recovery: Lsn(file.minRecoveryPoint),
@@ -163,6 +166,7 @@ mod tests {
             system_identifier: 1,
             state: State::Recovery,
             checkpoint: Lsn(50),
+            redo: Lsn(50),
             checkpoint_timeline: 1,
             next_transaction: 700,
             min_recovery: Lsn(min_recovery),

@@ -32,6 +32,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often the agent checks whether it has ended.
 const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Clients change too little in this time for another checkpoint to shorten the pause.
+const SHORT_CHECKPOINT: Duration = Duration::from_millis(200);
 /// After a longer wait for transactions, in ms, the checkpoint is repeated, because the shutdown would have much to write.
 const CHECKPOINT_VALIDITY: Millis = 5000;
 /// How long the startup process and the WAL receiver may take to end when a standby restarts.
@@ -45,10 +47,14 @@ pub fn prepare(id: OrderId, target: NodeId, drain: Drain) -> Result<OrderResult,
     latches.handover_is_near.store(false, Ordering::SeqCst);
     check_files()?;
     let prewarming = prewarm::Request::for_switchover(target, drain);
+    let first_checkpoint = Instant::now();
     checkpoint(id)?;
-    // What clients write during the wait must not be left to the shutdown.
-    if prewarming.is_some_and(|request| request.wait(|| expect_wanted(id).is_err())) {
-        checkpoint(id)?;
+    if let Some(request) = prewarming {
+        request.wait(|| expect_wanted(id).is_err());
+    }
+    // A hand-over without a drain may be urgent.
+    if drain.timeout > 0 {
+        repeat_checkpoint(id, first_checkpoint.elapsed())?;
     }
     let transactions = Transactions::drain(id, target, drain);
     if let Some(transactions) = &transactions
@@ -87,17 +93,29 @@ fn await_event_command(id: OrderId) {
     }
 }
 
+/// Writes what clients have changed in the `age` since the last checkpoint began, for as long as each round halves that time. The
+/// shutdown has to write the rest during the pause.
+fn repeat_checkpoint(id: OrderId, mut age: Duration) -> Result<(), OrderError> {
+    let mut previous = Duration::MAX;
+    while age > SHORT_CHECKPOINT && age < previous / 2 {
+        let began = Instant::now();
+        checkpoint(id)?;
+        (previous, age) = (age, began.elapsed());
+    }
+    Ok(())
+}
+
 /// Makes a checkpoint, so that the one at the shutdown is short. It gives up if this node loses the leadership
 /// meanwhile, as the agent is needed for other work then.
 fn checkpoint(id: OrderId) -> Result<(), OrderError> {
-    let last = || control::read().map(|file| file.checkpoint);
-    let before = last();
+    // A checkpoint in progress ends first, but omits all that has changed since it began.
+    let requested_at = xlog::inserted();
     wait::caught(|| {
         xlog::begin_checkpoint();
         Ok(())
     })?;
     let end = Instant::now() + CHECKPOINT_TIMEOUT;
-    while last() <= before {
+    while control::read().is_none_or(|file| file.redo < requested_at) {
         expect_wanted(id)?;
         if Instant::now() > end {
             return Err("the checkpoint did not finish".into());

@@ -55,17 +55,15 @@ impl Request {
         Some(Request { follower, psql, began: Instant::now(), timeout })
     }
 
-    /// Waits for the end of the load, unless the switchover is canceled or becomes urgent. Returns whether it has waited until then.
-    pub fn wait(mut self, is_canceled: impl Fn() -> bool) -> bool {
-        let was_running = self.is_running();
+    /// Waits for the end of the load, unless the switchover is canceled or becomes urgent.
+    pub fn wait(mut self, is_canceled: impl Fn() -> bool) {
         while self.is_running() {
             if is_canceled() || !can_wait_for(self.follower) {
-                return false;
+                return;
             }
             wait::latch(POLL_INTERVAL);
         }
         self.finish();
-        was_running
     }
 
     fn is_running(&mut self) -> bool {

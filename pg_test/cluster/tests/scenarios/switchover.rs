@@ -6,12 +6,16 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::{Result, anyhow, ensure};
-use biha_cluster_tests::client::{Session, sqlstate};
+use biha_cluster_tests::client::{Session, single, sqlstate};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::pause_point::PausePoint;
+use biha_cluster_tests::process;
 use biha_cluster_tests::scenario::{judge, run};
+use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::wait_until;
+use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
 
@@ -179,4 +183,47 @@ fn planned_changes_leave_no_commit_in_doubt() {
 #[test]
 fn planned_changes_leave_no_synchronous_commit_in_doubt() {
     nobody_is_left_in_doubt(test_name!(), Cluster::builder().sync_standbys(1));
+}
+
+/// A checkpoint in progress omits the pages that were changed after it began. These must not be left to the write pause.
+#[test]
+fn a_switchover_does_not_rely_on_a_checkpoint_in_progress() {
+    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
+        let leader = cluster.leader()?;
+        leader.query("CREATE TABLE early AS SELECT generate_series(1, 10000)")?;
+        // A backup requests a spread checkpoint, which continues without its client.
+        let mut backup = leader.program("psql");
+        backup.args(["-h", &leader.address.host, "-p", &leader.address.port.to_string(), "-U", "postgres"]);
+        let _backup = Running::start(
+            backup.args(["-c", "SELECT pg_backup_start('test')"]),
+            &cluster.directory.join("psql.out"),
+        )?;
+        let is_spread = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'CheckpointWriteDelay'";
+        leader.wait_value("a spread checkpoint", is_spread, "1", LONG_ENOUGH)?;
+        leader.query(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'psql'",
+        )?;
+        leader.query(
+            "CREATE TABLE late (n int, filler text) WITH (fillfactor = 10);
+            INSERT INTO late SELECT n, repeat('x', 500) FROM generate_series(1, 6000) n",
+        )?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        let written = leader.value("SELECT pg_current_wal_lsn()")?;
+        leader.set("biha.prewarm_timeout", "0")?;
+        let (observer, point) = (
+            Session::open(&leader.address, "biha_db", LONG_ENOUGH)?,
+            PausePoint::arm(leader, "switchover-hold")?,
+        );
+        let is_covered = thread::scope(|scope| {
+            let switchover = scope.spawn(|| cluster.set_leader(leader, 2));
+            let agent = point.reached()?;
+            let is_covered =
+                observer.query(&format!("SELECT redo_lsn >= '{written}' FROM pg_control_checkpoint()"));
+            process::signal(agent, Signal::CONT)?;
+            switchover.join().map_err(|_| anyhow!("the client panicked"))??;
+            single(is_covered?)
+        })?;
+        ensure!(is_covered == "t", "the pause began before the changed pages were written");
+        Ok(())
+    });
 }
