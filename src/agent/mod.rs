@@ -75,6 +75,7 @@ struct Agent {
     wal_rate: rate::WalRate,
     disks: disk_probe::DiskProbe,
     callbacks: Callbacks,
+    events: event_command::Launcher,
     auto_repair: block_repairs::AutoRepair,
     hba: crate::members::hba::Keeper,
     password: crate::members::accepted_password::Checker,
@@ -100,6 +101,7 @@ impl Agent {
             wal_rate: rate::WalRate::default(),
             disks: disk_probe::DiskProbe::start(),
             callbacks: Callbacks::default(),
+            events: event_command::Launcher::default(),
             auto_repair: block_repairs::AutoRepair::default(),
             hba: crate::members::hba::Keeper::default(),
             password: crate::members::accepted_password::Checker::default(),
@@ -182,7 +184,7 @@ impl Agent {
         }
         self.seen = status.published;
         self.maintained_at = Instant::now();
-        event_command::start_if_needed();
+        self.events.maintain();
         self.disks.log_changes();
         self.tls.maintain(status.config.settings.encryption);
         if referee::check_mode(&status.config).is_err() {

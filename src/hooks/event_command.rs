@@ -7,10 +7,11 @@
 //! server for a moment before it ends.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use biha_core::{NodeId, NodeState, Term};
+use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, pg_guard, pg_sys};
 
@@ -29,23 +30,34 @@ const IDLE: Duration = Duration::from_secs(60);
 /// Pauses before a command that has failed is run again: the first one, and the longest. Each is twice as long as the one before.
 const RETRY_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(300)];
 
-/// Whether the last attempt to start the worker has failed, so that this is logged once.
-static FAILED: AtomicBool = AtomicBool::new(false);
+/// The agent's handle of the worker.
+#[derive(Default)]
+pub struct Launcher {
+    worker: Option<DynamicBackgroundWorker>,
+    /// Whether the last attempt to start the worker has failed, so that this is logged once.
+    has_failed: bool,
+}
 
-/// Starts the worker if there is a command and no worker. Called by the agent, again and again.
-pub fn start_if_needed() {
-    if guc::event_command().is_none() || board::latches().events.load(SeqCst) != 0 {
-        return;
-    }
-    let started = worker::start("biha events", "biha_events_main");
-    if !FAILED.swap(!started, SeqCst) && !started {
-        ErrorReport::new(
-            PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
-            "biha.event_command is not run: there is no free background worker",
-            "biha",
-        )
-        .set_hint("Raise max_worker_processes, and restart this node.")
-        .report(PgLogLevel::WARNING);
+impl Launcher {
+    /// Starts the worker if there is a command and no worker. Called by the agent, again and again.
+    pub fn maintain(&mut self) {
+        // A worker that the postmaster has not started yet has no latch, but occupies a slot.
+        let exists = || {
+            board::latches().events.load(SeqCst) != 0 || self.worker.as_ref().is_some_and(worker::is_active)
+        };
+        if guc::event_command().is_none() || exists() {
+            return;
+        }
+        self.worker = worker::start_watched("biha events", "biha_events_main");
+        if !std::mem::replace(&mut self.has_failed, self.worker.is_none()) && self.has_failed {
+            ErrorReport::new(
+                PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
+                "biha.event_command is not run: there is no free background worker",
+                "biha",
+            )
+            .set_hint("Raise max_worker_processes, and restart this node.")
+            .report(PgLogLevel::WARNING);
+        }
     }
 }
 
@@ -56,7 +68,7 @@ pub extern "C-unwind" fn biha_events_main(_argument: pg_sys::Datum) {
     worker::handle_signals();
     let latches = board::latches();
     let latch = &latches.events;
-    // The agent may have started two, as the first one was not there yet.
+    // An agent that was restarted may have started a second worker.
     if latch.compare_exchange(0, process::my_latch(), SeqCst, SeqCst).is_err() {
         return;
     }

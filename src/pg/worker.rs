@@ -25,13 +25,8 @@ pub fn register(name: &str, main: &str) {
     builder(name, main).set_restart_time(Some(Duration::from_secs(1))).load();
 }
 
-/// Starts such a worker while the server runs. The postmaster does not start it again. Returns false if there is no free
+/// Starts such a worker while the server runs. The postmaster does not start it again. Returns `None` if there is no free
 /// worker (`max_worker_processes`).
-pub fn start(name: &str, main: &str) -> bool {
-    start_watched(name, main).is_some()
-}
-
-/// As [`start`], with a handle that tells whether the worker still runs.
 pub fn start_watched(name: &str, main: &str) -> Option<DynamicBackgroundWorker> {
     builder(name, main).set_restart_time(None).load_dynamic().ok()
 }

@@ -9,9 +9,11 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::process;
 use biha_cluster_tests::run::make_directory;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
+use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, wait_recorded};
 
@@ -179,4 +181,23 @@ fn hanging(node: &Node) -> Result<u32> {
     wait_until("the command that hangs", LONG_ENOUGH, || {
         fs::read_to_string(node.data.join("biha-test-hangs"))?.trim().parse().context("no process ID")
     })
+}
+
+#[test]
+fn a_slow_postmaster_is_asked_for_only_one_worker() {
+    let builder = Cluster::builder().nodes(1).setting("biha.watchdog_timeout", "0");
+    run(test_name!(), builder, &[], |cluster, _| {
+        let node = cluster.leader()?;
+        node.query(&format!("ALTER SYSTEM SET biha.event_command = '{COMMAND}'"))?;
+        let agent = node.processes_titled("biha agent").pop().context("there is no agent")?;
+        node.signal(Signal::STOP)?;
+        process::signal(agent.pid, Signal::HUP)?;
+        // The postmaster is frozen for more of the agent's rounds than there are free workers.
+        std::thread::sleep(Duration::from_secs(7));
+        node.signal(Signal::CONT)?;
+        node.signal(Signal::HUP)?;
+        wait_told(node, "LEADER_RW", node)?;
+        ensure!(!node.log_since(0)?.contains("no free background worker"), "the workers were used up");
+        Ok(())
+    });
 }
