@@ -62,7 +62,7 @@ pub extern "C-unwind" fn _PG_init() {
     });
     controller::register();
     agent::register();
-    web::register();
+    web::register(lifecycle::is_stopping);
 }
 
 extension_sql_file!(

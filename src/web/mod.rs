@@ -46,7 +46,8 @@ use crate::settings::guc;
 const LONG: Millis = 3_600_000;
 
 /// Registers the worker and its shared memory. Called in `_PG_init`, and only on a configured node.
-pub fn register() {
+pub fn register(is_stopping: fn() -> bool) {
+    routing::IS_STOPPING.get_or_init(|| is_stopping);
     if guc::http_listen().is_none() && routing_socket::name().is_none() {
         return;
     }

@@ -41,7 +41,7 @@ pub struct Report {
 pub enum Role {
     /// It acknowledges commits.
     Primary,
-    /// It is out of recovery, but does not acknowledge commits at present.
+    /// It is out of recovery, but does not acknowledge commits at present, or is shutting down.
     Fenced,
     /// It is in recovery.
     Standby,

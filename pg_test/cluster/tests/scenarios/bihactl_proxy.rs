@@ -266,3 +266,21 @@ fn a_container_without_http_forwards_and_runs_no_statement() {
         running.end()
     });
 }
+
+#[test]
+fn a_node_in_a_smart_shutdown_gets_no_new_connections() {
+    // Without the probe, the shutdowns last for as long as the sessions do.
+    run(test_name!(), with_http().setting("biha.watchdog_timeout", "0"), &failover_lines(), |cluster, _| {
+        let proxy = Proxy::start(cluster, cluster.nodes(), &[])?;
+        proxy.wait_metric("ready_followers", 2)?;
+        let (reader, writer) = (open(&proxy.follower())?, open(&proxy.leader())?);
+        let follower = node_of(&reader)?;
+        cluster.node(follower).signal(Signal::TERM)?;
+        proxy.wait_metric("ready_followers", 1)?;
+        ensure!(node_of(&open(&proxy.follower())?)? != follower, "the stopping follower got a client");
+        cluster.node(node_of(&writer)?).signal(Signal::TERM)?;
+        proxy.wait_metric("leader", 0)?;
+        reader.query("SELECT 1")?;
+        writer.query("CREATE TABLE still_writable ()").map(drop)
+    });
+}
