@@ -247,10 +247,12 @@ fn the_operators_files_and_arguments_never_displace_biha() {
         fs::write(path("scripts/1.sql"), "CREATE ROLE postgres SUPERUSER LOGIN; SELECT 1/0;")?;
         let said = refusal(&mut alone())?;
         ensure!(said.contains("1.sql\" failed"), "{said}");
-        let mut by_path = first.runner.command(&cluster.bihactl);
-        by_path.arg("run").arg(first.bindir.join("postgres")).arg("-cbiha.id=0");
-        let said = refusal(by_path.env("PGDATA", &first.data))?;
-        ensure!(said.contains("biha.id is not allowed"), "the server was run directly: {said}");
+        for server in [first.bindir.join("postgres"), "postmaster".into()] {
+            let mut by_path = first.runner.command(&cluster.bihactl);
+            by_path.arg("run").arg(server).arg("-cbiha.id=0");
+            let said = refusal(by_path.env("PGDATA", &first.data))?;
+            ensure!(said.contains("biha.id is not allowed"), "the server was run directly: {said}");
+        }
         for (name, value) in
             [("POSTGRES_HOST_AUTH_METHOD", "scram"), ("POSTGRES_USER", "biha_replication_user")]
         {

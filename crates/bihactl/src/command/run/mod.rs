@@ -55,10 +55,13 @@ pub struct Run {
     pub arguments: Vec<String>,
 }
 
+/// Up to version 15, PostgreSQL installs its server under both names.
+const SERVER_NAMES: [&str; 2] = ["postgres", "postmaster"];
+
 /// Runs until a signal comes or the server ends.
 pub fn run(args: &Run) -> Result<()> {
     let options = match args.arguments.split_first() {
-        Some((first, rest)) if Path::new(first).ends_with("postgres") => rest,
+        Some((first, rest)) if SERVER_NAMES.iter().any(|name| Path::new(first).ends_with(name)) => rest,
         // As in the official image, anything else is another command to run.
         Some((first, rest)) if !first.starts_with('-') => return execute(Command::new(first).args(rest)),
         _ => &args.arguments[..],
