@@ -54,6 +54,9 @@ pub fn before_statement(statement: Statement) {
     let is_first_of_message = xact::statement_timestamp() != ENDED_IN.load(Relaxed);
     if is_first_of_message {
         own.slot.note_begin();
+    } else if statement == Statement::Begin {
+        // As after COMMIT AND CHAIN, the transaction counts from its next statement. Otherwise such a client could never be held.
+        return;
     }
     // The agent begins the hold before it reads the state. So it sees this transaction, or this transaction sees the hold.
     own.slot.set(TransactionState::Open);

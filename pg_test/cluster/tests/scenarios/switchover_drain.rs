@@ -351,3 +351,18 @@ fn bihactl_notices_the_successor_of_a_frozen_target() {
         Ok(())
     });
 }
+
+/// Some clients begin the next transaction in the message that commits the last one, and are thus never outside of a transaction.
+#[test]
+fn a_begin_that_follows_a_commit_is_not_in_the_way() {
+    run(test_name!(), builder(), &expected_lines(), |cluster, _| {
+        let leader = cluster.leader()?;
+        let client = session(leader)?;
+        let switchover = || leader.biha("SELECT biha.switchover(2, '200 ms', 'cancel')");
+        client.query("BEGIN; COMMIT; BEGIN; CREATE TABLE chained ()")?;
+        ensure!(switchover().is_err(), "a transaction with a statement was not waited for");
+        client.query("COMMIT; BEGIN")?;
+        switchover()?;
+        cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?.query("TABLE chained").map(drop)
+    });
+}

@@ -64,7 +64,7 @@ pub struct Switchover {
     /// With --to-site and --force: succeed and change nothing if the site leads already, and no other site is lost.
     #[arg(long, requires_all = ["force", "to_site"])]
     pub if_needed: bool,
-    /// Seconds to wait for the new leader.
+    /// Seconds to wait for the new leader, in addition to twice the drain time.
     #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 30)]
     pub timeout: u64,
     /// How to treat open transactions.
