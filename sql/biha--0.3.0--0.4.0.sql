@@ -149,6 +149,30 @@ AS 'MODULE_PATHNAME', 'set_durability_wrapper';
 REVOKE ALL ON FUNCTION biha.set_durability(text, text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION biha.set_durability(text, text) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 
+CREATE FUNCTION "max_loss"() RETURNS TABLE (
+    "bound" TEXT,
+    "when_unavailable" TEXT,
+    "in_force" bool,
+    "at_risk_bytes" bigint,
+    "at_risk_ms" bigint,
+    "waits" bigint
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'max_loss_wrapper';
+REVOKE ALL ON FUNCTION biha.max_loss() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.max_loss() TO "BIHA_CLUSTER_MANAGEMENT_ROLE", biha_monitoring;
+
+CREATE FUNCTION "set_max_loss"(
+    "bound" TEXT,
+    "when_unavailable" TEXT DEFAULT 'wait'
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_max_loss_wrapper';
+REVOKE ALL ON FUNCTION biha.set_max_loss(text, text) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.set_max_loss(text, text) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+
 CREATE FUNCTION "set_encryption"(
     "enable" bool
 ) RETURNS bool

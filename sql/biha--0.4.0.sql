@@ -244,6 +244,18 @@ STRICT STABLE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'lost_transactions_wrapper';
 
+CREATE FUNCTION "max_loss"() RETURNS TABLE (
+    "bound" TEXT,
+    "when_unavailable" TEXT,
+    "in_force" bool,
+    "at_risk_bytes" bigint,
+    "at_risk_ms" bigint,
+    "waits" bigint
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'max_loss_wrapper';
+
 CREATE FUNCTION "missing_wal"() RETURNS TABLE (
     "state" TEXT,
     "node_id" INT,
@@ -528,6 +540,14 @@ CREATE FUNCTION "set_lossless"(
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'set_lossless_wrapper';
+
+CREATE FUNCTION "set_max_loss"(
+    "bound" TEXT,
+    "when_unavailable" TEXT DEFAULT 'wait'
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_max_loss_wrapper';
 
 CREATE FUNCTION "set_minnodes"(
     "minnodes" INT
@@ -987,7 +1007,7 @@ BEGIN
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
                             'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
                             'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled',
-                            'open_transactions')
+                            'open_transactions', 'max_loss')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

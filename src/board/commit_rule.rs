@@ -20,6 +20,8 @@ pub fn set_commit_rule(rule: &CommitRule) {
     gate.sync_standbys
         .store(if rule.standbys.enforced { rule.standbys.standbys } else { 0 }, Ordering::SeqCst);
     gate.lossless_required.store(rule.required, Ordering::SeqCst);
+    // Sessions read the bound first. So one that finds it replaced by a durability level also finds that level.
+    super::max_loss::set_rule(rule.max_loss.as_ref());
 }
 
 /// The sites for which commits wait.

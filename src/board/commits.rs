@@ -22,6 +22,12 @@ pub struct Commits {
     pub lowered: AtomicU64,
     /// Where the WAL of the last commit ends whose `synchronous_commit` was below `on`. It may not be flushed yet.
     pub lowered_end: AtomicU64,
+    /// Under `max_loss`: no acknowledged commit ends after this position.
+    pub acknowledged_end: AtomicU64,
+    /// Under `max_loss`: every later leader has the WAL up to this position.
+    pub replicated_end: AtomicU64,
+    /// How often a commit has waited because of `max_loss`.
+    pub loss_waits: AtomicU64,
 }
 
 // SAFETY: there are only atomics.

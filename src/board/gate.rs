@@ -30,6 +30,12 @@ pub struct CommitGate {
     pub sync_standbys: AtomicU32,
     /// Commits wait for copies at other sites. [`super::site_rule()`] says for which.
     pub awaits_sites: AtomicBool,
+    /// Commits must be within `max_loss` of the standbys. [`super::max_loss::rule()`] says of which.
+    pub bounds_loss: AtomicBool,
+    /// See [`biha_core::Allowance::end`].
+    pub allowed_end: AtomicU64,
+    /// See [`biha_core::Allowance::until`].
+    pub allowed_until: AtomicU64,
     /// This follower has rows that the cluster has discarded, and refuses readers until it is rewound.
     pub awaits_rewind: AtomicBool,
     /// Every commit must be synchronous, whatever the session's `synchronous_commit` says.

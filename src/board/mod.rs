@@ -24,6 +24,7 @@ mod hold;
 mod latches;
 pub mod leader_wal;
 pub mod mailbox;
+pub mod max_loss;
 pub mod orders;
 pub mod parameters;
 pub mod requester;
@@ -58,6 +59,7 @@ pub fn register() {
     disks::register();
     latches::register();
     commit_rule::register();
+    max_loss::register();
     status::register();
     orders::register();
     mailbox::register();

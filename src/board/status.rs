@@ -10,6 +10,7 @@ use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
 
 use super::blob::Blob;
+use super::max_loss::Exposure;
 
 /// One member as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,6 +60,8 @@ pub struct Status {
     pub wal_sources: BTreeMap<NodeId, NodeId>,
     /// What a commit waits for.
     pub sync: SyncRule,
+    /// On a leader that enforces `max_loss`: how near it is to that bound.
+    pub exposure: Option<Exposure>,
     /// The WAL that keeps this node from being elected.
     pub awaited_wal: Option<MissingWal>,
     /// This node leads, and was elected without this WAL.
@@ -89,6 +92,11 @@ impl Status {
             Ancestry::Diverged(lsn) if lsn > Lsn(0) => Some(Position { lsn, ..end }),
             Ancestry::Diverged(_) | Ancestry::Contained => None,
         }
+    }
+
+    /// Does `max_loss` hold for all acknowledged commits?
+    pub fn max_loss_is_in_force(&self) -> bool {
+        !self.raises_durability && self.config.max_loss_verdict().is_some_and(|(in_force, _)| in_force)
     }
 
     /// Does this member receive no WAL from the leader, although it hears the leader?

@@ -116,6 +116,7 @@ impl Controller {
     fn status(&self, now: Millis) -> Status {
         let view = self.node.view();
         let hard = self.node.hard();
+        let max_loss = self.commit_rule.max_loss.as_ref().filter(|_| view.state.is_leader());
         let members = view.members.into_iter().map(|m| MemberStatus {
             id: m.id,
             state: m.state,
@@ -140,6 +141,7 @@ impl Controller {
             hands_over_to: view.hands_over_to,
             wal_sources: view.wal_sources,
             sync: view.sync,
+            exposure: max_loss.map(|rule| board::max_loss::exposure(rule.bound)),
             awaited_wal: view.awaited_wal,
             discarded_wal: view.discarded_wal,
             raises_durability: view.raises_durability,

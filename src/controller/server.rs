@@ -10,6 +10,7 @@ use crate::board;
 use crate::files::referee;
 use crate::lifecycle;
 use crate::pg::{clock, settings, slots, status, walsender};
+use crate::session::gate::max_loss;
 use crate::settings::guc;
 
 impl Controller {
@@ -20,7 +21,7 @@ impl Controller {
             return;
         }
         let oldest_wal = Lsn(board::agent().oldest_wal.load(Ordering::Relaxed));
-        let synced = walsender::flushed_by(self.commit_rule.standbys.standbys);
+        let synced = self.flushed_by_standbys();
         let sick = is_disk_sick();
         let counts_others = self.node.is_changing() && self.may_count_former_standbys();
         let read = status::read(&self.server);
@@ -39,6 +40,21 @@ impl Controller {
             ..read
         };
         self.tell_server(server);
+    }
+
+    /// How far as many standbys have flushed as the commit rule asks for.
+    fn flushed_by_standbys(&self) -> Lsn {
+        match &self.commit_rule.max_loss {
+            None => walsender::flushed_by(self.commit_rule.standbys.standbys),
+            Some(rule) => {
+                let replicated = max_loss::replicated(rule);
+                // Before the gate opens, the rule may be one that no quorum has accepted.
+                if board::gate().seems_open() {
+                    board::commits().replicated_end.fetch_max(replicated.0, Ordering::SeqCst);
+                }
+                replicated
+            }
+        }
     }
 
     fn tell_server(&mut self, server: ServerStatus) {

@@ -104,6 +104,12 @@ pub fn commit_synchronously() {
     }
 }
 
+/// End of the last WAL record that this transaction has written; 0 if there is none.
+pub fn last_record_end() -> Lsn {
+    // SAFETY: this is a plain variable of this process.
+    Lsn(unsafe { pg_sys::XactLastRecEnd })
+}
+
 /// End of the commit record of the transaction that is ending.
 pub fn commit_end() -> Lsn {
     // SAFETY: this is a plain variable of this process.

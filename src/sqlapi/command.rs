@@ -142,6 +142,10 @@ pub(super) fn change_settings(settings: Vec<Setting>) -> bool {
         warning!("nquorum is not above half of the voters: two leaders are possible at the same time");
     } else if config.stale_quorums {
         warning!("two leaders are possible until every member has the new nquorum");
+    } else if let Some((in_force, verdict)) = config.max_loss_verdict() {
+        if !in_force {
+            warning!("{verdict}");
+        }
     } else if config.settings.durability.level > Level::Async {
         verdict::warn_if_not_in_force(&config);
     } else if let (false, why) = config.lossless()

@@ -18,6 +18,7 @@ mod forecast;
 mod health;
 mod kept_slots;
 mod lost;
+mod max_loss;
 mod member;
 mod missing_wal;
 mod monitoring;

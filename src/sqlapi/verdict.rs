@@ -18,6 +18,12 @@ pub(super) fn verdict(status: &Status) -> Verdict {
             format!("durability {} is not in force: {CATCHING_UP}", verdict.level.max(Level::Node).name());
         return Verdict { in_force: Level::Async, text, ..verdict };
     }
+    if let Some(bound) = status.config.settings.max_loss.filter(|_| status.raises_durability) {
+        return Verdict {
+            text: format!("durability async: max_loss {bound} is not in force: {CATCHING_UP}"),
+            ..verdict
+        };
+    }
     match lowered_commits().filter(|_| verdict.in_force > Level::Async) {
         Some(exception) => Verdict { text: format!("{}; {exception}", verdict.text), ..verdict },
         None => verdict,

@@ -4,7 +4,7 @@
 
 use std::fmt::{Display, Write};
 
-use biha_core::{NodeState, ProbeFailure};
+use biha_core::{MaxLoss, NodeState, ProbeFailure};
 
 use super::snapshot::Snapshot;
 use crate::board::counts::{CHANGES, Distribution, KINDS, ROUND_TRIPS, STEP_TIMES, STEPS};
@@ -114,6 +114,7 @@ pub fn text(seen: &Snapshot, now: Now) -> String {
     node(&mut page, seen, now);
     members(&mut page, seen);
     replication(&mut page, seen);
+    max_loss(&mut page, seen);
     heartbeats(&mut page, seen);
     changes(&mut page, seen);
     page.0
@@ -338,6 +339,39 @@ fn replication(page: &mut Page, seen: &Snapshot) {
         archive
             .and_then(|archive| u64::try_from(seen.at - archive.last_success.unwrap_or(server.started)).ok())
             .map(seconds),
+    );
+}
+
+fn max_loss(page: &mut Page, seen: &Snapshot) {
+    let Some(status) = &seen.status else { return };
+    match status.config.settings.max_loss {
+        Some(MaxLoss::Bytes(bytes)) => {
+            page.gauge("max_loss_bytes", "The most WAL that a failover may lose.", Some(bytes))
+        }
+        Some(MaxLoss::Time(ms)) => page.gauge(
+            "max_loss_seconds",
+            "The longest period of commits that a failover may lose.",
+            Some(of_ms(ms)),
+        ),
+        None => return,
+    }
+    page.gauge(
+        "max_loss_in_force",
+        "1 while max_loss holds after the loss of any one node.",
+        Some(u8::from(status.max_loss_is_in_force())),
+    );
+    let Some(exposure) = status.exposure else { return };
+    page.gauge("at_risk_bytes", "Acknowledged WAL that a failover could lose now.", Some(exposure.bytes));
+    page.gauge(
+        "at_risk_seconds",
+        "The period of commits that a failover could lose now.",
+        exposure.time.map(of_ms),
+    );
+    page.single(
+        "max_loss_waits_total",
+        "counter",
+        "Waits of commits for followers to come within max_loss.",
+        Some(exposure.waits),
     );
 }
 

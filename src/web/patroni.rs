@@ -206,10 +206,11 @@ fn patroni_state(state: NodeState, streams: bool) -> &'static str {
 /// The cluster's settings: `/config`. As long as nobody changes them, the text stays the same: plugins compare it.
 pub fn config(seen: &Snapshot) -> Option<Value> {
     let settings = &seen.status.as_ref()?.config.settings;
-    let (period, standbys) = (settings.heartbeat_send_period, settings.full_sync_standbys());
+    let (period, standbys) = (settings.heartbeat_send_period, settings.strict_sync_standbys());
     // What commits wait for now changes automatically while standbys are missing.
     let mut own = json!(settings);
-    own["sync_standbys"] = json!(standbys);
+    own["sync_standbys"] = json!(settings.full_sync_standbys());
+    own["max_loss"] = json!(settings.max_loss_text());
     own.as_object_mut()?.remove("sync_standbys_lowered_from");
     own.as_object_mut()?.remove("schedule");
     let mut config = json!({

@@ -98,6 +98,11 @@ impl FromStr for WhenUnavailable {
 impl Settings {
     /// Chooses a level, and ends all overrides. [`ClusterConfig::derive_standbys`] must follow.
     pub fn choose_durability(&mut self, level: Level, when: WhenUnavailable) {
+        // Tools apply the level repeatedly, and must not remove a bound by that. A higher level replaces the bound.
+        if level == Level::Async && self.max_loss.is_some() {
+            return;
+        }
+        self.max_loss = None;
         let continues = level != Level::Async && when == WhenUnavailable::Continue;
         self.durability = Durability { level, standbys_overridden: false };
         self.sync_standbys_min = if continues { 0 } else { -1 };
@@ -115,9 +120,10 @@ impl Settings {
         if self.sync_standbys_min < 0 { WhenUnavailable::Wait } else { WhenUnavailable::Continue }
     }
 
-    /// Does the number of synchronous standbys follow from the level and the members?
+    /// Does the number of synchronous standbys follow from the level, or from `max_loss`, and the members?
     pub(crate) fn derives_standbys(&self) -> bool {
-        self.durability.level != Level::Async && !self.durability.standbys_overridden
+        self.max_loss.is_some()
+            || self.durability.level != Level::Async && !self.durability.standbys_overridden
     }
 }
 
@@ -135,7 +141,7 @@ impl ClusterConfig {
         // A commit must be on a member of every quorum, and on a second disk. At level `site` that disk may have no vote.
         let for_quorums = whole.voters().count().saturating_sub(whole.nquorum());
         let for_disks =
-            usize::from(self.settings.durability.level == Level::Node || whole.max_sync_standbys() > 0);
+            usize::from(self.settings.durability.level != Level::Site || whole.max_sync_standbys() > 0);
         u32::try_from(for_quorums.max(for_disks)).ok()
     }
 
@@ -155,6 +161,11 @@ impl ClusterConfig {
 
     /// Does every quorum have every acknowledged commit, whatever an election waits for?
     pub(crate) fn quorums_are_lossless(&self) -> bool {
+        self.quorums_limit_loss() && self.settings.max_loss.is_none()
+    }
+
+    /// Does every quorum have every acknowledged commit, apart from those that `max_loss` allows it to lack?
+    pub(crate) fn quorums_limit_loss(&self) -> bool {
         self.quorums_have_commits() && (self.enforces_sync_commit() || self.settings.is_relaxed())
     }
 
@@ -204,6 +215,7 @@ impl ClusterConfig {
             }
             _ if level == Level::Site => "the other site has not received all earlier commits yet".to_owned(),
             Level::Node => "no acknowledged commit is lost with any one node".to_owned(),
+            Level::Async if settings.max_loss.is_some() => why,
             Level::Async if level == Level::Async => "a failover can lose the last commits".to_owned(),
             Level::Async if self.max_full_sync_standbys() == 0 => {
                 "the cluster has no standby with a vote".to_owned()

@@ -202,12 +202,18 @@ impl ClusterConfig {
         } else if left.len() < minnodes {
             Some(format!("{} nodes would be left, and minnodes is {minnodes}", left.len()))
         } else if self.enforces_sync_commit() && standbys < wanted && !relaxes {
-            Some(format!("{standbys} synchronous standbys would be left, and sync_standbys is {wanted}"))
+            Some(match self.settings.max_loss {
+                Some(_) => format!("{standbys} followers would be left, and max_loss needs {wanted}"),
+                None => {
+                    format!("{standbys} synchronous standbys would be left, and sync_standbys is {wanted}")
+                }
+            })
         } else if lacks_sites && self.settings.sync_standbys_min < 0 {
             Some(format!("{sites} other sites would be left, and sync_sites is {}", self.settings.sync_sites))
         } else {
             None
         };
+        let bound = self.settings.max_loss.filter(|_| self.quorums_limit_loss());
         let bytes = match &next {
             Some(next) if !keeps_all => next.behind.unwrap_or(0),
             _ => 0,
@@ -220,9 +226,12 @@ impl ClusterConfig {
             (None, Some(next)) if leads && keeps_all => {
                 format!("node {next} takes over, and nothing is lost")
             }
-            (None, Some(next)) if leads => {
-                format!("node {next} takes over, and the last commits that it has not received are lost")
-            }
+            (None, Some(next)) if leads => match bound {
+                Some(bound) => format!("node {next} takes over, and at most {bound} of commits are lost"),
+                None => {
+                    format!("node {next} takes over, and the last commits that it has not received are lost")
+                }
+            },
             (None, _) => "writes continue".to_owned(),
         };
         if obstacle.is_none() && relaxes {

@@ -122,6 +122,9 @@ impl ClusterConfig {
 
     /// Is every acknowledged commit on a member of every quorum that can elect a leader? Also returns the reason.
     pub fn lossless(&self) -> (bool, String) {
+        if let Some((_, verdict)) = self.max_loss_verdict() {
+            return (false, verdict);
+        }
         let (k, nquorum, voters) =
             (self.settings.sync_standbys as usize, self.nquorum(), self.voters().count());
         if self.disjoint_quorums() {

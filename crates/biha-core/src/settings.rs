@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Durability, Level, Millis, Schedule, WhenUnavailable};
+use crate::{Durability, Level, MaxLoss, Millis, Schedule, WhenUnavailable};
 
 /// Settings that are the same on all nodes. Times are in ms.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -46,6 +46,8 @@ pub struct Settings {
     pub schedule: Schedule,
     /// Whether the connections between the members' servers are encrypted.
     pub encryption: Encryption,
+    /// How much a failover may lose. With a bound, `sync_standbys` is the number of standbys that must be within it.
+    pub max_loss: Option<MaxLoss>,
     /// The settings of later releases by their field numbers. This node keeps them and passes them on.
     pub unknown: BTreeMap<u16, Vec<u8>>,
 }
@@ -70,6 +72,7 @@ impl Default for Settings {
             durability: Durability::default(),
             schedule: Schedule::default(),
             encryption: Encryption::default(),
+            max_loss: None,
             unknown: BTreeMap::new(),
         }
     }
@@ -105,6 +108,8 @@ pub enum Setting {
     Durability(Level, WhenUnavailable),
     /// See [`Settings::encryption`]. Between nodes it is sent as a numbered field.
     Encryption(Encryption),
+    /// See [`Settings::choose_max_loss`]. Between nodes it is sent as a numbered field.
+    MaxLoss(Option<MaxLoss>, WhenUnavailable),
 }
 
 impl Settings {
@@ -122,6 +127,7 @@ impl Settings {
             }
             Setting::Durability(level, when) => self.choose_durability(level, when),
             Setting::Encryption(encryption) => self.encryption = encryption,
+            Setting::MaxLoss(max_loss, when) => self.choose_max_loss(max_loss, when),
             Setting::SyncStandbysMin(min) => self.sync_standbys_min = min,
             Setting::Lossless(lossless) => self.lossless = lossless,
             Setting::ServiceMode(on) => self.service_mode = on,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use biha_core::WhenUnavailable;
 use serde_json::{Value, json};
 
-use crate::sql::{ClusterView, Durability, KeptSlot, MissingWal, NodeView, Scheduled};
+use crate::sql::{ClusterView, Durability, KeptSlot, LossBound, MissingWal, NodeView, Scheduled};
 
 /// A number of bytes in a short form.
 pub fn bytes(n: i64) -> String {
@@ -163,6 +163,7 @@ fn summary(view: &ClusterView) -> String {
         Some(false) => format!("; not lossless: {}", view.lossless_why),
         None => String::new(),
     };
+    let at_risk = view.max_loss.as_ref().and_then(at_risk).unwrap_or_default();
     // The reason why a cluster is not lossless ends with the same words.
     let relaxed = view.relaxed().filter(|_| view.lossless != Some(false));
     let relaxed = relaxed.map_or(String::new(), |text| format!("; {text}"));
@@ -193,9 +194,15 @@ fn summary(view: &ClusterView) -> String {
         false => "",
     };
     format!(
-        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{relaxed}{sites}{service_mode}{advice}{evicted}{durability}{missing}{rotation}{scheduled}",
+        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{at_risk}{relaxed}{sites}{service_mode}{advice}{evicted}{durability}{missing}{rotation}{scheduled}",
         view.term, view.nquorum, view.minnodes
     )
+}
+
+/// How near the leader is to the bound, in the bound's unit.
+fn at_risk(max_loss: &LossBound) -> Option<String> {
+    let amount = max_loss.at_risk_ms.map(|ms| time(ms as f64)).or(max_loss.at_risk_bytes.map(bytes))?;
+    Some(format!("; {amount} at risk now"))
 }
 
 /// What the operator can do while the chosen level of durability is not in force; `None` if it is.
@@ -310,6 +317,12 @@ pub fn json(view: &ClusterView) -> Value {
             "when_unavailable": durability.when_unavailable.name(),
             "in_force": durability.in_force.name(),
             "verdict": durability.verdict,
+        })),
+        "max_loss": view.max_loss.as_ref().map(|max_loss| json!({
+            "bound": max_loss.bound,
+            "in_force": max_loss.in_force,
+            "at_risk_bytes": max_loss.at_risk_bytes,
+            "at_risk_ms": max_loss.at_risk_ms,
         })),
         "missing_wal": view.missing_wal.as_ref().map(|wal| json!({
             "state": wal.state,

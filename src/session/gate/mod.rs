@@ -13,10 +13,13 @@
 //! before their first statement ([`hold`]).
 //!
 //! **Architecture invariant:** while the gate is open no commit blocks, waits for a lock or makes a system call here. The
-//! exceptions are commits that wait for other nodes, and the moment before the gate is shut in good order ([`drain`]).
+//! exceptions are commits that wait for other nodes or renew the allowance of [`max_loss`], and the moment before the gate is shut in
+//! good order ([`drain`]).
 
 pub mod drain;
 pub mod hold;
+pub mod max_loss;
+mod poll;
 mod readers;
 mod report;
 mod settle;
@@ -148,13 +151,15 @@ fn is_done_at_once(event: xact::Event) -> bool {
         // even then.
         XACT_EVENT_PRE_COMMIT if !xact::wrote() => true,
         XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE => match gate_state(0) {
-            GateState::Open(incarnation) if !synchronous::is_wanted() && !sites::is_wanted() => {
+            GateState::Open(incarnation)
+                if !synchronous::is_wanted() && !sites::is_wanted() && max_loss::admits_at_once() =>
+            {
                 synchronous::note_session_setting();
                 pass(incarnation)
             }
             _ => false,
         },
-        XACT_EVENT_PREPARE => confirms_at_once(),
+        XACT_EVENT_PREPARE => !max_loss::is_wanted() && confirms_at_once(),
         XACT_EVENT_ABORT if !synchronous::is_guarded() => {
             forget_pass();
             true
@@ -168,7 +173,10 @@ fn is_done_at_once(event: xact::Event) -> bool {
 fn confirms_at_once() -> bool {
     let passed = PASSED.load(Relaxed);
     let confirmed = passed == 0
-        || !synchronous::is_needed() && !sites::is_needed() && gate_state(0) == GateState::Open(passed);
+        || max_loss::acknowledges_at_once(xact::commit_end())
+            && !synchronous::is_needed()
+            && !sites::is_needed()
+            && gate_state(0) == GateState::Open(passed);
     if confirmed {
         forget_pass();
     }
@@ -203,6 +211,7 @@ fn pass(incarnation: u64) -> bool {
 /// Waits until this transaction may pass the gate; false if the gate is shut. An interrupt raises an ERROR.
 fn wait_to_pass(reserve: Millis) -> bool {
     sites::await_connected();
+    max_loss::await_admission();
     while let Some(incarnation) = wait_until_open(reserve) {
         if pass(incarnation) {
             return true;
@@ -243,7 +252,10 @@ fn confirm(commit_end: impl FnOnce() -> Lsn) {
     let passed = PASSED.load(Relaxed);
     if passed != 0 {
         let end = commit_end();
-        if sites::is_needed() && !sites::await_copies(passed, end) {
+        if !max_loss::await_acknowledgement(passed, end) {
+            report::warn_beyond_max_loss();
+            xact::end_session_unacknowledged();
+        } else if sites::is_needed() && !poll::after_commit(passed, || sites::have(end)) {
             report::warn_not_at_other_sites();
             xact::end_session_unacknowledged();
         } else if !becomes_confirmed(passed, synchronous::is_needed().then_some(end)) {

@@ -98,6 +98,14 @@ pub fn warn_not_at_other_sites() {
     );
 }
 
+/// As [`warn_unacknowledged`], for a commit that is further ahead of the followers than `max_loss` allows.
+pub fn warn_beyond_max_loss() {
+    warn_of_commit(
+        "terminating connection while its commit waits for followers to come within max_loss",
+        "The transaction has committed locally, but it may be lost with this node.",
+    );
+}
+
 fn warn_of_commit(text: &'static str, detail: &str) {
     counts::count_unacknowledged();
     ErrorReport::new(PgSqlErrorCode::ERRCODE_T_R_STATEMENT_COMPLETION_UNKNOWN, text, "biha")

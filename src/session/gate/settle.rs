@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{GateState, gate_state, sites, synchronous, wait_until_open};
+use super::{GateState, gate_state, max_loss, sites, synchronous, wait_until_open};
 use crate::pg::{wait, xlog};
 
 /// Pause between two polls of the standbys.
@@ -24,7 +24,11 @@ pub fn settle() -> bool {
     let end = xlog::flush();
     loop {
         let state = gate_state(0);
-        if state == GateState::Open(incarnation) && synchronous::is_on_standbys(end) && sites::have(end) {
+        if state == GateState::Open(incarnation)
+            && max_loss::acknowledges(end)
+            && synchronous::is_on_standbys(end)
+            && sites::have(end)
+        {
             return true;
         }
         if state != GateState::Open(incarnation) && state != GateState::Expired {

@@ -44,7 +44,7 @@ struct ParametersPatch {
 pub async fn patch(client: &Client, shared: &Shared, caller: &Credentials, fields: &Fields) -> Outcome {
     let seen = shared.fresh().await;
     let status = status(&seen)?;
-    let sync_standbys = status.config.settings.full_sync_standbys().cast_signed();
+    let sync_standbys = status.config.settings.strict_sync_standbys().cast_signed();
     let mut patch = Patch::parse(fields, sync_standbys)?;
     // Setting the number would detach it from the durability level, even if it stays the same.
     patch.sync_standbys.take_if(|count| *count == sync_standbys);

@@ -42,6 +42,10 @@ const SET_ENCRYPTION: u16 = 12;
 const SECRETS: u16 = 13;
 /// Field of the drain in a forwarded [`Command::SetLeaderWithDrain`].
 const DRAIN: u16 = 14;
+/// Field of [`Settings::max_loss`].
+const MAX_LOSS: u16 = 15;
+/// Field of [`Setting::MaxLoss`] in a forwarded command.
+const SET_MAX_LOSS: u16 = 16;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -67,13 +71,15 @@ impl Fields {
         Fields(settings.unknown.clone())
             .with(DURABILITY, &settings.durability)?
             .with(SCHEDULE, &settings.schedule)?
-            .with(ENCRYPTION, &settings.encryption)
+            .with(ENCRYPTION, &settings.encryption)?
+            .with(MAX_LOSS, &settings.max_loss)
     }
 
     fn put_into_settings(mut self, settings: &mut Settings) -> Result<(), WireError> {
         settings.durability = self.take(DURABILITY)?;
         settings.schedule = self.take(SCHEDULE)?;
         settings.encryption = self.take(ENCRYPTION)?;
+        settings.max_loss = self.take(MAX_LOSS)?;
         settings.unknown = self.0;
         Ok(())
     }
@@ -96,6 +102,7 @@ impl Fields {
                 settings.iter().try_fold(none, |fields, setting| match *setting {
                     Setting::Durability(level, when) => fields.with(SET_DURABILITY, &Some((level, when))),
                     Setting::Encryption(encryption) => fields.with(SET_ENCRYPTION, &Some(encryption)),
+                    Setting::MaxLoss(max_loss, when) => fields.with(SET_MAX_LOSS, &Some((max_loss, when))),
                     _ => Ok(fields),
                 })
             }
@@ -139,6 +146,8 @@ impl Fields {
                 let durability: Option<_> = self.take(SET_DURABILITY)?;
                 settings.extend(durability.map(|(level, when)| Setting::Durability(level, when)));
                 settings.extend(self.take::<Option<_>>(SET_ENCRYPTION)?.map(Setting::Encryption));
+                let max_loss: Option<_> = self.take(SET_MAX_LOSS)?;
+                settings.extend(max_loss.map(|(max_loss, when)| Setting::MaxLoss(max_loss, when)));
             }
             Message::ForwardReply { .. } => {
                 if let Some(secrets) = self.take(SECRETS)? {

@@ -39,7 +39,7 @@ use crate::message::{Envelope, Goodbye, Heartbeat, Message};
 use crate::step::{Input, Order, OrderId, Output, ServerStatus};
 use crate::{Incarnation, Millis, NodeId, Position, Revision, Term, Timeline};
 
-pub use commit::rule::CommitRule;
+pub use commit::rule::{CommitRule, LossRule};
 pub use commit::sync::SyncRule;
 use election::by_operator::ElectionOrder;
 use election::candidacy::Candidacy;

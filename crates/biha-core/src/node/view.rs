@@ -142,7 +142,7 @@ impl Node {
         let handover = leading.and_then(|leader| leader.ongoing_handover);
         let handover_has_begun = handover.is_some();
         let hands_over_to = handover.filter(|handover| handover.is_announced()).map(|ongoing| ongoing.target);
-        let (term, state, sync) = (self.hard.term, self.state(), self.sync_rule());
+        let (term, state, sync) = (self.hard.term, self.state(), self.standby_rules().0);
         let mut wal_sources = self.wal_sources(&members);
         wal_sources.extend(self.repair_source().map(|source| (self.hard.node, source)));
         View {
@@ -157,8 +157,13 @@ impl Node {
             sync,
             awaited_wal: self.awaited_wal(),
             discarded_wal: leading.and_then(|leader| leader.discarded_wal),
-            raises_durability: (leading.and_then(|leader| leader.change.as_ref()?.old.first()))
-                .is_some_and(|old| !old.quorums_are_lossless() && self.config.quorums_are_lossless()),
+            raises_durability: (leading.and_then(|leader| leader.change.as_ref()?.old.first())).is_some_and(
+                |old| {
+                    self.config.quorums_limit_loss()
+                        && (!old.quorums_limit_loss()
+                            || old.settings.max_loss != self.config.settings.max_loss)
+                },
+            ),
         }
     }
 

@@ -6,7 +6,10 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use biha_core::MaxLoss;
+
 use super::fault::Fault;
+use super::max_loss;
 use super::run::{Plan, Run, batches, changes, edited, minorities, relaxed};
 use super::sim::{Mutation, Rule};
 
@@ -64,6 +67,15 @@ fn breaks_in(rule: Rule, plan: Plan) {
 #[test]
 fn told_before_written() {
     breaks(Rule::S1, &[Mutation::ToldBeforeWritten], false);
+}
+
+#[test]
+fn max_loss_not_enforced() {
+    for bound in [MaxLoss::Bytes(max_loss::BYTES), MaxLoss::Time(max_loss::TIME)] {
+        for mutation in [Mutation::BoundNotAwaited, Mutation::PositionNotCompared] {
+            breaks_in(Rule::S3, Plan { mutations: vec![mutation], ..max_loss::plan(bound) });
+        }
+    }
 }
 
 #[test]

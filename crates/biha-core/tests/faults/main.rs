@@ -14,6 +14,7 @@ mod forced;
 mod given_up;
 mod half;
 mod lasting;
+mod max_loss;
 mod operator;
 mod plots;
 mod probe;

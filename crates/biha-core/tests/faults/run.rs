@@ -44,6 +44,8 @@ pub struct Plan {
     pub service_mode: bool,
     /// Commits may wait for fewer standbys while some are missing.
     pub relaxed: bool,
+    /// Commits may be this far ahead of the standbys.
+    pub max_loss: Option<MaxLoss>,
     /// Every second fault is this one.
     pub more: Option<Fault>,
     /// The clocks are wrong by up to so many parts per million.
@@ -142,6 +144,13 @@ impl Run {
             let min = rng.below(u64::from(config.settings.sync_standbys) + 1);
             config.settings.sync_standbys_min = min as i32;
         }
+        if plan.max_loss.is_some() {
+            let when = if plan.relaxed { WhenUnavailable::Continue } else { WhenUnavailable::Wait };
+            config.settings.lossless = Lossless::Warn;
+            config.settings.choose_max_loss(plan.max_loss, when);
+            config.derive_standbys();
+            cluster.checks.max_loss = plan.max_loss;
+        }
         let (nodes, timeout) = (config.members.len() as u32, config.settings.election_timeout());
         let voters_change = plan.changes || plan.minorities || !plan.lossless && rng.one_in(3);
         if voters_change && seed % 8 == 3 {
@@ -169,7 +178,7 @@ impl Run {
             voters_change,
             minorities: plan.minorities,
             service_mode: plan.service_mode,
-            hands: !guarded && rng.one_in(8),
+            hands: !guarded && plan.max_loss.is_none() && rng.one_in(8),
             by_hand: false,
             more: plan.more,
             mutated: !plan.mutations.is_empty() || !plan.expected.is_empty(),

@@ -129,6 +129,9 @@ impl Host {
     /// its newest configuration has, whether a quorum knows that or not.
     pub fn synced(&self, at_once: bool) -> Lsn {
         let Some(node) = &self.node else { return Lsn(0) };
+        if let Some(rule) = &self.rule.max_loss {
+            return rule.replicated(|id| self.server.flushed.get(&id).copied());
+        }
         let mut rule = self.rule.standbys.clone();
         if at_once && self.leads() {
             rule.standbys = node.config().settings.sync_standbys;

@@ -78,6 +78,8 @@ pub enum Mutation {
     ConsumerTrustsUnsettledConfig,
     /// A commit is acknowledged before another site has it.
     SiteCopyNotAwaited,
+    /// A commit is acknowledged although it is beyond `max_loss`.
+    BoundNotAwaited,
     /// A leader does not report the end of its WAL.
     EndUnreported,
 }

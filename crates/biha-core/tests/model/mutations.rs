@@ -97,6 +97,10 @@ mutations! {
 
     /// With `sync_sites` a commit waits for the other site.
     commits_wait_for_the_other_site: SiteCopyNotAwaited in no_copy_at_other_site, 0 breaks s3;
+    /// A commit beyond `max_loss` waits.
+    commits_wait_at_the_bound: BoundNotAwaited in max_loss, 1 breaks s3;
+    /// The next leader is one of the followers within the bound.
+    leaders_are_within_the_bound: PositionNotCompared in max_loss, 1 breaks s3;
     /// A leader that is shut down reports the end of its WAL.
     a_shutdown_reports_the_end_of_the_wal: EndUnreported in shutdown, 2 breaks s3;
 }

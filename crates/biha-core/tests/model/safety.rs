@@ -32,6 +32,7 @@ scenarios! {
     holder_that_cannot_lead
     lossless
     lossless_outages
+    max_loss
     missed_change
     no_copy_at_other_site
     outages

@@ -71,6 +71,13 @@ pub fn lossless() -> Scenario {
     }
 }
 
+/// As [`lossless`], with two commits, of which `max_loss` allows one to be lost.
+pub fn max_loss() -> Scenario {
+    let mut model = lossless();
+    model.config.settings.max_loss = Some(MaxLoss::Bytes(super::wal::RECORD));
+    Scenario { name: "max loss", left: left(2, 1, 2), reaches: &[SECOND_TERM, LOST], ..model }
+}
+
 /// Three nodes, and a backup server that streams from any of them, also from a leader that may not confirm commits.
 pub fn consumer() -> Scenario {
     Scenario {

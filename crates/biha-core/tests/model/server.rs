@@ -372,6 +372,12 @@ impl Turn<'_> {
             return;
         }
         let synced = host.synced(self.model.has(Mutation::RelaxedAtOnce));
+        let synced = match &host.rule.max_loss {
+            Some(_) if self.model.has(Mutation::BoundNotAwaited) => Lsn(u64::MAX),
+            // The model has only bounds in bytes, which need neither a clock nor a history.
+            Some(rule) => LossWindow::default().renew(rule.bound, 0, Lsn(0), synced).end,
+            None => synced,
+        };
         let has_site_copies = |end: Lsn| {
             host.rule.sites.is_met(|id| host.server.flushed.get(&id).is_some_and(|flushed| *flushed >= end))
                 || self.model.has(Mutation::SiteCopyNotAwaited)

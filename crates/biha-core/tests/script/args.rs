@@ -212,6 +212,7 @@ pub fn user(args: &mut Args) -> Parsed<biha_core::Command> {
         "set_can_vote" => SetMember(args.node()?, MemberSetting::CanVote(args.word()? == "on")),
         "set_can_be_leader" => SetMember(args.node()?, MemberSetting::CanBeLeader(args.word()? == "on")),
         "set_durability" => Set(vec![Setting::Durability(args.number()?, args.number().unwrap_or_default())]),
+        "set_max_loss" => Set(vec![Setting::MaxLoss(args.number().ok(), args.number().unwrap_or_default())]),
         "set_nquorum" => Set(vec![Setting::Nquorum(args.number().ok())]),
         "set_minnodes" => Set(vec![Setting::Minnodes(args.number().ok())]),
         "set_period" => Set(vec![Setting::HeartbeatSendPeriod(args.number()?)]),

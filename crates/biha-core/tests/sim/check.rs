@@ -45,6 +45,15 @@ struct Acknowledged {
     number: u64,
     at: usize,
     term: Term,
+    time: Millis,
+    /// Where its record begins and ends.
+    wal: (Lsn, Lsn),
+}
+
+impl Acknowledged {
+    fn is_in(&self, log: &Log) -> bool {
+        log.records.get(self.at - 1).is_some_and(|record| record.kind == Kind::Commit(self.number))
+    }
 }
 
 /// What the checks have seen so far, and which rules were broken.
@@ -64,6 +73,10 @@ pub struct Checks {
     pub(super) asked: BTreeMap<RequestId, bool>,
     /// Must every later leader have each acknowledged commit?
     pub lossless: bool,
+    /// How much of each earlier term a leader may lack.
+    pub max_loss: Option<MaxLoss>,
+    /// The most that a leader has lacked, in the unit of `max_loss`.
+    pub greatest_loss: u64,
     /// Some node has a configuration that allows two leaders, so S1 and S2 are not checked.
     pub two_leaders: bool,
     /// Although two leaders are impossible again, two gates may still be open until this time.
@@ -131,8 +144,14 @@ impl Checks {
         self.noted.retain(|(node, ..)| *node != id);
     }
 
-    pub(super) fn acknowledged(&mut self, term: Term, commits: &[Waiting]) {
-        self.acknowledged.extend(commits.iter().map(|w| Acknowledged { number: w.number, at: w.at, term }));
+    pub(super) fn acknowledged(&mut self, term: Term, time: Millis, log: &Log, commits: &[Waiting]) {
+        self.acknowledged.extend(commits.iter().map(|w| Acknowledged {
+            number: w.number,
+            at: w.at,
+            term,
+            time,
+            wal: (log.records[w.at - 2].end, log.records[w.at - 1].end),
+        }));
     }
 }
 
@@ -159,11 +178,33 @@ impl Cluster {
             return;
         }
         self.check_configuration(id, term);
+        self.check_max_loss(id, term);
         if self.checks.lossless
             && let Some(lost) = self.lost_commit(id, |acknowledged_in| acknowledged_in < term)
         {
             let text = format!("n{id} leads term {term} without the acknowledged commit {lost}");
             self.checks.violation(Rule::S3, text);
+        }
+    }
+
+    /// Checks S3 under a bound: the distance from the first to the last commit of a term that this leader lacks.
+    fn check_max_loss(&mut self, id: NodeId, term: Term) {
+        let Some(bound) = self.checks.max_loss else { return };
+        let log = &self.host(id).server.log;
+        let mut lost = BTreeMap::new();
+        for commit in self.checks.acknowledged.iter().filter(|a| a.term < term && !a.is_in(log)) {
+            lost.entry(commit.term).or_insert((*commit, *commit)).1 = *commit;
+        }
+        for (first, last) in lost.into_values() {
+            let (loss, limit) = match bound {
+                MaxLoss::Bytes(limit) => (last.wal.1.0 - first.wal.0.0, limit),
+                MaxLoss::Time(limit) => (last.time - first.time, limit),
+            };
+            self.checks.greatest_loss = self.checks.greatest_loss.max(loss);
+            if loss > limit {
+                let text = format!("n{id} leads term {term} without {first:?} to {last:?}, beyond {bound}");
+                self.checks.violation(Rule::S3, text);
+            }
         }
     }
 
@@ -196,20 +237,14 @@ impl Cluster {
 
     /// A commit that was acknowledged in one of these terms and is not in this node's WAL.
     pub fn lost_commit(&self, id: NodeId, terms: impl Fn(Term) -> bool) -> Option<u64> {
-        let records = &self.host(id).server.log.records;
-        let has = |a: &Acknowledged| {
-            records.get(a.at - 1).is_some_and(|record| record.kind == Kind::Commit(a.number))
-        };
-        self.checks.acknowledged.iter().find(|a| terms(a.term) && !has(a)).map(|a| a.number)
+        let log = &self.host(id).server.log;
+        self.checks.acknowledged.iter().find(|a| terms(a.term) && !a.is_in(log)).map(|a| a.number)
     }
 
     /// Forgets the acknowledged commits that this leader lacks, after a fault that was allowed to lose them.
     pub fn write_off_commits(&mut self, leader: NodeId) {
-        let records = &self.hosts[&leader].server.log.records;
-        let has = |a: &Acknowledged| {
-            records.get(a.at - 1).is_some_and(|record| record.kind == Kind::Commit(a.number))
-        };
-        self.checks.acknowledged.retain(has);
+        let log = &self.hosts[&leader].server.log;
+        self.checks.acknowledged.retain(|a| a.is_in(log));
     }
 
     /// Checks S2. A gate can open only when the controller writes the lease, when the server is promoted, or

@@ -101,6 +101,8 @@ pub enum Mutation {
     CommitsUnseen,
     /// A node that was promoted without an election votes for a candidate that lacks its WAL before the fork.
     ForkNotCompared,
+    /// A commit is acknowledged although it is beyond `max_loss`.
+    BoundNotAwaited,
 }
 
 impl Cluster {

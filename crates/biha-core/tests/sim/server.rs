@@ -16,6 +16,28 @@ pub enum Mode {
     Draining,
 }
 
+/// What the sessions share under `max_loss`.
+#[derive(Debug, Default)]
+pub struct Exposure {
+    window: LossWindow,
+    allowance: Allowance,
+    acknowledged: Lsn,
+    pub replicated: Lsn,
+}
+
+impl Exposure {
+    pub fn acknowledges(&mut self, bound: MaxLoss, now: Millis, end: Lsn) -> bool {
+        if !self.allowance.covers(end, || now) {
+            self.allowance = self.window.renew(bound, now, self.acknowledged, self.replicated);
+        }
+        let is_covered = self.allowance.covers(end, || now);
+        if is_covered {
+            self.acknowledged = end;
+        }
+        is_covered
+    }
+}
+
 /// A commit whose client waits.
 #[derive(Clone, Copy, Debug)]
 pub struct Waiting {
@@ -59,6 +81,7 @@ pub struct Server {
     pub was_primary: bool,
     /// Commits that wait for synchronous standbys.
     pub unacknowledged: Vec<Waiting>,
+    pub exposure: Exposure,
 }
 
 impl Server {

@@ -218,7 +218,9 @@ impl Cluster {
         let relaxed_at_once = self.mutated(Mutation::RelaxedAtOnce);
         let host = self.host_mut(id);
         let Some(node) = &host.controller else { return };
-        let rule = host.rule.standbys.clone();
+        // The sessions read the standbys of a bound from shared memory, so no reload is needed.
+        let at_once = at_once || host.rule.max_loss.is_some();
+        let rule = host.rule.max_loss.as_ref().map_or(&host.rule.standbys, |rule| &rule.standbys).clone();
         let standbys = if relaxed_at_once { node.config().settings.sync_standbys } else { rule.standbys };
         let k = standbys as usize;
         if k == 0 {
@@ -294,6 +296,9 @@ impl Cluster {
         if host.server.unacknowledged.is_empty() || !host.gate_open(now) {
             return;
         }
+        if let Some(rule) = &host.rule.max_loss {
+            return self.acknowledge_within(id, rule.bound);
+        }
         let Some(enough) = self.flushed_by_enough(id) else { return };
         let sites = Some(&host.rule.sites).filter(|_| !self.mutated(Mutation::SitesNotAwaited));
         let is_done = |commit: &&Waiting| {
@@ -308,10 +313,22 @@ impl Cluster {
         self.acknowledge(id, &done);
     }
 
+    /// Acknowledges the commits that are within the bound, as `session/gate/max_loss.rs` of the extension does.
+    fn acknowledge_within(&mut self, id: NodeId, bound: MaxLoss) {
+        let (now, synced, ignored) = (self.now, self.synced(id), self.mutated(Mutation::BoundNotAwaited));
+        let Server { log, unacknowledged, exposure, .. } = &mut self.host_mut(id).server;
+        exposure.replicated = exposure.replicated.max(synced);
+        let is_done =
+            |commit: &&Waiting| exposure.acknowledges(bound, now, log.records[commit.at - 1].end) || ignored;
+        let count = unacknowledged.iter().take_while(is_done).count();
+        let done: Vec<Waiting> = unacknowledged.drain(..count).collect();
+        self.acknowledge(id, &done);
+    }
+
     fn acknowledge(&mut self, id: NodeId, commits: &[Waiting]) {
         let Some(node) = &self.host(id).controller else { return };
         let term = node.hard().term;
-        self.checks.acknowledged(term, commits);
+        self.checks.acknowledged(term, self.now, &self.hosts[&id].server.log, commits);
     }
 
     /// Ends all walsenders. The standbys notice that and connect again.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use biha_core::*;
 
 /// Size of a record in bytes, and that of a [`Kind::Bulk`].
-const RECORD: u64 = 0x10;
+pub const RECORD: u64 = 0x10;
 const BULK: u64 = 64 * 1024;
 
 /// The content of a record.

@@ -70,6 +70,19 @@ pub struct KeptSlot {
     pub seconds_left: Option<i64>,
 }
 
+/// The bound on what a failover may lose: the row of `biha.max_loss()`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LossBound {
+    /// A size or a time, with its unit.
+    pub bound: String,
+    /// Does the bound hold after the loss of any one node?
+    pub in_force: bool,
+    /// What a failover could lose now. Only the leader knows it.
+    pub at_risk_bytes: Option<i64>,
+    /// The same under a time bound.
+    pub at_risk_ms: Option<i64>,
+}
+
 /// How durable commits are: the row of `biha.durability()`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Durability {
@@ -138,6 +151,8 @@ pub struct ClusterView {
     pub evicted: Vec<i32>,
     /// How durable commits are; `None` if the server cannot tell.
     pub durability: Option<Durability>,
+    /// `None` if there is no bound.
+    pub max_loss: Option<LossBound>,
     /// WAL that an election waits for, or that the leader was elected without.
     pub missing_wal: Option<MissingWal>,
     /// What is scheduled; empty unless the caller has read it.
@@ -269,6 +284,7 @@ pub fn read_cluster(client: &mut Client, login: &Login) -> Result<ClusterView> {
         // Only the leader knows of a change in progress, and of commits that have asked for less.
         (view.lossless, view.lossless_why) = (leaders.lossless, leaders.lossless_why);
         view.durability = leaders.durability.or(view.durability);
+        view.max_loss = leaders.max_loss;
     }
     Ok(view)
 }
@@ -279,6 +295,7 @@ pub fn read_view(client: &mut Client) -> Result<(ClusterView, bool)> {
     let mut view = read_members(client)?;
     view.missing_wal = read_missing_wal(client)?;
     view.durability = read_durability(client)?;
+    view.max_loss = read_max_loss(client)?;
     view.rotation = Rotation::read(client)?;
     let standby: bool = client.query_one("SELECT pg_is_in_recovery()", &[])?.get(0);
     if !standby {
@@ -353,6 +370,19 @@ fn read_durability(client: &mut Client) -> Result<Option<Durability>> {
         Some(Durability { level, when_unavailable, in_force, verdict: row.get(3) })
     };
     Ok(parsed())
+}
+
+fn read_max_loss(client: &mut Client) -> Result<Option<LossBound>> {
+    if !can_call(client, "biha.max_loss()")? {
+        return Ok(None);
+    }
+    let rows = client.query("SELECT bound, in_force, at_risk_bytes, at_risk_ms FROM biha.max_loss()", &[])?;
+    Ok(rows.first().map(|row| LossBound {
+        bound: row.get(0),
+        in_force: row.get(1),
+        at_risk_bytes: row.get(2),
+        at_risk_ms: row.get(3),
+    }))
 }
 
 fn read_missing_wal(client: &mut Client) -> Result<Option<MissingWal>> {

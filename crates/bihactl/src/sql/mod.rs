@@ -21,8 +21,8 @@ use postgres::error::SqlState;
 
 pub use client::{Client, STATEMENT_TIMEOUT, SqlError};
 pub use cluster::{
-    ClusterView, Durability, KeptSlot, MissingWal, NodeView, ask_members, find_leader, mode_name, no_leader,
-    read_cluster, read_view, require_leader,
+    ClusterView, Durability, KeptSlot, LossBound, MissingWal, NodeView, ask_members, find_leader, mode_name,
+    no_leader, read_cluster, read_view, require_leader,
 };
 pub use configuration::{Configuration, Origin, ParameterStatus, Setting};
 pub use conninfo::{Parameters, Variables};

@@ -184,7 +184,7 @@ impl Service {
         Ok(Service {
             standbys,
             stuck_commits: count_stuck(client, waiting, began)?,
-            commits_are_synchronous: row.get(2),
+            commits_are_synchronous: row.get(2) || view.max_loss.is_some(),
             read_only_default,
             exhausted_database: row.get::<_, Option<LossyText>>(3).map(|name| name.0),
             databases: Databases::read(client)?,
@@ -248,6 +248,17 @@ impl Service {
     fn missing_standbys(&self, view: &ClusterView) -> Option<Obstacle> {
         let (confirmed, missing) = self.confirmations(view)?;
         let needed = usize::try_from(view.sync_standbys_now.unwrap_or(view.sync_standbys)).ok()?;
+        if let Some(max_loss) = &view.max_loss {
+            let counts =
+                |node: &&NodeView| node.can_vote && !node.joining && self.receives(node.id) == Some(true);
+            let (count, bound) = (followers(view).filter(counts).count(), &max_loss.bound);
+            return (count < needed).then(|| Obstacle {
+                text: format!("commits wait at max_loss {bound}: {count} of the {needed} required followers receive WAL"),
+                advice: format!(
+                    "Start, repair or add followers. To continue without them, in biha_db: SELECT biha.set_max_loss('{bound}', 'continue')"
+                ),
+            });
+        }
         let count = confirmed.iter().filter(|(_, standby)| standby.is_synchronous).count();
         (count < needed).then(|| Obstacle {
             text: format!("commits wait: {count} of the {needed} required synchronous standbys confirm WAL{missing}"),

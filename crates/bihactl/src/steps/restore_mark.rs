@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use biha_core::{Level, WhenUnavailable};
+use biha_core::{Level, MaxLoss, WhenUnavailable};
 use serde_json::{Value, json};
 
 use super::inherited::Inherited;
@@ -29,6 +29,8 @@ pub struct Mark {
     pub durability: Option<(Level, WhenUnavailable)>,
     /// Commits of that cluster waited for standbys or sites.
     pub was_synchronous: bool,
+    /// The bound on what a failover of that cluster could lose.
+    pub max_loss: Option<MaxLoss>,
     /// The settings in biha's files, which are gone once biha is removed from the copy.
     pub inherited: Inherited,
 }
@@ -80,6 +82,7 @@ impl Mark {
                 members: value["members"].as_array()?.iter().filter_map(FormerMember::read).collect(),
                 durability: value["durability"].as_str().and_then(|text| parse::durability(text).ok()),
                 was_synchronous: value["was_synchronous"] == true,
+                max_loss: value["max_loss"].as_str().and_then(|text| text.parse().ok()),
                 inherited: Inherited {
                     parameters: names(&value["parameters"]),
                     dropped: names(&value["dropped"]),
@@ -89,13 +92,15 @@ impl Mark {
     }
 
     pub fn write(&self, pgdata: &Path) -> Result<()> {
-        let Mark { command, target_time, begun, members, durability, was_synchronous, inherited } = self;
+        let Mark { command, target_time, begun, members, durability, was_synchronous, max_loss, inherited } =
+            self;
         let member = |FormerMember { id, host, port, mode }: &FormerMember| json!({"id": id, "host": host, "port": port, "mode": mode});
         let members: Vec<Value> = members.iter().map(member).collect();
         let durability = durability.map(|(level, when)| format!("{},{}", level.name(), when.name()));
         let value = json!({
             "command": command, "target_time": target_time, "begun": begun, "members": members,
             "durability": durability, "was_synchronous": was_synchronous,
+            "max_loss": max_loss.map(|bound| bound.to_string()),
             "parameters": inherited.parameters, "dropped": inherited.dropped,
         });
         files::replace(&path(pgdata), format!("{value}\n").as_bytes(), 0o600)
@@ -130,6 +135,7 @@ mod tests {
             members: vec![FormerMember { id: 2, host: "db2".into(), port: 5432, mode: "regular".into() }],
             durability: Some((Level::Site, WhenUnavailable::Continue)),
             was_synchronous: true,
+            max_loss: Some(MaxLoss::Time(1500)),
             inherited: Inherited { parameters: vec!["work_mem".into()], dropped: vec!["biha.site".into()] },
         };
         mark.write(dir.path()).expect("written");

@@ -31,7 +31,7 @@ impl Node {
         cause: Option<String>,
     ) -> Result<(), CommandError> {
         let is_guarded = next.settings.derives_standbys() && next.quorums_have_commits();
-        let may_lose = is_guarded && self.unsettled_may_lose(&next, ClusterConfig::quorums_are_lossless);
+        let may_lose = is_guarded && self.unsettled_may_lose(&next, ClusterConfig::quorums_limit_loss);
         let (has_standbys, deadline) = (self.has_enough_standbys(&next), self.now + CHANGE_TIMEOUT);
         let changes_quorums =
             is_guarded && self.config.enforces_sync_commit() && !next.has_same_quorums(&self.config);

@@ -2,8 +2,8 @@
 
 use crate::command::{CommandError, is_valid_site, not_a_site};
 use crate::config::ClusterConfig;
-use crate::settings::{Lossless, Settings};
-use crate::{Millis, NodeId, WhenUnavailable, formats};
+use crate::settings::{Lossless, Setting, Settings};
+use crate::{Level, Millis, NodeId, WhenUnavailable, formats};
 
 use crate::node::commit::barrier::InheritedWal;
 use crate::node::{Node, Role, invalid};
@@ -22,6 +22,19 @@ impl Node {
         Err(invalid(
             format!("nquorum {nquorum} is not a majority of {voters} voters: two leaders would be possible"),
             "Raise nquorum first, with biha.set_nquorum.",
+        ))
+    }
+
+    /// Refuses to combine `max_loss` with an nquorum that allows two leaders, because all commits of one of them would be lost.
+    pub(in crate::node) fn check_one_leader(&self, new: &ClusterConfig) -> Result<(), CommandError> {
+        let is_void =
+            |config: &ClusterConfig| config.settings.max_loss.is_some() && config.two_leaders_possible();
+        if is_void(&self.config) || !is_void(new) {
+            return Ok(());
+        }
+        Err(invalid(
+            "max_loss cannot hold while two leaders are possible",
+            "A bound requires that nquorum is a majority of the voters on every member. See biha.set_nquorum and biha.set_max_loss.",
         ))
     }
 
@@ -151,7 +164,7 @@ impl Node {
 }
 
 impl Node {
-    /// Refuses the first site of a cluster, a level of durability, encryption or a schedule while a member runs a release that
+    /// Refuses the first site of a cluster, a level of durability, max_loss, encryption or a schedule while a member runs a release that
     /// could not read the configuration any more. That member would not get it, and would continue with an old one.
     pub(in crate::node) fn check_readers(&self, new: &ClusterConfig) -> Result<(), CommandError> {
         let (revision, needs) = match formats::version_for_config(new) {
@@ -160,6 +173,7 @@ impl Node {
                 (4, "biha 0.4.0 or later, which a schedule needs")
             }
             4.. if new.settings.encryption.is_offered() => (4, "biha 0.4.0 or later, which encryption needs"),
+            4.. if new.settings.max_loss.is_some() => (4, "biha 0.4.0 or later, which max_loss needs"),
             4.. => (4, "biha 0.4.0 or later, which a level of durability needs"),
             _ if new.sites().is_empty() => return Ok(()),
             _ => (3, "biha 0.3.0 or later, which sites need"),
@@ -203,6 +217,30 @@ pub(in crate::node) fn check_times(settings: &Settings) -> Result<(), CommandErr
     Ok(())
 }
 
+/// Refuses to combine `max_loss` with synchronous replication, because one would silently weaken the other.
+pub(in crate::node) fn check_max_loss(settings: &Settings, change: &Setting) -> Result<(), CommandError> {
+    let is_synchronous = settings.durability.level != Level::Async
+        || settings.strict_sync_standbys() > 0
+        || settings.sync_sites > 0;
+    let name = match change {
+        Setting::MaxLoss(Some(_), _) if is_synchronous => {
+            return Err(invalid(
+                "max_loss cannot be set while replication is synchronous",
+                "To let a failover lose commits, call biha.set_durability('async') first.",
+            ));
+        }
+        _ if settings.max_loss.is_none() => return Ok(()),
+        Setting::SyncStandbys(_) => "sync_standbys",
+        Setting::SyncSites(1..) => "sync_sites",
+        Setting::Lossless(Lossless::Off | Lossless::Require) => "lossless",
+        _ => return Ok(()),
+    };
+    Err(invalid(
+        format!("{name} cannot be changed while max_loss is set"),
+        "Replace the bound with biha.set_durability('node'), or remove it with biha.set_max_loss('off').",
+    ))
+}
+
 /// Refuses a minimum of synchronous standbys that nothing could be lowered to.
 pub(in crate::node) fn check_relaxed_mode(settings: &Settings) -> Result<(), CommandError> {
     let full = settings.full_sync_standbys();
@@ -220,16 +258,17 @@ pub(in crate::node) fn check_relaxed_mode(settings: &Settings) -> Result<(), Com
 pub(in crate::node) fn check_synchronous(config: &ClusterConfig) -> Result<(), CommandError> {
     let (standbys, wanted) = (config.max_full_sync_standbys(), config.settings.full_sync_standbys());
     if wanted as usize > standbys && config.settings.derives_standbys() {
-        let level = config.settings.durability.level.name();
+        let (name, value) = match config.settings.max_loss {
+            Some(bound) => ("max_loss", bound.to_string()),
+            None => ("durability", config.settings.durability.level.name().to_owned()),
+        };
         return match config.settings.when_unavailable() {
             WhenUnavailable::Continue => Ok(()),
             WhenUnavailable::Wait => Err(invalid(
-                format!(
-                    "durability {level} needs {wanted} standbys with a vote, and there would be {standbys}"
-                ),
+                format!("{name} {value} needs {wanted} standbys with a vote, and there would be {standbys}"),
                 format!(
                     "Every commit would wait for a node that does not exist. Add nodes first, or let commits continue without them: \
-                     biha.set_durability('{level}', 'continue')."
+                     biha.set_{name}('{value}', 'continue')."
                 ),
             )),
         };

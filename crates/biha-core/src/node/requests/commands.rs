@@ -9,8 +9,8 @@ use crate::{Drain, NodeId, Term};
 
 use super::origin::Origin;
 use crate::node::membership::config_checks::{
-    check_counts, check_relaxed_mode, check_synchronous, check_times, checked_priority, checked_site,
-    not_a_member,
+    check_counts, check_max_loss, check_relaxed_mode, check_synchronous, check_times, checked_priority,
+    checked_site, not_a_member,
 };
 use crate::node::{Node, Role, invalid};
 
@@ -267,7 +267,10 @@ impl Node {
 
     fn config_with_settings(&self, changes: &[Setting]) -> Result<ClusterConfig, CommandError> {
         let mut config = self.config.clone();
-        changes.iter().for_each(|change| config.settings.set(change.clone()));
+        for change in changes {
+            check_max_loss(&config.settings, change)?;
+            config.settings.set(change.clone());
+        }
         self.derive_standbys(&mut config);
         let standbys = config.max_sync_standbys();
         config.settings.keep_to_min(standbys);
@@ -282,10 +285,15 @@ impl Node {
             self.check_voting_site(&config)?;
         }
         check_times(&config.settings)?;
+        self.check_one_leader(&config)?;
         check_counts(&self.config, &config)?;
         // A cluster that waits for its first standby can still change its other settings.
-        let sets_standbys =
-            |change: &Setting| matches!(change, Setting::SyncStandbys(_) | Setting::Durability(..));
+        let sets_standbys = |change: &Setting| {
+            matches!(
+                change,
+                Setting::SyncStandbys(_) | Setting::Durability(..) | Setting::MaxLoss(Some(_), _)
+            )
+        };
         if changes.iter().any(sets_standbys) || check_synchronous(&self.config).is_ok() {
             check_synchronous(&config)?;
         }

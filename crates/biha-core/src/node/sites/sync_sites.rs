@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 use crate::command::CommandError;
 use crate::config::ClusterConfig;
 use crate::event::EventKind;
-use crate::message::NodeState;
 use crate::{Level, NodeId, Position, WhenUnavailable, commits_wait_for_sites};
 
 use crate::node::commit::barrier::FlushBarrier;
@@ -35,16 +34,10 @@ impl Node {
     /// The sites for which a commit waits now.
     pub(in crate::node) fn site_rule(&self) -> SiteRule {
         let count = self.sites_awaited();
-        let leader = match &self.role {
-            Role::Leader(leader) if count > 0 => leader,
-            _ => return SiteRule { count, sites: Vec::new() },
-        };
-        // A member that is being re-cloned uses its slot, too, but has no data that could be used.
-        let follows = |id: &NodeId| {
-            let state = self.peers.get(id).map(|peer| peer.state);
-            leader.is_live(*id, self.now, self.election_timeout())
-                && matches!(state, Some(NodeState::Follower | NodeState::FollowerOffered))
-        };
+        if count == 0 || !matches!(self.role, Role::Leader(_)) {
+            return SiteRule { count, sites: Vec::new() };
+        }
+        let follows = |id: &NodeId| self.is_followed_by(*id);
         // A leader without a site may be at any of them, so it waits for one more.
         let has_no_site = self.config.site_of(self.hard.node).is_empty();
         let sites = self.config.wal_members_at_other_sites(self.hard.node);

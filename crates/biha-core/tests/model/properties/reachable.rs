@@ -14,6 +14,7 @@ pub const LEASE_ENDS: &str = "a lease ends by itself";
 pub const HAND_OVER: &str = "a hand-over finishes";
 pub const SETTLED: &str = "a change is settled";
 pub const COMMITTED: &str = "a commit is acknowledged";
+pub const LOST: &str = "an acknowledged commit is lost";
 pub const CONSUMED: &str = "a consumer has a commit";
 pub const REWOUND: &str = "a node is rewound";
 pub const STANDBY_SITE: &str = "node 1 follows the other site, without a vote";
@@ -30,6 +31,7 @@ pub fn all() -> Vec<Property<Scenario>> {
         Property::sometimes(HAND_OVER, |_, state: &State| state.seen.handed_over),
         Property::sometimes(SETTLED, |_, state: &State| !state.seen.settled.is_empty()),
         Property::sometimes(COMMITTED, |_, state: &State| !state.seen.acknowledged.is_empty()),
+        Property::sometimes(LOST, |_, state: &State| super::s3_no_loss::most_lost(state) > 0),
         Property::sometimes(CONSUMED, |_, state: &State| {
             state.seen.consumed.keys().any(|number| *number > 0)
         }),

@@ -415,6 +415,11 @@ fn with_former_durability(args: &Init, former: &Mark, findings: &mut Findings) -
         ));
         args.durability = former.durability;
         check_durability(findings, &args);
+    } else if let Some(bound) = former.max_loss {
+        findings.warn(
+            format!("the lost cluster had max_loss {bound}, and the new one has no bound"),
+            format!("When the other nodes are added: SELECT biha.set_max_loss('{bound}')."),
+        );
     } else if former.was_synchronous {
         findings.warn(
             "the lost cluster had synchronous replication, and the new one is asynchronous",

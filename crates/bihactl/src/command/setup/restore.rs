@@ -358,7 +358,8 @@ impl Place<'_> {
                 let level = Some(settings.durability.level).filter(|level| *level > Level::Async);
                 mark.members = self.former_members(&node_files)?;
                 mark.durability = level.map(|level| (level, settings.when_unavailable()));
-                mark.was_synchronous = settings.full_sync_standbys() > 0 || settings.sync_sites > 0;
+                mark.was_synchronous = settings.strict_sync_standbys() > 0 || settings.sync_sites > 0;
+                mark.max_loss = settings.max_loss;
             }
             mark.inherited = Inherited::read(&dir)?;
             mark.write(&dir.path)?;

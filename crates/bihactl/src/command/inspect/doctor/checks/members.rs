@@ -187,6 +187,13 @@ fn judge_standbys(view: &ClusterView) -> Judged {
             judged.warn(&durability.verdict, &advice);
         }
     }
+    if let Some(max_loss) = &view.max_loss {
+        judged = Judged::seen(&view.lossless_why);
+        if !max_loss.in_force && view.relaxed().is_none() {
+            judged
+                .warn(&view.lossless_why, "Add or start followers with a vote, and keep nquorum a majority.");
+        }
+    }
     if let Some(relaxed) = view.relaxed() {
         let advice = match view.sync_standbys_now {
             Some(0) => {

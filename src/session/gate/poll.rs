@@ -1,0 +1,50 @@
+//! The waits for other nodes that PostgreSQL does not provide: for other sites, and for `max_loss`.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use biha_core::Millis;
+
+use super::{GateState, gate_state, synchronous};
+use crate::board;
+use crate::pg::{clock, process, wait, xact};
+
+/// The longest pause between two polls, in ms.
+const MAX_BACKOFF: Millis = 20;
+/// The poll interval is the elapsed time divided by this, so that a slow link needs few polls and little more than its round trip.
+const BACKOFF_DIVISOR: Millis = 16;
+
+fn backoff(waited: Millis) -> Millis {
+    (waited / BACKOFF_DIVISOR).clamp(1, MAX_BACKOFF)
+}
+
+/// Before a commit: waits until the condition holds, or the gate is shut. An interrupt raises an ERROR.
+pub fn before_commit(holds: impl Fn() -> bool) {
+    let must_wait = || !holds() && gate_state(0) != GateState::Shut;
+    if !must_wait() {
+        return;
+    }
+    let begun = clock::boottime();
+    while must_wait() {
+        wait::latch(Duration::from_millis(backoff(clock::boottime() - begun)));
+        pgrx::check_for_interrupts!();
+    }
+    // The latch was reset here. Whoever set it may have meant PostgreSQL's own code.
+    process::set_latch(process::my_latch());
+}
+
+/// After a commit that has passed the gate under this incarnation: waits until the condition holds. False if the leadership ends first,
+/// or if the session is told to end and has waited for an election timeout. No interrupt is served.
+pub fn after_commit(passed: u64, holds: impl Fn() -> bool) -> bool {
+    let begun = clock::boottime();
+    while !holds() {
+        let (state, waited) = (gate_state(0), clock::boottime() - begun);
+        let leads = state == GateState::Open(passed) || state == GateState::Expired;
+        let is_long = waited >= Millis::from(board::gate().election_timeout.load(Relaxed));
+        if !leads || is_long && synchronous::is_told_to_end() {
+            return false;
+        }
+        xact::sleep(backoff(waited));
+    }
+    true
+}
