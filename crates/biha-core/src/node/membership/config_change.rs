@@ -94,6 +94,9 @@ impl Node {
                 leader.standbys_expected_since = self.now;
             }
             former = leader.change.take();
+            // An automatic change includes the one that a quorum has, whose user is answered when both are settled.
+            let included = former.as_mut().filter(|former| former.is_on_quorum() && former.next.is_none());
+            let origin = origin.or_else(|| included?.origin.take());
             let mut unsettled =
                 former.as_mut().map(|former| std::mem::take(&mut former.old)).unwrap_or_default();
             unsettled.push(old);
