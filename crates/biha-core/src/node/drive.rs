@@ -54,6 +54,11 @@ impl Node {
         if matches!(self.wal, Wal::Receiving { term, .. } if term < self.hard.term) {
             return Some(Order::StopReceiving);
         }
+        // After a failed order this node refuses pre-votes until another one succeeds, and a candidate may have no other to give.
+        let has_failed = self.order.is_none() && self.agent_busy_since.is_some();
+        if has_failed && matches!(self.role, Role::Candidate(_)) && !matches!(self.wal, Wal::Stopped { .. }) {
+            return Some(Order::StopReceiving);
+        }
         if self.wal == Wal::Fetching {
             let goes_on = matches!(&self.role, Role::Candidate(candidate) if candidate.is_in_pre_vote());
             return (!goes_on).then_some(Order::StopReceiving);
