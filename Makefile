@@ -35,6 +35,7 @@ help:
 	@echo 'make chaos      faults of every kind and planned operations under lag, on real servers'
 	@echo 'make soak       the model one fault deeper, a million simulated clusters, the scenarios with their time limits, faults on real servers for HOURS (8)'
 	@echo 'make soak-overload  an overloaded leader for MINUTES (60), which must not be replaced'
+	@echo 'make soak-timeout  full load for MINUTES (60) with the election timeout for one data center, which must cause no election'
 	@echo 'make soak-fuzz  hostile bytes with libFuzzer, SOAK_SECONDS (3600) for each target'
 	@echo 'make build | fmt | lint | fuzz | sql'
 	@echo 'make deps | deps-tests  install what is missing to build biha, and to test it'
@@ -443,8 +444,13 @@ soak-scenarios: deps-tests previous-release
 soak-overload: deps-servers
 	$(MAKE) test-cluster SCENARIO="--ignored an_hour_of_overload"
 
+# Runs pgbench for MINUTES (60) with the election timeout for a single data center. There must be no election.
+.PHONY: soak-timeout
+soak-timeout: deps-servers
+	$(MAKE) test-cluster SCENARIO="--ignored an_hour_of_full_load"
+
 .PHONY: soak
-soak: soak-model soak-sim soak-scenarios soak-overload soak-chaos
+soak: soak-model soak-sim soak-scenarios soak-overload soak-timeout soak-chaos
 
 .PHONY: bench
 bench: deps-tests install

@@ -42,7 +42,7 @@ pub use self::disks::disks;
 pub use self::gate::gate;
 pub use self::hold::hold;
 pub use self::latches::latches;
-pub use self::status::{MemberStatus, Status, publish, status};
+pub use self::status::{HeartbeatGaps, MemberStatus, Status, publish, status};
 
 /// Set in the postmaster, whose other processes inherit it.
 static EXISTS: AtomicBool = AtomicBool::new(false);

@@ -33,6 +33,16 @@ pub struct MemberStatus {
     pub connection: Option<String>,
 }
 
+/// The gaps between heartbeats in the last week. The names are those of `SHOW biha.heartbeat_gaps`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct HeartbeatGaps {
+    pub longest_ms: Millis,
+    /// For how long the gaps were measured.
+    pub observed_ms: Millis,
+    /// The silences of an election timeout or longer, which do not count as gaps.
+    pub outages: u32,
+}
+
 /// The cluster as this node sees it.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Status {
@@ -76,6 +86,8 @@ pub struct Status {
     pub probe_failures: BTreeMap<NodeId, ProbeFailure>,
     /// Why the probe of this node's own server has failed.
     pub probe_detail: Option<String>,
+    /// What this node has measured with the present heartbeat period.
+    pub heartbeat_gaps: Option<HeartbeatGaps>,
     /// When this was published (CLOCK_BOOTTIME ms).
     pub published: Millis,
 }

@@ -8,6 +8,7 @@
 
 mod certificates;
 mod events;
+mod gaps;
 mod leader_wal;
 mod observer;
 mod outputs;

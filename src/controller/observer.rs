@@ -1,11 +1,13 @@
-//! Measures the round trips of heartbeats. The controller reports each message that it sends or receives.
+//! Measures the round trips of heartbeats, and the gaps between them. The controller reports each message that it sends or receives.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use biha_core::{Envelope, Message, NodeId};
+use biha_core::{ClusterConfig, Envelope, Message, Millis, NodeId};
 
+use super::gaps::{Contact, Gaps};
 use crate::board::counts;
+use crate::pg::clock;
 
 /// Number of the last heartbeats that are remembered until they are answered.
 const ROUNDS: usize = 64;
@@ -14,6 +16,7 @@ const ROUNDS: usize = 64;
 #[derive(Debug, Default)]
 pub struct Observer {
     rounds: VecDeque<Round>,
+    pub gaps: Gaps,
 }
 
 #[derive(Debug)]
@@ -37,13 +40,32 @@ impl Observer {
     }
 
     /// A message has come.
-    pub fn received(&mut self, envelope: &Envelope) {
-        let Message::HeartbeatAck(ack) = &envelope.message else { return };
+    pub fn received(&mut self, envelope: &Envelope, config: &ClusterConfig) {
+        let mut note_contact = |age: Millis| {
+            // Members without a vote neither start elections nor renew the lease.
+            if [envelope.from, envelope.to].iter().all(|id| config.voters().any(|voter| voter == *id)) {
+                let now = clock::boottime();
+                let contact = Contact {
+                    term: envelope.term,
+                    incarnation: envelope.incarnation,
+                    since: now.saturating_sub(age),
+                };
+                self.gaps.note(now, envelope.from, contact, &config.settings);
+            } else {
+                self.gaps.forget(envelope.from);
+            }
+        };
+        let ack = match &envelope.message {
+            Message::Heartbeat(_) => return note_contact(0),
+            Message::HeartbeatAck(ack) => ack,
+            _ => return,
+        };
         let Some(round) = self.rounds.iter_mut().rev().find(|round| round.seq == ack.seq) else { return };
         // A follower answers the same heartbeat a second time when it begins to stream. That answer measures nothing.
         if !round.answered.contains(&envelope.from) {
             round.answered.push(envelope.from);
             counts::beat_answered(envelope.from, round.sent.elapsed());
+            note_contact(round.sent.elapsed().as_millis().try_into().unwrap_or(Millis::MAX));
         }
     }
 }

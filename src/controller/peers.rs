@@ -35,7 +35,7 @@ impl Controller {
             NetEvent::Found(peer, host, port) => self.feed(Input::Found(peer, host, port)),
             NetEvent::Message(envelope) => {
                 self.take_secrets(&envelope);
-                self.observer.received(&envelope);
+                self.observer.received(&envelope, self.node.config());
                 log_message("from", envelope.from, &envelope.message);
                 self.take_leader_wal(&envelope);
                 // The core would take these periodic reports as a sign that their sender takes part in elections.

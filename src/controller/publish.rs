@@ -149,6 +149,7 @@ impl Controller {
             active_followers: self.node.active_followers(),
             probe_failures: self.node.probe_failures(),
             probe_detail: self.probe.detail.clone(),
+            heartbeat_gaps: self.observer.gaps.summary(now),
             published: now,
         }
     }

@@ -376,6 +376,11 @@ fn max_loss(page: &mut Page, seen: &Snapshot) {
 }
 
 fn heartbeats(page: &mut Page, seen: &Snapshot) {
+    page.gauge(
+        "heartbeat_longest_gap_seconds",
+        "The longest gap between heartbeats in the last week, without outages.",
+        seen.status.as_ref().and_then(|status| status.heartbeat_gaps).map(|gaps| of_ms(gaps.longest_ms)),
+    );
     let counts = &seen.details.counts;
     page.family(
         "heartbeats_sent_total",

@@ -20,6 +20,9 @@ use crate::tools::{self, Running};
 /// The shortest `connect_timeout` that libpq knows. Clients of one address have no other host to try.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
+/// The heartbeat period in ms and the number of lost heartbeats that docs/configuration.md gives for a single data center.
+pub const SINGLE_DATA_CENTER: (u32, u32) = (50, 10);
+
 /// What happens to the leader, with the target in ms.
 type Fault = (&'static str, f64, fn(&Cluster, Load) -> Result<f64>);
 const FAULTS: [Fault; 4] = [
@@ -45,6 +48,21 @@ fn name(entry: &str, fault: &str) -> String {
 
 /// Measures each entry point `times` times with each fault. `wanted` chooses by the figure's name.
 pub fn measure(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure>> {
+    let mut figures = with_default_timeout(times, &wanted)?;
+    let (period, max_lost) = SINGLE_DATA_CENTER;
+    let name = name("bihactl proxy", &format!("silent loss, {period} ms × {max_lost}"));
+    if wanted(&name) {
+        let cluster = with_http().heartbeat(period, max_lost).start()?;
+        let proxy = Proxy::start(&cluster, cluster.nodes(), &[])?;
+        let series = repeat(&name, times, &cluster, || {
+            faults::silent_loss(&cluster, load(&cluster, &proxy, "bihactl proxy"))
+        })?;
+        figures.push(Figure { name, unit: "ms", target: Target::AtMost(1000.0), series });
+    }
+    Ok(figures)
+}
+
+fn with_default_timeout(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure>> {
     if !ENTRIES.iter().any(|(entry, _)| FAULTS.iter().any(|(fault, ..)| wanted(&name(entry, fault)))) {
         return Ok(Vec::new());
     }

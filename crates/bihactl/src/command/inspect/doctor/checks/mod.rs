@@ -1,6 +1,7 @@
 //! Would this cluster survive its next failover? The checks judge what the servers have answered, and ask nothing themselves.
 
 mod differences;
+mod election_timeout;
 mod members;
 mod overruled;
 mod parameters;
@@ -174,7 +175,7 @@ enum Judge {
 }
 
 /// All checks, in the order in which they are shown. The names are those of `--json`, so they stay.
-const CHECKS: [(&str, Judge); 42] = [
+const CHECKS: [(&str, Judge); 43] = [
     ("leader", Judge::Cluster(members::leader)),
     ("writes", Judge::Cluster(members::writes)),
     ("service_mode", Judge::Cluster(members::service_mode)),
@@ -183,6 +184,7 @@ const CHECKS: [(&str, Judge); 42] = [
     ("synchronous_commits", Judge::Cluster(members::synchronous_commits)),
     ("sites", Judge::Cluster(members::sites)),
     ("encryption", Judge::Cluster(members::encryption)),
+    ("election_timeout", Judge::Cluster(election_timeout::check)),
     ("server", Judge::Member(members::server)),
     ("control_channel", Judge::Member(members::control_channel)),
     ("state", Judge::Server(Of::All, members::state)),

@@ -16,7 +16,7 @@ const VACUUM_MARGIN: i32 = 500_000_000;
 /// The default of `vacuum_failsafe_age`. PostgreSQL stops assigning transaction IDs at about 2.1 billion.
 const FAILSAFE_AGE: i32 = 1_600_000_000;
 
-fn number(settings: &Settings, name: &str) -> Answer<i32> {
+pub(super) fn number(settings: &Settings, name: &str) -> Answer<i32> {
     settings
         .values
         .get(name)
