@@ -4,6 +4,7 @@ pub mod busy;
 pub mod entry_points;
 pub mod faults;
 mod figure;
+pub mod max_loss;
 pub mod prewarm;
 pub mod proxy;
 pub mod sites;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use biha_cluster_tests::bench::steady::Throughput;
 use biha_cluster_tests::bench::{
-    Figure, Target, busy, entry_points, faults, prewarm, proxy, repeat, sites, steady, table,
+    Figure, Target, busy, entry_points, faults, max_loss, prewarm, proxy, repeat, sites, steady, table,
 };
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::network::Network;
@@ -188,6 +188,7 @@ fn measure() -> Result<String> {
     figures.extend(entry_points::measure(options.times, wanted)?);
     figures.extend(proxy::measure(options.times, options.seconds, wanted)?);
     figures.extend(prewarm::measure(options.times, options.seconds, wanted)?);
+    figures.extend(max_loss::measure(options.times, options.seconds, wanted)?);
     measure_steady(&options, &mut figures)?;
     Ok(table(&figures))
 }

@@ -13,7 +13,7 @@ use biha_cluster_tests::scenario::run;
 use crate::common::LONG_ENOUGH;
 
 /// Functions that only read.
-const READING: [&str; 24] = [
+const READING: [&str; 25] = [
     "check_database",
     "config",
     "config_v1",
@@ -26,6 +26,7 @@ const READING: [&str; 24] = [
     "history",
     "kept_slots",
     "lost_transactions",
+    "max_loss",
     "missing_wal",
     "monitoring",
     "nodes",
@@ -218,6 +219,10 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
     (
         "set_durability",
         &[("'async'", &["''", "'sync'", "'site'", "repeat('x', 100000)"]), ("'wait'", &["''", "'on'"])],
+    ),
+    (
+        "set_max_loss",
+        &[("'off'", &["''", "'1'", "'0s'", "'2TB'", "repeat('9', 100000)"]), ("'wait'", &["''", "'on'"])],
     ),
     ("schedule_switchover", &[("'2999-01-01'", NO_FUTURE), ("2", NO_NODE)]),
     ("schedule_restart", &[("'2999-01-01'", NO_FUTURE), ("false", &[]), ("2", NO_NODE)]),

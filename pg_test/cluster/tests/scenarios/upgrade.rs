@@ -41,6 +41,7 @@ fn mixed_cluster(name: &str, version: &str) {
         "the older release does not know levels of durability",
     ));
     expected.push(expect("ERROR:  node * which encryption needs", "it runs the older release"));
+    expected.push(expect("ERROR:  node * which max_loss needs", "it runs the older release"));
     expected.push(expect("WARNING:  node * has not checked the parameters", "it is down"));
     expected.push(expect("ERROR:  node * without cluster parameters", "it runs the older release"));
     expected.push(expect("ERROR:  node * rotat", "it runs the older release"));
@@ -100,6 +101,11 @@ fn mixed_cluster(name: &str, version: &str) {
         ensure!(
             refused.as_ref().and_then(sqlstate).as_deref() == Some("55000"),
             "a rotation was not refused: {refused:?}"
+        );
+        let refused = cluster.leader()?.biha("SELECT biha.set_max_loss('1MB')").err();
+        ensure!(
+            refused.as_ref().and_then(sqlstate).as_deref() == Some("22023"),
+            "a bound was not refused: {refused:?}"
         );
         cluster.set_leader(cluster.node(back), back)?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back, "another node leads");
