@@ -149,6 +149,17 @@ AS 'MODULE_PATHNAME', 'set_durability_wrapper';
 REVOKE ALL ON FUNCTION biha.set_durability(text, text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION biha.set_durability(text, text) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 
+CREATE FUNCTION "heartbeat_gaps"() RETURNS TABLE (
+    "longest_ms" bigint,
+    "observed_ms" bigint,
+    "outages" bigint
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'heartbeat_gaps_wrapper';
+REVOKE ALL ON FUNCTION biha.heartbeat_gaps() FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.heartbeat_gaps() TO "BIHA_CLUSTER_MANAGEMENT_ROLE", biha_monitoring;
+
 CREATE FUNCTION "max_loss"() RETURNS TABLE (
     "bound" TEXT,
     "when_unavailable" TEXT,

@@ -189,6 +189,15 @@ STRICT STABLE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'get_ssn_wrapper';
 
+CREATE FUNCTION "heartbeat_gaps"() RETURNS TABLE (
+    "longest_ms" bigint,
+    "observed_ms" bigint,
+    "outages" bigint
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'heartbeat_gaps_wrapper';
+
 CREATE FUNCTION "history"() RETURNS TABLE (
     "at" timestamp with time zone,
     "node_id" INT,
@@ -1007,7 +1016,7 @@ BEGIN
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
                             'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
                             'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled',
-                            'open_transactions', 'max_loss')
+                            'open_transactions', 'max_loss', 'heartbeat_gaps')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

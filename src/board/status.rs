@@ -33,7 +33,7 @@ pub struct MemberStatus {
     pub connection: Option<String>,
 }
 
-/// The gaps between heartbeats in the last week. The names are those of `SHOW biha.heartbeat_gaps`.
+/// The gaps between heartbeats in the last week.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct HeartbeatGaps {
     pub longest_ms: Millis,

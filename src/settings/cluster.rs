@@ -206,25 +206,10 @@ fn define_round_trips() {
     );
 }
 
-fn define_heartbeat_gaps() {
-    #[pg_guard]
-    unsafe extern "C-unwind" fn show() -> *const c_char {
-        shown(|status| serde_json::to_string(&status.heartbeat_gaps?).ok())
-    }
-    define(
-        Kind::Text,
-        c"biha.heartbeat_gaps",
-        c"Shows the longest gap between heartbeats that this node has seen in the last week, as JSON.",
-        c"bihactl doctor derives the shortest safe election timeout from it.",
-        show,
-    );
-}
-
 /// Defines the settings. Called in `_PG_init`.
 pub fn register() {
     define_shown();
     define_round_trips();
-    define_heartbeat_gaps();
     define_wal_sources();
     define_own();
 }

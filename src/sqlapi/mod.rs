@@ -16,6 +16,7 @@ mod encryption;
 mod force_quorum;
 mod forecast;
 mod health;
+mod heartbeat_gaps;
 mod kept_slots;
 mod lost;
 mod max_loss;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Instant, SystemTime};
 
+use biha_core::Millis;
 use postgres::{Error, Row};
 
 use super::databases::Databases;
@@ -38,6 +39,8 @@ pub struct ServerFacts {
     pub trouble: Answer<Option<Trouble>>,
     /// How its clock differs from that of this machine.
     pub clock: Answer<Clock>,
+    /// `None` until a gap has been measured.
+    pub heartbeat_gaps: Answer<Option<HeartbeatGaps>>,
     pub versions: Answer<Versions>,
     /// Mistakes in its configuration files, each with its place.
     pub configuration_errors: Answer<Vec<String>>,
@@ -91,6 +94,15 @@ pub struct Trouble {
     /// The type of the error with its message.
     pub text: String,
     pub advice: String,
+}
+
+/// A node's row of `biha.heartbeat_gaps()`.
+#[derive(Clone, Copy, Debug)]
+pub struct HeartbeatGaps {
+    pub node: i32,
+    pub longest: Millis,
+    pub observed: Millis,
+    pub outages: u64,
 }
 
 /// A server's clock.
@@ -204,6 +216,7 @@ impl ServerFacts {
             }),
             trouble: one(client, TROUBLE, trouble),
             clock: clock(client),
+            heartbeat_gaps: heartbeat_gaps(client),
             versions: one(client, VERSIONS, versions),
             configuration_errors: configuration_errors(client),
             settings: rows(client, SETTINGS, setting).map(settings),
@@ -395,6 +408,21 @@ fn trouble(row: &Row) -> Result<Option<Trouble>, Error> {
     let (kind, message, advice): (String, String, String) =
         (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
     Ok((kind != "NO_ERROR").then(|| Trouble { text: format!("{kind}: {message}"), advice }))
+}
+
+fn heartbeat_gaps(client: &mut Client) -> Answer<Option<HeartbeatGaps>> {
+    let sql =
+        "SELECT current_setting('biha.id')::int, longest_ms, observed_ms, outages FROM biha.heartbeat_gaps()";
+    let mut rows = call(client, "biha.heartbeat_gaps()", sql, |row| {
+        let number = |column: usize| row.try_get(column).map(i64::unsigned_abs);
+        Ok(HeartbeatGaps {
+            node: row.try_get(0)?,
+            longest: number(1)?,
+            observed: number(2)?,
+            outages: number(3)?,
+        })
+    })?;
+    Ok(rows.pop())
 }
 
 fn clock(client: &mut Client) -> Answer<Clock> {

@@ -25,10 +25,8 @@ fn advice(cluster: &Cluster, node: &Node) -> Result<String> {
 }
 
 fn wait_gaps(node: &Node, condition: &str) -> Result<()> {
-    let sql = format!(
-        "SELECT {condition} FROM json_to_record(nullif(current_setting('biha.heartbeat_gaps'), '')::json) g (longest_ms int, outages int)"
-    );
-    node.wait_value(condition, &sql, "t", LONG_ENOUGH)
+    let sql = format!("SELECT {condition} FROM biha.heartbeat_gaps()");
+    node.wait_biha_value(condition, &sql, "t", LONG_ENOUGH)
 }
 
 #[test]
@@ -73,7 +71,10 @@ fn an_hour_of_full_load_causes_no_election() {
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_secs(60 * minutes) {
             let tps = steady::throughput(cluster, 30)?.tps;
-            eprintln!("{tps:.0} transactions a second, gaps {}", leader.value("SHOW biha.heartbeat_gaps")?);
+            eprintln!(
+                "{tps:.0} transactions a second, gaps {}",
+                leader.biha_value("SELECT to_json(g) FROM biha.heartbeat_gaps() g")?
+            );
             ensure!(cluster.settle()?.own_status()?.term == term, "an election after {:?}", begun.elapsed());
             // The table would grow by gigabytes.
             leader.query("DELETE FROM pgbench_history")?;

@@ -13,7 +13,7 @@ use biha_cluster_tests::scenario::run;
 use crate::common::LONG_ENOUGH;
 
 /// Functions that only read.
-const READING: [&str; 25] = [
+const READING: [&str; 26] = [
     "check_database",
     "config",
     "config_v1",
@@ -27,6 +27,7 @@ const READING: [&str; 25] = [
     "kept_slots",
     "lost_transactions",
     "max_loss",
+    "heartbeat_gaps",
     "missing_wal",
     "monitoring",
     "nodes",

@@ -1,12 +1,11 @@
 //! The shortest election timeout that the gaps between heartbeats would have allowed.
 
 use biha_core::{Millis, lease_for_promise};
-use serde_json::Value;
 
 use super::resources::number;
 use super::{Answers, Judged};
 use crate::render::time;
-use crate::sql::Answer;
+use crate::sql::{Answer, HeartbeatGaps};
 
 /// The recommended timeout is this many times the shortest safe one.
 const MARGIN: Millis = 2;
@@ -15,33 +14,11 @@ const MIN_OBSERVATION: Millis = 3_600_000;
 /// The upper limit of `heartbeat_max_lost`.
 const MAX_LOST: Millis = 1000;
 
-/// A node's `biha.heartbeat_gaps`.
-struct Gaps {
-    node: i32,
-    longest: Millis,
-    observed: Millis,
-    outages: u64,
-}
-
-impl Gaps {
-    fn parse(node: i32, text: &str) -> Option<Gaps> {
-        let value: Value = serde_json::from_str(text).ok()?;
-        let field = |name: &str| value[name].as_u64();
-        Some(Gaps {
-            node,
-            longest: field("longest_ms")?,
-            observed: field("observed_ms")?,
-            outages: field("outages")?,
-        })
-    }
-}
-
 pub(super) fn check(cluster: &Answers) -> Answer<Judged> {
     let settings = cluster.leader()?.1.settings.as_ref()?;
     let setting = |name| number(settings, name).map(|value| Millis::from(value.unsigned_abs()).max(1));
-    let gaps = cluster.answering().filter_map(|(node, facts)| {
-        Gaps::parse(node.id, facts.settings.as_ref().ok()?.values.get("biha.heartbeat_gaps")?)
-    });
+    // An extension that has not been updated reports no gaps.
+    let gaps = cluster.answering().filter_map(|(_, facts)| *facts.heartbeat_gaps.as_ref().ok()?);
     Ok(judge(
         &gaps.collect::<Vec<_>>(),
         setting("biha.heartbeat_send_period")?,
@@ -49,7 +26,7 @@ pub(super) fn check(cluster: &Answers) -> Answer<Judged> {
     ))
 }
 
-fn judge(gaps: &[Gaps], period: Millis, max_lost: Millis) -> Judged {
+fn judge(gaps: &[HeartbeatGaps], period: Millis, max_lost: Millis) -> Judged {
     let timeout = period * max_lost;
     let Some(worst) = gaps.iter().max_by_key(|gaps| gaps.longest) else {
         return Judged::seen(format!(
@@ -88,8 +65,12 @@ mod tests {
     #[test]
     fn the_lease_must_outlast_the_longest_gap_of_any_node() {
         let judged = |longest, observed| {
-            let gaps =
-                [(1, 60), (2, longest)].map(|(node, longest)| Gaps { node, longest, observed, outages: 0 });
+            let gaps = [(1, 60), (2, longest)].map(|(node, longest)| HeartbeatGaps {
+                node,
+                longest,
+                observed,
+                outages: 0,
+            });
             judge(&gaps, 50, 12)
         };
         assert!(judged(89, 1).seen.contains(" 100 ms would have been safe"));
