@@ -2,7 +2,6 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use rustix::fs::{Advice, fadvise, statfs};
@@ -10,6 +9,7 @@ use rustix::fs::{Advice, fadvise, statfs};
 use super::figure::{Figure, Target, ms, spread};
 use crate::cluster::Cluster;
 use crate::node::{Node, StopMode};
+use crate::pgbench;
 use crate::run::run;
 use crate::wait::{LONG_ENOUGH, wait_for};
 
@@ -111,12 +111,10 @@ fn reads(cluster: &Cluster, node: &Node, seconds: u32) -> Result<Vec<f64>> {
     let (script, logs) = (cluster.directory.join("script.sql"), cluster.directory.join("reads"));
     fs::write(&script, format!("\\set n random(1, {ROWS})\nSELECT filler FROM hot WHERE n = :n;\n"))?;
     fs::create_dir(&logs)?;
-    let mut command = Command::new(node.bindir.join("pgbench"));
-    command
-        .args(["-n", "-l", "-c4", "-M", "prepared", "-U", "postgres", "-h", &node.address.host, "-f"])
-        .arg(script);
+    let mut command = pgbench::command(node);
+    command.args(["-n", "-l", "-c4", "-M", "prepared", "-f"]).arg(script);
     command.arg("--log-prefix").arg(logs.join("log"));
-    run(command.args([format!("-p{}", node.address.port), format!("-T{seconds}")]).arg("postgres"))?;
+    run(command.arg(format!("-T{seconds}")).arg("postgres"))?;
     let log = fs::read_to_string(fs::read_dir(&logs)?.next().context("pgbench has written no log")??.path())?;
     fs::remove_dir_all(&logs)?;
     // The fifth and sixth fields are the end of the transaction, in seconds and microseconds.
