@@ -61,3 +61,5 @@ LANGUAGE sql AS 'SELECT 0, NULL::text, 0, NULL::interval, false WHERE false';
 CREATE FUNCTION biha.scheduled()
 RETURNS TABLE (operation text, at timestamptz, node int, if_pending bool, running bool, current_node int)
 LANGUAGE sql AS 'SELECT NULL::text, NULL::timestamptz, 0, false, false, 0 WHERE false';
+
+CREATE PROCEDURE biha.prewarm(timeout interval) LANGUAGE sql AS 'SELECT 1';
