@@ -39,8 +39,15 @@ pub fn kill_rewind(cluster: &Cluster, leader: u32, fault: &Fault) -> Result<Inje
     ))?;
     cluster.wait_caught_up(SHORT_TIMEOUT)?;
     old.freeze_walsenders()?;
+    // A new table rules out WAL trimming, which would make pg_rewind unnecessary.
     // Where commits wait for synchronous standbys this gets no answer, so its error does not matter.
-    query(&old.address, "postgres", "UPDATE shared SET n = -n", Duration::from_secs(1)).ok();
+    query(
+        &old.address,
+        "postgres",
+        "CREATE TABLE only_here (); UPDATE shared SET n = -n",
+        Duration::from_secs(1),
+    )
+    .ok();
     let at = unix_micros();
     old.kill_all()?;
     let (hit, hit_at) = (unix_micros(), Some(Instant::now()));
