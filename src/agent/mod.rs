@@ -114,6 +114,7 @@ impl Agent {
     /// Carries out orders until the server is being stopped.
     fn run(&mut self) {
         while !wait::stop_requested() {
+            handover::seal::crash_if_broken();
             if worker::reload_if_told() {
                 self.receiving.receiver.check_files();
                 self.parameters.note_reload();
@@ -241,6 +242,8 @@ fn carry_out_on_data_node(
         }
         Order::Follow { leader } => receiver.follow(id, leader),
         Order::AwaitEnd => receiver.await_end(id),
+        Order::AwaitSealedEnd(end) => receiver.await_sealed_end(id, end),
+        Order::SealAndRestart => Ok(handover::seal::seal_and_restart()?),
         Order::PrepareHandover { target, drain } => handover::prepare(id, target, drain),
         Order::Promote { timeline, first_placeholder, replaces } => {
             crate::replay::may_lead()?;

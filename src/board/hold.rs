@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
-use biha_core::{Millis, OrderId};
+use biha_core::{Lsn, Millis, OrderId};
 use pgrx::{PGRXSharedMemory, PgAtomic, pg_guard, pg_shmem_init, pg_sys};
 
 use super::clients;
@@ -20,6 +20,8 @@ pub struct Hold {
     held_for: AtomicU64,
     /// From the agent: when the hold expires (CLOCK_BOOTTIME ms).
     until: AtomicU64,
+    /// From the agent: where it has sealed the WAL; 0 if it has not. New transactions are refused then.
+    sealed_at: AtomicU64,
 }
 
 impl Hold {
@@ -36,6 +38,17 @@ impl Hold {
     #[inline]
     pub fn is_on(&self) -> bool {
         self.remaining() > 0
+    }
+
+    /// Where this leader's WAL ends, once it is sealed. Another node may already accept writes then.
+    #[inline]
+    pub fn sealed_at(&self) -> Option<Lsn> {
+        Some(Lsn(self.sealed_at.load(SeqCst))).filter(|end| *end != Lsn(0))
+    }
+
+    /// Called by the agent.
+    pub fn note_seal(&self, end: Lsn) {
+        self.sealed_at.store(end.0, SeqCst);
     }
 
     /// Whether this order belongs to the hand-over in progress.

@@ -76,6 +76,8 @@ pub struct Status {
     pub awaited_wal: Option<MissingWal>,
     /// This node leads, and was elected without this WAL.
     pub discarded_wal: Option<MissingWal>,
+    /// This node leads, and its predecessor has sealed the WAL at this position.
+    pub predecessors_seal: Option<Position>,
     /// See [`biha_core::View::raises_durability`].
     pub raises_durability: bool,
     /// On the leader: the members to which a switchover would have to wait, each with the reason.

@@ -210,7 +210,8 @@ impl Controller {
         if woken.postmaster_died {
             self.leave_cluster(Goodbye::PostmasterDied);
         }
-        if worker::told_to_stop() {
+        // On a server with thousands of sessions, the postmaster's signal can take seconds to arrive.
+        if worker::told_to_stop() || lifecycle::is_restarting() {
             if board::gate().open_until.load(Ordering::SeqCst) != 0 {
                 drain(|| false);
             }

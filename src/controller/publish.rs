@@ -144,6 +144,7 @@ impl Controller {
             exposure: max_loss.map(|rule| board::max_loss::exposure(rule.bound)),
             awaited_wal: view.awaited_wal,
             discarded_wal: view.discarded_wal,
+            predecessors_seal: view.predecessors_seal,
             raises_durability: view.raises_durability,
             switchover_obstacles: self.node.switchover_obstacles(),
             active_followers: self.node.active_followers(),

@@ -34,6 +34,7 @@ impl Controller {
             lacks_slots: board::agent().lacks_slots.load(Ordering::Relaxed),
             has_consumers: read.in_production && board::agent().has_consumers.load(Ordering::Relaxed),
             oldest_wal,
+            sealed_at: board::hold().sealed_at(),
             replay: lifecycle::held_replay().unwrap_or(read.replay),
             sync_flushed: synced,
             counts_former_standbys: counts_others,

@@ -66,6 +66,10 @@ impl Controller {
     pub(super) fn exit(&self) -> ! {
         shut_gate();
         self.history.written(LAST_EVENT_TIMEOUT);
+        // The postmaster would start another controller, which the members would take for a restart of the server.
+        while board::hold().sealed_at().is_some() && !wait::stop_requested() {
+            wait::latch(SESSIONS_POLL_INTERVALS[1]);
+        }
         end_sessions_that_wait_for_standbys();
         worker::exit_for_restart();
     }

@@ -64,6 +64,8 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
     let Some(request) = request.filter(|_| life.has_started()) else { return };
     correct_directory_mode();
     let stopping = || life.page.operator_stopping() || signals::operator_stop_came();
+    // The immediate shutdown after a seal leaves the files as a crash does.
+    let code = if life.page.is_sealed() { code.max(1) } else { code };
     match (act(stopping(), code, control::read().map(|file| file.state)), request.repair) {
         (Act::End, _) => return log("not restarting in place: the server is to be stopped", None),
         (Act::Restart, Some(Repair::Rewind { source, fork })) => {

@@ -29,6 +29,7 @@ use self::messages::report;
 pub use self::repair::disk_space::MissingSpace;
 pub use self::repair::source_server::slot_statements;
 use self::repair::{result, resume};
+pub use self::restart::archiver::STALL_TIMEOUT as ARCHIVER_STALL_TIMEOUT;
 use self::restart::reexec::Image;
 pub use self::restart::request::Repair;
 use self::restart::request::{Request, SharedPage};
@@ -150,6 +151,7 @@ unsafe extern "C-unwind" fn shmem_startup() {
     // A restart request from before a crash of the server's processes is void. If it stayed, the next request
     // would be refused.
     life.page.withdraw_request();
+    life.page.set_sealed(false);
     life.page.crash_recovery.note_start(start::BACKUP_LABEL.as_ref());
     if let Err(refusal) = start::prepare(!life.has_started()) {
         report(PgLogLevel::FATAL, refusal.text, Some(refusal.hint));
@@ -180,6 +182,13 @@ pub fn request_restart(repair: Option<Repair>) -> Result<(), String> {
         life.page.withdraw_request();
         format!("could not signal the postmaster: {error}")
     })
+}
+
+/// Notes that the WAL is sealed. The server counts as stopping from now on, and [`request_restart`] causes an immediate shutdown.
+pub fn note_seal() {
+    if let Some(life) = POSTMASTER_STATE.get() {
+        life.page.set_sealed(true);
+    }
 }
 
 /// While this is set, a failure of the startup process restarts the server in place instead of ending it. The caller must know that

@@ -49,6 +49,7 @@ pub mod wait;
 pub mod waits;
 pub mod wal_effects;
 pub mod wal_page;
+pub mod wal_seal;
 pub mod wal_segment;
 pub mod walreader;
 pub mod walreceiver;

@@ -10,6 +10,7 @@ use once_cell::sync::OnceCell;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, pg_guard, pg_sys};
 
+use crate::board;
 use crate::pg::intercept::source_view;
 use crate::pg::{compat, probe_session};
 use crate::session::gate::hold;
@@ -59,6 +60,15 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
     probe_session::is_this_process();
     if status != STATUS_OK {
         return;
+    }
+    // The postmaster learns of this shutdown only after the sessions have ended.
+    if board::hold().sealed_at().is_some() {
+        ErrorReport::new(
+            PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
+            "the database system is shutting down",
+            "biha",
+        )
+        .report(PgLogLevel::FATAL);
     }
     // SAFETY: PostgreSQL passes this process's connection, which it has just authenticated.
     let name = unsafe { compat::authenticated_name(port) };

@@ -8,11 +8,25 @@ use std::ffi::CString;
 use std::time::Duration;
 
 use biha_core::{Millis, NodeId};
-use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, pg_sys};
+use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum, pg_sys};
 
 use crate::board;
 use crate::pg::unreadable;
 use crate::settings::{cluster, keep_slots, log_level, shadows};
+
+/// A value of `biha.switchover_shutdown`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PostgresGucEnum)]
+pub enum ShutdownMode {
+    /// `Immediate` if a fast shutdown would take long.
+    #[name = c"auto"]
+    Auto,
+    /// The target waits for the shutdown checkpoint.
+    #[name = c"fast"]
+    Fast,
+    /// The WAL is sealed, and the target does not wait for the shutdown.
+    #[name = c"immediate"]
+    Immediate,
+}
 
 /// `biha.id`: this node's number; 0 is "not configured".
 pub static ID: GucSetting<i32> = GucSetting::<i32>::new(0);
@@ -24,6 +38,9 @@ pub static PORT: GucSetting<i32> = GucSetting::<i32>::new(0);
 pub static AUTOREWIND: GucSetting<bool> = GucSetting::<bool>::new(true);
 /// `biha.autowaltrim`: whether a crashed leader's diverged WAL is trimmed where that makes pg_rewind unnecessary.
 pub static AUTOWALTRIM: GucSetting<bool> = GucSetting::<bool>::new(true);
+/// `biha.switchover_shutdown`: how this node shuts down when it hands over as the leader.
+pub static SWITCHOVER_SHUTDOWN: GucSetting<ShutdownMode> =
+    GucSetting::<ShutdownMode>::new(ShutdownMode::Auto);
 /// `biha.autoreclone`: whether the leader is copied automatically when this node can neither follow it nor be rewound.
 pub static AUTORECLONE: GucSetting<bool> = GucSetting::<bool>::new(true);
 /// `biha.autorepair`: whether a page that this server could not read is repaired automatically.
@@ -150,6 +167,14 @@ pub fn register() {
         c"Trim a crashed leader's diverged WAL instead of running pg_rewind, if that WAL has not reached the data files.",
         &AUTOWALTRIM,
         Sighup,
+    );
+    GucRegistry::define_enum_guc(
+        c"biha.switchover_shutdown",
+        c"Selects how the old leader shuts down in a switchover.",
+        c"Writes pause during a fast shutdown. An immediate shutdown happens after the pause, but resets this node's cumulative statistics.",
+        &SWITCHOVER_SHUTDOWN,
+        Sighup,
+        GucFlags::default(),
     );
     boolean(
         c"biha.autoreclone",

@@ -37,9 +37,13 @@ impl Note {
 
 /// Does the leader archive, and nobody else? With `archive_mode = always` each node archives what it has.
 pub fn leader_archives() -> bool {
+    settings::get(c"archive_mode").as_deref() == Some("on") && has_archive_method()
+}
+
+/// Is `archive_command` or `archive_library` set?
+pub fn has_archive_method() -> bool {
     let is_set = |name| settings::get(name).is_some_and(|value| !value.is_empty());
-    settings::get(c"archive_mode").as_deref() == Some("on")
-        && (is_set(c"archive_command") || is_set(c"archive_library"))
+    is_set(c"archive_command") || is_set(c"archive_library")
 }
 
 fn directory() -> PathBuf {

@@ -241,6 +241,9 @@ pub struct Heartbeat {
     /// The results of the members' probes.
     #[serde(skip)]
     pub probes: ProbeSummary,
+    /// The leader has sealed its WAL at this position, so no shutdown checkpoint will follow.
+    #[serde(skip)]
+    pub sealed_at: Option<Position>,
 }
 
 /// The answer to a heartbeat. It also reports the sender's state.
@@ -338,7 +341,8 @@ pub enum Refusal {
 pub enum Goodbye {
     /// The postmaster is dead. Followers may lack the last WAL.
     PostmasterDied,
-    /// The server is being stopped or restarted properly. Its WAL stream will end with a shutdown checkpoint.
+    /// The server is being stopped or restarted properly. Its WAL stream will end with a shutdown checkpoint, or at
+    /// [`Heartbeat::sealed_at`].
     CleanStop,
     /// The controller gives up because of an error.
     Fault,

@@ -97,6 +97,8 @@ pub struct ServerStatus {
     pub lacks_slots: bool,
     /// In production: a replication slot of a consumer outside of the cluster is in use.
     pub has_consumers: bool,
+    /// This leader's WAL ends here for good. See [`Order::SealAndRestart`].
+    pub sealed_at: Option<Lsn>,
     /// `wal_level` is logical.
     pub decodes: bool,
     /// In production: start of the oldest WAL that the server has; 0 if not known.
@@ -162,6 +164,8 @@ pub enum Order {
     /// Wait until the WAL stream has ended with a shutdown checkpoint, and then do as [`Order::StopReceiving`]. The order has no
     /// timeout: the core replaces it when WAL stops arriving.
     AwaitEnd,
+    /// The same for a leader that has sealed its WAL at this position.
+    AwaitSealedEnd(Position),
     /// Prepare a hand-over, so that the shutdown has little to write and to send. Fail if the server could
     /// not start again with its present files. Answer: [`OrderResult::Done`] or [`OrderResult::Failed`].
     PrepareHandover {
@@ -187,6 +191,10 @@ pub enum Order {
         /// all walsenders are ended first, so that they cannot delay the shutdown.
         drain: bool,
     },
+    /// End a switchover. If a clean shutdown would take long, first seal the WAL: flush it, prevent all further writes to it, and report
+    /// its end in [`ServerStatus::sealed_at`]. The target then takes over during the shutdown. Otherwise do as [`Order::Restart`] with
+    /// `drain`.
+    SealAndRestart,
     /// Stop the server, replace its data by a new copy of the leader's, and start it again as a standby.
     Reclone {
         /// The leader.
@@ -201,7 +209,10 @@ pub enum Order {
 impl Order {
     /// Does this order only wait for something, so that a newer one may end it?
     pub(crate) fn may_be_replaced(&self) -> bool {
-        matches!(self, Order::AwaitEnd | Order::Fetch { .. } | Order::PrepareHandover { .. })
+        matches!(
+            self,
+            Order::AwaitEnd | Order::AwaitSealedEnd(_) | Order::Fetch { .. } | Order::PrepareHandover { .. }
+        )
     }
 }
 

@@ -10,12 +10,13 @@ use pgrx::log;
 
 use super::gaps::GapSearch;
 use super::progress::Progress;
+use crate::board;
 use crate::board::leader_wal::{FormerLeader, await_former_leader, former_leader};
 use crate::pg::walreader::{Files, WalReader};
 use crate::pg::{wal_segment, xlog};
 use crate::wal::{self, archive_status, history};
 
-/// How long to wait for the report of a former leader that was shut down cleanly.
+/// How long to wait for the report of a former leader that has stepped down as planned.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Segments that the former leader had not reported as archived.
@@ -23,7 +24,7 @@ pub struct Inheritance {
     former: NodeId,
     /// The numbers and names of the segments, ascending.
     segments: Vec<(u64, String)>,
-    /// The former leader was shut down cleanly. It has probably archived the segments then, and reports that when it
+    /// The former leader has stepped down as planned. It has probably archived the segments then, and reports that when it
     /// is back.
     awaits_report: bool,
     since: Instant,
@@ -54,7 +55,10 @@ impl Inheritance {
         if segments.is_empty() {
             return Ok(None);
         }
-        let awaits_report = parent.timeline == progress.term && ends_with_shutdown(history, newest.fork);
+        let seal = board::status().and_then(|status| status.predecessors_seal);
+        let was_sealed = seal.is_some_and(|end| end.timeline == parent.timeline);
+        let awaits_report =
+            parent.timeline == progress.term && (was_sealed || ends_with_shutdown(history, newest.fork));
         await_former_leader(awaits_report.then_some(progress.leader));
         let former = progress.leader;
         Ok(Some(Inheritance { former, segments, awaits_report, since: Instant::now(), gap_search: None }))

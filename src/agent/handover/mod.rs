@@ -1,5 +1,6 @@
 //! The agent's part in a planned change of leader, and in restarts of this server.
 
+pub mod seal;
 mod segment_padding;
 mod transactions;
 

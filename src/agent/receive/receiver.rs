@@ -177,6 +177,16 @@ impl Receiver {
         self.stop(id)
     }
 
+    /// See [`biha_core::Order::AwaitSealedEnd`].
+    pub fn await_sealed_end(&mut self, id: OrderId, end: Position) -> Result<OrderResult, OrderError> {
+        while !wait::until(AWAIT_END_POLL, || walreceiver::received().lsn >= end.lsn) {
+            if is_superseded(id) {
+                return Err(OrderError::Superseded);
+            }
+        }
+        self.stop(id)
+    }
+
     /// See [`biha_core::Order::Follow`].
     pub fn follow(&mut self, id: OrderId, leader: NodeId) -> Result<OrderResult, OrderError> {
         if !recovery::in_progress() {

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicI32, AtomicI64, AtomicU32, Ordering};
 use pgrx::pg_sys;
 
 /// The archiver is told to end after so many checks, one a second, between which it has archived no file.
-const STALL_TIMEOUT: u32 = 20;
+pub const STALL_TIMEOUT: u32 = 20;
 /// After so many further checks it is killed. Until then the archive_command may clean up.
 const GRACE: u32 = 5;
 

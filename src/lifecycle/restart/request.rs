@@ -72,6 +72,7 @@ pub struct SharedPage {
     requester: AtomicI32,
     operator_stop: AtomicBool,
     fast_stop: AtomicBool,
+    sealed: AtomicBool,
     restarts_after_failure: AtomicBool,
     repair: AtomicU32,
     end_timeline: AtomicU32,
@@ -166,9 +167,19 @@ impl SharedPage {
         self.fast_stop.store(true, Ordering::SeqCst);
     }
 
-    /// Has a fast shutdown begun?
+    /// Says whether the WAL is sealed. No shutdown checkpoint can be written then, so a restart needs an immediate shutdown.
+    pub fn set_sealed(&self, is_sealed: bool) {
+        self.sealed.store(is_sealed, Ordering::SeqCst);
+    }
+
+    /// Async-signal-safe.
+    pub fn is_sealed(&self) -> bool {
+        self.sealed.load(Ordering::SeqCst)
+    }
+
+    /// Has a shutdown begun that does not wait for clients?
     pub fn stopping_fast(&self) -> bool {
-        self.fast_stop.load(Ordering::SeqCst)
+        self.fast_stop.load(Ordering::SeqCst) || self.is_sealed()
     }
 }
 
@@ -183,6 +194,7 @@ mod tests {
             state: AtomicU32::new(0),
             requester: AtomicI32::new(0),
             operator_stop: AtomicBool::new(false),
+            sealed: AtomicBool::new(false),
             fast_stop: AtomicBool::new(false),
             restarts_after_failure: AtomicBool::new(false),
             repair: AtomicU32::new(0),

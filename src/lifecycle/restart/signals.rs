@@ -165,7 +165,7 @@ extern "C" fn on_stop(signo: c_int, info: *mut siginfo_t, context: *mut c_void) 
     }
 }
 
-/// Handler of [`RESTART`]: shuts down fast if the signal comes from the process that has left a request. Otherwise it
+/// Handler of [`RESTART`]: shuts down if the signal comes from the process that has left a request. Otherwise it
 /// does what PostgreSQL does.
 extern "C" fn on_restart(signo: c_int, info: *mut siginfo_t, context: *mut c_void) {
     let Some(handlers) = HANDLERS.get() else { return };
@@ -174,8 +174,13 @@ extern "C" fn on_restart(signo: c_int, info: *mut siginfo_t, context: *mut c_voi
         show_notify_socket(handlers, false);
         handlers.page.note_fast_stop();
         postmaster::hurry_logins();
-        archiver::start_checking();
-        fast(handlers).call(libc::SIGINT, info, context);
+        if handlers.page.is_sealed() {
+            let [.., immediate] = &handlers.stops;
+            immediate.call(libc::SIGQUIT, info, context);
+        } else {
+            archiver::start_checking();
+            fast(handlers).call(libc::SIGINT, info, context);
+        }
     } else {
         handlers.restart.call(signo, info, context);
     }

@@ -61,7 +61,8 @@ pub fn before_statement(statement: Statement) {
     // The agent begins the hold before it reads the state. So it sees this transaction, or this transaction sees the hold.
     own.slot.set(TransactionState::Open);
     let is_exempt = own.is_administrative && statement == Statement::Other;
-    if is_first_of_message && !is_exempt && board::hold().is_on() {
+    let hold = board::hold();
+    if is_first_of_message && (!is_exempt && hold.is_on() || hold.sealed_at().is_some()) {
         await_release();
     }
 }
@@ -70,10 +71,16 @@ pub fn before_statement(statement: Statement) {
 extern "C-unwind" fn await_release() {
     let Some(Own { slot, .. }) = OWN.get() else { return };
     let hold = board::hold();
+    let refuse_if_sealed = || {
+        if hold.sealed_at().is_some() {
+            report::refuse_held_if_leaving();
+        }
+    };
     // The next switchover may have begun its hold while this transaction still counted as held.
     while hold.is_on() {
         slot.set(TransactionState::Held);
         while slot.is(TransactionState::Held) && hold.is_on() {
+            refuse_if_sealed();
             wait::latch(Duration::from_millis(hold.remaining()));
             if interrupts::termination_pending() {
                 report::refuse_held_if_leaving();
@@ -85,6 +92,7 @@ extern "C-unwind" fn await_release() {
             break;
         }
     }
+    refuse_if_sealed();
     // The latch was reset here. Whoever set it may have meant PostgreSQL's own code, which checks it later.
     process::set_latch(process::my_latch());
 }

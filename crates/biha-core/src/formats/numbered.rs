@@ -46,6 +46,8 @@ const DRAIN: u16 = 14;
 const MAX_LOSS: u16 = 15;
 /// Field of [`Setting::MaxLoss`] in a forwarded command.
 const SET_MAX_LOSS: u16 = 16;
+/// Field of [`Heartbeat::sealed_at`](crate::Heartbeat::sealed_at).
+const SEALED_AT: u16 = 17;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -94,7 +96,9 @@ impl Fields {
             Message::PreVoteReply(reply) | Message::VoteReply(reply) => {
                 none.with(KNOWN_WAL, &reply.known_wal)?.with(IS_PROMOTED, &reply.is_promoted)
             }
-            Message::Heartbeat(heartbeat) => none.with(PROBE_SUMMARY, &heartbeat.probes),
+            Message::Heartbeat(heartbeat) => {
+                none.with(PROBE_SUMMARY, &heartbeat.probes)?.with(SEALED_AT, &heartbeat.sealed_at)
+            }
             Message::HeartbeatAck(ack) => {
                 none.with(LACKS_SLOTS, &ack.lacks_slots)?.with(PROBE_REPORT, &ack.probe)
             }
@@ -127,7 +131,10 @@ impl Fields {
                 reply.known_wal = self.take(KNOWN_WAL)?;
                 reply.is_promoted = self.take(IS_PROMOTED)?;
             }
-            Message::Heartbeat(heartbeat) => heartbeat.probes = self.take(PROBE_SUMMARY)?,
+            Message::Heartbeat(heartbeat) => {
+                heartbeat.probes = self.take(PROBE_SUMMARY)?;
+                heartbeat.sealed_at = self.take(SEALED_AT)?;
+            }
             Message::HeartbeatAck(ack) => {
                 ack.lacks_slots = self.take(LACKS_SLOTS)?;
                 ack.probe = self.take(PROBE_REPORT)?;

@@ -111,7 +111,7 @@ impl Node {
                 };
             }
             Order::Fetch { .. } => self.on_fetch_started(),
-            Order::Restart { .. } | Order::Reclone { .. } => self.restarting = true,
+            Order::Restart { .. } | Order::SealAndRestart | Order::Reclone { .. } => self.restarting = true,
             Order::Promote { timeline, first_placeholder, .. } => {
                 self.hard.promotion =
                     Some(PromotionIntent { timeline: *timeline, first_placeholder: *first_placeholder });
@@ -141,7 +141,7 @@ impl Node {
         }
         match (order, result) {
             (
-                Order::StopReceiving | Order::AwaitEnd | Order::Fetch { .. },
+                Order::StopReceiving | Order::AwaitEnd | Order::AwaitSealedEnd(_) | Order::Fetch { .. },
                 OrderResult::Stopped { position, complete, max_timeline, history },
             ) => {
                 self.elected_end = self.find_elected_end(&history);
@@ -162,7 +162,7 @@ impl Node {
     }
 
     fn on_order_failed(&mut self, order: &Order, text: &str) {
-        if matches!(order, Order::Restart { .. }) {
+        if matches!(order, Order::Restart { .. } | Order::SealAndRestart) {
             self.restarting = false;
             if matches!(self.role, Role::Leader(_)) {
                 self.cancel_handover(text);
@@ -208,6 +208,7 @@ impl Node {
         let ended = self.known_leader.as_ref().is_some_and(|known| {
             known.death.is_some_and(|d| d.clean) || known.heartbeat.handover.target == Some(self.hard.node)
         });
+        let complete = complete || self.sealed_end() == Some(position);
         self.cast_pending_vote();
         if complete && ended && matches!(self.role, Role::Follower(_)) {
             self.on_stream_ended();

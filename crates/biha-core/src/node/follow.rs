@@ -282,8 +282,8 @@ impl Node {
         }
     }
 
-    /// The leader is stopping, and its WAL stream has ended with the shutdown checkpoint. So this node has
-    /// everything.
+    /// The leader is stopping, and its WAL stream has ended with the shutdown checkpoint or at the seal. So this
+    /// node has everything.
     pub(super) fn on_stream_ended(&mut self) {
         let Some(known) = &self.known_leader else { return };
         let (wait, cause) = match known.heartbeat.handover.target {
@@ -306,7 +306,7 @@ impl Node {
             };
             let from_it = from == leader && in_term == term;
             if ending && from_it {
-                return Some(Order::AwaitEnd);
+                return Some(self.sealed_end().map_or(Order::AwaitEnd, Order::AwaitSealedEnd));
             }
             let awaits_end =
                 self.order.as_ref().is_some_and(|outstanding| outstanding.order == Order::AwaitEnd);

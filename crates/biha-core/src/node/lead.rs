@@ -70,6 +70,8 @@ pub(super) struct Leader {
     pub votes: voting_site::Progress,
     /// The WAL without which this leader was elected.
     pub discarded_wal: Option<MissingWal>,
+    /// Where the former leader has sealed its WAL, if it has.
+    pub predecessors_seal: Option<Position>,
     cause: Cause,
     leader_lost_at: Millis,
     step_started: Millis,
@@ -246,7 +248,7 @@ impl Node {
             opened_by.filter(|id| *id != self.hard.node && self.config.settings.sync_standbys_min >= 0);
         self.known_leader = None;
         self.vote_promise = None;
-        self.observed = None;
+        let predecessors_seal = self.observed.take().and_then(|seen| seen.sealed_at);
         self.loss_accepted_until = 0;
         // If this node has moved, the others must learn at once where they can stream from it.
         self.addresses.next_announcement = now;
@@ -277,6 +279,7 @@ impl Node {
             inherited_wal: InheritedWal::default(),
             votes: voting_site::Progress::default(),
             discarded_wal,
+            predecessors_seal,
             cause,
             leader_lost_at,
             step_started: now,
@@ -376,6 +379,7 @@ impl Node {
             position,
             peers,
             probes,
+            sealed_at: self.server.sealed_at.map(|lsn| Position { timeline: leader.term.0, lsn }),
         };
         for to in self.other_members() {
             self.send(to, Message::Heartbeat(Box::new(heartbeat.clone())));

@@ -54,6 +54,8 @@ pub struct View {
     pub awaited_wal: Option<MissingWal>,
     /// This node leads, and was elected without this WAL.
     pub discarded_wal: Option<MissingWal>,
+    /// This node leads, and its predecessor has sealed the WAL at this position.
+    pub predecessors_seal: Option<Position>,
     /// This node leads and has raised the durability, but standbys may still lack commits that were acknowledged before.
     pub raises_durability: bool,
 }
@@ -157,6 +159,7 @@ impl Node {
             sync,
             awaited_wal: self.awaited_wal(),
             discarded_wal: leading.and_then(|leader| leader.discarded_wal),
+            predecessors_seal: leading.and_then(|leader| leader.predecessors_seal),
             raises_durability: (leading.and_then(|leader| leader.change.as_ref()?.old.first())).is_some_and(
                 |old| {
                     self.config.quorums_limit_loss()

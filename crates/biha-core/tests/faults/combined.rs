@@ -251,6 +251,10 @@ impl Run {
     /// The switchover happens or is refused, and writes are never interrupted for long.
     fn switch_over(&mut self, leader: NodeId, target: NodeId) -> Result<(), String> {
         let (term, mut closed_since) = (self.cluster.host(leader).disk.hard.term, None);
+        // Half of the leaders may seal their WAL.
+        if self.cluster.now.is_multiple_of(2) {
+            self.cluster.announce_revisions(leader);
+        }
         self.user(leader, Command::SetLeader(target));
         for _ in 0..600 {
             let host = self.cluster.host(leader);

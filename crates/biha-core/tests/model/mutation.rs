@@ -159,7 +159,7 @@ impl Turn<'_> {
     }
 
     /// `to` hears `message` as if `from` had said it.
-    fn hear(&mut self, from: NodeId, to: NodeId, message: Message) {
+    pub fn hear(&mut self, from: NodeId, to: NodeId, message: Message) {
         let hard = &self.state.host(from).disk.hard;
         let (cluster, incarnation, voted_for) = (hard.cluster, hard.incarnation, hard.voted_for);
         let (term, tag) = (hard.term.max(self.state.host(to).term()), self.state.host(from).life);

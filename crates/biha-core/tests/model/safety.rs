@@ -29,6 +29,7 @@ scenarios! {
     cut_off_lossless
     failover
     hand_over
+    sealed_hand_over
     holder_that_cannot_lead
     lossless
     lossless_outages

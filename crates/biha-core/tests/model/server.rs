@@ -15,6 +15,7 @@ impl Turn<'_> {
         let local = self.local(id);
         let (until, waits) = match order {
             Order::AwaitEnd if !self.model.impatient => (Millis::MAX, true),
+            Order::AwaitSealedEnd(_) => (Millis::MAX, true),
             Order::Fetch { .. } if self.model.has(Mutation::FetchBelieved) => (Millis::MAX, false),
             Order::Fetch { from, timeout, .. } => {
                 self.state.host_mut(id).server.receiver = Some(from);
@@ -34,7 +35,9 @@ impl Turn<'_> {
         let host = self.state.host(id);
         match &host.order {
             Some((_, Order::AwaitEnd, _)) => host.server.log.complete(),
-            Some((_, Order::Fetch { until, .. }, _)) => host.server.log.end() >= *until,
+            Some((_, Order::Fetch { until, .. } | Order::AwaitSealedEnd(until), _)) => {
+                host.server.log.end() >= *until
+            }
             _ => false,
         }
     }
@@ -59,12 +62,19 @@ impl Turn<'_> {
             self.restart(id, rewind, drain);
             return;
         }
+        if order == Order::SealAndRestart {
+            let sealed_at = Some(self.state.host(id).server.log.end().lsn);
+            self.step(id, Input::Server(ServerStatus { sealed_at, ..self.status(id) }));
+            self.state.host_mut(id).server.mode = Mode::Draining;
+            self.restart(id, None, true);
+            return;
+        }
         if let Order::Reclone { leader, .. } = order {
             self.restart(id, Some(leader), false);
             return;
         }
         let result = match order {
-            Order::StopReceiving => self.stop_receiving(id, false),
+            Order::StopReceiving | Order::AwaitSealedEnd(_) => self.stop_receiving(id, false),
             Order::AwaitEnd => self.stop_receiving(id, self.model.impatient),
             Order::Fetch { until, .. } if self.model.has(Mutation::FetchBelieved) => OrderResult::Stopped {
                 position: until,
@@ -85,9 +95,10 @@ impl Turn<'_> {
                 self.end_walsenders(id);
                 OrderResult::Done
             }
-            Order::PrepareHandover { .. } | Order::Restart { .. } | Order::Reclone { .. } => {
-                OrderResult::Done
-            }
+            Order::PrepareHandover { .. }
+            | Order::Restart { .. }
+            | Order::SealAndRestart
+            | Order::Reclone { .. } => OrderResult::Done,
         };
         self.step(id, Input::Done(number, result));
         self.poke(id);

@@ -333,6 +333,7 @@ fn server(args: &mut Args) -> Parsed<Input> {
         disk_sick: args.flag("sick"),
         lacks_slots: args.flag("lacks-slots"),
         has_consumers: args.flag("has-consumers"),
+        sealed_at: None,
         decodes: false,
         oldest_wal: Lsn(args.key_or("oldest", 0)?),
         sync_flushed: Lsn(args.key_or("synced", 0)?),
@@ -377,6 +378,7 @@ fn heartbeat(args: &mut Args, seq: u64, config: ConfigVersion) -> Parsed<Heartbe
         position: args.position("at")?,
         peers: args.key("unheard")?.map(unheard).into_iter().collect(),
         probes: ProbeSummary::default(),
+        sealed_at: None,
     })
 }
 

@@ -375,8 +375,15 @@ impl Cluster {
     /// Checks that an order is allowed.
     pub(super) fn check_order(&mut self, id: NodeId, order: &Order) {
         let host = &self.hosts[&id];
-        let waits =
-            |o: &Order| matches!(o, Order::AwaitEnd | Order::Fetch { .. } | Order::PrepareHandover { .. });
+        let waits = |o: &Order| {
+            matches!(
+                o,
+                Order::AwaitEnd
+                    | Order::AwaitSealedEnd(_)
+                    | Order::Fetch { .. }
+                    | Order::PrepareHandover { .. }
+            )
+        };
         let busy = host.order.as_ref().filter(|(_, o)| !waits(o));
         if let Some((_, busy)) = busy {
             let text = format!("n{id} orders {order:?} while {busy:?} is not done");

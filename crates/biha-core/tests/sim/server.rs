@@ -116,6 +116,7 @@ impl Server {
             disk_sick: false,
             lacks_slots: self.lacks_slots,
             has_consumers: self.has_consumers,
+            sealed_at: None,
             decodes: false,
             written: Lsn(0),
             replay: if up && self.replay_timeline.is_none() { Replay::AwaitsWal } else { Replay::Busy },
@@ -153,10 +154,10 @@ pub fn name(order: &Order) -> &'static str {
         Order::StopReceiving => "StopReceiving",
         Order::Fetch { .. } => "Fetch",
         Order::Follow { .. } => "Follow",
-        Order::AwaitEnd => "AwaitEnd",
+        Order::AwaitEnd | Order::AwaitSealedEnd(_) => "AwaitEnd",
         Order::PrepareHandover { .. } => "PrepareHandover",
         Order::Promote { .. } => "Promote",
-        Order::Restart { .. } => "Restart",
+        Order::Restart { .. } | Order::SealAndRestart => "Restart",
         Order::Reclone { .. } => "Reclone",
         Order::EndWalsenders => "EndWalsenders",
     }
@@ -170,8 +171,8 @@ impl Cluster {
             Order::StopReceiving | Order::Follow { .. } => 25,
             Order::Promote { .. } => PROMOTE,
             Order::PrepareHandover { .. } => 20,
-            Order::Restart { .. } | Order::Reclone { .. } | Order::EndWalsenders => 5,
-            Order::AwaitEnd => 0,
+            Order::Restart { .. } | Order::SealAndRestart | Order::Reclone { .. } | Order::EndWalsenders => 5,
+            Order::AwaitEnd | Order::AwaitSealedEnd(_) => 0,
             Order::Fetch { timeout, .. } => timeout,
         };
         let mut delay = usual;
@@ -185,7 +186,7 @@ impl Cluster {
             delay += 3 * self.host(id).disk.config.settings.election_timeout();
         }
         let life = self.host(id).life;
-        let waits = matches!(order, Order::AwaitEnd);
+        let waits = matches!(order, Order::AwaitEnd | Order::AwaitSealedEnd(_));
         if let Order::Fetch { from, .. } = order {
             self.fetch(id, from);
         }
@@ -241,7 +242,9 @@ impl Cluster {
             return;
         }
         let result = match order {
-            Order::StopReceiving | Order::AwaitEnd | Order::Fetch { .. } => self.stop_receiving(id),
+            Order::StopReceiving | Order::AwaitEnd | Order::AwaitSealedEnd(_) | Order::Fetch { .. } => {
+                self.stop_receiving(id)
+            }
             Order::Follow { leader } => {
                 let host = self.host_mut(id);
                 (host.server.leader, host.server.receiver) = (Some(leader), Some(leader));
@@ -259,6 +262,15 @@ impl Cluster {
                 self.begin_exit(id, drain, After::Start(rewind));
                 return;
             }
+            Order::SealAndRestart => {
+                let host = self.host_mut(id);
+                host.server.mode = Mode::Draining;
+                host.told.sealed_at = Some(host.server.log.end().lsn);
+                let sealed = host.told;
+                self.step(id, Input::Server(sealed));
+                self.begin_exit(id, true, After::Start(None));
+                return;
+            }
             // A re-clone replaces the simulated WAL by the leader's, as a rewind does.
             Order::Reclone { leader, .. } => {
                 self.begin_exit(id, false, After::Start(Some(leader)));
@@ -267,6 +279,19 @@ impl Cluster {
         };
         self.step(id, Input::Done(number, result));
         self.poke(id);
+    }
+
+    /// The running nodes tell this node that they are of the current release. Without that, a simulated leader never seals its WAL.
+    pub fn announce_revisions(&mut self, to: NodeId) {
+        for from in self.ids().into_iter().filter(|from| *from != to) {
+            let Some(node) = &self.host(from).controller else { continue };
+            let HardState { cluster, incarnation, term, voted_for, .. } = *node.hard();
+            let (tag, message) = (node.memory().tag, Message::Reads(wire::REVISION));
+            self.step(
+                to,
+                Input::Message(Envelope { cluster, from, to, incarnation, tag, term, voted_for, message }),
+            );
+        }
     }
 
     /// Streams from another standby.
@@ -285,7 +310,7 @@ impl Cluster {
     pub(super) fn await_ends(&mut self, id: NodeId, life: u64, number: OrderId) {
         let host = self.host(id);
         let end = |order: &Order| match order {
-            Order::Fetch { until, .. } => host.server.log.end() >= *until,
+            Order::Fetch { until, .. } | Order::AwaitSealedEnd(until) => host.server.log.end() >= *until,
             _ => host.server.log.complete(),
         };
         let ends = host.order.as_ref().is_some_and(|(n, order)| *n == number && end(order));

@@ -108,7 +108,9 @@ impl Cluster {
             }
         }
         self.poke(id);
-        if let Some((number, Order::AwaitEnd | Order::Fetch { .. })) = self.host(id).order {
+        if let Some((number, Order::AwaitEnd | Order::AwaitSealedEnd(_) | Order::Fetch { .. })) =
+            self.host(id).order
+        {
             let life = self.host(id).life;
             self.after(0, What::AwaitEnds(id, life, number));
         }

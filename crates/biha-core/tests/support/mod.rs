@@ -132,6 +132,7 @@ impl Numbers {
             oldest_wal: Lsn(self.n()),
             position: Some(position),
             probes: ProbeSummary::default(),
+            sealed_at: None,
             peers: vec![PeerView {
                 id: NodeId(self.small()),
                 state: NodeState::Follower,

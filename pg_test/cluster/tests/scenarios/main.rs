@@ -114,6 +114,7 @@ mod stands_aside;
 mod stream_breaks;
 mod switchover;
 mod switchover_drain;
+mod switchover_seal;
 mod switchover_target_dies;
 mod switchover_waits;
 mod synchronous;

@@ -80,7 +80,7 @@ fn rejoin(cluster: &Cluster, old: &Node) -> Result<String> {
 }
 
 /// Runs amcheck on the node, and compares each of its tables with the leader's, including the rows' positions.
-fn expect_leaders_data(cluster: &Cluster, node: &Node) -> Result<()> {
+pub fn expect_leaders_data(cluster: &Cluster, node: &Node) -> Result<()> {
     let leader = cluster.settle()?;
     let own = "relnamespace = 'public'::regnamespace";
     node.query(&format!("SELECT bt_index_check(oid, true) FROM pg_class WHERE relkind = 'i' AND {own}"))?;

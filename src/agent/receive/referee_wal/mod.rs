@@ -74,12 +74,18 @@ impl RefereeWal {
         match *order {
             Order::StopReceiving => Ok(self.stop()?),
             Order::Follow { leader } => Ok(self.follow(leader)?),
-            Order::AwaitEnd => self.await_end(id),
+            Order::AwaitEnd => {
+                self.stop_when(id, |own| !own.is_running() && own.read_end().is_ok_and(|end| end.complete))
+            }
+            Order::AwaitSealedEnd(seal) => {
+                self.stop_when(id, |own| own.read_end().is_ok_and(|end| end.position >= seal))
+            }
             Order::Restart { rewind: Some(leader), .. } => Ok(self.rewind(id, leader)?),
             Order::Restart { rewind: None, .. } => Ok(handover::restart(None, false)?),
             Order::Reclone { leader, .. } => Ok(self.start_over(id, leader)?),
             Order::Fetch { .. }
             | Order::PrepareHandover { .. }
+            | Order::SealAndRestart
             | Order::Promote { .. }
             | Order::EndWalsenders => Err("this node is a referee, and never leads".into()),
         }
@@ -104,9 +110,13 @@ impl RefereeWal {
         Ok(end)
     }
 
-    /// Waits until the leader has sent everything and stopped. See [`Order::AwaitEnd`].
-    fn await_end(&mut self, id: OrderId) -> Result<OrderResult, OrderError> {
-        while self.is_running() || !self.read_end().is_ok_and(|end| end.complete) {
+    /// Waits until the leader has sent everything, and then stops receiving.
+    fn stop_when(
+        &mut self,
+        id: OrderId,
+        has_all: impl Fn(&mut Self) -> bool,
+    ) -> Result<OrderResult, OrderError> {
+        while !has_all(self) {
             if is_superseded(id) {
                 return Err(OrderError::Superseded);
             }

@@ -8,7 +8,7 @@ use crate::command::CommandResult;
 use crate::event::EventKind;
 use crate::message::{Envelope, Heartbeat, Message, NodeState};
 use crate::step::Output;
-use crate::{KnownWal, LeaderFate, Millis, NodeId, Term};
+use crate::{KnownWal, LeaderFate, Millis, NodeId, Position, Term};
 
 use crate::node::{Node, Role, Wal, invalid};
 
@@ -34,6 +34,8 @@ pub(in crate::node) struct ObservedLeader {
     has_sent: bool,
     /// At the last heartbeat this node received its WAL from another standby.
     is_cascaded: bool,
+    /// See [`Heartbeat::sealed_at`].
+    pub sealed_at: Option<Position>,
 }
 
 impl ObservedLeader {
@@ -46,6 +48,7 @@ impl ObservedLeader {
             returns: false,
             has_sent: false,
             is_cascaded: false,
+            sealed_at: None,
         }
     }
 
@@ -65,11 +68,15 @@ impl Node {
         }
         let known =
             KnownWal { leader, term, seq: heartbeat.seq, end: heartbeat.position, fate: LeaderFate::Failed };
+        let sealed_at = heartbeat.sealed_at;
         // A last heartbeat that arrives after the good-bye does not bring the leader back.
         let is_gone = self.known_leader.as_ref().is_some_and(|known| known.death.is_some());
         if let Some(seen) = before.filter(|_| is_gone && heartbeat.promise == 0) {
-            self.observed =
-                Some(ObservedLeader { known: KnownWal { fate: seen.known.fate, ..known }, ..seen });
+            self.observed = Some(ObservedLeader {
+                known: KnownWal { fate: seen.known.fate, ..known },
+                sealed_at,
+                ..seen
+            });
             return;
         }
         let fenced_heartbeats = match heartbeat.state {
@@ -83,7 +90,13 @@ impl Node {
             returns: heartbeat.handover.target.is_some(),
             has_sent: false,
             is_cascaded: self.is_cascaded(),
+            sealed_at,
         });
+    }
+
+    /// Where the leader of this term has sealed its WAL, if it has.
+    pub(in crate::node) fn sealed_end(&self) -> Option<Position> {
+        self.observed.filter(|seen| seen.known.term == self.hard.term)?.sealed_at
     }
 
     /// WAL has arrived. WAL from a cascading standby does not show that the leader sends any.

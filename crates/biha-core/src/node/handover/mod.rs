@@ -7,9 +7,9 @@
 use crate::command::{CommandError, CommandResult, RequestId};
 use crate::config::Mode;
 use crate::event::EventKind;
-use crate::message::Goodbye;
+use crate::message::{Goodbye, NodeState};
 use crate::step::Order;
-use crate::{Drain, Millis, NodeId, Position};
+use crate::{Drain, Millis, NodeId, Position, Revision};
 
 use super::commit::barrier::FlushBarrier;
 use super::membership::config_checks::not_a_member;
@@ -25,6 +25,8 @@ pub(super) mod watchdog;
 const MAX_ATTEMPTS: u8 = 3;
 /// While writes are stopped, the target is asked again after this fraction of the time that has passed.
 const POLL_DIVISOR: Millis = 8;
+/// A node of an earlier revision would wait for a shutdown checkpoint after a seal.
+const SEAL_REVISION: Revision = 4;
 
 /// A hand-over that has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -43,6 +45,8 @@ pub(super) struct OngoingHandover {
     pub after_failed_probe: bool,
     /// After a failed probe: how far the target has received.
     pub received: Option<Position>,
+    /// The WAL may be sealed instead of ended by a shutdown checkpoint.
+    may_seal: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -83,6 +87,7 @@ impl OngoingHandover {
             failed_attempts: 0,
             after_failed_probe: false,
             received: None,
+            may_seal: false,
         }
     }
 
@@ -97,6 +102,7 @@ impl OngoingHandover {
                 Some(Order::PrepareHandover { target: self.target, drain: self.drain })
             }
             HandoverPhase::Waiting | HandoverPhase::Announced => None,
+            HandoverPhase::Leaving if self.may_seal => Some(Order::SealAndRestart),
             HandoverPhase::Leaving => Some(Order::Restart { rewind: None, drain: true }),
         }
     }
@@ -269,13 +275,26 @@ impl Node {
             leader.hasten_heartbeat(self.now + 1 + (self.now - ongoing.since) / POLL_DIVISOR);
             return;
         }
-        let since = self.now;
-        leader.ongoing_handover = Some(OngoingHandover { phase: HandoverPhase::Leaving, since, ..ongoing });
+        let (since, may_seal) = (self.now, self.may_seal(ongoing.target));
+        let Role::Leader(leader) = &mut self.role else { return };
+        leader.ongoing_handover =
+            Some(OngoingHandover { phase: HandoverPhase::Leaving, since, may_seal, ..ongoing });
         let cause = format!("switchover to node {}", ongoing.target);
         self.record_event(EventKind::Demoted, &cause, Vec::new());
         if let Some(origin) = ongoing.origin {
             self.answer_request(origin, Ok(()));
         }
+    }
+
+    /// After a seal this node returns later than after a clean shutdown, so the target must be able to accept writes without it. A seal also
+    /// needs a working disk and postmaster.
+    fn may_seal(&self, target: NodeId) -> bool {
+        let runs =
+            |id| self.hears(id) && self.peers.get(&id).is_some_and(|peer| peer.state != NodeState::NodeError);
+        self.disk_sick_since.is_none()
+            && self.leader_failure().is_none()
+            && self.config.members.keys().all(|id| !self.hears(*id) || self.revision_of(*id) >= SEAL_REVISION)
+            && self.config.pause_without(self.hard.node, target, runs).is_none()
     }
 
     /// Of the other members that can lead and satisfy the condition, the one with the most WAL, if possible at this site.

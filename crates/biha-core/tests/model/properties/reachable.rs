@@ -12,6 +12,7 @@ pub const THIRD_TERM: &str = "a leader of a third term";
 pub const SERVES_AGAIN: &str = "a gate opens in a second term";
 pub const LEASE_ENDS: &str = "a lease ends by itself";
 pub const HAND_OVER: &str = "a hand-over finishes";
+pub const SEALED: &str = "a leader is elected after a seal";
 pub const SETTLED: &str = "a change is settled";
 pub const COMMITTED: &str = "a commit is acknowledged";
 pub const LOST: &str = "an acknowledged commit is lost";
@@ -29,6 +30,13 @@ pub fn all() -> Vec<Property<Scenario>> {
         }),
         Property::sometimes(LEASE_ENDS, |_, state: &State| state.seen.lease_ended),
         Property::sometimes(HAND_OVER, |_, state: &State| state.seen.handed_over),
+        Property::sometimes(SEALED, |_, state: &State| {
+            state
+                .host(biha_core::NodeId(2))
+                .node
+                .as_ref()
+                .is_some_and(|node| node.view().predecessors_seal.is_some())
+        }),
         Property::sometimes(SETTLED, |_, state: &State| !state.seen.settled.is_empty()),
         Property::sometimes(COMMITTED, |_, state: &State| !state.seen.acknowledged.is_empty()),
         Property::sometimes(LOST, |_, state: &State| super::s3_no_loss::most_lost(state) > 0),

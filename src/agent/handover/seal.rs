@@ -1,0 +1,129 @@
+//! Takes the old leader's shutdown out of the write pause of a switchover.
+//!
+//! A fast shutdown ends the WAL only after every session has exited and every dirty buffer is written. Here the agent seals the WAL
+//! instead, and the controller tells the members where it ends. While the target takes over, the agent does what a fast shutdown would do
+//! for sessions, WAL senders and the archiver. An immediate shutdown follows, and the server recovers up to the seal as a standby.
+//!
+//! No acknowledged commit depends on the seal: the gate is shut, and the target has every such commit. If the seal breaks, this node
+//! diverges and is repaired like any crashed leader.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use biha_core::{Lsn, OrderResult};
+use pgrx::log;
+
+use crate::board::{self, clients};
+use crate::lifecycle::{self, pause_point};
+use crate::pg::{archiver, backends, control, postmaster, slots, wait, wal_seal, walsender, worker, xlog};
+use crate::settings::guc::{self, ShutdownMode};
+use crate::wal::archive_status::{self, Note};
+
+/// A fast shutdown with more sessions, or with more bytes of WAL since the last checkpoint began, takes longer than about 50 ms.
+const FEW_SESSIONS: usize = 50;
+const LITTLE_WAL: u64 = 4 << 20;
+/// How long to wait for one batch of sessions. A session that waits for a WAL flush exits only at the immediate shutdown.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(20);
+/// How long the archiver may take for one file.
+const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(lifecycle::ARCHIVER_STALL_TIMEOUT as u64);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// See [`biha_core::Order::SealAndRestart`]. It returns only after requesting a fast shutdown instead.
+pub fn seal_and_restart() -> Result<OrderResult, String> {
+    let Some(end) = is_wanted().then(wal_seal::seal).flatten() else { return super::restart(None, true) };
+    super::await_answer_to_client();
+    board::hold().note_seal(end);
+    lifecycle::note_seal();
+    board::latches().wake_controller();
+    log!("biha: sealed the WAL at {end} for the switchover; an immediate shutdown and recovery follow");
+    pause_point::reach("switchover-sealed");
+
+    let idle = end_active_sessions();
+    await_receivers(end);
+    end_in_batches(&idle);
+    await_archiver();
+    if lifecycle::request_restart(None).is_err() && postmaster::signal(libc::SIGQUIT).is_err() {
+        worker::exit_as_crashed();
+    }
+    loop {
+        wait::latch(POLL_INTERVAL);
+        // The postmaster ignores the request if an operator's stop has overtaken it, and that shutdown would wait for the seal.
+        if !lifecycle::is_restarting() {
+            let _ = postmaster::signal(libc::SIGQUIT);
+        }
+    }
+}
+
+/// Restarts the server if an error has ended [`seal_and_restart`] after the seal. The controller has left the cluster by then.
+pub fn crash_if_broken() {
+    if board::hold().sealed_at().is_some() {
+        worker::exit_as_crashed();
+    }
+}
+
+fn is_wanted() -> bool {
+    let is_worthwhile = match guc::SWITCHOVER_SHUTDOWN.get() {
+        ShutdownMode::Fast => false,
+        ShutdownMode::Immediate => true,
+        ShutdownMode::Auto => {
+            clients::sessions().nth(FEW_SESSIONS).is_some()
+                || control::read().is_some_and(|file| xlog::inserted().0 > file.redo.0 + LITTLE_WAL)
+        }
+    };
+    // Only a clean shutdown lets a subscriber confirm all changes before the leader changes.
+    let has_subscribers = || slots::logical().iter().any(|slot| slot.user.is_some());
+    is_worthwhile && !lifecycle::is_stopping() && !has_subscribers()
+}
+
+/// Terminates the sessions whose clients wait for an answer, and returns the others. Those refuse their next statement themselves. A
+/// session that waits for standbys is left alone, because its end would make its unacknowledged rows visible.
+fn end_active_sessions() -> Vec<i32> {
+    let idle = clients::sessions().filter(|session| !session.is_busy() && !session.is_held());
+    let idle: BTreeSet<i32> = idle.map(|session| session.pid).collect();
+    let (idle, active): (Vec<i32>, _) =
+        backends::sessions().others.into_iter().partition(|pid| idle.contains(pid));
+    active.into_iter().for_each(backends::terminate);
+    idle
+}
+
+/// Thousands of simultaneous exits would starve the postmaster, which must refuse the clients that look for the new leader.
+fn end_in_batches(sessions: &[i32]) {
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    for batch in sessions.chunks(cpus) {
+        batch.iter().copied().for_each(backends::terminate);
+        wait::until(EXIT_TIMEOUT, || !batch.iter().copied().any(backends::exists));
+    }
+}
+
+fn await_receivers(end: Lsn) {
+    let timeout = Duration::from_millis(board::gate().election_timeout.load(Ordering::SeqCst).into());
+    await_all(timeout, || {
+        walsender::progress().into_iter().filter(|sender| sender.written < end.0).collect()
+    });
+}
+
+/// The immediate shutdown would interrupt `archive_command`, which may leave a partial file in the archive.
+fn await_archiver() {
+    if !xlog::archiving() || !archive_status::has_archive_method() {
+        return;
+    }
+    let failed_before = archiver::work().failed;
+    archiver::wake();
+    await_all(ARCHIVER_TIMEOUT, || match archiver::work().failed > failed_before {
+        true => Vec::new(),
+        false => archive_status::noted(Note::Ready).unwrap_or_default(),
+    });
+}
+
+/// Waits until nothing is `pending`, or until what is pending has not changed for `timeout`.
+fn await_all<T: PartialEq>(timeout: Duration, pending: impl Fn() -> Vec<T>) {
+    let (mut last, mut since) = (pending(), Instant::now());
+    while !last.is_empty() && since.elapsed() < timeout {
+        wait::latch(POLL_INTERVAL);
+        let now = pending();
+        if now != last {
+            (last, since) = (now, Instant::now());
+        }
+    }
+}
