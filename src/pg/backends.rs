@@ -44,6 +44,12 @@ pub fn terminate(pid: i32) {
     unsafe { libc::kill(pid, libc::SIGTERM) };
 }
 
+/// Tells one process to read the configuration files. Returns whether the process exists.
+pub fn reload(pid: i32) -> bool {
+    // SAFETY: the call uses no memory of this process.
+    pid > 0 && unsafe { libc::kill(pid, libc::SIGHUP) } == 0
+}
+
 /// Kills a process that is not one of the server's own.
 pub fn kill(pid: i32) {
     // SAFETY: the call uses no memory of this process.

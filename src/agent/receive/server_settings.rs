@@ -17,7 +17,7 @@ use crate::agent::timing::Steps;
 use crate::board;
 use crate::files::server_conf::{self, ServerConf};
 use crate::files::{fallback_conf, paths};
-use crate::pg::{recovery, settings, wait, xlog};
+use crate::pg::{backends, recovery, settings, wait, xlog};
 use crate::settings::log_level::AGENT;
 
 /// `wal_retrieve_retry_interval` in ms. With a short one PostgreSQL would flood the log while there is no leader. Where
@@ -29,6 +29,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const CANCEL_DELAY: Duration = Duration::from_millis(10);
 /// How long after an error the file is written again.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Settings that only recovery uses reach the other processes so much later. A reload by the postmaster wakes every session and delays
+/// new connections, which would prolong a change of leader.
+const RELOAD_DELAY: Duration = Duration::from_millis(500);
 
 /// The content of the file.
 pub struct ServerSettings {
@@ -40,6 +43,8 @@ pub struct ServerSettings {
     written_at: Option<Instant>,
     /// When the last write failed. It is not known then what the file holds.
     failed_at: Option<Instant>,
+    /// When the postmaster is to read what only the startup process was told to read.
+    reload_at: Option<Instant>,
 }
 
 impl ServerSettings {
@@ -57,7 +62,13 @@ impl ServerSettings {
             looks_read_only: false,
             epoch: text(c"biha.receiver_epoch").parse().unwrap_or(0),
         };
-        ServerSettings { conf, is_certain: false, written_at: Some(Instant::now()), failed_at: None }
+        ServerSettings {
+            conf,
+            is_certain: false,
+            written_at: Some(Instant::now()),
+            failed_at: None,
+            reload_at: None,
+        }
     }
 
     /// What was written last.
@@ -86,6 +97,7 @@ impl ServerSettings {
             if is_superseded(id) {
                 return Err(OrderError::Superseded);
             }
+            self.reload_if_due();
             cancel_conflicting_queries();
             recovery::in_restore_command().into_iter().for_each(restore_command::interrupt);
         }
@@ -105,6 +117,7 @@ impl ServerSettings {
         {
             pgrx::warning!("{text}");
         }
+        self.reload_if_due();
         // Making a spare file waits for the disk. So it is not done soon after a change, when another one may be
         // urgent.
         if self.written_at.is_some_and(|at| at.elapsed() > SETTLING_TIME) {
@@ -141,6 +154,7 @@ impl ServerSettings {
         let inherited = settings::get(c"biha.receiver_epoch").and_then(|value| value.parse().ok());
         let newest = shared.receiver_epoch_written.load(Ordering::SeqCst).max(self.conf.epoch);
         let epoch = newest.max(inherited.unwrap_or(0)).checked_add(1).unwrap_or(1);
+        let may_delay = self.is_certain && differ_only_for_recovery(&self.conf, &conf);
         self.conf = ServerConf { epoch, ..conf };
         self.is_certain = false;
         let replaced = self.conf.replace();
@@ -149,10 +163,39 @@ impl ServerSettings {
         self.is_certain = true;
         self.written_at = Some(Instant::now());
         shared.receiver_epoch_written.store(epoch, Ordering::SeqCst);
-        fallback_conf::update(true);
-        xlog::signal_postmaster(libc::SIGHUP);
+        let has_changed_files = fallback_conf::update(true);
+        let is_delayed = may_delay && !has_changed_files && reload_recovery();
+        self.reload_at = Some(Instant::now() + if is_delayed { RELOAD_DELAY } else { Duration::ZERO });
+        self.reload_if_due();
         Ok(())
     }
+
+    fn reload_if_due(&mut self) {
+        if self.reload_at.take_if(|at| *at <= Instant::now()).is_some() {
+            xlog::signal_postmaster(libc::SIGHUP);
+        }
+    }
+}
+
+/// Makes the startup process, if there is one, read the settings. Returns false if that process is not known.
+fn reload_recovery() -> bool {
+    !recovery::in_progress() || backends::reload(board::agent().startup_pid.load(Ordering::SeqCst))
+}
+
+/// Do two versions agree in all that other processes than the startup process use?
+fn differ_only_for_recovery(a: &ServerConf, b: &ServerConf) -> bool {
+    let ServerConf { primary_conninfo, primary_slot_name, blank_restore_command, restore_command, .. } =
+        b.clone();
+    !differ(
+        &ServerConf {
+            primary_conninfo,
+            primary_slot_name,
+            blank_restore_command,
+            restore_command,
+            ..a.clone()
+        },
+        b,
+    )
 }
 
 /// Do two versions differ in more than their number?
