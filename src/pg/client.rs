@@ -51,3 +51,9 @@ impl Client {
         unsafe { pg_sys::is_member_of_role_nosuper(self.role, pg_sys::Oid::from(pg_sys::ROLE_PG_MONITOR)) }
     }
 }
+
+/// The connection of this process's client, if there is one.
+pub fn socket() -> Option<std::os::fd::RawFd> {
+    // SAFETY: MyProcPort is null, or points to this process's `struct Port`, whose first field is the socket in all versions.
+    unsafe { pg_sys::MyProcPort.cast::<std::os::fd::RawFd>().as_ref() }.copied().filter(|fd| *fd >= 0)
+}

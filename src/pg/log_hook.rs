@@ -5,7 +5,7 @@ use std::ffi::CStr;
 use once_cell::sync::OnceCell;
 use pgrx::pg_sys;
 
-use super::probe_session;
+use super::{orphans, probe_session};
 
 /// The source files that report a page that cannot be read. A message that SQL raises, with whatever text and SQLSTATE, has the
 /// source file of its procedural language.
@@ -48,6 +48,9 @@ pub fn sees_warnings() -> bool {
 unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
     // SAFETY: PostgreSQL passes the message that it is about to log. Its texts are NUL-terminated, or missing.
     unsafe {
+        if (*message).elevel == pg_sys::FATAL as i32 {
+            orphans::delay_exit();
+        }
         if (*message).elevel < pg_sys::PANIC as i32 && probe_session::is_this_process() {
             (*message).output_to_server = false;
             return;

@@ -5,11 +5,10 @@
 
 use std::mem::ManuallyDrop;
 use std::net::TcpStream;
-use std::os::fd::{FromRawFd, RawFd};
+use std::os::fd::FromRawFd;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering::SeqCst};
 
 use once_cell::sync::OnceCell;
-use pgrx::pg_sys;
 
 use super::sharedpage::{self, Shareable};
 
@@ -50,8 +49,7 @@ pub fn is_this_process() -> bool {
 
 /// The port of this process's client, if the client has connected from the server's own address.
 fn client_port() -> Option<u16> {
-    // SAFETY: MyProcPort is null, or points to this process's `struct Port`, whose first field is the socket in all versions.
-    let socket = unsafe { pg_sys::MyProcPort.cast::<RawFd>().as_ref() }.copied().filter(|fd| *fd >= 0)?;
+    let socket = super::client::socket()?;
     // SAFETY: the descriptor is open, and is not closed here.
     let socket = ManuallyDrop::new(unsafe { TcpStream::from_raw_fd(socket) });
     let (client, server) = (socket.peer_addr().ok()?, socket.local_addr().ok()?);
