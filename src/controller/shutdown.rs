@@ -27,6 +27,7 @@ impl Controller {
             // The last heartbeat reports a position after which no commit is acknowledged.
             shut_gate();
             self.observe_server();
+            lifecycle::pause_point::reach("goodbye");
         }
         let outputs = self.node.step(clock::boottime(), Input::Stop(goodbye));
         self.carry_out(outputs);
@@ -66,9 +67,8 @@ impl Controller {
     pub(super) fn exit(&self) -> ! {
         shut_gate();
         self.history.written(LAST_EVENT_TIMEOUT);
-        // The postmaster would start another controller, which the members would take for a restart of the server.
-        while board::hold().sealed_at().is_some() && !wait::stop_requested() {
-            wait::latch(SESSIONS_POLL_INTERVALS[1]);
+        if board::hold().sealed_at().is_some() {
+            await_shutdown();
         }
         end_sessions_that_wait_for_standbys();
         worker::exit_for_restart();
@@ -87,6 +87,15 @@ pub(super) unsafe extern "C-unwind" fn before_shmem_exit(_code: i32, _argument: 
     if lifecycle::is_stopping_fast() || sessions_were_told_to_end() {
         let sessions = backends::sessions();
         sessions.others.into_iter().chain(sessions.waiting).for_each(backends::terminate);
+    }
+}
+
+/// Tells the agent, which has sealed the WAL, that this node has left the cluster. If this process exited before the shutdown, the postmaster
+/// would start another controller.
+fn await_shutdown() {
+    board::latches().controller.store(0, Ordering::SeqCst);
+    while !wait::stop_requested() {
+        wait::latch(SESSIONS_POLL_INTERVALS[1]);
     }
 }
 

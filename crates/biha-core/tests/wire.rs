@@ -150,6 +150,17 @@ fn the_epoch_is_the_upper_half_of_the_counter() {
 }
 
 #[test]
+fn a_seal_has_its_golden_frame() {
+    let mut numbers = Numbers::counting();
+    let sealed_at = Some(Position { timeline: 7, lsn: Lsn(0x300_0028) });
+    let heartbeat = Heartbeat { sealed_at, ..numbers.heartbeat() };
+    let envelope = numbers.envelope(Message::Heartbeat(Box::new(heartbeat)));
+    let bytes = wire::encode(&envelope).unwrap();
+    assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
+    support::golden("wire-v4-seal", &bytes);
+}
+
+#[test]
 fn welcome_has_its_golden_frame() {
     let welcome = Welcome { node: NodeId(3), incarnation: Incarnation(77), tag: 5 };
     let bytes = wire::encode_welcome(ClusterId(0x1122_3344_5566_7788), &welcome).unwrap();

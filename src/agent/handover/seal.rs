@@ -11,12 +11,14 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use biha_core::{Lsn, OrderResult};
+use biha_core::OrderResult;
 use pgrx::log;
 
 use crate::board::{self, clients};
 use crate::lifecycle::{self, pause_point};
-use crate::pg::{archiver, backends, control, postmaster, slots, wait, wal_seal, walsender, worker, xlog};
+use crate::pg::{
+    archiver, backends, control, postmaster, process, slots, wait, wal_seal, walsender, worker, xlog,
+};
 use crate::settings::guc::{self, ShutdownMode};
 use crate::wal::archive_status::{self, Note};
 
@@ -39,9 +41,16 @@ pub fn seal_and_restart() -> Result<OrderResult, String> {
     log!("biha: sealed the WAL at {end} for the switchover; an immediate shutdown and recovery follow");
     pause_point::reach("switchover-sealed");
 
-    let idle = end_active_sessions();
-    await_receivers(end);
+    let timeout = Duration::from_millis(board::gate().election_timeout.load(Ordering::SeqCst).into());
+    let Processes { active, idle } = Processes::to_terminate();
+    active.iter().copied().for_each(backends::terminate);
+    await_all(timeout, || {
+        walsender::progress().into_iter().filter(|sender| sender.written < end.0).collect()
+    });
     end_in_batches(&idle);
+    await_all(timeout / 4, || active.iter().chain(&idle).filter(|pid| backends::exists(**pid)).collect());
+    // Without the controller's goodbye, the members would take the restart for a crash.
+    wait::until(timeout, || board::latches().controller.load(Ordering::SeqCst) == 0);
     await_archiver();
     if lifecycle::request_restart(None).is_err() && postmaster::signal(libc::SIGQUIT).is_err() {
         worker::exit_as_crashed();
@@ -76,15 +85,24 @@ fn is_wanted() -> bool {
     is_worthwhile && !lifecycle::is_stopping() && !has_subscribers()
 }
 
-/// Terminates the sessions whose clients wait for an answer, and returns the others. Those refuse their next statement themselves. A
-/// session that waits for standbys is left alone, because its end would make its unacknowledged rows visible.
-fn end_active_sessions() -> Vec<i32> {
-    let idle = clients::sessions().filter(|session| !session.is_busy() && !session.is_held());
-    let idle: BTreeSet<i32> = idle.map(|session| session.pid).collect();
-    let (idle, active): (Vec<i32>, _) =
-        backends::sessions().others.into_iter().partition(|pid| idle.contains(pid));
-    active.into_iter().for_each(backends::terminate);
-    idle
+/// Process IDs of the sessions and workers that are to exit in order, before the immediate shutdown.
+struct Processes {
+    active: Vec<i32>,
+    /// These sessions can wait, because they refuse their next statement themselves.
+    idle: Vec<i32>,
+}
+
+impl Processes {
+    /// Omits the sessions that wait for standbys, because their end would make unacknowledged rows visible.
+    fn to_terminate() -> Self {
+        let idle = clients::sessions().filter(|session| !session.is_busy() && !session.is_held());
+        let idle: BTreeSet<i32> = idle.map(|session| session.pid).collect();
+        // This worker has to terminate a running event command.
+        let events = process::latch_owner(board::latches().events.load(Ordering::SeqCst));
+        let all = backends::sessions().others.into_iter().chain((events != 0).then_some(events));
+        let (idle, active) = all.partition(|pid| idle.contains(pid));
+        Processes { active, idle }
+    }
 }
 
 /// Thousands of simultaneous exits would starve the postmaster, which must refuse the clients that look for the new leader.
@@ -94,13 +112,6 @@ fn end_in_batches(sessions: &[i32]) {
         batch.iter().copied().for_each(backends::terminate);
         wait::until(EXIT_TIMEOUT, || !batch.iter().copied().any(backends::exists));
     }
-}
-
-fn await_receivers(end: Lsn) {
-    let timeout = Duration::from_millis(board::gate().election_timeout.load(Ordering::SeqCst).into());
-    await_all(timeout, || {
-        walsender::progress().into_iter().filter(|sender| sender.written < end.0).collect()
-    });
 }
 
 /// The immediate shutdown would interrupt `archive_command`, which may leave a partial file in the archive.

@@ -118,7 +118,7 @@ impl Numbers {
         }
     }
 
-    fn heartbeat(&mut self) -> Heartbeat {
+    pub fn heartbeat(&mut self) -> Heartbeat {
         let position = self.position();
         Heartbeat {
             seq: self.n(),

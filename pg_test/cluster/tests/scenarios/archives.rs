@@ -22,7 +22,7 @@ const REPORT: &str = "pg_biha/archive.progress";
 #[test]
 fn an_archive_that_hangs_keeps_no_former_leader_away() {
     let mut expected = failover_lines();
-    expected.push(expect("FATAL:  archive command was terminated by signal 15", "what this is about"));
+    expected.push(expect("FATAL:  archive command was terminated by signal", "what this is about"));
     expected
         .push(expect("WARNING:  the archive may have a gap", "a file from before the other nodes were made"));
     let builder = Cluster::builder().setting("archive_mode", "on").setting("archive_command", "sleep 600");

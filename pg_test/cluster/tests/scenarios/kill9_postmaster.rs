@@ -5,6 +5,7 @@ use std::fs;
 use std::time::Instant;
 
 use anyhow::ensure;
+use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::scenario::{judge, run};
@@ -19,6 +20,9 @@ fn kill9_postmaster_fails_over_and_rejoins() {
     run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, figures| {
         let old = cluster.leader()?;
         let oracle = Oracle::start(cluster, Load::default())?;
+        // Most of these sessions delay their exit, but must exit although their clients stay.
+        let open = |_| Session::open(&old.address, "postgres", LONG_ENOUGH);
+        let _idle = (0..30).map(open).collect::<anyhow::Result<Vec<_>>>()?;
         let fault = Instant::now();
         old.kill_postmaster()?;
         let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;

@@ -3,7 +3,7 @@
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use biha_cluster_tests::client::{Session, sqlstate};
+use biha_cluster_tests::client::{Session, single, sqlstate};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
@@ -11,7 +11,7 @@ use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::pgbench;
 use biha_cluster_tests::process::signal;
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::wait::judges_times;
+use biha_cluster_tests::wait::{judges_times, wait_for};
 use rustix::process::Signal;
 
 use crate::archive::{Archive, base_backup, restore};
@@ -77,6 +77,24 @@ fn the_target_accepts_writes_before_a_crowded_leader_shuts_down() {
             Ok(())
         },
     );
+}
+
+#[test]
+fn the_immediate_shutdown_waits_for_the_goodbye() {
+    run(test_name!(), builder().heartbeat(200, 50), &failover_lines(), |cluster, _| {
+        let old = cluster.settle()?;
+        let (target, idle) = (cluster.others(old.id)[0], session(old)?);
+        let pid: i32 = single(idle.query("SELECT pg_backend_pid()")?)?.parse()?;
+        let (point, mark) = (PausePoint::arm(old, "goodbye")?, target.log_mark());
+        cluster.set_leader(old, target.id)?;
+        let controller = point.reached()?;
+        wait_for("the sessions to exit", LONG_ENOUGH, || {
+            old.processes().iter().all(|process| process.pid != pid)
+        })?;
+        ensure!(session(old).is_err(), "the old leader has admitted a client");
+        signal(controller, Signal::CONT)?;
+        target.wait_log(mark, "SWITCHOVER: the leader requested", LONG_ENOUGH)
+    });
 }
 
 /// Without a drain, sessions write WAL, evict pages and create files at the moment of the seal.
