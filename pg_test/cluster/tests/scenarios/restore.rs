@@ -18,7 +18,9 @@ use crate::common::{LONG_ENOUGH, failover_lines};
 #[test]
 fn a_lost_cluster_comes_back_with_every_row() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archive.that_takes_all(Cluster::builder()), &failover_lines(), |cluster, figures| {
+    // The switchover does not complete the segment in which the backup begins, just as a failover would not.
+    let builder = Cluster::builder().setting("biha.switchover_shutdown", "immediate");
+    run(test_name!(), archive.that_takes_all(builder), &failover_lines(), |cluster, figures| {
         let first = cluster.leader()?;
         let write =
             |rows: &str| format!("INSERT INTO t SELECT n, clock_timestamp() FROM generate_series({rows}) n");

@@ -472,9 +472,13 @@ impl Place<'_> {
             // The leader may have what is missing.
             return Ok(archive);
         }
+        // If the leader changed within that segment, the next timeline repeats it, and the promotion has archived it as partial.
+        let has_first_segment = || -> Result<bool> {
+            Ok(archive.has(&begin.segment)? || archive.has(&format!("{}.partial", begin.segment))?)
+        };
         let why = if command.is_empty() {
             "no restore_command is known, so only the backup itself is restored, without what was written later".to_owned()
-        } else if !archive.has(&begin.segment)? {
+        } else if !has_first_segment()? {
             format!(
                 "the archive does not have {}, with which the backup begins, so what was written later may be missing: {command}",
                 begin.segment
