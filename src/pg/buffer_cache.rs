@@ -20,16 +20,7 @@ pub fn size() -> usize {
 /// a page that does not exist.
 pub fn pages() -> impl Iterator<Item = (Place, u32)> {
     const FLAGS: u32 = pg_sys::BM_VALID | pg_sys::BM_PERMANENT;
-    (0..size()).filter_map(|index| {
-        // SAFETY: the array has this many descriptors and is never unmapped. Other processes change these integers at any time, so they
-        // are read as volatile.
-        let (state, tag) = unsafe {
-            let descriptor = pg_sys::BufferDescriptors.add(index).cast::<pg_sys::BufferDesc>();
-            (
-                (&raw const (*descriptor).state.value).read_volatile(),
-                (&raw const (*descriptor).tag).read_volatile(),
-            )
-        };
+    headers(1).filter_map(|(state, tag)| {
         let [tablespace, database, file] = compat::files_in_tag(&tag);
         let fork = *Fork::ALL.get(usize::try_from(tag.forkNum).ok()?)?;
         let usage = (state & pg_sys::BUF_USAGECOUNT_MASK) >> pg_sys::BUF_USAGECOUNT_SHIFT;
@@ -37,6 +28,28 @@ pub fn pages() -> impl Iterator<Item = (Place, u32)> {
             Place { tablespace, database, file, fork, block: tag.blockNum },
             usage.min(MAX_USAGE),
         ))
+    })
+}
+
+/// Estimates the number of dirty buffers from a sample, in a time that does not depend on `shared_buffers`.
+pub fn estimate_dirty() -> usize {
+    const SAMPLE: usize = 8192;
+    let step = size().div_ceil(SAMPLE);
+    step * headers(step).filter(|(state, _)| state & pg_sys::BM_DIRTY != 0).count()
+}
+
+/// The state and the tag of every `step`-th buffer, read without a lock.
+fn headers(step: usize) -> impl Iterator<Item = (u32, pg_sys::BufferTag)> {
+    (0..size()).step_by(step).map(|index| {
+        // SAFETY: the array has this many descriptors and is never unmapped. Other processes change these integers at any time, so they
+        // are read as volatile.
+        unsafe {
+            let descriptor = pg_sys::BufferDescriptors.add(index).cast::<pg_sys::BufferDesc>();
+            (
+                (&raw const (*descriptor).state.value).read_volatile(),
+                (&raw const (*descriptor).tag).read_volatile(),
+            )
+        }
     })
 }
 

@@ -17,14 +17,14 @@ use pgrx::log;
 use crate::board::{self, clients};
 use crate::lifecycle::{self, pause_point};
 use crate::pg::{
-    archiver, backends, control, postmaster, process, slots, wait, wal_seal, walsender, worker, xlog,
+    archiver, backends, buffer_cache, postmaster, process, slots, wait, wal_seal, walsender, worker, xlog,
 };
 use crate::settings::guc::{self, ShutdownMode};
 use crate::wal::archive_status::{self, Note};
 
-/// A fast shutdown with more sessions, or with more bytes of WAL since the last checkpoint began, takes longer than about 50 ms.
+/// A fast shutdown with more sessions or dirty buffers takes longer than about 50 ms.
 const FEW_SESSIONS: usize = 50;
-const LITTLE_WAL: u64 = 4 << 20;
+const FEW_DIRTY_BUFFERS: usize = 500;
 /// How long to wait for one batch of sessions. A session that waits for a WAL flush exits only at the immediate shutdown.
 const EXIT_TIMEOUT: Duration = Duration::from_millis(20);
 /// How long the archiver may take for one file.
@@ -77,7 +77,7 @@ fn is_wanted() -> bool {
         ShutdownMode::Immediate => true,
         ShutdownMode::Auto => {
             clients::sessions().nth(FEW_SESSIONS).is_some()
-                || control::read().is_some_and(|file| xlog::inserted().0 > file.redo.0 + LITTLE_WAL)
+                || buffer_cache::estimate_dirty() > FEW_DIRTY_BUFFERS
         }
     };
     // Only a clean shutdown lets a subscriber confirm all changes before the leader changes.
