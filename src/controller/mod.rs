@@ -210,8 +210,11 @@ impl Controller {
         if woken.postmaster_died {
             self.leave_cluster(Goodbye::PostmasterDied);
         }
-        // On a server with thousands of sessions, the postmaster's signal can take seconds to arrive.
-        if worker::told_to_stop() || lifecycle::is_restarting() {
+        // With thousands of sessions the postmaster's signal can take seconds to arrive. A failed server may never complete its shutdown,
+        // so the core must keep watching it.
+        let is_healthy = !self.server.disk_sick && self.probe.detail.is_none();
+        let is_leaving = board::hold().sealed_at().is_some() || is_healthy && lifecycle::is_restarting();
+        if worker::told_to_stop() || is_leaving {
             if board::gate().open_until.load(Ordering::SeqCst) != 0 {
                 drain(|| false);
             }
