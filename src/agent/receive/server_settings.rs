@@ -182,20 +182,10 @@ fn reload_recovery() -> bool {
     !recovery::in_progress() || backends::reload(board::agent().startup_pid.load(Ordering::SeqCst))
 }
 
-/// Do two versions agree in all that other processes than the startup process use?
+/// Do two versions differ only in what a change of leader tells the startup process?
 fn differ_only_for_recovery(a: &ServerConf, b: &ServerConf) -> bool {
-    let ServerConf { primary_conninfo, primary_slot_name, blank_restore_command, restore_command, .. } =
-        b.clone();
-    !differ(
-        &ServerConf {
-            primary_conninfo,
-            primary_slot_name,
-            blank_restore_command,
-            restore_command,
-            ..a.clone()
-        },
-        b,
-    )
+    let ServerConf { primary_conninfo, primary_slot_name, blank_restore_command, .. } = b.clone();
+    !differ(&ServerConf { primary_conninfo, primary_slot_name, blank_restore_command, ..a.clone() }, b)
 }
 
 /// Do two versions differ in more than their number?
