@@ -27,7 +27,6 @@ pub mod mailbox;
 pub mod max_loss;
 pub mod orders;
 pub mod parameters;
-pub mod requester;
 pub mod secrets;
 mod status;
 
@@ -67,7 +66,6 @@ pub fn register() {
     block_repairs::register();
     leader_wal::register();
     parameters::register();
-    requester::register();
     secrets::register();
 }
 

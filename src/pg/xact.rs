@@ -14,6 +14,8 @@ unsafe extern "C-unwind" {
     fn GetCurrentStatementStartTimestamp() -> pg_sys::TimestampTz;
     /// Declared here for the same reason (src/include/utils/timeout.h).
     fn get_timeout_indicator(id: c_int, reset: bool) -> bool;
+    fn get_timeout_active(id: c_int) -> bool;
+    fn get_timeout_finish_time(id: c_int) -> pg_sys::TimestampTz;
     /// Set by the signal that the kernel sends when the postmaster dies (src/include/storage/pmsignal.h).
     static mut postmaster_possibly_dead: pg_sys::sig_atomic_t;
 }
@@ -21,6 +23,8 @@ unsafe extern "C-unwind" {
 /// Numbers of PostgreSQL's timeouts (src/include/utils/timeout.h), the same in versions 15 to 18.
 const LOCK_TIMEOUT: c_int = 2;
 const STATEMENT_TIMEOUT: c_int = 3;
+/// Before version 17 this is the number of `idle_session_timeout`, which is never active during a statement.
+const TRANSACTION_TIMEOUT: c_int = 8;
 
 /// The event for which PostgreSQL calls a transaction callback.
 pub type Event = pg_sys::XactEvent::Type;
@@ -141,6 +145,17 @@ pub fn end_session_unacknowledged() {
         (&raw mut pg_sys::ProcDiePending).write_volatile(1);
         (&raw mut pg_sys::InterruptPending).write_volatile(1);
     }
+}
+
+/// The time in ms until `statement_timeout` or `transaction_timeout` ends this statement; `None` if neither is active.
+pub fn time_until_timeout() -> Option<Millis> {
+    // SAFETY: the functions only read this process's memory and the clock.
+    let micros = unsafe {
+        let active =
+            [STATEMENT_TIMEOUT, TRANSACTION_TIMEOUT].into_iter().filter(|id| get_timeout_active(*id));
+        active.map(|id| get_timeout_finish_time(id)).min()? - pg_sys::GetCurrentTimestamp()
+    };
+    Some(Millis::try_from(micros / 1000).unwrap_or(0))
 }
 
 /// Forgets that `lock_timeout` or `statement_timeout` has expired, because the statement that they were for is over.

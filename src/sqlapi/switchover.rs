@@ -15,7 +15,7 @@ use super::{error_with_detail, invalid, node_id, published_status, require};
 use crate::agent::handover::DETAIL_SEPARATOR;
 use crate::board;
 use crate::board::clients::Description;
-use crate::pg::{interrupts, recovery, wait};
+use crate::pg::{interrupts, recovery, wait, xact};
 use crate::session::gate::hold;
 
 /// How often to check whether the client is still there.
@@ -35,7 +35,7 @@ enum Ended {
 
 #[pg_extern(volatile, parallel_unsafe)]
 fn set_leader(id: Option<i32>) -> bool {
-    for session in change_leader(node_id(id), Drain::DEFAULT) {
+    for session in change_leader(node_id(id), Drain::default_within(budget())) {
         notice!("the switchover terminates {session}");
     }
     true
@@ -72,15 +72,19 @@ fn checked_drain(timeout: Interval, on_timeout: &str) -> Drain {
     if timeout == 0 && on_timeout == OnDrainTimeout::Cancel {
         invalid("a switchover without a drain cannot be canceled by its timeout", "Set drain above 0.");
     }
-    Drain { timeout, on_timeout }
+    Drain { timeout, on_timeout, budget: budget() }
+}
+
+/// The [`Drain::budget`] of this statement.
+fn budget() -> u32 {
+    xact::time_until_timeout().and_then(|ms| u32::try_from(ms.max(1)).ok()).unwrap_or(u32::MAX)
 }
 
 /// Makes `target` the leader, or raises an ERROR. On the old leader it returns the sessions whose transaction has outlasted the drain.
 fn change_leader(target: NodeId, drain: Drain) -> Vec<Description> {
     hold::exempt_transaction();
-    let _requester = board::requester::Requester::session();
     let was_primary = !recovery::in_progress();
-    let result = when_free(|| switch_over(target, drain));
+    let result = when_free(|| switch_over(target, Drain { budget: budget(), ..drain }));
     if let Err(CommandError::Failed(text)) = &result
         && let Some((message, detail)) = text.split_once(DETAIL_SEPARATOR)
     {

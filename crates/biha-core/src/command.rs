@@ -75,7 +75,7 @@ pub enum Command {
     Schedule(Box<ScheduleEdit>, Option<String>),
     /// As [`Command::Reclone`], but also for a follower without an error. This is never sent to another node.
     RecloneFollower,
-    /// As [`Command::SetLeader`], with another drain.
+    /// As [`Command::SetLeader`], with another drain or with a budget.
     SetLeaderWithDrain(NodeId, Drain),
 }
 

@@ -81,7 +81,7 @@ fn only_a_drain_other_than_the_default_needs_version_4() {
     let forward = |drain| Message::Forward { request: 1, command: Command::set_leader(NodeId(2), drain) };
     assert!(wire::can_read(wire::UNANNOUNCED, &forward(Drain::DEFAULT)));
     let mut all = Vec::new();
-    for drain in [Drain::NONE, Drain { timeout: 2000, on_timeout: OnDrainTimeout::Cancel }] {
+    for drain in [Drain::NONE, Drain { timeout: 2000, on_timeout: OnDrainTimeout::Cancel, budget: 9000 }] {
         let envelope = Numbers::counting().envelope(forward(drain));
         assert!(!wire::can_read(3, &envelope.message));
         let bytes = wire::encode(&envelope).unwrap();
@@ -89,6 +89,21 @@ fn only_a_drain_other_than_the_default_needs_version_4() {
         all.extend(bytes);
     }
     support::golden("wire-v4-drain", &all);
+}
+
+#[test]
+fn an_older_leader_gets_a_switchover_without_its_budget() {
+    let forward = |command| Numbers::counting().envelope(Message::Forward { request: 1, command });
+    let released = wire::encode(&forward(Command::SetLeader(NodeId(2))));
+    for budget in [1, 2000, u32::MAX] {
+        for drain in [Drain::default_within(budget), Drain { budget, ..Drain::DEFAULT }] {
+            let envelope = forward(Command::set_leader(NodeId(2), drain));
+            assert!(wire::can_read(wire::UNANNOUNCED, &envelope.message));
+            assert_eq!(wire::encode_for(&envelope, 3), released);
+            let bytes = wire::encode(&envelope).unwrap();
+            assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
+        }
+    }
 }
 
 #[test]

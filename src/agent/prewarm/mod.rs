@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use biha_core::{Drain, NodeId};
 use pgrx::log;
 
-use crate::board::{self, Status, requester};
+use crate::board::{self, Status};
 use crate::members::psql::{Psql, PsqlError};
 use crate::pg::{block, wait};
 use crate::settings::guc;
@@ -40,10 +40,8 @@ pub struct Request {
 impl Request {
     /// Begins to prewarm the target of a switchover; `None` if there is no need or no time.
     pub fn for_switchover(target: NodeId, drain: Drain) -> Option<Request> {
-        // The timeout of a requester on another node is unknown, but must allow for the drain.
-        let drain = Duration::from_millis(drain.timeout.into());
-        let timeout = guc::prewarm_timeout().min(requester::time_left().unwrap_or(drain));
-        let is_wanted = !drain.is_zero() && !timeout.is_zero() && can_wait_for(target) && has_enough_pages();
+        let timeout = guc::prewarm_timeout().min(Duration::from_millis(drain.prewarm_time().into()));
+        let is_wanted = !timeout.is_zero() && can_wait_for(target) && has_enough_pages();
         is_wanted.then(|| Request::start(target, timeout))?
     }
 

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use biha_core::{
-    Command, CommandError, CommandResult, GRACE_MINUTES, Job, JobProgress, NodeId, RequestId, ScheduleEdit,
-    Task,
+    Command, CommandError, CommandResult, Drain, GRACE_MINUTES, Job, JobProgress, NodeId, RequestId,
+    ScheduleEdit, Task,
 };
 use pgrx::{log, pg_guard, pg_sys};
 
@@ -14,10 +14,11 @@ use super::followers::Goal;
 use super::next::{Decision, Hindrance, Next};
 use super::restart::Restart;
 use super::{may_act, switchover};
-use crate::board::requester::Requester;
 use crate::board::{self, Status, mailbox};
 use crate::pg::{clock, wait, worker};
 
+/// The time in ms after which a switchover that began punctually is canceled.
+const SWITCHOVER_BUDGET: u32 = GRACE_MINUTES as u32 * 60_000;
 /// How often the worker checks what it waits for.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the controller may take to answer. It answers every command but a switchover sooner.
@@ -155,12 +156,12 @@ impl Run {
 
     /// Hands over to the target. Only a busy controller is asked again, because another error may mean that an operator has canceled.
     fn switch_over(&self, status: &Status, target: NodeId) -> CommandResult {
-        let _requester = Requester::with_timeout(GRACE_MINUTES * 60_000);
         loop {
             if let Some(reason) = self.reason_to_call_off() {
                 return Err(CommandError::Failed(reason));
             }
-            let request = mailbox::submit(&Command::SetLeader(target));
+            let request =
+                mailbox::submit(&Command::set_leader(target, Drain::default_within(SWITCHOVER_BUDGET)));
             match request.map_or(Err(CommandError::Busy), |request| self.await_switchover(status, request)) {
                 Err(CommandError::Busy) => wait::latch(POLL_INTERVAL),
                 result => return result,

@@ -39,7 +39,8 @@ pub(crate) fn version_for_message(message: &Message) -> u16 {
         Message::Forward { command: Command::Set(settings), .. } => {
             settings.iter().map(version_for_setting).max().unwrap_or(1)
         }
-        Message::Forward { command: Command::Schedule(..) | Command::SetLeaderWithDrain(..), .. } => 4,
+        Message::Forward { command: Command::Schedule(..), .. } => 4,
+        Message::Forward { command: Command::SetLeaderWithDrain(_, drain), .. } if !drain.is_optional() => 4,
         Message::Forward { command: Command::SetMember(_, MemberSetting::Site(_)), .. }
         | Message::OwnSetting(MemberSetting::Site(_))
         | Message::LeaderWal(_) => 3,

@@ -185,7 +185,8 @@ pub fn user(args: &mut Args) -> Parsed<biha_core::Command> {
     Ok(match args.word()?.as_str() {
         "set_leader" => {
             let timeout = args.key_or("drain", Drain::DEFAULT.timeout)?;
-            biha_core::Command::set_leader(args.node()?, Drain { timeout, ..Drain::DEFAULT })
+            let budget = args.key_or("budget", 0)?;
+            biha_core::Command::set_leader(args.node()?, Drain { timeout, budget, ..Drain::DEFAULT })
         }
         "call_off" => CallOff(args.number()?),
         "add_node" => {

@@ -254,6 +254,29 @@ fn a_slow_load_yields_to_a_cancel_and_to_timeouts() {
     });
 }
 
+/// Release 0.3.0 neither prewarms nor drains, so its users may have such a timeout.
+#[test]
+fn a_short_statement_timeout_on_a_follower_suffices() {
+    let expected =
+        lines(&[expect("ERROR:  canceling statement due to statement timeout", "a slow promotion")]);
+    run(test_name!(), slow(), &expected, |cluster, _| {
+        let (old, new) = hot_and_cold(cluster)?;
+        let idle = Session::open(&old.address, "postgres", LONG_ENOUGH)?;
+        idle.query("BEGIN; INSERT INTO hot VALUES (0)")?;
+        let session = Session::open(&new.address, "biha_db", LONG_ENOUGH)?;
+        session.query("SET statement_timeout = '2s'")?;
+        let result = session.query(&format!("SELECT biha.set_leader({})", new.id));
+        // On a busy machine the timeout may expire during the promotion.
+        if result.is_err() {
+            expect_state(result, "08007")?;
+        }
+        cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        expect_leader(cluster, new)?;
+        ensure!(!new.log_since(0)?.contains("prewarmed"), "the switchover has waited for a load");
+        Ok(())
+    });
+}
+
 #[test]
 fn a_slow_load_delays_neither_the_watchdog_nor_a_shutdown() {
     let expected = lines(&[
@@ -390,7 +413,8 @@ fn a_target_of_an_older_release_takes_over_cold() {
         for (statement, reason) in
             [("SELECT", "procedure"), ("ALTER EXTENSION biha UPDATE", "could not find")]
         {
-            cluster.set_leader(older, newer.id)?;
+            // The older leader accepts a forwarded request that has a budget.
+            cluster.set_leader(newer, newer.id)?;
             expect_leader(cluster, newer)?;
             newer.biha(statement)?;
             heat(newer, "postgres", "hot", PAGES)?;
@@ -399,6 +423,14 @@ fn a_target_of_an_older_release_takes_over_cold() {
             expect_leader(cluster, older)?;
             newer.wait_log(0, &format!("could not prewarm node {}: {reason}", older.id), LONG_ENOUGH)?;
         }
+        // The older follower sends no budget, so its request is not delayed.
+        cluster.set_leader(older, newer.id)?;
+        expect_leader(cluster, newer)?;
+        heat(newer, "postgres", "hot", PAGES)?;
+        let mark = newer.log_mark();
+        cluster.set_leader(older, older.id)?;
+        expect_leader(cluster, older)?;
+        ensure!(!newer.log_since(mark)?.contains("could not prewarm"), "a load was requested");
         Ok(())
     });
 }

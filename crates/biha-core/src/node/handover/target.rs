@@ -92,7 +92,7 @@ impl Node {
             });
         let Some((at, awaited)) = asked else { return };
         awaited.heard_at = now;
-        let AwaitedTarget { origin, target, drain, failed_attempts, .. } = *awaited;
+        let AwaitedTarget { origin, target, drain, since, failed_attempts, .. } = *awaited;
         // A target of an older version cannot tell how far it has replayed.
         let mut replay = || replayed.map_or(Judgement::Ready, |replayed| awaited.judge(now, replayed, end));
         let judgement = match obstacle {
@@ -106,6 +106,12 @@ impl Node {
         match judgement {
             Judgement::Ready if free && (failed_attempts == 0 || may_retry) => {
                 self.pending_requests.swap_remove(at);
+                // An earlier attempt has used an unknown part of the budget.
+                let drain = if failed_attempts == 0 {
+                    drain.after(now - since)
+                } else {
+                    Drain { budget: 0, ..drain }
+                };
                 self.begin_handover(origin, target, drain, failed_attempts);
             }
             Judgement::Ready | Judgement::Wait => {}
