@@ -10,6 +10,7 @@ pub mod referee;
 pub mod rule_lines;
 pub mod secrets;
 pub mod server_conf;
+pub mod slot_directory;
 pub mod standby_signal;
 pub mod state_files;
 

@@ -31,7 +31,7 @@ pub fn pages() -> impl Iterator<Item = (Place, u32)> {
             )
         };
         let [tablespace, database, file] = compat::files_in_tag(&tag);
-        let fork = *Fork::ALL.get(usize::try_from(tag.forkNum).ok()?)?;
+        let fork = Fork::from_number(tag.forkNum)?;
         let usage = (state & pg_sys::BUF_USAGECOUNT_MASK) >> pg_sys::BUF_USAGECOUNT_SHIFT;
         (state & FLAGS == FLAGS).then_some((
             Place { tablespace, database, file, fork, block: tag.blockNum },

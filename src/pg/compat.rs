@@ -440,22 +440,32 @@ fn files_of(place: &Place) -> pg_sys::RelFileLocator {
     }
 }
 
+#[cfg(feature = "pg15")]
+fn numbers_of(files: pg_sys::RelFileNode) -> [u32; 3] {
+    [files.spcNode, files.dbNode, files.relNode].map(pg_sys::Oid::to_u32)
+}
+
+#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+fn numbers_of(files: pg_sys::RelFileLocator) -> [u32; 3] {
+    [files.spcOid, files.dbOid, files.relNumber].map(pg_sys::Oid::to_u32)
+}
+
 /// Tablespace, database and name of the files to which a WAL record refers.
 pub fn files_of_block(block: &pg_sys::DecodedBkpBlock) -> [u32; 3] {
     #[cfg(feature = "pg15")]
-    let numbers = [block.rnode.spcNode, block.rnode.dbNode, block.rnode.relNode];
+    let files = block.rnode;
     #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
-    let numbers = [block.rlocator.spcOid, block.rlocator.dbOid, block.rlocator.relNumber];
-    numbers.map(pg_sys::Oid::to_u32)
+    let files = block.rlocator;
+    numbers_of(files)
 }
 
 /// Tablespace, database and name of a relation's files.
 pub fn files(relation: &pg_sys::RelationData) -> [u32; 3] {
     #[cfg(feature = "pg15")]
-    let numbers = [relation.rd_node.spcNode, relation.rd_node.dbNode, relation.rd_node.relNode];
+    let files = relation.rd_node;
     #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
-    let numbers = [relation.rd_locator.spcOid, relation.rd_locator.dbOid, relation.rd_locator.relNumber];
-    numbers.map(pg_sys::Oid::to_u32)
+    let files = relation.rd_locator;
+    numbers_of(files)
 }
 
 /// Tablespace, database and name of the files that a buffer's page belongs to.

@@ -37,6 +37,10 @@ impl Fork {
         matches!(self, Fork::FreeSpace | Fork::Visibility)
     }
 
+    pub(super) fn from_number(number: pg_sys::ForkNumber::Type) -> Option<Fork> {
+        Fork::ALL.get(usize::try_from(number).ok()?).copied()
+    }
+
     pub(super) fn number(self) -> pg_sys::ForkNumber::Type {
         self as pg_sys::ForkNumber::Type
     }

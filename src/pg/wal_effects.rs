@@ -94,7 +94,7 @@ unsafe fn pages(record: *const pg_sys::DecodedXLogRecord) -> Option<Vec<ChangedP
         let page = |entry: *const pg_sys::DecodedBkpBlock| {
             let entry = &*entry;
             let [tablespace, database, file] = compat::files_of_block(entry);
-            let fork = Fork::ALL.into_iter().find(|fork| fork.number() == entry.forknum)?;
+            let fork = Fork::from_number(entry.forknum)?;
             Some(ChangedPage {
                 place: Place { tablespace, database, file, fork, block: entry.blkno },
                 is_replaced: entry.has_image || u32::from(entry.flags) & pg_sys::BKPBLOCK_WILL_INIT != 0,

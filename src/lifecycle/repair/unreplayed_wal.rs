@@ -10,7 +10,7 @@ use biha_core::{Position, Repaired};
 
 use super::disk_error::disk_error;
 use super::{keep_lost_wal, result};
-use crate::files::{self, sync_directory};
+use crate::files::{self, slot_directory, sync_directory};
 use crate::lifecycle::messages::log;
 use crate::lifecycle::pause_point;
 use crate::pg::control::{self, State};
@@ -39,10 +39,9 @@ pub fn trim_after_crash(fork: Position) {
 
 /// Drops all replication slots, and the snapshots of logical decoding, whose names have an LSN but no timeline.
 fn drop_slots() -> io::Result<()> {
-    let (slots, snapshots) = (Path::new("pg_replslot"), Path::new("pg_logical/snapshots"));
-    for slot in files::entries(slots)?.iter().map(|name| slots.join(name)).filter(|path| path.is_dir()) {
-        // PostgreSQL removes such directories when it starts. A partly removed slot would cause a PANIC.
-        files::move_over(&slot, &files::with_suffix(&slot, ".tmp"))?;
+    let (slots, snapshots) = (Path::new(slot_directory::DIR), Path::new("pg_logical/snapshots"));
+    for name in files::entries(slots)? {
+        slot_directory::drop_slot(name)?;
     }
     sync_directory(slots)?;
     files::remove_contents(snapshots)?;

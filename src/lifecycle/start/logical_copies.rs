@@ -2,15 +2,11 @@
 //! leader's in time: it would be made again.
 
 use std::io;
-use std::path::Path;
 
-use crate::files::{entry_exists, move_over, state_files};
+use crate::files::{slot_directory, state_files};
 use crate::pg::{control, settings};
 use crate::settings::guc;
 use crate::wal::logical_slots;
-
-/// PostgreSQL's directory for replication slots.
-const SLOTS: &str = "pg_replslot";
 
 /// Removes this node's copies of logical slots if it cannot decode. Returns their names. Slots from the time when it led stay.
 pub fn clear() -> io::Result<Vec<String>> {
@@ -19,10 +15,7 @@ pub fn clear() -> io::Result<Vec<String>> {
     }
     let mut removed = Vec::new();
     for (name, timeline) in logical_slots::read_good()? {
-        let path = Path::new(SLOTS).join(&name);
-        if entry_exists(&path) && is_copy(timeline) {
-            // PostgreSQL drops a slot in the same way. It removes such directories when it starts.
-            move_over(&path, &Path::new(SLOTS).join(format!("{name}.tmp")))?;
+        if is_copy(timeline) && slot_directory::drop_slot(&name)? {
             removed.push(name);
         }
     }
