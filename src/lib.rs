@@ -62,7 +62,14 @@ pub extern "C-unwind" fn _PG_init() {
     });
     controller::register();
     agent::register();
-    web::register(lifecycle::is_stopping);
+    web::register();
+}
+
+/// The entry point of the web worker. It is here because `web` must not depend on `lifecycle`.
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn biha_web_main(_argument: pg_sys::Datum) {
+    web::main(lifecycle::is_stopping);
 }
 
 extension_sql_file!(

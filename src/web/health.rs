@@ -113,6 +113,9 @@ impl Conditions {
 /// Answers a question: an error means "no", and gives the reason. `is_open` is the present state of the commit
 /// gate, without which this node is no primary.
 pub fn judge(check: Check, conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(), String> {
+    if seen.is_stopping && check != Check::Liveness {
+        return Err("the server is shutting down".to_owned());
+    }
     // A leader that only the other members cannot reach may still serve its clients, so only the server's own checks count.
     let failing =
         seen.status.as_ref().filter(|status| status.probe_detail.is_some() && check != Check::Liveness);

@@ -32,7 +32,7 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use biha_core::Millis;
 use pgrx::pg_sys::panic::ErrorReport;
-use pgrx::{PgLogLevel, PgSqlErrorCode, log, pg_guard, pg_sys};
+use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use self::facts::Finder;
 use self::shared::{News, Shared};
@@ -46,8 +46,7 @@ use crate::settings::guc;
 const LONG: Millis = 3_600_000;
 
 /// Registers the worker and its shared memory. Called in `_PG_init`, and only on a configured node.
-pub fn register(is_stopping: fn() -> bool) {
-    routing::IS_STOPPING.get_or_init(|| is_stopping);
+pub fn register() {
     if guc::http_listen().is_none() && routing_socket::name().is_none() {
         return;
     }
@@ -55,24 +54,22 @@ pub fn register(is_stopping: fn() -> bool) {
     worker::register("biha web", "biha_web_main");
 }
 
-/// The worker's main function.
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_web_main(_argument: pg_sys::Datum) {
+/// The worker's main function. `is_stopping` tells whether a shutdown has begun.
+pub fn main(is_stopping: fn() -> bool) {
     worker::handle_signals();
     board::latches().web.store(process::my_latch(), SeqCst);
-    match begin() {
-        Ok((shared, finder)) => run(&shared, &finder),
+    match begin(is_stopping) {
+        Ok((shared, finder)) => run(&shared, &finder, is_stopping),
         Err(error) => pgrx::warning!("biha cannot serve HTTP: {error}"),
     }
     worker::exit_for_restart();
 }
 
-fn begin() -> std::io::Result<(Arc<Shared>, Finder)> {
+fn begin(is_stopping: fn() -> bool) -> std::io::Result<(Arc<Shared>, Finder)> {
     let shared = Arc::new(Shared::new()?);
     let finder = Finder::new();
     shared.publish_facts(finder.find());
-    shared.take_snapshot();
+    shared.take_snapshot(is_stopping);
     shared.publish_files(files());
     let theirs = Arc::clone(&shared);
     let address = guc::http_listen();
@@ -91,7 +88,7 @@ fn files() -> Files {
 }
 
 /// Copies shared memory whenever the controller has published something new or a request needs it.
-fn run(shared: &Shared, finder: &Finder) {
+fn run(shared: &Shared, finder: &Finder, is_stopping: fn() -> bool) {
     loop {
         let woken = worker::wait(shared.bell(), LONG);
         if woken.postmaster_died {
@@ -105,7 +102,7 @@ fn run(shared: &Shared, finder: &Finder) {
             shared.publish_facts(finder.find());
             shared.publish_files(files());
         }
-        shared.take_snapshot();
+        shared.take_snapshot(is_stopping);
         for news in shared.take_news() {
             match news {
                 News::Listens(address) => log!("biha is serving HTTP on {address}"),

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use biha_io::routing::{Member, MemberState, PERIOD_MS, Report, Role};
 use hyper::body::Bytes;
-use once_cell::sync::OnceCell;
 use serde_json::json;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::spawn_local;
@@ -23,9 +22,6 @@ use crate::board::{self, MemberStatus};
 /// Largest number of streams. With the other connections it stays below the usual limit of 1024 open files. A further client gets a
 /// single report, and so has to poll.
 const SUBSCRIBERS: usize = 512;
-
-/// Tells whether a shutdown has begun. The function only reads atomics, so any thread may call it.
-pub static IS_STOPPING: OnceCell<fn() -> bool> = OnceCell::new();
 
 /// The newest report and its subscribers. Only the thread that answers requests uses it.
 #[derive(Debug)]
@@ -101,10 +97,7 @@ async fn publish(shared: Arc<Shared>) {
 /// `None` until the controller has published its status.
 fn report(seen: &Snapshot, is_open: bool) -> Option<Report> {
     let status = seen.status.as_ref()?;
-    // During a smart shutdown the open sessions continue, but the server refuses new ones.
-    let admits_clients = !IS_STOPPING.get().is_some_and(|is_stopping| is_stopping());
-    let passes =
-        |check| admits_clients && health::judge(check, &Conditions::default(), seen, is_open).is_ok();
+    let passes = |check| health::judge(check, &Conditions::default(), seen, is_open).is_ok();
     let role = match seen.server.in_recovery {
         _ if passes(Check::Primary) => Role::Primary,
         true => Role::Standby,

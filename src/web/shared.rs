@@ -84,7 +84,7 @@ impl Shared {
     }
 
     /// Takes a snapshot and publishes it, which answers all requests so far. Only for the main thread.
-    pub fn take_snapshot(&self) {
+    pub fn take_snapshot(&self, is_stopping: fn() -> bool) {
         let _ = rustix::io::read(&self.bell, &mut [0; 8]);
         let answers = self.asked.load(SeqCst);
         let wants_details = self.wants_details.swap(false, SeqCst);
@@ -97,7 +97,7 @@ impl Shared {
         let is_check = answers > answered && !wants_details;
         let details = if is_check { details } else { Arc::new(Details::take()) };
         let facts = Arc::clone(&self.facts.lock());
-        let snapshot = Arc::new(Snapshot::take(facts, details));
+        let snapshot = Arc::new(Snapshot::take(facts, details, is_stopping()));
         let (_, last) = self.newest.send_replace((answers, Arc::clone(&snapshot)));
         if !snapshot.looks_like(&last) {
             self.changes.send_modify(|count| *count += 1);

@@ -36,6 +36,8 @@ pub struct Snapshot {
     pub refuses_readers: bool,
     /// This node has rows that the cluster has discarded.
     pub awaits_rewind: bool,
+    /// A shutdown has begun. During a smart shutdown the open sessions continue, but the server refuses new ones.
+    pub is_stopping: bool,
     /// What a reload of the configuration may change.
     pub facts: Arc<Facts>,
     /// What health checks do not need.
@@ -106,7 +108,7 @@ pub enum Standby {
 
 impl Snapshot {
     /// Takes one. Main thread only.
-    pub fn take(facts: Arc<Facts>, details: Arc<Details>) -> Snapshot {
+    pub fn take(facts: Arc<Facts>, details: Arc<Details>, is_stopping: bool) -> Snapshot {
         Snapshot {
             taken: clock::boottime(),
             at: clock::wall(),
@@ -115,6 +117,7 @@ impl Snapshot {
             system: status::system_identifier(),
             refuses_readers: !guc::FLW_RO.get(),
             awaits_rewind: board::gate().awaits_rewind.load(Ordering::Relaxed),
+            is_stopping,
             facts,
             details,
         }
@@ -128,7 +131,7 @@ impl Snapshot {
             let status =
                 seen.status.as_ref().map(|status| (status.term, status.leader, status.config.version));
             let last = seen.details.events.last().map(|record| (record.node, record.incarnation, record.seq));
-            (status, members, last, seen.server.accepts_sessions, seen.server.in_recovery)
+            (status, members, last, seen.server.accepts_sessions, seen.server.in_recovery, seen.is_stopping)
         };
         brief(self) == brief(other)
     }

@@ -5,6 +5,7 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http::{self, Events, ask, expect_one_change, status, watch, with_http};
 use biha_cluster_tests::logs::expect;
@@ -14,6 +15,7 @@ use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::scenario::{Figures, run};
 use biha_cluster_tests::verdict::LoadRecord;
 use biha_cluster_tests::wait::{judges_times, wait_until};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::{LONG_ENOUGH, diverge, failover_lines};
@@ -315,6 +317,27 @@ fn a_wrong_address_stops_no_server() {
         restart_with("")?;
         ensure!(TcpStream::connect(address).is_err(), "it answers though it is turned off");
         ensure!(node.processes_titled("biha web").is_empty(), "the worker runs though it is turned off");
+        Ok(())
+    });
+}
+
+#[test]
+fn only_liveness_passes_during_a_smart_shutdown() {
+    // Without the probe, the shutdowns last for as long as the sessions do.
+    run(test_name!(), with_http().setting("biha.watchdog_timeout", "0"), &failover_lines(), |cluster, _| {
+        let leader = cluster.settle()?;
+        for (node, role) in [(cluster.others(leader.id)[0], "/replica"), (leader, "/primary")] {
+            let session = Session::open(&node.address, "postgres", LONG_ENOUGH)?;
+            let mark = node.log_mark();
+            ensure!(status(node, role)? == 200, "{role} fails before the shutdown");
+            node.signal(Signal::TERM)?;
+            node.wait_log(mark, "received smart shutdown request", LONG_ENOUGH)?;
+            for path in [role, "/read-only", "/health", "/readiness"] {
+                ensure!(status(node, path)? == 503, "{path} passes although new sessions are refused");
+            }
+            ensure!(status(node, "/liveness")? == 200, "an orchestrator would kill the server");
+            session.query("SELECT 1")?;
+        }
         Ok(())
     });
 }
