@@ -94,6 +94,14 @@ fn numbered_fields_alone_need_version_4() {
 }
 
 #[test]
+fn max_loss_has_its_golden_file() {
+    let mut config = Numbers::counting().config();
+    config.settings.max_loss = Some(biha_core::MaxLoss::Bytes(1 << 20));
+    support::golden("conf-v4-max_loss", &encode_config(&config).unwrap());
+    assert_eq!(decode_config(&support::read_golden("conf-v4-max_loss")), Ok(config));
+}
+
+#[test]
 fn the_stop_file_is_valid_only_for_the_incarnation_that_wrote_it() {
     let state = Numbers::counting().state();
     let end = Some(Position { timeline: 3, lsn: Lsn(0x1234) });

@@ -107,6 +107,30 @@ fn an_older_leader_gets_a_switchover_without_its_budget() {
 }
 
 #[test]
+fn max_loss_needs_version_4() {
+    let set = |bound, when| Message::Forward {
+        request: 1,
+        command: Command::Set(vec![Setting::MaxLoss(bound, when)]),
+    };
+    let mut config = Numbers::counting().config();
+    config.settings.max_loss = Some(MaxLoss::Time(500));
+    let mut all = Vec::new();
+    for message in [
+        Message::Config(Box::new(config)),
+        set(Some(MaxLoss::Bytes(1 << 20)), WhenUnavailable::Wait),
+        set(Some(MaxLoss::Time(500)), WhenUnavailable::Continue),
+        set(None, WhenUnavailable::Wait),
+    ] {
+        let envelope = Numbers::counting().envelope(message);
+        assert!(!wire::can_read(3, &envelope.message));
+        let bytes = wire::encode(&envelope).unwrap();
+        assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
+        all.extend(bytes);
+    }
+    support::golden("wire-v4-max_loss", &all);
+}
+
+#[test]
 fn edits_of_the_schedule_need_version_4() {
     let step = Some(JobStep { node: NodeId(1), server_start: 2, successor: Some(NodeId(3)) });
     let progress = Some(JobProgress { since: 4, remaining: vec![NodeId(1)], step });

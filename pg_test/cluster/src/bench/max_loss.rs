@@ -37,7 +37,8 @@ impl Bound {
         Bound { limit, unit: "ms", gauge: "extract(epoch FROM clock_timestamp()) * 1000" }
     }
 
-    fn text(self) -> String {
+    /// The argument of `biha.set_max_loss()`.
+    pub fn text(self) -> String {
         format!("{}{}", self.limit, self.unit)
     }
 }

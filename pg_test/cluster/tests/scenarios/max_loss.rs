@@ -11,10 +11,11 @@ use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
-use biha_cluster_tests::scenario::{judge, run};
+use biha_cluster_tests::scenario::{Figures, judge, run};
 use biha_cluster_tests::wait::wait_for;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::sites::{place, wait_cascade};
 
 /// Writes about 100 kB of WAL.
 const LARGE: &str = "INSERT INTO t SELECT repeat('x', 1000) FROM generate_series(1, 100)";
@@ -98,16 +99,22 @@ fn commits_wait_only_beyond_the_bound() {
     });
 }
 
+/// Kills the leader while its followers lag by the bound.
+fn expect_bounded_loss(cluster: &Cluster, bound: Bound, figures: &mut Figures) -> Result<()> {
+    let (loss, commits) = lose_leader(cluster, bound)?;
+    figures.note("lost", format!("{loss:.0} of {} in {commits} commits", bound.limit));
+    ensure!(
+        commits > 0 && loss <= f64::from(bound.limit),
+        "{loss} in {commits} commits lost under {bound:?}"
+    );
+    Ok(())
+}
+
 #[test]
 fn a_failover_loses_no_more_than_the_bound() {
     run(test_name!(), Cluster::builder().network(Network::Namespaces), &expected(), |cluster, figures| {
         for bound in [Bound::kilobytes(256), Bound::milliseconds(500)] {
-            let (loss, commits) = lose_leader(cluster, bound)?;
-            figures.note("lost", format!("{loss:.0} of {} in {commits} commits", bound.limit));
-            ensure!(
-                commits > 0 && loss <= f64::from(bound.limit),
-                "{loss} in {commits} commits lost under {bound:?}"
-            );
+            expect_bounded_loss(cluster, bound, figures)?;
         }
         let oracle = Oracle::start(cluster, Load::default())?;
         oracle.wait_acks(50, LONG_ENOUGH)?;
@@ -122,6 +129,26 @@ fn a_failover_loses_no_more_than_the_bound() {
                 && new.value("SHOW synchronous_standby_names")?.starts_with("ANY 1")
         );
         judge(cluster, &oracle.stop()?)?.expect_nothing_lost()
+    });
+}
+
+/// The leader does not count a voter that receives its WAL through a relay, but that voter takes part in the election.
+#[test]
+fn the_bound_holds_with_a_relay_at_another_site() {
+    let builder = Cluster::builder().nodes(5).network(Network::Namespaces);
+    run(test_name!(), builder, &expected(), |cluster, figures| {
+        place(cluster, &["north", "north", "south", "south", "south"])?;
+        for bound in [Bound::kilobytes(256), Bound::milliseconds(500)] {
+            let leader = cluster.settle()?;
+            if leader.id > 2 {
+                cluster.set_leader(leader, 1)?;
+            }
+            cluster.settle()?.biha(&format!("SELECT biha.set_max_loss('{}')", bound.text()))?;
+            // Node 4 streams from the leader, which keeps one more standby than the bound needs.
+            wait_cascade(cluster, 3, 5)?;
+            expect_bounded_loss(cluster, bound, figures)?;
+        }
+        Ok(())
     });
 }
 

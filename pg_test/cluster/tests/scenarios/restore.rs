@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::time::Instant;
 
-use anyhow::ensure;
+use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::provision::{add_command, bihactl};
-use biha_cluster_tests::run::{both_streams, output, run as run_program};
+use biha_cluster_tests::run::{both_streams, output};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 
@@ -37,16 +37,10 @@ fn a_lost_cluster_comes_back_with_every_row() {
         let segment = last.value("SELECT pg_walfile_name(pg_switch_wal())")?;
         archive.wait_for(&segment)?;
 
-        cluster.kill_servers()?;
-        for id in 1..=3 {
-            cluster.clear_away(id)?;
-            cluster.forget(id)?;
-        }
+        lose(cluster)?;
         let node = cluster.next_node()?;
         let lost = Instant::now();
-        let mut restore = bihactl(cluster, "init", &node);
-        restore.args(from(&backup, &archive)).args(["--timeout", "60"]);
-        run_program(restore.args(["--username", "postgres", "--start", "--log"]).arg(&node.log))?;
+        restore(cluster, &node, &backup, &archive)?;
         figures.time("restored", lost.elapsed());
         let node = cluster.adopt(node)?;
         let rows = node.value("SELECT count(*) || ' ' || sum(id) FROM t")?;
@@ -63,6 +57,50 @@ fn a_lost_cluster_comes_back_with_every_row() {
         );
         cluster.wait_caught_up(LONG_ENOUGH)
     });
+}
+
+/// A single node could not keep the bound.
+#[test]
+fn a_restore_warns_that_it_drops_max_loss() {
+    let archive = Archive::make().expect("the archive's directory");
+    run(test_name!(), archive.that_takes_all(Cluster::builder()), &failover_lines(), |cluster, _| {
+        cluster.leader()?.biha("SELECT biha.set_max_loss('64kB')")?;
+        let leader = cluster.settle()?;
+        let backup = base_backup(cluster, leader)?;
+        leader.query("CREATE TABLE t (n int)")?;
+        archive.wait_for(&leader.value("SELECT pg_walfile_name(pg_switch_wal())")?)?;
+        lose(cluster)?;
+        let node = cluster.next_node()?;
+        let text = restore(cluster, &node, &backup, &archive)?;
+        let node = cluster.adopt(node)?;
+        ensure!(
+            text.contains("had max_loss 64kB, and the new one has no bound")
+                && text.contains("biha.set_max_loss('64kB')"),
+            "{text}"
+        );
+        ensure!(node.value("SHOW biha.max_loss")? == "off", "the bound is still set");
+        node.query("INSERT INTO t SELECT generate_series(1, 10000)").map(drop)
+    });
+}
+
+/// Destroys all three nodes.
+fn lose(cluster: &mut Cluster) -> Result<()> {
+    cluster.kill_servers()?;
+    for id in 1..=3 {
+        cluster.clear_away(id)?;
+        cluster.forget(id)?;
+    }
+    Ok(())
+}
+
+/// Makes the node the first one of a new cluster, and returns what bihactl has printed.
+fn restore(cluster: &Cluster, node: &Node, backup: &Path, archive: &Archive) -> Result<String> {
+    let mut init = bihactl(cluster, "init", node);
+    init.args(from(backup, archive)).args(["--timeout", "60"]);
+    let done = output(init.args(["--username", "postgres", "--start", "--log"]).arg(&node.log))?;
+    let text = both_streams(&done);
+    ensure!(done.status.success(), "{text}");
+    Ok(text)
 }
 
 /// The options that restore this backup, and WAL from the archive.
