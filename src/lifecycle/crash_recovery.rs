@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use biha_core::{Lsn, Position, Replay};
 
 use super::messages::log;
+use super::pause_point;
 use crate::board::{self, Status};
 use crate::files::referee;
 use crate::pg::control::{self, ControlFile, State};
@@ -86,9 +87,11 @@ impl CrashRecovery {
             }
         }
         self.is_held.store(false, SeqCst);
+        pause_point::reach("recovery-released");
     }
 
     fn await_order(&self, control: &ControlFile, fork: Position, is_stopping: fn() -> bool) {
+        pause_point::reach("recovery-trimmable");
         self.trimmable_at.store(fork.lsn.0, SeqCst);
         board::latches().wake_controller();
         let since = Instant::now();

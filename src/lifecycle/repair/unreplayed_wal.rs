@@ -87,7 +87,10 @@ fn truncate(directory: &Path, end: Position, segment_size: u64) -> io::Result<()
     }
     later.retain(|name| begins_from(name, end.lsn.0));
     later.sort_unstable();
-    later.iter().rev().try_for_each(|name| fs::remove_file(directory.join(name)))?;
+    for name in later.iter().rev() {
+        fs::remove_file(directory.join(name))?;
+        pause_point::reach("trim-segment");
+    }
     sync_directory(directory)?;
     if offset == 0 {
         return Ok(());

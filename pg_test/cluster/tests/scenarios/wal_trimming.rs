@@ -6,14 +6,17 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use biha_cluster_tests::client::Session;
+use biha_cluster_tests::client::{Session, single};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::pgbench;
+use biha_cluster_tests::process::{has_pending, signal};
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_for;
+use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, has_disks};
 
@@ -231,6 +234,83 @@ fn trimming_survives_a_kill_and_a_power_failure_at_each_step() {
             }
         }
         Ok(())
+    });
+}
+
+#[test]
+fn a_kill_between_two_segments_leaves_the_saved_wal_complete() {
+    run(test_name!(), builder(), &failover_lines(), |cluster, _| {
+        create_tables(cluster)?;
+        let (old, session) = checkpointed_leader(cluster)?;
+        stop_replication(cluster, old)?;
+        session.query(UPDATE)?;
+        session.query(
+            "SELECT pg_logical_emit_message(true, 'test', repeat('x', 1 << 20)) FROM generate_series(1, 33)",
+        )?;
+        let last = single(session.query(&format!("{UPDATE} RETURNING xmin"))?)?;
+        old.kill_all()?;
+        cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        let point = PausePoint::arm(old, "trim-segment")?;
+        old.start_unawaited()?;
+        point.reached()?;
+        old.kill_all()?;
+        rejoin(cluster, old)?;
+        let listed =
+            old.biha(&format!("SELECT 1 FROM biha.lost_transactions() WHERE xid::text = '{last}'"))?;
+        ensure!(listed.len() == 1, "the saved WAL lacks the last lost transaction");
+        Ok(())
+    });
+}
+
+/// The restart for trimming arrives just after recovery was released, which may already have changed the data files.
+#[test]
+fn a_rewind_is_postponed_if_its_restart_interrupts_crash_recovery() {
+    // The probe would report the stopped postmaster.
+    run(test_name!(), builder().setting("biha.watchdog_timeout", "0"), &failover_lines(), |cluster, _| {
+        create_tables(cluster)?;
+        let old = crash_after(cluster, &[UPDATE])?;
+        let trimmable = PausePoint::arm(old, "recovery-trimmable")?;
+        let released = PausePoint::arm(old, "recovery-released")?;
+        let mark = old.log_mark();
+        old.start_unawaited()?;
+        let startup = trimmable.reached()?;
+        let postmaster = old.postmaster().context("there is no postmaster")?;
+        wait_for("the agent", LONG_ENOUGH, || !old.processes_titled("biha agent").is_empty())?;
+        signal(postmaster, Signal::STOP)?;
+        signal(startup, Signal::CONT)?;
+        wait_for("the restart request", LONG_ENOUGH, || has_pending(postmaster, Signal::USR2))?;
+        old.append("postgresql.conf", "biha.autowaltrim = off\n")?;
+        signal(startup, Signal::HUP)?;
+        released.reached()?;
+        signal(postmaster, Signal::CONT)?;
+        wait_for("the shutdown", LONG_ENOUGH, || has_pending(startup, Signal::TERM))?;
+        signal(startup, Signal::CONT)?;
+        expect_leaders_data(cluster, old)?;
+        expect_rewound(&old.log_since(mark)?, "postponing the rewind until crash recovery has ended")
+    });
+}
+
+#[test]
+fn wal_is_trimmed_after_the_crash_of_one_backend() {
+    run(test_name!(), builder(), &failover_lines(), |cluster, _| {
+        create_tables(cluster)?;
+        let (old, session) = checkpointed_leader(cluster)?;
+        let postmaster = old.postmaster().context("there is no postmaster")?;
+        stop_replication(cluster, old)?;
+        let backend = single(session.query(&format!("{UPDATE} RETURNING pg_backend_pid()"))?)?.parse()?;
+        let mark = old.log_mark();
+        signal(backend, Signal::KILL)?;
+        wait_for("the controller's exit", LONG_ENOUGH, || {
+            old.processes_titled("biha controller").is_empty()
+        })?;
+        // If the node returned before the election, it would win with its WAL.
+        signal(postmaster, Signal::STOP)?;
+        old.processes_titled("walsender").iter().try_for_each(|sender| signal(sender.pid, Signal::KILL))?;
+        cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?.query("INSERT INTO t (n) VALUES (7)")?;
+        signal(postmaster, Signal::CONT)?;
+        expect_leaders_data(cluster, old)?;
+        old.expect_postmaster(postmaster)?;
+        expect_trimmed(&old.log_since(mark)?)
     });
 }
 
