@@ -4,7 +4,7 @@
 //! linked: pg_rewind truncates those that the source has as well, and PostgreSQL recycles the others.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -84,6 +84,8 @@ pub struct Kept {
     bytes: u64,
     /// Older sets that were removed to free disk space.
     removed: Vec<PathBuf>,
+    /// An interrupted repair has made the set, and has discarded a part of its WAL.
+    is_only_copy: bool,
 }
 
 impl Kept {
@@ -111,9 +113,9 @@ impl Kept {
         is_earlier.then(|| format!("the WAL from {} to {} was not saved", rewound_to.lsn, self.set.fork))
     }
 
-    /// Removes the set again. To be called if nothing was discarded: the WAL is still in its place.
+    /// Removes the set again if its WAL is still in pg_wal. To be called if this repair has discarded nothing.
     pub fn remove(&self) -> io::Result<()> {
-        fs::remove_dir_all(&self.set.path)
+        if self.is_only_copy { Ok(()) } else { fs::remove_dir_all(&self.set.path) }
     }
 }
 
@@ -125,7 +127,7 @@ impl Keeper<'_> {
         if !history::contains(own, fork) {
             return Err(format!("the history of timeline {timeline} does not contain {fork}"));
         }
-        let segments = self.segments(own, fork);
+        let segments = self.segments(&self.data.join(wal::DIR), own, fork);
         let (Some(first), Some(last)) = (segments.first().cloned(), segments.last().cloned()) else {
             return Err(format!("the WAL after {fork} is not in pg_wal any more"));
         };
@@ -134,6 +136,9 @@ impl Keeper<'_> {
         files.retain(|name| self.wal_file(name).exists());
         let directory = lost::directory_for_new(self.data);
         let set = Set::new(&directory, timeline, fork.lsn);
+        if let Some(kept) = self.find_longer_copy(&set, &self.segments(&set.path, own, fork), &segments) {
+            return Ok(kept);
+        }
         let text = |error: io::Error| error.to_string();
         let bytes =
             files.iter().map(|name| Ok(self.wal_file(name).metadata()?.len())).sum::<io::Result<u64>>();
@@ -143,29 +148,43 @@ impl Keeper<'_> {
         }
         let removed = self.free_disk_space(&directory, &set, bytes)?;
         self.copy(&directory, &set, &files).map_err(text)?;
-        Ok(Kept { set, segments: (first, last), bytes, removed })
+        Ok(Kept { set, segments: (first, last), bytes, removed, is_only_copy: false })
+    }
+
+    /// Returns the existing set, whose segments are `saved`, if those in pg_wal are only what an interrupted trimming has left of them.
+    fn find_longer_copy(&self, set: &Set, saved: &[String], in_pg_wal: &[String]) -> Option<Kept> {
+        let mut is_longer = !saved.strip_prefix(in_pg_wal)?.is_empty();
+        for name in in_pg_wal {
+            match compare(&self.wal_file(name), &set.path.join(name)).ok()? {
+                Segment::Same => {}
+                Segment::PartlyZeroed => is_longer = true,
+                Segment::Different => return None,
+            }
+        }
+        let (segments, bytes) = ((saved.first()?.clone(), saved.last()?.clone()), set.bytes().ok()?);
+        is_longer.then(|| Kept { set: set.clone(), segments, bytes, removed: Vec::new(), is_only_copy: true })
     }
 
     fn wal_file(&self, name: &str) -> PathBuf {
         self.data.join(wal::DIR).join(name)
     }
 
-    /// Names of the segments from the fork to the end, in order.
-    fn segments(&self, own: &[HistoryEntry], fork: Position) -> Vec<String> {
+    /// Names of a directory's segments from the fork to the end, in order.
+    fn segments(&self, directory: &Path, own: &[HistoryEntry], fork: Position) -> Vec<String> {
         let size = self.segment_size;
         (fork.lsn.0 / size..)
             .map_while(|number| {
                 let name = wal_segment::file_name_in_history(own, number, size)?;
-                self.has_wal(&name, number * size).then_some(name)
+                Self::has_wal(&directory.join(&name), number * size).then_some(name)
             })
             .collect()
     }
 
     /// Does this segment hold the WAL that begins at `start`? PostgreSQL makes segments in advance, and gives old ones
     /// a new name for later use.
-    fn has_wal(&self, name: &str, start: u64) -> bool {
+    fn has_wal(segment: &Path, start: u64) -> bool {
         let mut address = [0; 8];
-        let read = File::open(self.wal_file(name)).and_then(|f| f.read_exact_at(&mut address, PAGE_ADDRESS));
+        let read = File::open(segment).and_then(|f| f.read_exact_at(&mut address, PAGE_ADDRESS));
         read.is_ok() && u64::from_ne_bytes(address) == start
     }
 
@@ -235,6 +254,34 @@ impl Keeper<'_> {
             File::open(to)?.sync_all()?;
         }
         sync_directory(unfinished)
+    }
+}
+
+/// How a segment in pg_wal relates to its saved copy.
+enum Segment {
+    Same,
+    /// It differs only where it has zeros.
+    PartlyZeroed,
+    Different,
+}
+
+fn compare(segment: &Path, copy: &Path) -> io::Result<Segment> {
+    let (mut segment, mut copy) = (BufReader::new(File::open(segment)?), File::open(copy)?);
+    let (mut saved, mut result) = (Vec::new(), Segment::Same);
+    loop {
+        let current = segment.fill_buf()?;
+        if current.is_empty() {
+            return Ok(result);
+        }
+        saved.resize(current.len(), 0);
+        copy.read_exact(&mut saved)?;
+        if current != saved {
+            if current.iter().zip(&saved).any(|(current, saved)| current != saved && *current != 0) {
+                return Ok(Segment::Different);
+            }
+            result = Segment::PartlyZeroed;
+        }
+        segment.consume(saved.len());
     }
 }
 
@@ -388,6 +435,29 @@ mod tests {
         node.keep(at(6, 6 * SEGMENT), SEGMENT + 100).unwrap();
         assert_eq!(names(&lost::directory_for_new(&node.data())).len(), 1);
         assert!(!names(&kept.set.path).contains(&"stale".to_string()));
+    }
+
+    #[test]
+    fn a_set_outlives_the_removal_of_its_last_segment_and_a_failed_rewind() {
+        let node = Node::new();
+        let first = node.keep(at(6, 5 * SEGMENT), u64::MAX).unwrap();
+        fs::remove_file(node.data().join("pg_wal").join(&first.segments.1)).unwrap();
+        let second = node.keep(at(6, 5 * SEGMENT), u64::MAX).unwrap();
+        assert_eq!(second.text(), first.text());
+        second.remove().unwrap();
+        assert!(names(&first.set.path).contains(&first.segments.1));
+    }
+
+    #[test]
+    fn a_set_is_replaced_by_other_wal_but_not_by_zeros() {
+        let (node, name) = (Node::new(), "000000060000000000000006");
+        let segment = File::options().write(true).open(node.data().join("pg_wal").join(name)).unwrap();
+        let saved = [0, 1, 0, 2].map(|byte| {
+            segment.write_all_at(&[byte], SEGMENT - 1).unwrap();
+            let kept = node.keep(at(6, 6 * SEGMENT), u64::MAX).unwrap();
+            fs::read(kept.set.path.join(name)).unwrap().pop().unwrap()
+        });
+        assert_eq!(saved, [0, 1, 1, 2]);
     }
 
     #[test]
