@@ -22,7 +22,7 @@ pub fn pages() -> impl Iterator<Item = (Place, u32)> {
     const FLAGS: u32 = pg_sys::BM_VALID | pg_sys::BM_PERMANENT;
     headers(1).filter_map(|(state, tag)| {
         let [tablespace, database, file] = compat::files_in_tag(&tag);
-        let fork = *Fork::ALL.get(usize::try_from(tag.forkNum).ok()?)?;
+        let fork = Fork::from_number(tag.forkNum)?;
         let usage = (state & pg_sys::BUF_USAGECOUNT_MASK) >> pg_sys::BUF_USAGECOUNT_SHIFT;
         (state & FLAGS == FLAGS).then_some((
             Place { tablespace, database, file, fork, block: tag.blockNum },
