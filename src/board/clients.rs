@@ -101,7 +101,11 @@ impl Session {
         // The state is read twice, because a session also waits for its client within a transaction.
         let is_idle =
             is_between() && process::is_answered(self.slot.latch.load(SeqCst), self.pid) && is_between();
-        self.exists() && !is_idle && !self.is_held() && !self.slot.is(TransactionState::Exempt)
+        self.exists() && !is_idle && !self.is_held() && !self.is_exempt()
+    }
+
+    pub fn is_exempt(&self) -> bool {
+        self.slot.is(TransactionState::Exempt)
     }
 
     pub fn is_held(&self) -> bool {

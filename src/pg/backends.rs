@@ -9,10 +9,12 @@ use crate::pg::{compat, walsender};
 pub struct Sessions {
     /// Sessions whose commit waits for synchronous standbys.
     pub waiting: Vec<i32>,
+    /// WAL senders, which can decode changes and run SQL.
+    pub logical_senders: Vec<i32>,
     pub others: Vec<i32>,
 }
 
-/// All sessions that are there now, without WAL senders.
+/// All sessions that are there now.
 pub fn sessions() -> Sessions {
     let senders = walsender::pids();
     let mut sessions = Sessions::default();
@@ -26,10 +28,12 @@ pub fn sessions() -> Sessions {
                 (&raw const (*process).syncRepState).read_volatile() == pg_sys::SYNC_REP_WAITING as i32,
             )
         };
-        if pid == 0 || database == pg_sys::InvalidOid || senders.contains(&pid) {
+        if pid == 0 || database == pg_sys::InvalidOid {
             continue;
         }
-        if waiting {
+        if senders.contains(&pid) {
+            sessions.logical_senders.push(pid);
+        } else if waiting {
             sessions.waiting.push(pid);
         } else {
             sessions.others.push(pid);

@@ -17,7 +17,7 @@ use pgrx::log;
 use crate::board::{self, clients};
 use crate::lifecycle::{self, pause_point};
 use crate::pg::{
-    archiver, backends, buffer_cache, postmaster, process, slots, wait, wal_seal, walsender, worker, xlog,
+    archiver, backends, buffer_cache, postmaster, process, wait, wal_seal, walsender, worker, xlog,
 };
 use crate::settings::guc::{self, ShutdownMode};
 use crate::wal::archive_status::{self, Note};
@@ -33,15 +33,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// See [`biha_core::Order::SealAndRestart`]. It returns only after requesting a fast shutdown instead.
 pub fn seal_and_restart() -> Result<OrderResult, String> {
-    let Some(end) = is_wanted().then(wal_seal::seal).flatten() else { return super::restart(None, true) };
+    let timeout = Duration::from_millis(board::gate().election_timeout.load(Ordering::SeqCst).into());
     super::await_answer_to_client();
+    let is_quiet = is_wanted() && abort_transactions(timeout / 4);
+    let Some(end) = is_quiet.then(wal_seal::seal).flatten() else { return super::restart(None, true) };
     board::hold().note_seal(end);
     lifecycle::note_seal();
     board::latches().wake_controller();
     log!("biha: sealed the WAL at {end} for the switchover; an immediate shutdown and recovery follow");
     pause_point::reach("switchover-sealed");
 
-    let timeout = Duration::from_millis(board::gate().election_timeout.load(Ordering::SeqCst).into());
     let Processes { active, idle } = Processes::to_terminate();
     active.iter().copied().for_each(backends::terminate);
     await_all(timeout, || {
@@ -81,8 +82,21 @@ fn is_wanted() -> bool {
         }
     };
     // Only a clean shutdown lets a subscriber confirm all changes before the leader changes.
-    let has_subscribers = || slots::logical().iter().any(|slot| slot.user.is_some());
-    is_worthwhile && !lifecycle::is_stopping() && !has_subscribers()
+    is_worthwhile && !lifecycle::is_stopping() && backends::sessions().logical_senders.is_empty()
+}
+
+/// Terminates the sessions and workers that may be executing something, and returns whether they have exited in time. The drain normally
+/// leaves none.
+///
+/// This precedes the seal because an abort record makes every node remove the transaction's files, and because DROP TABLESPACE removes
+/// files before it writes its record. The gate refuses further such statements.
+fn abort_transactions(timeout: Duration) -> bool {
+    let waiting = clients::sessions().filter(|session| !session.is_busy() && !session.is_exempt());
+    let waiting: BTreeSet<i32> = waiting.map(|session| session.pid).collect();
+    let running: BTreeSet<i32> =
+        backends::sessions().others.into_iter().filter(|pid| !waiting.contains(pid)).collect();
+    running.iter().copied().for_each(backends::terminate);
+    wait::until(timeout, || !backends::sessions().others.iter().any(|pid| running.contains(pid)))
 }
 
 /// Process IDs of the sessions and workers that are to exit in order, before the immediate shutdown.

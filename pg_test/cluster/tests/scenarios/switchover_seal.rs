@@ -1,5 +1,6 @@
 //! A leader that seals its WAL is replaced before it shuts down, and follows afterwards without a rewind.
 
+use std::process::Stdio;
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
@@ -20,8 +21,9 @@ use crate::wal_trimming::expect_leaders_data;
 
 const SEALED: &str = "sealed the WAL at";
 
+/// With the long election timeout, a busy machine does not make the leader fall back to a fast shutdown.
 fn builder() -> Builder {
-    Cluster::builder().setting("biha.switchover_shutdown", "immediate")
+    Cluster::builder().heartbeat(200, 50).setting("biha.switchover_shutdown", "immediate")
 }
 
 fn session(node: &Node) -> Result<Session> {
@@ -52,7 +54,7 @@ fn stop_after_seal(cluster: &Cluster, old: &Node) -> Result<i32> {
 fn the_target_accepts_writes_before_a_crowded_leader_shuts_down() {
     run(
         test_name!(),
-        Cluster::builder().setting("max_connections", "100"),
+        Cluster::builder().heartbeat(200, 50).setting("max_connections", "100"),
         &failover_lines(),
         |cluster, _| {
             ensure!(!switch_over(cluster, cluster.settle()?, "2 s")?, "an idle leader has sealed its WAL");
@@ -81,7 +83,7 @@ fn the_target_accepts_writes_before_a_crowded_leader_shuts_down() {
 
 #[test]
 fn the_immediate_shutdown_waits_for_the_goodbye() {
-    run(test_name!(), builder().heartbeat(200, 50), &failover_lines(), |cluster, _| {
+    run(test_name!(), builder(), &failover_lines(), |cluster, _| {
         let old = cluster.settle()?;
         let (target, idle) = (cluster.others(old.id)[0], session(old)?);
         let pid: i32 = single(idle.query("SELECT pg_backend_pid()")?)?.parse()?;
@@ -97,7 +99,30 @@ fn the_immediate_shutdown_waits_for_the_goodbye() {
     });
 }
 
-/// Without a drain, sessions write WAL, evict pages and create files at the moment of the seal.
+#[test]
+fn a_seal_leaves_no_orphaned_file_and_no_replication_session() {
+    run(test_name!(), builder(), &failover_lines(), |cluster, _| {
+        let old = cluster.settle()?;
+        let open = session(old)?;
+        open.query("BEGIN; CREATE TABLE aborted AS SELECT 1")?;
+        let file = single(open.query("SELECT pg_relation_filepath('aborted')")?)?;
+        ensure!(switch_over(cluster, old, "0")?, "the WAL was not sealed");
+        let leader = cluster.settle()?;
+        ensure!(!leader.data.join(file).exists(), "the aborted transaction's file remains");
+
+        let conninfo = format!(
+            "host={} port={} user=postgres replication=database",
+            leader.address.host, leader.address.port
+        );
+        let mut psql = leader.program("psql").args(["-X", &conninfo]).stdin(Stdio::piped()).spawn()?;
+        let senders = "SELECT count(datname) FROM pg_stat_activity WHERE backend_type = 'walsender'";
+        leader.wait_value("the replication session", senders, "1", LONG_ENOUGH)?;
+        ensure!(!switch_over(cluster, leader, "0")?, "the replication session could read outdated rows");
+        Ok(psql.wait().map(drop)?)
+    });
+}
+
+/// Without a drain, sessions write WAL, evict pages and create files until just before the seal.
 fn seal_under_load(cluster: &Cluster) -> Result<()> {
     pgbench::initialize(cluster, 1)?;
     cluster.leader()?.query("CREATE EXTENSION amcheck")?;
