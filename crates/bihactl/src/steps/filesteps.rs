@@ -209,9 +209,14 @@ impl Work {
         if removed.is_empty() {
             return Ok(());
         }
-        // restore_command moves to postgresql.biha.conf, because biha has to overrule it at times.
-        let restore = removed.iter().find(|(name, value)| name == "restore_command" && !value.is_empty());
-        if let Some((name, value)) = restore {
+        // restore_command moves to postgresql.biha.conf, because biha has to overrule it at times. Logical decoding must
+        // remain possible when this node leads.
+        let moves = |(name, value): &&(String, String)| match name.as_str() {
+            "restore_command" => !value.is_empty(),
+            "wal_level" => value.eq_ignore_ascii_case("logical"),
+            _ => false,
+        };
+        for (name, value) in removed.iter().filter(moves) {
             self.conf.set(name, value);
             self.write_biha_conf()?;
         }

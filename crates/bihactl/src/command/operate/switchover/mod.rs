@@ -354,7 +354,7 @@ fn tell_progress(login: &Login, before: &ClusterView, target: &NodeView, done: &
                 old.id
             ),
             (None, None) => format!(
-                "node {} is running a checkpoint, or waiting for copies of replication slots or for open transactions",
+                "node {} is running a checkpoint, or waiting for prewarming, for copies of replication slots or for open transactions",
                 old.id
             ),
         };
