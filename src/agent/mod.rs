@@ -152,8 +152,12 @@ impl Agent {
         if matches!(order, Order::Promote { .. }) {
             self.files.check();
         }
-        if matches!(order, Order::PrepareHandover { .. }) {
+        if let Order::PrepareHandover { drain, .. } = order {
             self.prewarm.stop();
+            // A hand-over without a drain may be urgent.
+            if drain.timeout > 0 {
+                self.announce_slots(id, Duration::from_millis(drain.timeout.into()));
+            }
         }
         let begun = Instant::now();
         let (referee_wal, receiver) = (&mut self.referee_wal, &mut self.receiving.receiver);
@@ -173,6 +177,28 @@ impl Agent {
         if matches!(result, OrderResult::Promoted { .. }) {
             // The slots are made at once: without them the followers cannot stream.
             self.seen = 0;
+        }
+    }
+
+    /// Gives the target of a switchover time, up to `limit`, to learn of a slot that has just been created or dropped. Until then it would
+    /// report that its copies are ready. A follower does not acknowledge the list of slots, but compares it at each maintenance.
+    fn announce_slots(&mut self, id: OrderId, limit: Duration) {
+        let Some(status) = board::status() else { return };
+        self.maintain_slots(&status);
+        let heartbeat = Duration::from_millis(status.config.settings.heartbeat_send_period.into());
+        if let Some(changed_at) = self.slots.changed_at() {
+            wait::until(limit, || {
+                changed_at.elapsed() > MAINTENANCE + 5 * heartbeat || order::is_superseded(id)
+            });
+        }
+    }
+
+    fn maintain_slots(&mut self, status: &Status) {
+        let needed = self.archive.needs(status);
+        if let Some((slots, logical)) = self.slots.maintain(status, needed) {
+            // The controller sends this to the followers beside the heartbeats.
+            let archived = self.archive.lead();
+            board::leader_wal::set_own(&LeaderWal { archived, slots, logical }.limited());
         }
     }
 
@@ -204,12 +230,7 @@ impl Agent {
         // The startup process first has to read the slots from disk.
         if recovery::is_consistent() {
             self.wal_rate.measure();
-            let needed = self.archive.needs(status);
-            if let Some((slots, logical)) = self.slots.maintain(status, needed) {
-                // The controller sends this to the followers beside the heartbeats.
-                let archived = self.archive.lead();
-                board::leader_wal::set_own(&LeaderWal { archived, slots, logical }.limited());
-            }
+            self.maintain_slots(status);
         }
         slots::readiness::report(status);
         // A follower that was rewound becomes consistent only when it has replayed the WAL up to where this

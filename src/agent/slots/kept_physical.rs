@@ -89,7 +89,10 @@ impl KeptPhysicalSlots {
         for step in steps(&wanted, &own, &copies, wal) {
             self.carry_out(step);
         }
-        Ok(())
+        // A promotion would recreate a dropped copy that is still listed.
+        let left = kept_slots::made_by_users();
+        copies.retain(|name| has(&left, name) || wanted.iter().any(|slot| slot.name == *name));
+        self.set_copies(copies)
     }
 
     fn warn_of_lost(&mut self, own: &[Slot]) {

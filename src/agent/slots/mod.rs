@@ -10,6 +10,9 @@ mod kept_physical;
 pub mod members;
 pub mod readiness;
 
+use std::collections::BTreeSet;
+use std::time::Instant;
+
 use biha_core::{KeptSlot, LogicalSlots, Lsn};
 
 use self::kept_logical::KeptLogicalSlots;
@@ -24,6 +27,9 @@ pub struct Slots {
     members: MemberSlots,
     physical: KeptPhysicalSlots,
     logical: KeptLogicalSlots,
+    /// On a leader: the names of the kept slots, and when one was last created or dropped.
+    names: Option<BTreeSet<String>>,
+    changed_at: Option<Instant>,
 }
 
 impl Slots {
@@ -40,6 +46,17 @@ impl Slots {
             self.logical.follow(status);
             return None;
         }
-        physical.zip(self.logical.lead(status))
+        let (physical, logical) = physical.zip(self.logical.lead(status))?;
+        let names = physical.iter().map(|slot| &slot.name).chain(logical.slots.iter().map(|slot| &slot.name));
+        let before = self.names.replace(names.cloned().collect());
+        if before.is_some() && before != self.names {
+            self.changed_at = Some(Instant::now());
+        }
+        Some((physical, logical))
+    }
+
+    /// When this leader last noticed that a kept slot was created or dropped.
+    pub fn changed_at(&self) -> Option<Instant> {
+        self.changed_at
     }
 }

@@ -89,6 +89,33 @@ fn a_switchover_that_a_logical_slot_would_end_badly_is_refused() {
     });
 }
 
+#[test]
+fn a_switchover_respects_slots_that_were_just_created_or_dropped() {
+    // From 17 on PostgreSQL copies logical slots itself.
+    let copies_logical = pg_major().expect("PostgreSQL is installed") < 17;
+    let builder = Cluster::builder().nodes(1).heartbeat(500, 10).setting("hot_standby_feedback", "on");
+    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+        cluster.node(1).query("ALTER SYSTEM SET wal_level = logical")?;
+        cluster.node(1).restart(StopMode::Fast)?;
+        cluster.wait_leader(LONG_ENOUGH)?;
+        cluster.add_node()?;
+        let (old, target) = (cluster.settle()?, cluster.node(2));
+        ensure!(target.value("SHOW wal_level")? == "logical", "the added node cannot decode");
+        let slots = "SELECT string_agg(slot_name, ' ') FROM pg_replication_slots WHERE slot_name !~ '^biha'";
+        old.query("SELECT pg_create_physical_replication_slot('dropped', true)")?;
+        target.wait_value("the copy", slots, "dropped", LONG_ENOUGH)?;
+        old.query(match copies_logical {
+            true => "SELECT pg_create_logical_replication_slot('created', 'test_decoding')",
+            false => "SELECT pg_create_physical_replication_slot('created', true)",
+        })?;
+        old.query("SELECT pg_drop_replication_slot('dropped')")?;
+        target.biha("SELECT * FROM biha.switchover(2, '10 s')")?;
+        let found = cluster.settle()?.value(slots)?;
+        ensure!(found == "created", "the new leader has these slots: {found}");
+        Ok(())
+    });
+}
+
 /// Lets the only node decode, and adds two more.
 fn make_logical(cluster: &mut Cluster) -> Result<()> {
     let first = cluster.leader()?;
