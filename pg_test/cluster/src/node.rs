@@ -358,12 +358,6 @@ impl Node {
         process::cpu_time(self.processes_titled(": biha ").iter().map(|process| process.ticks).sum())
     }
 
-    /// CPU time used so far by all processes of the server, also by those that have ended.
-    pub fn server_cpu(&self) -> Duration {
-        let processes = process::in_directory(&self.data);
-        process::cpu_time(processes.iter().map(|process| process.ticks + process.ended_ticks).sum())
-    }
-
     /// The log's size now. [`Node::log_since`] gives what is written after that.
     pub fn log_mark(&self) -> u64 {
         fs::metadata(&self.log).map_or(0, |metadata| metadata.len())

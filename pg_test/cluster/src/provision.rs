@@ -213,6 +213,26 @@ pub fn plain_primary(cluster: &Cluster, node: &Node) -> Result<()> {
         node.address.port
     );
     node.append("postgresql.conf", &own)?;
+    if cluster.builder.encrypted {
+        let mut openssl = node.runner.command("openssl");
+        openssl.args([
+            "req",
+            "-x509",
+            "-nodes",
+            "-subj",
+            "/CN=plain",
+            "-keyout",
+            "server.key",
+            "-out",
+            "server.crt",
+        ]);
+        run(openssl.current_dir(&node.data))?;
+        node.append("postgresql.conf", "ssl = on\n")?;
+    }
+    if cluster.builder.sync_standbys > 0 {
+        let names = format!("synchronous_standby_names = 'ANY {} (*)'\n", cluster.builder.sync_standbys);
+        node.append("postgresql.conf", &names)?;
+    }
     node.start()
 }
 
@@ -221,6 +241,8 @@ pub fn plain_standby(primary: &Node, node: &Node) -> Result<()> {
     let slot = format!("standby_{}", node.id);
     let mut command = node.program("pg_basebackup");
     command.args(["-h", &primary.address.host, "-p", &primary.address.port.to_string()]);
+    // libpq gives TLS up if it may not look for a certificate in HOME, which can be another user's.
+    command.args(["-d", "sslcert=/nonexistent"]);
     command.args(["-U", "postgres", "-R", "-C", "-S", &slot, "-c", "fast", "-D"]).arg(&node.data);
     run(&mut command)?;
     node.append("postgresql.conf", &format!("port = {}\n", node.address.port))?;

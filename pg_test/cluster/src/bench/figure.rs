@@ -82,8 +82,9 @@ pub fn spread(figures: &[f64]) -> Option<Spread> {
 
 /// The table that is printed in the end.
 pub fn table(figures: &[Figure]) -> String {
+    let width = figures.iter().map(|figure| figure.name.chars().count()).max().unwrap_or(0);
     let mut text = format!(
-        "{:<44} {:>10} {:>19} {:>10} {:>4}  {}\n",
+        "{:<width$} {:>10} {:>19} {:>10} {:>4}  {}\n",
         "figure", "median", "(min–max)", "target", "n", "unit"
     );
     for figure in figures {
@@ -93,12 +94,13 @@ pub fn table(figures: &[Figure]) -> String {
             Target::AtLeast(limit) => format!("≥ {}", short(limit)),
             Target::Reference => String::new(),
         };
-        let range = format!("({}–{})", short(min), short(max));
+        let separator = if min < 0.0 { " to " } else { "–" };
+        let range = format!("({}{separator}{})", short(min), short(max));
         let missed = if figure.target.met(median) { "" } else { "  MISSED" };
         // Writing to a string can't fail.
         writeln!(
             text,
-            "{:<44} {:>10} {range:>19} {target:>10} {count:>4}  {}{missed}",
+            "{:<width$} {:>10} {range:>19} {target:>10} {count:>4}  {}{missed}",
             figure.name,
             short(median),
             figure.unit

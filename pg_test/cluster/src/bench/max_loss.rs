@@ -1,11 +1,10 @@
-//! `biha.set_max_loss()`: what failovers under full load lose, and what the bound costs.
+//! `biha.set_max_loss()`: what failovers under full load lose.
 
 use std::thread;
 
 use anyhow::{Context, Result, anyhow};
 
 use super::figure::{Figure, Target};
-use super::steady;
 use crate::client::{Session, single};
 use crate::cluster::Cluster;
 use crate::network::Network;
@@ -42,8 +41,8 @@ impl Bound {
     }
 }
 
-/// Kills the leader ten times `times`, and compares `times` rounds of pgbench runs of `seconds`. `wanted` chooses by the figure's name.
-pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure>> {
+/// Kills the leader ten times `times`. `wanted` chooses by the figure's name.
+pub fn measure(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure>> {
     let mut figures = Vec::new();
     let mut add = |name, unit, target, series| figures.push(Figure { name, unit, target, series });
     for bound in [Bound::kilobytes(1024), Bound::milliseconds(500)] {
@@ -61,29 +60,8 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
             add(lost, bound.unit, Target::AtMost(bound.limit.into()), series);
             add(beyond, "", Target::AtMost(0.0), vec![count as f64]);
         }
-        let (throughput, cpu) = (name("throughput, of no bound"), name("CPU of a transaction, of no bound"));
-        if wanted(&throughput) || wanted(&cpu) {
-            let cluster = Cluster::builder().start()?;
-            steady::prepare(&cluster)?;
-            let (rates, costs) = (0..times).map(|_| cost(&cluster, bound, seconds)).collect::<Result<_>>()?;
-            add(throughput, "%", Target::AtLeast(99.0), rates);
-            add(cpu, "%", Target::AtMost(101.0), costs);
-        }
     }
     Ok(figures)
-}
-
-/// Throughput and CPU time with the bound, in percent of those without. The order of the runs cancels a steady drift.
-fn cost(cluster: &Cluster, bound: Bound, seconds: u32) -> Result<(f64, f64)> {
-    let run = |bound: &str| {
-        cluster.leader()?.biha(&format!("SELECT biha.set_max_loss('{bound}')"))?;
-        steady::throughput(cluster, seconds)
-    };
-    let [before, first, second, after] = [run("off")?, run(&bound.text())?, run(&bound.text())?, run("off")?];
-    Ok((
-        100.0 * (first.tps + second.tps) / (before.tps + after.tps),
-        100.0 * (first.cpu + second.cpu) / (before.cpu + after.cpu),
-    ))
 }
 
 /// Kills the leader while its clients write faster than the followers receive. Returns the distance from the first to the last lost

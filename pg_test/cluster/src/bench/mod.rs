@@ -1,10 +1,12 @@
 //! Figures: what `make bench` measures, each beside its target.
 
 pub mod busy;
+mod cpu_usage;
 pub mod entry_points;
 pub mod faults;
 mod figure;
 pub mod max_loss;
+pub mod overhead;
 pub mod prewarm;
 pub mod proxy;
 pub mod sites;

@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use biha_cluster_tests::bench::steady::Throughput;
 use biha_cluster_tests::bench::{
-    Figure, Target, busy, entry_points, faults, max_loss, prewarm, proxy, repeat, sites, steady, table,
+    Figure, Target, busy, entry_points, faults, max_loss, overhead, prewarm, proxy, repeat, sites, steady,
+    table,
 };
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::network::Network;
@@ -15,9 +15,6 @@ use biha_cluster_tests::oracle::Load;
 
 const USAGE: &str = "usage: bench [-n TIMES] [-t PGBENCH_SECONDS] [NAME...]
 Measures each figure TIMES times (default 10); with names, only figures whose name contains one of them.";
-
-/// Rounds of pgbench on each cluster: single ones differ by ten percent on a machine with two cores.
-const ROUNDS: u32 = 4;
 
 struct Options {
     times: usize,
@@ -128,55 +125,7 @@ fn measure_steady(options: &Options, figures: &mut Vec<Figure>) -> Result<()> {
             series,
         });
     }
-    for (kind, builder) in [("without TLS", Cluster::builder()), ("with TLS", default_cluster())] {
-        let name = format!("pgbench throughput {kind}, of plain streaming");
-        if options.wanted(&name) {
-            let (throughput, cpu) = measure_throughput(options, &builder)?;
-            figures.push(Figure { name, unit: "%", target: Target::AtLeast(98.0), series: throughput });
-            let name = format!("CPU of a transaction {kind}, of plain streaming");
-            figures.push(Figure { name, unit: "%", target: Target::AtMost(102.0), series: cpu });
-        }
-    }
     Ok(())
-}
-
-/// biha's throughput and CPU time for a transaction, in percent of plain streaming replication's. Two new clusters
-/// are made each time, because the places of memory and files make a difference of several percent for as long as a
-/// cluster lives.
-fn measure_throughput(options: &Options, biha: &Builder) -> Result<(Vec<f64>, Vec<f64>)> {
-    let (mut throughput, mut cpu) = (Vec::new(), Vec::new());
-    for time in 1..=options.times {
-        let (with, without) = throughput_of_a_pair(biha, options.seconds, time % 2 == 0)?;
-        eprintln!(
-            "pgbench {time}: biha {:.0} tps at {:.0} µs of CPU, plain {:.0} tps at {:.0} µs",
-            with.tps, with.cpu, without.tps, without.cpu
-        );
-        throughput.push(with.tps / without.tps * 100.0);
-        cpu.push(with.cpu / without.cpu * 100.0);
-    }
-    Ok((throughput, cpu))
-}
-
-/// Measures a cluster with biha and one without in turns. Which of them is made and measured first alternates.
-fn throughput_of_a_pair(biha: &Builder, seconds: u32, biha_first: bool) -> Result<(Throughput, Throughput)> {
-    // Both clusters exist at the same time, and pgbench can be in one network namespace only.
-    let make = |plain: bool| {
-        let builder = if plain { Cluster::builder().plain() } else { biha.clone() };
-        builder.network(Network::Loopback).start()
-    };
-    let clusters = [make(!biha_first)?, make(biha_first)?];
-    clusters.iter().try_for_each(steady::prepare)?;
-    let mut rounds = [Throughput::default(), Throughput::default()];
-    for time in 0..ROUNDS {
-        for turn in 0..2 {
-            let which = ((time + turn) % 2) as usize;
-            let round = steady::throughput(&clusters[which], seconds)?;
-            rounds[which].tps += round.tps / f64::from(ROUNDS);
-            rounds[which].cpu += round.cpu / f64::from(ROUNDS);
-        }
-    }
-    let [first, second] = rounds;
-    Ok(if biha_first { (first, second) } else { (second, first) })
 }
 
 fn measure() -> Result<String> {
@@ -188,7 +137,8 @@ fn measure() -> Result<String> {
     figures.extend(entry_points::measure(options.times, wanted)?);
     figures.extend(proxy::measure(options.times, options.seconds, wanted)?);
     figures.extend(prewarm::measure(options.times, options.seconds, wanted)?);
-    figures.extend(max_loss::measure(options.times, options.seconds, wanted)?);
+    figures.extend(max_loss::measure(options.times, wanted)?);
+    figures.extend(overhead::measure(options.times, options.seconds, wanted)?);
     measure_steady(&options, &mut figures)?;
     Ok(table(&figures))
 }

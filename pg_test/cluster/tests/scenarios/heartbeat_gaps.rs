@@ -70,7 +70,7 @@ fn an_hour_of_full_load_causes_no_election() {
         steady::prepare(cluster)?;
         let begun = Instant::now();
         while begun.elapsed() < Duration::from_secs(60 * minutes) {
-            let tps = steady::throughput(cluster, 30)?.tps;
+            let tps = steady::throughput(cluster, 30)?;
             eprintln!(
                 "{tps:.0} transactions a second, gaps {}",
                 leader.biha_value("SELECT to_json(g) FROM biha.heartbeat_gaps() g")?
