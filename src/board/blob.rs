@@ -1,7 +1,7 @@
 //! Values of varying size in shared memory, whose parts have a fixed size.
 
 use biha_core::wire;
-use pgrx::PGRXSharedMemory;
+use pgrx::{PGRXSharedMemory, PgLwLock};
 use serde::{Deserialize, Serialize};
 
 /// An encoded value of up to `N` bytes.
@@ -30,11 +30,26 @@ impl<const N: usize> Blob<N> {
         Some(blob)
     }
 
+    /// Replaces a shared value, unless the new one does not fit. Only the used bytes are copied, which are usually a small part.
+    pub fn store<T: Serialize>(shared: &PgLwLock<Self>, value: &T) {
+        let Some(encoded) = wire::pack(value).ok().filter(|encoded| encoded.len() <= N) else { return };
+        let mut blob = shared.exclusive();
+        blob.bytes[..encoded.len()].copy_from_slice(&encoded);
+        blob.len = encoded.len() as u32;
+    }
+
+    /// Decodes a shared value; `None` if there is none. The lock is held only while the used bytes are copied.
+    pub fn load<T: for<'a> Deserialize<'a>>(shared: &PgLwLock<Self>) -> Option<T> {
+        let encoded = shared.share().used()?.to_vec();
+        wire::unpack(&encoded).ok()
+    }
+
     /// Decodes the value; `None` if there is none.
     pub fn decode<T: for<'a> Deserialize<'a>>(&self) -> Option<T> {
-        match self.len {
-            0 => None,
-            len => wire::unpack(self.bytes.get(..len as usize)?).ok(),
-        }
+        wire::unpack(self.used()?).ok()
+    }
+
+    fn used(&self) -> Option<&[u8]> {
+        self.bytes.get(..self.len as usize).filter(|used| !used.is_empty())
     }
 }

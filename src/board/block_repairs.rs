@@ -57,8 +57,7 @@ const KEPT: usize = 16;
 static ANSWERS: PgLwLock<Blob<32768>> = unsafe { PgLwLock::new(c"biha block repairs") };
 
 fn answers() -> Vec<Answer> {
-    let blob = *ANSWERS.share();
-    blob.decode().unwrap_or_default()
+    Blob::load(&ANSWERS).unwrap_or_default()
 }
 
 /// Stores an answer. Two workers that do so at the same moment may lose one: the session sees that its worker has ended.
@@ -66,9 +65,7 @@ pub fn answer(answer: Answer) {
     let mut all = answers();
     all.push(answer);
     all.drain(..all.len().saturating_sub(KEPT));
-    if let Some(blob) = Blob::encode(&all) {
-        *ANSWERS.exclusive() = blob;
-    }
+    Blob::store(&ANSWERS, &all);
 }
 
 /// The answer to a request, if there is one.

@@ -91,8 +91,7 @@ pub fn put(task: &CallbackTask) -> bool {
 
 /// The task or answer that was stored last.
 pub fn get() -> Option<CallbackTask> {
-    let blob = *TASK.share();
-    blob.decode()
+    Blob::load(&TASK)
 }
 
 pub(super) fn register() {

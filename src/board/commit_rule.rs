@@ -26,8 +26,7 @@ pub fn set_commit_rule(rule: &CommitRule) {
 
 /// The sites for which commits wait.
 pub fn site_rule() -> Option<SiteRule> {
-    let blob = *RULE.share();
-    blob.decode()
+    Blob::load(&RULE)
 }
 
 pub(super) fn register() {

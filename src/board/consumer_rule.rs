@@ -11,15 +11,12 @@ static RULE: PgLwLock<Blob<2048>> = unsafe { PgLwLock::new(c"biha consumer rule"
 
 /// Stores the rule. Called by the controller of a leader.
 pub fn set_consumer_rule(rule: &ConsumerRule) {
-    if let Some(blob) = Blob::encode(rule) {
-        *RULE.exclusive() = blob;
-    }
+    Blob::store(&RULE, rule);
 }
 
 /// The rule that the controller stored last. It outlives the controller, which exits before the WAL senders during a shutdown.
 pub fn consumer_rule() -> Option<ConsumerRule> {
-    let blob = *RULE.share();
-    blob.decode()
+    Blob::load(&RULE)
 }
 
 pub(super) fn register() {

@@ -214,8 +214,7 @@ pub fn note_events<'a>(new: impl IntoIterator<Item = &'a EventRecord>) {
 
 /// The newest events that this node knows of, the oldest first.
 pub fn events() -> Vec<EventRecord> {
-    let blob = *NOTED.share();
-    blob.decode().unwrap_or_default()
+    Blob::load(&NOTED).unwrap_or_default()
 }
 
 /// The counters as they were at one moment.

@@ -26,29 +26,23 @@ static TOLD: PgLwLock<Blob<MAX_BODY>> = unsafe { PgLwLock::new(c"biha told leade
 
 /// Stores what the other members are to be told as long as this node leads. Called by the agent.
 pub fn set_own(wal: &LeaderWal) {
-    if let Some(blob) = Blob::encode(wal) {
-        *OWN.exclusive() = blob;
-    }
+    Blob::store(&OWN, wal);
 }
 
 /// What the other members are to be told as long as this node leads.
 pub fn own() -> Option<LeaderWal> {
-    let blob = *OWN.share();
-    blob.decode()
+    Blob::load(&OWN)
 }
 
 /// Stores what the leader has said. Called by the controller.
 pub fn set_told(told: &Told) {
-    if let Some(blob) = Blob::encode(told) {
-        *TOLD.exclusive() = blob;
-    }
+    Blob::store(&TOLD, told);
 }
 
 /// What the last leader that this node has heard has said last; `None` if it has said nothing since shared memory was
 /// made, as a leader of biha 0.2.0. This stays when the leader is lost, and when this node takes its place.
 pub fn told() -> Option<Told> {
-    let blob = *TOLD.share();
-    blob.decode()
+    Blob::load(&TOLD)
 }
 
 /// What was left in the archive's way when a leader was stopped. WAL files are named by their segments' numbers.

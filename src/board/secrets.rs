@@ -24,14 +24,12 @@ pub fn publish(overview: &Overview, login: Option<&Login>) {
 
 /// `None` until the controller has read its files.
 pub fn overview() -> Option<Overview> {
-    let blob = *OVERVIEW.share();
-    blob.decode()
+    Blob::load(&OVERVIEW)
 }
 
 /// `None` until the controller has read a password.
 pub fn login() -> Option<Login> {
-    let blob = *LOGIN.share();
-    blob.decode()
+    Blob::load(&LOGIN)
 }
 
 /// Asks the controller to begin a rotation. The overview shows whether it has.
@@ -54,8 +52,7 @@ pub fn set_accepted(password: &str) {
 }
 
 pub fn accepted() -> Option<String> {
-    let blob = *ACCEPTED.share();
-    blob.decode()
+    Blob::load(&ACCEPTED)
 }
 
 pub(super) fn register() {

@@ -131,15 +131,12 @@ static STATUS: PgLwLock<Blob<32768>> = unsafe { PgLwLock::new(c"biha status") };
 
 /// Publishes the status.
 pub fn publish(status: &Status) {
-    if let Some(blob) = Blob::encode(status) {
-        *STATUS.exclusive() = blob;
-    }
+    Blob::store(&STATUS, status);
 }
 
 /// The status that was last published; `None` if none was since shared memory was made.
 pub fn status() -> Option<Status> {
-    let blob = *STATUS.share();
-    blob.decode()
+    Blob::load(&STATUS)
 }
 
 pub(super) fn register() {
