@@ -27,6 +27,8 @@ pub struct Keeper {
     loaded_at_start: Version,
     /// The last content of `pgpass` that had a password.
     passfile: String,
+    /// The authority that `has_own_certificates` refers to. The check derives a public key, so it is repeated only after a change.
+    checked_authority: Option<certs::Certificate>,
     has_own_certificates: bool,
     /// When this node last was not the leader, and when its password last changed.
     followed_at: Millis,
@@ -42,6 +44,7 @@ impl Keeper {
         Keeper {
             loaded_at_start: state.installed,
             passfile: String::new(),
+            checked_authority: None,
             has_own_certificates: false,
             followed_at: now,
             changed_at: now,
@@ -72,9 +75,13 @@ impl Keeper {
     }
 
     fn read_files(&mut self, input: &Input) -> io::Result<()> {
-        self.has_own_certificates = input.has_default_paths
-            && files::read_authority(&self.directory)
-                .is_ok_and(|authority| certs::is_own_authority(&authority, self.cluster));
+        let authority =
+            input.has_default_paths.then(|| files::read_authority(&self.directory).ok()).flatten();
+        if authority != self.checked_authority {
+            self.has_own_certificates =
+                authority.as_ref().is_some_and(|authority| certs::is_own_authority(authority, self.cluster));
+            self.checked_authority = authority;
+        }
         // The agent restores a file that is missing.
         let Ok(text) = files::read(&self.directory, PASSFILE) else { return Ok(()) };
         if passfile::member_password(&text).is_none() {
