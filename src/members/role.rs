@@ -60,6 +60,7 @@ pub fn note(statement: &UtilityStatement) {
 }
 
 /// Runs at the end of each transaction. It raises no ERROR and has no destructors.
+#[unsafe(link_section = ".text.hot")]
 unsafe extern "C-unwind" fn on_transaction(event: xact::Event, _argument: *mut c_void) {
     use pg_sys::XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
     if !matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) || !CHANGES.load(SeqCst) {

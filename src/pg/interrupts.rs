@@ -1,6 +1,6 @@
 //! For sessions that wait for something which must be taken back before they end.
 
-use pgrx::pg_sys;
+use pgrx::{pg_guard, pg_sys};
 
 unsafe extern "C-unwind" {
     // pqcomm.c
@@ -14,6 +14,19 @@ pub fn pending() -> bool {
         (&raw const pg_sys::QueryCancelPending).read_volatile() != 0
             || (&raw const pg_sys::ProcDiePending).read_volatile() != 0
             || (&raw const pg_sys::ClientConnectionLost).read_volatile() != 0
+    }
+}
+
+/// CHECK_FOR_INTERRUPTS for a caller without pgrx's error boundary. An ERROR jumps over the caller, which must have no destructors.
+#[inline]
+pub fn check() {
+    #[pg_guard]
+    extern "C-unwind" fn process() {
+        pgrx::check_for_interrupts!();
+    }
+    // SAFETY: as in `pending`.
+    if unsafe { (&raw const pg_sys::InterruptPending).read_volatile() } != 0 {
+        process();
     }
 }
 

@@ -17,11 +17,16 @@ use pgrx::pg_sys::WaitEventTimeout::WAIT_EVENT_RECOVERY_RETRIEVE_RETRY_INTERVAL;
 use super::compat::PG_WAIT_BUFFER_PIN;
 use super::{control, postmaster};
 
+unsafe extern "C-unwind" {
+    /// Declared here to be called without pgrx's error boundary: it raises no ERROR, and every statement calls it.
+    fn RecoveryInProgress() -> bool;
+}
+
 /// Whether the server is in recovery. Once recovery has ended, it does not begin again before shared memory is made
 /// again.
 pub fn in_progress() -> bool {
     // SAFETY: the function only reads shared memory.
-    unsafe { pg_sys::RecoveryInProgress() }
+    unsafe { RecoveryInProgress() }
 }
 
 /// Whether the server lets sessions in, if only to read.

@@ -8,6 +8,14 @@ use pgrx::pg_sys;
 
 use super::{compat, wait};
 
+// pgrx's C wrappers, declared here to be called without its error boundary: they raise no ERROR, and every synchronous commit calls them.
+unsafe extern "C-unwind" {
+    #[link_name = "SpinLockAcquire__pgrx_cshim"]
+    fn SpinLockAcquire(lock: *mut pg_sys::slock_t);
+    #[link_name = "SpinLockRelease__pgrx_cshim"]
+    fn SpinLockRelease(lock: *mut pg_sys::slock_t);
+}
+
 /// How long WAL senders may take to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -74,10 +82,14 @@ fn for_each(mut visit: impl FnMut(Sender)) {
     let senders = unsafe { (&raw mut (*pg_sys::WalSndCtl).walsnds).cast::<pg_sys::WalSnd>() };
     // SAFETY: this is a plain variable, with the same value in all processes.
     for i in 0..usize::try_from(unsafe { pg_sys::max_wal_senders }).unwrap_or(0) {
-        // SAFETY: the index is one of the array, and the entry is read under its spinlock.
+        // SAFETY: the index is one of the array, and a used entry is read under its spinlock.
         let sender = unsafe {
             let entry = senders.add(i);
-            pg_sys::SpinLockAcquire(&raw mut (*entry).mutex);
+            // Most entries are free. A sender that starts now could also be missed with the lock.
+            if (&raw const (*entry).pid).read_volatile() == 0 {
+                continue;
+            }
+            SpinLockAcquire(&raw mut (*entry).mutex);
             let caught_up = (*entry).state == pg_sys::WalSndState::WALSNDSTATE_STREAMING;
             let is_listed = (*entry).sync_standby_priority > 0;
             let sender = Sender {
@@ -86,7 +98,7 @@ fn for_each(mut visit: impl FnMut(Sender)) {
                 is_synchronous: caught_up && is_listed,
                 flushed: (*entry).flush,
             };
-            pg_sys::SpinLockRelease(&raw mut (*entry).mutex);
+            SpinLockRelease(&raw mut (*entry).mutex);
             sender
         };
         if sender.pid != 0 {
@@ -132,6 +144,7 @@ pub fn of_listed_standbys() -> Vec<i32> {
 
 /// How many synchronous standbys have the WAL up to `end` on disk. Allocates nothing and raises no ERROR, because it is
 /// called after a commit.
+#[unsafe(link_section = ".text.hot")]
 pub fn synchronous_at(end: Lsn) -> u32 {
     let mut count = 0;
     for_each(|sender| count += u32::from(sender.is_synchronous && sender.flushed >= end.0));

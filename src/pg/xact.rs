@@ -12,6 +12,11 @@ unsafe extern "C-unwind" {
     fn GetTopTransactionIdIfAny() -> pg_sys::TransactionId;
     /// Declared here for the same reason.
     fn GetCurrentStatementStartTimestamp() -> pg_sys::TimestampTz;
+    /// Declared here for the same reason.
+    fn MemoryContextRegisterResetCallback(
+        context: pg_sys::MemoryContext,
+        entry: *mut pg_sys::MemoryContextCallback,
+    );
     /// Declared here for the same reason (src/include/utils/timeout.h).
     fn get_timeout_indicator(id: c_int, reset: bool) -> bool;
     /// Set by the signal that the kernel sends when the postmaster dies (src/include/storage/pmsignal.h).
@@ -164,7 +169,7 @@ pub fn at_very_end(callback: unsafe extern "C-unwind" fn(*mut c_void)) {
     // unlinks the entry before it calls the callback.
     unsafe {
         (&raw mut ENTRY.func).write(Some(callback));
-        pg_sys::MemoryContextRegisterResetCallback(pg_sys::TopTransactionContext, &raw mut ENTRY);
+        MemoryContextRegisterResetCallback(pg_sys::TopTransactionContext, &raw mut ENTRY);
     }
 }
 

@@ -45,6 +45,7 @@ unsafe extern "C-unwind" {
 /// Calls the next hook without pgrx's error boundary, which would lose an ERROR's position, context and object names.
 /// Nothing in this function has a destructor, so PostgreSQL may jump over it with longjmp.
 #[allow(clippy::too_many_arguments)] // PostgreSQL's signature.
+#[unsafe(link_section = ".text.hot")]
 unsafe extern "C-unwind" fn process_utility(
     planned: *mut pg_sys::PlannedStmt,
     query: *const c_char,

@@ -49,6 +49,7 @@ pub fn register(user: &std::ffi::CStr, database: &std::ffi::CStr) {
 ///
 /// An interrupt raises an ERROR, which may jump over the caller: it needs no pgrx error boundary.
 #[inline]
+#[unsafe(link_section = ".text.hot")]
 pub fn before_statement(statement: Statement) {
     let Some(own) = OWN.get().filter(|own| own.slot.is(TransactionState::None)) else { return };
     let is_first_of_message = xact::statement_timestamp() != ENDED_IN.load(Relaxed);

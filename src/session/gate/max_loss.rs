@@ -26,6 +26,7 @@ pub fn admits_at_once() -> bool {
 
 /// Counts a commit as acknowledged if the present allowance covers it.
 #[inline]
+#[unsafe(link_section = ".text.hot")]
 pub fn acknowledges_at_once(end: Lsn) -> bool {
     if !is_wanted() {
         return true;

@@ -12,6 +12,9 @@
 //! Statements that cannot be rolled back are stopped before they begin ([`statement`]). During a switchover new transactions wait
 //! before their first statement ([`hold`]).
 //!
+//! The functions that every transaction calls are together in the section `.text.hot`, because a page of code costs more in cache and TLB
+//! misses than their instructions do.
+//!
 //! **Architecture invariant:** while the gate is open no commit blocks, waits for a lock or makes a system call here. The
 //! exceptions are commits that wait for other nodes or renew the allowance of [`max_loss`], and the moment before the gate is shut in
 //! good order ([`drain`]).
@@ -71,6 +74,7 @@ enum GateState {
 
 /// The gate's state. It counts as open only if the lease is valid for another `reserve` ms.
 #[inline]
+#[unsafe(link_section = ".text.hot")]
 fn gate_state(reserve: Millis) -> GateState {
     let gate = board::gate();
     let incarnation = gate.incarnation.load(SeqCst);
@@ -120,6 +124,7 @@ fn wait_until_open(reserve: Millis) -> Option<u64> {
 ///
 /// It has no pgrx error boundary, which would cost more than all that is done here: nearly every transaction ends in
 /// [`is_done_at_once`]. An ERROR may jump over this function, because nothing in it can panic or has a destructor.
+#[unsafe(link_section = ".text.hot")]
 unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_void) {
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) {
         hold::after_transaction();
@@ -135,9 +140,10 @@ unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_v
 
 /// Runs when a transaction that has passed the gate has nothing left to do, also if it was aborted after all. It has no
 /// pgrx error boundary, for the same reason as [`on_xact_event`].
+#[unsafe(link_section = ".text.hot")]
 unsafe extern "C-unwind" fn on_very_end(argument: *mut c_void) {
     synchronous::note_commit_end();
-    if !confirms_at_once() {
+    if !confirms_at_once(|| synchronous::is_replicated(xact::commit_end())) {
         // SAFETY: the argument is not used.
         unsafe { on_very_end_guarded(argument) }
     }
@@ -151,15 +157,13 @@ fn is_done_at_once(event: xact::Event) -> bool {
         // even then.
         XACT_EVENT_PRE_COMMIT if !xact::wrote() => true,
         XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE => match gate_state(0) {
-            GateState::Open(incarnation)
-                if !synchronous::is_wanted() && !sites::is_wanted() && max_loss::admits_at_once() =>
-            {
-                synchronous::note_session_setting();
-                pass(incarnation)
+            GateState::Open(incarnation) if !sites::is_wanted() && max_loss::admits_at_once() => {
+                passes_at_once(incarnation)
             }
             _ => false,
         },
-        XACT_EVENT_PREPARE => !max_loss::is_wanted() && confirms_at_once(),
+        // Only `confirm` finds out where a prepared transaction's WAL ends.
+        XACT_EVENT_PREPARE => !max_loss::is_wanted() && confirms_at_once(|| false),
         XACT_EVENT_ABORT if !synchronous::is_guarded() => {
             forget_pass();
             true
@@ -169,16 +173,35 @@ fn is_done_at_once(event: xact::Event) -> bool {
     }
 }
 
-/// Does what [`confirm`] does, if there is nothing to wait for.
-fn confirms_at_once() -> bool {
+/// Does what [`before_commit`] does at an open gate, unless commits are held back or the session has lowered `synchronous_commit` in a
+/// synchronous cluster. An interrupt raises an ERROR.
+#[inline]
+fn passes_at_once(incarnation: u64) -> bool {
+    let is_synchronous = synchronous::is_wanted();
+    if is_synchronous && !xact::commits_synchronously() || !pass(incarnation) {
+        return false;
+    }
+    synchronous::note_session_setting();
+    if is_synchronous {
+        synchronous::begin_at_once();
+    }
+    true
+}
+
+/// Does what [`confirm`] does, if there is nothing to wait for. `is_replicated` tells whether enough standbys are known to have
+/// the transaction.
+#[inline]
+fn confirms_at_once(is_replicated: impl FnOnce() -> bool) -> bool {
     let passed = PASSED.load(Relaxed);
-    let confirmed = passed == 0
-        || max_loss::acknowledges_at_once(xact::commit_end())
-            && !synchronous::is_needed()
-            && !sites::is_needed()
-            && gate_state(0) == GateState::Open(passed);
+    if passed == 0 {
+        return true;
+    }
+    let confirmed = max_loss::acknowledges_at_once(xact::commit_end())
+        && (!synchronous::is_needed() || is_replicated())
+        && !sites::is_needed()
+        && gate_state(0) == GateState::Open(passed);
     if confirmed {
-        forget_pass();
+        end_transaction();
     }
     confirmed
 }
@@ -229,6 +252,7 @@ fn forget_pass() {
 }
 
 /// Like [`forget_pass`], and the session takes signals again.
+#[unsafe(link_section = ".text.hot")]
 fn end_transaction() {
     synchronous::end();
     forget_pass();

@@ -51,13 +51,14 @@ unsafe extern "C-unwind" {
 
 /// Calls the next hook without pgrx's error boundary, which would lose an ERROR's position, context and object names.
 /// Nothing in this function has a destructor, so PostgreSQL may jump over it with longjmp.
+#[unsafe(link_section = ".text.hot")]
 unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, flags: i32) {
     // SAFETY: PostgreSQL passes a valid query, and the arguments are passed on as they came.
     unsafe {
         let writes = writes(&*(*query).plannedstmt, flags);
         hold::before_statement(if writes { Statement::Write } else { Statement::Other });
-        // Where the gate is open the node leads.
-        if readers::are_unwanted() && !board::gate().seems_open() {
+        // Where the gate is open the node leads. Recovery is tested first, because pgrx checks the thread whenever a setting is read.
+        if recovery::in_progress() && readers::are_unwanted() && !board::gate().seems_open() {
             before_reading();
         }
         if writes && !board::gate().seems_open() {

@@ -69,11 +69,15 @@ pub fn begin() {
         }
         xact::commit_synchronously();
     }
-    if !GUARDED.swap(true, Relaxed) {
-        hold_signals();
-    }
-    // A signal that came just before is served now. Left pending, it would end PostgreSQL's wait for standbys.
+    hold_signals();
     pgrx::check_for_interrupts!();
+}
+
+/// [`begin`] for a session that waits for standbys by its own setting. It is for a caller without pgrx's error boundary.
+#[inline]
+pub fn begin_at_once() {
+    hold_signals();
+    interrupts::check();
 }
 
 /// Whether commits are synchronous whatever the session's `synchronous_commit` says.
@@ -118,6 +122,7 @@ pub fn is_on_standbys(end: Lsn) -> bool {
 }
 
 /// Ends the guard. PostgreSQL's handlers are restored and get the signals that were held back.
+#[unsafe(link_section = ".text.hot")]
 pub fn end() {
     if !GUARDED.swap(false, Relaxed) {
         return;
@@ -141,14 +146,18 @@ pub fn end() {
     }
 }
 
+/// The caller must check for interrupts next. A signal that came just before, left pending, would end PostgreSQL's wait for standbys.
+#[unsafe(link_section = ".text.hot")]
 fn hold_signals() {
+    if GUARDED.swap(true, Relaxed) {
+        return;
+    }
     let usual = HELD_SIGNALS.map(|signo| Previous::of(signo).unwrap_or_else(|_| Previous::none()));
     // SAFETY: it is written before the signal handlers that read it are installed.
     unsafe { (&raw mut USUAL_HANDLERS).write(Some(usual)) };
     for (signo, previous) in HELD_SIGNALS.iter().zip(&usual) {
-        if let Err(error) = previous.replace(*signo, on_signal) {
-            pgrx::warning!("could not install a signal handler: {error}");
-        }
+        // sigaction(2) fails only for an invalid signal or address.
+        let _ = previous.replace(*signo, on_signal);
     }
 }
 
