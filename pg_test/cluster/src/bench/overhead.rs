@@ -16,7 +16,6 @@ use super::figure::{Figure, Target, spread};
 use crate::client::Session;
 use crate::cluster::Cluster;
 use crate::network::Network;
-use crate::node::{Node, StopMode};
 use crate::pgbench;
 use crate::random::Random;
 use crate::wait::LONG_ENOUGH;
@@ -107,15 +106,16 @@ fn transaction(random: &mut Random) -> [String; 5] {
 }
 
 /// A cluster with the client's session.
-struct Contender<'a> {
+struct Contender {
     setup: Setup,
     session: Session,
-    cluster: &'a Cluster,
+    cluster: Cluster,
 }
 
-impl<'a> Contender<'a> {
-    fn connect(setup: Setup, cluster: &'a Cluster) -> Result<Self> {
-        let session = Session::open(&cluster.settle()?.address, "postgres", LONG_ENOUGH)?;
+impl Contender {
+    fn start(setup: Setup) -> Result<Contender> {
+        let cluster = setup.start()?;
+        let session = Session::open(&cluster.leader()?.address, "postgres", LONG_ENOUGH)?;
         Ok(Contender { setup, session, cluster })
     }
 
@@ -182,21 +182,10 @@ fn load(contenders: &[Contender], count: u32, random: &mut Random) -> Result<Vec
     Ok(latencies)
 }
 
-/// Stops the followers first, so that there is no failover.
-fn restart(cluster: &Cluster) -> Result<()> {
-    let leader = cluster.leader()?;
-    cluster.others(leader.id).into_iter().chain([leader]).try_for_each(|node| node.stop(StopMode::Fast))?;
-    cluster.nodes().iter().try_for_each(Node::start)
-}
-
-/// Each run restarts the servers, because a server can be a few percent slower than an identical one for as long as it runs.
-fn run(clusters: &mut [(Setup, Cluster)], count: u32, random: &mut Random) -> Result<BTreeMap<Setup, Cost>> {
-    random.shuffle(clusters);
-    clusters.iter().try_for_each(|(_, cluster)| restart(cluster))?;
-    let contenders = clusters
-        .iter()
-        .map(|(setup, cluster)| Contender::connect(*setup, cluster))
-        .collect::<Result<Vec<_>>>()?;
+/// Each run has new clusters, because a cluster can be a percent or two slower than an identical one for as long as it exists.
+fn run(setups: &mut [Setup], count: u32, random: &mut Random) -> Result<BTreeMap<Setup, Cost>> {
+    random.shuffle(setups);
+    let contenders = setups.iter().map(|setup| Contender::start(*setup)).collect::<Result<Vec<_>>>()?;
     load(&contenders, WARM_UP, random)?;
     let before = contenders.iter().map(Contender::cpu_usage).collect::<Result<Vec<_>>>()?;
     let begun = Instant::now();
@@ -229,11 +218,9 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
     setups.sort();
     setups.dedup();
     let (count, mut random) = (seconds * TRANSACTIONS_PER_SECOND, Random::new(std::process::id().into()));
-    let runs = on_one_processor(|| {
-        let mut clusters =
-            setups.iter().map(|setup| Ok((*setup, setup.start()?))).collect::<Result<Vec<_>>>()?;
-        (0..times).map(|_| run(&mut clusters, count, &mut random)).collect::<Result<Vec<_>>>()
-    })?;
+    let runs = (0..times)
+        .map(|_| on_one_processor(|| run(&mut setups, count, &mut random)))
+        .collect::<Result<Vec<_>>>()?;
 
     let mut figures = Vec::new();
     for (name, subject, baseline) in comparisons {
