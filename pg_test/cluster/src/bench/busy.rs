@@ -73,17 +73,12 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
         let mut add = |name, target, series| figures.push(Figure { name, unit: "ms", target, series });
 
         let cluster = run.cluster(Cluster::builder().plain())?;
-        let mut clients_pauses = Vec::new();
-        let [promotion, recovery] = crashes(&name("plain promotion"), times, &cluster, || {
-            let (crash, clients_pause) = run.plain_crash(&cluster)?;
-            clients_pauses.push(ms(clients_pause));
-            Ok(crash)
-        })?;
+        let [promotion, recovery] =
+            crashes(&name("plain promotion"), times, &cluster, || run.plain_crash(&cluster))?;
         drop(cluster);
         let pause_target = median(&promotion)? + PAUSE_MARGIN;
         let rejoin_target = median(&recovery)? + REJOIN_MARGIN;
         add(name("plain promotion"), Target::Reference, promotion);
-        add(name("plain, as clients see it"), Target::Reference, clients_pauses);
         add(name("plain crash recovery"), Target::Reference, recovery);
 
         let cluster = run.cluster(Cluster::builder().encrypted())?;
@@ -116,7 +111,7 @@ fn crashes(
     name: &str,
     times: usize,
     cluster: &Cluster,
-    mut crash: impl FnMut() -> Result<Crash>,
+    crash: impl Fn() -> Result<Crash>,
 ) -> Result<[Vec<f64>; 2]> {
     let mut recoveries = Vec::new();
     let pauses = repeat(name, times, cluster, || {
@@ -193,9 +188,8 @@ impl Run<'_> {
         Ok(Crash { pause, recovery })
     }
 
-    /// Kills the primary, and promotes a standby in the same instant: no time is spent on detection or on an election. The
-    /// crash's pause is that of a client which knows the standby. The second result is that of the clients which search for a primary.
-    fn plain_crash(&self, cluster: &Cluster) -> Result<(Crash, Duration)> {
+    /// Kills the primary, and promotes a standby in the same instant: no time is spent on detection or on an election.
+    fn plain_crash(&self, cluster: &Cluster) -> Result<Crash> {
         let (old, new) = (cluster.node(1), cluster.node(2));
         // The promoted standby of the previous run is rebuilt here, which saves the last copy.
         if new.postmaster().is_none() {
@@ -205,8 +199,9 @@ impl Run<'_> {
         }
         cluster.settle()?;
         let session = Session::open(&new.address, "postgres", LONG_ENOUGH)?;
+        // The clients of the load do not measure this pause, because sessions of the unfenced primary may still acknowledge commits.
         let mut pause = Duration::ZERO;
-        let (clients_pause, _) = self.under_load(cluster, old, || {
+        self.under_load(cluster, old, || {
             let from = Instant::now();
             old.kill_postmaster()?;
             session.query("SELECT pg_promote(false)")?;
@@ -218,7 +213,7 @@ impl Run<'_> {
             Ok(())
         })?;
         new.stop(StopMode::Immediate)?;
-        Ok((Crash { pause, recovery: restart(old, || old.wait_answers(LONG_ENOUGH))? }, clients_pause))
+        Ok(Crash { pause, recovery: restart(old, || old.wait_answers(LONG_ENOUGH))? })
     }
 }
 
