@@ -109,7 +109,7 @@ pub fn builder(round: &Round) -> Builder {
         .setting("max_wal_size", "128MB")
         .setting("autovacuum", "on")
         .setting("archive_mode", "on")
-        .setting("biha.switchover_shutdown", if round.seed % 3 == 0 { "fast" } else { "immediate" })
+        .setting("biha.switchover_shutdown", if round.seed.is_multiple_of(3) { "fast" } else { "immediate" })
         .setting("biha.autoreclone", if round.has_autoreclone() { "on" } else { "off" });
     if round.faults == 0 {
         // Planned operations alone run with the timeouts that users have.
