@@ -41,7 +41,9 @@ mod tests {
 
     #[pg_test]
     fn every_setting_in_the_reference_exists() {
-        let rows = SETTINGS.lines().filter_map(|line| line.strip_prefix("| `biha.")?.split('`').next());
+        // The names of some files look like those of settings.
+        let (settings, _files) = SETTINGS.split_once("\n## Files in the data directory\n").unwrap();
+        let rows = settings.lines().filter_map(|line| line.strip_prefix("| `biha.")?.split('`').next());
         let named: Vec<&str> = rows.collect();
         assert!(named.len() > 15, "{named:?}");
         for name in named {
