@@ -46,6 +46,8 @@ fn checkpointed_leader(cluster: &Cluster) -> Result<(&Node, Session)> {
     let leader = cluster.settle()?;
     let session = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
     session.query("VACUUM")?;
+    // Otherwise a login of the probe could set a hint bit in a catalog after the fork.
+    leader.biha("VACUUM")?;
     session.query("CHECKPOINT")?;
     Ok((leader, session))
 }
