@@ -35,7 +35,7 @@ use crate::board::{self, Status};
 use crate::files::{referee, standby_signal};
 use crate::hooks::callbacks::Callbacks;
 use crate::hooks::event_command;
-use crate::pg::{process, recovery, wait, worker, xlog};
+use crate::pg::{process, recovery, scheduler, wait, worker, xlog};
 use crate::settings::log_level::AGENT;
 use crate::wal::{rate, report};
 
@@ -82,6 +82,7 @@ struct Agent {
     parameters: parameters::Scheduler,
     schedule: schedule::Launcher,
     prewarm: prewarm::Periodic,
+    first_checkpoint: promotion::FirstCheckpoint,
 }
 
 impl Agent {
@@ -108,11 +109,13 @@ impl Agent {
             parameters: parameters::Scheduler::new(),
             schedule: schedule::Launcher::default(),
             prewarm: prewarm::Periodic::default(),
+            first_checkpoint: promotion::FirstCheckpoint::default(),
         }
     }
 
     /// Carries out orders until the server is being stopped.
     fn run(&mut self) {
+        scheduler::request_short_slices();
         while !wait::stop_requested() {
             handover::seal::crash_if_broken();
             if worker::reload_if_told() {
@@ -130,7 +133,8 @@ impl Agent {
                 self.maintain(&status);
             }
             self.sync_waits.maintain();
-            wait::latch(self.next_due().unwrap_or(MAINTENANCE).min(MAINTENANCE));
+            let due = [self.first_checkpoint.maintain(), self.receiving.receiver.reload_if_due(), self.next_due()];
+            wait::latch(due.into_iter().flatten().fold(MAINTENANCE, Duration::min));
         }
         standby_signal::update();
     }

@@ -20,7 +20,7 @@ use super::timing::Steps;
 use crate::board;
 use crate::files::standby_signal;
 use crate::hooks::fence_command;
-use crate::pg::{recovery, wait, xlog};
+use crate::pg::{control, recovery, wait, xlog};
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
 use crate::wal::{self, history};
@@ -33,6 +33,37 @@ const FENCING: Duration = Duration::from_secs(10);
 const FENCE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the agent checks whether queries hold up the replay.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Clients reconnect during this time after a promotion, and a checkpoint at full speed would compete with them.
+const CHECKPOINT_DELAY: Duration = Duration::from_millis(400);
+
+/// Speeds up the first checkpoint of a new timeline, which PostgreSQL spreads over minutes. Followers may have to be rewound against
+/// this server, and pg_rewind of PostgreSQL 15 takes the timeline from the last checkpoint.
+#[derive(Default)]
+pub enum FirstCheckpoint {
+    #[default]
+    InRecovery,
+    DueAt(Instant),
+    Requested,
+}
+
+impl FirstCheckpoint {
+    /// Requests the checkpoint if it is due. Otherwise returns the remaining delay, if any.
+    pub fn maintain(&mut self) -> Option<Duration> {
+        let now = Instant::now();
+        if matches!(self, Self::InRecovery) && !recovery::in_progress() {
+            *self = Self::DueAt(now + CHECKPOINT_DELAY);
+        }
+        let Self::DueAt(at) = *self else { return None };
+        if now < at {
+            return Some(at - now);
+        }
+        if control::read().map(|file| file.checkpoint_timeline) != xlog::timeline_in_production() {
+            xlog::begin_checkpoint();
+        }
+        *self = Self::Requested;
+        None
+    }
+}
 
 /// See [`biha_core::Order::Promote`]. After an error the server may still be promoted later, or be out of recovery on
 /// another timeline. So the commit gate must stay shut then.
@@ -58,7 +89,6 @@ pub fn promote(
     request_promotion().map_err(|e| format!("could not create file \"{}\": {e}", xlog::PROMOTE_FILE))?;
     await_production()?;
     steps.done("promotion");
-    // The file is written before the checkpoint, which keeps the disk busy.
     update_standby_signal();
     steps.done("standby.signal");
     let opened = xlog::timeline_in_production();
@@ -70,12 +100,6 @@ pub fn promote(
     if let Err(error) = archive_placeholders(timeline, first_placeholder) {
         pgrx::warning!("could not have the history files before timeline {timeline} archived: {error}");
     }
-    // Followers may have to be rewound against this server. pg_rewind of PostgreSQL 15 takes its timeline from its last
-    // checkpoint.
-    wait::caught(|| {
-        xlog::begin_checkpoint();
-        Ok(())
-    })?;
     let history = newest_timelines(history::read(timeline).map_err(|e| e.to_string())?);
     steps.done("finish");
     AGENT.log(&format!("opened timeline {timeline} ({steps})"));

@@ -40,7 +40,7 @@ use self::secrets::Secrets;
 use crate::board::{self, counts};
 use crate::files::{paths, referee, state_files};
 use crate::lifecycle::{self, MissingSpace};
-use crate::pg::{clock, postmaster, process, random, status, worker};
+use crate::pg::{clock, postmaster, process, random, scheduler, status, worker};
 use crate::session::gate::drain::drain;
 use crate::settings::guc;
 
@@ -161,6 +161,7 @@ impl Controller {
     }
 
     fn run(&mut self) {
+        scheduler::request_short_slices();
         let mut events = Vec::new();
         loop {
             self.wait_for_work();

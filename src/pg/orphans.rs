@@ -12,7 +12,7 @@ use pgrx::pg_sys;
 use super::client;
 use super::sharedpage::{self, Shareable};
 
-/// So many sessions exit at once. A new postmaster cannot start before the last exit, so a server with few sessions has no delay.
+/// The number of sessions that exit immediately. A new postmaster cannot start before the last exit, so a server with few sessions has no delay.
 const UNDELAYED: u32 = 16;
 /// The delay of the others, unless their clients send something.
 const DELAY: Duration = Duration::from_millis(500);

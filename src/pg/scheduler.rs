@@ -1,6 +1,9 @@
-//! The scheduling state of processes, from /proc (see proc_pid_status(5)). It distinguishes a server that hangs from one that is busy.
+//! The kernel's scheduler. The state of processes in /proc (see proc_pid_status(5)) distinguishes a server that hangs from one that is busy.
 
 use std::fs;
+
+/// The shortest time slice that Linux grants, in nanoseconds.
+const SHORTEST_SLICE: u64 = 100_000;
 
 /// What the kernel does with a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,8 +34,30 @@ pub fn is_working(pid: i32) -> bool {
     sample(pid).is_some_and(|sample| matches!(sample.state, State::Runnable | State::InIo))
 }
 
+/// Requests short time slices for the calling thread. Linux 6.12 and later then run the thread ahead of busy sessions when it wakes,
+/// without giving it more CPU time. Older kernels ignore the request, which needs no privilege (sched_setattr(2)).
+pub fn request_short_slices() {
+    // A system call filter, such as systemd's `SystemCallFilter=~@resources`, may kill the caller.
+    if !fs::read_to_string("/proc/self/status").is_ok_and(|status| field(&status, "Seccomp:") == Some("0")) {
+        return;
+    }
+    // SAFETY: the structure consists of integers, and the kernel accesses no more than its size.
+    unsafe {
+        let mut attributes: libc::sched_attr = std::mem::zeroed();
+        let is_read = libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0) == 0;
+        if is_read && attributes.sched_policy == libc::SCHED_OTHER as u32 {
+            attributes.sched_runtime = SHORTEST_SLICE;
+            libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0);
+        }
+    }
+}
+
+fn field<'a>(status: &'a str, name: &str) -> Option<&'a str> {
+    status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim)
+}
+
 fn parse(status: &str) -> Option<Sample> {
-    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+    let field = |name| field(status, name);
     let state = match field("State:")?.chars().next()? {
         'R' => State::Runnable,
         'D' => State::InIo,

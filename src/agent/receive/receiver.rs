@@ -84,6 +84,11 @@ impl Receiver {
         self.settings.check_files();
     }
 
+    /// See [`ServerSettings::reload_if_due`].
+    pub fn reload_if_due(&mut self) -> Option<Duration> {
+        self.settings.reload_if_due()
+    }
+
     /// Stops receiving, durably, and reads where the WAL ends. See [`biha_core::Order::StopReceiving`].
     pub fn stop(&mut self, id: OrderId) -> Result<OrderResult, OrderError> {
         let mut steps = Steps::new();

@@ -29,7 +29,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 const CANCEL_DELAY: Duration = Duration::from_millis(10);
 /// How long after an error the file is written again.
 const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Settings that only recovery uses reach the other processes so much later. A reload by the postmaster wakes every session and delays
+/// The delay before the other processes read settings that only recovery uses. A reload by the postmaster wakes every session and delays
 /// new connections, which would prolong a change of leader.
 const RELOAD_DELAY: Duration = Duration::from_millis(500);
 
@@ -117,7 +117,6 @@ impl ServerSettings {
         {
             pgrx::warning!("{text}");
         }
-        self.reload_if_due();
         // Making a spare file waits for the disk. So it is not done soon after a change, when another one may be
         // urgent.
         if self.written_at.is_some_and(|at| at.elapsed() > SETTLING_TIME) {
@@ -170,10 +169,13 @@ impl ServerSettings {
         Ok(())
     }
 
-    fn reload_if_due(&mut self) {
-        if self.reload_at.take_if(|at| *at <= Instant::now()).is_some() {
+    /// Requests the delayed reload if it is due. Otherwise returns the remaining delay, if any.
+    pub fn reload_if_due(&mut self) -> Option<Duration> {
+        let now = Instant::now();
+        if self.reload_at.take_if(|at| *at <= now).is_some() {
             xlog::signal_postmaster(libc::SIGHUP);
         }
+        self.reload_at.map(|at| at - now)
     }
 }
 
