@@ -44,7 +44,7 @@ pub extern "C-unwind" fn _PG_init() {
     board::register();
     board::damaged_pages::init();
     pg::probe_session::init();
-    pg::orphans::init();
+    pg::log_hook::on_idle_orphan(session::exit::delay_idle_orphan);
     pg::log_hook::install(|state, id, text| {
         board::damaged_pages::note_error(state, text);
         members::hba::note_refusal(id, text);

@@ -133,7 +133,8 @@ impl Agent {
                 self.maintain(&status);
             }
             self.sync_waits.maintain();
-            let due = [self.first_checkpoint.maintain(), self.receiving.receiver.reload_if_due(), self.next_due()];
+            let due =
+                [self.first_checkpoint.maintain(), self.receiving.receiver.reload_if_due(), self.next_due()];
             wait::latch(due.into_iter().flatten().fold(MAINTENANCE, Duration::min));
         }
         standby_signal::update();

@@ -85,7 +85,7 @@ pub struct Session {
 }
 
 impl Session {
-    fn exists(&self) -> bool {
+    pub fn exists(&self) -> bool {
         process::latch_owner(self.slot.latch.load(SeqCst)) == self.pid
     }
 

@@ -38,6 +38,10 @@ pub struct CommitGate {
     pub allowed_until: AtomicU64,
     /// This follower has rows that the cluster has discarded, and refuses readers until it is rewound.
     pub awaits_rewind: AtomicBool,
+    /// Until when logins wait for a promotion (CLOCK_BOOTTIME ms).
+    pub logins_wait_until: AtomicU64,
+    /// Until when the processes of ended sessions delay their exit (CLOCK_BOOTTIME ms); 0 before a seal or the postmaster's death.
+    pub exits_delayed_until: AtomicU64,
     /// Every commit must be synchronous, whatever the session's `synchronous_commit` says.
     pub lossless_required: AtomicBool,
     /// Process ID of the controller, which may end a session's wait for standbys; 0 if there is none.

@@ -5,7 +5,7 @@ use std::ffi::CStr;
 use once_cell::sync::OnceCell;
 use pgrx::pg_sys;
 
-use super::{orphans, probe_session};
+use super::probe_session;
 
 /// The source files that report a page that cannot be read. A message that SQL raises, with whatever text and SQLSTATE, has the
 /// source file of its procedural language.
@@ -44,12 +44,23 @@ pub fn sees_warnings() -> bool {
     level <= pg_sys::WARNING as i32 && level != pg_sys::LOG as i32
 }
 
+static IDLE_ORPHAN: OnceCell<fn()> = OnceCell::new();
+
+/// Sets the function that a session calls if the postmaster dies while the session waits for its client. It must not raise an ERROR.
+pub fn on_idle_orphan(callback: fn()) {
+    let _ = IDLE_ORPHAN.set(callback);
+}
+
 /// Nothing in here has a destructor, and no function of PostgreSQL's is called but the next hook.
 unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
     // SAFETY: PostgreSQL passes the message that it is about to log. Its texts are NUL-terminated, or missing.
     unsafe {
-        if (*message).elevel == pg_sys::FATAL as i32 {
-            orphans::delay_exit();
+        // The only message of this function reports the postmaster's death (be-secure.c).
+        if !(*message).funcname.is_null()
+            && CStr::from_ptr((*message).funcname) == c"secure_read"
+            && let Some(callback) = IDLE_ORPHAN.get()
+        {
+            callback();
         }
         if (*message).elevel < pg_sys::PANIC as i32 && probe_session::is_this_process() {
             (*message).output_to_server = false;

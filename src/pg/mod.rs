@@ -27,7 +27,6 @@ pub mod interrupts;
 pub mod libpq_errors;
 pub mod log_hook;
 pub mod mutex;
-pub mod orphans;
 pub mod overview;
 pub mod page_scan;
 pub mod place;

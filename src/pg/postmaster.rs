@@ -40,6 +40,19 @@ pub fn pid() -> i32 {
     unsafe { pg_sys::PostmasterPid }
 }
 
+/// Whether the postmaster of this child has died. PostgreSQL's own check relies on a signal, which may arrive after the pipe has closed.
+pub fn has_died() -> bool {
+    unsafe extern "C" {
+        /// The pipe whose other end only the postmaster holds open (postmaster.h).
+        static postmaster_alive_fds: [libc::c_int; 2];
+    }
+    // SAFETY: the array is a plain variable of this process, and the call uses only this one entry.
+    unsafe {
+        libc::poll(&mut libc::pollfd { fd: postmaster_alive_fds[0], events: libc::POLLIN, revents: 0 }, 1, 0)
+            > 0
+    }
+}
+
 /// Whether PostgreSQL collects its log in a process of its own (`logging_collector`).
 pub fn collects_log() -> bool {
     // SAFETY: this is a plain variable of this process.
@@ -102,7 +115,8 @@ pub fn show_as_closed_standby() {
     unsafe { pg_sys::AddToDataDirLockFile(STATUS_LINE, c"standby ".as_ptr()) };
 }
 
-/// Registers a callback that runs last of all when this process exits. Its children do not inherit it.
+/// Registers a callback that runs when this process exits, after it has left shared memory and before older callbacks.
+/// Its children do not inherit it.
 pub fn at_exit(callback: unsafe extern "C-unwind" fn(i32, pg_sys::Datum)) {
     // SAFETY: PostgreSQL never unloads the library, so the callback stays valid.
     unsafe { pg_sys::on_proc_exit(Some(callback), pg_sys::Datum::from(0)) };

@@ -44,7 +44,8 @@ pub fn request_short_slices() {
     // SAFETY: the structure consists of integers, and the kernel accesses no more than its size.
     unsafe {
         let mut attributes: libc::sched_attr = std::mem::zeroed();
-        let is_read = libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0) == 0;
+        let is_read =
+            libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size_of_val(&attributes), 0) == 0;
         if is_read && attributes.sched_policy == libc::SCHED_OTHER as u32 {
             attributes.sched_runtime = SHORTEST_SLICE;
             libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0);

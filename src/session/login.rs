@@ -13,8 +13,8 @@ use pgrx::{PgLogLevel, PgSqlErrorCode, pg_guard, pg_sys};
 use crate::board;
 use crate::pg::intercept::source_view;
 use crate::pg::{compat, probe_session};
-use crate::session::gate::hold;
-use crate::session::{consumer, consumer_limits};
+use crate::session::gate::{hold, logins};
+use crate::session::{consumer, consumer_limits, exit};
 
 /// The role with which members and bihactl connect.
 const USER: &CStr = c"biha_replication_user";
@@ -58,6 +58,7 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
     }
     // The probe is recognized now, because its connection may be gone when the backend logs its first message.
     probe_session::is_this_process();
+    exit::register();
     if status != STATUS_OK {
         return;
     }
@@ -78,6 +79,7 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
         source_view::install();
         return;
     }
+    logins::await_promotion();
     if let Some(admit) = ADMIT.get() {
         admit();
     }

@@ -1,10 +1,11 @@
 //! What runs in every client's session: who is admitted, which statements are refused, and the commit gate.
 //!
 //! **Architecture invariant:** it only reads what the controller has published, except for the counts of what it refused and
-//! the state of its own transaction. Nothing here decides who leads.
+//! the state of its own transaction or exit. Nothing here decides who leads.
 
 pub mod consumer;
 pub mod consumer_limits;
+pub mod exit;
 pub mod gate;
 mod guard;
 pub mod login;

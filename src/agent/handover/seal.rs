@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 use biha_core::OrderResult;
 use pgrx::log;
 
-use crate::board::{self, clients};
+use crate::board;
+use crate::board::clients::{self, Session};
 use crate::lifecycle::{self, pause_point};
 use crate::pg::{
     archiver, backends, buffer_cache, postmaster, process, wait, wal_seal, walsender, worker, xlog,
@@ -49,7 +50,8 @@ pub fn seal_and_restart() -> Result<OrderResult, String> {
         walsender::progress().into_iter().filter(|sender| sender.written < end.0).collect()
     });
     end_in_batches(&idle);
-    await_all(timeout / 4, || active.iter().chain(&idle).filter(|pid| backends::exists(**pid)).collect());
+    let all = || active.iter().copied().chain(idle.iter().map(|session| session.pid));
+    await_all(timeout / 4, || all().filter(|pid| backends::exists(*pid)).collect());
     // Without the controller's goodbye, the members would take the restart for a crash.
     wait::until(timeout, || board::latches().controller.load(Ordering::SeqCst) == 0);
     await_archiver();
@@ -99,32 +101,36 @@ fn abort_transactions(timeout: Duration) -> bool {
     wait::until(timeout, || !backends::sessions().others.iter().any(|pid| running.contains(pid)))
 }
 
-/// Process IDs of the sessions and workers that are to exit in order, before the immediate shutdown.
+/// The sessions and workers that are to exit in order, before the immediate shutdown.
 struct Processes {
     active: Vec<i32>,
     /// These sessions can wait, because they refuse their next statement themselves.
-    idle: Vec<i32>,
+    idle: Vec<Session>,
 }
 
 impl Processes {
     /// Omits the sessions that wait for standbys, because their end would make unacknowledged rows visible.
     fn to_terminate() -> Self {
         let idle = clients::sessions().filter(|session| !session.is_busy() && !session.is_held());
-        let idle: BTreeSet<i32> = idle.map(|session| session.pid).collect();
+        let idle: Vec<Session> = idle.collect();
+        let idle_pids: BTreeSet<i32> = idle.iter().map(|session| session.pid).collect();
         // This worker has to terminate a running event command.
         let events = process::latch_owner(board::latches().events.load(Ordering::SeqCst));
         let all = backends::sessions().others.into_iter().chain((events != 0).then_some(events));
-        let (idle, active) = all.partition(|pid| idle.contains(pid));
-        Processes { active, idle }
+        Processes { active: all.filter(|pid| !idle_pids.contains(pid)).collect(), idle }
     }
 }
 
 /// Thousands of simultaneous exits would starve the postmaster, which must refuse the clients that look for the new leader.
-fn end_in_batches(sessions: &[i32]) {
+fn end_in_batches(sessions: &[Session]) {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    for batch in sessions.chunks(cpus) {
-        batch.iter().copied().for_each(backends::terminate);
-        wait::until(EXIT_TIMEOUT, || !batch.iter().copied().any(backends::exists));
+    for (index, batch) in sessions.chunks(cpus).enumerate() {
+        batch.iter().filter(|session| session.exists()).for_each(|session| backends::terminate(session.pid));
+        // A process may outlive its session (`session::exit`). A small connection pool must not have to wait for that.
+        let is_early = index * cpus < FEW_SESSIONS;
+        let remains =
+            |session: &Session| if is_early { session.exists() } else { backends::exists(session.pid) };
+        wait::until(EXIT_TIMEOUT, || !batch.iter().any(remains));
     }
 }
 
@@ -145,7 +151,7 @@ fn await_archiver() {
 fn await_all<T: PartialEq>(timeout: Duration, pending: impl Fn() -> Vec<T>) {
     let (mut last, mut since) = (pending(), Instant::now());
     while !last.is_empty() && since.elapsed() < timeout {
-        wait::latch(POLL_INTERVAL);
+        wait::latch(POLL_INTERVAL.max(since.elapsed() / 10));
         let now = pending();
         if now != last {
             (last, since) = (now, Instant::now());

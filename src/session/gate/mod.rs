@@ -21,6 +21,7 @@
 
 pub mod drain;
 pub mod hold;
+pub mod logins;
 pub mod max_loss;
 mod poll;
 mod readers;

@@ -4,7 +4,7 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_postgres::config::TargetSessionAttrs;
 
@@ -154,6 +154,8 @@ impl Run<'_> {
         };
         let _idle = (0..self.workload.idle_connections).map(connect).collect::<Result<Vec<_>>>()?;
         old.query("CHECKPOINT")?;
+        // All nodes share a disk, which the writeback of the preparations could stall for seconds.
+        rustix::fs::sync();
         let oracle = Oracle::start(cluster, Load::measured())?;
         let clients = self.workload.clients;
         let load = (clients > 0).then(|| pgbench::start(cluster, old, clients)).transpose()?;
@@ -162,8 +164,11 @@ impl Run<'_> {
             sleep(self.duration);
         }
         oracle.wait_acks(200, LONG_ENOUGH)?;
+        ensure!(cluster.leader()?.id == old.id, "the leader changed before the fault");
         let from = Instant::now();
         fault()?;
+        // Polling the servers during the pause would take CPU time from the promotion.
+        oracle.wait_acks(50, LONG_ENOUGH)?;
         cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
         oracle.wait_acks(200, LONG_ENOUGH)?;
         let record = oracle.stop()?;
