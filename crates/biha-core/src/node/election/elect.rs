@@ -384,7 +384,8 @@ impl Node {
         let wait = match refusal {
             // Each voter must notice independently that the leader is dead. That rarely takes longer than a moment.
             Refusal::LeaderAlive(ms) => {
-                ms.min((spacing / 2) << candidate.pre_vote_rounds.min(4)) + jitter / 2
+                let rounds = candidate.pre_vote_rounds;
+                ms.min((spacing << rounds.min(6)) / 8) + (jitter << rounds.min(3)) / 16
             }
             Refusal::Silent(ms) => {
                 candidate.voters_silent_until = now + ms;
