@@ -22,7 +22,6 @@ use crate::files::standby_signal;
 use crate::hooks::fence_command;
 use crate::lifecycle::pause_point;
 use crate::pg::{control, recovery, wait, xlog};
-use crate::session::gate::logins;
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
 use crate::wal::{self, history};
@@ -76,7 +75,6 @@ pub fn promote(
     first_placeholder: Timeline,
     replaces: Option<NodeId>,
 ) -> Result<OrderResult, OrderError> {
-    logins::note_promotion();
     pause_point::reach("promotion");
     let mut steps = Steps::new();
     receiver.stop_all_sources(id, &mut steps)?;

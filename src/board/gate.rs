@@ -38,7 +38,7 @@ pub struct CommitGate {
     pub allowed_until: AtomicU64,
     /// This follower has rows that the cluster has discarded, and refuses readers until it is rewound.
     pub awaits_rewind: AtomicBool,
-    /// Until when logins wait for a promotion (CLOCK_BOOTTIME ms).
+    /// Until when logins wait for the next leader (CLOCK_BOOTTIME ms).
     pub logins_wait_until: AtomicU64,
     /// Until when the processes of ended sessions delay their exit (CLOCK_BOOTTIME ms); 0 before a seal or the postmaster's death.
     pub exits_delayed_until: AtomicU64,

@@ -9,6 +9,7 @@ use pgrx::log;
 use super::Controller;
 use crate::board::{self, MemberStatus, Status};
 use crate::pg::clock;
+use crate::session::gate::logins;
 
 /// How old, in ms, the published status may become while nothing essential changes.
 const PUBLISH_PERIOD: Millis = 500;
@@ -80,6 +81,9 @@ impl Controller {
         gate.term.store(status.term.0, Ordering::SeqCst);
         gate.election_timeout.store(u32::try_from(timeout).unwrap_or(u32::MAX), Ordering::SeqCst);
         board::publish(&status);
+        if status.leader != self.published.leader {
+            logins::note_leader_change(status.node, self.published.leader, status.leader);
+        }
         // The released transactions must find that the lease is renewable again, or their writes would be refused.
         if !status.handover_has_begun {
             board::hold().set_current(None);

@@ -11,6 +11,7 @@ use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, pg_guard, pg_sys};
 
 use crate::board;
+use crate::members::role;
 use crate::pg::intercept::source_view;
 use crate::pg::{compat, probe_session};
 use crate::session::gate::{hold, logins};
@@ -79,7 +80,12 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
         source_view::install();
         return;
     }
-    logins::await_promotion();
+    // SAFETY: this process has a client.
+    let (user, database) = unsafe { compat::client_names() };
+    // An election may need another member's connection, and operators must be able to watch it.
+    if user.as_c_str() != USER && database.to_bytes() != role::DATABASE.as_bytes() {
+        logins::await_leader();
+    }
     if let Some(admit) = ADMIT.get() {
         admit();
     }
@@ -99,8 +105,6 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
         ErrorReport::new(PgSqlErrorCode::ERRCODE_TOO_MANY_CONNECTIONS, text, "biha")
             .report(PgLogLevel::FATAL);
     }
-    // SAFETY: this process has a client.
-    let (user, database) = unsafe { compat::client_names() };
     // A member that needed no password was not recognized above.
     if !sends_wal && user.as_c_str() != USER {
         hold::register(&user, &database);

@@ -20,7 +20,7 @@ fn kill9_postmaster_fails_over_and_rejoins() {
     run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, figures| {
         let old = cluster.leader()?;
         let oracle = Oracle::start(cluster, Load::default())?;
-        // Most of these sessions delay their exit, but must exit although their clients stay.
+        // These sessions delay their exit, but must exit although their clients stay.
         let open = |_| Session::open(&old.address, "postgres", LONG_ENOUGH);
         let _idle = (0..30).map(open).collect::<anyhow::Result<Vec<_>>>()?;
         let fault = Instant::now();

@@ -126,6 +126,7 @@ mod unconfigured;
 mod under_lag;
 mod upgrade;
 mod virtual_ip;
+mod waiting_logins;
 mod waiting_parameters;
 mod wal_checks;
 mod wal_of_others;
