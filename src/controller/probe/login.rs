@@ -17,7 +17,7 @@ use crate::members::role;
 use crate::pg::scheduler::{self, Sample};
 use crate::pg::{clock, postmaster, probe_session};
 
-/// The pause between two attempts is a third of `biha.watchdog_timeout`, within these bounds in ms.
+/// Bounds of the pause between two attempts, in ms.
 const INTERVAL_BOUNDS: (Millis, Millis) = (1000, 10_000);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Version 3.0 of the protocol, and the code of an SSLRequest.
@@ -110,8 +110,11 @@ pub fn run(shared: &Shared, hosts: &str, port: u16) {
             }
         };
         probe_session::announce(0);
+        // Logins are most of biha's periodic CPU time, so a healthy follower makes half as many. If all nodes fail together, it still
+        // reports that before the leader looks for a successor.
+        let thirds = if result.is_ok() && task.leader.is_some() { 2 } else { 1 };
         shared.attempts.lock().record(result);
-        sleep(Duration::from_millis((task.timeout / 3).clamp(INTERVAL_BOUNDS.0, INTERVAL_BOUNDS.1)));
+        sleep(Duration::from_millis((task.timeout * thirds / 3).clamp(INTERVAL_BOUNDS.0, INTERVAL_BOUNDS.1)));
     }
 }
 
