@@ -28,6 +28,8 @@ use crate::wal::{self, history};
 
 /// How long a promotion may take after the last progress of the replay.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a postmaster that fails the probe may take to pass the request on to an idle startup process.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a failing fence_command is tried again before another node stands for election.
 const FENCING: Duration = Duration::from_secs(10);
 /// The pause between two tries.
@@ -180,11 +182,21 @@ fn await_production() -> Result<(), String> {
         if now != replayed {
             (replayed, progress) = (now, Instant::now());
         }
+        if progress.elapsed() > RELAY_TIMEOUT && is_request_ignored() {
+            return Err("the postmaster does not respond".to_owned());
+        }
         if progress.elapsed() > STALL_TIMEOUT {
             return Err("recovery did not end".to_owned());
         }
     }
     if recovery::in_progress() { Err("the server is being stopped".to_owned()) } else { Ok(()) }
+}
+
+/// A node whose postmaster hangs can still win an election. The startup process removes the file when it receives the request.
+fn is_request_ignored() -> bool {
+    Path::new(xlog::PROMOTE_FILE).exists()
+        && recovery::awaits_wal()
+        && board::status().is_some_and(|status| status.probe_detail.is_some())
 }
 
 /// Gives the placeholders a line that says what they are, and tells the archiver to archive them. PostgreSQL itself archives

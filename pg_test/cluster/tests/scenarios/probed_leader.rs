@@ -11,6 +11,7 @@ use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::netns::nft;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process;
 use biha_cluster_tests::run::{output, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
@@ -67,6 +68,24 @@ fn a_hung_postmaster_and_a_smart_shutdown_lose_no_commit() {
         oracle.wait_acks(20, LONG_ENOUGH)?;
         second.start()?;
         judge(cluster, &oracle.stop()?)?.expect_nothing_lost()
+    });
+}
+
+#[test]
+fn an_elected_node_whose_postmaster_hangs_gives_way() {
+    run(test_name!(), builder(), &lines(&[]), |cluster, _| {
+        let old = cluster.settle()?;
+        let [hung, healthy] = cluster.others(old.id)[..] else { bail!("the cluster must have three nodes") };
+        let point = PausePoint::arm(hung, "promotion")?;
+        cluster.set_leader(old, hung.id)?;
+        let agent = point.reached()?;
+        // The next election needs the hung node's vote.
+        old.kill_all()?;
+        hung.signal(Signal::STOP)?;
+        process::signal(agent, Signal::CONT)?;
+        hung.wait_log(0, "the promotion failed: the postmaster does not respond", LONG_ENOUGH)?;
+        healthy.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+        hung.kill_all()
     });
 }
 
