@@ -116,13 +116,19 @@ pub fn wait_reaped(pid: i32, timeout: Duration) -> Result<()> {
     })
 }
 
+/// Sends SIGSTOP, and waits until the process has stopped or exited. Until then it can accept later signals, because Linux delivers the
+/// pending signal with the lowest number first.
+pub fn stop(pid: i32) -> Result<()> {
+    signal(pid, Signal::STOP)?;
+    wait_for(&format!("process {pid} to stop"), LONG_ENOUGH, || stopped(pid) || !alive(pid))
+}
+
 /// Lets a process run in steps of a millisecond until `is_now` gives true, and leaves it stopped. Gives false if it
 /// ended before. The process is found by its id, because its working directory may be renamed in between.
 pub fn step_until(pid: i32, limit: Duration, is_now: impl Fn() -> bool) -> Result<bool> {
     let start = Instant::now();
     loop {
-        signal(pid, Signal::STOP)?;
-        wait_for("it to stand still or end", LONG_ENOUGH, || stopped(pid) || !alive(pid))?;
+        stop(pid)?;
         if !alive(pid) {
             return Ok(false);
         }

@@ -12,7 +12,7 @@ use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::pgbench;
-use biha_cluster_tests::process::{has_pending, signal};
+use biha_cluster_tests::process::{has_pending, signal, stop};
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
@@ -278,7 +278,7 @@ fn a_rewind_is_postponed_if_its_restart_interrupts_crash_recovery() {
         let startup = trimmable.reached()?;
         let postmaster = old.postmaster().context("there is no postmaster")?;
         wait_for("the agent", LONG_ENOUGH, || !old.processes_titled("biha agent").is_empty())?;
-        signal(postmaster, Signal::STOP)?;
+        stop(postmaster)?;
         signal(startup, Signal::CONT)?;
         wait_for("the restart request", LONG_ENOUGH, || has_pending(postmaster, Signal::USR2))?;
         old.append("postgresql.conf", "biha.autowaltrim = off\n")?;
@@ -306,7 +306,7 @@ fn wal_is_trimmed_after_the_crash_of_one_backend() {
             old.processes_titled("biha controller").is_empty()
         })?;
         // If the node returned before the election, it would win with its WAL.
-        signal(postmaster, Signal::STOP)?;
+        stop(postmaster)?;
         old.processes_titled("walsender").iter().try_for_each(|sender| signal(sender.pid, Signal::KILL))?;
         cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?.query("INSERT INTO t (n) VALUES (7)")?;
         signal(postmaster, Signal::CONT)?;
