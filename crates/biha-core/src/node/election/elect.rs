@@ -12,6 +12,13 @@ use super::fetch::WalFetch;
 use super::wal_wait::WalWait;
 use crate::node::{KnownLeader, Node, Role, Wal};
 
+/// A pre-vote that came before a voter noticed the leader's loss is repeated after the candidate spacing divided by this.
+const FIRST_RETRY_DIVISOR: Millis = 8;
+/// That delay doubles with each round, at most this many times.
+const RETRY_DOUBLINGS: u32 = 6;
+/// Its random part grows to half of the candidate spacing.
+const JITTER_DOUBLINGS: u32 = 3;
+
 /// The state of a node that stands for election.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(in crate::node) struct Candidate {
@@ -385,7 +392,8 @@ impl Node {
             // Each voter must notice independently that the leader is dead. That rarely takes longer than a moment.
             Refusal::LeaderAlive(ms) => {
                 let rounds = candidate.pre_vote_rounds;
-                ms.min((spacing << rounds.min(6)) / 8) + (jitter << rounds.min(3)) / 16
+                let backoff = |time: Millis, doublings| (time << rounds.min(doublings)) / FIRST_RETRY_DIVISOR;
+                ms.min(backoff(spacing, RETRY_DOUBLINGS)) + backoff(jitter, JITTER_DOUBLINGS) / 2
             }
             Refusal::Silent(ms) => {
                 candidate.voters_silent_until = now + ms;
