@@ -440,7 +440,7 @@ impl Node {
         if new.streaming && (makes_progress || is_first) && self.config.settings.sync_standbys_min >= 0 {
             leader.streamed.insert(from, now);
         }
-        self.on_probe_report(from, ack.probe.as_ref());
+        self.on_probe_report(from, ack.probe.as_ref(), ack.streaming && makes_progress);
         self.send_config_if_older(from, ack.config);
         self.supersede_version(ack.config);
         self.renew_lease();

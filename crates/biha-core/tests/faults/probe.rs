@@ -17,6 +17,8 @@ struct Run {
     failing: BTreeMap<NodeId, ProbeFailure>,
     /// The nodes whose PostgreSQL port is closed.
     closed: BTreeSet<NodeId>,
+    /// The ports have been checked in this term.
+    checks_ports: bool,
     /// Every node fails while it leads.
     follows_clients: bool,
     last_commit_at: Millis,
@@ -27,6 +29,13 @@ struct Run {
 impl Run {
     /// Three to five members, one of which may be a referee. All of them follow, and commits are asynchronous.
     fn new(seed: u64, mutations: &[Mutation]) -> Result<Run, String> {
+        let mut run = Run::before_port_check(seed, mutations)?;
+        run.checks_ports = true;
+        run.work(1000, true);
+        Ok(run)
+    }
+
+    fn before_port_check(seed: u64, mutations: &[Mutation]) -> Result<Run, String> {
         let mut rng = Rng::new(seed);
         let members = (1..=2 + rng.below(3) as u32).map(|id| (NodeId(id), member(Mode::Regular, -1)));
         let mut config = ClusterConfig { members: members.collect(), ..ClusterConfig::default() };
@@ -35,10 +44,16 @@ impl Run {
         cluster.mutations = mutations.to_vec();
         let leaders = vec![wait(&mut cluster, "all to follow", all_follow)?];
         let (failing, closed) = Default::default();
-        let mut run =
-            Run { cluster, rng, failing, closed, follows_clients: false, last_commit_at: 0, leaders };
-        run.work(1000, true);
-        Ok(run)
+        Ok(Run {
+            cluster,
+            rng,
+            failing,
+            closed,
+            checks_ports: false,
+            follows_clients: false,
+            last_commit_at: 0,
+            leaders,
+        })
     }
 
     fn work(&mut self, ms: Millis, clients_write: bool) {
@@ -60,7 +75,7 @@ impl Run {
     fn probe(&mut self, id: NodeId) {
         let overloaded = self.follows_clients && self.leaders.last() == Some(&id);
         let failure = self.failing.get(&id).copied().or(overloaded.then_some(ProbeFailure::Sessions));
-        let others = self.cluster.ids().into_iter().filter(|other| *other != id);
+        let others = self.cluster.ids().into_iter().filter(|other| self.checks_ports && *other != id);
         let (unreachable, reached) = others.partition(|other| self.closed.contains(other));
         let report = Some(ProbeReport { passes: failure.is_none(), failure, reached, unreachable });
         let last_commit_at =
@@ -113,6 +128,18 @@ fn a_leader_behind_a_closed_port_resigns() {
     run_all(20, |seed| {
         let mut run = Run::new(seed, &[])?;
         run.close_port();
+        run.work(15_000, false);
+        run.expect_changes(1..=1)
+    });
+}
+
+#[test]
+fn a_leader_resigns_whose_port_closes_before_the_first_check() {
+    run_all(20, |seed| {
+        let mut run = Run::before_port_check(seed, &[])?;
+        run.work(1000, true);
+        run.close_port();
+        run.checks_ports = true;
         run.work(15_000, false);
         run.expect_changes(1..=1)
     });

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::config::ClusterConfig;
+use crate::config::{ClusterConfig, Mode};
 use crate::event::EventKind;
 use crate::message::{Goodbye, NodeState};
 use crate::{Millis, NodeId, ProbeFailure, ProbeReport, ProbeSummary};
@@ -47,7 +47,7 @@ pub(in crate::node) struct LeaderWatch {
     stuck_since: Option<Millis>,
     /// Hand-overs that the watchdog has begun since the probe last passed.
     attempts: u8,
-    /// When a member last reported that it reaches this leader's PostgreSQL port.
+    /// When a member last showed that it reaches this leader's PostgreSQL port.
     reached_at: Millis,
     /// See [`ProbeSummary::replaced_leaders`].
     replaced_leaders: u8,
@@ -96,15 +96,24 @@ impl Node {
         report
     }
 
-    /// Records the report in a member's acknowledgement.
-    pub(in crate::node) fn on_probe_report(&mut self, from: NodeId, report: Option<&ProbeReport>) {
+    /// Records the report in a member's acknowledgement, and whether the member streams and [`Node::makes_progress`].
+    pub(in crate::node) fn on_probe_report(
+        &mut self,
+        from: NodeId,
+        report: Option<&ProbeReport>,
+        receives_wal: bool,
+    ) {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(report) = report else {
             self.probes.reports.remove(&from);
             return;
         };
-        let stores_wal = self.config.members.get(&from).is_some_and(|member| member.is_wal_voter());
-        if stores_wal && report.reached.contains(&self.hard.node) {
+        let me = self.hard.node;
+        // The port may close before its first check in this term. Until a check has a result, the stream shows that the port is open.
+        let is_streamed = receives_wal && !report.unreachable.contains(&me);
+        if let Some(member) = self.config.members.get(&from).filter(|member| member.is_wal_voter())
+            && (report.reached.contains(&me) || is_streamed && member.mode == Mode::Regular)
+        {
             leader.watch.reached_at = self.now;
         }
         self.probes.reports.insert(from, (self.now, report.clone()));
