@@ -10,15 +10,18 @@ use biha_io::NetEvent;
 use pgrx::{pg_guard, pg_sys};
 
 use super::Controller;
-use crate::pg::{backends, clock, wait, worker};
+use crate::board::clients;
+use crate::pg::{backends, clock, postmaster, wait, worker};
 use crate::{board, lifecycle};
 
 /// How long the process waits for its last event to be written to the history file: the disk may hang.
 const LAST_EVENT_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long a follower that is shut down waits for the leader's answer to its good-bye, in ms. The answer takes one round trip.
 const LEADERS_ANSWER_TIMEOUT: Millis = 500;
-/// Pauses between two polls of the sessions that wait for standbys: the first, and the longest.
+/// Pauses between two polls of the remaining sessions: the first, and the longest.
 const SESSIONS_POLL_INTERVALS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(32)];
+/// How long sessions have to notice the postmaster's death, in ms. It exceeds the delay of their exits (`session/exit.rs`).
+const ORPHAN_TIMEOUT: Millis = 1000;
 
 impl Controller {
     /// Shuts the gate, says goodbye to the other members, and ends the process.
@@ -67,6 +70,10 @@ impl Controller {
     pub(super) fn exit(&self) -> ! {
         shut_gate();
         self.history.written(LAST_EVENT_TIMEOUT);
+        if postmaster::has_died() {
+            withdraw_from_board();
+            end_orphaned_sessions();
+        }
         if board::hold().sealed_at().is_some() {
             await_shutdown();
         }
@@ -139,6 +146,20 @@ fn end_sessions_that_wait_for_standbys() {
         wait::latch(pause);
         pause = longest.min(2 * pause);
     }
+}
+
+/// Terminates the sessions that outlive the postmaster. PostgreSQL notices its death only in a wait, so a CPU-bound statement would keep
+/// the shared memory attached, and no new postmaster could start. This takes no lock, because the holder may have been killed.
+fn end_orphaned_sessions() {
+    let orphans = || clients::sessions().map(|session| session.pid).filter(|pid| backends::exists(*pid));
+    let deadline = clock::boottime() + ORPHAN_TIMEOUT;
+    let [mut pause, longest] = SESSIONS_POLL_INTERVALS;
+    while orphans().next().is_some() && clock::boottime() < deadline {
+        // A wait on the latch would end this process.
+        std::thread::sleep(pause);
+        pause = longest.min(2 * pause);
+    }
+    orphans().for_each(backends::terminate);
 }
 
 /// Whether the postmaster has told all sessions to end. It signals this process together with them.

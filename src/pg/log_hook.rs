@@ -55,7 +55,7 @@ pub fn on_idle_orphan(callback: fn()) {
 unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
     // SAFETY: PostgreSQL passes the message that it is about to log. Its texts are NUL-terminated, or missing.
     unsafe {
-        // The only message of this function reports the postmaster's death (be-secure.c).
+        // The only message of `secure_read` reports the postmaster's death (be-secure.c).
         if !(*message).funcname.is_null()
             && CStr::from_ptr((*message).funcname) == c"secure_read"
             && let Some(callback) = IDLE_ORPHAN.get()

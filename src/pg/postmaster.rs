@@ -13,6 +13,9 @@ use super::compat;
 
 unsafe extern "C-unwind" {
     fn SendPostmasterSignal(reason: std::ffi::c_int);
+    fn PostmasterIsAliveInternal() -> bool;
+    /// Set by the signal that the kernel sends when the postmaster dies (src/include/storage/pmsignal.h).
+    static mut postmaster_possibly_dead: pg_sys::sig_atomic_t;
 }
 
 /// Whether this process is a postmaster that starts a server for use: no single-user server, no child process, and not
@@ -40,17 +43,18 @@ pub fn pid() -> i32 {
     unsafe { pg_sys::PostmasterPid }
 }
 
-/// Whether the postmaster of this child has died. PostgreSQL's own check relies on a signal, which may arrive after the pipe has closed.
+/// Whether the postmaster of this child has died.
 pub fn has_died() -> bool {
-    unsafe extern "C" {
-        /// The pipe whose other end only the postmaster holds open (postmaster.h).
-        static postmaster_alive_fds: [libc::c_int; 2];
-    }
-    // SAFETY: the array is a plain variable of this process, and the call uses only this one entry.
-    unsafe {
-        libc::poll(&mut libc::pollfd { fd: postmaster_alive_fds[0], events: libc::POLLIN, revents: 0 }, 1, 0)
-            > 0
-    }
+    // SAFETY: the function reads a pipe. An error there is FATAL, and does not return here.
+    !unsafe { PostmasterIsAliveInternal() }
+}
+
+/// The opposite of [`has_died`], but without a system call until the signal for the postmaster's death has arrived.
+#[inline]
+pub fn is_alive() -> bool {
+    // SAFETY: only a signal handler of this process writes this variable, so it is read as volatile.
+    let may_be_dead = unsafe { (&raw const postmaster_possibly_dead).read_volatile() } != 0;
+    !may_be_dead || !has_died()
 }
 
 /// Whether PostgreSQL collects its log in a process of its own (`logging_collector`).

@@ -6,7 +6,6 @@ use biha_core::{Lsn, Millis};
 use pgrx::pg_sys;
 
 unsafe extern "C-unwind" {
-    fn PostmasterIsAliveInternal() -> bool;
     /// Declared here to be called without pgrx's error boundary: it only reads this process's memory and raises no
     /// ERROR.
     fn GetTopTransactionIdIfAny() -> pg_sys::TransactionId;
@@ -21,8 +20,6 @@ unsafe extern "C-unwind" {
     fn get_timeout_indicator(id: c_int, reset: bool) -> bool;
     fn get_timeout_active(id: c_int) -> bool;
     fn get_timeout_finish_time(id: c_int) -> pg_sys::TimestampTz;
-    /// Set by the signal that the kernel sends when the postmaster dies (src/include/storage/pmsignal.h).
-    static mut postmaster_possibly_dead: pg_sys::sig_atomic_t;
 }
 
 /// Numbers of PostgreSQL's timeouts (src/include/utils/timeout.h), the same in versions 15 to 18.
@@ -130,15 +127,6 @@ pub fn commit_end() -> Lsn {
 pub fn flushed() -> Lsn {
     // SAFETY: the function reads shared memory and must not be called in recovery, where no transaction writes.
     Lsn(unsafe { pg_sys::GetFlushRecPtr(std::ptr::null_mut()) })
-}
-
-/// Whether the postmaster is alive. This makes a system call only if a signal says that it may have died.
-#[inline]
-pub fn postmaster_is_alive() -> bool {
-    // SAFETY: only a signal handler of this process writes this variable, so it is read as volatile.
-    let may_be_dead = unsafe { (&raw const postmaster_possibly_dead).read_volatile() } != 0;
-    // SAFETY: the function reads a pipe. An error there is FATAL, and does not return here.
-    !may_be_dead || unsafe { PostmasterIsAliveInternal() }
 }
 
 /// Ends this session at its next check for interrupts, without telling the client anything more. PostgreSQL's

@@ -42,7 +42,7 @@ use pgrx::pg_sys::XactEvent::{
 };
 
 use crate::board;
-use crate::pg::{clock, process, wait, xact};
+use crate::pg::{clock, postmaster, process, wait, xact};
 
 pub use readers::admit as admit_client;
 pub use settle::{await_open, settle};
@@ -81,7 +81,7 @@ fn gate_state(reserve: Millis) -> GateState {
     let incarnation = gate.incarnation.load(SeqCst);
     let leased = gate.has_lease(reserve);
     let renewable = gate.lease_renewable.load(SeqCst);
-    let is_alive = || gate.controller_alive.is_held() && xact::postmaster_is_alive();
+    let is_alive = || gate.controller_alive.is_held() && postmaster::is_alive();
     state_from(incarnation, leased, renewable, is_alive)
 }
 

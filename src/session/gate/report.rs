@@ -7,6 +7,7 @@ use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode};
 
 use crate::board::{self, Status, counts};
+use crate::pg::postmaster;
 
 const NO_LEADER: &str = "No leader is known now; try again when one has been elected.";
 
@@ -74,11 +75,13 @@ pub fn refuse_held_if_leaving() {
 
 fn raise(code: PgSqlErrorCode, message: String) -> ! {
     counts::count_refusal();
-    let status = board::status();
-    ErrorReport::new(code, message, "biha")
-        .set_detail(detail(status.as_ref()))
-        .set_hint(hint(status.as_ref(), board::gate().leader.load(Relaxed)))
-        .report(PgLogLevel::ERROR);
+    let (detail, hint) = if postmaster::has_died() {
+        ("The postmaster of this node has exited.".to_owned(), "Connect to another node.".to_owned())
+    } else {
+        let status = board::status();
+        (detail(status.as_ref()), hint(status.as_ref(), board::gate().leader.load(Relaxed)))
+    };
+    ErrorReport::new(code, message, "biha").set_detail(detail).set_hint(hint).report(PgLogLevel::ERROR);
     unreachable!("an ERROR does not return")
 }
 

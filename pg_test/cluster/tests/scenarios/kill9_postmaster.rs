@@ -2,10 +2,11 @@
 //! also if its WAL has diverged.
 
 use std::fs;
+use std::thread;
 use std::time::Instant;
 
 use anyhow::ensure;
-use biha_cluster_tests::client::Session;
+use biha_cluster_tests::client::{self, Session};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::scenario::{judge, run};
@@ -35,6 +36,37 @@ fn kill9_postmaster_fails_over_and_rejoins() {
         cluster.wait_healthy(LONG_ENOUGH)?;
         figures.time("rejoin", started.elapsed());
         judge_failover(cluster, oracle, fault, figures)
+    });
+}
+
+#[test]
+fn a_statement_that_outlives_the_postmaster_is_terminated() {
+    // The loop never waits, so PostgreSQL does not notice the postmaster's death.
+    const SPIN: &str = "DO $$ DECLARE detail text; hint text; BEGIN
+        BEGIN LOOP DELETE FROM empty; END LOOP;
+        EXCEPTION WHEN read_only_sql_transaction THEN
+            GET STACKED DIAGNOSTICS detail = PG_EXCEPTION_DETAIL, hint = PG_EXCEPTION_HINT;
+            RAISE LOG 'refused: % %', detail, hint;
+        END;
+        LOOP END LOOP; END $$";
+    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
+        let old = cluster.leader()?;
+        old.query("CREATE TABLE empty ()")?;
+        let address = old.address.clone();
+        let spinning = thread::spawn(move || client::query(&address, "postgres", SPIN, LONG_ENOUGH));
+        let locks = "SELECT count(*) FROM pg_locks WHERE relation = 'empty'::regclass";
+        old.wait_value("the statement", locks, "1", LONG_ENOUGH)?;
+        old.kill_postmaster()?;
+        old.wait_gone(LONG_ENOUGH)?;
+        let error = spinning.join().expect("the client does not panic").err();
+        ensure!(error.as_ref().and_then(client::sqlstate).as_deref() == Some("57P01"), "{error:?}");
+        old.wait_log(
+            0,
+            "refused: The postmaster of this node has exited. Connect to another node.",
+            LONG_ENOUGH,
+        )?;
+        old.start()?;
+        cluster.wait_healthy(LONG_ENOUGH).map(drop)
     });
 }
 
