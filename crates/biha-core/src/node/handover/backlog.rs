@@ -7,17 +7,22 @@ use crate::{Lsn, Millis, Position};
 pub(super) const IN_FLIGHT: u64 = 64 * 1024;
 /// The rate is that of about so many ms.
 const WINDOW: Millis = 2000;
+/// A single interval counts as at least so many ms, because delayed acknowledgements can arrive together.
+const MIN_INTERVAL: Millis = 100;
 
 /// A member's backlog, as its acknowledgements show it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(in crate::node) struct Backlog {
     /// Bytes that the member lacks; 0 if no more than [`IN_FLIGHT`].
     pub(super) bytes: u64,
-    /// When the member last reported a backlog, and how far it had received then.
+    /// When the member last acknowledged, and how far it had received then.
     last: Option<(Millis, Lsn)>,
     /// It has received `received` bytes in `elapsed` ms. Only times with a backlog count, because an idle link shows no rate.
     received: u64,
     elapsed: Millis,
+    /// The backlog is new, so the rate is that of the interval in which it arose. That is a lower bound, which suffices on a busy leader,
+    /// where small backlogs come and go.
+    is_new: bool,
 }
 
 impl Backlog {
@@ -30,19 +35,20 @@ impl Backlog {
     ) -> Backlog {
         let (Some(position), Some(end)) = (position, end) else { return Backlog::default() };
         let bytes = end.lsn.0.saturating_sub(position.lsn.0);
+        let last = Some((now, position.lsn));
         if bytes <= IN_FLIGHT {
-            return Backlog::default();
+            return Backlog { last, ..Backlog::default() };
         }
         let (then, before) = self.last.unwrap_or((now, position.lsn));
-        let received = self.received.saturating_add(position.lsn.0.saturating_sub(before.0));
-        let elapsed = self.elapsed + (now - then);
-        let decay = if elapsed > WINDOW { 2 } else { 1 };
-        Backlog {
-            bytes,
-            last: Some((now, position.lsn)),
-            received: received / decay,
-            elapsed: elapsed / decay,
+        let (mut received, mut elapsed) = (position.lsn.0.saturating_sub(before.0), now - then);
+        if self.bytes == 0 {
+            return Backlog { bytes, last, received, elapsed: elapsed.max(MIN_INTERVAL), is_new: true };
         }
+        if !self.is_new {
+            (received, elapsed) = (received.saturating_add(self.received), elapsed + self.elapsed);
+        }
+        let decay = if elapsed > WINDOW { 2 } else { 1 };
+        Backlog { bytes, last, received: received / decay, elapsed: elapsed / decay, is_new: false }
     }
 
     /// In how many ms the member will have received the backlog; `None` if no WAL has arrived there lately.
@@ -71,6 +77,22 @@ mod tests {
 
     fn at(lsn: u64) -> Option<Position> {
         Some(Position { timeline: 2, lsn: Lsn(lsn) })
+    }
+
+    #[test]
+    fn a_member_that_keeps_up_with_a_busy_leader_always_has_a_short_forecast() {
+        let mut backlog = Backlog::default();
+        for (n, lag) in (0..).zip([10, 73, 0, 500, 90, 64, 65]) {
+            let received = n * 2000 * KB;
+            backlog = backlog.updated(n * 200, at(received), at(received + lag * KB));
+            assert!(backlog.forecast().is_some_and(|ms| ms <= 50), "{backlog:?}");
+        }
+    }
+
+    #[test]
+    fn acknowledgements_that_arrive_together_do_not_hide_a_backlog() {
+        let backlog = Backlog::default().updated(0, at(0), at(0)).updated(0, at(10 * KB), at(5010 * KB));
+        assert_eq!(backlog.forecast(), Some(50_000));
     }
 
     #[test]
