@@ -21,7 +21,8 @@ struct Run {
     checks_ports: bool,
     /// Every node fails while it leads.
     follows_clients: bool,
-    last_commit_at: Millis,
+    /// By timeline, because a server is restarted before it leads again.
+    last_commit_at: BTreeMap<Timeline, Millis>,
     /// The leaders in order.
     leaders: Vec<NodeId>,
 }
@@ -29,21 +30,21 @@ struct Run {
 impl Run {
     /// Three to five members, one of which may be a referee. All of them follow, and commits are asynchronous.
     fn new(seed: u64, mutations: &[Mutation]) -> Result<Run, String> {
-        let mut run = Run::before_port_check(seed, mutations)?;
+        let mut run = Run::before_port_check(seed, mutations, Settings::default())?;
         run.checks_ports = true;
         run.work(1000, true);
         Ok(run)
     }
 
-    fn before_port_check(seed: u64, mutations: &[Mutation]) -> Result<Run, String> {
+    fn before_port_check(seed: u64, mutations: &[Mutation], settings: Settings) -> Result<Run, String> {
         let mut rng = Rng::new(seed);
         let members = (1..=2 + rng.below(3) as u32).map(|id| (NodeId(id), member(Mode::Regular, -1)));
-        let mut config = ClusterConfig { members: members.collect(), ..ClusterConfig::default() };
+        let mut config = ClusterConfig { members: members.collect(), settings, ..ClusterConfig::default() };
         add_referee(&mut config, rng.pick(&[Mode::Regular, Mode::Referee]), "");
         let mut cluster = start(seed, &config, 0);
         cluster.mutations = mutations.to_vec();
         let leaders = vec![wait(&mut cluster, "all to follow", all_follow)?];
-        let (failing, closed) = Default::default();
+        let (failing, closed, last_commit_at) = Default::default();
         Ok(Run {
             cluster,
             rng,
@@ -51,7 +52,7 @@ impl Run {
             closed,
             checks_ports: false,
             follows_clients: false,
-            last_commit_at: 0,
+            last_commit_at,
             leaders,
         })
     }
@@ -60,12 +61,8 @@ impl Run {
         for _ in 0..ms / INTERVAL {
             let current = leader(&self.cluster);
             self.leaders.extend(current.filter(|id| self.leaders.last() != Some(id)));
-            if current.is_none() {
-                // The next leader's server has been restarted or promoted, and has seen no commit since.
-                self.last_commit_at = 0;
-            }
-            if clients_write && current.is_some_and(|id| self.cluster.commit(id).is_ok()) {
-                self.last_commit_at = self.cluster.now;
+            if let Some(id) = current.filter(|id| clients_write && self.cluster.commit(*id).is_ok()) {
+                self.last_commit_at.insert(self.cluster.host(id).server.log.end().timeline, self.cluster.now);
             }
             self.cluster.ids().into_iter().for_each(|id| self.probe(id));
             self.cluster.run(INTERVAL);
@@ -78,8 +75,9 @@ impl Run {
         let others = self.cluster.ids().into_iter().filter(|other| self.checks_ports && *other != id);
         let (unreachable, reached) = others.partition(|other| self.closed.contains(other));
         let report = Some(ProbeReport { passes: failure.is_none(), failure, reached, unreachable });
+        let last_commit = self.last_commit_at.get(&self.cluster.host(id).server.log.end().timeline);
         let last_commit_at =
-            if self.cluster.mutated(Mutation::CommitsUnseen) { 0 } else { self.last_commit_at };
+            last_commit.filter(|_| !self.cluster.mutated(Mutation::CommitsUnseen)).map_or(0, |at| *at);
         self.cluster.step(id, Input::Probe { report, last_commit_at });
     }
 
@@ -136,12 +134,30 @@ fn a_leader_behind_a_closed_port_resigns() {
 #[test]
 fn a_leader_resigns_whose_port_closes_before_the_first_check() {
     run_all(20, |seed| {
-        let mut run = Run::before_port_check(seed, &[])?;
-        run.work(1000, true);
+        let mut run = Run::before_port_check(seed, &[], Settings::default())?;
+        run.work(3000, true);
         run.close_port();
+        // This commit was in progress. No follower receives it, so a hand-over cannot succeed.
+        run.work(INTERVAL, true);
+        run.work(5000, false);
         run.checks_ports = true;
-        run.work(15_000, false);
-        run.expect_changes(1..=1)
+        run.work(30_000, false);
+        (run.leaders.len() == 2).then_some(()).ok_or(format!("leaders: {:?}", run.leaders))
+    });
+}
+
+#[test]
+fn a_leader_resigns_whose_port_closes_between_infrequent_heartbeats() {
+    run_all(20, |seed| {
+        let settings = Settings { heartbeat_send_period: 2000, heartbeat_max_lost: 3, ..Settings::default() };
+        let mut run = Run::before_port_check(seed, &[], settings)?;
+        run.checks_ports = true;
+        let open_for = 4000 + run.rng.below(2000);
+        run.work(open_for, true);
+        run.close_port();
+        run.work(INTERVAL, true);
+        run.work(60_000, false);
+        (run.leaders.len() == 2).then_some(()).ok_or(format!("leaders: {:?}", run.leaders))
     });
 }
 

@@ -22,7 +22,7 @@ const FIRST_BACKOFF: Millis = 30_000;
 const BACKOFF_DOUBLINGS: u8 = 4;
 /// A leader that has lasted this many ms resets the backoff.
 const STABLE_TENURE: Millis = 600_000;
-/// Commits up to this many ms after the last report that the port answers count as earlier than its closure.
+/// The port may have been open until the heartbeat after the last report that it answers. Commits are noticed up to this many ms late.
 const PORT_CHECK_MARGIN: Millis = 500;
 
 /// What a node knows of its own probe and of the other members' probes.
@@ -255,8 +255,9 @@ impl Node {
             !self.in_service_mode() && now >= leader.promoted_at() + backoff && self.others_can_take_over();
         let passes = |id: &NodeId| self.would_serve(*id, failure);
         // Clients that still commit reach this leader, and the commits that the other members cannot receive would be lost.
-        let serves_clients = failure == ProbeFailure::Port
-            && self.probes.last_commit_at > watch.reached_at + PORT_CHECK_MARGIN;
+        let closed_by =
+            watch.reached_at + Millis::from(self.config.settings.heartbeat_send_period) + PORT_CHECK_MARGIN;
+        let serves_clients = failure == ProbeFailure::Port && self.probes.last_commit_at > closed_by;
         let may_resign =
             may_leave && watch.was_healthy && !serves_clients && self.best_successor(passes).is_some();
         // A member of an earlier release has no probe. It is the second choice, and never a reason to resign.
