@@ -127,6 +127,14 @@ impl Controller {
             limits: Limits { stall_timeout: timeout.max(1000), ..Limits::default() },
         })
         .map_err(|e| format!("could not listen on port {}: {e}", guc::control_port()))?;
+        let wake = network.waker();
+        let watch_postmaster = move || {
+            scheduler::request_short_slices();
+            postmaster::await_death();
+            wake();
+        };
+        worker::spawn_without_signals("biha liveness", Box::new(watch_postmaster))
+            .map_err(|e| e.to_string())?;
         let mut controller = Controller {
             secrets: Secrets::new(cluster, &network),
             node,
@@ -208,7 +216,7 @@ impl Controller {
         let period = Millis::from(self.node.config().settings.heartbeat_send_period);
         let due = self.node.next_deadline().min(self.network.next_deadline().unwrap_or(Millis::MAX));
         let woken = worker::wait(self.network.as_raw_fd(), due.saturating_sub(now).min(period + period / 4));
-        if woken.postmaster_died {
+        if woken.postmaster_died || postmaster::has_died() {
             self.leave_cluster(Goodbye::PostmasterDied);
         }
         // With thousands of sessions the postmaster's signal can take seconds to arrive. A failed server may never complete its shutdown,

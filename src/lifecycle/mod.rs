@@ -128,6 +128,13 @@ pub fn init() {
     if let Err(error) = config_files::allow_substitution() {
         report(PgLogLevel::FATAL, format!("could not prepare reloads of the configuration: {error}"), None);
     }
+    if let Err(error) = postmaster::hold_liveness_lock() {
+        report(
+            PgLogLevel::FATAL,
+            format!("could not prepare the detection of a postmaster crash: {error}"),
+            None,
+        );
+    }
     if let Err(error) = signals::install_handlers(page) {
         report(PgLogLevel::FATAL, format!("could not install signal handlers: {error}"), None);
     }

@@ -7,6 +7,10 @@ use std::cell::UnsafeCell;
 use std::mem::MaybeUninit;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
+use rustix::thread::futex;
+
+use super::sharedpage::Shareable;
+
 /// Which word of the mutex the kernel marks (get_robust_list(2)): glibc's `__lock`, musl's `_m_lock`. It holds the
 /// owner's thread ID and, if the owner has died, `FUTEX_OWNER_DIED`.
 const LOCK_WORD: usize = if cfg!(target_env = "musl") { 1 } else { 0 };
@@ -18,6 +22,9 @@ pub struct RobustMutex(UnsafeCell<MaybeUninit<libc::pthread_mutex_t>>);
 
 // SAFETY: the mutex is process-shared, and is used only through pthread's functions and an atomic.
 unsafe impl Sync for RobustMutex {}
+
+// SAFETY: zeros are the default value. Only the owner follows the pointers in the mutex, and other processes use one word atomically.
+unsafe impl Shareable for RobustMutex {}
 
 impl Default for RobustMutex {
     /// An uninitialised mutex; [`RobustMutex::init`] makes it one, in its final place in shared memory.
@@ -31,7 +38,7 @@ impl RobustMutex {
         self.0.get().cast()
     }
 
-    /// Initialises the mutex, unlocked. Called in `shmem_startup_hook`, before any other process exists.
+    /// Initialises the mutex, unlocked. Called in the postmaster, before any other process uses the mutex.
     pub fn init(&self) {
         let mut attr = MaybeUninit::<libc::pthread_mutexattr_t>::uninit();
         // SAFETY: the first call initialises `attr`. The mutex is in its final place, and nobody uses it yet.
@@ -46,7 +53,7 @@ impl RobustMutex {
 
     /// Locks the mutex for the rest of this process's life. False if another process has locked it.
     pub fn hold(&self) -> bool {
-        // SAFETY: `init` was called in shmem_startup_hook.
+        // SAFETY: the postmaster has called `init`.
         match unsafe { libc::pthread_mutex_trylock(self.raw()) } {
             0 => true,
             libc::EOWNERDEAD => {
@@ -63,10 +70,29 @@ impl RobustMutex {
     /// This reads the word that the kernel marks. It does not try to lock the mutex, because it would look locked to
     /// others for that moment. Also, glibc's trylock leaves a mutex locked that it reports as unrecoverable.
     pub fn is_held(&self) -> bool {
-        // SAFETY: the word lies inside the mutex and is aligned like it. Every process reads and writes it atomically.
-        let word = unsafe { AtomicU32::from_ptr(self.raw().cast::<u32>().add(LOCK_WORD)) }.load(SeqCst);
-        word & libc::FUTEX_TID_MASK != 0 && word & libc::FUTEX_OWNER_DIED == 0
+        has_living_owner(self.word().load(SeqCst))
     }
+
+    /// Blocks until the owner has died, without locking the mutex. The kernel wakes only one waiter.
+    pub fn await_owners_death(&self) {
+        loop {
+            let word = self.word().fetch_or(libc::FUTEX_WAITERS, SeqCst) | libc::FUTEX_WAITERS;
+            if !has_living_owner(word) {
+                return;
+            }
+            let _ = futex::wait(self.word(), futex::Flags::empty(), word, None);
+        }
+    }
+
+    #[inline]
+    fn word(&self) -> &AtomicU32 {
+        // SAFETY: the word lies inside the mutex and is aligned like it. Every process reads and writes it atomically.
+        unsafe { AtomicU32::from_ptr(self.raw().cast::<u32>().add(LOCK_WORD)) }
+    }
+}
+
+fn has_living_owner(word: u32) -> bool {
+    word & libc::FUTEX_TID_MASK != 0 && word & libc::FUTEX_OWNER_DIED == 0
 }
 
 #[cfg(test)]
@@ -93,6 +119,25 @@ mod tests {
         // The calls of `is_held` have not changed the mutex.
         assert!(mutex.hold());
         thread::scope(|scope| assert!(scope.spawn(|| mutex.is_held() && !mutex.hold()).join().unwrap()));
+    }
+
+    #[test]
+    fn the_owners_death_ends_a_wait() {
+        let mutex = RobustMutex::default();
+        mutex.init();
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                assert!(mutex.hold());
+                scope.spawn(|| {
+                    mutex.await_owners_death();
+                    assert!(!mutex.is_held());
+                });
+                while mutex.word().load(SeqCst) & libc::FUTEX_WAITERS == 0 {
+                    thread::yield_now();
+                }
+                assert!(mutex.is_held());
+            });
+        });
     }
 
     #[test]

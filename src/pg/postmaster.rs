@@ -9,13 +9,11 @@ use std::process::{Command, Stdio};
 use once_cell::sync::OnceCell;
 use pgrx::pg_sys;
 
-use super::compat;
+use super::mutex::RobustMutex;
+use super::{compat, sharedpage};
 
 unsafe extern "C-unwind" {
     fn SendPostmasterSignal(reason: std::ffi::c_int);
-    fn PostmasterIsAliveInternal() -> bool;
-    /// Set by the signal that the kernel sends when the postmaster dies (src/include/storage/pmsignal.h).
-    static mut postmaster_possibly_dead: pg_sys::sig_atomic_t;
 }
 
 /// Whether this process is a postmaster that starts a server for use: no single-user server, no child process, and not
@@ -43,18 +41,27 @@ pub fn pid() -> i32 {
     unsafe { pg_sys::PostmasterPid }
 }
 
-/// Whether the postmaster of this child has died.
-pub fn has_died() -> bool {
-    // SAFETY: the function reads a pipe. An error there is FATAL, and does not return here.
-    !unsafe { PostmasterIsAliveInternal() }
+/// Held by the postmaster. The kernel marks this mutex before it closes the pipe by which PostgreSQL notices the death (`do_exit` in Linux),
+/// so the controller can act before all sessions wake up and compete for the processors.
+static ALIVE: OnceCell<&RobustMutex> = OnceCell::new();
+
+/// Prepares [`has_died`] and [`await_death`]. Called once, in `_PG_init` of the postmaster.
+pub fn hold_liveness_lock() -> io::Result<()> {
+    // PostgreSQL's shared memory would not do, because it is unmapped after the crash of a child.
+    let mutex = ALIVE.get_or_try_init(sharedpage::map)?;
+    mutex.init();
+    mutex.hold().then_some(()).ok_or_else(|| io::Error::other("could not lock a robust mutex"))
 }
 
-/// The opposite of [`has_died`], but without a system call until the signal for the postmaster's death has arrived.
+/// Whether the postmaster of this child has died. Makes no system call.
 #[inline]
-pub fn is_alive() -> bool {
-    // SAFETY: only a signal handler of this process writes this variable, so it is read as volatile.
-    let may_be_dead = unsafe { (&raw const postmaster_possibly_dead).read_volatile() } != 0;
-    !may_be_dead || !has_died()
+pub fn has_died() -> bool {
+    ALIVE.get().is_some_and(|mutex| !mutex.is_held())
+}
+
+/// Blocks until the postmaster has died. Only one thread of the server may wait here.
+pub fn await_death() {
+    ALIVE.wait().await_owners_death();
 }
 
 /// Whether PostgreSQL collects its log in a process of its own (`logging_collector`).

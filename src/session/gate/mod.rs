@@ -81,7 +81,7 @@ fn gate_state(reserve: Millis) -> GateState {
     let incarnation = gate.incarnation.load(SeqCst);
     let leased = gate.has_lease(reserve);
     let renewable = gate.lease_renewable.load(SeqCst);
-    let is_alive = || gate.controller_alive.is_held() && postmaster::is_alive();
+    let is_alive = || gate.controller_alive.is_held() && !postmaster::has_died();
     state_from(incarnation, leased, renewable, is_alive)
 }
 
