@@ -213,6 +213,7 @@ impl Node {
         if complete && ended && matches!(self.role, Role::Follower(_)) {
             self.on_stream_ended();
         }
+        self.repeat_outdated_pre_vote();
         self.start_vote();
     }
 

@@ -44,6 +44,8 @@ pub(in crate::node) struct Candidate {
     pub(in crate::node) voters_silent_until: Millis,
     /// Number of pre-vote rounds so far.
     pre_vote_rounds: u32,
+    /// The position in the last pre-vote request.
+    pre_vote_position: Option<Position>,
     /// The term for which votes are requested.
     term: Term,
     pub retry_at: Millis,
@@ -248,6 +250,7 @@ impl Node {
             fetch: WalFetch::default(),
             voters_silent_until: self.now,
             pre_vote_rounds: 0,
+            pre_vote_position: None,
             term: Term(0),
             retry_at: 0,
             steps: vec![Step { name: "detect".to_owned(), ms: self.now - leader_lost_at }],
@@ -259,9 +262,10 @@ impl Node {
         let term = self.highest_term.max(self.hard.term).next();
         let retry = self.now + Millis::from(self.config.settings.heartbeat_send_period).max(50);
         let retry = retry + self.random(self.config.settings.candidate_spacing());
-        let me = self.hard.node;
+        let (me, position) = (self.hard.node, self.position());
         let Role::Candidate(candidate) = &mut self.role else { return };
         candidate.phase = Phase::PreVote;
+        candidate.pre_vote_position = position;
         candidate.term = term;
         candidate.retry_at = retry;
         candidate.granted = BTreeSet::from([me]);
@@ -271,6 +275,13 @@ impl Node {
         candidate.pre_vote_rounds += 1;
         self.send_vote_requests(false);
         self.count_pre_votes();
+    }
+
+    /// The receiver may have flushed more WAL while it stopped. Voters that refuse the former position may accept this one.
+    pub(in crate::node) fn repeat_outdated_pre_vote(&mut self) {
+        if self.candidate().is_some_and(|c| c.is_in_pre_vote() && c.pre_vote_position < self.position()) {
+            self.start_pre_vote();
+        }
     }
 
     /// Sends a vote request, or a pre-vote request, to all other voters. Members without a vote get the pre-vote request
