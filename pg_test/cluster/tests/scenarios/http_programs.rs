@@ -200,8 +200,12 @@ fn curl_verifies_the_certificate() {
         ensure!(answer.contains("\"role\":\"primary\""), "{answer}");
         ask_by("1.2").context("AWS's load balancers speak TLS 1.2")?;
         ensure!(http::status(node, "/primary").is_err(), "it answers in the clear");
-        make_certificate()?;
-        ensure!(ask().is_err(), "the new certificate counts before the reload");
+        // biha itself reloads the configuration after a promotion, so a first renewal may take effect at once.
+        wait_until("a renewal that has no effect without a reload", LONG_ENOUGH, || {
+            make_certificate()?;
+            ensure!(ask().is_err(), "the new certificate is already in use");
+            Ok(())
+        })?;
         node.query("SELECT pg_reload_conf()")?;
         wait_until("the new certificate", LONG_ENOUGH, ask)?;
         // A renewal that is only half done.
