@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom};
+use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -222,6 +222,21 @@ pub fn run(command: &mut Command, show: Show) -> Result<String> {
 pub fn run_in_group(command: &mut Command, show: Show, started: impl FnOnce(Pid)) -> Result<String> {
     let text = run_to_end(command, show, true, started);
     interrupt::check()?;
+    text
+}
+
+/// Like [`run`], but the program and its children are also killed if bihactl is killed.
+pub fn run_supervised(command: &mut Command, show: Show) -> Result<String> {
+    // The second `read` returns when bihactl's end of the pipe closes. PR_SET_PDEATHSIG would not reach the program's children.
+    let mut watcher = Command::new("sh");
+    watcher.args(["-c", "read -r group || exit; read -r _; kill -s KILL -- \"-$group\""]);
+    let (input, mut pipe) = std::io::pipe()?;
+    let mut watcher = watcher.stdin(input).process_group(0).spawn().context("could not run sh")?;
+    let mut announced = Ok(());
+    let text = run_in_group(command, show, |group| announced = writeln!(pipe, "{}", group.as_raw_nonzero()));
+    watcher.kill()?;
+    watcher.wait()?;
+    announced?;
     text
 }
 

@@ -27,10 +27,10 @@ use biha_cluster_tests::scenario::judge;
 /// A limit for what includes copies of the leader, one after the other.
 const COPIES: Duration = Duration::from_secs(180);
 
-/// The first script notes each of its runs, and waits for as long as there is a file "hold". It changes the configuration, as scripts
+/// The first script records the process ID of each run, and waits for as long as there is a file "hold". It changes the configuration, as scripts
 /// for the official image do.
 const SCRIPT: &str = r#"
-echo run >>"$DIRECTORY/runs"
+echo $$ >>"$DIRECTORY/runs"
 while [ -e "$DIRECTORY/hold" ]; do sleep 0.05; done
 echo "host all postgres samenet trust" >"$PGDATA/pg_hba.conf"
 echo "local all all trust" >>"$PGDATA/pg_hba.conf"
@@ -89,9 +89,12 @@ fn interrupted_start(cluster: &Cluster, node: &Node) -> Result<()> {
     let (hold, runs) = (cluster.directory.join("hold"), cluster.directory.join("runs"));
     fs::write(&hold, "")?;
     let first = start(cluster, node, &[])?;
-    wait_for("the first script to begin", COPIES, || runs.exists())?;
-    // The server that it has started for the scripts goes on.
+    let script = wait_until("the first script to begin", COPIES, || {
+        anyhow::Ok(fs::read_to_string(&runs)?.trim().parse()?)
+    })?;
+    // The temporary server keeps running.
     drop(first);
+    wait_for("the script to end with bihactl", LONG_ENOUGH, || !process::alive(script))?;
     ensure!(node.data.join("pg_biha/bihactl.unfinished").exists(), "an incomplete node is not marked");
     Ok(fs::remove_file(hold)?)
 }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 
 use super::environment::Environment;
 use crate::interrupt;
-use crate::tools::{Show, Tools, run};
+use crate::tools::{Show, Tools, run_supervised};
 
 /// A script that is not executable is sourced, and may set variables for the next ones. So one shell runs them all.
 const SHELL_PROGRAM: &str = include_str!("init_scripts.sh");
@@ -69,7 +69,9 @@ impl InitScripts {
             command.arg(program.path()).arg(&self.0).arg(progress.path());
             command.arg(finished.to_string()).envs(variables.iter().cloned()).stdin(Stdio::null());
             // These would lead psql to another server.
-            let result = run(command.env_remove("PGHOSTADDR").env_remove("PGSERVICE"), Show::All);
+            command.env_remove("PGHOSTADDR").env_remove("PGSERVICE");
+            // Scripts that outlived bihactl would change the node that the next start creates.
+            let result = run_supervised(&mut command, Show::All);
             interrupt::check()?;
             let names = fs::read(progress.path())?;
             begun = String::from_utf8_lossy(&names).split_terminator('\0').map(str::to_owned).collect();
