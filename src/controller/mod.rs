@@ -130,8 +130,10 @@ impl Controller {
         let wake = network.waker();
         let watch_postmaster = move || {
             scheduler::request_short_slices();
-            postmaster::await_death();
-            wake();
+            // If the wait fails, PostgreSQL's own notification still wakes the controller.
+            if postmaster::await_death().is_ok() {
+                wake();
+            }
         };
         worker::spawn_without_signals("biha liveness", Box::new(watch_postmaster))
             .map_err(|e| e.to_string())?;

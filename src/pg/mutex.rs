@@ -7,6 +7,7 @@ use std::cell::UnsafeCell;
 use std::mem::MaybeUninit;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
+use rustix::io::Errno;
 use rustix::thread::futex;
 
 use super::sharedpage::Shareable;
@@ -74,13 +75,16 @@ impl RobustMutex {
     }
 
     /// Blocks until the owner has died, without locking the mutex. The kernel wakes only one waiter.
-    pub fn await_owners_death(&self) {
+    pub fn await_owners_death(&self) -> rustix::io::Result<()> {
         loop {
             let word = self.word().fetch_or(libc::FUTEX_WAITERS, SeqCst) | libc::FUTEX_WAITERS;
             if !has_living_owner(word) {
-                return;
+                return Ok(());
             }
-            let _ = futex::wait(self.word(), futex::Flags::empty(), word, None);
+            match futex::wait(self.word(), futex::Flags::empty(), word, None) {
+                Ok(()) | Err(Errno::AGAIN | Errno::INTR) => {}
+                Err(error) => return Err(error),
+            }
         }
     }
 
@@ -129,7 +133,7 @@ mod tests {
             scope.spawn(|| {
                 assert!(mutex.hold());
                 scope.spawn(|| {
-                    mutex.await_owners_death();
+                    mutex.await_owners_death().unwrap();
                     assert!(!mutex.is_held());
                 });
                 while mutex.word().load(SeqCst) & libc::FUTEX_WAITERS == 0 {

@@ -60,8 +60,8 @@ pub fn has_died() -> bool {
 }
 
 /// Blocks until the postmaster has died. Only one thread of the server may wait here.
-pub fn await_death() {
-    ALIVE.wait().await_owners_death();
+pub fn await_death() -> io::Result<()> {
+    Ok(ALIVE.wait().await_owners_death()?)
 }
 
 /// Whether PostgreSQL collects its log in a process of its own (`logging_collector`).

@@ -7,8 +7,8 @@ use std::{io, ptr};
 /// Types whose values may lie in such memory.
 ///
 /// # Safety
-/// A value whose bytes are all zero must be valid. Several processes use it at the same time, so it may contain atomics
-/// only, and no pointers.
+/// A value whose bytes are all zero must be valid. Several processes use it at the same time, so concurrent accesses must be
+/// atomic, and no process may follow a pointer that another process has stored.
 pub unsafe trait Shareable: Sync + 'static {}
 
 /// Maps a value whose bytes are all zero, and shares it with all children that are forked from now on. It is never
