@@ -10,8 +10,7 @@ use biha_io::NetEvent;
 use pgrx::{pg_guard, pg_sys};
 
 use super::Controller;
-use crate::board::clients;
-use crate::pg::{backends, clock, postmaster, wait, worker};
+use crate::pg::{backends, clock, postmaster, process, wait, worker};
 use crate::{board, lifecycle};
 
 /// How long the process waits for its last event to be written to the history file: the disk may hang.
@@ -72,7 +71,7 @@ impl Controller {
         self.history.written(LAST_EVENT_TIMEOUT);
         if postmaster::has_died() {
             withdraw_from_board();
-            end_orphaned_sessions();
+            end_orphaned_backends();
         }
         if board::hold().sealed_at().is_some() {
             await_shutdown();
@@ -148,10 +147,11 @@ fn end_sessions_that_wait_for_standbys() {
     }
 }
 
-/// Terminates the sessions that outlive the postmaster. PostgreSQL notices its death only in a wait, so a CPU-bound statement would keep
+/// Terminates the backends that outlive the postmaster. PostgreSQL notices its death only in a wait, so a CPU-bound statement would keep
 /// the shared memory attached, and no new postmaster could start. This takes no lock, because the holder may have been killed.
-fn end_orphaned_sessions() {
-    let orphans = || clients::sessions().map(|session| session.pid).filter(|pid| backends::exists(*pid));
+fn end_orphaned_backends() {
+    let orphans =
+        || process::backend_pids().filter(|pid| *pid != postmaster::my_pid() && backends::exists(*pid));
     let deadline = clock::boottime() + ORPHAN_TIMEOUT;
     let [mut pause, longest] = SESSIONS_POLL_INTERVALS;
     while orphans().next().is_some() && clock::boottime() < deadline {

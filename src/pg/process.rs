@@ -1,4 +1,4 @@
-//! This process's kind, and the latches of other processes.
+//! This process's kind, and the PGPROCs and latches of other processes.
 //!
 //! A latch is named by its address in shared memory, which is the same in every process. It lies in the PGPROC of its
 //! owner. A PGPROC is never unmapped, and another process may use it after its owner has ended: so an old address does
@@ -25,6 +25,30 @@ pub fn my_index() -> Option<usize> {
         let own = std::ptr::NonNull::new(pg_sys::MyProc)?;
         usize::try_from(own.as_ptr().offset_from((*pg_sys::ProcGlobal).allProcs)).ok()
     }
+}
+
+/// The PGPROCs of all processes, used or not. This takes no lock and is async-signal-safe.
+pub fn entries() -> impl Iterator<Item = *const pg_sys::PGPROC> {
+    // SAFETY: ProcGlobal and its array of allProcCount entries live as long as shared memory, and neither field changes.
+    let (first, count) = unsafe { ((*pg_sys::ProcGlobal).allProcs, (*pg_sys::ProcGlobal).allProcCount) };
+    (0..count as usize).map(move |index| first.wrapping_add(index).cast_const())
+}
+
+/// The [`entries`] of auxiliary processes, which follow those of the backends.
+pub fn auxiliary_entries() -> impl Iterator<Item = *const pg_sys::PGPROC> {
+    entries().skip(max_backends())
+}
+
+fn max_backends() -> usize {
+    // SAFETY: this is a plain variable, set before shared memory is created.
+    unsafe { pg_sys::MaxBackends as usize }
+}
+
+/// Process IDs of all backends: sessions, WAL senders, and autovacuum, parallel and background workers. This takes no lock.
+pub fn backend_pids() -> impl Iterator<Item = i32> {
+    // A backend disowns its latch when it exits, but `PGPROC.pid` keeps its value before PostgreSQL 17 (`ProcKill` in proc.c).
+    let latch = |entry| entry as usize + std::mem::offset_of!(pg_sys::PGPROC, procLatch);
+    entries().take(max_backends()).map(latch).map(latch_owner).filter(|pid| *pid != 0)
 }
 
 /// Process ID of the owner of a latch, whose address is one that [`my_latch`] has returned; 0 if nobody owns it.

@@ -131,16 +131,11 @@ pub fn activity() -> Replay {
 
 /// Process ID of the first auxiliary process that waits for such an event.
 fn auxiliary_process(waits_for: impl Fn(u32) -> bool) -> Option<i32> {
-    // SAFETY: ProcGlobal and its array live as long as shared memory. The auxiliary processes' entries come after the
-    // MaxBackends entries of sessions. Other processes change these words at any time, so they are read as volatile.
-    unsafe {
-        let all = &*pg_sys::ProcGlobal;
-        (pg_sys::MaxBackends as usize..all.allProcCount as usize).find_map(|i| {
-            let process = all.allProcs.add(i);
-            let event = (&raw const (*process).wait_event_info).read_volatile();
-            waits_for(event).then(|| (&raw const (*process).pid).read_volatile())
-        })
-    }
+    // SAFETY: a PGPROC is never unmapped. Other processes change these words at any time, so they are read as volatile.
+    super::process::auxiliary_entries().find_map(|process| unsafe {
+        let event = (&raw const (*process).wait_event_info).read_volatile();
+        waits_for(event).then(|| (&raw const (*process).pid).read_volatile())
+    })
 }
 
 /// Whether a process that waits for this event is held up by a query. Of the auxiliary processes, only the startup

@@ -2,6 +2,8 @@
 
 use pgrx::pg_sys;
 
+use super::{postmaster, process};
+
 /// The bits of `wait_event_info` that hold the class of the event (wait_event.c).
 const CLASS_MASK: u32 = 0xFF00_0000;
 
@@ -24,14 +26,10 @@ pub struct Process {
 
 /// All processes that are attached to shared memory, except the calling one. The list may contain some that have exited.
 pub fn of_all_processes() -> Vec<Process> {
-    // SAFETY: ProcGlobal and its array of allProcCount entries live as long as shared memory, and neither field changes. MyProcPid is set
-    // before any thread starts.
-    let (first, count, own) =
-        unsafe { ((*pg_sys::ProcGlobal).allProcs, (*pg_sys::ProcGlobal).allProcCount, pg_sys::MyProcPid) };
-    let read = |index: usize| {
-        // SAFETY: the index is within the array. Other processes change these words at any time, so they are read as volatile.
+    let own = postmaster::my_pid();
+    let read = |entry: *const pg_sys::PGPROC| {
+        // SAFETY: a PGPROC is never unmapped. Other processes change these words at any time, so they are read as volatile.
         let (pid, xid, event) = unsafe {
-            let entry = first.add(index);
             (
                 (&raw const (*entry).pid).read_volatile(),
                 (&raw const (*entry).xid).read_volatile(),
@@ -45,5 +43,5 @@ pub fn of_all_processes() -> Vec<Process> {
         };
         Process { pid, has_xid: xid != pg_sys::InvalidTransactionId, wait }
     };
-    (0..count as usize).map(read).filter(|process| process.pid != 0 && process.pid != own).collect()
+    process::entries().map(read).filter(|process| process.pid != 0 && process.pid != own).collect()
 }

@@ -13,6 +13,8 @@ use std::sync::atomic::{AtomicI32, AtomicI64, AtomicU32, Ordering};
 
 use pgrx::pg_sys;
 
+use crate::pg::process;
+
 /// The archiver is told to end after so many checks, one a second, between which it has archived no file.
 pub const STALL_TIMEOUT: u32 = 20;
 /// After so many further checks it is killed. Until then the archive_command may clean up.
@@ -97,13 +99,9 @@ fn signal_with_commands(archiver: i32, signo: i32) {
 
 /// Process IDs of PostgreSQL's auxiliary processes, of which the archiver is one.
 fn auxiliary_processes() -> impl Iterator<Item = i32> {
-    // SAFETY: ProcGlobal and its array live as long as shared memory. The entries of auxiliary processes come after
-    // those of backends. A process ID may be read at any time.
-    unsafe {
-        let all = &*pg_sys::ProcGlobal;
-        let entries = pg_sys::MaxBackends as usize..all.allProcCount as usize;
-        entries.map(|i| (&raw const (*all.allProcs.add(i)).pid).read_volatile()).filter(|pid| *pid != 0)
-    }
+    // SAFETY: the entries live as long as shared memory. A process ID may be read at any time.
+    let pids = process::auxiliary_entries().map(|entry| unsafe { (&raw const (*entry).pid).read_volatile() });
+    pids.filter(|pid| *pid != 0)
 }
 
 /// Recognizes the archiver by its process title, which begins with "postgres: CLUSTER_NAME: archiver".

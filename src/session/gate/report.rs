@@ -75,12 +75,9 @@ pub fn refuse_held_if_leaving() {
 
 fn raise(code: PgSqlErrorCode, message: String) -> ! {
     counts::count_refusal();
-    let (detail, hint) = if postmaster::has_died() {
-        ("The postmaster of this node has exited.".to_owned(), "Connect to another node.".to_owned())
-    } else {
-        let status = board::status();
-        (detail(status.as_ref()), hint(status.as_ref(), board::gate().leader.load(Relaxed)))
-    };
+    let (detail, hint) = explain_refusal().unwrap_or_else(|missing| {
+        (missing.to_owned(), "Connect to another node, or try again later.".to_owned())
+    });
     ErrorReport::new(code, message, "biha").set_detail(detail).set_hint(hint).report(PgLogLevel::ERROR);
     unreachable!("an ERROR does not return")
 }
@@ -116,14 +113,24 @@ fn warn_of_commit(text: &'static str, detail: &str) {
         .report(PgLogLevel::WARNING);
 }
 
-fn detail(status: Option<&Status>) -> String {
+/// The DETAIL and HINT that follow from the published status, or the reason why that status is not current.
+fn explain_refusal() -> Result<(String, String), &'static str> {
+    const NO_CONTROLLER: &str = "biha's controller is not ready on this node.";
     let gate = board::gate();
-    let own = status.and_then(|status| status.members.iter().find(|member| member.id == status.node));
-    match (gate.incarnation.load(Relaxed), own) {
-        (0, _) | (_, None) => "biha's controller is not ready on this node.".to_owned(),
-        (_, Some(own)) => {
-            format!("Node {} is {} in term {}.", own.id, own.state.name(), gate.term.load(Relaxed))
-        }
+    if postmaster::has_died() {
+        return Err("The postmaster of this node has exited.");
+    }
+    let status = board::status().ok_or(NO_CONTROLLER)?;
+    let hint = hint(Some(&status), gate.leader.load(Relaxed));
+    let is_running = gate.incarnation.load(Relaxed) != 0 && gate.controller_alive.is_held();
+    match status.members.iter().find(|member| member.id == status.node) {
+        Some(own) if is_running => Ok((
+            format!("Node {} is {} in term {}.", own.id, own.state.name(), gate.term.load(Relaxed)),
+            hint,
+        )),
+        // The controller leaves during a switchover, whose target is still the right place.
+        _ if status.hands_over_to.is_some() => Ok((NO_CONTROLLER.to_owned(), hint)),
+        _ => Err(NO_CONTROLLER),
     }
 }
 

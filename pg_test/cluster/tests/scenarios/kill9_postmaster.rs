@@ -8,6 +8,7 @@ use std::time::Instant;
 use anyhow::ensure;
 use biha_cluster_tests::client::{self, Session};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::scenario::{judge, run};
 
@@ -49,20 +50,41 @@ fn a_statement_that_outlives_the_postmaster_is_terminated() {
             RAISE LOG 'refused: % %', detail, hint;
         END;
         LOOP END LOOP; END $$";
-    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
+    let mut expected = failover_lines();
+    expected.push(expect(
+        "FATAL:  postmaster exited during a parallel transaction",
+        "the session notices the death",
+    ));
+    expected.push(expect(
+        "FATAL:  terminating background worker \"parallel worker\"",
+        "the controller terminates it",
+    ));
+    run(test_name!(), Cluster::builder(), &expected, |cluster, _| {
         let old = cluster.leader()?;
         old.query("CREATE TABLE empty ()")?;
         let address = old.address.clone();
         let spinning = thread::spawn(move || client::query(&address, "postgres", SPIN, LONG_ENOUGH));
         let locks = "SELECT count(*) FROM pg_locks WHERE relation = 'empty'::regclass";
         old.wait_value("the statement", locks, "1", LONG_ENOUGH)?;
+        // This session waits for its parallel worker, and exits without terminating it.
+        old.query("CREATE FUNCTION spin() RETURNS int PARALLEL SAFE LANGUAGE plpgsql AS 'BEGIN RAISE LOG ''spinning''; LOOP END LOOP; END'")?;
+        let force = "SELECT set_config(name, 'on', false) FROM pg_settings WHERE name IN ('force_parallel_mode', 'debug_parallel_query')";
+        let address = old.address.clone();
+        let parallel = thread::spawn(move || {
+            client::query(&address, "postgres", &format!("{force}; SELECT spin()"), LONG_ENOUGH)
+        });
+        old.wait_log(0, "parallel worker 00000 LOG:  spinning", LONG_ENOUGH)?;
         old.kill_postmaster()?;
         old.wait_gone(LONG_ENOUGH)?;
+        ensure!(
+            parallel.join().expect("the client does not panic").is_err(),
+            "the parallel query has returned"
+        );
         let error = spinning.join().expect("the client does not panic").err();
         ensure!(error.as_ref().and_then(client::sqlstate).as_deref() == Some("57P01"), "{error:?}");
         old.wait_log(
             0,
-            "refused: The postmaster of this node has exited. Connect to another node.",
+            "refused: The postmaster of this node has exited. Connect to another node",
             LONG_ENOUGH,
         )?;
         old.start()?;
