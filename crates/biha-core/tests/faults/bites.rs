@@ -273,18 +273,21 @@ fn leaves_no_leader(
     leads_on(seed, &[]).unwrap_or_else(|text| panic!("seed {seed} breaks it with all rules: {text}"));
 }
 
-/// Runs seeds in which this rule must be broken, and no other one. But a leader that does not notice its successor may also believe
-/// that nobody else could lead.
-fn breaks_only(rule: Rule, seeds: u64, plan: &Plan) {
+/// Runs at least `minimum` seeds, and continues until one violates the rule. No other rule may be violated, except that a leader that
+/// does not notice its successor may believe that no other node could lead.
+fn breaks_only(rule: Rule, minimum: u64, plan: &Plan) {
     let plan = Plan { expected: vec![rule, Rule::LastLeader], ..plan.clone() };
-    let mut broken = 0;
-    for seed in 0..seeds {
-        let mut run = Run::new(seed, &plan);
+    let violates = |seed: &u64| {
+        let mut run = Run::new(*seed, &plan);
         run.faults().unwrap_or_else(|text| panic!("seed {seed} of {plan:?}: {text}"));
-        broken += u64::from(run.cluster.checks.broken.contains_key(&rule));
-    }
-    println!("{plan:?}: {rule:?} broken in {broken} of {seeds} seeds, all else holds");
-    assert!(broken > 0, "{rule:?} holds in {seeds} seeds of {plan:?}");
+        run.cluster.checks.broken.contains_key(&rule)
+    };
+    let violations = (0..minimum).filter(violates).count();
+    println!("{plan:?}: {rule:?} broken in {violations} of {minimum} seeds, all else holds");
+    assert!(
+        violations > 0 || (minimum..WITHIN).any(|seed| violates(&seed)),
+        "{rule:?} holds in {WITHIN} seeds of {plan:?}"
+    );
 }
 
 /// Acknowledged commits are not lost even if two leaders write at the same time.

@@ -94,6 +94,10 @@ impl Run {
         if let Some(commit) = self.cluster.lost_commit(present, |_| true) {
             return Err(format!("lost: commit {commit}"));
         }
+        self.expect_change_count(changes)
+    }
+
+    fn expect_change_count(&self, changes: impl std::ops::RangeBounds<usize>) -> Result<(), String> {
         changes
             .contains(&(self.leaders.len() - 1))
             .then_some(())
@@ -142,7 +146,7 @@ fn a_leader_resigns_whose_port_closes_before_the_first_check() {
         run.work(5000, false);
         run.checks_ports = true;
         run.work(30_000, false);
-        (run.leaders.len() == 2).then_some(()).ok_or(format!("leaders: {:?}", run.leaders))
+        run.expect_change_count(1..=1)
     });
 }
 
@@ -157,7 +161,7 @@ fn a_leader_resigns_whose_port_closes_between_infrequent_heartbeats() {
         run.close_port();
         run.work(INTERVAL, true);
         run.work(60_000, false);
-        (run.leaders.len() == 2).then_some(()).ok_or(format!("leaders: {:?}", run.leaders))
+        run.expect_change_count(1..=1)
     });
 }
 
