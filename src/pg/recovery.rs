@@ -10,7 +10,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::WaitEventActivity::WAIT_EVENT_RECOVERY_WAL_STREAM;
 use pgrx::pg_sys::WaitEventIPC::{
     WAIT_EVENT_RECOVERY_CONFLICT_SNAPSHOT, WAIT_EVENT_RECOVERY_CONFLICT_TABLESPACE,
-    WAIT_EVENT_RESTORE_COMMAND,
+    WAIT_EVENT_RESTORE_COMMAND, WAIT_EVENT_WAL_RECEIVER_EXIT,
 };
 use pgrx::pg_sys::WaitEventTimeout::WAIT_EVENT_RECOVERY_RETRIEVE_RETRY_INTERVAL;
 
@@ -110,6 +110,11 @@ pub fn held_by_conflict() -> Option<i32> {
 pub fn awaits_wal() -> bool {
     const EVENTS: [u32; 2] = [WAIT_EVENT_RECOVERY_WAL_STREAM, WAIT_EVENT_RECOVERY_RETRIEVE_RETRY_INTERVAL];
     auxiliary_process(|event| EVENTS.contains(&event)).is_some()
+}
+
+/// Whether the startup process waits until no WAL receiver runs.
+pub fn awaits_receiver_exit() -> bool {
+    auxiliary_process(|event| event == WAIT_EVENT_WAL_RECEIVER_EXIT).is_some()
 }
 
 /// Process ID of the startup process, if it waits for `restore_command`.

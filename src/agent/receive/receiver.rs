@@ -19,7 +19,6 @@ use super::{copied_wal, restore_command};
 use crate::agent::order::{OrderError, is_superseded};
 use crate::agent::slots;
 use crate::agent::timing::Steps;
-use crate::board;
 use crate::files::paths;
 use crate::files::server_conf::ServerConf;
 use crate::members::conninfo;
@@ -28,6 +27,7 @@ use crate::pg::{compat, recovery, wait, xlog};
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
 use crate::wal::{self, begun_segment, end, history};
+use crate::{board, lifecycle};
 
 /// How long the WAL receiver may take to end. It flushes first.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -305,6 +305,7 @@ impl Receiver {
     /// has replayed all and can do so itself.
     fn stream_during_replay(&mut self, status: &board::Status) -> Result<(), OrderError> {
         let Some((leader, id)) = self.leader else { return Ok(()) };
+        lifecycle::pause_point::reach("stream");
         let is_stopped = walreceiver::state() == State::Stopped;
         let has_replayed_all = recovery::awaits_wal();
         let Some(stream) = &mut self.stream else {

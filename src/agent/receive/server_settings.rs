@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use biha_core::OrderId;
 
 use super::restore_command;
-use super::startup_process::{SETTLING_TIME, cancel_conflicting_queries};
+use super::startup_process::{SETTLING_TIME, cancel_conflicting_queries, complete_receiver_shutdown};
 use crate::agent::order::{OrderError, is_superseded};
 use crate::agent::timing::Steps;
 use crate::board;
@@ -99,6 +99,7 @@ impl ServerSettings {
             }
             self.reload_if_due();
             cancel_conflicting_queries();
+            complete_receiver_shutdown();
             recovery::in_restore_command().into_iter().for_each(restore_command::interrupt);
         }
         steps.done("reload");

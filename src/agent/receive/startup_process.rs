@@ -7,7 +7,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::pg::recovery;
+use crate::pg::{recovery, walreceiver};
 use crate::settings::log_level::AGENT;
 
 /// How often the startup process is woken while a new leader does not send WAL yet.
@@ -65,6 +65,18 @@ pub fn cancel_conflicting_queries() {
         AGENT.detail(|| "canceling queries that hold up replay".to_owned());
         recovery::cancel_conflicting(startup);
     }
+}
+
+/// Ends any WAL receiver while the startup process waits for a receiver's exit. Returns whether that process waits.
+///
+/// `ShutdownWalRcv` (walreceiverfuncs.c) signals once, and then waits until no receiver runs. If the agent has requested the next receiver
+/// before the startup process has noticed the exit, that process neither replays nor reloads its settings until the new receiver exits.
+pub fn complete_receiver_shutdown() -> bool {
+    let is_waiting = recovery::awaits_receiver_exit();
+    if is_waiting {
+        walreceiver::terminate();
+    }
+    is_waiting
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use biha_core::{Lsn, Position, Timeline};
 
 use super::raised_settings;
-use super::startup_process::{SETTLING_TIME, cancel_conflicting_queries};
+use super::startup_process::{SETTLING_TIME, cancel_conflicting_queries, complete_receiver_shutdown};
 use crate::agent::order::OrderError;
 use crate::lifecycle;
 use crate::pg::walreceiver::{self, State};
@@ -52,6 +52,7 @@ impl Stream {
         let is_unknown = from.timeline < target && !Path::new(&history::path(target)).exists();
         let may_restart = settings::get(c"restart_after_crash").is_some_and(|value| value == "on");
         lifecycle::set_restart_after_failure(is_unknown && may_restart);
+        wait::until(MIN_BACKOFF, || !recovery::awaits_receiver_exit());
         stream.request(from);
         stream
     }
@@ -68,6 +69,9 @@ impl Stream {
     /// Keeps the stream going. If it broke it is requested again, soon at first, then as often as PostgreSQL would do
     /// it.
     pub fn keep_up(&mut self) -> Result<(), String> {
+        if complete_receiver_shutdown() {
+            return Ok(());
+        }
         let Err(text) = self.advance() else {
             if self.requested_at.elapsed() > SETTLING_TIME {
                 self.pause = MIN_BACKOFF;

@@ -10,10 +10,11 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process;
 use biha_cluster_tests::run::{base_directory, make_directory, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, diverge, failover_lines, keeps_little_wal, left_behind, left_behind_lines};
@@ -135,12 +136,35 @@ fn a_follower_that_replays_late_streams_from_each_new_leader() {
             late.value("SELECT count(*) FROM pg_class WHERE relname = 'held'")? == "0",
             "it did not wait"
         );
-        late.query("ALTER SYSTEM RESET recovery_min_apply_delay")?;
-        late.query("SELECT pg_reload_conf()")?;
+        end_delay_with_slow_startup_process(late)?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
         ensure!(late.value("SELECT count(*) FROM held WHERE n = 2")? == "2", "rows are missing");
         cluster.wait_healthy(LONG_ENOUGH).map(|_| ())
     });
+}
+
+/// At the end of its timeline the startup process shuts down the agent's WAL receiver. Here the agent notices the exit first.
+fn end_delay_with_slow_startup_process(node: &Node) -> Result<()> {
+    let pid_of = |title| node.processes_titled(title).first().map(|process| process.pid).context(title);
+    let agent = PausePoint::arm(node, "stream")?.reached()?;
+    let (startup, receiver) = (pid_of("startup")?, pid_of("walreceiver")?);
+    process::stop(receiver)?;
+    node.set("recovery_min_apply_delay", "0")?;
+    let event = "SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'";
+    wait_until("the receiver's shutdown", LONG_ENOUGH, || {
+        // The stopped receiver cannot wake the startup process.
+        process::signal(startup, Signal::HUP)?;
+        ensure!(node.value(event)? == "WalReceiverExit", "the startup process has not requested it");
+        Ok(())
+    })?;
+    process::stop(startup)?;
+    process::signal(receiver, Signal::CONT)?;
+    wait_for("the receiver's exit", LONG_ENOUGH, || !process::alive(receiver))?;
+    let next_round = PausePoint::arm(node, "stream")?;
+    process::signal(agent, Signal::CONT)?;
+    next_round.reached()?;
+    process::signal(startup, Signal::CONT)?;
+    process::signal(agent, Signal::CONT)
 }
 
 /// Says that a node has more than one WAL file to replay when the leader changes.
