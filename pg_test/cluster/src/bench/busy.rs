@@ -210,9 +210,11 @@ impl Run<'_> {
             let from = Instant::now();
             old.kill_postmaster()?;
             session.query("SELECT pg_promote(false)")?;
-            session.query(
-                "DO $$BEGIN WHILE pg_is_in_recovery() LOOP PERFORM pg_sleep(0.001); END LOOP; END$$",
-            )?;
+            // A statement that waited in the server would hold a snapshot, which can block replay for 30 s.
+            while session.query("SELECT pg_is_in_recovery()").and_then(client::single)? == "t" {
+                ensure!(from.elapsed() < LONG_ENOUGH, "the standby was not promoted");
+                sleep(Duration::from_millis(1));
+            }
             poll_servers("a write", LONG_ENOUGH, || new.query("INSERT INTO oracle VALUES (-1, 0)"))?;
             pause = from.elapsed();
             Ok(())
