@@ -1,6 +1,7 @@
 //! Changes of leader under light and heavy loads, each beside plain PostgreSQL under the same load.
 
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,7 @@ use crate::client::{self, Session};
 use crate::cluster::{Builder, Cluster};
 use crate::node::{Node, StopMode};
 use crate::oracle::{Load, Oracle};
+use crate::random::Random;
 use crate::scenario::judge;
 use crate::verdict::LoadRecord;
 use crate::wait::{LONG_ENOUGH, poll_servers};
@@ -160,8 +162,10 @@ impl Run<'_> {
         let clients = self.workload.clients;
         let load = (clients > 0).then(|| pgbench::start(cluster, old, clients)).transpose()?;
         if load.is_some() {
-            // This time determines the number of dirty buffers, and the amount of WAL to recover.
-            sleep(self.duration);
+            // This time determines the number of dirty buffers, and the amount of WAL to recover. It varies by a tenth, so that a
+            // periodic job of the machine cannot coincide with every fault of a series.
+            let percent = Random::new(RandomState::new().hash_one(())).between(90, 110);
+            sleep(self.duration.mul_f64(percent as f64 / 100.0));
         }
         oracle.wait_acks(200, LONG_ENOUGH)?;
         ensure!(cluster.leader()?.id == old.id, "the leader changed before the fault");
