@@ -75,6 +75,8 @@ pub struct Builder {
     pub clocks: bool,
     /// Has each node an equal share of the processors?
     pub cpu_shares: bool,
+    /// Are the nodes' inodes kept in different disk blocks? See [`disk::spread_subdirectories`].
+    pub separate_inodes: bool,
 }
 
 impl Builder {
@@ -186,6 +188,9 @@ impl Builder {
             .clone()
             .unwrap_or_else(|| base_directory().join(format!("biha-test-{}-{number}", id())));
         make_directory(&directory)?;
+        if self.separate_inodes {
+            disk::spread_subdirectories(&directory)?;
+        }
         let directory = directory.canonicalize()?;
         let sockets = directory.join("sockets");
         make_directory(&sockets)?;
@@ -267,6 +272,7 @@ impl Cluster {
             disks: false,
             clocks: false,
             cpu_shares: false,
+            separate_inodes: false,
         }
     }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
-use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setflags, statfs, statvfs};
 
 use crate::process::{alive, kill_below};
 use crate::run::{is_root, make_directory, run};
@@ -33,6 +33,21 @@ const POWER_OFF: &str =
     "my $how = pack('L', 2); open(my $d, '<', $ARGV[0]) or die $!; ioctl($d, 0x8004587d, $how) or die $!";
 /// A slow disk hangs for so long, in ms, and then answers for so long.
 const SLOW: (u64, u64) = (60, 15);
+/// The type that statfs(2) reports for ext4.
+const EXT4_SUPER_MAGIC: rustix::fs::FsWord = 0xef53;
+
+/// Makes ext4 allocate each new subdirectory in another block group (attribute `T` of chattr(1)). Other file systems are left unchanged.
+///
+/// Nodes create a WAL segment at the same moment, so the segments' inodes may otherwise share a block. Without a journal, one node's
+/// `fdatasync` then writes that block for all nodes, and the others save a third of their I/O requests.
+pub fn spread_subdirectories(directory: &Path) -> Result<()> {
+    if statfs(directory)?.f_type != EXT4_SUPER_MAGIC {
+        return Ok(());
+    }
+    let opened = fs::File::open(directory)?;
+    ioctl_setflags(&opened, ioctl_getflags(&opened)? | IFlags::TOPDIR)
+        .with_context(|| format!("could not set the attributes of {}", directory.display()))
+}
 
 /// One disk; unmounted when dropped.
 #[derive(Debug)]

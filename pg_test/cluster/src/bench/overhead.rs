@@ -76,6 +76,7 @@ impl Setup {
             .setting("checkpoint_timeout", "1d")
             .sync_standbys(matches!(self, Setup::PlainSynchronous | Setup::BihaSynchronous).into());
         builder.encrypted = self != Setup::PlainWithoutTls;
+        builder.separate_inodes = true;
         let cluster = if self.has_biha() { builder } else { builder.plain() }.start()?;
         pgbench::initialize(&cluster, SCALE)?;
         if let Setup::BihaMaxLoss(bound) = self {
