@@ -84,7 +84,7 @@ fn a_statement_that_outlives_the_postmaster_is_terminated() {
         ensure!(error.as_ref().and_then(client::sqlstate).as_deref() == Some("57P01"), "{error:?}");
         old.wait_log(
             0,
-            "refused: The postmaster of this node has exited. Connect to another node",
+            "refused: The postmaster of this node has exited. Connect to another node, or try again later.",
             LONG_ENOUGH,
         )?;
         old.start()?;
