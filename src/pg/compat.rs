@@ -395,9 +395,7 @@ unsafe extern "C-unwind" {
 
 /// The processes that take part in invalidation now: those with a database, and WAL senders.
 pub fn backends() -> impl Iterator<Item = *mut pg_sys::PGPROC> {
-    // SAFETY: a plain value, the same in all processes.
-    let count = unsafe { pg_sys::MaxBackends };
-    (0..count)
+    (0..super::process::max_backends() as std::ffi::c_int)
         // SAFETY: the function looks in shared memory under its lock, and returns null for a number that no
         // process has.
         .map(|number| unsafe {

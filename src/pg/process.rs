@@ -29,17 +29,22 @@ pub fn my_index() -> Option<usize> {
 
 /// The PGPROCs of all processes, used or not. This takes no lock and is async-signal-safe.
 pub fn entries() -> impl Iterator<Item = *const pg_sys::PGPROC> {
+    entries_from(0)
+}
+
+fn entries_from(start: usize) -> impl Iterator<Item = *const pg_sys::PGPROC> {
     // SAFETY: ProcGlobal and its array of allProcCount entries live as long as shared memory, and neither field changes.
     let (first, count) = unsafe { ((*pg_sys::ProcGlobal).allProcs, (*pg_sys::ProcGlobal).allProcCount) };
-    (0..count as usize).map(move |index| first.wrapping_add(index).cast_const())
+    (start..count as usize).map(move |index| first.wrapping_add(index).cast_const())
 }
 
 /// The [`entries`] of auxiliary processes, which follow those of the backends.
 pub fn auxiliary_entries() -> impl Iterator<Item = *const pg_sys::PGPROC> {
-    entries().skip(max_backends())
+    entries_from(max_backends())
 }
 
-fn max_backends() -> usize {
+/// The number of [`entries`] that belong to backends.
+pub fn max_backends() -> usize {
     // SAFETY: this is a plain variable, set before shared memory is created.
     unsafe { pg_sys::MaxBackends as usize }
 }
