@@ -52,6 +52,8 @@ impl Stream {
         let is_unknown = from.timeline < target && !Path::new(&history::path(target)).exists();
         let may_restart = settings::get(c"restart_after_crash").is_some_and(|value| value == "on");
         lifecycle::set_restart_after_failure(is_unknown && may_restart);
+        // The startup process must notice the previous receiver's exit first, or it would wait for the new receiver's exit too. If it takes
+        // longer, `keep_up` terminates the new receiver.
         wait::until(MIN_BACKOFF, || !recovery::awaits_receiver_exit());
         stream.request(from);
         stream
