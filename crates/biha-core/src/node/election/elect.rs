@@ -330,7 +330,7 @@ impl Node {
         let voter = self.config.members.get(&from);
         let has_wal = voter.is_some_and(|m| m.mode != Mode::Referee);
         let electable = voter.is_some_and(Member::is_electable);
-        let stands = self.stands_by_itself(from);
+        let stands = self.is_expected_to_lead(from, reply.position);
         // A holder of copies that still hears the leader may get more commits after this answer.
         let may_get_more =
             matches!(reply.refusal, Some(Refusal::LeaderAlive(_))) && self.holds_site_copy(from);
@@ -362,7 +362,8 @@ impl Node {
     fn is_better_candidate(&self, voter: NodeId, reply: &VoteReply) -> bool {
         let Role::Candidate(candidate) = &self.role else { return false };
         let starts = candidate.cause == Cause::Startup && self.now < self.startup_wait_until();
-        let can_stand = self.stands_by_itself(voter) && reply.refusal != Some(Refusal::NotReady);
+        let can_stand =
+            self.is_expected_to_lead(voter, reply.position) && reply.refusal != Some(Refusal::NotReady);
         can_stand
             && reply.position > self.position()
             && (starts || self.now < candidate.since + self.election_timeout())

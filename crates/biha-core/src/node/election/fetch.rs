@@ -35,11 +35,21 @@ impl WalFetch {
 }
 
 impl Node {
-    /// Records a member whose WAL ends here, if that is more than this node has and the member does not stand itself.
+    /// Records a member whose WAL ends here, if that is more than this node has and the member is not expected to lead.
     pub(in crate::node) fn record_wal_holder(&mut self, voter: NodeId, position: Position) {
-        if self.config.members.contains_key(&voter) && !self.stands_by_itself(voter) {
+        if self.config.members.contains_key(&voter) && !self.is_expected_to_lead(voter, Some(position)) {
             self.plan_fetch(voter, position);
         }
+    }
+
+    /// Can the election be left to this voter, if it has the most WAL? That is not so if it was elected last and has opened no timeline,
+    /// because its next promotion may fail too.
+    pub(in crate::node) fn is_expected_to_lead(&self, voter: NodeId, position: Option<Position>) -> bool {
+        let elected = self.config.version;
+        let has_failed = elected.leader == voter
+            && self.last_leader.is_some_and(|(term, _)| term == elected.term)
+            && position.is_some_and(|end| end.timeline < elected.term.0);
+        self.stands_by_itself(voter) && !(has_failed && self.may_fetch())
     }
 
     /// Where two leaders of one term are possible, they may have written different WAL under the same timeline number. A vote reply

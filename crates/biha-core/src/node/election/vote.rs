@@ -232,7 +232,9 @@ impl Node {
             is_promoted: position.is_some() && position != self.position(),
         };
         self.send(to, if pre { Message::PreVoteReply(reply) } else { Message::VoteReply(reply) });
-        if refusal == Some(Refusal::PositionBehind) {
+        // After a failed promotion, the candidate gets time to fetch this node's WAL.
+        let has_failed = self.hard.promotion.is_some_and(|intent| Term(intent.timeline) == self.hard.term);
+        if refusal == Some(Refusal::PositionBehind) && !has_failed {
             self.stand_now();
         }
     }
