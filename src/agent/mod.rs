@@ -53,6 +53,8 @@ pub fn register() {
 pub extern "C-unwind" fn biha_agent_main(_argument: pg_sys::Datum) {
     worker::handle_signals();
     board::latches().agent.store(process::my_latch(), Ordering::SeqCst);
+    // The previous agent may have exited during a promotion.
+    board::agent().suspends_apply_delay.store(false, Ordering::SeqCst);
     Agent::new().run();
     worker::exit_for_restart();
 }

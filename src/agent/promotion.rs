@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use biha_core::{NodeId, OrderId, OrderResult, Timeline, newest_timelines};
 
 use super::order::OrderError;
+use super::receive::final_replay::STALL_TIMEOUT;
 use super::receive::raised_settings;
 use super::receive::receiver::Receiver;
 use super::receive::startup_process::cancel_conflicting_queries;
@@ -26,8 +27,6 @@ use crate::settings::guc;
 use crate::settings::log_level::AGENT;
 use crate::wal::{self, history};
 
-/// How long a promotion may take after the last progress of the replay.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a postmaster that fails the probe may take to pass the request on to an idle startup process.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a failing fence_command is tried again before another node stands for election.
@@ -85,6 +84,9 @@ pub fn promote(
         fence(&command, former, timeline)?;
         steps.done("fence_command");
     }
+    // This precedes the placeholders, which the startup process would take for newer timelines.
+    receiver.replay_to_end(|| has_term_ended(timeline))?;
+    steps.done("replay");
     kept_logical::prepare_promotion();
     check_next_timeline(timeline, first_placeholder)?;
     write_placeholders(timeline, first_placeholder)
@@ -110,13 +112,16 @@ pub fn promote(
     Ok(OrderResult::Promoted { history })
 }
 
+fn has_term_ended(timeline: Timeline) -> bool {
+    board::status().is_some_and(|status| status.term.0 > timeline) || wait::stop_requested()
+}
+
 /// Runs the fence_command until it succeeds. It is tried again in the same term, because each election uses a timeline number up: a
 /// restore of a streamed archive to the latest timeline stops at the first number that was left out. Another node, which may reach more,
 /// gets its turn after [`FENCING`].
 fn fence(command: &str, former: NodeId, timeline: Timeline) -> Result<(), String> {
     let end = Instant::now() + FENCING;
-    let has_ended =
-        || board::status().is_some_and(|status| status.term.0 > timeline) || wait::stop_requested();
+    let has_ended = || has_term_ended(timeline);
     loop {
         let tried = fence_command::run(command, former);
         // The command may have taken long, and another node may have been elected meanwhile.

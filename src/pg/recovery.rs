@@ -12,7 +12,9 @@ use pgrx::pg_sys::WaitEventIPC::{
     WAIT_EVENT_RECOVERY_CONFLICT_SNAPSHOT, WAIT_EVENT_RECOVERY_CONFLICT_TABLESPACE,
     WAIT_EVENT_RESTORE_COMMAND, WAIT_EVENT_WAL_RECEIVER_EXIT,
 };
-use pgrx::pg_sys::WaitEventTimeout::WAIT_EVENT_RECOVERY_RETRIEVE_RETRY_INTERVAL;
+use pgrx::pg_sys::WaitEventTimeout::{
+    WAIT_EVENT_RECOVERY_APPLY_DELAY, WAIT_EVENT_RECOVERY_RETRIEVE_RETRY_INTERVAL,
+};
 
 use super::compat::PG_WAIT_BUFFER_PIN;
 use super::{control, postmaster};
@@ -120,6 +122,11 @@ pub fn awaits_receiver_exit() -> bool {
 /// Process ID of the startup process, if it waits for `restore_command`.
 pub fn in_restore_command() -> Option<i32> {
     auxiliary_process(|event| event == WAIT_EVENT_RESTORE_COMMAND)
+}
+
+/// Process ID of the startup process, if it waits for `recovery_min_apply_delay`.
+pub fn in_apply_delay() -> Option<i32> {
+    auxiliary_process(|event| event == WAIT_EVENT_RECOVERY_APPLY_DELAY)
 }
 
 /// What the startup process is doing.

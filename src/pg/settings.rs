@@ -70,6 +70,18 @@ pub fn set_for_session(name: &CStr, value: &CStr) {
     unsafe { pg_sys::SetConfigOption(name.as_ptr(), value.as_ptr(), context, source) };
 }
 
+/// Gives a reloadable setting a value in this process that takes precedence over the configuration files. `None` restores the files'
+/// value, as RESET does. Only for a process without transactions.
+pub fn set_for_process(name: &CStr, value: Option<&CStr>) {
+    let (context, source) = (pg_sys::GucContext::PGC_SIGHUP, pg_sys::GucSource::PGC_S_SESSION);
+    let (action, level) = (pg_sys::GucAction::GUC_ACTION_SET, pgrx::PgLogLevel::LOG as i32);
+    let (value, role) = (value.map_or(std::ptr::null(), CStr::as_ptr), pg_sys::BOOTSTRAP_SUPERUSERID.into());
+    // SAFETY: the texts are NUL-terminated, and are copied. At this error level the function raises no ERROR.
+    unsafe {
+        pg_sys::set_config_option_ext(name.as_ptr(), value, context, source, role, action, true, level, false)
+    };
+}
+
 /// Sets a value as if it came from the configuration files. It is replaced when these are read again and have another
 /// one.
 pub fn set_as_file(name: &CStr, value: &str) {

@@ -2,6 +2,7 @@
 //! the replay stalls.
 
 mod copied_wal;
+pub mod final_replay;
 mod held_back;
 mod hung_replay;
 pub mod raised_settings;

@@ -4,6 +4,7 @@
 //! The startup process must have proven that it has read them, and the WAL receiver must have been seen stopped. Only
 //! then is the end of the WAL read.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use biha_core::{
@@ -15,7 +16,7 @@ use super::server_settings::ServerSettings;
 use super::startup_process::{SETTLING_TIME, Wakeups};
 use super::stream::Stream;
 use super::wal_source::WalSource;
-use super::{copied_wal, restore_command};
+use super::{copied_wal, final_replay, restore_command};
 use crate::agent::order::{OrderError, is_superseded};
 use crate::agent::slots;
 use crate::agent::timing::Steps;
@@ -51,6 +52,8 @@ pub struct Receiver {
     source: WalSource,
     /// Where the WAL ended when this node had stopped receiving; `None` once more has come since.
     end: Option<Position>,
+    /// Received WAL that the last promotion could not replay.
+    unreadable: Option<Range<Position>>,
     /// The stream that this process has begun, as the startup process still has much to replay.
     stream: Option<Stream>,
     /// Set as long as a new leader's timeline is not streamed yet, and after a stream broke.
@@ -71,6 +74,7 @@ impl Receiver {
             leader: None,
             source: WalSource::default(),
             end: None,
+            unreadable: None,
             stream: None,
             wakeups: None,
             was_streaming: false,
@@ -102,6 +106,19 @@ impl Receiver {
         AGENT.log(&format!("stopped receiving WAL at {}{complete} ({steps})", end.position));
         let history = newest_timelines(history::read(end.position.timeline).map_err(|e| e.to_string())?);
         Ok(OrderResult::Stopped { position: end.position, complete: end.complete, max_timeline, history })
+    }
+
+    /// Replays the WAL up to the end that was reported to the controller. See [`final_replay`].
+    pub fn replay_to_end(&mut self, is_canceled: impl Fn() -> bool) -> Result<(), String> {
+        let end = self.end.map_or_else(|| end::find().map(|end| end.position), Ok)?;
+        let replayed = final_replay::advance_to(end, is_canceled)?;
+        self.unreadable = (replayed < end).then_some(replayed..end);
+        if self.unreadable.is_some() {
+            return Err(format!(
+                "could not read the WAL at {replayed}, although it was received up to {end}"
+            ));
+        }
+        Ok(())
     }
 
     /// Lets PostgreSQL find all WAL before `end` if the stream has ended while it repeated the beginning of a segment for a
@@ -196,6 +213,13 @@ impl Receiver {
     pub fn follow(&mut self, id: OrderId, leader: NodeId) -> Result<OrderResult, OrderError> {
         if !recovery::in_progress() {
             return Err("the server is not in recovery".into());
+        }
+        // PostgreSQL takes received WAL for present, so a missing file would cause a PANIC as soon as a stream begins.
+        if let Some(Range { start, end }) = self.unreadable {
+            copied_wal::copy(leader, wal::DIR, start, end, || is_superseded(id))
+                .map_err(|e| format!("could not replace the unreadable WAL at {start}: {e}"))?;
+            log!("replaced the unreadable WAL from {start} to {end} with that of node {leader}");
+            self.unreadable = None;
         }
         let mut steps = Steps::new();
         self.stream_by_startup_process(id, leader, &mut steps)?;

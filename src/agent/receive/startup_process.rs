@@ -7,6 +7,9 @@
 
 use std::time::{Duration, Instant};
 
+use biha_core::Replay;
+
+use super::raised_settings;
 use crate::pg::{recovery, walreceiver};
 use crate::settings::log_level::AGENT;
 
@@ -65,6 +68,19 @@ pub fn cancel_conflicting_queries() {
         AGENT.detail(|| "canceling queries that hold up replay".to_owned());
         recovery::cancel_conflicting(startup);
     }
+}
+
+/// Ends what holds up the replay of a node that is to lead, as its promotion would: a pause, and queries. Fails if that does not
+/// help.
+pub fn free_replay() -> Result<(), String> {
+    // Ending a pause for an insufficient setting would shut the server down, so the check must come after the pause was seen.
+    let is_paused = recovery::activity() == Replay::Paused;
+    raised_settings::check()?;
+    if is_paused {
+        recovery::resume();
+    }
+    cancel_conflicting_queries();
+    Ok(())
 }
 
 /// Ends any WAL receiver while the startup process waits for a receiver's exit. Returns whether that process waits.

@@ -13,8 +13,7 @@ use std::time::{Duration, Instant};
 
 use biha_core::{Lsn, Position, Timeline};
 
-use super::raised_settings;
-use super::startup_process::{SETTLING_TIME, cancel_conflicting_queries, complete_receiver_shutdown};
+use super::startup_process::{SETTLING_TIME, complete_receiver_shutdown, free_replay};
 use crate::agent::order::OrderError;
 use crate::lifecycle;
 use crate::pg::walreceiver::{self, State};
@@ -180,13 +179,4 @@ impl Drop for Stream {
     fn drop(&mut self) {
         lifecycle::set_restart_after_failure(false);
     }
-}
-
-/// Ends what holds up the replay of a node that is to lead, as its promotion would: a pause, and queries. Fails if that does not
-/// help.
-fn free_replay() -> Result<(), String> {
-    raised_settings::check()?;
-    recovery::resume();
-    cancel_conflicting_queries();
-    Ok(())
 }

@@ -124,6 +124,7 @@ mod two_balancers;
 mod two_leaders;
 mod unconfigured;
 mod under_lag;
+mod unreplayed_wal;
 mod upgrade;
 mod virtual_ip;
 mod waiting_logins;
