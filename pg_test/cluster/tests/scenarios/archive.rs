@@ -19,7 +19,7 @@ pub const REFUSED: [Expected; 3] = [
     expect("WARNING:  the archive refuses * and is not known to have it", "the file is kept and retried"),
     expect("failed too many times, will try again later", "the archive refuses a file"),
     expect(
-        "archiver*could not rename file *.ready",
+        "archiver 58P01 WARNING:  could not * file *.ready",
         "the archive takes a file that was just set aside; it is given again",
     ),
 ];
