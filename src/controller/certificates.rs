@@ -17,6 +17,8 @@ use crate::settings::log_level::CHANNEL;
 #[derive(Default)]
 pub struct Certificates {
     reading: Option<Receiver<Result<TlsConfig, String>>>,
+    /// Another reload has come during that read, so the files may have changed since.
+    is_outdated: bool,
     /// When the certificate in use expires, in seconds since 1970.
     ends: Option<u64>,
     /// The last failure. The configuration files are read again at each change of leader, and it is told only once.
@@ -33,7 +35,8 @@ impl Certificates {
 impl Controller {
     /// Begins to read the certificates again. New connections use them once they are read.
     pub(super) fn reread_certificates(&mut self) {
-        if !guc::USE_SSL.get() || self.certificates.reading.is_some() {
+        self.certificates.is_outdated = self.certificates.reading.is_some();
+        if !guc::USE_SSL.get() || self.certificates.is_outdated {
             return;
         }
         let (sender, receiver) = channel();
@@ -55,6 +58,9 @@ impl Controller {
             return;
         };
         self.use_certificates(read);
+        if self.certificates.is_outdated {
+            self.reread_certificates();
+        }
     }
 
     /// Uses these certificates for new connections, and returns whether that was possible. Older ones that are being read are discarded.

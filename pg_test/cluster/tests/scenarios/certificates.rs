@@ -28,11 +28,13 @@ fn a_new_certificate_needs_no_restart() {
         let certificate = directory.join("node.crt");
         let old = fs::read(&certificate)?;
 
+        let mark = node.log_mark();
         let reload = |text: &str| -> Result<()> {
-            let mark = node.log_mark();
             node.query("SELECT pg_reload_conf()")?;
             node.wait_log(mark, text, LONG_ENOUGH)
         };
+        // The next reload must take effect even if the controller has not yet finished this one.
+        reload("received SIGHUP")?;
         fs::write(&certificate, "no certificate")?;
         reload("the previous certificates stay in use")?;
         let issue = |script: &str| {
