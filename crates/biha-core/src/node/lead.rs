@@ -617,7 +617,7 @@ impl Node {
         self.record_event(EventKind::Demoted, &format!("the promotion failed: {text}"), Vec::new());
         self.become_follower();
         // Whatever made the promotion fail may do so again, so the other nodes stand first.
-        let at = self.now + 2 * self.election_timeout();
+        let at = self.now + 2 * self.election_timeout() + self.longest_priority_delay_of_others();
         self.set_candidacy(Candidacy { at, cause: Cause::Timeout });
     }
 }

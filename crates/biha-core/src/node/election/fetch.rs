@@ -42,8 +42,8 @@ impl Node {
         }
     }
 
-    /// Can the election be left to this voter, if it has the most WAL? That is not so if it was elected last and has opened no timeline,
-    /// because its next promotion may fail too.
+    /// Whether this voter is expected to become leader if it has the most WAL. A voter that won the last election without opening a
+    /// timeline is not, because its next promotion may fail too.
     pub(in crate::node) fn is_expected_to_lead(&self, voter: NodeId, position: Option<Position>) -> bool {
         let elected = self.config.version;
         let has_failed = elected.leader == voter

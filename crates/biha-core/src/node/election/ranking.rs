@@ -75,6 +75,15 @@ impl Node {
         member.map_or(0, |member| Millis::try_from(member.priority).unwrap_or(0))
     }
 
+    /// The longest delay that its priority can add to the candidacy of another connected member.
+    pub(in crate::node) fn longest_priority_delay_of_others(&self) -> Millis {
+        let connected = self.peers.iter().filter(|(_, peer)| !peer.disconnected);
+        let rivals = connected
+            .filter_map(|(id, _)| self.config.members.get(id))
+            .filter(|member| member.is_electable());
+        rivals.filter_map(|member| Millis::try_from(member.priority).ok()).max().unwrap_or(0)
+    }
+
     /// A candidate of the last leader's site asked for a pre-vote a moment too early: this node, at another site, does not
     /// miss the leader yet. Over a slow link the next request takes so long that a node of this site could win meanwhile. So
     /// this node waits for it, once for each time that it has lost a leader.
