@@ -6,10 +6,11 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use biha_core::{HistoryEntry, NodeId, Position};
+use biha_core::{HistoryEntry, NodeId, Position, Timeline};
 
 use crate::files::sync_directory;
 use crate::members::query::{self, Part};
@@ -31,9 +32,7 @@ pub fn copy(
     let name = history::file_name(until.timeline);
     let text = match until.timeline == end.timeline {
         true => None,
-        false => query::read_files(from, &[Part::small_file(format!("{directory}/{name}"))], &is_superseded)?
-            .pop()
-            .flatten(),
+        false => read_history(from, directory, until.timeline, &is_superseded)?,
     };
     let chain = match &text {
         Some(text) => history::parse(until.timeline, &String::from_utf8_lossy(text)),
@@ -48,15 +47,52 @@ pub fn copy(
         let segment = Segment { number, size, directory, chain: &chain };
         segment.copy(from, end, until, &is_superseded)?;
     }
-    // It comes last: once it is there, the startup process looks for the timeline's segments.
+    // The history files come last, because the startup process looks for a timeline's segments as soon as it finds that file.
     if let Some(text) = text {
-        let path = history::path(until.timeline);
-        biha_io::durable_write(Path::new(&path), &text)
-            .map_err(|e| format!("could not write {path}: {e}"))?;
-        xlog::archive_received(&name);
+        let between = end.timeline + 1..until.timeline;
+        let files = intermediate_histories(from, directory, &chain, between, &is_superseded)?;
+        // In descending order, so that the startup process finds all of them at once.
+        for (timeline, text) in [(until.timeline, text)].into_iter().chain(files.into_iter().rev()) {
+            let path = history::path(timeline);
+            biha_io::durable_write(Path::new(&path), &text)
+                .map_err(|e| format!("could not write {path}: {e}"))?;
+            xlog::archive_received(&history::file_name(timeline));
+        }
     }
     recovery::wake();
     Ok(())
+}
+
+/// The history files to write for the numbers in `between`. PostgreSQL's search for newer timelines ends at the first missing file. A
+/// referee has only the files of the timelines that it has streamed, so the other numbers get placeholders.
+fn intermediate_histories(
+    from: NodeId,
+    directory: &str,
+    chain: &[HistoryEntry],
+    between: Range<Timeline>,
+    is_superseded: &impl Fn() -> bool,
+) -> Result<Vec<(Timeline, Vec<u8>)>, String> {
+    let mut files = Vec::new();
+    for timeline in between {
+        if chain.iter().any(|entry| entry.timeline == timeline) {
+            let text = read_history(from, directory, timeline, is_superseded)?;
+            let missing = || format!("node {from} does not have file {}", history::file_name(timeline));
+            files.push((timeline, text.ok_or_else(missing)?));
+        } else if !Path::new(&history::path(timeline)).exists() {
+            files.push((timeline, history::NOBODY_LED.into()));
+        }
+    }
+    Ok(files)
+}
+
+fn read_history(
+    from: NodeId,
+    directory: &str,
+    timeline: Timeline,
+    is_superseded: &impl Fn() -> bool,
+) -> Result<Option<Vec<u8>>, String> {
+    let file = Part::small_file(format!("{directory}/{}", history::file_name(timeline)));
+    Ok(query::read_files(from, &[file], is_superseded)?.pop().flatten())
 }
 
 struct Segment<'a> {
@@ -89,7 +125,20 @@ impl Segment<'_> {
         });
         let theirs = query::read_files(from, &parts, is_superseded)?.into_iter().flatten().next();
         let theirs = theirs.ok_or_else(|| format!("node {from} does not have segment {name}"))?;
-        self.write(&name, &own, &theirs).map_err(|e| format!("could not write segment {name}: {e}"))?;
+        let content = [own, theirs].concat();
+        let write = |name: &str, content: &[u8]| {
+            self.write(name, content).map_err(|e| format!("could not write segment {name}: {e}"))
+        };
+        // A WAL sender reads the end of a timeline from the next timeline's first file, even if that timeline ends in this segment too.
+        for (entry, next) in self.chain.iter().zip(self.chain.iter().skip(1)) {
+            if entry.timeline > end.timeline && entry.fork.0 >= start && next.fork.0 < start + self.size {
+                let name = wal_segment::file_name(entry.timeline, self.number, self.size);
+                let length = usize::try_from(next.fork.0.saturating_sub(start)).unwrap_or(usize::MAX);
+                write(&name, content.get(..length).unwrap_or(&content))?;
+                xlog::archive_received(&name);
+            }
+        }
+        write(&name, &content)?;
         if until.lsn.0 >= start + self.size {
             xlog::archive_received(&name);
         }
@@ -109,13 +158,12 @@ impl Segment<'_> {
     }
 
     /// Puts the segment in place in one step, because the startup process may read it at any moment.
-    fn write(&self, name: &str, own: &[u8], theirs: &[u8]) -> io::Result<()> {
+    fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
         let directory = Path::new(wal::DIR);
         let unfinished = directory.join(UNFINISHED);
         let file = File::create(&unfinished)?;
-        file.write_all_at(own, 0)?;
-        file.write_all_at(theirs, own.len() as u64)?;
-        let written = (own.len() + theirs.len()) as u64;
+        file.write_all_at(content, 0)?;
+        let written = content.len() as u64;
         // The rest is zeros, on disk: a later write into the segment must not fail for want of space.
         let zeros = vec![0; usize::try_from(self.size - written).unwrap_or(0)];
         file.write_all_at(&zeros, written)?;

@@ -10,7 +10,7 @@ use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
-use biha_cluster_tests::run::run as run_program;
+use biha_cluster_tests::run::{give_to_server_user, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::wait::wait_until;
 
@@ -117,6 +117,45 @@ fn the_next_leader_gets_another_timeline_from_the_referee() {
         network.mend(referee.id, follower.id)?;
         lose_the_leader(cluster, &oracle, leader, follower)?;
         judge(cluster, &oracle.stop()?)?.expect_nothing_lost()
+    });
+}
+
+/// The leader restarts three times while both other data nodes are down. The last node streams those timelines from the next leader.
+#[test]
+fn the_next_leader_gets_several_timelines_from_the_referee() {
+    // Each start waits five election timeouts for the missing nodes.
+    let builder = Cluster::builder().referee_with_wal().heartbeat(100, 10);
+    run(test_name!(), builder, &Kind::WithWal.lines(), |cluster, _| {
+        let old = cluster.leader()?;
+        let followers = cluster.others(old.id);
+        let (next, last) = (followers[0], followers[1]);
+        old.biha(&format!("SELECT biha.set_can_be_leader({}, false)", last.id))?;
+        old.biha(&format!("SELECT biha.set_can_vote({}, false)", last.id))?;
+        old.query("CREATE TABLE t (n int)")?;
+        cluster.settle()?;
+        followers.iter().try_for_each(|node| node.stop(StopMode::Fast))?;
+        for round in 0..3 {
+            if round == 2 {
+                // The election skips a number that has a history file, and the referee never receives that file.
+                let skipped = old.data.join(format!("pg_wal/{:08X}.history", old.timeline()? + 2));
+                fs::write(&skipped, "")?;
+                give_to_server_user(&skipped)?;
+            }
+            old.kill_all()?;
+            old.start()?;
+            old.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+            old.query("INSERT INTO t VALUES (1)")?;
+            wait_receives_all(cluster)?;
+        }
+        old.kill_all()?;
+        next.start()?;
+        next.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+        next.query("INSERT INTO t VALUES (1)")?;
+        last.start()?;
+        last.wait_value("all rows", "SELECT count(*) FROM t", "4", LONG_ENOUGH)?;
+        let reclones = last.biha_value("SELECT count(*) FROM biha.history() WHERE event = 'RECLONE'")?;
+        ensure!(reclones == "0", "the last node was re-cloned");
+        Ok(())
     });
 }
 
