@@ -15,7 +15,6 @@ use super::order::OrderError;
 use super::receive::final_replay::STALL_TIMEOUT;
 use super::receive::raised_settings;
 use super::receive::receiver::Receiver;
-use super::receive::startup_process::cancel_conflicting_queries;
 use super::slots::kept_logical;
 use super::timing::Steps;
 use crate::board;
@@ -33,7 +32,7 @@ const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
 const FENCING: Duration = Duration::from_secs(10);
 /// The pause between two tries.
 const FENCE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the agent checks whether queries hold up the replay.
+/// How often the agent checks whether the request was ignored.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Clients reconnect during this time after a promotion, and a checkpoint at full speed would compete with them.
 const CHECKPOINT_DELAY: Duration = Duration::from_millis(400);
@@ -166,31 +165,24 @@ fn check_next_timeline(timeline: Timeline, first_placeholder: Timeline) -> Resul
 fn request_promotion() -> io::Result<()> {
     File::create(xlog::PROMOTE_FILE)?;
     xlog::signal_postmaster(libc::SIGUSR1);
-    // A promotion ends a pause of the replay, but the startup process notices that only up to a second later.
+    // Replay may be paused at the end of the WAL. A promotion ends that pause, but only up to a second later.
     recovery::resume();
     Ok(())
 }
 
-/// Waits for the end of recovery. Gives up if the replay has made no progress for [`STALL_TIMEOUT`]. A newer order does not end
-/// the wait, as the promotion cannot be taken back.
+/// Waits for the end of recovery, for at most [`STALL_TIMEOUT`]. A newer order does not end the wait, because the promotion cannot be
+/// canceled.
 fn await_production() -> Result<(), String> {
-    let mut replayed = recovery::replayed();
-    let mut progress = Instant::now();
+    let requested_at = Instant::now();
     let is_over = || {
         standby_signal::recreate();
         !recovery::in_progress() || wait::stop_requested()
     };
     while !wait::until(POLL_INTERVAL, is_over) {
-        raised_settings::check()?;
-        cancel_conflicting_queries();
-        let now = recovery::replayed();
-        if now != replayed {
-            (replayed, progress) = (now, Instant::now());
-        }
-        if progress.elapsed() > RELAY_TIMEOUT && is_request_ignored() {
+        if requested_at.elapsed() > RELAY_TIMEOUT && is_request_ignored() {
             return Err("the postmaster does not respond".to_owned());
         }
-        if progress.elapsed() > STALL_TIMEOUT {
+        if requested_at.elapsed() > STALL_TIMEOUT {
             return Err("recovery did not end".to_owned());
         }
     }

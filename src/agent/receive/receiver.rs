@@ -214,7 +214,7 @@ impl Receiver {
         if !recovery::in_progress() {
             return Err("the server is not in recovery".into());
         }
-        // PostgreSQL takes received WAL for present, so a missing file would cause a PANIC as soon as a stream begins.
+        // PostgreSQL assumes that all received WAL is in pg_wal, so a missing file would cause a PANIC as soon as a stream begins.
         if let Some(Range { start, end }) = self.unreadable {
             copied_wal::copy(leader, wal::DIR, start, end, || is_superseded(id))
                 .map_err(|e| format!("could not replace the unreadable WAL at {start}: {e}"))?;
