@@ -15,12 +15,16 @@ use biha_cluster_tests::wait::wait_until;
 use crate::common::LONG_ENOUGH;
 
 /// The lines about a file that could not be archived.
-pub const REFUSED: [Expected; 3] = [
+pub const REFUSED: [Expected; 4] = [
     expect("WARNING:  the archive refuses * and is not known to have it", "the file is kept and retried"),
     expect("failed too many times, will try again later", "the archive refuses a file"),
     expect(
-        "archiver 58P01 WARNING:  could not * file *.ready",
-        "the archive takes a file that was just set aside; it is given again",
+        "archiver 58P01 WARNING:  could not rename file *.ready",
+        "the archive accepts a file that was just deferred",
+    ),
+    expect(
+        "archiver 58P01 WARNING:  could not open file *.ready",
+        "PostgreSQL 15 reports the same race like this",
     ),
 ];
 
