@@ -7,10 +7,10 @@ use biha_core::{Lsn, Position};
 use pgrx::{PGRXSharedMemory, PgAtomic, pg_guard, pg_shmem_init, pg_sys};
 
 use crate::pg::intercept::server_tls;
-use crate::pg::{postmaster, process, settings};
+use crate::pg::{postmaster, process, recovery, settings};
 
 /// What the agent tells others, and what it is told. No two of these values have to agree exactly, so atomics are enough.
-/// An assign hook of the startup process, which must not wait for a lock, writes one of them.
+/// An assign hook of the startup process, which must not wait for a lock, writes some of them.
 #[derive(Default)]
 pub struct AgentWords {
     /// Value of `biha.receiver_epoch` that the agent wrote last into `server.conf`, together with the WAL receiver's
@@ -20,6 +20,8 @@ pub struct AgentWords {
     pub receiver_epoch_seen: AtomicI32,
     /// Process ID of the startup process; 0 until it has read its settings again.
     pub startup_pid: AtomicI32,
+    /// The recovery target timeline of the startup process at its last reload.
+    pub recovery_target: AtomicU32,
     /// From its next reload on, the startup process is to ignore `recovery_min_apply_delay`.
     pub suspends_apply_delay: AtomicBool,
     /// Where the oldest WAL in pg_wal begins, while the server is out of recovery; 0 if that is not known.
@@ -86,6 +88,7 @@ pub unsafe extern "C-unwind" fn receiver_epoch_assigned(value: i32, _extra: *mut
         // `server.conf` cannot do this, because ALTER SYSTEM takes precedence over that file.
         let delay = agent().suspends_apply_delay.load(Ordering::SeqCst).then_some(c"0");
         settings::set_for_process(c"recovery_min_apply_delay", delay);
+        agent().recovery_target.store(recovery::target_timeline(), Ordering::SeqCst);
         agent().receiver_epoch_seen.store(value, Ordering::SeqCst);
         agent().startup_pid.store(postmaster::my_pid(), Ordering::SeqCst);
     }

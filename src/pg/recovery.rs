@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::ptr;
 
-use biha_core::{Lsn, Position, Replay};
+use biha_core::{Lsn, Position, Replay, Timeline};
 use pgrx::pg_sys;
 use pgrx::pg_sys::WaitEventActivity::WAIT_EVENT_RECOVERY_WAL_STREAM;
 use pgrx::pg_sys::WaitEventIPC::{
@@ -57,6 +57,12 @@ pub fn replayed() -> Option<Position> {
     // SAFETY: the function reads shared memory under its spinlock.
     let lsn = unsafe { pg_sys::GetXLogReplayRecPtr(&mut timeline) };
     (lsn != 0).then_some(Position { timeline, lsn: Lsn(lsn) })
+}
+
+/// The timeline whose history recovery follows. Only the startup process knows it.
+pub fn target_timeline() -> Timeline {
+    // SAFETY: this is a plain variable of this process.
+    unsafe { pg_sys::recoveryTargetTLI }
 }
 
 /// Wakes the startup process if it waits for WAL, so that it looks for some at once.

@@ -1,6 +1,7 @@
 //! How a node receives WAL: from which member, the proof that it receives none before it votes, and what it does when the stream or
 //! the replay stalls.
 
+mod abandoned_target;
 mod copied_wal;
 pub mod final_replay;
 mod held_back;
@@ -10,7 +11,7 @@ pub mod receiver;
 pub mod referee_wal;
 mod restore_command;
 mod server_settings;
-pub mod startup_process;
+mod startup_process;
 mod stream;
 mod stream_repair;
 mod unverified_stream;
@@ -22,6 +23,7 @@ use self::receiver::Receiver;
 use self::stream_repair::StreamRepair;
 use self::unverified_stream::UnverifiedStream;
 use crate::board::Status;
+use crate::settings::log_level::AGENT;
 
 /// The stream and the replay of a data node. A referee has [`referee_wal::RefereeWal`] instead.
 pub struct Receiving {
@@ -50,6 +52,9 @@ impl Receiving {
         self.stream_repair.maintain(status);
         self.receiver.maintain(status);
         self.unverified_stream.maintain(status.config.settings.encryption);
+        if let Err(text) = abandoned_target::restart_if_needed(status) {
+            AGENT.detail(|| format!("could not leave an abandoned target timeline: {text}"));
+        }
         raised_settings::restart_if_too_low(Some(status));
     }
 }

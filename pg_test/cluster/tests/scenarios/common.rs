@@ -239,3 +239,9 @@ pub fn step_until(pid: i32, moment: &str, is_now: impl Fn() -> bool) -> Result<(
     ensure!(met, "it ended before {moment}");
     Ok(())
 }
+
+/// Waits until `node` has received the WAL that `leader` has flushed by now.
+pub fn wait_received(node: &Node, leader: &Node) -> Result<()> {
+    let end = leader.value("SELECT pg_current_wal_flush_lsn()")?;
+    node.wait_value("the WAL", &format!("SELECT pg_last_wal_receive_lsn() >= '{end}'"), "t", LONG_ENOUGH)
+}

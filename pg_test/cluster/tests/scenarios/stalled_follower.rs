@@ -14,7 +14,7 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{LONG_ENOUGH, wait_until};
 use rustix::process::Signal;
 
-use crate::common::{failover_lines, make_leader, wait_process};
+use crate::common::{failover_lines, make_leader, wait_process, wait_received};
 
 const FAILURES: &str = "SELECT coalesce(string_agg(probe_failure, ', '), '') FROM biha.status_v";
 
@@ -170,6 +170,28 @@ fn a_wrong_history_file_is_replaced() {
     });
 }
 
+/// The follower has received the history file of a leader that was lost before any of its WAL arrived.
+#[test]
+fn a_follower_leaves_an_abandoned_target_timeline_without_stalling() {
+    run(test_name!(), Cluster::builder(), &lines(&[]), |cluster, figures| {
+        let (old, follower) = prepare(cluster)?;
+        old.biha("SELECT biha.set_no_wal_on_follower(600000)")?;
+        old.biha(&format!("SELECT biha.set_can_be_leader({}, false)", follower.id))?;
+        let timeline = old.timeline()?;
+        let history = |number: u32| follower.data.join(format!("pg_wal/{number:08X}.history"));
+        let parents = if timeline > 1 { fs::read_to_string(history(timeline))? } else { String::new() };
+        fs::write(history(timeline + 1), format!("{parents}{timeline}\t1/0\tof a lost leader\n"))?;
+        give_to_server_user(&history(timeline + 1))?;
+        follower.restart(StopMode::Fast)?;
+        expect_current(old, follower)?;
+        let fault = Instant::now();
+        old.kill_all()?;
+        expect_current(cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?, follower)?;
+        figures.time("follows after", fault.elapsed());
+        Ok(())
+    });
+}
+
 /// The followers fall back on `restore_command`, which fails as ssh does on one of them, and hangs on the other. Then the leader is lost.
 #[test]
 fn a_restore_command_that_fails_or_hangs_prevents_no_election() {
@@ -228,19 +250,10 @@ fn a_delayed_follower_discards_unreplayed_wal_and_keeps_its_delay() {
         old.biha(&format!("SELECT biha.set_can_vote({}, false)", delayed.id))?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
         delayed.set("recovery_min_apply_delay", "1h")?;
-        let receives = |node: &Node, from: &Node| {
-            let end = from.value("SELECT pg_current_wal_flush_lsn()")?;
-            node.wait_value(
-                "the WAL",
-                &format!("SELECT pg_last_wal_receive_lsn() >= '{end}'"),
-                "t",
-                LONG_ENOUGH,
-            )
-        };
         old.query("INSERT INTO t VALUES (1)")?;
         let voters: Vec<&Node> =
             cluster.others(old.id).into_iter().filter(|node| node.id != delayed.id).collect();
-        voters.iter().try_for_each(|node| receives(node, old))?;
+        voters.iter().try_for_each(|node| wait_received(node, old))?;
         let senders = format!(
             "SELECT pid FROM pg_stat_replication WHERE application_name <> 'biha_node_{}'",
             delayed.id
@@ -249,7 +262,7 @@ fn a_delayed_follower_discards_unreplayed_wal_and_keeps_its_delay() {
             signal(row[0].as_deref().context("no process ID")?.parse()?, Signal::STOP)?;
         }
         old.query("INSERT INTO t SELECT 2 FROM generate_series(1, 1000)")?;
-        receives(delayed, old)?;
+        wait_received(delayed, old)?;
         // An election fetches the WAL of every reachable member.
         delayed.stop(StopMode::Fast)?;
         old.kill_all()?;

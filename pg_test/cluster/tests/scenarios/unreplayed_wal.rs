@@ -9,14 +9,9 @@ use biha_cluster_tests::process::signal;
 use biha_cluster_tests::scenario::run;
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, failover_lines, wait_received};
 
 const COUNT: &str = "SELECT count(*) FROM t";
-
-fn wait_received(node: &Node, leader: &Node) -> Result<()> {
-    let end = leader.value("SELECT pg_current_wal_flush_lsn()")?;
-    node.wait_value("the WAL", &format!("SELECT pg_last_wal_receive_lsn() >= '{end}'"), "t", LONG_ENOUGH)
-}
 
 fn wait_delayed(node: &Node) -> Result<()> {
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay'";
