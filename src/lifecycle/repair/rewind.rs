@@ -158,6 +158,12 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
         Err(ending) => return Err(ending.failure().into()),
     };
     let control = control::read();
+    // Recovery that never became consistent may have skipped its restartpoints. pg_rewind would lose the changes since the last one.
+    if checkpoint.zip(control).is_some_and(|(common, file)| file.checkpoint < common.lsn) {
+        let text =
+            "the data files are older than the last checkpoint that this node has in common with the source";
+        return Err(RepairFailure { text: text.into(), transient: false }.into());
+    }
     let timeline = control.map_or(fork.timeline, |file| file.timeline);
     let wal = control.and_then(|file| CommonWal::find(fork, checkpoint, &file)).unwrap_or_default();
     let first = if wal.first_copied > 0 { wal.first_copied } else { fork.lsn.0 / xlog::segment_size() };

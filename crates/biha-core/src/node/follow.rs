@@ -383,8 +383,12 @@ impl Node {
         // after the fork. It would also end an operator's pause.
         let awaits_replay = self.server.min_recovery_point <= fork
             && (self.server.replay == Replay::Paused || !self.is_stalled_for(self.election_timeout()));
+        // pg_rewind assumes that the data files have all changes before the last common checkpoint. After a crash that is true only when
+        // recovery is consistent again, or has replayed all WAL of this node.
+        let has_recovered = self.server.consistent || self.server.replay == Replay::AwaitsWal;
         // Trimming needs neither replay nor the leader's checkpoint.
-        let is_ready = self.server.replay == Replay::Trimmable || leader_is_ready && !awaits_replay;
+        let is_ready =
+            self.server.replay == Replay::Trimmable || leader_is_ready && has_recovered && !awaits_replay;
         if !is_ready || self.must_wait_to_retry() {
             return None;
         }

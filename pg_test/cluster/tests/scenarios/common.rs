@@ -245,3 +245,13 @@ pub fn wait_received(node: &Node, leader: &Node) -> Result<()> {
     let end = leader.value("SELECT pg_current_wal_flush_lsn()")?;
     node.wait_value("the WAL", &format!("SELECT pg_last_wal_receive_lsn() >= '{end}'"), "t", LONG_ENOUGH)
 }
+
+/// From now on only `receiver` gets the leader's WAL.
+pub fn freeze_other_walsenders(leader: &Node, receiver: &Node) -> Result<()> {
+    let senders =
+        format!("SELECT pid FROM pg_stat_replication WHERE application_name <> 'biha_node_{}'", receiver.id);
+    for row in leader.query(&senders)? {
+        process::stop(row[0].as_deref().context("no process ID")?.parse()?)?;
+    }
+    Ok(())
+}

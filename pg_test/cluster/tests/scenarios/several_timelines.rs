@@ -15,7 +15,7 @@ use biha_cluster_tests::wait::wait_until;
 use biha_core::{Term, image};
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, diverge, failover_lines, wait_process};
+use crate::common::{LONG_ENOUGH, diverge, failover_lines, freeze_other_walsenders, wait_process};
 use crate::rewind_interrupted::{HINDERED, hinder_rewind};
 
 /// Number of timelines that begin while the follower is down.
@@ -218,5 +218,45 @@ fn a_follower_is_promoted_before_it_has_received_a_segment_again() {
         cluster.wait_healthy(LONG_ENOUGH)?;
         node.query("INSERT INTO t VALUES (2)")?;
         cluster.wait_caught_up(LONG_ENOUGH)
+    });
+}
+
+/// pg_rewind assumes that the data files have all changes before the last common checkpoint. A standby that has crashed before its
+/// restartpoint has them only after it has replayed its WAL again.
+#[test]
+fn a_crashed_follower_replays_its_wal_before_it_is_rewound() {
+    let builder = Cluster::builder().nodes(4).setting("bgwriter_lru_maxpages", "0");
+    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+        let old = cluster.leader()?;
+        let crashed = cluster.others(old.id)[0];
+        old.biha(&format!("SELECT biha.set_can_be_leader({}, false)", crashed.id))?;
+        old.biha(&format!("SELECT biha.set_can_vote({}, false)", crashed.id))?;
+        old.query("CREATE TABLE t AS SELECT 1 AS n; CREATE TABLE dropped (); SELECT pg_switch_wal()")?;
+        old.query("CHECKPOINT")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        crashed.query("CHECKPOINT")?;
+        // These commands write little WAL, which takes long to replay.
+        for _ in 0..40 {
+            old.query("CREATE DATABASE slow STRATEGY file_copy")?;
+            old.query("DROP DATABASE slow")?;
+        }
+        old.query("UPDATE t SET n = 2")?;
+        old.query("CHECKPOINT")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        freeze_other_walsenders(old, crashed)?;
+        // The replay of this commit moves the minimum recovery point past the fork.
+        old.query("DROP TABLE dropped")?;
+        crashed.wait_value("the replay", "SELECT to_regclass('dropped') IS NULL", "t", LONG_ENOUGH)?;
+        crashed.kill_all()?;
+        old.kill_all()?;
+        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        new.query("CHECKPOINT")?;
+        let mark = crashed.log_mark();
+        crashed.start_unawaited()?;
+        crashed.wait_state(&["FOLLOWER"], LONG_ENOUGH)?;
+        let value = crashed.value("SELECT n FROM t")?;
+        ensure!(value == "2", "the node has lost the update: the value is {value}");
+        ensure!(!crashed.log_since(mark)?.contains("re-cloning"), "the node was re-cloned");
+        Ok(())
     });
 }

@@ -14,7 +14,7 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{LONG_ENOUGH, wait_until};
 use rustix::process::Signal;
 
-use crate::common::{failover_lines, make_leader, wait_process, wait_received};
+use crate::common::{failover_lines, freeze_other_walsenders, make_leader, wait_process, wait_received};
 
 const FAILURES: &str = "SELECT coalesce(string_agg(probe_failure, ', '), '') FROM biha.status_v";
 
@@ -254,13 +254,7 @@ fn a_delayed_follower_discards_unreplayed_wal_and_keeps_its_delay() {
         let voters: Vec<&Node> =
             cluster.others(old.id).into_iter().filter(|node| node.id != delayed.id).collect();
         voters.iter().try_for_each(|node| wait_received(node, old))?;
-        let senders = format!(
-            "SELECT pid FROM pg_stat_replication WHERE application_name <> 'biha_node_{}'",
-            delayed.id
-        );
-        for row in old.query(&senders)? {
-            signal(row[0].as_deref().context("no process ID")?.parse()?, Signal::STOP)?;
-        }
+        freeze_other_walsenders(old, delayed)?;
         old.query("INSERT INTO t SELECT 2 FROM generate_series(1, 1000)")?;
         wait_received(delayed, old)?;
         // An election fetches the WAL of every reachable member.
