@@ -10,11 +10,12 @@ use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::process;
 use biha_cluster_tests::run::{give_to_server_user, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::wait::wait_until;
 
-use crate::common::LONG_ENOUGH;
+use crate::common::{LONG_ENOUGH, wait_process, wait_received};
 use crate::referee::{Kind, follower, wait_receives_all};
 
 /// It counts as a standby, and serves no client.
@@ -155,6 +156,24 @@ fn the_next_leader_gets_several_timelines_from_the_referee() {
         last.wait_value("all rows", "SELECT count(*) FROM t", "4", LONG_ENOUGH)?;
         let reclones = last.biha_value("SELECT count(*) FROM biha.history() WHERE event = 'RECLONE'")?;
         ensure!(reclones == "0", "the last node was re-cloned");
+        Ok(())
+    });
+}
+
+/// An idle leader with `archive_timeout` leaves its WAL like this.
+#[test]
+fn the_referee_follows_a_timeline_that_begins_at_a_segment_boundary() {
+    run(test_name!(), Kind::WithWal.cluster(), &Kind::WithWal.lines(), |cluster, _| {
+        let old = cluster.settle()?;
+        // The background writer would log the running transactions after the switch.
+        process::stop(wait_process(old, "background writer", LONG_ENOUGH)?.pid)?;
+        old.query("CREATE TABLE t (n int)")?;
+        old.query("SELECT pg_switch_wal()")?;
+        wait_received(follower(cluster)?, old)?;
+        wait_receives_all(cluster)?;
+        old.kill_all()?;
+        cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?.query("INSERT INTO t VALUES (1)")?;
+        ensure!(!cluster.referee().log_since(0)?.contains("no WAL has arrived"), "the referee has stalled");
         Ok(())
     });
 }

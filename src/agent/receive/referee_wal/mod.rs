@@ -159,7 +159,7 @@ impl RefereeWal {
         if let Some(why) = program.as_ref().and_then(Program::last_message) {
             log!("node {leader} sends no WAL: {why}");
         }
-        if program.is_some_and(|program| program.streams_since.is_none()) {
+        if program.is_some_and(|program| !program.has_streamed) {
             // pg_receivewal continues with the newest timeline of which there is a file. If that is the timeline of a
             // leader that was lost before it wrote anything, the next leader refuses it.
             self.has_compared = true;
@@ -169,7 +169,7 @@ impl RefereeWal {
         self.start(leader)
     }
 
-    /// Removes the WAL that this leader's history does not have.
+    /// Removes the WAL that this leader's history does not have, and prepares the files for that leader's stream.
     fn cut(&mut self, leader: NodeId, is_superseded: impl Fn() -> bool) -> Result<(), String> {
         let history = history_of(leader, is_superseded)?;
         let changed = self.wal.cut(&history).map_err(|e| format!("could not remove received WAL: {e}"))?;
@@ -180,7 +180,7 @@ impl RefereeWal {
             );
             self.end = None;
         }
-        Ok(())
+        self.wal.begin_next_timeline(&history).map_err(|e| format!("could not create a WAL segment: {e}"))
     }
 
     /// What a rewind is for a data node. The restart lets the controller begin with the new position.
@@ -292,6 +292,8 @@ struct Program {
     conninfo: String,
     /// When its stream was seen to begin.
     streams_since: Option<Instant>,
+    /// The leader has accepted its request.
+    has_streamed: bool,
 }
 
 impl Program {
@@ -303,7 +305,7 @@ impl Program {
         command.args(["-S", &guc::node_id().server_name(), "-d", &conninfo]);
         command.stdout(Stdio::null()).stderr(File::create(paths::RECEIVE_LOG).map_err(could_not)?);
         let child = OwnedChild::start(&mut command).map_err(could_not)?;
-        Ok(Program { child, conninfo, streams_since: None })
+        Ok(Program { child, conninfo, streams_since: None, has_streamed: false })
     }
 
     fn is_running(&mut self) -> bool {
@@ -315,7 +317,10 @@ impl Program {
         if self.streams_since.is_none() && log_text().contains(STREAMS) {
             self.streams_since = Some(Instant::now());
         }
-        self.streams_since.is_some_and(|since| since.elapsed() > REFUSAL_TIMEOUT) && self.is_running()
+        let is_streaming =
+            self.streams_since.is_some_and(|since| since.elapsed() > REFUSAL_TIMEOUT) && self.is_running();
+        self.has_streamed |= is_streaming;
+        is_streaming
     }
 
     /// Why it has ended.

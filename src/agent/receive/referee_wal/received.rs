@@ -166,6 +166,21 @@ impl ReceivedWal {
         Ok(changed)
     }
 
+    /// Creates an empty first segment of the next timeline if that timeline begins exactly after the last segment. Otherwise pg_receivewal
+    /// would request the old timeline at its end, and fail because the server then starts no stream (`ReceiveXlogStream` in receivelog.c).
+    pub fn begin_next_timeline(&self, history: &[HistoryEntry]) -> io::Result<()> {
+        let Some(size) = self.files()?.map(|files| files.segment_size) else { return Ok(()) };
+        let Some(last) = self.segments(size)?.pop().filter(|last| !last.name.ends_with(PARTIAL)) else {
+            return Ok(());
+        };
+        let Some(next) = history.iter().rfind(|entry| entry.fork.0 == last.start.0 + size) else {
+            return Ok(());
+        };
+        let name = wal_segment::file_name(next.timeline, next.fork.0 / size, size) + PARTIAL;
+        let zeros = vec![0; usize::try_from(size).map_err(io::Error::other)?];
+        biha_io::durable_write(&self.directory.join(name), &zeros)
+    }
+
     /// Makes what was written durable. pg_receivewal may have been killed before it did so.
     pub fn sync(&self) -> io::Result<()> {
         for entry in fs::read_dir(&self.directory)? {
