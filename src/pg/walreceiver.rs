@@ -65,6 +65,11 @@ pub fn received() -> Position {
     with_lock(|shared| Position { timeline: shared.receivedTLI, lsn: Lsn(shared.flushedUpto) })
 }
 
+/// Lowers [`received`], because the WAL after `end` is not valid. No receiver may run.
+pub fn forget_after(end: Lsn) {
+    with_lock(|shared| shared.flushedUpto = shared.flushedUpto.min(end.0));
+}
+
 /// How far the current receiver has written. Unlike [`received`], this also advances while the start of a segment is received again.
 pub fn written() -> Lsn {
     // SAFETY: WalRcv lives as long as shared memory, and PostgreSQL accesses this aligned word atomically.

@@ -27,6 +27,19 @@ pub fn find() -> Result<End, String> {
     find_after(&files, from)
 }
 
+/// Checks the WAL after `from`, which a standby has sent. That standby may not have replayed it, so it can be corrupt. [`find`] ends
+/// before the first invalid record from then on. No WAL receiver may run.
+pub fn verify_fetched(from: Position) -> Result<(), String> {
+    // A restartpoint may have removed WAL that was replayed meanwhile.
+    let from = recovery::replayed().map_or(from, |replayed| replayed.max(from));
+    let valid = find_after(&Files::of_server(super::DIR), from)?.position;
+    if valid < find()?.position {
+        pgrx::log!("the fetched WAL is corrupt after {valid}");
+        walreceiver::forget_after(valid.lsn);
+    }
+    Ok(())
+}
+
 /// The end of a record in the segment that was received last, if more than one segment waits for its replay. An election must
 /// not wait until gigabytes are read. What the WAL receiver has flushed came from a leader without a gap, so it need not be
 /// checked again; only the end may lie further than the receiver says.

@@ -3,15 +3,14 @@
 //! A standby receives a new leader's history file before that leader's WAL, and makes the timeline its target. If the leader is lost at
 //! that moment, the next timeline forks from an older one. The startup process switches only to descendants of its target
 //! (`rescanLatestTimeLine` in xlogrecovery.c), whereas a new startup process chooses the newest timeline.
+//!
+//! The core notices only a follower that requests WAL of such a timeline, and waits for an election timeout first.
 
 use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 
-use biha_core::Replay;
-
-use crate::agent::handover;
+use super::startup_process::restart_recovery;
 use crate::board::{self, Status};
-use crate::lifecycle;
 use crate::pg::recovery;
 use crate::wal::history;
 
@@ -21,8 +20,7 @@ pub fn restart_if_needed(status: &Status) -> Result<(), String> {
     let Some(replayed) = recovery::replayed().filter(|replayed| replayed.timeline < target) else {
         return Ok(());
     };
-    let may_restart = !status.config.settings.service_mode && !lifecycle::is_stopping();
-    if !may_restart || recovery::activity() != Replay::AwaitsWal {
+    if !recovery::awaits_wal() {
         return Ok(());
     }
     // PostgreSQL's search for the newest timeline also ends at the first missing file.
@@ -30,10 +28,10 @@ pub fn restart_if_needed(status: &Status) -> Result<(), String> {
     let Some(newest) = newer.last().filter(|newest| *newest <= status.term.0) else { return Ok(()) };
     let chain = history::read(newest).map_err(|error| error.to_string())?;
     if history::contains(&chain, replayed) && chain.iter().all(|entry| entry.timeline != target) {
-        handover::restart(None, false)?;
-        pgrx::log!(
-            "restarting in place: recovery targets timeline {target}, which is not an ancestor of timeline {newest}"
-        );
+        restart_recovery(
+            status,
+            &format!("recovery targets timeline {target}, which is not an ancestor of timeline {newest}"),
+        )?;
     }
     Ok(())
 }

@@ -15,6 +15,7 @@ mod startup_process;
 mod stream;
 mod stream_repair;
 mod unverified_stream;
+mod wal_repair;
 mod wal_source;
 
 use self::held_back::HeldBack;

@@ -16,7 +16,7 @@ use super::server_settings::ServerSettings;
 use super::startup_process::{SETTLING_TIME, Wakeups};
 use super::stream::Stream;
 use super::wal_source::WalSource;
-use super::{copied_wal, final_replay, restore_command};
+use super::{copied_wal, final_replay, restore_command, wal_repair};
 use crate::agent::order::{OrderError, is_superseded};
 use crate::agent::slots;
 use crate::agent::timing::Steps;
@@ -111,13 +111,14 @@ impl Receiver {
     /// Replays the WAL up to the end that was reported to the controller. See [`final_replay`].
     pub fn replay_to_end(&mut self, is_canceled: impl Fn() -> bool) -> Result<(), String> {
         let end = self.end.map_or_else(|| end::find().map(|end| end.position), Ok)?;
-        let replayed = final_replay::advance_to(end, is_canceled)?;
-        self.unreadable = (replayed < end).then_some(replayed..end);
-        if self.unreadable.is_some() {
-            return Err(format!(
-                "could not read the WAL at {replayed}, although it was received up to {end}"
-            ));
+        let mut replayed = final_replay::advance_to(end, &is_canceled)?;
+        while replayed < end {
+            self.unreadable = Some(replayed..end);
+            replayed = wal_repair::replay_past(replayed, end, &is_canceled)?.ok_or_else(|| {
+                format!("could not read the WAL at {replayed}, although it was received up to {end}")
+            })?;
         }
+        self.unreadable = None;
         Ok(())
     }
 
@@ -168,6 +169,9 @@ impl Receiver {
                 }
             };
             steps.done("fetch");
+            // Even if the order was superseded, because the next order reports the end of this WAL.
+            stop_walreceiver_unless(|| false)?;
+            end::verify_fetched(end)?;
             match fetched {
                 Ok(()) => {
                     AGENT.log(&format!("fetched the WAL from {end} to {until} from node {from} ({steps})"));
@@ -341,7 +345,8 @@ impl Receiver {
             };
         };
         if !has_replayed_all {
-            return Ok(stream.keep_up()?);
+            stream.keep_up()?;
+            return Ok(stream.restart_if_delayed(status)?);
         }
         stop_walreceiver(id)?;
         self.stream = None;
@@ -441,12 +446,16 @@ fn is_fenced(status: &board::Status) -> bool {
 
 /// Ends the WAL receiver and waits until it has stopped. The settings in force must keep it from coming back.
 fn stop_walreceiver(id: OrderId) -> Result<(), OrderError> {
+    stop_walreceiver_unless(|| is_superseded(id))
+}
+
+fn stop_walreceiver_unless(is_superseded: impl Fn() -> bool) -> Result<(), OrderError> {
     let stopped = wait::until(STOP_TIMEOUT, || {
         let stopped = walreceiver::state() == State::Stopped;
         if !stopped {
             walreceiver::terminate();
         }
-        stopped || is_superseded(id)
+        stopped || is_superseded()
     });
     match walreceiver::state() {
         State::Stopped => Ok(()),

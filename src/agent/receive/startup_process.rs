@@ -10,6 +10,9 @@ use std::time::{Duration, Instant};
 use biha_core::Replay;
 
 use super::raised_settings;
+use crate::agent::handover;
+use crate::board::Status;
+use crate::lifecycle;
 use crate::pg::{recovery, walreceiver};
 use crate::settings::log_level::AGENT;
 
@@ -80,6 +83,18 @@ pub fn free_replay() -> Result<(), String> {
         recovery::resume();
     }
     cancel_conflicting_queries();
+    Ok(())
+}
+
+/// Restarts the server in place to get a new startup process. It does nothing in service mode, or if that would end an operator's pause.
+pub fn restart_recovery(status: &Status, reason: &str) -> Result<(), String> {
+    if !status.config.settings.service_mode
+        && recovery::activity() != Replay::Paused
+        && !lifecycle::is_stopping()
+    {
+        handover::restart(None, false)?;
+        pgrx::log!("restarting in place: {reason}");
+    }
     Ok(())
 }
 

@@ -11,10 +11,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use biha_core::{Lsn, Position, Timeline};
+use biha_core::{Lsn, NodeState, Position, Timeline};
 
-use super::startup_process::{SETTLING_TIME, complete_receiver_shutdown, free_replay};
+use super::startup_process::{SETTLING_TIME, complete_receiver_shutdown, free_replay, restart_recovery};
 use crate::agent::order::OrderError;
+use crate::board::Status;
 use crate::lifecycle;
 use crate::pg::walreceiver::{self, State};
 use crate::pg::{recovery, settings, wait, xlog};
@@ -31,6 +32,10 @@ pub struct Stream {
     from: Position,
     /// The last timeline to stream.
     target: Timeline,
+    /// No WAL was streamed since the server started, so the startup process reads all WAL before `from` from pg_wal.
+    is_first: bool,
+    /// The next timeline has not been requested because of [`Stream::must_wait`].
+    awaits_replay: bool,
     /// The segment that was being replayed when the source had sent all of a timeline. See [`Stream::must_wait`].
     replayed_then: Option<u64>,
     /// When it was last requested, and how long after that it may be requested again.
@@ -45,7 +50,18 @@ impl Stream {
     /// Requests WAL after `from`. No WAL receiver may run, and the startup process must not be able to start one.
     pub fn begin(conninfo: String, slot: Option<String>, from: Position, target: Timeline) -> Self {
         let (requested_at, pause) = (Instant::now(), MIN_BACKOFF);
-        let stream = Stream { conninfo, slot, from, target, replayed_then: None, requested_at, pause };
+        let is_first = walreceiver::received().timeline == 0;
+        let stream = Stream {
+            conninfo,
+            slot,
+            from,
+            target,
+            is_first,
+            awaits_replay: false,
+            replayed_then: None,
+            requested_at,
+            pause,
+        };
         // A startup process that reads from pg_wal does not look for new timelines before it turns to a running stream, and then ends in
         // a PANIC at the first record of a timeline that it does not know. A new startup process finds the history file.
         let is_unknown = from.timeline < target && !Path::new(&history::path(target)).exists();
@@ -90,6 +106,21 @@ impl Stream {
         Err(text)
     }
 
+    /// Restarts the server if the stream waits for a replay that `recovery_min_apply_delay` holds up, and either the leader accepts no
+    /// writes or this node counts as stalled. The first stream after a start need not wait, and the delay stays in effect.
+    pub fn restart_if_delayed(&self, status: &Status) -> Result<(), String> {
+        let leader = status.members.iter().find(|member| Some(member.id) == status.leader);
+        let is_urgent = status.is_stalled(status.node)
+            || leader.is_some_and(|leader| leader.state == NodeState::LeaderRo);
+        if self.awaits_replay && is_urgent && recovery::in_apply_delay().is_some() {
+            restart_recovery(
+                status,
+                &format!("delayed replay prevents the streaming of timeline {}", self.target),
+            )?;
+        }
+        Ok(())
+    }
+
     /// Up to where WAL has come without a gap. The stream can be requested again from there.
     pub fn reached(&self) -> Position {
         walreceiver::received().max(self.from)
@@ -97,11 +128,13 @@ impl Stream {
 
     /// Requests the next timeline if one has ended, as soon as that is safe. Fails if nothing more will come.
     fn advance(&mut self) -> Result<(), String> {
+        self.awaits_replay = false;
         match walreceiver::state() {
             State::Stopped => Err("the WAL receiver has exited; see the server log".to_owned()),
             State::Waiting(ended) => {
                 let next = self.after(ended)?;
-                if !self.must_wait(next) {
+                self.awaits_replay = self.must_wait(next);
+                if !self.awaits_replay {
                     self.request(next);
                 }
                 Ok(())
@@ -129,6 +162,9 @@ impl Stream {
     fn must_wait(&mut self, next: Position) -> bool {
         let Some(replayed) = recovery::replayed() else { return false };
         let segment = |lsn: Lsn| lsn.0 / xlog::segment_size();
+        if self.is_first && segment(self.from.lsn) >= segment(next.lsn) {
+            return false;
+        }
         let now = segment(replayed.lsn);
         if self.replayed_then.is_none() && now < segment(next.lsn) {
             let begin = next.timeline;
