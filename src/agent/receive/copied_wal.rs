@@ -1,5 +1,5 @@
 //! Copies WAL files from a member that cannot stream them: a referee, or a standby whose replay is behind a change of timeline. A candidate
-//! does so if only that member has the last commits. A follower also replaces its unreadable WAL in this way.
+//! does so if only that member has the last commits. A node also replaces its unreadable WAL in this way.
 //!
 //! Nothing is being received here, and the startup process has replayed all that it has. It looks for more in `pg_wal`
 //! from time to time, and reads what it finds there.

@@ -292,6 +292,10 @@ impl Receiver {
         if is_streaming {
             self.end = None;
         }
+        // The failure that `Stream::begin` expects can also come after the end of that stream.
+        if !recovery::in_progress() || recovery::replayed().is_some_and(|at| at.timeline >= status.term.0) {
+            lifecycle::set_restart_after_failure(false);
+        }
         if recovery::in_progress() {
             self.wake_startup_process(status, is_streaming);
             if let Err(text) = self.stream_during_replay(status) {

@@ -66,7 +66,9 @@ impl Stream {
         // a PANIC at the first record of a timeline that it does not know. A new startup process finds the history file.
         let is_unknown = from.timeline < target && !Path::new(&history::path(target)).exists();
         let may_restart = settings::get(c"restart_after_crash").is_some_and(|value| value == "on");
-        lifecycle::set_restart_after_failure(is_unknown && may_restart);
+        if is_unknown && may_restart {
+            lifecycle::set_restart_after_failure(true);
+        }
         // The startup process must notice the previous receiver's exit first, or it would wait for the new receiver's exit too. If it takes
         // longer, `keep_up` terminates the new receiver.
         wait::until(MIN_BACKOFF, || !recovery::awaits_receiver_exit());
@@ -208,11 +210,5 @@ impl Stream {
             }
         }
         Ok(())
-    }
-}
-
-impl Drop for Stream {
-    fn drop(&mut self) {
-        lifecycle::set_restart_after_failure(false);
     }
 }

@@ -8,9 +8,12 @@ use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::process;
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_until;
+use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, failover_lines, freeze_other_walsenders, wait_received};
+use crate::common::{LONG_ENOUGH, failover_lines, freeze_other_walsenders, wait_process, wait_received};
 
 const COUNT: &str = "SELECT count(*) FROM t";
 
@@ -162,5 +165,43 @@ fn a_node_that_has_fetched_corrupt_wal_can_lead_with_the_valid_part() {
         let rows = behind.value(COUNT)?;
         ensure!(rows == "30000", "the new leader has {rows} rows");
         Ok(())
+    });
+}
+
+/// The startup process does not know the streamed timeline. At a page boundary it fails only after the agent has ended its stream.
+#[test]
+fn a_delayed_follower_passes_a_fork_at_a_segment_boundary() {
+    let mut lines = failover_lines();
+    lines.extend(
+        ["FATAL:  according to history file", "PANIC:  unexpected timeline ID", "was terminated by signal 6"]
+            .map(|line| expect(line, "replay reaches a timeline that only the agent's stream knows")),
+    );
+    run(test_name!(), Cluster::builder(), &lines, |cluster, _| {
+        let old = cluster.leader()?;
+        let followers = cluster.others(old.id);
+        let delayed = followers[0];
+        old.biha(&format!("SELECT biha.set_can_be_leader({}, false)", delayed.id))?;
+        delay_replay(cluster, delayed)?;
+        process::stop(wait_process(old, "background writer", LONG_ENOUGH)?.pid)?;
+        old.query("SELECT pg_switch_wal()")?;
+        followers.iter().try_for_each(|node| wait_received(node, old))?;
+        delayed.stop(StopMode::Fast)?;
+        old.kill_all()?;
+        old.start()?;
+        let new = cluster.wait_leader(LONG_ENOUGH)?;
+        delayed.start()?;
+        wait_received(delayed, new)?;
+        // On a busy cluster, WAL arrives before the agent notices that replay has reached the end of the old timeline.
+        let (agent, mark) = (wait_process(delayed, "biha agent", LONG_ENOUGH)?.pid, delayed.log_mark());
+        process::stop(agent)?;
+        delayed.set("recovery_min_apply_delay", "0")?;
+        wait_until("replay to reach the fork", LONG_ENOUGH, || {
+            new.query("INSERT INTO t VALUES (0)")?;
+            ensure!(delayed.log_since(mark)?.contains("unexpected timeline ID"), "not yet");
+            Ok(())
+        })?;
+        // If the probe has written after the switch, a PANIC has already ended the agent.
+        let _ = process::signal(agent, Signal::CONT);
+        delayed.wait_value("all rows", COUNT, &new.value(COUNT)?, LONG_ENOUGH)
     });
 }
