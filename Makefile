@@ -179,7 +179,7 @@ test: deps-tests
 # Runs the scenarios in which versions of PostgreSQL may differ on the newest one, in a place of its own (scripts/with-pg). Only the
 # extension is built for it: the scenarios and bihactl are the same for all versions.
 NEWEST    := $(if $(shell command -v micromamba),18,sid)
-DIFFER     = kill9_postmaster:: hint_bits_of_a_lost_commit a_new_cluster_encrypts logical_slots:: a_follower_whose_wal_is_removed a_rewind_takes_wal_from_the_archive planned_changes_leave_no_commit_in_doubt
+DIFFER     = kill9_postmaster:: hint_bits_of_a_lost_commit files_of_a_lost_transaction a_new_cluster_encrypts logical_slots:: a_follower_whose_wal_is_removed a_rewind_takes_wal_from_the_archive planned_changes_leave_no_commit_in_doubt
 ON_NEWEST  = DEPS=deps-servers scripts/with-pg $(NEWEST)
 .PHONY: test-newest
 test-newest: install-newest

@@ -3,7 +3,10 @@
 //!
 //! So the leader asks the others before it begins such a statement, and refuses it ([`refusal`], [`question`]). Who was
 //! away at that moment, or has lost a directory since, waits in its replay until it has what is missing ([`wait`]).
+//!
+//! Replay also needs the file numbers of new relations to be free ([`orphaned_files`]).
 
+mod orphaned_files;
 mod question;
 mod refusal;
 mod wait;
@@ -18,8 +21,9 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 pub use self::refusal::refuse_what_others_cannot_replay;
-pub use self::wait::{install, may_lead};
+pub use self::wait::may_lead;
 use crate::files;
+use crate::pg::intercept::redo;
 use crate::pg::postmaster::version_directory;
 
 /// Number of the tablespace `pg_default`, which is the directory `base`.
@@ -29,6 +33,12 @@ const DEFAULT_TABLESPACE: u32 = 1663;
 pub fn register() {
     question::register();
     wait::register();
+}
+
+/// Installs the hooks of the startup process. Called in `_PG_init` of a member.
+pub fn install() {
+    wait::install();
+    redo::before_new_fork(orphaned_files::remove);
 }
 
 /// What a server needs to replay a statement.

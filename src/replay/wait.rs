@@ -78,7 +78,7 @@ fn publish(text: &str) {
 }
 
 /// Has the startup process of this server wait where it lacks something. Called in `_PG_init` of a member.
-pub fn install() {
+pub(super) fn install() {
     // Without the page nothing is shown, and the log still has it.
     if let Ok(page) = sharedpage::map::<Shown>() {
         let _ = SHOWN.set(page);

@@ -6,6 +6,9 @@
 //! - A **hint bit** about a transaction of the tail. Hints are logged, so the page has a full-page image since the last checkpoint. If the
 //!   image precedes the fork, crash recovery overwrites the page. Otherwise the image is in the tail, and the page's LSN shows the write.
 //! - A cleared bit of the **visibility map**. Any crash can leave such a bit, and it only causes a visit to the page.
+//!
+//! Files of new relations do not wait for a flush. They remain as after any crash; `replay/orphaned_files.rs` removes them if
+//! their number is used again.
 
 use std::collections::HashSet;
 use std::fs::File;

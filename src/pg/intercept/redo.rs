@@ -1,11 +1,12 @@
 //! Lets biha inspect a WAL record before PostgreSQL replays it, where that needs more of this server than its WAL: a
 //! directory for a tablespace, or disk space for the copy of a database. It also shows biha the logical decoding messages, with
-//! which a transaction on the leader notifies the followers, and lets biha act before the first record.
+//! which a transaction on the leader notifies the followers, and lets biha act before the first record and before a
+//! relation is created.
 //!
 //! PostgreSQL has a table of the functions that replay each kind of record (`RmgrTable`, rmgr.c). Since version 15 it can be
 //! written, for extensions that bring kinds of their own.
 
-use std::ffi::{CStr, OsStr, c_char};
+use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::slice;
@@ -15,7 +16,7 @@ use once_cell::sync::OnceCell;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 use pgrx::{pg_guard, pg_sys};
 
-use crate::pg::place::database_directory;
+use crate::pg::place::{Fork, Place, database_directory};
 use crate::pg::{compat, wait};
 
 /// A record that is about to be replayed.
@@ -52,6 +53,22 @@ static DATABASE_REDO: OnceCell<Redo> = OnceCell::new();
 static BEFORE_FIRST: OnceCell<fn()> = OnceCell::new();
 static MESSAGE_SEEN: OnceCell<fn(Message<'_>)> = OnceCell::new();
 static MESSAGE_REDO: OnceCell<Redo> = OnceCell::new();
+static BEFORE_NEW_FORK: OnceCell<fn(&Place)> = OnceCell::new();
+static STORAGE_REDO: OnceCell<Redo> = OnceCell::new();
+
+/// The numbers of the tablespace, the database and the file: `RelFileLocator`, or `RelFileNode` in PostgreSQL 15.
+type Locator = [u32; 3];
+
+unsafe extern "C-unwind" {
+    fn DropRelationFiles(relations: *mut Locator, count: c_int, is_redo: bool);
+}
+
+/// `xl_smgr_create` (catalog/storage_xlog.h).
+#[repr(C)]
+struct NewFork {
+    locator: Locator,
+    fork: pg_sys::ForkNumber::Type,
+}
 
 /// `xl_logical_message` (replication/message.h), for which pgrx has no binding. The NUL-terminated prefix and the content follow.
 #[repr(C)]
@@ -62,7 +79,8 @@ struct MessageHeader {
     message_size: usize,
 }
 
-/// Kinds of records about tablespaces and databases (tablespace.h, dbcommands_xlog.h).
+/// Kinds of records about relations, tablespaces and databases (storage_xlog.h, tablespace.h, dbcommands_xlog.h).
+const STORAGE_CREATE: u8 = 0x10;
 const TABLESPACE_CREATE: u8 = 0x00;
 const DATABASE_CREATE_FILE_COPY: u8 = 0x00;
 const DATABASE_CREATE_WAL_LOG: u8 = 0x10;
@@ -84,6 +102,20 @@ pub fn watch_messages(seen: fn(Message<'_>)) {
     if MESSAGE_SEEN.set(seen).is_ok() {
         replace(pg_sys::RmgrIds::RM_LOGICALMSG_ID, &MESSAGE_REDO, Some(replay_message));
     }
+}
+
+/// Has `before` called in the startup process before the creation of a relation's fork is replayed. Called as [`install`] is.
+pub fn before_new_fork(before: fn(&Place)) {
+    if BEFORE_NEW_FORK.set(before).is_ok() {
+        replace(pg_sys::RmgrIds::RM_SMGR_ID, &STORAGE_REDO, Some(replay_storage));
+    }
+}
+
+/// Removes all forks of a relation with their buffers, as the replay of DROP TABLE does. Only for the startup process.
+pub fn drop_relation_files(place: &Place) {
+    let mut locator = [place.tablespace, place.database, place.file];
+    // SAFETY: the pointer is to one locator. If the function raises an ERROR, the boundary turns that into a panic.
+    unsafe { pg_guard_ffi_boundary(|| DropRelationFiles(&raw mut locator, 1, true)) };
 }
 
 /// Has `before` called in the startup process before the first record is replayed. Called as [`install`] is.
@@ -153,6 +185,31 @@ unsafe extern "C-unwind" fn replay_message(record: *mut pg_sys::XLogReaderState)
                 transaction: decoded.header.xl_xid.into_inner(),
             });
         }
+    }
+}
+
+/// As [`replay_tablespace`].
+unsafe extern "C-unwind" fn replay_storage(record: *mut pg_sys::XLogReaderState) {
+    // SAFETY: as in `replay_tablespace`.
+    unsafe {
+        before_storage(record);
+        if let Some(Some(original)) = STORAGE_REDO.get() {
+            original(record);
+        }
+    }
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn before_storage(record: *mut pg_sys::XLogReaderState) {
+    // SAFETY: the record is decoded, and this kind of record has that layout.
+    let created = unsafe {
+        let (kind, data) = kind_and_data(record);
+        (kind == STORAGE_CREATE).then(|| data.cast::<NewFork>().read_unaligned())
+    };
+    if let Some(NewFork { locator: [tablespace, database, file], fork }) = created
+        && let (Some(fork), Some(before)) = (Fork::from_number(fork), BEFORE_NEW_FORK.get())
+    {
+        before(&Place { tablespace, database, file, fork, block: 0 });
     }
 }
 

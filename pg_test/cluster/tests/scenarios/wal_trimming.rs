@@ -18,7 +18,7 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, failover_lines, has_disks};
+use crate::common::{LONG_ENOUGH, failover_lines, has_disks, make_leader, wait_process};
 
 const TRIMMED: &str = "which had not been replayed";
 const REWOUND: &str = "rewinding before the restart in place";
@@ -158,6 +158,36 @@ fn hint_bits_of_a_lost_commit_do_not_survive_trimming() {
         old.start()?;
         expect_leaders_data(cluster, old)?;
         expect_trimmed(&old.log_since(mark)?)
+    });
+}
+
+/// The files of an open transaction exist before its WAL is flushed. The next leader gives their numbers to other tables.
+#[test]
+fn files_of_a_lost_transaction_do_not_become_part_of_new_tables() {
+    // A write of a page or a full WAL buffer would flush the WAL.
+    let builder = builder().setting("shared_buffers", "64MB").setting("wal_buffers", "4MB");
+    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+        create_tables(cluster)?;
+        // The first OID after a promotion is reserved by a WAL record, which is lost too.
+        make_leader(cluster, cluster.others(cluster.leader()?.id)[0].id)?;
+        let (old, session) = checkpointed_leader(cluster)?;
+        stop_replication(cluster, old)?;
+        session.query(UPDATE)?;
+        stop(wait_process(old, "walwriter", LONG_ENOUGH)?.pid)?;
+        session.query("BEGIN; CREATE UNLOGGED TABLE a (n int); CREATE TABLE b (n int)")?;
+        let files = "SELECT pg_relation_filepath('a'), pg_relation_filepath('b')";
+        let orphans = session.query(files)?;
+        old.kill_all()?;
+        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        new.query("CREATE TABLE a AS SELECT 1 AS n; CREATE UNLOGGED TABLE b (n int)")?;
+        ensure!(new.query(files)? == orphans, "the file numbers were not reused");
+        // The WAL is trimmed, unless a commit of the probe has flushed it just before the crash.
+        old.start()?;
+        cluster.settle()?;
+        // The end of recovery resets every table that has an initialization fork.
+        make_leader(cluster, old.id)?;
+        ensure!(old.value("SELECT count(*) FROM a")? == "1", "the table was emptied");
+        Ok(())
     });
 }
 
