@@ -51,7 +51,7 @@ pub fn copy(
     if let Some(text) = text {
         let between = end.timeline + 1..until.timeline;
         let files = intermediate_histories(from, directory, &chain, between, &is_superseded)?;
-        // In descending order, so that the startup process finds all of them at once.
+        // The files are written in descending order, so that the startup process finds all of them at once.
         for (timeline, text) in [(until.timeline, text)].into_iter().chain(files.into_iter().rev()) {
             let path = history::path(timeline);
             biha_io::durable_write(Path::new(&path), &text)
@@ -85,7 +85,8 @@ fn intermediate_histories(
     Ok(files)
 }
 
-fn read_history(
+/// A timeline's history file in this directory of the member; `None` if it does not exist.
+pub fn read_history(
     from: NodeId,
     directory: &str,
     timeline: Timeline,

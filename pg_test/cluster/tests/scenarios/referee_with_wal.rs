@@ -1,6 +1,7 @@
 //! A referee that receives WAL makes up for a data node: commits wait for it, and the next leader gets them from it.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
@@ -13,7 +14,7 @@ use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process;
 use biha_cluster_tests::run::{give_to_server_user, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{wait_for, wait_until};
 
 use crate::common::{LONG_ENOUGH, wait_process, wait_received};
 use crate::referee::{Kind, follower, wait_receives_all};
@@ -178,17 +179,57 @@ fn the_referee_follows_a_timeline_that_begins_at_a_segment_boundary() {
     });
 }
 
+/// The referee's segment files, oldest first.
+fn segments(referee: &Node) -> Result<Vec<PathBuf>> {
+    let paths = fs::read_dir(referee.data.join("pg_biha/wal"))?.map(|entry| Ok(entry?.path()));
+    let mut paths = paths.collect::<Result<Vec<_>>>()?;
+    paths.retain(|path| path.file_name().is_some_and(|name| name.len() >= 24));
+    paths.sort();
+    Ok(paths)
+}
+
+/// pg_receivewal was killed while it filled a new segment with zeros, and the older segments exceed the limit.
+#[test]
+fn a_referee_with_an_unfinished_segment_keeps_its_position_and_resumes() {
+    run(test_name!(), Kind::WithWal.cluster(), &Kind::WithWal.lines(), |cluster, _| {
+        let (leader, follower, referee) = (cluster.leader()?, follower(cluster)?, cluster.referee());
+        follower.stop(StopMode::Fast)?;
+        leader.query("CREATE TABLE t (n int); SELECT pg_switch_wal()")?;
+        let confirmed = leader.value("SELECT pg_switch_wal()")?;
+        leader.query("INSERT INTO t VALUES (1)")?;
+        leader.kill_all()?;
+        referee.stop(StopMode::Fast)?;
+        let before = segments(referee)?;
+        fs::write(before.last().context("no segment")?, [0; 8192])?;
+        referee.start_with_setting("max_slot_wal_keep_size=1")?;
+        wait_for("the removal of old segments", LONG_ENOUGH, || !before[0].exists())?;
+        referee.stop(StopMode::Fast)?;
+        referee.start()?;
+        let position = format!(
+            "SELECT flush_lsn::pg_lsn >= '{confirmed}' FROM biha.monitoring() WHERE id = {}",
+            referee.id
+        );
+        referee.wait_biha_value(
+            "the position that the referee has confirmed",
+            &position,
+            "t",
+            LONG_ENOUGH,
+        )?;
+        leader.start()?;
+        follower.start()?;
+        wait_receives_all(cluster)?;
+        ensure!(!referee.log_since(0)?.contains("removed all received WAL"), "the referee has started over");
+        Ok(())
+    });
+}
+
 /// The referee keeps the WAL that a node lacks which is away, and not for longer.
 #[test]
 fn a_referee_keeps_what_a_missing_node_needs() {
     let name = test_name!();
     run(name, Kind::WithWal.cluster(), &Kind::WithWal.lines(), |cluster, figures| {
         let (leader, follower, referee) = (cluster.leader()?, follower(cluster)?, cluster.referee());
-        let segments = || -> Result<usize> {
-            let names = fs::read_dir(referee.data.join("pg_biha/wal"))?.map(|entry| Ok(entry?.file_name()));
-            let names = names.collect::<Result<Vec<_>>>()?;
-            Ok(names.iter().filter(|name| name.len() >= 24).count())
-        };
+        let segments = || segments(referee).map(|paths| paths.len());
         follower.stop(StopMode::Fast)?;
         for _ in 0..4 {
             leader.query("CREATE TABLE more (); DROP TABLE more; SELECT pg_switch_wal()")?;

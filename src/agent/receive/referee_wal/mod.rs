@@ -13,18 +13,19 @@ use biha_core::{HistoryEntry, Lsn, Mode, NodeId, Order, OrderId, OrderResult, Po
 use pgrx::{log, warning};
 
 use self::received::ReceivedWal;
+use super::copied_wal::read_history;
 use super::receiver::{AWAIT_END_POLL, REFUSAL_TIMEOUT};
 use crate::agent::handover;
 use crate::agent::order::{OrderError, is_superseded};
 use crate::files::paths;
 use crate::members::conninfo;
-use crate::members::query::{self, Part};
+use crate::members::query;
 use crate::pg::exec::OwnedChild;
 use crate::pg::{postmaster, wait, xlog};
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
 use crate::wal::end::{self, End};
-use crate::wal::history;
+use crate::wal::{self, history};
 use crate::{board, lifecycle};
 
 /// What pg_receivewal says when its stream begins.
@@ -141,6 +142,9 @@ impl RefereeWal {
     fn start(&mut self, leader: NodeId) -> Result<(), String> {
         self.program = None;
         self.started_at = Instant::now();
+        self.wal
+            .repair_partial_segments()
+            .map_err(|e| format!("could not repair a partial WAL segment: {e}"))?;
         self.program = Some(Program::start(leader)?);
         Ok(())
     }
@@ -172,13 +176,14 @@ impl RefereeWal {
     /// Removes the WAL that this leader's history does not have, and prepares the files for that leader's stream.
     fn cut(&mut self, leader: NodeId, is_superseded: impl Fn() -> bool) -> Result<(), String> {
         let history = history_of(leader, is_superseded)?;
+        // The known end is also invalid if the removal fails halfway.
+        self.end = None;
         let changed = self.wal.cut(&history).map_err(|e| format!("could not remove received WAL: {e}"))?;
         if !changed.is_empty() {
             log!(
                 "removed received WAL that node {leader}'s history does not have, from {}",
                 changed.join(", ")
             );
-            self.end = None;
         }
         self.wal.begin_next_timeline(&history).map_err(|e| format!("could not create a WAL segment: {e}"))
     }
@@ -197,6 +202,7 @@ impl RefereeWal {
         let slot = lifecycle::slot_statements(&guc::node_id().server_name());
         let slot = slot.each_ref().map(String::as_str);
         let at = position_of(leader, &slot, || is_superseded(id))?;
+        self.end = None;
         self.wal.start_over(at).map_err(|e| format!("could not remove the received WAL: {e}"))?;
         log!("removed all received WAL, to continue with node {leader}'s from {at}");
         lifecycle::note_repair(Repaired::Recloned);
@@ -221,9 +227,12 @@ impl RefereeWal {
             }
             Err(text) => warning!("could not read the received WAL: {text}"),
         }
-        if self.trimmed_at.elapsed() > TRIM {
+        if let Some(end) = self.end
+            && self.trimmed_at.elapsed() > TRIM
+        {
             self.trimmed_at = Instant::now();
-            if let Err(error) = self.wal.trim(needed_by_slowest(status), xlog::max_slot_wal_keep_size()) {
+            if let Err(error) = self.wal.trim(end, needed_by_slowest(status), xlog::max_slot_wal_keep_size())
+            {
                 warning!("could not remove old WAL: {error}");
             }
         }
@@ -275,8 +284,7 @@ fn position_of(
 fn history_of(leader: NodeId, is_superseded: impl Fn() -> bool) -> Result<Vec<HistoryEntry>, String> {
     let timeline = position_of(leader, &[], &is_superseded)?.timeline;
     let path = history::path(timeline);
-    let file = Part::small_file(path.clone());
-    let found = query::read_files(leader, &[file], is_superseded)?.into_iter().flatten().next();
+    let found = read_history(leader, wal::DIR, timeline, &is_superseded)?;
     let text = match found {
         Some(text) => String::from_utf8(text).map_err(|e| e.to_string())?,
         // The first timeline has none.

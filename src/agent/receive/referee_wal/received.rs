@@ -1,7 +1,8 @@
 //! The cluster's WAL that a referee receives (`--mode referee_with_wal`), as pg_receivewal writes it: whole segments, the
 //! last one of a timeline with the ending `.partial`, and the timelines' history files.
 //!
-//! The file `start` says where this WAL begins for biha: the referee was added, or started over, when the leader was there.
+//! The file `start` holds the lowest position that the referee reports. It is the leader's position when the referee is added or starts
+//! over, and advances before old segments are removed, so that a vote accounts for every commit that the referee has confirmed.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use biha_core::{HistoryEntry, Lsn, Position, Timeline};
 
-use crate::files::{create_private_directory, paths, sync_directory};
+use crate::files::{create_private_directory, paths, remove, sync_directory};
 use crate::pg::wal_segment;
 use crate::pg::walreader::{Files, WalReader};
 use crate::wal::end::{self, End};
@@ -88,7 +89,7 @@ impl ReceivedWal {
         Ok(None)
     }
 
-    /// The position from which `start_over` started. What lies before it does not count.
+    /// The position in the file `start`.
     fn start(&self) -> Result<Position, String> {
         let path = self.directory.join(START);
         let text =
@@ -96,36 +97,70 @@ impl ReceivedWal {
         parse_position(&text).ok_or_else(|| format!("file {} is not valid", path.display()))
     }
 
-    /// Removes all WAL. What is received next begins at this position.
-    pub fn start_over(&self, at: Position) -> io::Result<()> {
-        create_private_directory(&self.directory)?;
+    fn set_start(&self, at: Position) -> io::Result<()> {
         let text = format!("{} {}\n", at.timeline, at.lsn);
         biha_io::durable_write(&self.directory.join(START), text.as_bytes())
     }
 
-    /// What must be known to read the files; `None` if there are none. They tell it themselves.
-    fn files(&self) -> io::Result<Option<Files>> {
+    /// Removes all WAL. What is received next begins at this position.
+    pub fn start_over(&self, at: Position) -> io::Result<()> {
+        if !self.directory.is_dir() {
+            create_private_directory(&self.directory)?;
+        }
+        // The referee has no position without this file, so the file must exist after a crash at any point.
+        self.set_start(at)?;
+        self.paths(|name| name != START)?.iter().try_for_each(|path| remove(path))?;
+        sync_directory(&self.directory)
+    }
+
+    fn paths(&self, is_wanted: impl Fn(&str) -> bool) -> io::Result<Vec<PathBuf>> {
+        let mut paths = Vec::new();
         for entry in fs::read_dir(&self.directory)? {
             let entry = entry?;
-            if !entry.file_name().to_str().is_some_and(is_segment) {
-                continue;
-            }
-            let file = File::open(entry.path())?;
-            let (mut identifier, mut size) = ([0; 8], [0; 4]);
-            file.read_exact_at(&mut identifier, SYSTEM_IDENTIFIER)?;
-            file.read_exact_at(&mut size, SEGMENT_SIZE)?;
-            let size = u32::from_ne_bytes(size);
-            // A segment that was just created has zeros only.
-            if size.is_power_of_two() {
-                return Ok(Some(Files {
-                    directory: self.directory.clone(),
-                    segment_size: size.into(),
-                    system_identifier: u64::from_ne_bytes(identifier),
-                    has_partial: true,
-                }));
+            if entry.file_name().to_str().is_some_and(&is_wanted) {
+                paths.push(entry.path());
             }
         }
-        Ok(None)
+        Ok(paths)
+    }
+
+    /// What must be known to read the files; `None` if no segment has a header.
+    fn files(&self) -> io::Result<Option<Files>> {
+        self.paths(is_segment)?.iter().find_map(|path| self.read_header(path).transpose()).transpose()
+    }
+
+    /// What a segment's header says; `None` for a new segment, which is empty or has only zeros.
+    fn read_header(&self, path: &Path) -> io::Result<Option<Files>> {
+        let file = File::open(path)?;
+        let (mut identifier, mut size) = ([0; 8], [0; 4]);
+        match file.read_exact_at(&mut size, SEGMENT_SIZE) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+            read => read?,
+        }
+        file.read_exact_at(&mut identifier, SYSTEM_IDENTIFIER)?;
+        let size = u32::from_ne_bytes(size);
+        Ok(size.is_power_of_two().then(|| Files {
+            directory: self.directory.clone(),
+            segment_size: size.into(),
+            system_identifier: u64::from_ne_bytes(identifier),
+            has_partial: true,
+        }))
+    }
+
+    /// Gives each partial segment a length that pg_receivewal accepts: zero or the segment size (`open_walfile` in receivelog.c). A kill or
+    /// a full disk leaves another length while pg_receivewal fills a new segment with zeros. The program must not be running.
+    pub fn repair_partial_segments(&self) -> io::Result<()> {
+        for path in self.paths(is_partial)? {
+            let file = OpenOptions::new().write(true).open(&path)?;
+            match self.read_header(&path)? {
+                None => file.set_len(0)?,
+                Some(header) if file.metadata()?.len() < header.segment_size => {
+                    file.set_len(header.segment_size)?
+                }
+                Some(_) => {}
+            }
+        }
+        Ok(())
     }
 
     /// All segments, by timeline and position.
@@ -140,18 +175,21 @@ impl ReceivedWal {
     }
 
     /// Removes the WAL that is not on this history, and nothing else: a commit that this referee has confirmed must stay
-    /// here if the history has it. Returns the names of the files that were removed or shortened.
+    /// here if the history has it. Returns the names of the files that were removed or changed.
     pub fn cut(&self, history: &[HistoryEntry]) -> io::Result<Vec<String>> {
-        let Some(files) = self.files()? else { return Ok(Vec::new()) };
-        let size = files.segment_size;
         let mut changed = Vec::new();
+        if let Some(fork) = self.fork_before_start(history)? {
+            self.set_start(fork)?;
+            changed.push(START.to_owned());
+        }
+        let Some(size) = self.files()?.map(|files| files.segment_size) else { return Ok(changed) };
         for segment in self.segments(size)? {
             let path = self.directory.join(&segment.name);
             match belongs(&segment, size, history) {
                 Belongs::Whole => continue,
                 Belongs::Not => fs::remove_file(&path)?,
                 Belongs::UpTo(fork) => {
-                    let has_changed = clear_after(&path, (fork.0 - segment.start.0, size))?;
+                    let has_changed = clear_after(&path, fork.0 - segment.start.0)?;
                     if segment.name.ends_with(PARTIAL) && !has_changed {
                         continue;
                     }
@@ -166,6 +204,13 @@ impl ReceivedWal {
         Ok(changed)
     }
 
+    /// Where this history has diverged from the position in the file `start`; `None` if it has not, or if a history file is missing.
+    fn fork_before_start(&self, history: &[HistoryEntry]) -> io::Result<Option<Position>> {
+        let start = self.start().map_err(io::Error::other)?;
+        let own = history::read_in(&self.directory, start.timeline)?;
+        Ok(history::fork(&own, start.lsn, history).filter(|_| own.first() == history.first()))
+    }
+
     /// Creates an empty first segment of the next timeline if that timeline begins exactly after the last segment. Otherwise pg_receivewal
     /// would request the old timeline at its end, and fail because the server then starts no stream (`ReceiveXlogStream` in receivelog.c).
     pub fn begin_next_timeline(&self, history: &[HistoryEntry]) -> io::Result<()> {
@@ -177,39 +222,43 @@ impl ReceivedWal {
             return Ok(());
         };
         let name = wal_segment::file_name(next.timeline, next.fork.0 / size, size) + PARTIAL;
-        let zeros = vec![0; usize::try_from(size).map_err(io::Error::other)?];
-        biha_io::durable_write(&self.directory.join(name), &zeros)
+        biha_io::durable_write(&self.directory.join(name), &[])
     }
 
     /// Makes what was written durable. pg_receivewal may have been killed before it did so.
     pub fn sync(&self) -> io::Result<()> {
-        for entry in fs::read_dir(&self.directory)? {
-            let entry = entry?;
-            if entry.file_name().to_str().is_some_and(|name| name.ends_with(PARTIAL)) {
-                File::open(entry.path())?.sync_all()?;
+        for path in self.paths(is_partial)? {
+            match File::open(path) {
+                // A running pg_receivewal has flushed and renamed the file.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                file => file?.sync_all()?,
             }
         }
         sync_directory(&self.directory)
     }
 
     /// Removes segments that all others have (`needed` is where the slowest one is), and the oldest ones if there are more
-    /// than `limit` bytes. The last segment of the WAL stays. Returns how many were removed.
-    pub fn trim(&self, needed: Option<Lsn>, limit: u64) -> io::Result<usize> {
-        let Some(files) = self.files()? else { return Ok(0) };
-        let size = files.segment_size;
+    /// than `limit` bytes. The segment in which the last record ends (`end`) stays, as do later segments. Returns how many were removed.
+    pub fn trim(&self, end: Position, needed: Option<Lsn>, limit: u64) -> io::Result<usize> {
+        let Some(size) = self.files()?.map(|files| files.segment_size) else { return Ok(0) };
         let mut segments = self.segments(size)?;
         segments.sort_by_key(|segment| segment.start);
-        let last = segments.last().map(|segment| segment.start);
-        let count = segments.len() as u64;
-        let mut removed = 0;
-        for segment in segments.iter().filter(|segment| Some(segment.start) != last) {
-            let is_had = needed.is_some_and(|needed| segment.start.0 + size <= needed.0);
-            if is_had || (count - removed) * size > limit {
-                fs::remove_file(self.directory.join(&segment.name))?;
-                removed += 1;
-            }
+        let excess = segments.len().saturating_sub(usize::try_from(limit / size).unwrap_or(usize::MAX));
+        let is_obsolete = |(index, segment): &(usize, &Segment)| {
+            let next = Lsn(segment.start.0 + size);
+            next < end.lsn && (*index < excess || needed.is_some_and(|needed| next <= needed))
+        };
+        let count = segments.iter().enumerate().take_while(is_obsolete).count();
+        if count > 0 {
+            // The last record may begin in a segment that is removed, and so may the record before a future fork.
+            self.sync()?;
+            self.set_start(end)?;
         }
-        Ok(removed as usize)
+        segments
+            .iter()
+            .take(count)
+            .try_for_each(|segment| fs::remove_file(self.directory.join(&segment.name)))?;
+        Ok(count)
     }
 }
 
@@ -222,6 +271,10 @@ pub fn parse_position(text: &str) -> Option<Position> {
 fn is_segment(name: &str) -> bool {
     // Whether it is a segment's name does not depend on the size.
     wal_segment::start(name.trim_end_matches(PARTIAL), 1).is_some()
+}
+
+fn is_partial(name: &str) -> bool {
+    is_segment(name) && name.ends_with(PARTIAL)
 }
 
 impl Segment {
@@ -253,10 +306,10 @@ fn belongs(segment: &Segment, size: u64, history: &[HistoryEntry]) -> Belongs {
     }
 }
 
-/// Writes zeros from the first of these offsets to the second, durably. Returns false if there was nothing else before.
-fn clear_after(path: &Path, (from, to): (u64, u64)) -> io::Result<bool> {
+/// Writes zeros from this offset to the end of the file, durably. Returns false if there was nothing else before.
+fn clear_after(path: &Path, from: u64) -> io::Result<bool> {
     let file = OpenOptions::new().read(true).write(true).open(path)?;
-    let mut at = from;
+    let (mut at, to) = (from, file.metadata()?.len());
     let mut has_changed = false;
     while at < to {
         let length = usize::try_from(to - at).unwrap_or(usize::MAX).min(ZEROS.len());
@@ -296,7 +349,12 @@ mod tests {
             fs::write(directory.path().join(name), content).unwrap();
         }
         let wal = ReceivedWal { directory: directory.path().into() };
+        wal.set_start(at(MB)).unwrap();
         (directory, wal)
+    }
+
+    fn at(lsn: u64) -> Position {
+        Position { timeline: 1, lsn: Lsn(lsn) }
     }
 
     fn names(wal: &ReceivedWal) -> Vec<String> {
@@ -335,11 +393,37 @@ mod tests {
     fn the_oldest_segments_go_first_and_the_last_one_stays() {
         let all = [1, 2, 3, 4].map(|number| format!("00000001000000000000000{number}"));
         let (_directory, wal) = with(&all.each_ref().map(String::as_str));
-        assert_eq!(wal.trim(Some(Lsn(2 * MB)), 100 * MB).unwrap(), 1, "all others have one");
-        assert_eq!(wal.trim(None, 2 * MB).unwrap(), 1, "the limit");
+        assert_eq!(wal.trim(at(5 * MB), Some(Lsn(2 * MB)), 100 * MB).unwrap(), 1, "all others have one");
+        assert_eq!(wal.trim(at(5 * MB), None, 2 * MB).unwrap(), 1, "the limit");
         assert_eq!(names(&wal), all[2..]);
-        assert_eq!(wal.trim(Some(Lsn(u64::MAX)), 0).unwrap(), 1);
+        assert_eq!(wal.trim(at(5 * MB), Some(Lsn(u64::MAX)), 0).unwrap(), 1);
         assert_eq!(names(&wal), all[3..]);
+    }
+
+    #[test]
+    fn the_position_outlasts_its_segments_and_falls_only_to_a_fork() {
+        let all = [3, 4, 5, 6].map(|number| format!("00000001000000000000000{number}"));
+        let (_directory, wal) = with(&all.each_ref().map(String::as_str));
+        wal.trim(at(5 * MB), None, 0).unwrap();
+        assert_eq!(names(&wal), all[1..], "an incomplete record fills the last two segments");
+        assert_eq!(wal.start(), Ok(at(5 * MB)));
+        wal.cut(&history()).unwrap();
+        assert_eq!((names(&wal).len(), wal.start()), (0, Ok(at(3 * MB + 5))));
+    }
+
+    #[test]
+    fn short_partial_segments_are_cut_and_repaired() {
+        const NAME: &str = "000000010000000000000003.partial";
+        let (_directory, wal) = with(&["000000010000000000000002", NAME]);
+        let path = wal.directory().join(NAME);
+        let with_header = fs::read(&path).unwrap()[..8192].to_vec();
+        for (content, length) in [(vec![], 0), (vec![0; 10], 0), (vec![0; 8192], 0), (with_header, MB)] {
+            fs::write(&path, &content).unwrap();
+            wal.repair_partial_segments().unwrap();
+            assert_eq!(path.metadata().unwrap().len(), length);
+            fs::write(&path, &content).unwrap();
+            wal.cut(&history()).unwrap();
+        }
     }
 
     #[test]
