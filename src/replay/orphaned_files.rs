@@ -12,7 +12,8 @@ use crate::pg::recovery;
 /// To be called before the creation of a fork is replayed.
 ///
 /// The first fork that is logged is the main fork, or the initialization fork of an unlogged relation. All later contents are in the WAL
-/// that follows, so files from an earlier replay of the same record can be removed too.
+/// that follows, so files from an earlier replay of the same record can be removed too. PostgreSQL itself treats every relation
+/// with an initialization fork as unlogged, and removes its other forks at each start of recovery (reinit.c).
 pub(super) fn remove(created: &Place) {
     let paths = [Fork::Main, Fork::Init].map(|fork| Place { fork, ..*created }.relation_path());
     // Crash recovery finds its own files, and must keep them: with `wal_level = minimal` their contents were not logged.

@@ -169,7 +169,7 @@ impl Receiver {
                 }
             };
             steps.done("fetch");
-            // Even if the order was superseded, because the next order reports the end of this WAL.
+            // The WAL is verified even if the order was superseded, because the next order reports its end.
             stop_walreceiver_unless(|| false)?;
             end::verify_fetched(end)?;
             match fetched {

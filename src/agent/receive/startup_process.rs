@@ -86,12 +86,16 @@ pub fn free_replay() -> Result<(), String> {
     Ok(())
 }
 
-/// Restarts the server in place to get a new startup process. It does nothing in service mode, or if that would end an operator's pause.
-pub fn restart_recovery(status: &Status, reason: &str) -> Result<(), String> {
-    if !status.config.settings.service_mode
+/// Whether the agent may restart the server to repair recovery. It may not in service mode, or if that would end an operator's pause.
+pub fn may_restart(status: &Status) -> bool {
+    !status.config.settings.service_mode
         && recovery::activity() != Replay::Paused
         && !lifecycle::is_stopping()
-    {
+}
+
+/// Restarts the server in place to get a new startup process, if [`may_restart`] allows that.
+pub fn restart_recovery(status: &Status, reason: &str) -> Result<(), String> {
+    if may_restart(status) {
         handover::restart(None, false)?;
         pgrx::log!("restarting in place: {reason}");
     }

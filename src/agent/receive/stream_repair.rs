@@ -6,9 +6,10 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use biha_core::{HistoryEntry, NodeId, Position, Replay, Timeline};
+use biha_core::{HistoryEntry, NodeId, Position, Timeline};
 use pgrx::log;
 
+use super::startup_process::may_restart;
 use crate::agent::handover;
 use crate::board::Status;
 use crate::files;
@@ -78,8 +79,7 @@ fn replace_wrong_history_files(status: &Status) -> Result<(), String> {
             .map(|file| Position { timeline: file.timeline, lsn: file.min_recovery.max(file.checkpoint) })
     };
     let replayed = recovery::replayed().or_else(on_file).filter(|end| history::contains(leader, *end));
-    let may_restart = !status.config.settings.service_mode && recovery::activity() != Replay::Paused;
-    let Some(replayed) = replayed.filter(|_| may_restart) else { return Ok(()) };
+    let Some(replayed) = replayed.filter(|_| may_restart(status)) else { return Ok(()) };
     let mut wrong = history::timelines().map_err(|error| error.to_string())?;
     wrong.retain(|timeline| {
         let text = fs::read(history::path(*timeline));

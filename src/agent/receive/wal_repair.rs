@@ -2,6 +2,8 @@
 //!
 //! As little as possible is replaced, because the other member's WAL may be corrupt in another place.
 
+use std::collections::BTreeSet;
+
 use biha_core::{Lsn, Mode, NodeState, Position};
 use pgrx::log;
 
@@ -25,8 +27,8 @@ pub fn replay_past(
     let chain = history::read(end.timeline).map_err(|error| error.to_string())?;
     let size = xlog::segment_size();
     // The record may continue in the next segment.
-    for segments in [1, 2] {
-        let lsn = Lsn((start.lsn.0 / size + segments) * size).min(end.lsn);
+    for lsn in BTreeSet::from([1, 2].map(|segments| Lsn((start.lsn.0 / size + segments) * size).min(end.lsn)))
+    {
         let timeline = history::timeline_at(&chain, Lsn(lsn.0 - 1)).unwrap_or(end.timeline);
         let until = Position { timeline, lsn };
         let sources = status.members.iter().filter(|member| {

@@ -44,7 +44,8 @@ pub struct Message<'a> {
     pub transaction: u32,
 }
 
-type Redo = Option<unsafe extern "C-unwind" fn(*mut pg_sys::XLogReaderState)>;
+type RedoFunction = unsafe extern "C-unwind" fn(*mut pg_sys::XLogReaderState);
+type Redo = Option<RedoFunction>;
 
 /// What is called before each such record.
 static BEFORE: OnceCell<fn(&Record)> = OnceCell::new();
@@ -93,8 +94,8 @@ pub fn install(before: fn(&Record)) {
     if BEFORE.set(before).is_err() {
         return;
     }
-    replace(pg_sys::RmgrIds::RM_TBLSPC_ID, &TABLESPACE_REDO, Some(replay_tablespace));
-    replace(pg_sys::RmgrIds::RM_DBASE_ID, &DATABASE_REDO, Some(replay_database));
+    replace(pg_sys::RmgrIds::RM_TBLSPC_ID, &TABLESPACE_REDO, Some(inspect_and_replay));
+    replace(pg_sys::RmgrIds::RM_DBASE_ID, &DATABASE_REDO, Some(inspect_and_replay));
 }
 
 /// Has `seen` called in the startup process for each message. It must neither wait nor raise an ERROR. Called as [`install`] is.
@@ -107,7 +108,7 @@ pub fn watch_messages(seen: fn(Message<'_>)) {
 /// Has `before` called in the startup process before the creation of a relation's fork is replayed. Called as [`install`] is.
 pub fn before_new_fork(before: fn(&Place)) {
     if BEFORE_NEW_FORK.set(before).is_ok() {
-        replace(pg_sys::RmgrIds::RM_SMGR_ID, &STORAGE_REDO, Some(replay_storage));
+        replace(pg_sys::RmgrIds::RM_SMGR_ID, &STORAGE_REDO, Some(inspect_and_replay));
     }
 }
 
@@ -149,30 +150,24 @@ fn replace(manager: pg_sys::RmgrIds::Type, original: &OnceCell<Redo>, replacemen
 
 /// Calls PostgreSQL's function without pgrx's error boundary, which would lose an ERROR's context. Nothing in here has a
 /// destructor.
-unsafe extern "C-unwind" fn replay_tablespace(record: *mut pg_sys::XLogReaderState) {
-    // SAFETY: PostgreSQL passes a decoded record of this resource manager, which is passed on as it came.
+unsafe extern "C-unwind" fn inspect_and_replay(record: *mut pg_sys::XLogReaderState) {
+    // SAFETY: PostgreSQL passes a decoded record of one of these three resource managers, which is passed on as it came.
     unsafe {
-        before_tablespace(record);
-        if let Some(Some(original)) = TABLESPACE_REDO.get() {
+        let (before, original): (RedoFunction, _) = match (*(*record).record).header.xl_rmid.into() {
+            pg_sys::RmgrIds::RM_TBLSPC_ID => (before_tablespace, &TABLESPACE_REDO),
+            pg_sys::RmgrIds::RM_DBASE_ID => (before_database, &DATABASE_REDO),
+            _ => (before_storage, &STORAGE_REDO),
+        };
+        before(record);
+        if let Some(Some(original)) = original.get() {
             original(record);
         }
     }
 }
 
-/// As [`replay_tablespace`].
-unsafe extern "C-unwind" fn replay_database(record: *mut pg_sys::XLogReaderState) {
-    // SAFETY: as in `replay_tablespace`.
-    unsafe {
-        before_database(record);
-        if let Some(Some(original)) = DATABASE_REDO.get() {
-            original(record);
-        }
-    }
-}
-
-/// As [`replay_tablespace`].
+/// As [`inspect_and_replay`].
 unsafe extern "C-unwind" fn replay_message(record: *mut pg_sys::XLogReaderState) {
-    // SAFETY: as in `replay_tablespace`. The original function returns only for the one kind of record that has this layout.
+    // SAFETY: as in `inspect_and_replay`. The original function returns only for the one kind of record that has this layout.
     unsafe {
         if let (Some(Some(original)), Some(seen)) = (MESSAGE_REDO.get(), MESSAGE_SEEN.get()) {
             original(record);
@@ -184,17 +179,6 @@ unsafe extern "C-unwind" fn replay_message(record: *mut pg_sys::XLogReaderState)
                 content: slice::from_raw_parts(prefix.add(header.prefix_size).cast(), header.message_size),
                 transaction: decoded.header.xl_xid.into_inner(),
             });
-        }
-    }
-}
-
-/// As [`replay_tablespace`].
-unsafe extern "C-unwind" fn replay_storage(record: *mut pg_sys::XLogReaderState) {
-    // SAFETY: as in `replay_tablespace`.
-    unsafe {
-        before_storage(record);
-        if let Some(Some(original)) = STORAGE_REDO.get() {
-            original(record);
         }
     }
 }
