@@ -41,8 +41,11 @@ impl Controller {
                     self.commit_rule = *rule;
                 }
                 Output::Order(id, order) => {
-                    if matches!(order, Order::PrepareHandover { .. }) {
-                        board::hold().set_current(Some(id));
+                    match order {
+                        Order::PrepareHandover { .. } => board::hold().set_current(Some(id)),
+                        // The agent needs this leader's history.
+                        Order::Follow { .. } => self.publish(),
+                        _ => {}
                     }
                     board::orders::give(id, &order);
                 }

@@ -22,6 +22,7 @@ const TIMELINES: usize = 32;
 pub(super) struct Essentials {
     term: Term,
     leader: Option<NodeId>,
+    leader_timeline: Option<HistoryEntry>,
     config: ConfigVersion,
     service_mode: bool,
     lease_renewable: bool,
@@ -40,6 +41,7 @@ impl Essentials {
         Essentials {
             term: status.term,
             leader: status.leader,
+            leader_timeline: status.leader_history.last().copied(),
             config: status.config.version,
             service_mode: status.config.settings.service_mode,
             lease_renewable: status.lease_renewable,

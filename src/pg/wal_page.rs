@@ -1,4 +1,4 @@
-//! Where records end in the WAL, read from a few bytes of its files.
+//! The headers of WAL pages, and where records end according to them.
 
 use std::fs::File;
 use std::io;
@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use biha_core::{Lsn, Position};
 use pgrx::pg_sys::{self, XLogPageHeaderData};
 
-use super::{recovery, wal_segment, xlog};
+use super::{recovery, status, wal_segment, xlog};
 
 /// `XLP_FIRST_IS_CONTRECORD` (xlog_internal.h): the page begins with the rest of a record.
 const BEGINS_WITH_REST: u16 = 1;
@@ -44,6 +44,23 @@ pub fn first_end(start: Lsn) -> io::Result<Option<Lsn>> {
     // SAFETY: the header consists of integers, and the bytes are as many as it has.
     let header: XLogPageHeaderData = unsafe { std::ptr::read_unaligned(bytes.as_ptr().cast()) };
     Ok(end_of_rest(&header, start))
+}
+
+/// The header (`XLogLongPageHeaderData`) of a segment that begins at `start` and continues no record.
+pub fn segment_header(start: Position) -> Vec<u8> {
+    let (rest, padding) = (0_u32, [0; 4]);
+    let fields: [&[u8]; 9] = [
+        &(pg_sys::XLOG_PAGE_MAGIC as u16).to_ne_bytes(),
+        &(pg_sys::XLP_LONG_HEADER as u16).to_ne_bytes(),
+        &start.timeline.to_ne_bytes(),
+        &start.lsn.0.to_ne_bytes(),
+        &rest.to_ne_bytes(),
+        &padding,
+        &status::system_identifier().to_ne_bytes(),
+        &(xlog::segment_size() as u32).to_ne_bytes(),
+        &pg_sys::XLOG_BLCKSZ.to_ne_bytes(),
+    ];
+    fields.concat()
 }
 
 /// Where the rest of a record ends with which a segment's first page begins. A file that was recycled has another page there.

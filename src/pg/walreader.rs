@@ -116,6 +116,8 @@ struct Source {
     history: Vec<HistoryEntry>,
     /// The segment that was read last: its number and file.
     open: Option<(u64, File)>,
+    /// The page that was requested last.
+    last_page: Lsn,
 }
 
 impl Source {
@@ -130,6 +132,7 @@ impl Source {
 
     fn read_page(&mut self, page: u64, buffer: &mut [u8]) -> bool {
         let size = self.files.segment_size;
+        self.last_page = Lsn(page);
         self.segment(page / size).is_some_and(|file| file.read_exact_at(buffer, page % size).is_ok())
     }
 }
@@ -165,7 +168,7 @@ impl WalReader {
     /// exhausted.
     pub fn new(files: Files, history: Vec<HistoryEntry>) -> Option<Self> {
         let (segment_size, system_identifier) = (files.segment_size, files.system_identifier);
-        let source = Box::into_raw(Box::new(Source { files, history, open: None }));
+        let source = Box::into_raw(Box::new(Source { files, history, open: None, last_page: Lsn(0) }));
         let mut routine =
             pg_sys::XLogReaderRoutine { page_read: Some(read_page), segment_open: None, segment_close: None };
         // SAFETY: the call copies the routine. The source lives until `drop` has freed the reader.
@@ -200,6 +203,14 @@ impl WalReader {
                     && kind == pg_sys::XLOG_CHECKPOINT_SHUTDOWN,
             })
         }
+    }
+
+    /// The page at which reading the record after `end`, the end of a record, fails; `None` if that record is valid.
+    pub fn failing_page(&mut self, end: Lsn) -> Option<Lsn> {
+        // SAFETY: the state is this reader's own; nothing is read before `next`.
+        unsafe { pg_sys::XLogBeginRead(self.state, end.0) };
+        // SAFETY: the source lives as long as this reader. PostgreSQL's reader, which also uses it, has returned.
+        self.next().is_none().then(|| unsafe { (*self.source).last_page })
     }
 
     /// The next record, and what it changes.

@@ -128,7 +128,7 @@ impl Segment<'_> {
         let theirs = theirs.ok_or_else(|| format!("node {from} does not have segment {name}"))?;
         let content = [own, theirs].concat();
         let write = |name: &str, content: &[u8]| {
-            self.write(name, content).map_err(|e| format!("could not write segment {name}: {e}"))
+            write_segment(name, content).map_err(|e| format!("could not write segment {name}: {e}"))
         };
         // A WAL sender reads the end of a timeline from the next timeline's first file, even if that timeline ends in this segment too.
         for (entry, next) in self.chain.iter().zip(self.chain.iter().skip(1)) {
@@ -157,19 +157,19 @@ impl Segment<'_> {
         }
         Ok(beginning)
     }
+}
 
-    /// Puts the segment in place in one step, because the startup process may read it at any moment.
-    fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
-        let directory = Path::new(wal::DIR);
-        let unfinished = directory.join(UNFINISHED);
-        let file = File::create(&unfinished)?;
-        file.write_all_at(content, 0)?;
-        let written = content.len() as u64;
-        // The rest is zeros, on disk: a later write into the segment must not fail for want of space.
-        let zeros = vec![0; usize::try_from(self.size - written).unwrap_or(0)];
-        file.write_all_at(&zeros, written)?;
-        file.sync_all()?;
-        fs::rename(&unfinished, directory.join(name))?;
-        sync_directory(directory)
-    }
+/// Puts a segment that begins with `content` in place in one step, because the startup process may read it at any moment.
+pub fn write_segment(name: &str, content: &[u8]) -> io::Result<()> {
+    let directory = Path::new(wal::DIR);
+    let unfinished = directory.join(UNFINISHED);
+    let file = File::create(&unfinished)?;
+    file.write_all_at(content, 0)?;
+    let written = content.len() as u64;
+    // The rest is zeros, on disk: a later write into the segment must not fail for want of space.
+    let zeros = vec![0; usize::try_from(xlog::segment_size() - written).unwrap_or(0)];
+    file.write_all_at(&zeros, written)?;
+    file.sync_all()?;
+    fs::rename(&unfinished, directory.join(name))?;
+    sync_directory(directory)
 }

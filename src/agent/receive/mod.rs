@@ -6,6 +6,7 @@ mod copied_wal;
 pub mod final_replay;
 mod held_back;
 mod hung_replay;
+mod incomplete_record;
 pub mod raised_settings;
 pub mod receiver;
 pub mod referee_wal;

@@ -16,7 +16,7 @@ use super::server_settings::ServerSettings;
 use super::startup_process::{SETTLING_TIME, Wakeups};
 use super::stream::Stream;
 use super::wal_source::WalSource;
-use super::{copied_wal, final_replay, restore_command, wal_repair};
+use super::{copied_wal, final_replay, incomplete_record, restore_command, wal_repair};
 use crate::agent::order::{OrderError, is_superseded};
 use crate::agent::slots;
 use crate::agent::timing::Steps;
@@ -172,6 +172,7 @@ impl Receiver {
             // The WAL is verified even if the order was superseded, because the next order reports its end.
             stop_walreceiver_unless(|| false)?;
             end::verify_fetched(end)?;
+            incomplete_record::abandon(end, &history::read(until.timeline).unwrap_or_default())?;
             match fetched {
                 Ok(()) => {
                     AGENT.log(&format!("fetched the WAL from {end} to {until} from node {from} ({steps})"));
@@ -224,6 +225,9 @@ impl Receiver {
                 .map_err(|e| format!("could not replace the unreadable WAL at {start}: {e}"))?;
             log!("replaced the unreadable WAL from {start} to {end} with that of node {leader}");
             self.unreadable = None;
+        }
+        if let Some((end, status)) = self.end.zip(board::status()) {
+            incomplete_record::abandon(end, &status.leader_history)?;
         }
         let mut steps = Steps::new();
         self.stream_by_startup_process(id, leader, &mut steps)?;

@@ -60,6 +60,7 @@ mod http_admin;
 mod http_checks;
 mod http_limits;
 mod http_programs;
+mod incomplete_record;
 mod keepalived;
 mod kept_slots;
 mod kill9_backend;
