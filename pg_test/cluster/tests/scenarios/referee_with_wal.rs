@@ -1,6 +1,7 @@
 //! A referee that receives WAL makes up for a data node: commits wait for it, and the next leader gets them from it.
 
-use std::fs;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -14,7 +15,7 @@ use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process;
 use biha_cluster_tests::run::{give_to_server_user, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::wait::{wait_for, wait_until};
+use biha_cluster_tests::wait::wait_until;
 
 use crate::common::{LONG_ENOUGH, wait_process, wait_received};
 use crate::referee::{Kind, follower, wait_receives_all};
@@ -191,7 +192,10 @@ fn segments(referee: &Node) -> Result<Vec<PathBuf>> {
 /// pg_receivewal was killed while it filled a new segment with zeros, and the older segments exceed the limit.
 #[test]
 fn a_referee_with_an_unfinished_segment_keeps_its_position_and_resumes() {
-    run(test_name!(), Kind::WithWal.cluster(), &Kind::WithWal.lines(), |cluster, _| {
+    const REMOVED: &str = "although a data node may still need it";
+    let mut lines = Kind::WithWal.lines();
+    lines.push(expect(REMOVED, "the limit is lowered"));
+    run(test_name!(), Kind::WithWal.cluster(), &lines, |cluster, _| {
         let (leader, follower, referee) = (cluster.leader()?, follower(cluster)?, cluster.referee());
         follower.stop(StopMode::Fast)?;
         leader.query("CREATE TABLE t (n int); SELECT pg_switch_wal()")?;
@@ -199,10 +203,9 @@ fn a_referee_with_an_unfinished_segment_keeps_its_position_and_resumes() {
         leader.query("INSERT INTO t VALUES (1)")?;
         leader.kill_all()?;
         referee.stop(StopMode::Fast)?;
-        let before = segments(referee)?;
-        fs::write(before.last().context("no segment")?, [0; 8192])?;
+        fs::write(segments(referee)?.last().context("no segment")?, [0; 8192])?;
         referee.start_with_setting("max_slot_wal_keep_size=1")?;
-        wait_for("the removal of old segments", LONG_ENOUGH, || !before[0].exists())?;
+        referee.wait_log(0, REMOVED, LONG_ENOUGH)?;
         referee.stop(StopMode::Fast)?;
         referee.start()?;
         let position = format!(
@@ -220,6 +223,23 @@ fn a_referee_with_an_unfinished_segment_keeps_its_position_and_resumes() {
         wait_receives_all(cluster)?;
         ensure!(!referee.log_since(0)?.contains("removed all received WAL"), "the referee has started over");
         Ok(())
+    });
+}
+
+#[test]
+fn a_referee_logs_why_it_cannot_store_wal() {
+    let mut lines = Kind::WithWal.lines();
+    lines.push(expect("could not remove old WAL", "the directory is read-only"));
+    run(test_name!(), Kind::WithWal.cluster(), &lines, |cluster, _| {
+        let (leader, referee) = (cluster.leader()?, cluster.referee());
+        let set_mode =
+            |mode| fs::set_permissions(referee.data.join("pg_biha/wal"), Permissions::from_mode(mode));
+        wait_receives_all(cluster)?;
+        set_mode(0o500)?;
+        leader.query("CREATE TABLE t (); SELECT pg_switch_wal()")?;
+        referee.wait_log(0, ": could not rename file", LONG_ENOUGH)?;
+        set_mode(0o700)?;
+        wait_receives_all(cluster)
     });
 }
 

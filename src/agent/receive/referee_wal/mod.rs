@@ -160,8 +160,8 @@ impl RefereeWal {
     /// Requests the stream again after it has ended.
     fn start_again(&mut self, leader: NodeId) -> Result<(), String> {
         let program = self.program.take();
-        if let Some(why) = program.as_ref().and_then(Program::last_message) {
-            log!("node {leader} sends no WAL: {why}");
+        if let Some(why) = program.as_ref().and_then(Program::first_error) {
+            log!("could not receive WAL from node {leader}: {why}");
         }
         if program.is_some_and(|program| !program.has_streamed) {
             // pg_receivewal continues with the newest timeline of which there is a file. If that is the timeline of a
@@ -231,9 +231,13 @@ impl RefereeWal {
             && self.trimmed_at.elapsed() > TRIM
         {
             self.trimmed_at = Instant::now();
-            if let Err(error) = self.wal.trim(end, needed_by_slowest(status), xlog::max_slot_wal_keep_size())
-            {
-                warning!("could not remove old WAL: {error}");
+            let needed = needed_by_slowest(status);
+            match self.wal.trim(end, needed, xlog::max_slot_wal_keep_size()) {
+                Ok(Some(removed)) if needed < Some(removed) => warning!(
+                    "removed the WAL before {removed} because of max_slot_wal_keep_size, although a data node may still need it"
+                ),
+                Ok(_) => {}
+                Err(error) => warning!("could not remove old WAL: {error}"),
             }
         }
     }
@@ -331,11 +335,11 @@ impl Program {
         is_streaming
     }
 
-    /// Why it has ended.
-    fn last_message(&self) -> Option<String> {
+    /// Why it has ended. Its last error only says that it was disconnected.
+    fn first_error(&self) -> Option<String> {
         let text = log_text();
-        let last = text.lines().rfind(|line| line.contains("error: "))?;
-        Some(last.trim_start_matches("pg_receivewal: error: ").to_owned())
+        let first = text.lines().find(|line| line.contains("error: "))?;
+        Some(first.trim_start_matches("pg_receivewal: error: ").to_owned())
     }
 
     /// Ends it in its own way, if it does so soon. The leader then logs no broken connection.

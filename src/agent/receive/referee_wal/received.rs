@@ -238,9 +238,10 @@ impl ReceivedWal {
     }
 
     /// Removes segments that all others have (`needed` is where the slowest one is), and the oldest ones if there are more
-    /// than `limit` bytes. The segment in which the last record ends (`end`) stays, as do later segments. Returns how many were removed.
-    pub fn trim(&self, end: Position, needed: Option<Lsn>, limit: u64) -> io::Result<usize> {
-        let Some(size) = self.files()?.map(|files| files.segment_size) else { return Ok(0) };
+    /// than `limit` bytes. The segment in which the last record ends (`end`) stays, as do later segments. Returns the end of the
+    /// removed WAL, if any was removed.
+    pub fn trim(&self, end: Position, needed: Option<Lsn>, limit: u64) -> io::Result<Option<Lsn>> {
+        let Some(size) = self.files()?.map(|files| files.segment_size) else { return Ok(None) };
         let mut segments = self.segments(size)?;
         segments.sort_by_key(|segment| segment.start);
         let excess = segments.len().saturating_sub(usize::try_from(limit / size).unwrap_or(usize::MAX));
@@ -248,17 +249,13 @@ impl ReceivedWal {
             let next = Lsn(segment.start.0 + size);
             next < end.lsn && (*index < excess || needed.is_some_and(|needed| next <= needed))
         };
-        let count = segments.iter().enumerate().take_while(is_obsolete).count();
-        if count > 0 {
-            // The last record may begin in a segment that is removed, and so may the record before a future fork.
-            self.sync()?;
-            self.set_start(end)?;
-        }
-        segments
-            .iter()
-            .take(count)
-            .try_for_each(|segment| fs::remove_file(self.directory.join(&segment.name)))?;
-        Ok(count)
+        segments.truncate(segments.iter().enumerate().take_while(is_obsolete).count());
+        let Some(last) = segments.last() else { return Ok(None) };
+        // The last record may begin in a segment that is removed, and so may the record before a future fork.
+        self.sync()?;
+        self.set_start(end)?;
+        segments.iter().try_for_each(|segment| fs::remove_file(self.directory.join(&segment.name)))?;
+        Ok(Some(Lsn(last.start.0 + size)))
     }
 }
 
@@ -393,10 +390,14 @@ mod tests {
     fn the_oldest_segments_go_first_and_the_last_one_stays() {
         let all = [1, 2, 3, 4].map(|number| format!("00000001000000000000000{number}"));
         let (_directory, wal) = with(&all.each_ref().map(String::as_str));
-        assert_eq!(wal.trim(at(5 * MB), Some(Lsn(2 * MB)), 100 * MB).unwrap(), 1, "all others have one");
-        assert_eq!(wal.trim(at(5 * MB), None, 2 * MB).unwrap(), 1, "the limit");
+        assert_eq!(
+            wal.trim(at(5 * MB), Some(Lsn(2 * MB)), 100 * MB).unwrap(),
+            Some(Lsn(2 * MB)),
+            "all others have one"
+        );
+        assert_eq!(wal.trim(at(5 * MB), None, 2 * MB).unwrap(), Some(Lsn(3 * MB)), "the limit");
         assert_eq!(names(&wal), all[2..]);
-        assert_eq!(wal.trim(at(5 * MB), Some(Lsn(u64::MAX)), 0).unwrap(), 1);
+        assert_eq!(wal.trim(at(5 * MB), Some(Lsn(u64::MAX)), 0).unwrap(), Some(Lsn(4 * MB)));
         assert_eq!(names(&wal), all[3..]);
     }
 
