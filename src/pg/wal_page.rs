@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::mem::size_of;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use biha_core::{Lsn, Position};
 use pgrx::pg_sys::{self, XLogPageHeaderData};
@@ -34,11 +35,18 @@ pub fn first_end(start: Lsn) -> io::Result<Option<Lsn>> {
     }
     let size = xlog::segment_size();
     let name = wal_segment::file_name(timeline, start.0 / size, size);
+    first_end_in(&Path::new("pg_wal").join(name), start)
+}
+
+/// The first end of a record at or after `start`, according to the segment that begins there; `None` if that file has no such header.
+pub fn first_end_in(segment: &Path, start: Lsn) -> io::Result<Option<Lsn>> {
     let mut bytes = [0; size_of::<XLogPageHeaderData>()];
-    match File::open(format!("pg_wal/{name}")).and_then(|file| file.read_exact_at(&mut bytes, 0)) {
+    match File::open(segment).and_then(|file| file.read_exact_at(&mut bytes, 0)) {
         Ok(()) => {}
         // It is still to be made, or is an older timeline's.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => {
+            return Ok(None);
+        }
         Err(error) => return Err(error),
     }
     // SAFETY: the header consists of integers, and the bytes are as many as it has.

@@ -1,4 +1,4 @@
-//! A node whose WAL ends at a segment boundary, in the middle of a record, replays the timeline that forks before that record.
+//! A node whose WAL ends at a segment boundary, in the middle of a record, gets the rest of that record or abandons it.
 
 use std::fs;
 
@@ -8,9 +8,11 @@ use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::process::signal;
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_for;
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::referee::{Kind, follower};
 
 /// No page may be written after the record, because the scenario removes that WAL.
 fn builder() -> Builder {
@@ -23,23 +25,29 @@ fn lines() -> Vec<Expected> {
     lines
 }
 
-/// Kills the leader so that the WAL of every node ends with the first part of a record, at the end of a segment.
-fn crash_within_a_record(cluster: &Cluster) -> Result<&Node> {
+/// Writes a record of which the other data nodes receive only the first segment. Returns the name of the next segment, in whose place
+/// those nodes have a directory.
+fn stream_part_of_a_record(cluster: &Cluster) -> Result<String> {
     cluster.leader()?.query("CREATE TABLE t (n int); SELECT pg_switch_wal()")?;
-    let old = cluster.settle()?;
-    let name = old.value("SELECT pg_walfile_name(pg_current_wal_insert_lsn() + 16777216)")?;
-    let next_segment = |node: &Node| node.data.join("pg_wal").join(&name);
-    let followers = cluster.others(old.id);
-    for path in followers.iter().copied().map(next_segment) {
+    let leader = cluster.settle()?;
+    let name = leader.value("SELECT pg_walfile_name(pg_current_wal_insert_lsn() + 16777216)")?;
+    let followers = cluster.others(leader.id);
+    for path in followers.iter().map(|node| node.data.join("pg_wal").join(&name)) {
         if path.exists() {
             fs::remove_file(&path)?;
         }
         fs::create_dir(path)?;
     }
-    old.query("SELECT pg_logical_emit_message(true, 'test', repeat('x', 16777216))")?;
-    for node in &followers {
-        node.wait_log(0, "Is a directory", LONG_ENOUGH)?;
-    }
+    leader.query("SELECT pg_logical_emit_message(true, 'test', repeat('x', 16777216))")?;
+    followers.iter().try_for_each(|node| node.wait_log(0, "Is a directory", LONG_ENOUGH))?;
+    Ok(name)
+}
+
+/// Kills the leader so that the WAL of every node ends with the first part of a record, at the end of a segment.
+fn crash_within_a_record(cluster: &Cluster) -> Result<&Node> {
+    let (old, name) = (cluster.leader()?, stream_part_of_a_record(cluster)?);
+    let next_segment = |node: &Node| node.data.join("pg_wal").join(&name);
+    let followers = cluster.others(old.id);
     // A receiver that has just reconnected must not get the rest of the record.
     followers.iter().try_for_each(|node| node.freeze())?;
     old.kill_all()?;
@@ -86,6 +94,31 @@ fn a_candidate_abandons_an_incomplete_record() {
         old.start()?;
         old.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
         ensure!(old.value("SELECT count(*) FROM t")? == "1", "the row was lost");
+        Ok(())
+    });
+}
+
+/// The follower reports how far it has flushed, but fetches from the end of its last complete record.
+#[test]
+fn a_referee_keeps_the_beginning_of_a_record_that_a_follower_has_in_part() {
+    let mut lines = lines();
+    lines.extend(Kind::WithWal.lines());
+    run(test_name!(), Kind::WithWal.cluster(), &lines, |cluster, _| {
+        let (old, follower) = (cluster.leader()?, follower(cluster)?);
+        let obsolete = old.value("SELECT pg_walfile_name(pg_current_wal_insert_lsn())")?;
+        let obsolete = cluster.referee().data.join("pg_biha/wal").join(obsolete);
+        let name = stream_part_of_a_record(cluster)?;
+        old.query("INSERT INTO t VALUES (1)")?;
+        let id = follower.id;
+        let reported = format!("SELECT flush_lsn LIKE '%000000' FROM biha.monitoring() WHERE id = {id}");
+        cluster.referee().wait_biha_value("the follower's position", &reported, "t", LONG_ENOUGH)?;
+        follower.kill_all()?;
+        wait_for("the removal of old WAL", LONG_ENOUGH, || !obsolete.exists())?;
+        old.kill_all()?;
+        fs::remove_dir(follower.data.join("pg_wal").join(name))?;
+        follower.start()?;
+        follower.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+        ensure!(follower.value("SELECT count(*) FROM t")? == "1", "the row was lost");
         Ok(())
     });
 }

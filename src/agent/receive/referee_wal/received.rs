@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use biha_core::{HistoryEntry, Lsn, Position, Timeline};
 
 use crate::files::{create_private_directory, paths, remove, sync_directory};
-use crate::pg::wal_segment;
 use crate::pg::walreader::{Files, WalReader};
+use crate::pg::{wal_page, wal_segment};
 use crate::wal::end::{self, End};
 use crate::wal::history;
 
@@ -237,6 +237,18 @@ impl ReceivedWal {
         sync_directory(&self.directory)
     }
 
+    /// The beginning of the oldest segment that a node needs which has flushed up to `flushed`; `None` if it may need all. That position
+    /// can lie within a record, which the node would fetch from its beginning. The segments must be sorted by position.
+    fn first_needed(&self, segments: &[Segment], flushed: Lsn) -> io::Result<Option<Lsn>> {
+        for segment in segments.iter().rev().filter(|segment| segment.start <= flushed) {
+            let first_end = wal_page::first_end_in(&self.directory.join(&segment.name), segment.start)?;
+            if first_end.is_some_and(|end| end <= flushed) {
+                return Ok(Some(segment.start));
+            }
+        }
+        Ok(None)
+    }
+
     /// Removes segments that all others have (`needed` is where the slowest one is), and the oldest ones if there are more
     /// than `limit` bytes. The segment in which the last record ends (`end`) stays, as do later segments. Returns the end of the
     /// removed WAL, if any was removed.
@@ -244,6 +256,7 @@ impl ReceivedWal {
         let Some(size) = self.files()?.map(|files| files.segment_size) else { return Ok(None) };
         let mut segments = self.segments(size)?;
         segments.sort_by_key(|segment| segment.start);
+        let needed = needed.map_or(Ok(None), |flushed| self.first_needed(&segments, flushed))?;
         let excess = segments.len().saturating_sub(usize::try_from(limit / size).unwrap_or(usize::MAX));
         let is_obsolete = |(index, segment): &(usize, &Segment)| {
             let next = Lsn(segment.start.0 + size);
@@ -337,12 +350,14 @@ mod tests {
             .into()
     }
 
-    /// A directory with segments of 1 MB. Each has a valid header, and is full of ones otherwise.
+    /// A directory with segments of 1 MB. Each has a header that continues a record for 100 bytes, and is full of ones otherwise.
     fn with(names: &[&str]) -> (tempfile::TempDir, ReceivedWal) {
         let directory = tempfile::tempdir().unwrap();
         for name in names {
             let mut content = vec![1; MB as usize];
             content[SEGMENT_SIZE as usize..][..4].copy_from_slice(&(MB as u32).to_ne_bytes());
+            content[8..16].copy_from_slice(&Segment::of(name, MB).unwrap().start.0.to_ne_bytes());
+            content[16..20].copy_from_slice(&100_u32.to_ne_bytes());
             fs::write(directory.path().join(name), content).unwrap();
         }
         let wal = ReceivedWal { directory: directory.path().into() };
@@ -390,11 +405,9 @@ mod tests {
     fn the_oldest_segments_go_first_and_the_last_one_stays() {
         let all = [1, 2, 3, 4].map(|number| format!("00000001000000000000000{number}"));
         let (_directory, wal) = with(&all.each_ref().map(String::as_str));
-        assert_eq!(
-            wal.trim(at(5 * MB), Some(Lsn(2 * MB)), 100 * MB).unwrap(),
-            Some(Lsn(2 * MB)),
-            "all others have one"
-        );
+        let trim_to = |flushed| wal.trim(at(5 * MB), Some(Lsn(flushed)), 100 * MB).unwrap();
+        assert_eq!(trim_to(2 * MB + 96), None, "the slowest node has a part of a record");
+        assert_eq!(trim_to(2 * MB + 144), Some(Lsn(2 * MB)), "all others have the first segment");
         assert_eq!(wal.trim(at(5 * MB), None, 2 * MB).unwrap(), Some(Lsn(3 * MB)), "the limit");
         assert_eq!(names(&wal), all[2..]);
         assert_eq!(wal.trim(at(5 * MB), Some(Lsn(u64::MAX)), 0).unwrap(), Some(Lsn(4 * MB)));
