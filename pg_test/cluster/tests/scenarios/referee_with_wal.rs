@@ -1,12 +1,14 @@
 //! A referee that receives WAL makes up for a data node: commits wait for it, and the next leader gets them from it.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::disk::Disk;
 use biha_cluster_tests::http;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::network::Network;
@@ -17,7 +19,7 @@ use biha_cluster_tests::run::{give_to_server_user, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::wait::wait_until;
 
-use crate::common::{LONG_ENOUGH, wait_process, wait_received};
+use crate::common::{LONG_ENOUGH, has_disks, wait_process, wait_received};
 use crate::referee::{Kind, follower, wait_receives_all};
 
 /// It counts as a standby, and serves no client.
@@ -227,19 +229,32 @@ fn a_referee_with_an_unfinished_segment_keeps_its_position_and_resumes() {
 }
 
 #[test]
-fn a_referee_logs_why_it_cannot_store_wal() {
+fn a_referee_logs_a_full_disk_and_frees_space() {
+    if !has_disks(test_name!()) {
+        return;
+    }
     let mut lines = Kind::WithWal.lines();
-    lines.push(expect("could not remove old WAL", "the directory is read-only"));
+    lines.push(expect("No space left on device", "the disk is filled"));
     run(test_name!(), Kind::WithWal.cluster(), &lines, |cluster, _| {
-        let (leader, referee) = (cluster.leader()?, cluster.referee());
-        let set_mode =
-            |mode| fs::set_permissions(referee.data.join("pg_biha/wal"), Permissions::from_mode(mode));
+        let (leader, follower, referee) = (cluster.leader()?, follower(cluster)?, cluster.referee());
+        let disk = Disk::create(&cluster.directory.join("small"))?;
+        let (wal, moved) = (referee.data.join("pg_biha/wal"), disk.mount.join("wal"));
+        referee.stop(StopMode::Fast)?;
+        run_program(Command::new("mv").args([&wal, &moved]))?;
+        symlink(&moved, &wal)?;
+        referee.start()?;
         wait_receives_all(cluster)?;
-        set_mode(0o500)?;
-        leader.query("CREATE TABLE t (); SELECT pg_switch_wal()")?;
-        referee.wait_log(0, ": could not rename file", LONG_ENOUGH)?;
-        set_mode(0o700)?;
-        wait_receives_all(cluster)
+        follower.stop(StopMode::Fast)?;
+        let switch = || leader.query("CREATE TABLE t (); DROP TABLE t; SELECT pg_switch_wal()").map(drop);
+        (0..3).try_for_each(|_| switch())?;
+        disk.fill(0)?;
+        leader.query("SELECT pg_switch_wal()")?;
+        referee.wait_log(0, ".partial\": No space left on device", LONG_ENOUGH)?;
+        follower.start()?;
+        switch()?;
+        wait_receives_all(cluster)?;
+        referee.stop(StopMode::Fast)?;
+        disk.destroy()
     });
 }
 

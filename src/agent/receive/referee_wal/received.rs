@@ -266,8 +266,17 @@ impl ReceivedWal {
         let Some(last) = segments.last() else { return Ok(None) };
         // The last record may begin in a segment that is removed, and so may the record before a future fork.
         self.sync()?;
-        self.set_start(end)?;
-        segments.iter().try_for_each(|segment| fs::remove_file(self.directory.join(&segment.name)))?;
+        let mut removals = segments.iter().map(|segment| fs::remove_file(self.directory.join(&segment.name)));
+        while let Err(error) = self.set_start(end) {
+            match error.kind() {
+                // On a full disk, only a removal makes space for that file.
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                    removals.next().ok_or(error)??
+                }
+                _ => return Err(error),
+            }
+        }
+        removals.collect::<io::Result<()>>()?;
         Ok(Some(Lsn(last.start.0 + size)))
     }
 }
