@@ -109,8 +109,8 @@ fn a_referee_keeps_the_beginning_of_a_record_that_a_follower_has_in_part() {
         let obsolete = cluster.referee().data.join("pg_biha/wal").join(obsolete);
         let name = stream_part_of_a_record(cluster)?;
         old.query("INSERT INTO t VALUES (1)")?;
-        let id = follower.id;
-        let reported = format!("SELECT flush_lsn LIKE '%000000' FROM biha.monitoring() WHERE id = {id}");
+        let (id, flushed) = (follower.id, follower.value("SELECT pg_last_wal_receive_lsn()")?);
+        let reported = format!("SELECT flush_lsn = '{flushed}' FROM biha.monitoring() WHERE id = {id}");
         cluster.referee().wait_biha_value("the follower's position", &reported, "t", LONG_ENOUGH)?;
         follower.kill_all()?;
         wait_for("the removal of old WAL", LONG_ENOUGH, || !obsolete.exists())?;
