@@ -29,6 +29,7 @@ pub mod orders;
 pub mod parameters;
 pub mod secrets;
 mod status;
+pub mod verification;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -67,6 +68,7 @@ pub fn register() {
     leader_wal::register();
     parameters::register();
     secrets::register();
+    verification::register();
 }
 
 /// Whether the shared memory was made. It was not if biha is not configured, or is not in `shared_preload_libraries`.

@@ -1,0 +1,1 @@
+//! bihactl signals only a server that runs on the directory in question.

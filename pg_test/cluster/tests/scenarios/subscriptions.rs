@@ -1,0 +1,1 @@
+//! Rows that arrive by subscription are as durable as any commit.

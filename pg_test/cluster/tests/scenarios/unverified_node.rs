@@ -1,0 +1,1 @@
+//! A node whose repair is not verified yet votes and acknowledges WAL, but serves nothing else.

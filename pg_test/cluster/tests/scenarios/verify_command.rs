@@ -1,0 +1,1 @@
+//! `bihactl verify` and `biha.verify()` find the node whose data differs, while clients write.

@@ -1,0 +1,1 @@
+//! Failovers are correct wherever the WAL ends.

@@ -1,0 +1,1 @@
+-- What a database of biha 0.4.0 lacks for 0.5.0.
