@@ -65,18 +65,26 @@ fn override_by(name: &CStr, value: &str, context: pg_sys::GucContext::Type) {
 
 /// Sets a value for this session, whatever it has for its role and its database.
 pub fn set_for_session(name: &CStr, value: &CStr) {
-    let (context, source) = (pg_sys::GucContext::PGC_SUSET, pg_sys::GucSource::PGC_S_SESSION);
-    // SAFETY: both texts are NUL-terminated, and are copied. An unknown name raises an ERROR.
-    unsafe { pg_sys::SetConfigOption(name.as_ptr(), value.as_ptr(), context, source) };
+    set_as_superuser(name, Some(value), pg_sys::GucContext::PGC_SUSET, pgrx::PgLogLevel::ERROR);
 }
 
 /// Gives a reloadable setting a value in this process that takes precedence over the configuration files. `None` restores the files'
 /// value, as RESET does. Only for a process without transactions.
 pub fn set_for_process(name: &CStr, value: Option<&CStr>) {
-    let (context, source) = (pg_sys::GucContext::PGC_SIGHUP, pg_sys::GucSource::PGC_S_SESSION);
-    let (action, level) = (pg_sys::GucAction::GUC_ACTION_SET, pgrx::PgLogLevel::LOG as i32);
+    set_as_superuser(name, value, pg_sys::GucContext::PGC_SIGHUP, pgrx::PgLogLevel::LOG);
+}
+
+/// The role is passed explicitly, because a worker has none before it connects to a database.
+fn set_as_superuser(
+    name: &CStr,
+    value: Option<&CStr>,
+    context: pg_sys::GucContext::Type,
+    level: pgrx::PgLogLevel,
+) {
+    let (source, action, level) =
+        (pg_sys::GucSource::PGC_S_SESSION, pg_sys::GucAction::GUC_ACTION_SET, level as i32);
     let (value, role) = (value.map_or(std::ptr::null(), CStr::as_ptr), pg_sys::BOOTSTRAP_SUPERUSERID.into());
-    // SAFETY: the texts are NUL-terminated, and are copied. At this error level the function raises no ERROR.
+    // SAFETY: the texts are NUL-terminated, and are copied. A failure is reported at `level`.
     unsafe {
         pg_sys::set_config_option_ext(name.as_ptr(), value, context, source, role, action, true, level, false)
     };
