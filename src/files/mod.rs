@@ -5,6 +5,7 @@ pub mod certificates;
 pub mod cluster_conf;
 pub mod cluster_rules;
 pub mod fallback_conf;
+pub mod fault;
 pub mod paths;
 pub mod referee;
 pub mod rule_lines;

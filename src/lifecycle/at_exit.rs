@@ -5,6 +5,7 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use biha_core::RepairFailure;
 use pgrx::pg_sys;
@@ -13,13 +14,14 @@ use pgrx::prelude::*;
 use super::restart::reexec::Image;
 use super::restart::request::Repair;
 use super::restart::signals;
-use crate::lifecycle::messages::log;
+use crate::files::fault;
+use crate::lifecycle::messages::{log, warn_could_not};
 use crate::lifecycle::repair::rewind::{self, HalfRewound};
 use crate::lifecycle::repair::source_server::Failure;
 use crate::lifecycle::repair::{reclone, site_turn, unreplayed_wal};
 use crate::lifecycle::{POSTMASTER_STATE, PostmasterState, server_lock};
 use crate::pg::control::{self, State};
-use crate::pg::{postmaster, signal};
+use crate::pg::{postmaster, recovery, signal};
 use crate::settings::guc;
 use crate::web::StandIn;
 
@@ -54,6 +56,30 @@ pub unsafe extern "C-unwind" fn callback(code: i32, _argument: pg_sys::Datum) {
     }
 }
 
+/// An on_shmem_exit callback that records how far a standby has replayed.
+///
+/// The last restartpoint advances the minimum recovery point only as far as written pages require. But pg_rewind and the proof for
+/// a cut take that point for the end of replay, and some records, such as ROLLBACK PREPARED, change files without advancing it.
+#[pg_guard]
+pub unsafe extern "C-unwind" fn record_replay_position(code: i32, _argument: pg_sys::Datum) {
+    // After any other kind of shutdown, a dead process may hold the lock of the replay position.
+    if code != 0 || !control::is_shut_down() || fault::is_injected("stale-replay-position") {
+        return;
+    }
+    if let Some((file, replayed)) = control::read().zip(recovery::replayed())
+        && file.state == State::ShutDownInRecovery
+        && !file.needs_crash_recovery()
+        && file.min_recovery < replayed.lsn
+        && let Err(error) = control::set_min_recovery(replayed)
+    {
+        warn_could_not("record the replay position in the control file", &error);
+        IS_POSITION_STALE.store(true, Ordering::Relaxed);
+    }
+}
+
+/// [`record_replay_position`] has failed, so a repair cannot trust the control file.
+static IS_POSITION_STALE: AtomicBool = AtomicBool::new(false);
+
 /// Returns if the process is to end.
 fn restart_if_requested(life: &PostmasterState, code: i32) {
     // First of all signals are blocked. One that comes later stays pending: either it is noticed below, or the new
@@ -65,7 +91,8 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
     correct_directory_mode();
     let stopping = || life.page.operator_stopping() || signals::operator_stop_came();
     // The immediate shutdown after a seal leaves the files as a crash does.
-    let code = if life.page.is_sealed() { code.max(1) } else { code };
+    let code =
+        if life.page.is_sealed() || IS_POSITION_STALE.load(Ordering::Relaxed) { code.max(1) } else { code };
     match (act(stopping(), code, control::read().map(|file| file.state)), request.repair) {
         (Act::End, _) => return log("not restarting in place: the server is to be stopped", None),
         (Act::Restart, Some(Repair::Rewind { source, fork })) => {
@@ -74,10 +101,10 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
             match fork {
                 Some(fork) if recovery.trimmable_at() == Some(fork) => unreplayed_wal::trim_after_crash(fork),
                 // Without a result the core orders the rewind again.
-                _ if recovery.was_interrupted(fork) => {
+                _ if control::read().is_none_or(|file| file.needs_crash_recovery()) => {
                     log("postponing the rewind until crash recovery has ended", None)
                 }
-                Some(fork) if unreplayed_wal::begins_before(fork) => unreplayed_wal::discard_after(fork),
+                Some(fork) if unreplayed_wal::was_never_replayed(fork) => unreplayed_wal::discard_after(fork),
                 _ => rewind_or_copy(&source),
             }
         }

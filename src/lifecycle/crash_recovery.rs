@@ -1,5 +1,9 @@
-//! Delays the crash recovery of a former leader until the fork is known, so that its WAL can be trimmed instead of rewound.
+//! The crash recovery of a former leader, which must replay all local WAL unless that WAL is trimmed.
 //!
+//! A minimum recovery point of 0 in the control file records that duty, across any number of restarts. Until replay has reached the end of
+//! the WAL, PostgreSQL admits no reader and does not count the data as consistent, and biha repairs nothing.
+//!
+//! Recovery is delayed until the fork is known, so that the WAL can be trimmed instead of rewound.
 //! The startup process waits before the first record, while the controller runs as usual. If the WAL after the fork has not reached the
 //! data files, the core is told so. The core orders the repair by its rules for a rewind, and the exiting postmaster trims the WAL.
 
@@ -7,12 +11,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-use biha_core::{Lsn, Position, Replay};
+use biha_core::{Lsn, Position, Replay, Timeline};
 
 use super::messages::log;
 use super::pause_point;
 use crate::board::{self, Status};
-use crate::files::referee;
+use crate::files::{fault, referee};
 use crate::pg::control::{self, ControlFile, State};
 use crate::pg::intercept::redo;
 use crate::settings::guc;
@@ -42,6 +46,10 @@ impl CrashRecovery {
     pub fn note_start(&self, backup_label: &Path) {
         let crashed = control::read()
             .filter(|file| file.state == State::Primary && !backup_label.exists() && !referee::is_referee());
+        // Until its first checkpoint, a primary keeps the minimum recovery point of its promotion. A standby would trust that point.
+        if crashed.is_some() && !fault::is_injected("stale-recovery-point") {
+            control::require_crash_recovery();
+        }
         self.timeline.store(crashed.map_or(0, |file| file.timeline), SeqCst);
         self.is_held.store(false, SeqCst);
         self.trimmable_at.store(0, SeqCst);
@@ -60,16 +68,9 @@ impl CrashRecovery {
         (self.is_held.load(SeqCst) && fork.lsn > Lsn(0)).then_some(fork)
     }
 
-    /// Has the server stopped before crash recovery passed the fork? The data files may then have changes of which the control file says
-    /// nothing, and pg_rewind would overlook them.
-    pub fn was_interrupted(&self, fork: Option<Position>) -> bool {
-        match fork {
-            Some(fork) => {
-                fork.timeline == self.timeline.load(SeqCst)
-                    && control::read().is_none_or(|file| file.min_recovery <= fork.lsn)
-            }
-            None => self.is_held.load(SeqCst),
-        }
+    /// The timeline on which this server crashed as a primary just before this start.
+    pub fn crashed_timeline(&self) -> Option<Timeline> {
+        Some(self.timeline.load(SeqCst)).filter(|timeline| *timeline != 0)
     }
 
     /// Runs in the startup process before the first record. It does not return if the server restarts to trim the WAL.

@@ -20,7 +20,7 @@ mod start;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use biha_core::{Position, RepairFailure, Repaired, Replay};
+use biha_core::{Position, RepairFailure, Repaired, Replay, Timeline};
 use once_cell::sync::OnceCell;
 use pgrx::PgLogLevel;
 use pgrx::prelude::*;
@@ -160,6 +160,7 @@ unsafe extern "C-unwind" fn shmem_startup() {
     life.page.withdraw_request();
     life.page.set_sealed(false);
     life.page.crash_recovery.note_start(start::BACKUP_LABEL.as_ref());
+    postmaster::before_detach(at_exit::record_replay_position);
     if let Err(refusal) = start::prepare(!life.has_started()) {
         report(PgLogLevel::FATAL, refusal.text, Some(refusal.hint));
     }
@@ -232,6 +233,11 @@ pub fn is_restarting() -> bool {
 /// What replay is doing, if this server has crashed as a primary and its recovery waits for the leader's history.
 pub fn held_replay() -> Option<Replay> {
     POSTMASTER_STATE.get()?.page.crash_recovery.activity()
+}
+
+/// The timeline on which this server crashed as a primary just before this start.
+pub fn crashed_timeline() -> Option<Timeline> {
+    POSTMASTER_STATE.get()?.page.crash_recovery.crashed_timeline()
 }
 
 /// The fork at which a restart could trim this server's WAL.

@@ -20,7 +20,7 @@ const LOWER: usize = 12;
 const UPPER: usize = 14;
 const SPECIAL: usize = 16;
 /// `SizeOfPageHeaderData`.
-const HEADER_SIZE: u16 = 24;
+pub(super) const HEADER_SIZE: u16 = 24;
 /// The flags that PostgreSQL knows (`PD_VALID_FLAG_BITS`).
 const KNOWN_FLAGS: u16 = 7;
 
@@ -77,9 +77,13 @@ impl Page {
         &self.0
     }
 
+    pub(super) fn bytes_mut(&mut self) -> &mut [u8; SIZE] {
+        &mut self.0
+    }
+
     /// Whether nothing was ever written into it. PostgreSQL takes such a page for a new one.
     pub fn is_empty(&self) -> bool {
-        self.0.iter().all(|byte| *byte == 0)
+        self.0 == [0; SIZE]
     }
 
     /// End of the last record that has changed it.
@@ -111,7 +115,7 @@ impl Page {
         self.field(CHECKSUM)
     }
 
-    fn field(&self, at: usize) -> u16 {
+    pub(super) fn field(&self, at: usize) -> u16 {
         u16::from_ne_bytes([self.0[at], self.0[at + 1]])
     }
 

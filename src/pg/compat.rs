@@ -457,6 +457,18 @@ pub fn files_of_block(block: &pg_sys::DecodedBkpBlock) -> [u32; 3] {
     numbers_of(files)
 }
 
+/// The array of relation files in a parsed commit or abort record.
+macro_rules! removed_files {
+    ($parsed:expr) => {{
+        #[cfg(feature = "pg15")]
+        let files = $parsed.xnodes;
+        #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+        let files = $parsed.xlocators;
+        files
+    }};
+}
+pub(super) use removed_files;
+
 /// Tablespace, database and name of a relation's files.
 pub fn files(relation: &pg_sys::RelationData) -> [u32; 3] {
     #[cfg(feature = "pg15")]
@@ -486,6 +498,21 @@ pub fn find_buffer(place: &Place) -> Option<pg_sys::Buffer> {
         let relation = pg_sys::smgropen(files_of(place), NOBODY);
         let recent = pg_sys::PrefetchSharedBuffer(relation, fork, block).recent_buffer;
         (recent != 0 && pg_sys::ReadRecentBuffer(files_of(place), fork, block, recent)).then_some(recent)
+    }
+}
+
+/// The index of `XactTruncationLock` in `MainLWLockArray` (lwlocknames.h).
+pub const XACT_TRUNCATION_LOCK: usize = by_version([44, 44, 44, 44]);
+
+/// The oldest transaction that has an entry in pg_xact.
+pub fn oldest_xact_entry() -> u32 {
+    // SAFETY: the structure is never unmapped. Other processes change this word at any time, so it is read as volatile.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16"))]
+        let variables = pg_sys::ShmemVariableCache;
+        #[cfg(any(feature = "pg17", feature = "pg18"))]
+        let variables = pg_sys::TransamVariables;
+        (&raw const (*variables).oldestClogXid).read_volatile().into_inner()
     }
 }
 

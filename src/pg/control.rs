@@ -2,10 +2,15 @@
 //! gone when the postmaster exits.
 
 use std::ffi::CStr;
+use std::fs::File;
+use std::io;
 use std::mem::{offset_of, size_of};
+use std::os::unix::fs::FileExt;
 
-use biha_core::Lsn;
+use biha_core::{Lsn, Position};
 use pgrx::pg_sys;
+
+const PATH: &str = "global/pg_control";
 
 /// Whether the server runs, or how it has ended (`DBState` in catalog/pg_control.h).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +62,12 @@ pub struct ControlFile {
 }
 
 impl ControlFile {
+    /// Whether the server has crashed as a primary, and has not yet replayed its WAL to the end. The data files may then have changes
+    /// from any part of that WAL.
+    pub fn needs_crash_recovery(&self) -> bool {
+        self.state == State::Primary || self.state != State::ShutDown && self.min_recovery == Lsn(0)
+    }
+
     /// Whether a standby's data is consistent once it has replayed WAL up to `replayed`. This is PostgreSQL's own rule
     /// (`CheckRecoveryConsistency` in xlogrecovery.c).
     pub fn is_consistent_at(&self, replayed: Lsn) -> bool {
@@ -75,7 +86,7 @@ pub fn read() -> Option<ControlFile> {
 pub fn is_shut_down() -> bool {
     const STATE: usize = offset_of!(pg_sys::ControlFileData, state);
     let ends = [pg_sys::DBState::DB_SHUTDOWNED, pg_sys::DBState::DB_SHUTDOWNED_IN_RECOVERY];
-    let file = std::fs::read("global/pg_control").unwrap_or_default();
+    let file = std::fs::read(PATH).unwrap_or_default();
     file.get(STATE..)
         .and_then(<[u8]>::first_chunk)
         .is_some_and(|state| ends.contains(&u32::from_ne_bytes(*state)))
@@ -121,6 +132,41 @@ pub fn read_in(data: &CStr) -> Option<ControlFile> {
     })
 }
 
+/// Makes the next recovery replay all local WAL before the data counts as consistent (`InitWalRecovery` in xlogrecovery.c). To be called
+/// in the postmaster when shared memory has been made. The startup process writes the change together with its new state.
+pub fn require_crash_recovery() {
+    let mut exists = false;
+    // SAFETY: xlog.c has created the structure with this name and size, and no other process uses shared memory yet.
+    unsafe {
+        let shared = pg_sys::ShmemInitStruct(
+            c"Control File".as_ptr(),
+            size_of::<pg_sys::ControlFileData>(),
+            &raw mut exists,
+        );
+        assert!(exists, "the control file is not in shared memory");
+        (*shared.cast::<pg_sys::ControlFileData>()).minRecoveryPoint = 0;
+    }
+}
+
+/// Sets the minimum recovery point of a server that has been shut down. Like PostgreSQL, this relies on the atomic write of a sector.
+pub fn set_min_recovery(position: Position) -> io::Result<()> {
+    let file = File::options().read(true).write(true).open(PATH)?;
+    let mut bytes = [0; size_of::<pg_sys::ControlFileData>()];
+    file.read_exact_at(&mut bytes, 0)?;
+    set_field(&mut bytes, MIN_RECOVERY, &position.lsn.0.to_ne_bytes());
+    set_field(&mut bytes, MIN_RECOVERY_TIMELINE, &position.timeline.to_ne_bytes());
+    file.write_all_at(&bytes, 0)?;
+    file.sync_all()
+}
+
+/// Changes a field in the bytes of a complete control file, and corrects the checksum.
+fn set_field(bytes: &mut [u8], offset: usize, value: &[u8]) {
+    bytes[offset..][..value.len()].copy_from_slice(value);
+    let crc = crc32c::crc32c(&bytes[..CRC]).to_ne_bytes();
+    bytes[CRC..][..crc.len()].copy_from_slice(&crc);
+}
+
+const MIN_RECOVERY: usize = offset_of!(pg_sys::ControlFileData, minRecoveryPoint);
 const CRC: usize = offset_of!(pg_sys::ControlFileData, crc);
 const MIN_RECOVERY_TIMELINE: usize = offset_of!(pg_sys::ControlFileData, minRecoveryPointTLI);
 const CHECKPOINT_TIMELINE: usize =
@@ -133,15 +179,12 @@ const CHECKPOINT_TIMELINE: usize =
 /// history"). It is for pg_rewind only.
 pub fn on_newest_timeline(bytes: &[u8]) -> Option<Vec<u8>> {
     let number = |at: usize| bytes.get(at..at + size_of::<u32>())?.try_into().ok().map(u32::from_ne_bytes);
-    let crc = |bytes: &[u8]| bytes.get(..CRC).map(crc32c::crc32c);
     let (checkpoint, newest) = (number(CHECKPOINT_TIMELINE)?, number(MIN_RECOVERY_TIMELINE)?);
-    if number(CRC) != crc(bytes) || checkpoint >= newest {
+    if number(CRC)? != crc32c::crc32c(&bytes[..CRC]) || checkpoint >= newest {
         return None;
     }
     let mut edited = bytes.to_vec();
-    edited.get_mut(CHECKPOINT_TIMELINE..)?.first_chunk_mut().map(|place| *place = newest.to_ne_bytes())?;
-    let crc = crc(&edited)?;
-    edited.get_mut(CRC..)?.first_chunk_mut().map(|place| *place = crc.to_ne_bytes())?;
+    set_field(&mut edited, CHECKPOINT_TIMELINE, &newest.to_ne_bytes());
     Some(edited)
 }
 

@@ -16,11 +16,23 @@ const PAGES_PER_PAUSE: u32 = 128;
 /// Calls `found` for each page that seems damaged. One that is being written at that moment may be among them. `pause` is called
 /// again and again.
 pub fn scan(mut found: impl FnMut(Place), mut pause: impl FnMut()) -> io::Result<()> {
-    let global = pg_sys::GLOBALTABLESPACE_OID.to_u32();
-    scan_directory(Path::new("global"), global, 0, &mut found, &mut pause)?;
-    scan_databases(Path::new("base"), pg_sys::DEFAULTTABLESPACE_OID.to_u32(), &mut found, &mut pause)?;
-    for (tablespace, path) in numbered(Path::new("pg_tblspc"))? {
-        scan_databases(&path.join(version_directory()), tablespace, &mut found, &mut pause)?;
+    for_each_file(Path::new("."), |path, first| {
+        scan_file(path, first, &mut found, &mut pause);
+        Ok(())
+    })
+}
+
+/// Calls `visit` with the path and the first block of each relation file in a data directory.
+pub fn for_each_file(data: &Path, mut visit: impl FnMut(&Path, Place) -> io::Result<()>) -> io::Result<()> {
+    visit_directory(&data.join("global"), pg_sys::GLOBALTABLESPACE_OID.to_u32(), 0, &mut visit)?;
+    let default = (pg_sys::DEFAULTTABLESPACE_OID.to_u32(), data.join("base"));
+    let others = numbered(&data.join("pg_tblspc"))?
+        .into_iter()
+        .map(|(oid, path)| (oid, path.join(version_directory())));
+    for (tablespace, directory) in std::iter::once(default).chain(others) {
+        for (database, path) in numbered(&directory)? {
+            visit_directory(&path, tablespace, database, &mut visit)?;
+        }
     }
     Ok(())
 }
@@ -37,35 +49,24 @@ fn numbered(directory: &Path) -> io::Result<Vec<(u32, std::path::PathBuf)>> {
     Ok(found)
 }
 
-fn scan_databases(
-    directory: &Path,
-    tablespace: u32,
-    found: &mut impl FnMut(Place),
-    pause: &mut impl FnMut(),
-) -> io::Result<()> {
-    for (database, path) in numbered(directory)? {
-        scan_directory(&path, tablespace, database, found, pause)?;
-    }
-    Ok(())
-}
-
-fn scan_directory(
+fn visit_directory(
     directory: &Path,
     tablespace: u32,
     database: u32,
-    found: &mut impl FnMut(Place),
-    pause: &mut impl FnMut(),
+    visit: &mut impl FnMut(&Path, Place) -> io::Result<()>,
 ) -> io::Result<()> {
     let entries = match fs::read_dir(directory) {
         // The database was dropped.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            return Ok(());
+        }
         entries => entries?,
     };
     for entry in entries {
         let entry = entry?;
         let Some((file, fork, segment)) = entry.file_name().to_str().and_then(parse_name) else { continue };
-        let first = Place { tablespace, database, file, fork, block: segment * pg_sys::RELSEG_SIZE };
-        scan_file(&entry.path(), first, found, pause);
+        let Some(block) = segment.checked_mul(pg_sys::RELSEG_SIZE) else { continue };
+        visit(&entry.path(), Place { tablespace, database, file, fork, block })?;
     }
     Ok(())
 }

@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
 use pgrx::pg_sys;
+use serde::{Deserialize, Serialize};
 
 /// A relation's fork, of which each has files of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -46,6 +47,23 @@ impl Fork {
     }
 }
 
+/// The numbers of the tablespace, the database and the file that name a relation's files: PostgreSQL's `RelFileLocator`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[repr(transparent)]
+pub struct Locator(pub [u32; 3]);
+
+impl Locator {
+    /// Number of the database; 0 if all share the relation.
+    pub fn database(self) -> u32 {
+        self.0[1]
+    }
+
+    pub fn place(self, fork: Fork, block: u32) -> Place {
+        let [tablespace, database, file] = self.0;
+        Place { tablespace, database, file, fork, block }
+    }
+}
+
 /// Where a block is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Place {
@@ -60,6 +78,10 @@ pub struct Place {
 }
 
 impl Place {
+    pub fn locator(&self) -> Locator {
+        Locator([self.tablespace, self.database, self.file])
+    }
+
     /// The relation's first file, by which PostgreSQL names it in messages, relative to the data directory.
     pub fn relation_path(&self) -> PathBuf {
         let fork = if self.fork == Fork::Main { String::new() } else { format!("_{}", self.fork.name()) };

@@ -222,3 +222,9 @@ pub fn call_previous_shmem_startup(previous: &PreviousHook) {
 pub fn version_directory() -> String {
     format!("PG_{}_{}", pg_sys::PG_MAJORVERSION.to_string_lossy(), pg_sys::CATALOG_VERSION_NO)
 }
+
+/// Has `callback` called just before the present shared memory is released. The postmaster's children do not inherit the callback.
+pub fn before_detach(callback: unsafe extern "C-unwind" fn(i32, pg_sys::Datum)) {
+    // SAFETY: the function adds an entry to a list of this process, and the library is never unloaded.
+    unsafe { pg_sys::on_shmem_exit(Some(callback), pg_sys::Datum::from(0)) };
+}

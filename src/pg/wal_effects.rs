@@ -1,27 +1,27 @@
-//! What a primary may write to its data directory once it has flushed a WAL record.
+//! What a server may write to its data directory because of a WAL record.
 
 use std::ffi::CStr;
+use std::marker::PhantomData;
 use std::slice;
 
+use biha_core::Lsn;
 use pgrx::pg_sys::{self, RmgrIds};
 
 use super::compat;
-use super::place::{Fork, Place};
+use super::intercept::redo::STORAGE_CREATE;
+use super::place::{Fork, Locator, Place};
+use super::visibility_map::{ALL_FROZEN, ALL_VISIBLE};
 
-/// `XLOG_HEAP_OPMASK` and `XLOG_HEAP2_REWRITE` (heapam_xlog.h), for which pgrx has no bindings in PostgreSQL 15.
+/// `XLOG_HEAP_OPMASK` and the kinds of heap records (heapam_xlog.h), for which pgrx has no bindings in PostgreSQL 15.
 const HEAP_OPERATION: u32 = 0x70;
+const HEAP_INSERT: u32 = 0x00;
+const HEAP_DELETE: u32 = 0x10;
+const HEAP_UPDATE: u32 = 0x20;
+const HEAP_HOT_UPDATE: u32 = 0x40;
+const HEAP_LOCK: u32 = 0x60;
 const HEAP2_REWRITE: u32 = 0x00;
-
-/// The effect of one record.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// It changes these pages, if any, and no other file that outlasts crash recovery.
-    Pages(Vec<ChangedPage>),
-    /// It sets the status of these transactions in pg_xact.
-    Outcomes(Vec<u32>),
-    /// It may change other files. The text is the record's type, as pg_waldump prints it.
-    Other(String),
-}
+const HEAP2_MULTI_INSERT: u32 = 0x50;
+const HEAP2_LOCK_UPDATED: u32 = 0x60;
 
 /// A page to which a record refers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,26 +31,205 @@ pub struct ChangedPage {
     pub is_replaced: bool,
 }
 
-/// Classifies a record. A type that is not listed here, such as an extension's, is [`Effect::Other`].
-///
-/// # Safety
-/// `record` must point to a decoded record.
-pub(super) unsafe fn of(record: *const pg_sys::DecodedXLogRecord) -> Effect {
-    // SAFETY: as the caller promises.
-    let header = unsafe { (*record).header };
-    let kind = u32::from(header.xl_info) & !pg_sys::XLR_INFO_MASK;
-    let manager = u32::from(header.xl_rmid);
-    // SAFETY: the record is decoded, and `outcomes` gets only records about transactions.
-    let known = unsafe {
-        if changes_only_pages(manager, kind) {
-            pages(record).map(Effect::Pages)
-        } else if manager == RmgrIds::RM_XACT_ID {
-            outcomes(record).map(Effect::Outcomes)
-        } else {
-            None
+/// What the record of a checkpoint says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Checkpoint {
+    /// The number, with the epoch, that the next transaction was to get.
+    pub next_transaction: u64,
+    /// A recovery from this checkpoint begins to replay here.
+    pub redo: Lsn,
+    /// The value of `full_page_writes` at `redo`.
+    pub full_page_writes: bool,
+}
+
+/// What the record of a commit or a rollback says.
+pub struct Outcome<'a> {
+    /// The transaction and subtransactions whose status it sets in pg_xact.
+    pub transactions: Vec<u32>,
+    pub removed_relations: &'a [Locator],
+    /// It also removes a two-phase state file, or advances a replication origin.
+    changes_other_files: bool,
+}
+
+/// The record that a reader has decoded last.
+pub struct Decoded<'a> {
+    record: *const pg_sys::DecodedXLogRecord,
+    header: pg_sys::XLogRecord,
+    reader: PhantomData<&'a ()>,
+}
+
+impl<'a> Decoded<'a> {
+    /// # Safety
+    /// `record` must point to a decoded record for the whole lifetime.
+    pub(super) unsafe fn new(record: *const pg_sys::DecodedXLogRecord) -> Self {
+        // SAFETY: as the caller promises.
+        Decoded { record, header: unsafe { (*record).header }, reader: PhantomData }
+    }
+
+    fn manager(&self) -> RmgrIds::Type {
+        self.header.xl_rmid.into()
+    }
+
+    fn kind(&self) -> u32 {
+        u32::from(self.header.xl_info) & !pg_sys::XLR_INFO_MASK
+    }
+
+    fn data(&self) -> &'a [u8] {
+        // SAFETY: the record is decoded, and has so many bytes of main data.
+        unsafe { items((*self.record).main_data.cast(), (*self.record).main_data_len as usize) }
+    }
+
+    /// The main data as an array of 32-bit numbers.
+    fn word(&self, index: usize) -> Option<u32> {
+        self.data().as_chunks().0.get(index).copied().map(u32::from_ne_bytes)
+    }
+
+    /// The transaction or subtransaction that has written the record; 0 if none has.
+    pub fn xid(&self) -> u32 {
+        self.header.xl_xid.into_inner()
+    }
+
+    /// Where the preceding record begins.
+    pub fn previous(&self) -> Lsn {
+        Lsn(self.header.xl_prev)
+    }
+
+    /// The pages to which the record refers.
+    pub fn pages(&self) -> impl Iterator<Item = ChangedPage> {
+        // SAFETY: a decoded record ends with `max_block_id + 1` entries. Only `in_use` is set in an unused entry.
+        unsafe {
+            let first = (&raw const (*self.record).blocks).cast::<pg_sys::DecodedBkpBlock>();
+            let entries = (0..=(*self.record).max_block_id).map(move |id| first.add(id as usize));
+            entries.filter(|entry| (**entry).in_use).filter_map(|entry| {
+                let entry = &*entry;
+                let fork = Fork::from_number(entry.forknum)?;
+                Some(ChangedPage {
+                    place: Locator(compat::files_of_block(entry)).place(fork, entry.blkno),
+                    is_replaced: entry.apply_image
+                        || u32::from(entry.flags) & pg_sys::BKPBLOCK_WILL_INIT != 0,
+                })
+            })
         }
-    };
-    known.unwrap_or_else(|| Effect::Other(type_name(&header)))
+    }
+
+    /// The heap pages for which the record clears a bit of the visibility map, each with that bit. Clearing leaves no LSN in the map.
+    pub fn cleared_map_bits(&self) -> Vec<(Place, u8)> {
+        // The offset of `flags` in the record's structure, the flags that report a clearing, and the bit of the map.
+        let (offset, mask, bit) = match (self.manager(), self.kind() & HEAP_OPERATION) {
+            (RmgrIds::RM_HEAP_ID, HEAP_INSERT) => (2, 0b01, ALL_VISIBLE),
+            (RmgrIds::RM_HEAP2_ID, HEAP2_MULTI_INSERT) => (0, 0b01, ALL_VISIBLE),
+            (RmgrIds::RM_HEAP_ID, HEAP_DELETE) => (7, 0b01, ALL_VISIBLE),
+            (RmgrIds::RM_HEAP_ID, HEAP_UPDATE | HEAP_HOT_UPDATE) => (7, 0b11, ALL_VISIBLE),
+            (RmgrIds::RM_HEAP_ID, HEAP_LOCK) | (RmgrIds::RM_HEAP2_ID, HEAP2_LOCK_UPDATED) => {
+                (7, 0b01, ALL_FROZEN)
+            }
+            _ => return Vec::new(),
+        };
+        let flags = self.data().get(offset).map_or(0, |flags| flags & mask);
+        let heap = || self.pages().map(|page| page.place).filter(|place| place.fork == Fork::Main);
+        // An update refers to the page of the new row version first.
+        let (old, new) =
+            ((flags & 0b01 != 0).then(|| heap().last()), (flags & 0b10 != 0).then(|| heap().next()));
+        old.into_iter().chain(new).flatten().map(|place| (place, bit)).collect()
+    }
+
+    /// The commit or rollback that the record describes, also of a prepared transaction.
+    pub fn outcome(&self) -> Option<Outcome<'a>> {
+        if self.manager() != RmgrIds::RM_XACT_ID {
+            return None;
+        }
+        let (info, data) = (self.header.xl_info, self.data().as_ptr().cast_mut());
+        macro_rules! parse {
+            ($function:path, $parsed:ty) => {{
+                let mut parsed = <$parsed>::default();
+                $function(info, data.cast(), &mut parsed);
+                let is_prepared = parsed.xinfo & pg_sys::XACT_XINFO_HAS_TWOPHASE != 0;
+                let top = if is_prepared { parsed.twophase_xid } else { self.header.xl_xid };
+                let children = items(parsed.subxacts, parsed.nsubxacts as usize);
+                Some(Outcome {
+                    transactions: children.iter().chain([&top]).map(|xid| xid.into_inner()).collect(),
+                    removed_relations: items(compat::removed_files!(parsed).cast(), parsed.nrels as usize),
+                    changes_other_files: is_prepared || parsed.xinfo & pg_sys::XACT_XINFO_HAS_ORIGIN != 0,
+                })
+            }};
+        }
+        // SAFETY: PostgreSQL's replay passes the same data to the same functions. Their results point into the record.
+        unsafe {
+            match self.kind() & pg_sys::XLOG_XACT_OPMASK {
+                pg_sys::XLOG_XACT_COMMIT | pg_sys::XLOG_XACT_COMMIT_PREPARED => {
+                    parse!(pg_sys::ParseCommitRecord, pg_sys::xl_xact_parsed_commit)
+                }
+                pg_sys::XLOG_XACT_ABORT | pg_sys::XLOG_XACT_ABORT_PREPARED => {
+                    parse!(pg_sys::ParseAbortRecord, pg_sys::xl_xact_parsed_abort)
+                }
+                _ => None,
+            }
+        }
+    }
+
+    /// The relation that the record creates or truncates, and its number of blocks afterwards (storage_xlog.h).
+    pub fn resized_relation(&self) -> Option<(Locator, u32)> {
+        let locator = |at| Some(Locator([self.word(at)?, self.word(at + 1)?, self.word(at + 2)?]));
+        match self.manager() {
+            RmgrIds::RM_SMGR_ID if self.kind() == u32::from(STORAGE_CREATE) => Some((locator(0)?, 0)),
+            RmgrIds::RM_SMGR_ID => Some((locator(1)?, self.word(0)?)),
+            _ => None,
+        }
+    }
+
+    /// The database whose directory the record creates or removes (dbcommands_xlog.h).
+    pub fn database(&self) -> Option<u32> {
+        self.word(0).filter(|_| self.manager() == RmgrIds::RM_DBASE_ID)
+    }
+
+    pub fn checkpoint(&self) -> Option<Checkpoint> {
+        let kinds = [pg_sys::XLOG_CHECKPOINT_SHUTDOWN, pg_sys::XLOG_CHECKPOINT_ONLINE];
+        (self.manager() == RmgrIds::RM_XLOG_ID && kinds.contains(&self.kind())).then(|| {
+            // SAFETY: the data of every checkpoint is a CheckPoint.
+            let data = unsafe { self.data().as_ptr().cast::<pg_sys::CheckPoint>().read_unaligned() };
+            Checkpoint {
+                next_transaction: data.nextXid.value,
+                redo: Lsn(data.redo),
+                full_page_writes: data.fullPageWrites,
+            }
+        })
+    }
+
+    pub fn changes_full_page_writes(&self) -> bool {
+        self.manager() == RmgrIds::RM_XLOG_ID && self.kind() == pg_sys::XLOG_FPW_CHANGE
+    }
+
+    /// Whether the record changes nothing that outlasts crash recovery except its pages, the maps and pg_xact. This is false for
+    /// every type that is not known, such as an extension's.
+    pub fn changes_only_pages_and_status(&self) -> bool {
+        changes_only_pages(self.manager(), self.kind())
+            || self.outcome().is_some_and(|end| end.removed_relations.is_empty() && !end.changes_other_files)
+    }
+
+    /// The record's type, as pg_waldump prints it.
+    pub fn type_name(&self) -> String {
+        let manager = resource_manager(self.header.xl_rmid);
+        // SAFETY: the texts of a resource manager are static and NUL-terminated, or null.
+        unsafe {
+            let kind = manager.rm_identify.map_or(std::ptr::null(), |identify| identify(self.header.xl_info));
+            let text = |name: *const std::ffi::c_char| {
+                if name.is_null() { c"UNKNOWN" } else { CStr::from_ptr(name) }
+            };
+            [manager.rm_name, kind].map(|name| text(name).to_string_lossy()).join("/")
+        }
+    }
+}
+
+pub(super) fn resource_manager(id: u8) -> &'static pg_sys::RmgrData {
+    // SAFETY: the table has an entry for every ID, and changes only while libraries are preloaded.
+    unsafe { &*(&raw const pg_sys::RmgrTable).cast::<pg_sys::RmgrData>().add(id.into()) }
+}
+
+/// # Safety
+/// Unless `count` is 0, `first` must point to so many items for the whole lifetime.
+unsafe fn items<'a, T>(first: *const T, count: usize) -> &'a [T] {
+    // SAFETY: as the caller promises.
+    if count == 0 { &[] } else { unsafe { slice::from_raw_parts(first, count) } }
 }
 
 fn changes_only_pages(manager: RmgrIds::Type, kind: u32) -> bool {
@@ -79,66 +258,5 @@ fn changes_only_pages(manager: RmgrIds::Type, kind: u32) -> bool {
             pg_sys::XLOG_XACT_ASSIGNMENT | pg_sys::XLOG_XACT_INVALIDATIONS
         ),
         _ => false,
-    }
-}
-
-/// The pages to which a record refers; `None` if a page is in an unknown fork.
-///
-/// # Safety
-/// As for [`of`].
-unsafe fn pages(record: *const pg_sys::DecodedXLogRecord) -> Option<Vec<ChangedPage>> {
-    // SAFETY: a decoded record ends with `max_block_id + 1` entries. Only `in_use` is set in an unused entry.
-    unsafe {
-        let first = (&raw const (*record).blocks).cast::<pg_sys::DecodedBkpBlock>();
-        let entries = (0..=(*record).max_block_id).map(|id| first.add(id as usize));
-        let page = |entry: *const pg_sys::DecodedBkpBlock| {
-            let entry = &*entry;
-            let [tablespace, database, file] = compat::files_of_block(entry);
-            let fork = Fork::from_number(entry.forknum)?;
-            Some(ChangedPage {
-                place: Place { tablespace, database, file, fork, block: entry.blkno },
-                is_replaced: entry.has_image || u32::from(entry.flags) & pg_sys::BKPBLOCK_WILL_INIT != 0,
-            })
-        };
-        entries.filter(|entry| (**entry).in_use).map(page).collect()
-    }
-}
-
-/// The transaction and subtransactions that a record ends. `None` if the record also concerns a two-phase file, removes
-/// relations, or advances a replication origin.
-///
-/// # Safety
-/// As for [`of`]; the record must belong to `RM_XACT_ID`.
-unsafe fn outcomes(record: *const pg_sys::DecodedXLogRecord) -> Option<Vec<u32>> {
-    // SAFETY: PostgreSQL's replay passes the same data to the same functions. Their results point into the record.
-    unsafe {
-        let (header, data) = ((*record).header, (*record).main_data);
-        let (flags, removed, children, count) = match u32::from(header.xl_info) & pg_sys::XLOG_XACT_OPMASK {
-            pg_sys::XLOG_XACT_COMMIT => {
-                let mut commit = pg_sys::xl_xact_parsed_commit::default();
-                pg_sys::ParseCommitRecord(header.xl_info, data.cast(), &mut commit);
-                (commit.xinfo, commit.nrels, commit.subxacts, commit.nsubxacts)
-            }
-            pg_sys::XLOG_XACT_ABORT => {
-                let mut abort = pg_sys::xl_xact_parsed_abort::default();
-                pg_sys::ParseAbortRecord(header.xl_info, data.cast(), &mut abort);
-                (abort.xinfo, abort.nrels, abort.subxacts, abort.nsubxacts)
-            }
-            _ => return None,
-        };
-        let children = if count > 0 { slice::from_raw_parts(children, count as usize) } else { &[] };
-        (removed == 0 && flags & pg_sys::XACT_XINFO_HAS_ORIGIN == 0)
-            .then(|| children.iter().chain([&header.xl_xid]).map(|xid| xid.into_inner()).collect())
-    }
-}
-
-fn type_name(header: &pg_sys::XLogRecord) -> String {
-    // SAFETY: the table has an entry for every ID. Its texts are static and NUL-terminated, or null.
-    unsafe {
-        let manager = &*(&raw const pg_sys::RmgrTable).cast::<pg_sys::RmgrData>().add(header.xl_rmid.into());
-        let kind = manager.rm_identify.map_or(std::ptr::null(), |identify| identify(header.xl_info));
-        let text =
-            |name: *const std::ffi::c_char| if name.is_null() { c"UNKNOWN" } else { CStr::from_ptr(name) };
-        [manager.rm_name, kind].map(|name| text(name).to_string_lossy()).join("/")
     }
 }

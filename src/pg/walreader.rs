@@ -11,7 +11,7 @@ use std::ptr;
 use biha_core::{HistoryEntry, Lsn};
 use pgrx::pg_sys;
 
-use crate::pg::wal_effects::{self, Effect};
+use crate::pg::wal_effects::{Checkpoint, Decoded};
 use crate::pg::xlog::{self, PAGE};
 use crate::pg::{status, wal_segment};
 
@@ -25,6 +25,8 @@ const MAX_SPAN: u64 = (1 << 30) + (16 << 20);
 /// `xlp_rem_len`, the length of that rest.
 const PAGE_INFO: usize = std::mem::offset_of!(pg_sys::XLogPageHeaderData, xlp_info);
 const PAGE_REST: usize = std::mem::offset_of!(pg_sys::XLogPageHeaderData, xlp_rem_len);
+/// Offset of the position to which a page belongs. A recycled segment has older positions.
+const PAGE_ADDRESS: usize = std::mem::offset_of!(pg_sys::XLogPageHeaderData, xlp_pageaddr);
 
 /// A complete and valid WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,15 +72,6 @@ impl Kind {
     }
 }
 
-/// What the record of a checkpoint says.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Checkpoint {
-    /// The number, with the epoch, that the next transaction was to get.
-    pub next_transaction: u64,
-    /// A recovery from this checkpoint begins to replay here.
-    pub redo: Lsn,
-}
-
 /// Where WAL files lie, and from which database system they are.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
@@ -94,10 +87,15 @@ pub struct Files {
 impl Files {
     /// Files of this server's own WAL, in any directory.
     pub fn of_server(directory: impl Into<PathBuf>) -> Self {
+        Self::of_system(directory, status::system_identifier())
+    }
+
+    /// As [`Files::of_server`], for a process without shared memory.
+    pub fn of_system(directory: impl Into<PathBuf>, system_identifier: u64) -> Self {
         Files {
             directory: directory.into(),
             segment_size: xlog::segment_size(),
-            system_identifier: status::system_identifier(),
+            system_identifier,
             has_partial: false,
         }
     }
@@ -207,17 +205,53 @@ impl WalReader {
 
     /// The page at which reading the record after `end`, the end of a record, fails; `None` if that record is valid.
     pub fn failing_page(&mut self, end: Lsn) -> Option<Lsn> {
-        // SAFETY: the state is this reader's own; nothing is read before `next`.
-        unsafe { pg_sys::XLogBeginRead(self.state, end.0) };
+        self.begin_at(end);
         // SAFETY: the source lives as long as this reader. PostgreSQL's reader, which also uses it, has returned.
         self.next().is_none().then(|| unsafe { (*self.source).last_page })
     }
 
-    /// The next record, and what it changes.
-    pub fn next_with_effect(&mut self) -> Option<(Record, Effect)> {
+    /// Places the reader at the record that begins at `position`, or that follows the record that ends there.
+    pub fn begin_at(&mut self, position: Lsn) {
+        // PostgreSQL 15 asserts that the position is not within a page header.
+        let header = PAGE_HEADERS[usize::from(position.0.is_multiple_of(self.segment_size))];
+        let start = if position.0.is_multiple_of(PAGE) { position.0 + header } else { position.0 };
+        // SAFETY: the state is this reader's own; nothing is read before `next`.
+        unsafe { pg_sys::XLogBeginRead(self.state, start) };
+    }
+
+    /// The next record with its contents.
+    pub fn next_decoded(&mut self) -> Option<(Record, Decoded<'_>)> {
         let record = self.next()?;
-        // SAFETY: the record was decoded just now.
-        Some((record, unsafe { wal_effects::of((*self.state).record) }))
+        // SAFETY: the record was decoded just now, and stays valid while the reader is borrowed.
+        Some((record, unsafe { Decoded::new((*self.state).record) }))
+    }
+
+    /// The last checkpoint before `position`, the end of a record; `None` if the WAL does not reach back so far.
+    pub fn checkpoint_before(&mut self, position: Lsn) -> Option<Checkpoint> {
+        let mut start = self.seek(position)?.start;
+        loop {
+            self.begin_at(start);
+            let (_, record) = self.next_decoded()?;
+            if let Some(checkpoint) = record.checkpoint() {
+                return Some(checkpoint);
+            }
+            start = Some(record.previous()).filter(|previous| previous.0 != 0)?;
+        }
+    }
+
+    /// Whether pages of this history follow the page at which the record after `end` cannot be read. The WAL then does not end at
+    /// `end`, but is corrupt there or lacks a segment.
+    pub fn has_pages_after(&mut self, end: Lsn) -> bool {
+        /// So many pages and segments are tried.
+        const REACH: u64 = 16;
+        let Some(Lsn(failed)) = self.failing_page(end) else { return false };
+        let size = self.segment_size;
+        let mut page = vec![0; PAGE as usize];
+        (1..=REACH).flat_map(|n| [failed + n * PAGE, (failed / size + n) * size]).any(|address| {
+            // SAFETY: as in `failing_page`.
+            let was_read = unsafe { (*self.source).read_page(address, &mut page) };
+            was_read && page[PAGE_ADDRESS..].starts_with(&address.to_ne_bytes())
+        })
     }
 
     /// The transaction that the last record returned has committed or prepared, if it has.
@@ -252,20 +286,8 @@ impl WalReader {
 
     /// The checkpoint whose record begins at `position`; `None` if there is no such record.
     pub fn checkpoint_at(&mut self, position: Lsn) -> Option<Checkpoint> {
-        // SAFETY: the state is this reader's own; nothing is read before `next`.
-        unsafe { pg_sys::XLogBeginRead(self.state, position.0) };
-        self.next()?;
-        // SAFETY: the record was read just now; every checkpoint's data begin with a CheckPoint.
-        unsafe {
-            let record = (*self.state).record;
-            let kind = u32::from((*record).header.xl_info) & !pg_sys::XLR_INFO_MASK;
-            let is_checkpoint = u32::from((*record).header.xl_rmid) == pg_sys::RmgrIds::RM_XLOG_ID
-                && [pg_sys::XLOG_CHECKPOINT_SHUTDOWN, pg_sys::XLOG_CHECKPOINT_ONLINE].contains(&kind);
-            is_checkpoint.then(|| {
-                let data = (*record).main_data.cast::<pg_sys::CheckPoint>().read_unaligned();
-                Checkpoint { next_transaction: data.nextXid.value, redo: Lsn(data.redo) }
-            })
-        }
+        self.begin_at(position);
+        self.next_decoded()?.1.checkpoint()
     }
 
     /// Places the reader at the first record that begins at `position`, which must be the end of a record, or after it.
@@ -328,8 +350,7 @@ impl WalReader {
         let offset = position.0 % self.segment_size;
         let first = offset == 0 || offset == PAGE_HEADERS[1];
         if first {
-            // SAFETY: only this reader uses the state, and a record may begin at this position.
-            unsafe { pg_sys::XLogBeginRead(self.state, position.0) };
+            self.begin_at(position);
         }
         first
     }

@@ -14,5 +14,17 @@ pub mod report;
 pub mod slots;
 pub mod tail;
 
+use biha_core::Timeline;
+
+use crate::pg::control::ControlFile;
+use crate::pg::walreader::{Files, WalReader};
+
 /// PostgreSQL's directory for WAL, in the data directory.
 pub const DIR: &str = "pg_wal";
+
+/// A reader of this node's WAL along the history of `timeline`. It needs no shared memory.
+pub fn own_reader(control: &ControlFile, timeline: Timeline) -> Result<WalReader, String> {
+    let own = history::read(timeline).map_err(|error| error.to_string())?;
+    WalReader::new(Files::of_system(DIR, control.system_identifier), own)
+        .ok_or_else(|| "out of memory".to_owned())
+}

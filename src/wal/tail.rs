@@ -1,34 +1,32 @@
-//! Proves that the WAL of a crashed primary after a fork has left no trace in the data files, so that this tail can be trimmed.
+//! The proof that the WAL after a fork has left no trace in the data files. Every cut of a data node's WAL requires this proof.
 //!
-//! If every write that had to wait for the tail's flush is still undone, the files are as after a crash just before that flush. Two kinds
-//! of writes leave no LSN, and need no check:
+//! A standby has not applied the tail if its minimum recovery point is not after the fork. A crashed primary has applied all of it in
+//! memory. If every write that had to wait for the tail's flush is still undone, its files are as after a crash just before that flush.
+//! Two kinds of writes leave no LSN:
 //!
-//! - A **hint bit** about a transaction of the tail. Hints are logged, so the page has a full-page image since the last checkpoint. If the
-//!   image precedes the fork, crash recovery overwrites the page. Otherwise the image is in the tail, and the page's LSN shows the write.
-//! - A cleared bit of the **visibility map**. Any crash can leave such a bit, and it only causes a visit to the page.
+//! - A **hint bit** about a transaction of the tail. If hints are logged and `full_page_writes` has stayed on, the page has a full-page
+//!   image since the last checkpoint. If the image precedes the fork, crash recovery overwrites the page. Otherwise the image is in the
+//!   tail, and the page's LSN shows the write.
+//! - A cleared bit of the **visibility map**. As the next leader, this node would not log the clearing that the other nodes need. So the
+//!   bit must still be set in the file, or crash recovery must overwrite that page of the map.
 //!
 //! Files of new relations do not wait for a flush. They remain as after any crash; `replay/orphaned_files.rs` removes them if
 //! their number is used again.
 
 use std::collections::HashSet;
-use std::fs::File;
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::FileExt;
-use std::path::Path;
 
 use biha_core::{Lsn, Position};
 
-use super::history;
-use crate::pg::block::{self, Stored};
+use crate::files::fault;
+use crate::pg::block::{self, Place, Stored};
 use crate::pg::control::ControlFile;
-use crate::pg::wal_effects::{ChangedPage, Effect};
-use crate::pg::walreader::{Files, WalReader};
+use crate::pg::visibility_map;
+use crate::pg::wal_effects::{ChangedPage, Decoded};
+use crate::pg::walreader::WalReader;
+use crate::pg::xact_log::{Status, StoredLog};
 
-/// A longer tail, in bytes, is not examined. This bounds the delay of crash recovery, and the memory for the list of pages.
+/// A longer tail of a primary, in bytes, is not examined. This bounds the delay of crash recovery, and the memory for the list of pages.
 const MAX_LENGTH: u64 = 256 << 20;
-/// pg_xact has two bits for each transaction, and 32 pages in each file (clog.c, slru.h).
-const TRANSACTIONS_PER_BYTE: u32 = 4;
-const TRANSACTIONS_PER_FILE: u32 = TRANSACTIONS_PER_BYTE * block::SIZE as u32 * 32;
 
 /// What the WAL after a fork is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,43 +37,117 @@ pub enum Tail {
     Unwritten,
 }
 
-/// Examines the WAL after `fork`. The error says why the WAL cannot be trimmed. Nothing may have been replayed since the crash.
-/// `between_records` lets the process handle signals.
+/// Examines the WAL after `fork`. The error says why the WAL cannot be cut. The server must be a standby that has been shut down, or
+/// a crashed primary that has replayed nothing yet. `between_records` lets the process handle signals.
 pub fn examine(control: &ControlFile, fork: Position, between_records: impl Fn()) -> Result<Tail, String> {
-    let own = history::read(fork.timeline).map_err(|error| error.to_string())?;
-    let mut reader = WalReader::new(Files::of_server(super::DIR), own).ok_or("out of memory")?;
-    reader.seek(fork.lsn).ok_or("the record before the fork cannot be read")?;
-    let (mut tail, mut seen) = (Tail::Empty, HashSet::new());
-    while let Some((record, effect)) = reader.next_with_effect() {
-        if std::mem::replace(&mut tail, Tail::Unwritten) == Tail::Empty {
-            check_control_file(control, fork.lsn)?;
+    let mut reader = super::own_reader(control, fork.timeline)?;
+    let mut applied = control.needs_crash_recovery().then(Applied::default);
+    if reader.seek(fork.lsn).is_none() {
+        return Err("the record before the fork cannot be read".into());
+    }
+    let (mut end, mut statuses) = (fork.lsn, StoredLog::default());
+    while let Some((record, contents)) = reader.next_decoded() {
+        check_control_file(control, fork)?;
+        if end == fork.lsn && fault::is_injected("skip-cut-proof") {
+            return Ok(Tail::Unwritten);
         }
-        if record.end.0 - fork.lsn.0 > MAX_LENGTH {
-            return Err(format!("more than {} MB follow the fork", MAX_LENGTH >> 20));
-        }
-        match effect {
-            Effect::Pages(pages) => {
-                for page in pages.into_iter().filter(|page| seen.insert(page.place)) {
-                    check_page(page, fork.lsn, control.checksums)?;
-                }
+        end = record.end;
+        if let Some(applied) = &mut applied {
+            if end.0 - fork.lsn.0 > MAX_LENGTH {
+                return Err(format!("more than {} MB follow the fork", MAX_LENGTH >> 20));
             }
-            Effect::Outcomes(transactions) => transactions.into_iter().try_for_each(check_transaction)?,
-            Effect::Other(kind) => {
-                return Err(format!("the {kind} record at {} may have changed files", record.start));
+            applied.check_record(record.start, &contents, control, fork.lsn)?;
+        }
+        // A standby that has crashed may have replayed further than its control file says.
+        for xid in contents.outcome().into_iter().flat_map(|outcome| outcome.transactions) {
+            if statuses.status(xid).map_err(|error| format!("pg_xact cannot be read: {error}"))?
+                != Status::InProgress
+            {
+                return Err(format!("pg_xact has the outcome of transaction {xid}"));
             }
         }
         between_records();
     }
-    Ok(tail)
+    match applied {
+        _ if end == fork.lsn => Ok(Tail::Empty),
+        Some(_) if reader.has_pages_after(end) => Err(format!("the WAL is corrupt at {end}")),
+        Some(applied) => {
+            applied.check_recovery(&mut reader, control, fork.lsn, between_records).map(|()| Tail::Unwritten)
+        }
+        None => Ok(Tail::Unwritten),
+    }
 }
 
-fn check_control_file(control: &ControlFile, fork: Lsn) -> Result<(), &'static str> {
-    if control.checkpoint >= fork || control.min_recovery > fork {
-        Err("the last checkpoint or the minimum recovery point is after the fork")
-    } else if !control.logs_page_images {
-        Err("full_page_writes was off, or hint bits were not logged")
-    } else {
+fn check_control_file(control: &ControlFile, fork: Position) -> Result<(), &'static str> {
+    let is_after =
+        control.checkpoint >= fork.lsn || control.min_recovery > fork.lsn || control.timeline > fork.timeline;
+    if is_after { Err("the last checkpoint or the minimum recovery point is after the fork") } else { Ok(()) }
+}
+
+/// The checks of a tail that the server has applied in memory.
+#[derive(Default)]
+struct Applied {
+    checked_pages: HashSet<Place>,
+    /// The pages of visibility maps whose files lack a bit that the tail has cleared.
+    changed_maps: HashSet<Place>,
+}
+
+impl Applied {
+    fn check_record(
+        &mut self,
+        start: Lsn,
+        record: &Decoded<'_>,
+        control: &ControlFile,
+        fork: Lsn,
+    ) -> Result<(), String> {
+        if !record.changes_only_pages_and_status() {
+            return Err(format!("the {} record at {start} may have changed files", record.type_name()));
+        }
+        for page in record.pages().filter(|page| self.checked_pages.insert(page.place)) {
+            check_page(page, fork, control.checksums)?;
+        }
+        for (heap, bit) in record.cleared_map_bits() {
+            let map = visibility_map::page_of(&heap);
+            if !matches!(block::read_file(&map), Stored::Sound(page) if visibility_map::bits(&page, heap.block) & bit != 0)
+            {
+                self.changed_maps.insert(map);
+            }
+        }
         Ok(())
+    }
+
+    /// Checks that crash recovery up to the fork undoes the writes that leave no LSN.
+    fn check_recovery(
+        mut self,
+        reader: &mut WalReader,
+        control: &ControlFile,
+        fork: Lsn,
+        between_records: impl Fn(),
+    ) -> Result<(), String> {
+        let (mut has_images, mut end) = (control.logs_page_images, control.redo);
+        reader.begin_at(control.redo);
+        while has_images && end < fork {
+            let (record, contents) =
+                reader.next_decoded().ok_or_else(|| format!("the WAL is corrupt at {end}"))?;
+            (has_images, end) = (!contents.changes_full_page_writes(), record.end);
+            if !self.changed_maps.is_empty() {
+                for page in contents.pages().filter(|page| page.is_replaced) {
+                    self.changed_maps.remove(&page.place);
+                }
+            }
+            // Handling signals costs more than reading a record.
+            if record.start.0 >> 20 != record.end.0 >> 20 {
+                between_records();
+            }
+        }
+        match self.changed_maps.iter().next() {
+            _ if !has_images => Err("full_page_writes was off, or hint bits were not logged".into()),
+            Some(map) => Err(format!(
+                "the visibility map \"{}\" may have been written after the fork",
+                map.relation_path().display()
+            )),
+            None => Ok(()),
+        }
     }
 }
 
@@ -92,40 +164,4 @@ fn check_page(page: ChangedPage, fork: Lsn, has_checksums: bool) -> Result<(), S
         Stored::Sound(_) => return Ok(()),
     };
     Err(format!("block {} of \"{}\" {problem}", page.place.block, page.place.relation_path().display()))
-}
-
-fn check_transaction(xid: u32) -> Result<(), String> {
-    match has_status("pg_xact".as_ref(), xid) {
-        Ok(false) => Ok(()),
-        Ok(true) => Err(format!("pg_xact has the outcome of transaction {xid}")),
-        Err(error) => Err(format!("pg_xact cannot be read: {error}")),
-    }
-}
-
-/// Do the files in `directory` record this transaction as anything but in progress?
-fn has_status(directory: &Path, xid: u32) -> io::Result<bool> {
-    let file = directory.join(format!("{:04X}", xid / TRANSACTIONS_PER_FILE));
-    let offset = xid % TRANSACTIONS_PER_FILE / TRANSACTIONS_PER_BYTE;
-    let mut byte = [0];
-    match File::open(file).and_then(|file| file.read_exact_at(&mut byte, offset.into())) {
-        Ok(()) => Ok((byte[0] >> (xid % TRANSACTIONS_PER_BYTE * 2)) & 0b11 != 0),
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => Ok(false),
-        Err(error) => Err(error),
-    }
-}
-
-#[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "tests")]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_transaction_has_its_own_two_bits() {
-        let directory = tempfile::tempdir().unwrap();
-        std::fs::write(directory.path().join("000A"), [0, 0b11_00_10_01]).unwrap();
-        let first = 10 * 1_048_576;
-        let ended: Vec<u32> =
-            (first - 4..first + 12).filter(|xid| has_status(directory.path(), *xid).unwrap()).collect();
-        assert_eq!(ended, [first + 4, first + 5, first + 7]);
-    }
 }

@@ -37,9 +37,7 @@ impl CommonWal {
             Path::new(wal::DIR).join(&name).exists().then_some(name)
         };
         let redo = checkpoint.and_then(|checkpoint| {
-            let system_identifier = control.system_identifier;
-            let files =
-                Files { directory: wal::DIR.into(), segment_size, system_identifier, has_partial: false };
+            let files = Files::of_system(wal::DIR, control.system_identifier);
             Some(
                 WalReader::new(files, history.clone())?
                     .checkpoint_at(checkpoint.lsn)?

@@ -18,4 +18,5 @@ pub mod rewind;
 pub mod site_turn;
 mod source_follower;
 pub mod source_server;
+mod truncated_indexes;
 pub mod unreplayed_wal;

@@ -23,6 +23,7 @@ use super::pg15_control_file::{self, DryRunTarget};
 use super::program_output::ProgramOutput;
 use super::source_follower::Follower;
 use super::source_server::{self, Source};
+use super::truncated_indexes::RelationSizes;
 use super::{disk_space, result};
 use crate::files::{paths, remove};
 use crate::lifecycle::data_directory::{DataDirectory, Stage};
@@ -83,9 +84,11 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
         vec![WITHOUT_JIT.to_owned(), source_view::wal_from(wal.first_copied, xlog::segment_size())];
     options.extend(guc::rewind_max_rate().filter(|_| source == leader).map(source_view::max_rate));
     let moved = data.move_out(|name| wal.is_older(name));
-    let ending = match moved.and_then(|()| wal.keep(&data.at(Stage::Rewinding), data.path())) {
-        Ok(()) => run_pg_rewind(&data, source, &options.join(" ")),
-        Err(error) => Ok(Ending::not_run(disk_error("move the database's files", &error))),
+    let work = data.at(Stage::Rewinding);
+    let sizes = moved.and_then(|()| wal.keep(&work, data.path())).and_then(|()| RelationSizes::read(&work));
+    let ending = match &sizes {
+        Ok(_) => run_pg_rewind(&data, source, &options.join(" ")),
+        Err(error) => Ok(Ending::not_run(disk_error("move the database's files", error))),
     };
     // If pg_rewind could not be watched to its end, it may have changed files since.
     let ending = ending.map_err(|e| HalfRewound { why: format!("could not watch pg_rewind: {e}") })?;
@@ -95,6 +98,9 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
             if let Some(text) = kept.and_then(|kept| kept.gap(pg_rewind_output::fork(&ending.log)?)) {
                 report(PgLogLevel::WARNING, text, None);
             }
+            sizes.and_then(|before| before.reset_truncated_indexes()).map_err(|error| HalfRewound {
+                why: format!("could not reset the metapage of an SP-GiST index: {error}"),
+            })?;
             // This leaves a note, too.
             (data.finish_rewind(result::REWOUND), None)
         }

@@ -13,17 +13,18 @@ use super::{keep_lost_wal, result};
 use crate::files::{self, slot_directory, sync_directory};
 use crate::lifecycle::messages::log;
 use crate::lifecycle::pause_point;
-use crate::pg::control::{self, State};
+use crate::pg::control::{self, ControlFile, State};
 use crate::pg::{wal_segment, xlog};
-use crate::wal::{self, archive_status};
+use crate::wal::{self, archive_status, tail};
 
-/// Does the WAL that has not been replayed begin at or before `fork`? pg_rewind finds nothing to do by the same rule.
-pub fn begins_before(fork: Position) -> bool {
-    control::read().is_some_and(|file| {
-        file.state == State::ShutDownInRecovery
-            && file.is_consistent_at(fork.lsn)
-            && file.checkpoint < fork.lsn
-            && file.timeline <= fork.timeline
+/// Whether this standby has provably never replayed past `fork`. pg_rewind would then find nothing to do, so `biha.autowaltrim` does
+/// not apply.
+pub fn was_never_replayed(fork: Position) -> bool {
+    let is_before =
+        |file: &ControlFile| file.state == State::ShutDownInRecovery && file.is_consistent_at(fork.lsn);
+    control::read().filter(is_before).is_some_and(|file| {
+        let refuse = |reason: &String| log(&format!("cannot trim the WAL after {fork}: {reason}"), None);
+        tail::examine(&file, fork, || ()).inspect_err(refuse).is_ok()
     })
 }
 

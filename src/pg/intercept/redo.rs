@@ -16,7 +16,7 @@ use once_cell::sync::OnceCell;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 use pgrx::{pg_guard, pg_sys};
 
-use crate::pg::place::{Fork, Place, database_directory};
+use crate::pg::place::{Fork, Locator, Place, database_directory};
 use crate::pg::{compat, wait};
 
 /// A record that is about to be replayed.
@@ -57,9 +57,6 @@ static MESSAGE_REDO: OnceCell<Redo> = OnceCell::new();
 static BEFORE_NEW_FORK: OnceCell<fn(&Place)> = OnceCell::new();
 static STORAGE_REDO: OnceCell<Redo> = OnceCell::new();
 
-/// The numbers of the tablespace, the database and the file: `RelFileLocator`, or `RelFileNode` in PostgreSQL 15.
-type Locator = [u32; 3];
-
 unsafe extern "C-unwind" {
     fn DropRelationFiles(relations: *mut Locator, count: c_int, is_redo: bool);
 }
@@ -81,7 +78,7 @@ struct MessageHeader {
 }
 
 /// Kinds of records about relations, tablespaces and databases (storage_xlog.h, tablespace.h, dbcommands_xlog.h).
-const STORAGE_CREATE: u8 = 0x10;
+pub(in crate::pg) const STORAGE_CREATE: u8 = 0x10;
 const TABLESPACE_CREATE: u8 = 0x00;
 const DATABASE_CREATE_FILE_COPY: u8 = 0x00;
 const DATABASE_CREATE_WAL_LOG: u8 = 0x10;
@@ -114,7 +111,7 @@ pub fn before_new_fork(before: fn(&Place)) {
 
 /// Removes all forks of a relation with their buffers, as the replay of DROP TABLE does. Only for the startup process.
 pub fn drop_relation_files(place: &Place) {
-    let mut locator = [place.tablespace, place.database, place.file];
+    let mut locator = place.locator();
     // SAFETY: the pointer is to one locator. If the function raises an ERROR, the boundary turns that into a panic.
     unsafe { pg_guard_ffi_boundary(|| DropRelationFiles(&raw mut locator, 1, true)) };
 }
@@ -190,10 +187,10 @@ unsafe extern "C-unwind" fn before_storage(record: *mut pg_sys::XLogReaderState)
         let (kind, data) = kind_and_data(record);
         (kind == STORAGE_CREATE).then(|| data.cast::<NewFork>().read_unaligned())
     };
-    if let Some(NewFork { locator: [tablespace, database, file], fork }) = created
+    if let Some(NewFork { locator, fork }) = created
         && let (Some(fork), Some(before)) = (Fork::from_number(fork), BEFORE_NEW_FORK.get())
     {
-        before(&Place { tablespace, database, file, fork, block: 0 });
+        before(&locator.place(fork, 0));
     }
 }
 
