@@ -30,6 +30,54 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'apply_parameters_wrapper';
 
+CREATE FUNCTION "last_verification"() RETURNS TABLE (
+    "finished_at" timestamp with time zone,
+    "result" TEXT,
+    "equal" bigint,
+    "different" bigint,
+    "not_compared" bigint,
+    "detail" TEXT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'last_verification_wrapper';
+
+CREATE FUNCTION "repair_verification"() RETURNS TABLE (
+    "state" TEXT,
+    "detail" TEXT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'repair_verification_wrapper';
+
+CREATE FUNCTION "verify"(
+    "databases" TEXT[] DEFAULT NULL,
+    "tables" TEXT[] DEFAULT NULL,
+    "max_rate" bigint DEFAULT 0,
+    "max_lag" interval DEFAULT '30 s',
+    "progress" bool DEFAULT false
+) RETURNS TABLE (
+    "result" TEXT,
+    "node" INT,
+    "kind" TEXT,
+    "database" TEXT,
+    "relation" TEXT,
+    "block" bigint,
+    "count" bigint,
+    "detail" TEXT,
+    "hint" TEXT
+)
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'verify_wrapper';
+
+CREATE FUNCTION "verify_step"(
+    "request" TEXT
+) RETURNS TEXT
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'verify_step_wrapper';
+
 CREATE FUNCTION "block_for_leader"(
     "tablespace" bigint,
     "database" bigint,
@@ -1016,7 +1064,7 @@ BEGIN
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
                             'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
                             'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled',
-                            'open_transactions', 'max_loss', 'heartbeat_gaps')
+                            'open_transactions', 'max_loss', 'heartbeat_gaps', 'last_verification', 'repair_verification')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

@@ -13,6 +13,7 @@ mod replay;
 mod session;
 mod settings;
 mod sqlapi;
+mod verify;
 mod wal;
 mod web;
 

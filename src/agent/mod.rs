@@ -20,6 +20,7 @@ mod sync_waits;
 mod timing;
 mod tls_upkeep;
 pub mod trial_start;
+mod verification;
 
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering;
@@ -85,6 +86,8 @@ struct Agent {
     schedule: schedule::Launcher,
     prewarm: prewarm::Periodic,
     first_checkpoint: promotion::FirstCheckpoint,
+    repair_verifier: verification::RepairVerifier,
+    verification: verification::Periodic,
 }
 
 impl Agent {
@@ -112,6 +115,8 @@ impl Agent {
             schedule: schedule::Launcher::default(),
             prewarm: prewarm::Periodic::default(),
             first_checkpoint: promotion::FirstCheckpoint::default(),
+            repair_verifier: verification::RepairVerifier::default(),
+            verification: verification::Periodic::default(),
         }
     }
 
@@ -131,12 +136,17 @@ impl Agent {
                 self.carry_out(id, &order);
                 continue;
             }
-            if let Some(status) = board::status() {
+            let verifier_due = board::status().and_then(|status| {
                 self.maintain(&status);
-            }
+                self.repair_verifier.maintain(&status)
+            });
             self.sync_waits.maintain();
-            let due =
-                [self.first_checkpoint.maintain(), self.receiving.receiver.reload_if_due(), self.next_due()];
+            let due = [
+                self.first_checkpoint.maintain(),
+                self.receiving.receiver.reload_if_due(),
+                self.next_due(),
+                verifier_due,
+            ];
             wait::latch(due.into_iter().flatten().fold(MAINTENANCE, Duration::min));
         }
         standby_signal::update();
@@ -254,6 +264,7 @@ impl Agent {
         self.parameters.maintain();
         self.schedule.maintain(status);
         self.prewarm.maintain(status);
+        self.verification.maintain(status);
         self.wal.report();
     }
 }

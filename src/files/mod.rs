@@ -6,6 +6,7 @@ pub mod cluster_conf;
 pub mod cluster_rules;
 pub mod fallback_conf;
 pub mod fault;
+pub mod last_verification;
 pub mod paths;
 pub mod referee;
 pub mod rule_lines;

@@ -70,6 +70,12 @@ pub const DATA_REMOVED: &str = "pg_biha/data.removed";
 pub const LOST: &str = "pg_biha/lost";
 /// The result of a rewind or re-clone, until the controller has read it.
 pub const REWIND_RESULT: &str = "pg_biha/rewind.result";
+/// What the WAL that repairs have discarded could have changed. It exists until these repairs are verified.
+pub const UNVERIFIED: &str = "pg_biha/unverified.json";
+/// What the last failed verification of a repair has found.
+pub const EVIDENCE: &str = "pg_biha/evidence";
+/// The summary of the last comparison of all nodes.
+pub const LAST_VERIFICATION: &str = "pg_biha/last_verification.json";
 /// The cluster's certificate authority.
 pub const CA: &str = "pg_biha/ca.crt";
 /// This node's certificate and its key, from `bihactl`. A server whose `ssl` is off offers TLS with them.

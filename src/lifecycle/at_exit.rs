@@ -23,6 +23,7 @@ use crate::lifecycle::{POSTMASTER_STATE, PostmasterState, server_lock};
 use crate::pg::control::{self, State};
 use crate::pg::{postmaster, recovery, signal};
 use crate::settings::guc;
+use crate::wal::footprint::Maps;
 use crate::web::StandIn;
 
 /// How the exit continues.
@@ -104,7 +105,9 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
                 _ if control::read().is_none_or(|file| file.needs_crash_recovery()) => {
                     log("postponing the rewind until crash recovery has ended", None)
                 }
-                Some(fork) if unreplayed_wal::was_never_replayed(fork) => unreplayed_wal::discard_after(fork),
+                Some(fork) if unreplayed_wal::was_never_replayed(fork) => {
+                    unreplayed_wal::discard_after(fork, Maps::Unaffected)
+                }
                 _ => rewind_or_copy(&source),
             }
         }

@@ -36,10 +36,12 @@ use self::restart::request::{Request, SharedPage};
 use self::restart::signals;
 pub use self::start::{minimum_settings, trial, worker_places};
 use crate::board;
+use crate::board::verification::{RepairCheck, set_repair_check};
 use crate::files::paths;
 use crate::pg::intercept::{config_files, redo};
 use crate::pg::{postmaster, sharedpage, status};
 use crate::settings::guc;
+use crate::wal::footprint::Footprint;
 
 /// What the postmaster needs when it exits.
 struct PostmasterState {
@@ -170,6 +172,9 @@ unsafe extern "C-unwind" fn shmem_startup() {
             "this node cannot be rewound if its WAL diverges from the leader's".into(),
             Some("Set wal_log_hints to on, or enable data checksums."),
         );
+    }
+    if Footprint::exists() {
+        set_repair_check(RepairCheck::Pending);
     }
     if let Some(first) = start::first_status(status::system_identifier()) {
         board::publish(&first);

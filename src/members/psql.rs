@@ -185,7 +185,7 @@ pub fn run_on(
 }
 
 /// The last error message. libpq may have tried several addresses, and each with and without encryption.
-fn reason(messages: &str) -> String {
+pub fn reason(messages: &str) -> String {
     // A line that begins with a tab goes with the one before, and only asks a question.
     let mut said = messages.lines().filter(|line| !line.starts_with('\t')).map(str::trim);
     let last = said.rfind(|line| !line.is_empty()).unwrap_or("psql failed");

@@ -15,8 +15,8 @@ pub use super::place::{Fork, Place};
 pub const SIZE: usize = pg_sys::BLCKSZ as usize;
 /// Where the fields of a page's header begin (`PageHeaderData`, bufpage.h).
 const CHECKSUM: usize = 8;
-const FLAGS: usize = 10;
-const LOWER: usize = 12;
+pub(super) const FLAGS: usize = 10;
+pub(super) const LOWER: usize = 12;
 const UPPER: usize = 14;
 const SPECIAL: usize = 16;
 /// `SizeOfPageHeaderData`.

@@ -2,6 +2,7 @@
 
 use pgrx::{FromDatum, pg_sys};
 
+use super::block::{Page, SIZE};
 use super::compat;
 use super::place::{Fork, Place};
 
@@ -40,17 +41,45 @@ pub fn estimate_dirty() -> usize {
 
 /// The state and the tag of every `step`-th buffer, read without a lock.
 fn headers(step: usize) -> impl Iterator<Item = (u32, pg_sys::BufferTag)> {
-    (0..size()).step_by(step).map(|index| {
-        // SAFETY: the array has this many descriptors and is never unmapped. Other processes change these integers at any time, so they
-        // are read as volatile.
-        unsafe {
-            let descriptor = pg_sys::BufferDescriptors.add(index).cast::<pg_sys::BufferDesc>();
-            (
-                (&raw const (*descriptor).state.value).read_volatile(),
-                (&raw const (*descriptor).tag).read_volatile(),
-            )
+    (0..size()).step_by(step).map(header)
+}
+
+fn header(index: usize) -> (u32, pg_sys::BufferTag) {
+    assert!(index < size());
+    // SAFETY: the array has this descriptor and is never unmapped. Other processes change these integers at any time, so they are read as
+    // volatile.
+    unsafe {
+        let descriptor = pg_sys::BufferDescriptors.add(index).cast::<pg_sys::BufferDesc>();
+        (
+            (&raw const (*descriptor).state.value).read_volatile(),
+            (&raw const (*descriptor).tag).read_volatile(),
+        )
+    }
+}
+
+/// Copies a page whose buffer is newer than its file, and returns whether there is such a buffer. To be called in a transaction.
+///
+/// Unlike `PrefetchSharedBuffer`, this touches no file, so the relation needs no lock.
+pub fn copy_if_dirty(place: &Place, page: &mut Page) -> bool {
+    let mut tag = compat::buffer_tag(place);
+    // SAFETY: this is the lookup of `PrefetchSharedBuffer`. The page is copied under a pin and a share lock.
+    unsafe {
+        let hash = pg_sys::BufTableHashCode(&raw mut tag);
+        let partition = pg_sys::BUFFER_MAPPING_LWLOCK_OFFSET + hash % pg_sys::NUM_BUFFER_PARTITIONS;
+        let lock = &raw mut (*pg_sys::MainLWLockArray.add(partition as usize)).lock;
+        pg_sys::LWLockAcquire(lock, pg_sys::LWLockMode::LW_SHARED);
+        let index = pg_sys::BufTableLookup(&raw mut tag, hash);
+        pg_sys::LWLockRelease(lock);
+        let is_dirty = usize::try_from(index).is_ok_and(|index| header(index).0 & pg_sys::BM_DIRTY != 0);
+        let buffer = index + 1;
+        if !is_dirty || !compat::pin_if_unchanged(place, buffer) {
+            return false;
         }
-    })
+        pg_sys::LockBuffer(buffer, pg_sys::BUFFER_LOCK_SHARE as i32);
+        *page.bytes_mut() = pg_sys::BufferGetPage(buffer).cast::<[u8; SIZE]>().read();
+        pg_sys::UnlockReleaseBuffer(buffer);
+        true
+    }
 }
 
 /// Numbers of pages that [`load`] has dealt with.

@@ -89,7 +89,7 @@ fn find_in_page(buffer: &Locked, file: u32) -> Option<u32> {
 
 /// The OID and the file of each mapped catalog in the directory of this block. Only the default tablespace of a database has
 /// catalogs, and a map.
-fn relation_map(place: &Place) -> Vec<(u32, u32)> {
+pub fn relation_map(place: &Place) -> Vec<(u32, u32)> {
     let path = database_directory(place.database, place.tablespace).join(MAP_FILE);
     fs::read(path).map(|bytes| parse_map(&bytes)).unwrap_or_default()
 }

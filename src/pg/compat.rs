@@ -497,8 +497,29 @@ pub fn find_buffer(place: &Place) -> Option<pg_sys::Buffer> {
     unsafe {
         let relation = pg_sys::smgropen(files_of(place), NOBODY);
         let recent = pg_sys::PrefetchSharedBuffer(relation, fork, block).recent_buffer;
-        (recent != 0 && pg_sys::ReadRecentBuffer(files_of(place), fork, block, recent)).then_some(recent)
+        (recent != 0 && pin_if_unchanged(place, recent)).then_some(recent)
     }
+}
+
+/// Pins a shared buffer if it still has this block. To be called in a transaction.
+pub(super) fn pin_if_unchanged(place: &Place, buffer: pg_sys::Buffer) -> bool {
+    // SAFETY: the function checks the buffer's tag under its lock.
+    unsafe { pg_sys::ReadRecentBuffer(files_of(place), place.fork.number(), place.block, buffer) }
+}
+
+/// The key of a block in the table of shared buffers.
+pub(super) fn buffer_tag(place: &Place) -> pg_sys::BufferTag {
+    let (files, fork, block) = (files_of(place), place.fork.number(), place.block);
+    #[cfg(feature = "pg15")]
+    return pg_sys::BufferTag { rnode: files, forkNum: fork, blockNum: block };
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    return pg_sys::BufferTag {
+        spcOid: files.spcOid,
+        dbOid: files.dbOid,
+        relNumber: files.relNumber,
+        forkNum: fork,
+        blockNum: block,
+    };
 }
 
 /// The index of `XactTruncationLock` in `MainLWLockArray` (lwlocknames.h).

@@ -6,7 +6,7 @@ use biha_core::{Lsn, Timeline};
 use pgrx::pg_sys;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 
-use crate::pg::{postmaster, recovery, xact};
+use crate::pg::{control, postmaster, recovery, xact};
 
 unsafe extern "C-unwind" {
     fn RequestCheckpoint(flags: std::ffi::c_int);
@@ -110,6 +110,13 @@ pub fn end_of_written(place: Lsn) -> Lsn {
 fn end_of_wal(place: u64, segment_size: u64) -> u64 {
     let header = if place % segment_size < PAGE { LONG_PAGE_HEADER } else { SHORT_PAGE_HEADER };
     if place % PAGE == header { place - header } else { place }
+}
+
+/// On a primary: the position since which the first change of each page has logged a full-page image; `None` if there is none.
+pub fn images_since() -> Option<Lsn> {
+    // SAFETY: the setting is a plain variable of this process, and the function reads shared memory under its spinlock.
+    let (is_on, redo) = unsafe { (pg_sys::fullPageWrites, pg_sys::GetRedoRecPtr()) };
+    (is_on && !recovery::in_progress() && control::read()?.logs_page_images).then_some(Lsn(redo))
 }
 
 /// Whether WAL is archived (`archive_mode`).

@@ -59,6 +59,10 @@ static PREWARM_MAX_RATE: GucSetting<i32> = GucSetting::<i32>::new(128 * 1024);
 static PREWARM_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 /// `biha.prewarm_interval`: every how many seconds this node, as leader, prewarms its followers; 0 is off.
 static PREWARM_INTERVAL: GucSetting<i32> = GucSetting::<i32>::new(0);
+/// `biha.verify_interval`: every how many seconds this node, as leader, compares the data of all nodes; 0 is off.
+static VERIFY_INTERVAL: GucSetting<i32> = GucSetting::<i32>::new(0);
+/// `biha.verify_max_rate`: how many kB a second each node reads at most for that; 0 is no limit.
+static VERIFY_MAX_RATE: GucSetting<i32> = GucSetting::<i32>::new(32 * 1024);
 /// `biha.use_ssl`: whether the control channel uses TLS.
 pub static USE_SSL: GucSetting<bool> = GucSetting::<bool>::new(true);
 /// `biha.ssl_certificate`: certificate of this node.
@@ -279,6 +283,26 @@ pub fn register() {
         GucFlags::UNIT_S,
     );
     int(
+        c"biha.verify_interval",
+        c"How often the leader compares the data of all nodes.",
+        c"0 turns it off.",
+        &VERIFY_INTERVAL,
+        0,
+        i32::MAX,
+        Sighup,
+        GucFlags::UNIT_S,
+    );
+    int(
+        c"biha.verify_max_rate",
+        c"Maximum amount of data per second that each node reads for the periodic verification.",
+        c"0 means no limit. Less than 32 kB counts as 32 kB.",
+        &VERIFY_MAX_RATE,
+        0,
+        i32::MAX,
+        Sighup,
+        GucFlags::UNIT_KB,
+    );
+    int(
         c"biha.parameters_version",
         c"Shows the version of the cluster parameters that this server has loaded.",
         c"0 means that there are none.",
@@ -370,6 +394,11 @@ pub fn prewarm_max_rate() -> Option<i32> {
     max_rate(&PREWARM_MAX_RATE)
 }
 
+/// `biha.verify_max_rate`, likewise.
+pub fn verify_max_rate() -> Option<i32> {
+    max_rate(&VERIFY_MAX_RATE)
+}
+
 fn max_rate(setting: &GucSetting<i32>) -> Option<i32> {
     Some(setting.get()).filter(|rate| *rate > 0).map(|rate| rate.max(32))
 }
@@ -381,7 +410,16 @@ pub fn prewarm_timeout() -> Duration {
 
 /// `biha.prewarm_interval`, unless it is off.
 pub fn prewarm_interval() -> Option<Duration> {
-    Some(Duration::from_secs(PREWARM_INTERVAL.get().unsigned_abs().into())).filter(|time| !time.is_zero())
+    interval(&PREWARM_INTERVAL)
+}
+
+/// `biha.verify_interval`, unless it is off.
+pub fn verify_interval() -> Option<Duration> {
+    interval(&VERIFY_INTERVAL)
+}
+
+fn interval(seconds: &GucSetting<i32>) -> Option<Duration> {
+    Some(Duration::from_secs(seconds.get().unsigned_abs().into())).filter(|time| !time.is_zero())
 }
 
 /// `biha.event_command`, if it is set.

@@ -39,12 +39,14 @@ mod standby_names;
 mod switchover;
 mod topology;
 mod verdict;
+mod verify;
 mod wait_for_lsn;
 
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode};
 
 use crate::board::{self, Status};
+use crate::pg::client::Client;
 
 /// The status that the controller has published. Raises an ERROR if biha does not run on this server.
 fn published_status() -> Status {
@@ -119,4 +121,15 @@ fn node_id(value: Option<i32>) -> biha_core::NodeId {
         invalid("a node's number is at least 1", "");
     }
     biha_core::NodeId(id)
+}
+
+/// Raises an ERROR unless the client is a member or a superuser. Whoever may call biha's functions may not read all tables.
+fn require_access_to_blocks() {
+    if !Client::of_this_session().is_some_and(|client| client.is_superuser() || client.is_member()) {
+        error_with_hint(
+            PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
+            "only the members of the cluster may read blocks",
+            "",
+        );
+    }
 }

@@ -3,6 +3,7 @@
 pub mod archive_status;
 pub mod begun_segment;
 pub mod end;
+pub mod footprint;
 pub mod history;
 pub mod kept;
 pub mod kept_slots;

@@ -7,13 +7,14 @@ use std::path::{Path, PathBuf};
 
 /// The rooms of the extension. Each uses only those before it, so that each can be understood, and changed, without those
 /// after it.
-const ROOMS: [&str; 14] = [
+const ROOMS: [&str; 15] = [
     "pg",
     "board",
     "settings",
     "files",
     "wal",
     "members",
+    "verify",
     "replay",
     "session",
     "hooks",

@@ -18,8 +18,8 @@ use super::stream::Stream;
 use super::wal_source::WalSource;
 use super::{copied_wal, final_replay, incomplete_record, restore_command, wal_repair};
 use crate::agent::order::{OrderError, is_superseded};
-use crate::agent::slots;
 use crate::agent::timing::Steps;
+use crate::agent::{slots, verification};
 use crate::files::paths;
 use crate::files::server_conf::ServerConf;
 use crate::members::conninfo;
@@ -99,6 +99,7 @@ impl Receiver {
         self.stop_all_sources(id, &mut steps)?;
         let end = end::find()?;
         self.end = Some(end.position);
+        verification::check_crashed_wal(end.position)?;
         let max_timeline = end::max_timeline(wal::DIR.as_ref(), end.position.timeline)?;
         steps.done("read");
         self.complete_begun_segments(end.position)?;

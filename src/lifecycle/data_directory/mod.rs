@@ -212,6 +212,7 @@ impl DataDirectory {
         wal_and_tablespaces::remove_old(&self.path)?;
         wal_and_tablespaces::remove_dropped(&self.path, &self.at(Stage::Copied))?;
         self.discard(Stage::Rewinding)?;
+        remove(&self.path.join(paths::UNVERIFIED))?;
         remove(&self.path.join(paths::STUB))
     }
 

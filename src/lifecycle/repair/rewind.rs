@@ -34,6 +34,7 @@ use crate::members::conninfo;
 use crate::pg::intercept::source_view;
 use crate::pg::{control, exec, postmaster, xlog};
 use crate::settings::guc;
+use crate::wal::footprint::{Footprint, Maps};
 
 /// A pg_rewind that does nothing for so long is killed.
 const STALLED: Duration = Duration::from_secs(120);
@@ -72,7 +73,7 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
     let prepared = DataDirectory::current()
         .map_err(|e| NotBegun::Failed(disk_error("find the data directory", &e)))
         .and_then(|data| Ok((prepare_either(&data, leader, neighbor)?, data)));
-    let ((source, Prepared { kept, wal }), data) = match prepared {
+    let ((source, Prepared { kept, wal, fork }), data) = match prepared {
         Ok(prepared) => prepared,
         Err(NotBegun::Stopped) => return Ok(()),
         Err(NotBegun::Failed(why)) => {
@@ -95,7 +96,19 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
     let (moved_back, result) = match verdict(&ending) {
         Verdict::Broken(why) => return Err(HalfRewound { why }),
         Verdict::Rewound => {
-            if let Some(text) = kept.and_then(|kept| kept.gap(pg_rewind_output::fork(&ending.log)?)) {
+            let rewound_to = pg_rewind_output::fork(&ending.log);
+            if let Some(actual) =
+                rewound_to.filter(|actual| fork.is_none_or(|listed| actual.lsn < listed.lsn))
+            {
+                Footprint::record_unknown(
+                    actual.lsn,
+                    "the source's history changed before the rewind".into(),
+                )
+                .map_err(|error| HalfRewound {
+                    why: format!("could not write file \"{}\": {error}", paths::UNVERIFIED),
+                })?;
+            }
+            if let Some(text) = kept.and_then(|kept| kept.gap(rewound_to?)) {
                 report(PgLogLevel::WARNING, text, None);
             }
             sizes.and_then(|before| before.reset_truncated_indexes()).map_err(|error| HalfRewound {
@@ -129,6 +142,8 @@ struct Prepared {
     /// The WAL that the rewind will discard, if it was kept.
     kept: Option<Kept>,
     wal: CommonWal,
+    /// The fork from which the footprint was recorded.
+    fork: Option<Position>,
 }
 
 /// Prepares a rewind against the neighbor, or else against the leader. Also returns the connection string of that source.
@@ -174,7 +189,9 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     let wal = control.and_then(|file| CommonWal::find(fork, checkpoint, &file)).unwrap_or_default();
     let first = if wal.first_copied > 0 { wal.first_copied } else { fork.lsn.0 / xlog::segment_size() };
     check_wal(source, first).map_err(unless_stopped)?;
-    let mut prepared = Prepared { kept: None, wal };
+    Footprint::record(fork, Maps::Unaffected)
+        .map_err(|e| disk_error("list what the discarded WAL has changed", &e))?;
+    let mut prepared = Prepared { kept: None, wal, fork: Some(fork) };
     if keep_lost_wal::is_wanted() {
         prepared.kept = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
             .map_err(|keep_lost_wal::Stopped| NotBegun::Stopped)?;

@@ -15,6 +15,7 @@ use crate::lifecycle::messages::log;
 use crate::lifecycle::pause_point;
 use crate::pg::control::{self, ControlFile, State};
 use crate::pg::{wal_segment, xlog};
+use crate::wal::footprint::{Footprint, Maps};
 use crate::wal::{self, archive_status, tail};
 
 /// Whether this standby has provably never replayed past `fork`. pg_rewind would then find nothing to do, so `biha.autowaltrim` does
@@ -33,7 +34,7 @@ pub fn trim_after_crash(fork: Position) {
     log("trimming the WAL before the restart in place", None);
     pause_point::reach("trim-slots");
     match drop_slots() {
-        Ok(()) => discard_after(fork),
+        Ok(()) => discard_after(fork, Maps::Kept),
         Err(error) => result::write(Err(&disk_error("drop the replication slots", &error))),
     }
 }
@@ -50,7 +51,7 @@ fn drop_slots() -> io::Result<()> {
 }
 
 /// Saves the WAL after `fork`, removes it from pg_wal, and notes the result for the next start.
-pub fn discard_after(fork: Position) {
+pub fn discard_after(fork: Position, maps: Maps) {
     let run = |data: &Path| {
         pause_point::reach("trim-save");
         if keep_lost_wal::is_wanted()
@@ -58,6 +59,7 @@ pub fn discard_after(fork: Position) {
         {
             return Ok(false);
         }
+        Footprint::record(fork, maps)?;
         pause_point::reach("trim-cut");
         truncate(&data.join(wal::DIR), fork, xlog::segment_size()).map(|()| true)
     };

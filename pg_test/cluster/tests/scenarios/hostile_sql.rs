@@ -13,7 +13,7 @@ use biha_cluster_tests::scenario::run;
 use crate::common::LONG_ENOUGH;
 
 /// Functions that only read.
-const READING: [&str; 26] = [
+const READING: [&str; 28] = [
     "check_database",
     "config",
     "config_v1",
@@ -28,6 +28,8 @@ const READING: [&str; 26] = [
     "lost_transactions",
     "max_loss",
     "heartbeat_gaps",
+    "last_verification",
+    "repair_verification",
     "missing_wal",
     "monitoring",
     "nodes",
@@ -228,11 +230,23 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
     ("schedule_switchover", &[("'2999-01-01'", NO_FUTURE), ("2", NO_NODE)]),
     ("schedule_restart", &[("'2999-01-01'", NO_FUTURE), ("false", &[]), ("2", NO_NODE)]),
     ("cancel_scheduled", &[("'restart'", &["''", "'Restart'", "repeat('x', 100000)"])]),
+    (
+        "verify",
+        &[
+            ("'{postgres}'", &["'{}'"]),
+            ("'{pg_am}'", &["'{}'", "'{a.b.c}'", "ARRAY['']", "ARRAY['t; SELECT 1']"]),
+            ("0", &["-1"]),
+            ("'1 s'", &["'-1 s'"]),
+            ("false", &[]),
+        ],
+    ),
+    ("verify_step", &[("''", &["''", "'e30='", "repeat('x', 100000)"])]),
     ("set_lossless", &[("'warn'", &["''", "'perhaps'", "repeat('x', 100000)"])]),
 ];
 
 /// The functions with an argument that may be NULL, and its position.
-const NULLABLE: [(&str, usize); 2] = [("schedule_switchover", 1), ("schedule_restart", 2)];
+const NULLABLE: [(&str, usize); 4] =
+    [("verify", 0), ("verify", 1), ("schedule_switchover", 1), ("schedule_restart", 2)];
 
 /// Calls that look wrong, and succeed because they ask for what is in force already.
 const AS_IT_IS: [&str; 2] = ["set_nquorum(0)", "set_minnodes(0)"];

@@ -22,19 +22,19 @@ use crate::common::{LONG_ENOUGH, failover_lines, has_disks, make_leader, wait_pr
 
 const TRIMMED: &str = "which had not been replayed";
 const REWOUND: &str = "rewinding before the restart in place";
-const UPDATE: &str = "UPDATE t SET n = n + 1 WHERE id = 1";
+pub const UPDATE: &str = "UPDATE t SET n = n + 1 WHERE id = 1";
 /// Reads more pages than the server has buffers, often enough to displace pages that were used repeatedly.
-const EVICT: &str = "SELECT pg_prewarm('filler') FROM generate_series(1, 12)";
+pub const EVICT: &str = "SELECT pg_prewarm('filler') FROM generate_series(1, 12)";
 
 /// Pages are written only when the scenario causes it. The long election timeout gives a starting node time to hear the leader.
-fn builder() -> Builder {
+pub fn builder() -> Builder {
     Cluster::builder()
         .heartbeat(200, 50)
         .setting("shared_buffers", "4MB")
         .setting("bgwriter_lru_maxpages", "0")
 }
 
-fn create_tables(cluster: &Cluster) -> Result<()> {
+pub fn create_tables(cluster: &Cluster) -> Result<()> {
     let sql = "CREATE EXTENSION amcheck; CREATE EXTENSION pg_prewarm;
         CREATE TABLE t (id serial PRIMARY KEY, n int); INSERT INTO t (n) SELECT 0 FROM generate_series(1, 1000);
         CREATE TABLE filler WITH (fillfactor = 10) AS SELECT repeat('x', 500) FROM generate_series(1, 700)";
@@ -42,7 +42,7 @@ fn create_tables(cluster: &Cluster) -> Result<()> {
 }
 
 /// A session on the leader, whose pages have just been written by a checkpoint.
-fn checkpointed_leader(cluster: &Cluster) -> Result<(&Node, Session)> {
+pub fn checkpointed_leader(cluster: &Cluster) -> Result<(&Node, Session)> {
     let leader = cluster.settle()?;
     let session = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
     session.query("VACUUM")?;
@@ -53,7 +53,7 @@ fn checkpointed_leader(cluster: &Cluster) -> Result<(&Node, Session)> {
 }
 
 /// Replicates all WAL so far, and none that follows.
-fn stop_replication(cluster: &Cluster, leader: &Node) -> Result<()> {
+pub fn stop_replication(cluster: &Cluster, leader: &Node) -> Result<()> {
     // This commit also flushes the WAL of open transactions.
     leader.query("SELECT pg_logical_emit_message(true, 'test', '')")?;
     cluster.wait_caught_up(LONG_ENOUGH)?;
@@ -61,7 +61,7 @@ fn stop_replication(cluster: &Cluster, leader: &Node) -> Result<()> {
 }
 
 /// Kills the leader after statements that no follower receives.
-fn crash_after<'a>(cluster: &'a Cluster, statements: &[&str]) -> Result<&'a Node> {
+pub fn crash_after<'a>(cluster: &'a Cluster, statements: &[&str]) -> Result<&'a Node> {
     let (old, session) = checkpointed_leader(cluster)?;
     stop_replication(cluster, old)?;
     statements.iter().try_for_each(|sql| session.query(sql).map(drop))?;
@@ -71,7 +71,7 @@ fn crash_after<'a>(cluster: &'a Cluster, statements: &[&str]) -> Result<&'a Node
 }
 
 /// Starts the crashed node, checks its data, and returns what it has logged.
-fn rejoin(cluster: &Cluster, old: &Node) -> Result<String> {
+pub fn rejoin(cluster: &Cluster, old: &Node) -> Result<String> {
     // The new leader gives the IDs of the lost transactions to others, with the opposite outcome.
     let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
     new.query(&"BEGIN; INSERT INTO t (n) VALUES (-1); ROLLBACK;".repeat(5))?;
@@ -101,12 +101,12 @@ pub fn expect_leaders_data(cluster: &Cluster, node: &Node) -> Result<()> {
     Ok(())
 }
 
-fn expect_trimmed(log: &str) -> Result<()> {
+pub fn expect_trimmed(log: &str) -> Result<()> {
     ensure!(log.contains(TRIMMED) && !log.contains(REWOUND), "the WAL was not trimmed:\n{log}");
     Ok(())
 }
 
-fn expect_rewound(log: &str, reason: &str) -> Result<()> {
+pub fn expect_rewound(log: &str, reason: &str) -> Result<()> {
     ensure!(
         log.contains(reason) && log.contains(REWOUND) && !log.contains(TRIMMED),
         "no rewind with '{reason}':\n{log}"
@@ -115,7 +115,7 @@ fn expect_rewound(log: &str, reason: &str) -> Result<()> {
 }
 
 /// The file of table t, relative to the data directory.
-fn table_file(cluster: &Cluster) -> Result<PathBuf> {
+pub fn table_file(cluster: &Cluster) -> Result<PathBuf> {
     Ok(cluster.leader()?.value("SELECT pg_relation_filepath('t')")?.into())
 }
 

@@ -1,0 +1,59 @@
+//! The agent's verifications. Each runs in a thread, which needs no worker slot and delays no order.
+
+mod periodic;
+mod repair;
+
+use std::sync::mpsc::{self, Receiver, TryRecvError};
+use std::sync::{Arc, Weak};
+
+use biha_core::{NodeState, Term};
+
+pub use self::periodic::Periodic;
+pub use self::repair::{RepairVerifier, check_crashed_wal};
+use crate::board::Status;
+use crate::pg::worker;
+use crate::verify::{Caller, Error};
+
+/// A running verification, which is canceled when this value is dropped.
+struct Job<T> {
+    term: Term,
+    result: Receiver<Result<T, Error>>,
+    _owner: Arc<()>,
+}
+
+/// The thread's view of its [`Job`].
+struct Owner(Weak<()>);
+
+impl Caller for Owner {
+    fn check_canceled(&self) -> Result<(), Error> {
+        self.0.upgrade().map(drop).ok_or(Error::Canceled)
+    }
+}
+
+impl<T: Send + 'static> Job<T> {
+    fn start(status: &Status, work: impl FnOnce(&dyn Caller) -> Result<T, Error> + Send + 'static) -> Self {
+        let ((sender, result), owner) = (mpsc::channel(), Arc::new(()));
+        let caller = Owner(Arc::downgrade(&owner));
+        // The result of a canceled job has no receiver.
+        if let Err(error) =
+            worker::spawn_without_signals("biha verify", Box::new(move || drop(sender.send(work(&caller)))))
+        {
+            pgrx::warning!("could not start the thread of a verification: {error}");
+        }
+        Job { term: status.term, result, _owner: owner }
+    }
+
+    /// `None` while the job runs.
+    fn poll(&self, status: &Status) -> Option<Result<T, Error>> {
+        match self.result.try_recv() {
+            _ if status.term != self.term => Some(Err(Error::LeaderChanged)),
+            Ok(result) => Some(result),
+            Err(TryRecvError::Empty) => None,
+            Err(TryRecvError::Disconnected) => Some(Err(Error::Canceled)),
+        }
+    }
+}
+
+fn own_state(status: &Status) -> Option<NodeState> {
+    status.members.iter().find(|member| member.id == status.node).map(|own| own.state)
+}

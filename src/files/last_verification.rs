@@ -1,0 +1,28 @@
+//! The result of the last comparison of all nodes' data. Every node that took part has a copy.
+
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use super::paths;
+
+/// The counts are sums over all nodes, of blocks, files and transactions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Summary {
+    /// Seconds since 1970.
+    pub finished_at: u64,
+    pub equal: u64,
+    pub different: u64,
+    pub not_compared: u64,
+    /// The first difference, or else the first reason why something was not compared.
+    pub detail: String,
+}
+
+/// `None` if no result is known.
+pub fn read() -> Option<Summary> {
+    serde_json::from_slice(&fs::read(paths::LAST_VERIFICATION).ok()?).ok()
+}
+
+pub fn write(summary: &Summary) -> io::Result<()> {
+    biha_io::durable_write(paths::LAST_VERIFICATION.as_ref(), &serde_json::to_vec(summary)?)
+}

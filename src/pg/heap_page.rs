@@ -1,0 +1,134 @@
+//! The row versions in the copy of a heap page (htup_details.h). The page may be corrupt, so every offset is checked.
+
+use pgrx::pg_sys;
+
+use super::block::{FLAGS, HEADER_SIZE, LOWER, Page, SIZE};
+use super::visibility_map::{ALL_FROZEN, ALL_VISIBLE};
+use super::xact_log::{FIRST_NORMAL, Status, XactLog};
+
+/// Offsets in `HeapTupleHeaderData`, and its size without the null bitmap.
+const INFOMASK: usize = 20;
+const DATA_OFFSET: usize = 22;
+const ROW_HEADER_SIZE: usize = 24;
+
+/// The header of a row version.
+#[derive(Clone, Copy)]
+pub struct Row {
+    start: usize,
+    end: usize,
+    xmin: u32,
+    xmax: u32,
+    flags: u32,
+}
+
+/// The number of line pointers in a page whose header is valid.
+pub fn item_count(page: &Page) -> usize {
+    usize::from(page.field(LOWER).saturating_sub(HEADER_SIZE)).min(SIZE - usize::from(HEADER_SIZE))
+        / size_of::<pg_sys::ItemIdData>()
+}
+
+/// The row version to which a line pointer leads, counted from 0.
+pub fn row(page: &Page, item: usize) -> Option<Row> {
+    let bytes = page.bytes();
+    let word = |at: usize| u32::from_ne_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
+    // The bit fields of `ItemIdData`: 15 bits of offset, 2 of flags and 15 of length.
+    let pointer = word(HEADER_SIZE as usize + 4 * item);
+    let (low, high) = ((pointer & 0x7FFF) as usize, (pointer >> 17) as usize);
+    let (start, length) = if cfg!(target_endian = "little") { (low, high) } else { (high, low) };
+    if (pointer >> 15) & 0b11 != pg_sys::LP_NORMAL || length < ROW_HEADER_SIZE || start + length > SIZE {
+        return None;
+    }
+    Some(Row {
+        start,
+        end: start + length,
+        xmin: word(start),
+        xmax: word(start + 4),
+        flags: page.field(start + INFOMASK).into(),
+    })
+}
+
+impl Row {
+    /// The columns.
+    pub fn data<'a>(&self, page: &'a Page) -> &'a [u8] {
+        page.bytes()
+            .get(self.start + usize::from(page.bytes()[self.start + DATA_OFFSET])..self.end)
+            .unwrap_or_default()
+    }
+
+    fn has(&self, flags: u32) -> bool {
+        self.flags & flags == flags
+    }
+
+    fn is_frozen(&self) -> bool {
+        self.has(pg_sys::HEAP_XMIN_FROZEN) || self.xmin < FIRST_NORMAL
+    }
+
+    /// The opposite of `HEAP_XMAX_IS_LOCKED_ONLY`, for a valid xmax.
+    fn has_deleter(&self) -> bool {
+        self.xmax != 0
+            && !self.has(pg_sys::HEAP_XMAX_LOCK_ONLY)
+            && self.flags & (pg_sys::HEAP_XMAX_IS_MULTI | pg_sys::HEAP_LOCK_MASK)
+                != pg_sys::HEAP_XMAX_EXCL_LOCK
+    }
+
+    /// Whether the insertion has committed and no deletion has. Unlike a snapshot, this sees a commit as soon as a standby can.
+    pub fn is_live(&self, page: &Page, log: &mut XactLog) -> bool {
+        let mut has_committed =
+            |xid| xid != 0 && (xid < FIRST_NORMAL || log.status(xid) == Some(Status::Committed));
+        if !self.has(pg_sys::HEAP_XMIN_COMMITTED) && !has_committed(self.xmin) {
+            return false;
+        }
+        if !self.has_deleter() || self.has(pg_sys::HEAP_XMAX_INVALID) {
+            return true;
+        }
+        !has_committed(if self.has(pg_sys::HEAP_XMAX_IS_MULTI) {
+            // SAFETY: the header lies within the page, and is only read. An unknown multixact raises an ERROR.
+            unsafe { pg_sys::HeapTupleGetUpdateXid(page.bytes()[self.start..].as_ptr().cast_mut().cast()) }
+                .into_inner()
+        } else {
+            self.xmax
+        })
+    }
+
+    /// Whether one of these two hint bits about `xid` contradicts pg_xact.
+    fn has_wrong_hint(&self, xid: u32, [committed, invalid]: [u32; 2], log: &mut XactLog) -> bool {
+        let contradicts =
+            |status| matches!(status, Some(status) if (status == Status::Committed) != self.has(committed));
+        self.flags & (committed | invalid) != 0
+            && contradicts(log.status(xid))
+            && contradicts(log.current(xid))
+    }
+}
+
+/// Checks the hints of a page, which may differ between servers but must be true on each. `map_bits` are the page's bits in the
+/// visibility map. Afterwards the flag for combo command IDs is cleared, which replay does not set and `heap_mask` leaves in frozen rows.
+pub fn check_hints(page: &mut Page, map_bits: u8, log: &mut XactLog) -> Result<(), String> {
+    if map_bits & ALL_VISIBLE != 0 && u32::from(page.field(FLAGS)) & pg_sys::PD_ALL_VISIBLE == 0 {
+        return Err("the visibility map wrongly marks the page as all-visible".into());
+    }
+    let wrong_hint = |xid| Err(format!("a hint bit contradicts the status of transaction {xid}"));
+    for item in 0..item_count(page) {
+        let Some(row) = row(page, item) else { continue };
+        let is_frozen = row.is_frozen();
+        if map_bits & ALL_FROZEN != 0 && (!is_frozen || row.xmax != 0) {
+            return Err("the visibility map wrongly marks the page as all-frozen".into());
+        }
+        if !is_frozen
+            && row.has_wrong_hint(row.xmin, [pg_sys::HEAP_XMIN_COMMITTED, pg_sys::HEAP_XMIN_INVALID], log)
+        {
+            return wrong_hint(row.xmin);
+        }
+        if row.xmax >= FIRST_NORMAL
+            && row.has_deleter()
+            && !row.has(pg_sys::HEAP_XMAX_IS_MULTI)
+            && row.has_wrong_hint(row.xmax, [pg_sys::HEAP_XMAX_COMMITTED, pg_sys::HEAP_XMAX_INVALID], log)
+        {
+            return wrong_hint(row.xmax);
+        }
+        if row.has(pg_sys::HEAP_COMBOCID) {
+            let flags = (row.flags & !pg_sys::HEAP_COMBOCID) as u16;
+            page.bytes_mut()[row.start + INFOMASK..][..2].copy_from_slice(&flags.to_ne_bytes());
+        }
+    }
+    Ok(())
+}

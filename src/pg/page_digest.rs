@@ -1,0 +1,139 @@
+//! The digest of a page without the parts that replay need not reproduce, which `wal_consistency_checking` ignores too.
+
+use biha_core::Lsn;
+use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
+use pgrx::pg_sys::{self, RmgrIds};
+use serde::{Deserialize, Serialize};
+use twox_hash::XxHash3_64;
+
+use super::block::{HEADER_SIZE, LOWER, Page, Place};
+use super::live_pages::{self, LivePages};
+use super::wal_effects::resource_manager;
+use super::xact_log::XactLog;
+use super::{heap_page, spgist, visibility_map};
+
+/// The digest of a page that has no content, or does not exist. The extension of a relation is not logged.
+const EMPTY: u64 = 0;
+/// The masking functions trust line pointers, whose offset and length can reach this many pages in a corrupt page.
+const PAGES_IN_REACH: usize = (1 << 16) / super::block::SIZE + 1;
+
+/// The access method that defines the layout of a relation's pages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Method {
+    Heap,
+    Btree,
+    Hash,
+    Gin,
+    Gist,
+    SpGist,
+    Brin,
+    Sequence,
+    /// An extension's, of which only the page header is known.
+    Other,
+}
+
+impl Method {
+    /// The method of a relation with storage, by its `relam`.
+    pub(super) fn of(access_method: pg_sys::Oid) -> Method {
+        match access_method {
+            pg_sys::InvalidOid => Method::Sequence,
+            pg_sys::HEAP_TABLE_AM_OID => Method::Heap,
+            pg_sys::BTREE_AM_OID => Method::Btree,
+            pg_sys::HASH_AM_OID => Method::Hash,
+            pg_sys::GIN_AM_OID => Method::Gin,
+            pg_sys::GIST_AM_OID => Method::Gist,
+            pg_sys::SPGIST_AM_OID => Method::SpGist,
+            pg_sys::BRIN_AM_OID => Method::Brin,
+            _ => Method::Other,
+        }
+    }
+
+    fn resource_manager(self) -> RmgrIds::Type {
+        match self {
+            Method::Heap => RmgrIds::RM_HEAP_ID,
+            Method::Btree => RmgrIds::RM_BTREE_ID,
+            Method::Hash => RmgrIds::RM_HASH_ID,
+            Method::Gin => RmgrIds::RM_GIN_ID,
+            Method::Gist => RmgrIds::RM_GIST_ID,
+            Method::SpGist => RmgrIds::RM_SPGIST_ID,
+            Method::Brin => RmgrIds::RM_BRIN_ID,
+            Method::Sequence => RmgrIds::RM_SEQ_ID,
+            Method::Other => RmgrIds::RM_GENERIC_ID,
+        }
+    }
+}
+
+/// Computes the digests of this server's current pages. To be used in a transaction, for a short time.
+pub struct PageDigests {
+    pub log: XactLog,
+    pages: LivePages,
+    /// The page that is being masked, followed by spare pages.
+    scratch: Vec<Page>,
+    maps: LivePages,
+    /// The page of a visibility map that was read last.
+    map: (Option<Place>, Box<Page>),
+}
+
+impl PageDigests {
+    pub fn new() -> Self {
+        PageDigests {
+            log: XactLog::default(),
+            pages: LivePages::new(),
+            scratch: vec![*Page::empty(); PAGES_IN_REACH],
+            maps: LivePages::new(),
+            map: (None, Page::empty()),
+        }
+    }
+
+    /// The LSN of a page, and its digest. The error says why the page is wrong, whatever the other servers have.
+    pub fn read(&mut self, place: &Place, method: Method) -> (Lsn, Result<u64, String>) {
+        let read = self.pages.read(place, &mut self.scratch[0]);
+        let lsn = self.scratch[0].lsn();
+        (
+            lsn,
+            read.map_err(|why| format!("the page is corrupt: {why}"))
+                .and_then(|()| self.digest(place, method)),
+        )
+    }
+
+    /// The bits of a heap page in the visibility map. PostgreSQL treats a corrupt page of the map as empty.
+    pub fn map_bits(&mut self, heap: &Place) -> u8 {
+        let (wanted, (cached, page)) = (visibility_map::page_of(heap), &mut self.map);
+        if cached.replace(wanted) != Some(wanted) && self.maps.read(&wanted, page).is_err() {
+            page.bytes_mut().fill(0);
+        }
+        visibility_map::bits(page, heap.block)
+    }
+
+    fn digest(&mut self, place: &Place, method: Method) -> Result<u64, String> {
+        let page = &mut self.scratch[0];
+        match method {
+            _ if !page.has_content() => return Ok(EMPTY),
+            _ if page.field(LOWER) < HEADER_SIZE => {
+                return Err("the page is corrupt: its header is invalid".into());
+            }
+            // These two methods initialize pages without WAL.
+            Method::Heap | Method::SpGist if page.field(LOWER) == HEADER_SIZE => return Ok(EMPTY),
+            // A primary hands out values that it has logged in advance, so only the last record is the same on all servers.
+            Method::Sequence => return Ok(page.lsn().0),
+            Method::SpGist if place.block == 0 && spgist::is_metapage(page) => {
+                if spgist::take_cache(page) >= live_pages::block_count(place) {
+                    return Err("the metapage refers to a block beyond the end of the index".into());
+                }
+            }
+            Method::Heap => {
+                let bits = self.map_bits(place);
+                // The map may have changed since it was read.
+                heap_page::check_hints(&mut self.scratch[0], bits, &mut self.log)
+                    .inspect_err(|_| self.map.0 = None)?;
+            }
+            _ => {}
+        }
+        if let Some(mask) = resource_manager(method.resource_manager() as u8).rm_mask {
+            let page = self.scratch.as_mut_ptr();
+            // SAFETY: the page's header is valid, and everything that a line pointer can reach belongs to the scratch space.
+            unsafe { pg_guard_ffi_boundary(|| mask(page.cast(), place.block)) };
+        }
+        Ok(XxHash3_64::oneshot(self.scratch[0].bytes()))
+    }
+}

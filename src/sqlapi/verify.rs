@@ -1,0 +1,213 @@
+//! `biha.verify()`, which compares the data of all nodes, and the functions that show the results of verifications.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use pgrx::pg_sys::panic::ErrorReport;
+use pgrx::prelude::*;
+
+use super::{error_with_detail, error_with_hint, invalid, published_status, require, require_member};
+use crate::board::verification::{RepairCheck, repair_check};
+use crate::files::last_verification;
+use crate::pg::interrupts;
+use crate::verify::connection::Addresses;
+use crate::verify::databases::{self, Limits, Selection, TableName};
+use crate::verify::report::Verdict;
+use crate::verify::{Caller, Error, answer, protocol};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The session that has called [`verify`].
+struct Session {
+    /// When the next notice is due, if the client wants notices.
+    next_notice: Cell<Option<Instant>>,
+}
+
+impl Caller for Session {
+    fn check_canceled(&self) -> Result<(), Error> {
+        check_for_interrupts!();
+        if interrupts::client_is_gone() { Err(Error::Canceled) } else { Ok(()) }
+    }
+
+    fn progress(&self, done: u64, total: u64) {
+        if self.next_notice.get().is_some_and(|due| due <= Instant::now() || done == total) {
+            self.next_notice.set(Some(Instant::now() + PROGRESS_INTERVAL));
+            ErrorReport::new(
+                PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION,
+                format!("read {} of {} MB", done >> 20, total >> 20),
+                "biha",
+            )
+            .set_detail(format!(r#"{{"done": {done}, "total": {total}}}"#))
+            .report(PgLogLevel::NOTICE);
+        }
+    }
+}
+
+#[pg_extern(volatile, parallel_unsafe)]
+#[allow(clippy::type_complexity, reason = "pgrx derives the columns from this type")]
+fn verify(
+    databases: default!(Option<Vec<Option<String>>>, "NULL"),
+    tables: default!(Option<Vec<Option<String>>>, "NULL"),
+    max_rate: default!(Option<i64>, 0),
+    max_lag: default!(Option<Interval>, "'30 s'"),
+    progress: default!(Option<bool>, false),
+) -> TableIterator<
+    'static,
+    (
+        name!(result, &'static str),
+        name!(node, Option<i32>),
+        name!(kind, &'static str),
+        name!(database, Option<String>),
+        name!(relation, Option<String>),
+        name!(block, Option<i64>),
+        name!(count, i64),
+        name!(detail, Option<String>),
+        name!(hint, Option<String>),
+    ),
+> {
+    let selection = Selection {
+        databases: names("databases", databases, |name| name),
+        tables: names("tables", tables, table_name),
+    };
+    let Ok(max_rate) = u64::try_from(require("max_rate", max_rate)) else {
+        invalid("max_rate must not be negative", "0 means no limit.")
+    };
+    let Ok(max_lag) = u64::try_from(require("max_lag", max_lag).as_micros().min(u64::MAX.into())) else {
+        invalid("max_lag must not be negative", "")
+    };
+    let limits =
+        Limits { max_rate: (max_rate > 0).then_some(max_rate), max_lag: Duration::from_micros(max_lag) };
+    let session = Session { next_notice: Cell::new(require("progress", progress).then(Instant::now)) };
+    let addresses =
+        Addresses::of(&published_status()).unwrap_or_else(|| could_not_verify("The cluster has no leader."));
+    let report =
+        databases::verify(&addresses, &selection, limits, &session).unwrap_or_else(|error| raise(&error));
+    TableIterator::new(report.findings().into_iter().map(|found| {
+        let (node, block) = (found.node.map(|id| id.0.cast_signed()), found.first().map(i64::from));
+        let (result, kind, count) = (found.verdict.name(), found.kind.name(), found.count.cast_signed());
+        (
+            result,
+            node,
+            kind,
+            found.name.database,
+            found.name.relation,
+            block,
+            count,
+            or_null(found.detail),
+            or_null(found.hint),
+        )
+    }))
+}
+
+fn or_null(text: String) -> Option<String> {
+    (!text.is_empty()).then_some(text)
+}
+
+fn names<T: Ord>(
+    argument: &str,
+    names: Option<Vec<Option<String>>>,
+    parse: fn(String) -> T,
+) -> Option<BTreeSet<T>> {
+    let names: BTreeSet<T> =
+        names?.into_iter().map(|name| parse(require(&format!("an element of {argument}"), name))).collect();
+    if names.is_empty() {
+        invalid(format!("{argument} must not be empty"), "Pass NULL to select all.");
+    }
+    Some(names)
+}
+
+fn table_name(text: String) -> TableName {
+    let sql = "SELECT pg_catalog.parse_ident($1)::pg_catalog.name[]::pg_catalog.text[]";
+    let parts = Spi::connect(|client| {
+        client.select(sql, None, &[text.as_str().into()])?.first().get_one::<Vec<String>>()
+    });
+    match parts.ok().flatten().as_deref() {
+        Some([name]) => TableName { schema: None, name: name.clone() },
+        Some([schema, name]) => TableName { schema: Some(schema.clone()), name: name.clone() },
+        _ => invalid(
+            format!("improper table name: {text}"),
+            "Write table or schema.table, and select the database separately.",
+        ),
+    }
+}
+
+fn raise(error: &Error) -> ! {
+    let (code, hint) = match error {
+        Error::UnknownDatabase(_) => (PgSqlErrorCode::ERRCODE_INVALID_CATALOG_NAME, ""),
+        Error::UnknownTable(_) => (
+            PgSqlErrorCode::ERRCODE_UNDEFINED_TABLE,
+            "Views, foreign tables and temporary tables have no replicated data.",
+        ),
+        Error::Canceled => (PgSqlErrorCode::ERRCODE_QUERY_CANCELED, ""),
+        Error::Unsupported(_) | Error::NoAnswer(..) | Error::LeaderChanged => {
+            could_not_verify(&format!("The reason is that {error}."))
+        }
+    };
+    error_with_hint(code, error.to_string(), hint)
+}
+
+fn could_not_verify(detail: &str) -> ! {
+    let hint = "Check the cluster with \"bihactl doctor\", and repeat the verification.";
+    error_with_detail(
+        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+        "could not compare the nodes",
+        detail,
+        hint,
+    )
+}
+
+/// Answers a request of the node that coordinates a verification.
+#[pg_extern(volatile, parallel_unsafe)]
+fn verify_step(request: Option<&str>) -> String {
+    let Some(request) = protocol::decode(require("request", request)) else {
+        invalid("invalid request", "This function is internal. Call biha.verify() instead.")
+    };
+    require_member();
+    // A digest can confirm a guess about a page's contents.
+    super::require_access_to_blocks();
+    answer::to(request).unwrap_or_else(|text| {
+        error_with_hint(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, text, "")
+    })
+}
+
+#[pg_extern(stable, parallel_safe)]
+#[allow(clippy::type_complexity, reason = "pgrx derives the columns from this type")]
+fn last_verification() -> TableIterator<
+    'static,
+    (
+        name!(finished_at, TimestampWithTimeZone),
+        name!(result, &'static str),
+        name!(equal, i64),
+        name!(different, i64),
+        name!(not_compared, i64),
+        name!(detail, Option<String>),
+    ),
+> {
+    require_member();
+    TableIterator::new(last_verification::read().map(|last| {
+        let [equal, different, not_compared] =
+            [last.equal, last.different, last.not_compared].map(u64::cast_signed);
+        (
+            pgrx::datum::datetime_support::to_timestamp(last.finished_at as f64),
+            Verdict::of(&last).name(),
+            equal,
+            different,
+            not_compared,
+            or_null(last.detail),
+        )
+    }))
+}
+
+#[pg_extern(stable, parallel_safe)]
+fn repair_verification() -> TableIterator<'static, (name!(state, &'static str), name!(detail, Option<String>))>
+{
+    require_member();
+    TableIterator::once(match repair_check() {
+        RepairCheck::NotNeeded => ("not needed", None),
+        RepairCheck::Pending => ("pending", None),
+        RepairCheck::Postponed(reason) => ("not verified", Some(reason)),
+        RepairCheck::Passed(text) => ("verified", Some(text)),
+        RepairCheck::Failed(text) => ("failed", Some(text)),
+    })
+}

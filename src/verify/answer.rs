@@ -1,0 +1,155 @@
+//! What a node answers to the requests of a verification. Each answer takes a short time, because its statement holds a snapshot.
+
+use std::time::{Duration, Instant};
+
+use biha_core::{Lsn, Position};
+use pgrx::Spi;
+use twox_hash::XxHash3_64;
+
+use super::protocol::{Item, MAX_ITEMS, Overview, Reading, Readings, Request, Target, Value, encode};
+use crate::files::last_verification;
+use crate::pg::page_digest::PageDigests;
+use crate::pg::xact_log::{self, FIRST_NORMAL, Status, XactLog};
+use crate::pg::{catalog_files, compat, live_pages, raw_catalog, recovery, wait, xact, xlog};
+
+const REPLAY_WAIT: Duration = Duration::from_millis(50);
+const WATCH_TIME: Duration = Duration::from_millis(100);
+/// The pause between two readings of watched items, in which other processes can change them.
+const WATCH_PAUSE: Duration = Duration::from_micros(100);
+
+/// The encoded answer.
+pub fn to(request: Request) -> Result<String, String> {
+    Ok(match request {
+        Request::Overview => encode(&overview()?),
+        Request::Relations(database) => encode(&raw_catalog::relations(database)),
+        Request::AwaitReplay(position) => {
+            wait::until(REPLAY_WAIT, || recovery::replayed() >= Some(position));
+            encode(&recovery::replayed().filter(|_| recovery::in_progress()))
+        }
+        Request::Read { items, .. }
+            if items.len() > MAX_ITEMS
+                || items.iter().any(|item| item.count > item.target.range_length()) =>
+        {
+            return Err("the request is too large".into());
+        }
+        Request::Read { items, watch } => encode(&read_all(&items, watch)),
+        Request::Record(summary) => {
+            last_verification::write(&summary)
+                .map_err(|error| format!("could not store the result: {error}"))?;
+            encode(&())
+        }
+    })
+}
+
+fn overview() -> Result<Overview, String> {
+    let (oldest, next) = (compat::oldest_xact_entry(), xact::next_full_id());
+    let transactions = next.saturating_sub((next as u32).wrapping_sub(oldest).into())..next;
+    if recovery::in_progress() {
+        return Ok(Overview { databases: Vec::new(), prepared_transactions: Vec::new(), transactions });
+    }
+    let sql = "SELECT ARRAY(SELECT transaction::pg_catalog.text::bigint FROM pg_catalog.pg_prepared_xacts)";
+    let prepared: Option<Vec<i64>> = Spi::connect(|client| client.select(sql, None, &[])?.first().get_one())
+        .map_err(|error| error.to_string())?;
+    let prepared_transactions = prepared.into_iter().flatten().map(|xid| xid as u32).collect();
+    Ok(Overview { databases: raw_catalog::databases()?, prepared_transactions, transactions })
+}
+
+fn read_all(items: &[Item], watch: bool) -> Readings {
+    let (began, images_since) = (Instant::now(), xlog::images_since());
+    let mut reader = Reader { pages: PageDigests::new(), wal_end: Lsn(0) };
+    let mut readings: Vec<Reading> = items.iter().map(|item| reader.read(*item)).collect();
+    while watch && began.elapsed() < WATCH_TIME {
+        std::thread::sleep(WATCH_PAUSE);
+        for (item, reading) in items.iter().zip(&mut readings) {
+            if let Value::Digest(digest) = reader.read(*item).value
+                && reading.digests().last() != Some(digest)
+            {
+                reading.other_digests.push(digest);
+            }
+        }
+    }
+    // The followers receive the changes of an open transaction only when they are flushed.
+    let position = xlog::timeline_in_production().map(|timeline| Position { timeline, lsn: xlog::flush() });
+    Readings { items: readings, position, images_since }
+}
+
+struct Reader {
+    pages: PageDigests,
+    /// A position that this server has written or replayed.
+    wal_end: Lsn,
+}
+
+impl Reader {
+    fn read(&mut self, item: Item) -> Reading {
+        pgrx::check_for_interrupts!();
+        if item.target == Target::Transactions {
+            return Reading::new(transactions(item, &mut self.pages.log));
+        }
+        if item.count == 1 {
+            return self.element(item.target, item.first);
+        }
+        let mut digests = Vec::new();
+        for element in item.elements() {
+            match self.element(item.target, element).value {
+                Value::Digest(digest) => digests.extend_from_slice(&digest.to_le_bytes()),
+                other => return Reading::new(other),
+            }
+        }
+        Reading::new(Value::Digest(XxHash3_64::oneshot(&digests)))
+    }
+
+    fn element(&mut self, target: Target, element: u32) -> Reading {
+        match target {
+            Target::File(storage) => {
+                let blocks = live_pages::block_count(&storage.place(0));
+                let value =
+                    blocks.map_or_else(|| Value::Defect("the file is missing".into()), |_| Value::Digest(0));
+                Reading { blocks, ..Reading::new(value) }
+            }
+            Target::RelationMap(catalog) => {
+                let map = encode(&catalog_files::relation_map(&catalog.place(0)));
+                Reading::new(Value::Digest(XxHash3_64::oneshot(map.as_bytes())))
+            }
+            Target::MapBits(storage) => {
+                let (lsn, _) = self.pages.read(&storage.place(element), storage.method);
+                Reading {
+                    lsn,
+                    ..Reading::new(Value::Digest(self.pages.map_bits(&storage.place(element)).into()))
+                }
+            }
+            Target::Blocks(storage) => {
+                let (lsn, digest) = self.pages.read(&storage.place(element), storage.method);
+                if lsn > self.wal_end {
+                    self.wal_end = recovery::replayed()
+                        .filter(|_| recovery::in_progress())
+                        .map_or_else(xlog::inserted, |end| end.lsn);
+                }
+                let value = match digest {
+                    // Replay would skip the next changes of such a page.
+                    Ok(_) if lsn > self.wal_end => {
+                        Value::Defect("the page's LSN is beyond the end of the WAL".into())
+                    }
+                    Ok(digest) => Value::Digest(digest),
+                    Err(why) => Value::Defect(why),
+                };
+                Reading { lsn, ..Reading::new(value) }
+            }
+            Target::Transactions => self.read(Item::single(target, element)),
+        }
+    }
+}
+
+/// An aborted transaction counts as one in progress, because only some servers record the rollback of a crashed transaction.
+fn transactions(item: Item, log: &mut XactLog) -> Value {
+    let mut states = Vec::new();
+    for xid in item.elements().filter(|xid| *xid >= FIRST_NORMAL) {
+        states.push(match if item.count == 1 { log.current(xid) } else { log.status(xid) } {
+            None if xact_log::is_truncated(xid) => return Value::Truncated,
+            None => return Value::Defect("pg_xact cannot be read".into()),
+            Some(Status::Committed) => b'c',
+            Some(Status::InProgress) if xact_log::is_prepared(xid) => b'p',
+            Some(_) => b'-',
+        });
+    }
+    Value::Digest(XxHash3_64::oneshot(&states))
+}

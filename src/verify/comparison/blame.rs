@@ -1,0 +1,98 @@
+//! Names the nodes that are wrong about an element on which the nodes disagree.
+
+use std::collections::BTreeMap;
+
+use biha_core::NodeId;
+
+use super::{Comparison, Open};
+use crate::pg::page_digest::Method;
+use crate::verify::protocol::{Target, Value};
+use crate::verify::report::{Finding, Verdict};
+
+impl Comparison<'_> {
+    /// A node with a defect is wrong. Among the other nodes, those outside the majority are wrong.
+    pub(super) fn blame(&mut self, mut open: Open) {
+        let (item, leaders) = (open.item, open.readings[0].1.clone());
+        let is_same_version = open
+            .readings
+            .iter()
+            .all(|(_, reading)| reading.lsn == leaders.lsn && reading.digests().next().is_some());
+        if is_same_version
+            && matches!(item.target, Target::Blocks(storage) if storage.method == Method::Other)
+        {
+            let detail = "the page has the leader's LSN but other bytes, which the extension's access method may allow";
+            self.abandon(
+                item,
+                std::mem::take(&mut open.undecided),
+                detail,
+                "Check the relation with the extension's own tools.",
+            );
+            return self.keep(open);
+        }
+        let mut groups: BTreeMap<u64, Vec<NodeId>> = BTreeMap::new();
+        let mut wrong = Vec::new();
+        for (id, reading) in &open.readings {
+            match &reading.value {
+                Value::Digest(digest) => groups.entry(*digest).or_default().push(*id),
+                Value::Defect(why) => wrong.push((Some(*id), why.clone())),
+                Value::Truncated => {}
+            }
+        }
+        match leaders.value {
+            Value::Digest(digest) => groups.entry(digest).or_default().extend(&open.matched),
+            _ => open.matched.iter().for_each(|id| self.report.count(Verdict::Equal, *id, item)),
+        }
+        let mut groups: Vec<Vec<NodeId>> = groups.into_values().collect();
+        groups.iter_mut().for_each(|group| group.sort());
+        groups.sort();
+        let intact: usize = groups.iter().map(Vec::len).sum();
+        let majority =
+            groups.iter().position(|group| 2 * group.len() > intact).map(|index| groups.remove(index));
+        let what = subject(item.target);
+        match &majority {
+            Some(majority) => {
+                let detail = format!("{what} differs from that of {}", names(majority));
+                wrong.extend(groups.iter().flatten().map(|id| (Some(*id), detail.clone())));
+                // A single intact copy was compared with nothing.
+                if majority.len() > 1 {
+                    majority.iter().for_each(|id| self.report.count(Verdict::Equal, *id, item));
+                }
+            }
+            None if groups.is_empty() => {}
+            None => {
+                let sides: Vec<String> = groups.iter().map(|group| names(group)).collect();
+                wrong.push((None, format!("{what} differs between {}", sides.join(" and "))));
+            }
+        }
+        for (node, detail) in wrong {
+            let hint = match (node, &majority) {
+                (Some(id), Some(_)) if id == self.nodes.leader => format!(
+                    "Node {id} is the leader. Switch over to a node without differences with \"bihactl switchover --to\", and then run \
+                     \"bihactl reclone\" on node {id}."
+                ),
+                (Some(id), Some(_)) => format!("Run \"bihactl reclone\" on node {id}, and do not let that node lead before."),
+                _ => "No node is known to be right. Back up every node, and check the relation on each with amcheck before you re-clone any."
+                    .to_owned(),
+            };
+            self.report.add(Finding {
+                evidence: open.readings.clone(),
+                ..self.finding(Verdict::Different, node, item, &detail, &hint)
+            });
+        }
+    }
+}
+
+fn subject(target: Target) -> &'static str {
+    match target {
+        Target::File(_) => "the file",
+        Target::Blocks(_) => "the page",
+        Target::MapBits(_) => "the page's entry in the visibility map",
+        Target::RelationMap(_) => "the file pg_filenode.map",
+        Target::Transactions => "the status (committed, prepared or neither)",
+    }
+}
+
+fn names(nodes: &[NodeId]) -> String {
+    let numbers: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
+    format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, numbers.join(", "))
+}

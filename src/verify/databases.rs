@@ -1,0 +1,157 @@
+//! Compares whole databases, or chosen tables, on all nodes.
+
+use std::collections::{BTreeSet, HashMap};
+
+use super::catalog::{self, Name, qualified};
+use super::comparison::Comparison;
+use super::connection::Addresses;
+pub use super::nodes::Limits;
+use super::nodes::Nodes;
+use super::protocol::{Item, Overview, Request, Target};
+use super::report::{Finding, Kind, Report, Verdict};
+use super::{Caller, Error};
+use crate::files::last_verification;
+use crate::pg::raw_catalog::{Database, Relation};
+
+/// What to compare. `None` selects everything.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Selection {
+    pub databases: Option<BTreeSet<String>>,
+    pub tables: Option<BTreeSet<TableName>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TableName {
+    /// `None` matches every schema.
+    pub schema: Option<String>,
+    pub name: String,
+}
+
+/// Runs the comparison, and stores its summary on the nodes.
+pub fn verify(
+    addresses: &Addresses,
+    selection: &Selection,
+    limits: Limits,
+    caller: &dyn Caller,
+) -> Result<Report, Error> {
+    let mut comparison =
+        Comparison::new(Nodes::connect(addresses, addresses.nodes.keys().copied(), limits, caller));
+    compare(&mut comparison, selection)?;
+    let Comparison { mut nodes, report, .. } = comparison;
+    let summary = report.summary();
+    // A run that has omitted a node must not hide a difference that an earlier run found there.
+    let may_hide = report.findings().iter().any(|finding| finding.kind == Kind::Node)
+        && last_verification::read().is_some_and(|last| last.different > 0);
+    if summary.different > 0 || *selection == Selection::default() && !may_hide {
+        // A node that cannot store the summary keeps its last one, whose age shows that.
+        let _ = nodes.ask::<()>(&nodes.all(), &Request::Record(summary));
+    }
+    Ok(report)
+}
+
+pub(super) fn compare(comparison: &mut Comparison<'_>, selection: &Selection) -> Result<(), Error> {
+    let overview = comparison.nodes.begin()?;
+    select(comparison, &overview, selection)?;
+    if comparison.nodes.followers().is_empty() {
+        let leader = Some(comparison.nodes.leader);
+        comparison.report.add(Finding::new(
+            Verdict::NotCompared,
+            leader,
+            Kind::Node,
+            "no other node has data",
+            "Add a node with \"bihactl add\".",
+        ));
+        return Ok(());
+    }
+    let sizes = comparison.compare_files()?;
+    let blocks = sizes.into_iter().map(|(storage, blocks)| Item {
+        target: Target::Blocks(storage),
+        first: 0,
+        count: *blocks.end(),
+    });
+    let known = overview.transactions;
+    let transactions = Item {
+        target: Target::Transactions,
+        first: known.start as u32,
+        count: known.end.saturating_sub(known.start) as u32,
+    };
+    comparison.finish(&blocks.chain([transactions]).collect::<Vec<_>>())
+}
+
+/// Fills the catalog of the comparison.
+fn select(comparison: &mut Comparison<'_>, overview: &Overview, selection: &Selection) -> Result<(), Error> {
+    let existing: BTreeSet<&String> = overview.databases.iter().map(|database| &database.name).collect();
+    if let Some(name) = selection.databases.iter().flatten().find(|name| !existing.contains(name)) {
+        return Err(Error::UnknownDatabase(name.clone()));
+    }
+    let mut unknown = selection.tables.clone().unwrap_or_default();
+    let is_selected = |database: &&Database| {
+        selection.databases.as_ref().is_none_or(|names| names.contains(&database.name))
+    };
+    for database in overview.databases.iter().filter(is_selected) {
+        let Some(relations) = list_or_report(comparison, database)? else {
+            unknown.clear();
+            continue;
+        };
+        let Some(tables) = &selection.tables else {
+            relations.iter().for_each(|relation| comparison.catalog.add(database, relation));
+            continue;
+        };
+        let mut chosen = Vec::new();
+        for relation in &relations {
+            let names = [None, Some(relation.schema.clone())]
+                .map(|schema| TableName { schema, name: relation.name.clone() });
+            for name in names.iter().filter(|name| tables.contains(name)) {
+                unknown.remove(name);
+                chosen.push(relation.oid);
+            }
+        }
+        add_with_parts(comparison, database, &relations, chosen);
+    }
+    unknown
+        .first()
+        .map_or(Ok(()), |table| Err(Error::UnknownTable(qualified(table.schema.iter().chain([&table.name])))))
+}
+
+fn add_with_parts(
+    comparison: &mut Comparison<'_>,
+    database: &Database,
+    relations: &[Relation],
+    mut chosen: Vec<u32>,
+) {
+    let mut remaining: HashMap<u32, &Relation> =
+        relations.iter().map(|relation| (relation.oid, relation)).collect();
+    while let Some(oid) = chosen.pop() {
+        let Some(relation) = remaining.remove(&oid) else { continue };
+        comparison.catalog.add(database, relation);
+        match relation.storage.filter(|storage| storage.is_unlogged) {
+            None => chosen.extend(&relation.parts),
+            Some(storage) => {
+                let finding = Finding::new(
+                    Verdict::NotCompared,
+                    None,
+                    Kind::File,
+                    "the relation is unlogged, so only the leader has its rows",
+                    "",
+                );
+                comparison
+                    .report
+                    .add(Finding { name: comparison.catalog.name(Target::File(storage)), ..finding });
+            }
+        }
+    }
+}
+
+/// The relations of a database; `None` if the leader cannot list them, which the report then says.
+pub(super) fn list_or_report(
+    comparison: &mut Comparison<'_>,
+    database: &Database,
+) -> Result<Option<Vec<Relation>>, Error> {
+    let listed = catalog::list(&mut comparison.nodes, database.oid)?.inspect_err(|why| {
+        let detail = format!("the leader cannot list the relations of this database: {why}");
+        let hint = "Repair the leader's catalog with \"bihactl repair\", or switch over, and repeat the verification.";
+        let name = Name { database: Some(database.name.clone()), relation: None };
+        comparison.report.add(Finding { name, ..Finding::new(Verdict::NotCompared, None, Kind::File, detail, hint) });
+    });
+    Ok(listed.ok())
+}

@@ -1,0 +1,151 @@
+//! Verifies a repair of this node: compares everything that the discarded WAL could have changed.
+
+use std::time::{Duration, Instant};
+
+use biha_core::NodeId;
+use rangemap::RangeInclusiveSet;
+
+use super::catalog::represents_map;
+use super::comparison::Comparison;
+use super::connection::Addresses;
+use super::databases::{self, Selection, list_or_report};
+use super::nodes::{Limits, Nodes};
+use super::protocol::{Item, Target};
+use super::report::{Finding, Kind, Verdict};
+use super::{Caller, Error};
+use crate::pg::page_digest::Method;
+use crate::wal::footprint::Footprint;
+
+/// The longest wait for the replay of another follower.
+const MAX_LAG_OF_OTHERS: Duration = Duration::from_secs(10);
+
+pub enum Outcome {
+    /// The text says what was compared.
+    Passed(String),
+    /// This node agrees with the majority, from which the leader differs.
+    LeaderDiffers(Vec<Finding>),
+    Failed(Vec<Finding>),
+    /// Not everything could be compared, for this reason.
+    Incomplete(String),
+}
+
+/// A follower compares itself with the leader, and a leader with all followers.
+pub fn verify(
+    addresses: &Addresses,
+    me: NodeId,
+    footprint: &Footprint,
+    caller: &dyn Caller,
+) -> Result<Outcome, Error> {
+    let (began, leads) = (Instant::now(), addresses.leader == me);
+    let run = |others: Vec<NodeId>, max_lag| {
+        let mut comparison =
+            Comparison::new(Nodes::connect(addresses, others, Limits { max_rate: None, max_lag }, caller));
+        comparison.repaired_at = Some(footprint.fork);
+        match footprint.unknown {
+            Some(_) => databases::compare(&mut comparison, &Selection::default())?,
+            None => compare(&mut comparison, footprint, leads)?,
+        }
+        comparison
+            .nodes
+            .failure(me)
+            .map_or(Ok((comparison.report.findings(), comparison.overwritten)), |error| Err(error.clone()))
+    };
+    let with_all = || run(addresses.nodes.keys().copied().collect(), MAX_LAG_OF_OTHERS);
+    let (mut findings, overwritten) = if leads { with_all()? } else { run(vec![me], Duration::MAX)? };
+    let about = |findings: &[Finding], verdict, node| -> Vec<Finding> {
+        findings
+            .iter()
+            .filter(|found| found.verdict == verdict && found.node.is_none_or(|id| id == node))
+            .cloned()
+            .collect()
+    };
+    // A re-clone must not replace this node's data by a wrong leader's, so the other nodes break the tie.
+    let is_tie = about(&findings, Verdict::Different, me).iter().map(|found| found.node).max() == Some(None);
+    if is_tie && !leads && addresses.nodes.len() > 2 {
+        let (second, _) = with_all()?;
+        if about(&second, Verdict::NotCompared, me).is_empty()
+            && second.iter().any(|found| found.verdict == Verdict::Different)
+        {
+            findings = second;
+        }
+    }
+    let own = about(&findings, Verdict::Different, me);
+    if !own.is_empty() {
+        return Ok(Outcome::Failed(own));
+    }
+    // A leader is verified by any follower with which it was compared completely.
+    let witnesses = addresses.nodes.keys().filter(|id| (**id == me) != leads);
+    let gaps: Option<Vec<Finding>> =
+        witnesses.map(|id| about(&findings, Verdict::NotCompared, *id).into_iter().next()).collect();
+    if let Some(gaps) = gaps {
+        return Ok(Outcome::Incomplete(
+            gaps.first().map_or_else(|| "no other node has data".into(), Finding::to_string),
+        ));
+    }
+    let leaders = about(&findings, Verdict::Different, addresses.leader);
+    if !leaders.is_empty() {
+        return Ok(Outcome::LeaderDiffers(leaders));
+    }
+    let equal = about(&findings, Verdict::Equal, me);
+    let [blocks, files, transactions] = [Kind::Block, Kind::File, Kind::Transaction]
+        .map(|kind| equal.iter().find(|found| found.kind == kind).map_or(0, |found| found.count));
+    Ok(Outcome::Passed(format!(
+        "{blocks} blocks, {files} files and {transactions} transactions are equal to those of {}, and newer WAL has overwritten \
+         {overwritten} blocks ({} ms)",
+        if leads { "the followers".into() } else { format!("node {}", addresses.leader) },
+        began.elapsed().as_millis()
+    )))
+}
+
+fn compare(comparison: &mut Comparison<'_>, footprint: &Footprint, leads: bool) -> Result<(), Error> {
+    let overview = comparison.nodes.begin()?;
+    let is_whole = |database| footprint.databases.contains(&database);
+    let touched_databases: std::collections::BTreeSet<u32> =
+        footprint.relations.keys().map(|locator| locator.database()).collect();
+    for (index, database) in overview.databases.iter().enumerate() {
+        // Any database lists the shared catalogs.
+        if !(is_whole(database.oid)
+            || touched_databases.contains(&database.oid)
+            || index == 0 && touched_databases.contains(&0))
+        {
+            continue;
+        }
+        for relation in list_or_report(comparison, database)?.unwrap_or_default() {
+            let locator = relation.storage.map(|storage| storage.locator);
+            // The rewrite of a mapped catalog changes the map.
+            if represents_map(&relation)
+                || locator
+                    .is_some_and(|own| is_whole(own.database()) || footprint.relations.contains_key(&own))
+            {
+                comparison.catalog.add(database, &relation);
+            }
+        }
+    }
+    let mut items = Vec::new();
+    for (storage, lengths) in comparison.compare_files()? {
+        let mut touched = footprint.relations.get(&storage.locator).cloned().unwrap_or_default();
+        // The lengths may differ by empty pages, so the blocks that a node lacks are compared instead.
+        touched
+            .blocks
+            .insert(if is_whole(storage.locator.database()) { 0 } else { *lengths.start() }..=u32::MAX);
+        if storage.method != Method::Heap {
+            touched.blocks.insert(0..=0);
+        } else if !leads {
+            items.extend(items_of(Target::MapBits(storage), &touched.cleared_in_map));
+        }
+        touched.blocks.remove(*lengths.end()..=u32::MAX);
+        items.extend(items_of(Target::Blocks(storage), &touched.blocks));
+    }
+    let mut transactions = footprint.transactions.clone();
+    transactions.extend(overview.prepared_transactions.iter().map(|xid| *xid..=*xid));
+    items.extend(items_of(Target::Transactions, &transactions));
+    comparison.finish(&items)
+}
+
+fn items_of(target: Target, elements: &RangeInclusiveSet<u32>) -> impl Iterator<Item = Item> {
+    elements.iter().map(move |range| Item {
+        target,
+        first: *range.start(),
+        count: (range.end() - range.start()).saturating_add(1),
+    })
+}

@@ -1,0 +1,188 @@
+//! The result of a verification.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Display, Formatter};
+use std::time::SystemTime;
+
+use biha_core::NodeId;
+use serde::Serialize;
+
+use super::catalog::Name;
+use super::protocol::{Item, Reading, Target};
+use crate::files::last_verification::Summary;
+
+/// The most findings with each verdict that are listed. The others are only counted.
+const MAX_LISTED: usize = 1000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub enum Verdict {
+    Different,
+    NotCompared,
+    Equal,
+}
+
+impl Verdict {
+    pub fn name(self) -> &'static str {
+        ["different", "not compared", "equal"][self as usize]
+    }
+
+    pub fn of(summary: &Summary) -> Verdict {
+        match summary {
+            Summary { different: 1.., .. } => Verdict::Different,
+            Summary { not_compared: 1.., .. } => Verdict::NotCompared,
+            _ => Verdict::Equal,
+        }
+    }
+}
+
+/// What is counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub enum Kind {
+    Block,
+    File,
+    Transaction,
+    Node,
+}
+
+impl Kind {
+    pub fn name(self) -> &'static str {
+        ["block", "file", "transaction", "node"][self as usize]
+    }
+
+    pub(super) fn of(target: Target) -> Kind {
+        match target {
+            Target::Blocks(_) | Target::MapBits(_) => Kind::Block,
+            Target::File(_) | Target::RelationMap(_) => Kind::File,
+            Target::Transactions => Kind::Transaction,
+        }
+    }
+}
+
+/// A statement about some elements on one node.
+#[derive(Clone, Debug, Serialize)]
+pub struct Finding {
+    pub verdict: Verdict,
+    /// `None` if the nodes disagree without a majority, or if the finding concerns all nodes.
+    pub node: Option<NodeId>,
+    pub kind: Kind,
+    pub name: Name,
+    /// The first element, if the elements are consecutive.
+    pub item: Option<Item>,
+    pub count: u64,
+    pub detail: String,
+    pub hint: String,
+    /// What each node has read of the first element.
+    pub evidence: Vec<(NodeId, Reading)>,
+}
+
+impl Finding {
+    pub(super) fn new(
+        verdict: Verdict,
+        node: Option<NodeId>,
+        kind: Kind,
+        detail: impl Into<String>,
+        hint: impl Into<String>,
+    ) -> Finding {
+        let (detail, hint) = (detail.into(), hint.into());
+        Finding {
+            verdict,
+            node,
+            kind,
+            name: Name::default(),
+            item: None,
+            count: 1,
+            detail,
+            hint,
+            evidence: Vec::new(),
+        }
+    }
+
+    /// The number of the first block or transaction.
+    pub fn first(&self) -> Option<u32> {
+        self.item.filter(|_| self.kind != Kind::File).map(|item| item.first)
+    }
+
+    fn is_continued_by(&self, next: &Finding) -> bool {
+        let is_next = |(own, its): (Item, Item)| {
+            own.target == its.target && u64::from(own.first) + self.count == u64::from(its.first)
+        };
+        self.node == next.node && self.detail == next.detail && self.item.zip(next.item).is_some_and(is_next)
+    }
+}
+
+impl Display for Finding {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let place = [
+            self.node.filter(|_| self.kind != Kind::Node).map(|node| format!("node {node}")),
+            self.name.database.as_ref().map(|name| format!("database \"{name}\"")),
+            self.name.relation.as_ref().map(|name| format!("relation {name}")),
+            self.first().map(|number| format!("{} {number}", self.kind.name())),
+        ];
+        let place = place.into_iter().flatten().collect::<Vec<_>>().join(", ");
+        write!(f, "{place}{}{}", if place.is_empty() { "" } else { ": " }, self.detail)
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Report {
+    listed: BTreeMap<Verdict, Vec<Finding>>,
+    unlisted: BTreeMap<(Verdict, Option<NodeId>, Kind), (u64, String)>,
+}
+
+impl Report {
+    /// Counts the elements of an item without listing them.
+    pub(super) fn count(&mut self, verdict: Verdict, node: NodeId, item: Item) {
+        self.unlisted.entry((verdict, Some(node), Kind::of(item.target))).or_default().0 +=
+            u64::from(item.count);
+    }
+
+    pub(super) fn add(&mut self, finding: Finding) {
+        let listed = self.listed.entry(finding.verdict).or_default();
+        if let Some(last) = listed
+            .iter_mut()
+            .rfind(|last| last.node == finding.node)
+            .filter(|last| last.is_continued_by(&finding))
+        {
+            last.count += finding.count;
+        } else if listed.len() < MAX_LISTED || finding.kind == Kind::Node {
+            listed.push(finding);
+        } else {
+            let (count, hint) =
+                self.unlisted.entry((finding.verdict, finding.node, finding.kind)).or_default();
+            (*count, *hint) = (*count + finding.count, finding.hint);
+        }
+    }
+
+    /// All findings, the differences first.
+    pub fn findings(&self) -> Vec<Finding> {
+        let totals = self.unlisted.iter().map(|(&(verdict, node, kind), (count, hint))| {
+            let detail = if verdict == Verdict::Equal {
+                String::new()
+            } else {
+                format!("these {}s are not listed individually", kind.name())
+            };
+            Finding { count: *count, ..Finding::new(verdict, node, kind, detail, hint) }
+        });
+        let mut all: Vec<Finding> = self.listed.values().flatten().cloned().chain(totals).collect();
+        all.sort_by_key(|finding| finding.verdict);
+        all
+    }
+
+    pub fn summary(&self) -> Summary {
+        let findings = self.findings();
+        let total = |verdict| {
+            findings.iter().filter(|finding| finding.verdict == verdict).map(|finding| finding.count).sum()
+        };
+        Summary {
+            finished_at: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs()),
+            equal: total(Verdict::Equal),
+            different: total(Verdict::Different),
+            not_compared: total(Verdict::NotCompared),
+            detail: findings
+                .first()
+                .filter(|first| first.verdict != Verdict::Equal)
+                .map(Finding::to_string)
+                .unwrap_or_default(),
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Everything that the WAL after a fork could have changed. A repair saves this list before it discards that WAL, and the file exists
+//! until the repair has been verified.
+//!
+//! The list comes from the WAL files alone. It does not depend on how far the server is believed to have replayed or written.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::io::{self, ErrorKind};
+use std::{fs, iter};
+
+use biha_core::{Lsn, Position};
+use rangemap::RangeInclusiveSet;
+use serde::{Deserialize, Serialize};
+
+use crate::files::{self, paths};
+use crate::pg::control::{self, ControlFile};
+use crate::pg::place::Locator;
+use crate::pg::wal_effects::Decoded;
+use crate::pg::xact_log::FIRST_NORMAL;
+
+/// What must be compared to verify the repairs since the last verification.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Footprint {
+    /// The latest fork. The node receives all WAL after this position from a leader.
+    pub fork: Lsn,
+    /// Why all data must be compared, if the WAL could not be read completely.
+    pub unknown: Option<String>,
+    #[serde(with = "pairs")]
+    pub relations: BTreeMap<Locator, Touched>,
+    /// The databases that were created, moved or dropped.
+    pub databases: BTreeSet<u32>,
+    pub transactions: RangeInclusiveSet<u32>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Touched {
+    pub blocks: RangeInclusiveSet<u32>,
+    /// The blocks whose bits in the visibility map were cleared.
+    pub cleared_in_map: RangeInclusiveSet<u32>,
+}
+
+/// What a repair does with the visibility maps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Maps {
+    /// The server has cleared bits in memory, and keeps its files.
+    Kept,
+    /// The files are copied, or the server has cleared no bit. Intact servers can have different bits, so none are compared.
+    Unaffected,
+}
+
+impl Footprint {
+    pub fn exists() -> bool {
+        files::entry_exists(paths::UNVERIFIED.as_ref())
+    }
+
+    /// The saved list; `None` if no repair awaits its verification.
+    pub fn load() -> Option<Footprint> {
+        match fs::read(paths::UNVERIFIED).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+            Ok(footprint) => Some(footprint),
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) => {
+                let unknown = Some(format!("file \"{}\" cannot be read: {error}", paths::UNVERIFIED));
+                Some(Footprint { unknown, ..Footprint::default() })
+            }
+        }
+    }
+
+    fn save(&self) -> io::Result<()> {
+        biha_io::durable_write(paths::UNVERIFIED.as_ref(), &serde_json::to_vec(self)?)
+    }
+
+    /// Adds the WAL after `fork` to the saved list. The server must be down.
+    pub fn record(fork: Position, maps: Maps) -> io::Result<()> {
+        let mut footprint = Footprint::load().unwrap_or_default();
+        footprint.fork = footprint.fork.max(fork.lsn);
+        let control = control::read().ok_or_else(|| "the control file is corrupt".to_owned());
+        if let Err(reason) = control.and_then(|control| footprint.read_wal(&control, fork, maps)) {
+            footprint.unknown = Some(reason);
+        }
+        footprint.save()
+    }
+
+    /// Notes that the data files may have changes from unreadable WAL after `end`.
+    pub fn record_unknown(end: Lsn, reason: String) -> io::Result<()> {
+        let saved = Footprint::load().unwrap_or_default();
+        Footprint { fork: saved.fork.max(end), unknown: Some(reason), ..saved }.save()
+    }
+
+    fn read_wal(&mut self, control: &ControlFile, fork: Position, maps: Maps) -> Result<(), String> {
+        let unreadable = |lsn| format!("the WAL at {lsn} cannot be read");
+        let mut reader = super::own_reader(control, control.timeline.max(fork.timeline))?;
+        let (mut end, mut ended) = (fork.lsn, HashSet::new());
+        reader.seek(end).ok_or_else(|| unreadable(end))?;
+        while let Some((record, contents)) = reader.next_decoded() {
+            end = record.end;
+            ended.extend(self.add_record(&contents, maps));
+        }
+        if end < control.checkpoint.max(control.min_recovery) && !control.in_backup
+            || reader.has_pages_after(end)
+        {
+            return Err(unreadable(end));
+        }
+        // A hint bit about a lost outcome is logged only if its page has not changed since the last checkpoint.
+        let common = match control.checkpoint < fork.lsn {
+            true => reader.checkpoint_at(control.checkpoint),
+            false => reader.checkpoint_before(fork.lsn),
+        };
+        let common = common.ok_or_else(|| format!("the last checkpoint before {fork} cannot be read"))?;
+        let (mut end, mut has_images) = (common.redo, common.full_page_writes);
+        reader.begin_at(end);
+        while end < fork.lsn && !ended.is_empty() {
+            let (record, contents) = reader.next_decoded().ok_or_else(|| unreadable(end))?;
+            end = record.end;
+            has_images &= !contents.changes_full_page_writes();
+            if !has_images || ended.contains(&contents.xid()) {
+                self.add_pages(&contents);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the transactions that the record ends.
+    fn add_record(&mut self, record: &Decoded<'_>, maps: Maps) -> Vec<u32> {
+        self.add_pages(record);
+        self.databases.extend(record.database());
+        if maps == Maps::Kept {
+            for (heap, _) in record.cleared_map_bits() {
+                self.relations
+                    .entry(heap.locator())
+                    .or_default()
+                    .cleared_in_map
+                    .insert(heap.block..=heap.block);
+            }
+        }
+        let (ended, removed) =
+            record.outcome().map(|end| (end.transactions, end.removed_relations)).unwrap_or_default();
+        for (locator, length) in removed.iter().map(|locator| (*locator, 0)).chain(record.resized_relation())
+        {
+            self.relations.entry(locator).or_default().blocks.insert(length..=u32::MAX);
+        }
+        for xid in iter::once(record.xid()).chain(ended.iter().copied()).filter(|xid| *xid >= FIRST_NORMAL) {
+            self.transactions.insert(xid..=xid);
+        }
+        ended
+    }
+
+    fn add_pages(&mut self, record: &Decoded<'_>) {
+        for place in record.pages().map(|page| page.place) {
+            let touched = self.relations.entry(place.locator()).or_default();
+            // The bits of the visibility map are checked with their heap pages, to which the same record refers.
+            if !place.fork.is_map() {
+                touched.blocks.insert(place.block..=place.block);
+            }
+        }
+    }
+}
+
+/// Stores a map as a list of pairs, because the keys of a JSON object must be strings.
+mod pairs {
+    use serde::{Deserializer, Serializer};
+
+    use super::*;
+
+    pub fn serialize<S: Serializer>(map: &BTreeMap<Locator, Touched>, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(map)
+    }
+
+    pub fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<BTreeMap<Locator, Touched>, D::Error> {
+        Vec::<(Locator, Touched)>::deserialize(from).map(BTreeMap::from_iter)
+    }
+}
