@@ -84,6 +84,8 @@ pub struct Status {
     pub switchover_obstacles: BTreeMap<NodeId, String>,
     /// See [`biha_core::Node::active_followers`].
     pub active_followers: BTreeSet<NodeId>,
+    /// See [`biha_core::Node::unverified_members`].
+    pub unverified: BTreeSet<NodeId>,
     /// The members whose probe has failed.
     pub probe_failures: BTreeMap<NodeId, ProbeFailure>,
     /// Why the probe of this node's own server has failed.

@@ -1,28 +1,12 @@
 //! Whether this node's last repair has been verified. The agent compares the data, and the controller tells the core.
 
+pub use biha_core::RepairCheck;
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
-use serde::{Deserialize, Serialize};
 
 use super::blob::Blob;
 
 /// The most bytes of a state's text.
 const MAX_TEXT: usize = 400;
-
-/// The state of the comparison that follows a rewind or any other cut of the WAL.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RepairCheck {
-    /// No repair has awaited its verification since this server started.
-    #[default]
-    NotNeeded,
-    /// The comparison has not finished.
-    Pending,
-    /// The comparison cannot finish at present, for this reason. The node works without restrictions meanwhile.
-    Postponed(String),
-    /// No difference was found. The text says what was compared.
-    Passed(String),
-    /// This node's data differs. The text names the first difference and the file with the evidence.
-    Failed(String),
-}
 
 // SAFETY: no other library uses this name.
 static STATE: PgLwLock<Blob<512>> = unsafe { PgLwLock::new(c"biha repair check") };

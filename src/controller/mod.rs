@@ -25,7 +25,7 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use biha_core::{CommitRule, Goodbye, Input, Millis, Node, Options, ServerStatus};
+use biha_core::{CommitRule, Goodbye, Input, Millis, Node, Options, RepairCheck, ServerStatus};
 use biha_io::{History, Limits, Network, NetworkConfig, StateFiles, ThreadResolver};
 use pgrx::{PgSqlErrorCode, ereport, pg_guard, pg_sys, warning};
 
@@ -81,6 +81,8 @@ struct Controller {
     probe: Probe,
     /// The local server, as the core was told last.
     server: ServerStatus,
+    /// The verification of the last repair, as the core was told last.
+    repair_check: RepairCheck,
     /// What commits wait for, as the sessions were told last.
     commit_rule: CommitRule,
     rejections: Rejections,
@@ -147,6 +149,7 @@ impl Controller {
             observer: Observer::default(),
             probe: Probe::start().map_err(|e| format!("could not start the probe: {e}"))?,
             server: ServerStatus::default(),
+            repair_check: RepairCheck::default(),
             commit_rule: CommitRule::default(),
             rejections: Rejections::default(),
             certificates,
@@ -166,6 +169,7 @@ impl Controller {
         counts::note_events(controller.history.records());
         controller.carry_out(first);
         lifecycle::remove_repair_result()?;
+        controller.observe_repair_check();
         controller.read_own_files();
         Ok(controller)
     }
@@ -182,6 +186,7 @@ impl Controller {
                 self.reread_certificates();
             }
             self.take_certificates();
+            self.observe_repair_check();
             self.observe_server();
             self.network.set_passive(self.node.is_refused_copy());
             if let Err(error) = self.network.poll(clock::boottime(), &mut events) {

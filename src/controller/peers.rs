@@ -38,6 +38,10 @@ impl Controller {
                 self.observer.received(&envelope, self.node.config());
                 log_message("from", envelope.from, &envelope.message);
                 self.take_leader_wal(&envelope);
+                // Some events could not be sent before the peer had announced that it reads them.
+                if envelope.message == Message::Reads(3) {
+                    self.send_newest_events(envelope.from);
+                }
                 // The core would take these periodic reports as a sign that their sender takes part in elections.
                 if !matches!(envelope.message, Message::Secrets(_)) {
                     self.feed(Input::Message(envelope));

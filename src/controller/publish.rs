@@ -1,6 +1,6 @@
 //! Publishes the core's view of the cluster in shared memory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use biha_core::{ConfigVersion, HistoryEntry, Millis, NodeId, NodeState, ProbeFailure, SyncRule, Term};
@@ -30,6 +30,7 @@ pub(super) struct Essentials {
     pub(super) raises_durability: bool,
     wal_sources: BTreeMap<NodeId, NodeId>,
     sync: SyncRule,
+    unverified: BTreeSet<NodeId>,
     probe_failures: BTreeMap<NodeId, ProbeFailure>,
     members: Vec<(NodeId, NodeState, bool, Option<String>)>,
 }
@@ -49,6 +50,7 @@ impl Essentials {
             raises_durability: status.raises_durability,
             wal_sources: status.wal_sources.clone(),
             sync: status.sync.clone(),
+            unverified: status.unverified.clone(),
             probe_failures: status.probe_failures.clone(),
             members,
         }
@@ -154,6 +156,7 @@ impl Controller {
             raises_durability: view.raises_durability,
             switchover_obstacles: self.node.switchover_obstacles(),
             active_followers: self.node.active_followers(),
+            unverified: self.node.unverified_members(),
             probe_failures: self.node.probe_failures(),
             probe_detail: self.probe.detail.clone(),
             heartbeat_gaps: self.observer.gaps.summary(now),

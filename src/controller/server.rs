@@ -43,6 +43,15 @@ impl Controller {
         self.tell_server(server);
     }
 
+    /// Tells the core how far the verification of the last repair has come.
+    pub(super) fn observe_repair_check(&mut self) {
+        let check = board::verification::repair_check();
+        if check != self.repair_check {
+            self.repair_check = check.clone();
+            self.feed(Input::RepairCheck(check));
+        }
+    }
+
     /// How far as many standbys have flushed as the commit rule asks for.
     fn flushed_by_standbys(&self) -> Lsn {
         match &self.commit_rule.max_loss {

@@ -48,6 +48,12 @@ pub fn copy_for_leader(place: &Place, position: Position) -> Result<Option<Copy>
     if !replayed.is_some_and(|end| end.timeline == position.timeline && end.lsn >= position.lsn) {
         return Err(format!("this node has not replayed the leader's WAL up to {position}"));
     }
+    if board::verification::repair_check().is_unverified() {
+        // A page that the repair has left behind could have the highest LSN. This node's own damage is still reported and repaired.
+        let damage = BlockState::of(place).and_then(|state| state.damage().map(str::to_owned));
+        let damage = damage.ok_or("the last repair of this node is not verified")?;
+        return Ok(Some(Copy { damage: Some(damage), page: None }));
+    }
     let Some(mut state) = BlockState::of(place) else { return Ok(None) };
     let damage = state.damage().map(str::to_owned);
     if damage.is_some() {

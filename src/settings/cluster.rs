@@ -188,6 +188,21 @@ fn define_wal_sources() {
     );
 }
 
+/// A setting, unlike a function, can be queried on nodes of any version and before ALTER EXTENSION.
+fn define_unverified_nodes() {
+    #[pg_guard]
+    unsafe extern "C-unwind" fn show() -> *const c_char {
+        shown(|status| serde_json::to_string(&status.unverified).ok())
+    }
+    define(
+        Kind::Text,
+        c"biha.unverified_nodes",
+        c"Shows the members whose last repair awaits or has failed its verification, as JSON.",
+        c"biha.repair_verification() on such a member shows the state.",
+        show,
+    );
+}
+
 /// What the leader has measured.
 fn define_round_trips() {
     #[pg_guard]
@@ -211,6 +226,7 @@ pub fn register() {
     define_shown();
     define_round_trips();
     define_wal_sources();
+    define_unverified_nodes();
     define_own();
 }
 

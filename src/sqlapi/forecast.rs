@@ -16,7 +16,12 @@ const PROMOTION: Millis = 300;
 
 /// The members as they are known now.
 pub(super) fn heard(status: &Status) -> Vec<Heard> {
-    let member = |m: &MemberStatus| Heard { id: m.id, state: state_now(status, m), position: m.position };
+    let member = |m: &MemberStatus| Heard {
+        id: m.id,
+        state: state_now(status, m),
+        position: m.position,
+        is_unverified: status.unverified.contains(&m.id),
+    };
     status.members.iter().map(member).collect()
 }
 

@@ -202,6 +202,9 @@ fn follower(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(
         );
     }
     accepts(seen)?;
+    if seen.is_unverified {
+        return Err("the last repair of this node is not verified yet".to_owned());
+    }
     untagged(conditions)?;
     within(conditions.lag, conditions, seen)?;
     match &conditions.state {

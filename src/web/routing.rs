@@ -111,12 +111,21 @@ fn report(seen: &Snapshot, is_open: bool) -> Option<Report> {
     };
     let member = |member: &MemberStatus| {
         let configured = status.config.members.get(&member.id)?;
+        let state = match MemberState::of(
+            member.state.name(),
+            seen.is_online(member),
+            member.since_heard.is_some(),
+        ) {
+            // A proxy that cannot ask the member itself sends readers to every member that is reported as following.
+            MemberState::Following if status.unverified.contains(&member.id) => MemberState::Online,
+            state => state,
+        };
         Some(Member {
             id: member.id,
             host: configured.host.clone(),
             port: configured.port,
             referee: seen.is_referee(member.id),
-            state: MemberState::of(member.state.name(), seen.is_online(member), member.since_heard.is_some()),
+            state,
             receive_lag: seen.lag_of(member),
         })
     };

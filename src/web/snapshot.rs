@@ -36,6 +36,8 @@ pub struct Snapshot {
     pub refuses_readers: bool,
     /// This node has rows that the cluster has discarded.
     pub awaits_rewind: bool,
+    /// This node's last repair is not verified. Unlike the status, this is known from the start of the server.
+    pub is_unverified: bool,
     /// A shutdown has begun. During a smart shutdown the open sessions continue, but the server refuses new ones.
     pub is_stopping: bool,
     /// What a reload of the configuration may change.
@@ -117,6 +119,7 @@ impl Snapshot {
             system: status::system_identifier(),
             refuses_readers: !guc::FLW_RO.get(),
             awaits_rewind: board::gate().awaits_rewind.load(Ordering::Relaxed),
+            is_unverified: board::verification::repair_check().is_unverified(),
             is_stopping,
             facts,
             details,
@@ -133,7 +136,7 @@ impl Snapshot {
             let last = seen.details.events.last().map(|record| (record.node, record.incarnation, record.seq));
             (status, members, last, seen.server.accepts_sessions, seen.server.in_recovery, seen.is_stopping)
         };
-        brief(self) == brief(other)
+        brief(self) == brief(other) && self.is_unverified == other.is_unverified
     }
 
     /// This node's number.

@@ -34,8 +34,8 @@ pub enum EventKind {
     /// A command or callback of the administrator's was run. It stays in this node's own history, because version 0.1.0
     /// does not know it.
     Command,
-    /// A damaged page was repaired, or could not be, or an obstacle to streaming was removed. It stays in this node's own history,
-    /// because older versions do not know it.
+    /// A damaged page was repaired, or could not be, an obstacle to streaming was removed, or a repair was verified. It is sent
+    /// only to nodes that read version 3 of the frames, because older versions do not know it.
     Repair,
 }
 

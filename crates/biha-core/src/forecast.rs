@@ -16,6 +16,8 @@ pub struct Heard {
     pub state: NodeState,
     /// End of its WAL, as it last said.
     pub position: Option<Position>,
+    /// Its last repair is not verified.
+    pub is_unverified: bool,
 }
 
 /// The chances of a member to lead next.
@@ -75,7 +77,11 @@ impl ClusterConfig {
         let mut others: Vec<&Heard> = heard.iter().filter(|member| !member.state.is_leader()).collect();
         let led = leader.is_some();
         others.sort_by_key(|member| {
-            (self.obstacle(member, led).is_some(), self.rank(member.id, member.position))
+            (
+                self.obstacle(member, led).is_some(),
+                member.is_unverified,
+                self.rank(member.id, member.position),
+            )
         });
         let mut chances: Vec<Chance> = Vec::new();
         for (index, member) in others.iter().enumerate() {
@@ -103,10 +109,11 @@ impl ClusterConfig {
         self.settings.service_mode.then_some(why)
     }
 
-    /// The member that an operator does best to choose where nobody leads: that with the most WAL.
+    /// The member that an operator does best to choose where nobody leads: that with the most WAL, preferably a verified one.
     pub fn best_candidate(&self, heard: &[Heard]) -> Option<NodeId> {
         let able = heard.iter().filter(|member| self.obstacle(member, false).is_none());
-        able.min_by_key(|member| self.rank(member.id, member.position)).map(|member| member.id)
+        able.min_by_key(|member| (member.is_unverified, self.rank(member.id, member.position)))
+            .map(|member| member.id)
     }
 
     /// Why a member cannot lead, if it cannot. With `led` there is a leader, and only who follows it can be the next.
@@ -131,7 +138,9 @@ impl ClusterConfig {
     fn why_in_this_place(&self, before: Option<&Heard>, member: &Heard) -> String {
         let Some(before) = before else { return "no other candidate comes before it".to_owned() };
         let priority = |heard: &Heard| self.rank(heard.id, heard.position).2;
-        if before.position != member.position {
+        if member.is_unverified && !before.is_unverified {
+            "its last repair is not verified".to_owned()
+        } else if before.position != member.position {
             format!("it has less WAL than node {}", before.id)
         } else if self.is_far(before.id) != self.is_far(member.id) {
             format!("it has as much WAL as node {}, which is at the leader's site", before.id)
@@ -343,7 +352,12 @@ mod tests {
     }
 
     fn heard(id: u32, state: NodeState, lsn: u64) -> Heard {
-        Heard { id: NodeId(id), state, position: Some(Position { timeline: 1, lsn: Lsn(lsn) }) }
+        Heard {
+            id: NodeId(id),
+            state,
+            is_unverified: false,
+            position: Some(Position { timeline: 1, lsn: Lsn(lsn) }),
+        }
     }
 
     /// Node 1 leads, and the others follow with these ends of their WAL.

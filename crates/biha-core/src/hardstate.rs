@@ -76,6 +76,8 @@ pub enum NodeErrorKind {
     RecloneFailed,
     /// The node was evicted with its site by a forced quorum, and rejoins automatically. Users see it as [`NodeErrorKind::Removed`].
     Evicted,
+    /// The comparison after a repair has found that this node's data differs. Its WAL is valid, so the node keeps its vote.
+    VerificationFailed,
 }
 
 impl NodeErrorKind {
@@ -90,6 +92,7 @@ impl NodeErrorKind {
             NodeErrorKind::Removed | NodeErrorKind::Evicted => "NODE_REMOVED",
             NodeErrorKind::MemoryOlder => "MEMORY_OLDER",
             NodeErrorKind::RecloneFailed => "RECLONE_FAILED",
+            NodeErrorKind::VerificationFailed => "VERIFICATION_FAILED",
         }
     }
 
@@ -119,6 +122,10 @@ impl NodeErrorKind {
                  re-clone is retried under the next leader. Alternatively, run \"bihactl remove\" on another node, empty this \
                  data directory, and run \"bihactl add\"."
             }
+            NodeErrorKind::VerificationFailed => {
+                "Do not rely on this node's data. Re-clone this node with biha.reclone() or biha.autoreclone = on, and keep the \
+                 file that the message names for a bug report. If a re-clone has failed, see the file pg_biha/reclone.log."
+            }
             NodeErrorKind::TimelineConflict => {
                 "Save the data that only this node has: it is readable now, but may not all be preserved later. Then re-clone \
                  this node with biha.reclone(). If a re-clone has failed, see the file pg_biha/reclone.log."
@@ -137,6 +144,11 @@ impl NodeErrorKind {
     /// Is the error that this node is not a member?
     pub fn is_removal(self) -> bool {
         matches!(self, NodeErrorKind::Removed | NodeErrorKind::Evicted)
+    }
+
+    /// Does a node with this error still vote, and supply its WAL to a candidate?
+    pub fn allows_voting(self) -> bool {
+        self == NodeErrorKind::VerificationFailed
     }
 
     /// Has this node lost data on which other nodes rely, or does it have WAL that could be taken for another
@@ -160,7 +172,7 @@ impl NodeErrorKind {
     /// WAL is lost that an operator may still want.
     pub fn allows_automatic_reclone(self) -> bool {
         use NodeErrorKind::*;
-        matches!(self, RewindFailed | WalRemoved | WalShorter | RecloneFailed)
+        matches!(self, RewindFailed | WalRemoved | WalShorter | RecloneFailed | VerificationFailed)
     }
 
     /// Has this repair solved the error?

@@ -48,6 +48,7 @@ mod schedule;
 mod settings;
 mod slot_copies;
 mod step;
+mod verification;
 pub mod wire;
 
 pub use command::*;
@@ -72,3 +73,4 @@ pub use schedule::*;
 pub use settings::*;
 pub use slot_copies::*;
 pub use step::*;
+pub use verification::*;

@@ -2,6 +2,8 @@
 //! as they are: the order of their fields and variants is part of the format. A new field is skipped by serde, and gets a number in
 //! `formats/numbered.rs`.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, CommandResult, MemberSetting, RequestId};
@@ -244,6 +246,9 @@ pub struct Heartbeat {
     /// The leader has sealed its WAL at this position, so no shutdown checkpoint will follow.
     #[serde(skip)]
     pub sealed_at: Option<Position>,
+    /// The members whose last repair is not verified, which may include the leader.
+    #[serde(skip)]
+    pub unverified: BTreeSet<NodeId>,
 }
 
 /// The answer to a heartbeat. It also reports the sender's state.
@@ -269,6 +274,9 @@ pub struct HeartbeatAck {
     /// The result of the sender's probe; `None` if it has no probe.
     #[serde(skip)]
     pub probe: Option<ProbeReport>,
+    /// The sender's last repair is not verified.
+    #[serde(skip)]
+    pub is_unverified: bool,
 }
 
 /// A request for a vote or a pre-vote.
@@ -285,6 +293,9 @@ pub struct VoteRequest {
     /// An operator has accepted that the election does without missing WAL.
     #[serde(skip)]
     pub accepts_loss: bool,
+    /// The candidate's last repair is not verified, so it would leave the election to a verified node.
+    #[serde(skip)]
+    pub is_last_resort: bool,
 }
 
 /// The answer to a [`VoteRequest`].
@@ -308,6 +319,12 @@ pub struct VoteReply {
     /// elected leaders.
     #[serde(skip)]
     pub is_promoted: bool,
+    /// The candidate is a last resort, and the voter stands for election in its place.
+    #[serde(skip)]
+    pub stands_instead: bool,
+    /// The voter's last repair is not verified.
+    #[serde(skip)]
+    pub is_unverified: bool,
 }
 
 /// Why a vote was refused.

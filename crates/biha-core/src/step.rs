@@ -12,7 +12,7 @@ use crate::event::{Event, EventRecord};
 use crate::hardstate::HardState;
 use crate::history::HistoryEntry;
 use crate::message::{Envelope, Goodbye};
-use crate::{CommitRule, Drain, KnownWal, Lsn, Millis, NodeId, Position, ProbeReport, Timeline};
+use crate::{CommitRule, Drain, KnownWal, Lsn, Millis, NodeId, Position, ProbeReport, RepairCheck, Timeline};
 
 /// An input of [`Node::step`](crate::Node::step).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -38,6 +38,8 @@ pub enum Input {
         /// When a commit last completed on this server; 0 if none has.
         last_commit_at: Millis,
     },
+    /// The verification of the last repair has reached this state.
+    RepairCheck(RepairCheck),
     /// The result of an order.
     Done(OrderId, OrderResult),
     /// A command that a user gave at this node.

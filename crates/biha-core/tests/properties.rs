@@ -248,6 +248,8 @@ fn reply(granted: bool) -> VoteReply {
         last_leader_term: Some(Term(1)),
         known_wal: None,
         is_promoted: false,
+        is_unverified: false,
+        stands_instead: false,
     }
 }
 
@@ -341,6 +343,7 @@ impl Gate {
             position: Some(AT),
             streaming: false,
             lacks_slots: false,
+            is_unverified: false,
             probe: None,
         });
         let envelope = Envelope {

@@ -87,7 +87,7 @@ pub struct Member {
 pub enum MemberState {
     /// It is in state LEADER_RW.
     Leading,
-    /// It is in state FOLLOWER.
+    /// It is in state FOLLOWER, and does not await the verification of a repair.
     Following,
     /// It was heard within the election timeout, and is in any other state.
     Online,

@@ -10,7 +10,7 @@ use biha_core::{ClusterConfig, Mode, NodeId, Timeline};
 
 use super::child_process::{ChildProcess, Tick};
 use super::program_output::ProgramOutput;
-use super::source_follower::Follower;
+use super::source_follower::{Follower, IS_VERIFIED};
 use super::source_server::{Failure, Source, Value};
 use crate::files::{paths, state_files};
 use crate::lifecycle::messages::log;
@@ -151,7 +151,8 @@ fn answer(output: &str) -> Option<bool> {
     rows::parse(output)?.pop().map(|Value { value }| value)
 }
 
-/// A neighbor that streams on the leader's timeline has been compared with the leader's history, and has nothing else.
+/// A neighbor that streams on the leader's timeline has been compared with the leader's history, and has nothing else. The
+/// verification of its own repair is awaited, because that costs less than a second repair over the WAN link.
 fn fitness(neighbor: &Follower, timeline: Timeline) -> Fitness {
     let source = Source { conninfo: &neighbor.conninfo };
     let asked = source.rows(&format!(
@@ -162,7 +163,11 @@ fn fitness(neighbor: &Follower, timeline: Timeline) -> Fitness {
     let is_starting =
         |text: &str| ["is starting up", "not yet accepting"].iter().any(|words| text.contains(words));
     match asked.map(|mut rows| rows.pop().map(|Value { value }| value)) {
-        Ok(Some(true)) => Fitness::Now,
+        Ok(Some(true)) => match source.value(IS_VERIFIED) {
+            Ok(true) => Fitness::Now,
+            Ok(false) => Fitness::Soon,
+            Err(_) => Fitness::No,
+        },
         Ok(Some(false)) => {
             let name = format!("SET application_name = {}", source_view::WANTS_RESTARTPOINT);
             source.execute(&[&name, "SELECT"]).map_or(Fitness::No, |()| Fitness::Soon)

@@ -12,6 +12,9 @@ use crate::settings::guc;
 /// How often to check whether a follower has replayed enough, with a tenth of a second between.
 const REPLAY_POLLS: u32 = 100;
 
+/// An SQL condition: the server's last repair does not await its verification. Earlier releases lack the setting.
+pub(super) const IS_VERIFIED: &str = "(nullif(current_setting('biha.unverified_nodes', true), '')::jsonb @> current_setting('biha.id', true)::jsonb) IS NOT TRUE";
+
 /// A follower that can be copied.
 pub struct Follower {
     pub id: NodeId,
@@ -75,6 +78,10 @@ pub fn find(leader: &Source<'_>) -> Result<Option<Follower>, Failure> {
 /// Why this follower cannot be copied.
 fn why_not(follower: &Source<'_>, leader: &Source<'_>, end: &str) -> Result<Option<&'static str>, Failure> {
     follower.check_readable()?;
+    let is_verified: bool = follower.value(IS_VERIFIED)?;
+    if !is_verified {
+        return Ok(Some("its last repair is not verified"));
+    }
     if follower.tablespaces()? != leader.tablespaces()? {
         return Ok(Some("its tablespace locations differ from the leader's"));
     }

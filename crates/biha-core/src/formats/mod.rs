@@ -17,7 +17,7 @@ pub(crate) mod state;
 pub(crate) use self::numbered::{ConfigV4, EnvelopeV4, Fields};
 use self::positional::{AddedV2, AddedV3, version_for_setting};
 pub(crate) use self::positional::{ConfigV1, ConfigV2, ConfigV3, EnvelopeV1, EnvelopeV2, EnvelopeV3};
-use crate::{ClusterConfig, Command, MemberSetting, Message};
+use crate::{ClusterConfig, Command, EventKind, MemberSetting, Message};
 
 /// The lowest version that can represent a configuration.
 pub(crate) fn version_for_config(config: &ClusterConfig) -> u16 {
@@ -44,6 +44,7 @@ pub(crate) fn version_for_message(message: &Message) -> u16 {
         Message::Forward { command: Command::SetMember(_, MemberSetting::Site(_)), .. }
         | Message::OwnSetting(MemberSetting::Site(_))
         | Message::LeaderWal(_) => 3,
+        Message::Event(record) if record.event.kind == EventKind::Repair => 3,
         Message::Secrets(_) => 4,
         _ => 1,
     }

@@ -48,6 +48,14 @@ const MAX_LOSS: u16 = 15;
 const SET_MAX_LOSS: u16 = 16;
 /// Field of [`Heartbeat::sealed_at`](crate::Heartbeat::sealed_at).
 const SEALED_AT: u16 = 17;
+/// Field of [`HeartbeatAck::is_unverified`](crate::HeartbeatAck::is_unverified) and [`VoteReply::is_unverified`](crate::VoteReply::is_unverified).
+const IS_UNVERIFIED: u16 = 18;
+/// Field of [`Heartbeat::unverified`](crate::Heartbeat::unverified).
+const UNVERIFIED: u16 = 19;
+/// Field of [`VoteRequest::is_last_resort`](crate::VoteRequest::is_last_resort).
+const IS_LAST_RESORT: u16 = 20;
+/// Field of [`VoteReply::stands_instead`](crate::VoteReply::stands_instead).
+const STANDS_INSTEAD: u16 = 21;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -91,17 +99,21 @@ impl Fields {
         match message {
             Message::Config(config) => Fields::of_settings(&config.settings),
             Message::PreVote(request) | Message::Vote(request) => {
-                none.with(ACCEPTS_LOSS, &request.accepts_loss)
+                none.with(ACCEPTS_LOSS, &request.accepts_loss)?.with(IS_LAST_RESORT, &request.is_last_resort)
             }
-            Message::PreVoteReply(reply) | Message::VoteReply(reply) => {
-                none.with(KNOWN_WAL, &reply.known_wal)?.with(IS_PROMOTED, &reply.is_promoted)
-            }
-            Message::Heartbeat(heartbeat) => {
-                none.with(PROBE_SUMMARY, &heartbeat.probes)?.with(SEALED_AT, &heartbeat.sealed_at)
-            }
-            Message::HeartbeatAck(ack) => {
-                none.with(LACKS_SLOTS, &ack.lacks_slots)?.with(PROBE_REPORT, &ack.probe)
-            }
+            Message::PreVoteReply(reply) | Message::VoteReply(reply) => none
+                .with(KNOWN_WAL, &reply.known_wal)?
+                .with(IS_PROMOTED, &reply.is_promoted)?
+                .with(IS_UNVERIFIED, &reply.is_unverified)?
+                .with(STANDS_INSTEAD, &reply.stands_instead),
+            Message::Heartbeat(heartbeat) => none
+                .with(PROBE_SUMMARY, &heartbeat.probes)?
+                .with(SEALED_AT, &heartbeat.sealed_at)?
+                .with(UNVERIFIED, &heartbeat.unverified),
+            Message::HeartbeatAck(ack) => none
+                .with(LACKS_SLOTS, &ack.lacks_slots)?
+                .with(PROBE_REPORT, &ack.probe)?
+                .with(IS_UNVERIFIED, &ack.is_unverified),
             Message::Forward { command: Command::Set(settings), .. } => {
                 settings.iter().try_fold(none, |fields, setting| match *setting {
                     Setting::Durability(level, when) => fields.with(SET_DURABILITY, &Some((level, when))),
@@ -125,19 +137,24 @@ impl Fields {
         match message {
             Message::Config(config) => self.put_into_settings(&mut config.settings)?,
             Message::PreVote(request) | Message::Vote(request) => {
-                request.accepts_loss = self.take(ACCEPTS_LOSS)?
+                request.accepts_loss = self.take(ACCEPTS_LOSS)?;
+                request.is_last_resort = self.take(IS_LAST_RESORT)?;
             }
             Message::PreVoteReply(reply) | Message::VoteReply(reply) => {
                 reply.known_wal = self.take(KNOWN_WAL)?;
                 reply.is_promoted = self.take(IS_PROMOTED)?;
+                reply.is_unverified = self.take(IS_UNVERIFIED)?;
+                reply.stands_instead = self.take(STANDS_INSTEAD)?;
             }
             Message::Heartbeat(heartbeat) => {
                 heartbeat.probes = self.take(PROBE_SUMMARY)?;
                 heartbeat.sealed_at = self.take(SEALED_AT)?;
+                heartbeat.unverified = self.take(UNVERIFIED)?;
             }
             Message::HeartbeatAck(ack) => {
                 ack.lacks_slots = self.take(LACKS_SLOTS)?;
                 ack.probe = self.take(PROBE_REPORT)?;
+                ack.is_unverified = self.take(IS_UNVERIFIED)?;
             }
             Message::Forward { command, .. } if self.0.contains_key(&EDIT_SCHEDULE) => {
                 if let Some((edit, cause)) = self.take(EDIT_SCHEDULE)? {

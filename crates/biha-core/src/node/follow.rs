@@ -130,6 +130,7 @@ impl Node {
             peer.position = view.position;
             peer.set_state(view.state);
             peer.is_promoted = false;
+            peer.is_unverified = heartbeat.unverified.contains(&view.id);
             if view.online {
                 peer.heard_at = peer.heard_at.max(Some(self.now.saturating_sub(view.since_heard)));
             }
@@ -183,6 +184,7 @@ impl Node {
             streaming,
             lacks_slots: self.server.lacks_slots,
             probe: self.own_probe_report(),
+            is_unverified: self.is_unverified(self.hard.node),
         };
         self.send(to, Message::HeartbeatAck(ack));
     }

@@ -350,7 +350,8 @@ impl Node {
 
     fn send_heartbeats_with(&mut self, promise: Millis, position: Option<Position>) {
         let period = Millis::from(self.config.settings.heartbeat_send_period);
-        let (peers, probes) = (self.peer_views(), self.probe_summary());
+        let (peers, probes, unverified) =
+            (self.peer_views(), self.probe_summary(), self.unverified_members());
         let (now, checkpointed) = (self.now, self.server.checkpointed);
         let config = self.config.version;
         let oldest_wal = self.server.oldest_wal;
@@ -379,6 +380,7 @@ impl Node {
             position,
             peers,
             probes,
+            unverified,
             sealed_at: self.server.sealed_at.map(|lsn| Position { timeline: leader.term.0, lsn }),
         };
         for to in self.other_members() {
@@ -407,6 +409,7 @@ impl Node {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.set_state(ack.state);
             peer.is_promoted = false;
+            peer.is_unverified = ack.is_unverified;
             peer.position = ack.position;
             peer.config = ack.config;
         }
@@ -525,6 +528,7 @@ impl Node {
             };
             let text = if self.election_order.is_some() { "an operator has chosen this node" } else { text };
             self.record_event(kind, text, steps);
+            self.record_unverified_leader();
         }
         self.send_heartbeats();
         self.on_order_fulfilled();

@@ -27,9 +27,10 @@ mod requests;
 mod service_mode;
 mod sites;
 mod stall;
+mod verification;
 mod view;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::command::{Command, CommandError};
 use crate::config::{ClusterConfig, Mode};
@@ -37,7 +38,7 @@ use crate::event::{Event, EventKind, Step};
 use crate::hardstate::{HardState, NodeError, NodeErrorKind, RepairFailure, Repaired};
 use crate::message::{Envelope, Goodbye, Heartbeat, Message};
 use crate::step::{Input, Order, OrderId, Output, ServerStatus};
-use crate::{Incarnation, Millis, NodeId, Position, Revision, Term, Timeline};
+use crate::{Incarnation, Millis, NodeId, Position, RepairCheck, Revision, Term, Timeline};
 
 pub use commit::rule::{CommitRule, LossRule};
 pub use commit::sync::SyncRule;
@@ -119,6 +120,9 @@ pub struct Node {
     addresses: Addresses,
     /// It was recorded that this node must be rewound, and that service mode puts that off.
     rewind_put_off: bool,
+    repair_check: RepairCheck,
+    /// The reasons for a postponed verification that the history has already.
+    recorded_postponements: BTreeSet<String>,
     rng: u64,
     /// The [`tag`](crate::PeerMemory::tag) of this incarnation.
     tag: u32,
@@ -257,6 +261,8 @@ impl Node {
             own_settings: OwnSettings::default(),
             addresses: Addresses::default(),
             rewind_put_off: false,
+            repair_check: RepairCheck::NotNeeded,
+            recorded_postponements: BTreeSet::new(),
             rng: if seed as u32 == 0 { 0 } else { seed | 1 },
             tag: (seed >> 32) as u32,
             persist_by: Millis::MAX,
@@ -307,6 +313,7 @@ impl Node {
             Input::Disconnected(peer, how) => self.on_disconnected(peer, how),
             Input::Server(status) => self.on_server(status),
             Input::Probe { report, last_commit_at } => self.on_probe(report, last_commit_at),
+            Input::RepairCheck(check) => self.on_repair_check(check),
             Input::Done(id, result) => self.on_done(id, result),
             Input::Command(request, command) => {
                 self.on_command(Origin::User(self.hard.node, request), command)
@@ -428,6 +435,7 @@ impl Node {
         }
         self.shorten_former_promise();
         self.remember_stopped_leader();
+        self.tick_repair_check();
         self.tick_cascades();
         self.tick_stall();
         self.tick_election_order();

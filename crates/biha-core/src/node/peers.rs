@@ -26,6 +26,8 @@ pub(super) struct Peer {
     pub ended: bool,
     /// See [`VoteReply::is_promoted`](crate::VoteReply::is_promoted). It is that of the last answer to this node's candidacy.
     pub is_promoted: bool,
+    /// Its last repair is not verified, according to its last answer or the last heartbeat.
+    pub is_unverified: bool,
 }
 
 impl Default for Peer {
@@ -39,6 +41,7 @@ impl Default for Peer {
             disconnected: true,
             ended: false,
             is_promoted: false,
+            is_unverified: false,
         }
     }
 }

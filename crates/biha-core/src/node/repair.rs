@@ -191,7 +191,8 @@ impl Node {
         }
         self.hard.rewind =
             if why.transient { RewindState::PutOff(term) } else { RewindState::Recloned(term) };
-        match self.hard.error.as_mut().filter(|error| error.kind.is_permanent()) {
+        match self.hard.error.as_mut().filter(|error| error.kind.is_permanent() || error.kind.allows_voting())
+        {
             Some(error) => {
                 let found = error.text.split(FAILED).next().unwrap_or_default().trim_end_matches("; ");
                 error.text = format!("{found}; {said}");

@@ -171,8 +171,12 @@ fn no_loss_is_forecast_only_when_the_other_site_has_the_earlier_commits() {
         }
         let promises = |cluster: &Cluster| {
             let Some(node) = &cluster.host(far).controller else { return false };
-            let heard =
-                |member: &MemberView| Heard { id: member.id, state: member.state, position: member.position };
+            let heard = |member: &MemberView| Heard {
+                id: member.id,
+                state: member.state,
+                position: member.position,
+                is_unverified: false,
+            };
             let heard: Vec<Heard> = node.view().members.iter().map(heard).collect();
             node.config().site_losses(&heard)[0].1.text.contains("another site has every acknowledged commit")
         };

@@ -185,6 +185,7 @@ impl Turn<'_> {
                     position: None,
                     streaming: false,
                     lacks_slots: false,
+                    is_unverified: false,
                     probe: None,
                 };
                 self.hear(peer, id, Message::HeartbeatAck(ack));

@@ -115,6 +115,17 @@ impl Scene {
                 cluster.host_mut(id).server.lacks_slots = false;
                 cluster.poke(id);
             })?,
+            "verification" => {
+                let id = args.node()?;
+                let check = match args.word()?.as_str() {
+                    "pending" => RepairCheck::Pending,
+                    "postponed" => RepairCheck::Postponed(args.word()?),
+                    "passed" => RepairCheck::Passed("7 blocks".to_owned()),
+                    "failed" => RepairCheck::Failed("block 7 differs".to_owned()),
+                    other => return Err(format!("no state {other}").into()),
+                };
+                self.cluster.set_repair_check(id, check);
+            }
             "heal" => self.cluster.heal(),
             "promote" => self.each(args, Cluster::promote_by_hand)?,
             "reset" => {

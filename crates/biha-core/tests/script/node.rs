@@ -163,6 +163,8 @@ impl Scene {
             last_leader_term: None,
             known_wal: None,
             is_promoted: false,
+            is_unverified: false,
+            stands_instead: false,
         };
         // A starting cluster waits for the positions of all voters, and a candidate for their votes.
         let others: Vec<NodeId> = self.node.config().voters().filter(|id| *id != NodeId(1)).collect();
@@ -185,6 +187,7 @@ impl Scene {
             position: Some(at),
             streaming: true,
             lacks_slots: false,
+            is_unverified: false,
             probe: None,
         };
         for id in &quorum {
@@ -278,6 +281,7 @@ impl Scene {
                 position: args.position("at")?,
                 streaming: args.switch("streaming", true)?,
                 lacks_slots: false,
+                is_unverified: false,
                 probe: probe(args)?,
             }),
             "prevote" => Message::PreVote(request(args, term, version)?),
@@ -379,12 +383,20 @@ fn heartbeat(args: &mut Args, seq: u64, config: ConfigVersion) -> Parsed<Heartbe
         peers: args.key("unheard")?.map(unheard).into_iter().collect(),
         probes: ProbeSummary::default(),
         sealed_at: None,
+        unverified: Default::default(),
     })
 }
 
 fn request(args: &mut Args, term: Term, config: ConfigVersion) -> Parsed<VoteRequest> {
     let position = args.position("at")?.ok_or("at which position?")?;
-    Ok(VoteRequest { term, position, config, handover: args.key("handover")?, accepts_loss: false })
+    Ok(VoteRequest {
+        term,
+        position,
+        config,
+        handover: args.key("handover")?,
+        accepts_loss: false,
+        is_last_resort: false,
+    })
 }
 
 fn reply(args: &mut Args, term: Term) -> Parsed<VoteReply> {
@@ -407,6 +419,8 @@ fn reply(args: &mut Args, term: Term) -> Parsed<VoteReply> {
         last_leader_term: args.key("led")?.map(Term),
         known_wal: None,
         is_promoted: false,
+        is_unverified: false,
+        stands_instead: false,
     })
 }
 

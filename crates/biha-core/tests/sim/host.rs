@@ -53,6 +53,8 @@ pub struct Host {
     /// What this node's configuration files say of it.
     pub files: Vec<MemberSetting>,
     pub place: Place,
+    /// The verification of the last repair.
+    pub repair_check: RepairCheck,
     /// The end of the lease in shared memory, by this host's clock.
     pub gate: Millis,
     /// Nothing runs on this host.
@@ -98,6 +100,7 @@ impl Host {
             options,
             files: Vec::new(),
             place: Place::default(),
+            repair_check: RepairCheck::NotNeeded,
             gate: 0,
             frozen: false,
             frozen_since: 0,
@@ -175,6 +178,11 @@ impl Cluster {
         host.place.reached.clear();
         host.place.trials.clear();
         host.server.start();
+        host.repair_check = match host.repair_check {
+            _ if rewound == Some(Ok(Repaired::Recloned)) => RepairCheck::NotNeeded,
+            RepairCheck::NotNeeded | RepairCheck::Passed(_) => RepairCheck::NotNeeded,
+            _ => RepairCheck::Pending,
+        };
         let local = host.clock.local(now);
         let config = host.disk.config.clone();
         let (node, outputs) = Node::new(local, seed, hard, config, host.options, rewound);
@@ -254,7 +262,7 @@ impl Cluster {
         Ok(Repaired::Rewound)
     }
 
-    /// The controller reads what the configuration files say of this node.
+    /// The controller reads what the configuration files say of this node, and the state of its verification.
     pub fn read_files(&mut self, id: NodeId) {
         let address = self.host(id).place.by_files();
         self.step(id, Input::OwnAddress(address));
@@ -262,6 +270,16 @@ impl Cluster {
         if !files.is_empty() && !self.mutated(Mutation::FilesUnread) {
             self.step(id, Input::OwnSettings(files));
         }
+        let check = self.host(id).repair_check.clone();
+        if check != RepairCheck::NotNeeded {
+            self.step(id, Input::RepairCheck(check));
+        }
+    }
+
+    /// The verification of a repair reaches this state. A controller that hangs reads it later.
+    pub fn set_repair_check(&mut self, id: NodeId, check: RepairCheck) {
+        self.host_mut(id).repair_check = check.clone();
+        self.step(id, Input::RepairCheck(check));
     }
 
     pub(super) fn up(&mut self, id: NodeId, life: u64) {

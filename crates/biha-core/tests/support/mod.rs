@@ -102,6 +102,7 @@ impl Numbers {
             config: self.version(),
             handover: self.maybe(4),
             accepts_loss: false,
+            is_last_resort: false,
         }
     }
 
@@ -115,6 +116,8 @@ impl Numbers {
             last_leader_term: self.maybe(Term(7)),
             known_wal: None,
             is_promoted: false,
+            is_unverified: false,
+            stands_instead: false,
         }
     }
 
@@ -133,6 +136,7 @@ impl Numbers {
             position: Some(position),
             probes: ProbeSummary::default(),
             sealed_at: None,
+            unverified: Default::default(),
             peers: vec![PeerView {
                 id: NodeId(self.small()),
                 state: NodeState::Follower,
@@ -154,6 +158,7 @@ impl Numbers {
             position: self.maybe(position),
             streaming: self.n().is_multiple_of(2),
             lacks_slots: false,
+            is_unverified: false,
             probe: None,
         }
     }

@@ -117,6 +117,7 @@ mod tests {
             position: None,
             streaming: false,
             lacks_slots: false,
+            is_unverified: false,
             probe: None,
         })
     }

@@ -26,6 +26,8 @@ pub struct NodeView {
     pub site: String,
     /// Added, and not yet seen streaming.
     pub joining: bool,
+    /// Its last repair awaits or has failed its verification.
+    pub is_unverified: bool,
     pub can_be_leader: bool,
     pub can_vote: bool,
     /// Its state; `None` if the member asked does not know of one.
@@ -244,7 +246,8 @@ SELECT c.id::int, c.host::text, c.port::int, c.biha_port::int, c.mode::text, c.j
        nullif(current_setting('biha.sync_sites', true), '')::int, nullif(current_setting('biha.sync_sites_now', true), '')::int,
        ARRAY(SELECT json_object_keys(nullif(current_setting('biha.given_up_nodes', true), '')::json)::int),
        coalesce(current_setting('biha.sync_sites_behind', true), '') = 'on',
-       coalesce(current_setting('biha.encryption', true), '') = 'require'
+       coalesce(current_setting('biha.encryption', true), '') = 'require',
+       (nullif(current_setting('biha.unverified_nodes', true), '')::jsonb @> to_jsonb(c.id)) IS TRUE
 FROM biha.config() c
      LEFT JOIN biha.status_v s ON s.id = c.id
      LEFT JOIN biha.nodes_v n ON n.id = c.id
@@ -318,6 +321,7 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
             mode: row.get(4),
             site: row.get(23),
             joining: row.get(5),
+            is_unverified: row.get(30),
             can_be_leader: row.get(6),
             can_vote: row.get(18),
             state: row.get(7),

@@ -9,6 +9,7 @@ use crate::{Millis, NodeId, Position, Term};
 
 use super::candidacy::{Candidacy, Cause};
 use super::fetch::WalFetch;
+use super::last_resort::RivalWait;
 use super::wal_wait::WalWait;
 use crate::node::{KnownLeader, Node, Role, Wal};
 
@@ -32,6 +33,7 @@ pub(in crate::node) struct Candidate {
     /// The voters that answered the pre-vote, may have received more WAL since, and have not yet answered the vote request.
     awaited_voters: BTreeSet<NodeId>,
     pub(in crate::node) wal_wait: WalWait,
+    pub(super) rival_wait: RivalWait,
     /// In this round a node has answered that comes first in the ranking, and should stand instead.
     pub(in crate::node) outranked: bool,
     /// A voter that cannot lead has more WAL than this node believes to have. What a running receiver reports
@@ -245,6 +247,7 @@ impl Node {
             answered: BTreeSet::new(),
             awaited_voters: BTreeSet::new(),
             wal_wait: WalWait::default(),
+            rival_wait: RivalWait::default(),
             outranked: false,
             must_read_position: false,
             fetch: WalFetch::default(),
@@ -311,12 +314,14 @@ impl Node {
             config: self.config.version,
             handover,
             accepts_loss: self.accepts_loss(),
+            is_last_resort: self.is_last_resort(),
         }
     }
 
     pub(in crate::node) fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, reply: &VoteReply) {
         self.record_vote_reply(from, reply);
         self.record_report(from, reply);
+        self.record_rival(from, reply);
         if let (Some(Refusal::PositionBehind), Some(position)) = (reply.refusal, reply.position) {
             self.record_wal_holder(from, position);
         }
@@ -388,6 +393,7 @@ impl Node {
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.position = reply.position.or(peer.position);
             peer.is_promoted = reply.is_promoted;
+            peer.is_unverified = reply.is_unverified;
         }
         if let Some(order) = &mut self.election_order {
             order.answers.insert(from, reply.refusal);
@@ -450,7 +456,7 @@ impl Node {
         if candidate.cause == Cause::Startup && patient && answered < voters {
             return;
         }
-        if self.awaits_wal() {
+        if self.awaits_wal() || self.awaits_verified_rival() {
             return;
         }
         let Role::Candidate(candidate) = &mut self.role else { return };

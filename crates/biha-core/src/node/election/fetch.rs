@@ -28,6 +28,11 @@ impl WalFetch {
         }
     }
 
+    /// Did the last attempt bring no WAL?
+    pub(super) fn has_failed(&self) -> bool {
+        self.not_before > 0
+    }
+
     /// If WAL was being fetched: since when, and where this node's WAL ended before.
     pub(super) fn finish(&mut self) -> Option<(Millis, Position)> {
         self.begun.take()
@@ -49,7 +54,7 @@ impl Node {
         let has_failed = elected.leader == voter
             && self.last_leader.is_some_and(|(term, _)| term == elected.term)
             && position.is_some_and(|end| end.timeline < elected.term.0);
-        self.stands_by_itself(voter) && !(has_failed && self.may_fetch())
+        self.stands_by_itself(voter) && !(has_failed && self.may_fetch()) && !self.precedes_unverified(voter)
     }
 
     /// Where two leaders of one term are possible, they may have written different WAL under the same timeline number. A vote reply

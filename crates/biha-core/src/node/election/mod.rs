@@ -4,6 +4,7 @@ pub(super) mod by_operator;
 pub(super) mod candidacy;
 pub(super) mod elect;
 pub(super) mod fetch;
+mod last_resort;
 pub(super) mod planned_stop;
 pub(super) mod ranking;
 pub(super) mod successors;

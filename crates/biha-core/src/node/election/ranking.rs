@@ -20,7 +20,7 @@ impl Node {
     /// the last leader's site, then the one with the lowest priority, then the one with the lowest number. Each waits for
     /// `candidate_spacing` longer than the one before, and all but the first for a random time on
     /// top. Where the consumers of the leader's replication slots could not continue, the node stands after all others with as much WAL. A node whose disk is sick waits much longer, but it does stand: the other disks may be as sick,
-    /// or the other nodes have less WAL.
+    /// or the other nodes have less WAL. An unverified node stands after the verified ones.
     pub(in crate::node) fn candidacy_delay(&mut self) -> Millis {
         let mine = self.config.rank(self.hard.node, self.position());
         let gone = self.known_leader.as_ref().filter(|known| known.death.is_some()).map(|known| known.id);
@@ -37,23 +37,28 @@ impl Node {
         };
         let rivals = self.config.members.iter().filter(|(_, member)| member.is_electable()).map(|(id, _)| id);
         let rivals = rivals.filter(|id| **id != self.hard.node && Some(**id) != gone);
-        let rivals: Vec<&NodeId> = rivals.collect();
-        let gives_way = self.server.lacks_slots && rivals.iter().any(|id| self.has_nearly_as_much(**id));
-        let for_consumers = if gives_way { 1 + rivals.len() as Millis } else { 0 };
+        let rivals: Vec<&NodeId> = rivals.filter(|id| !self.precedes_unverified(**id)).collect();
+        let gives_way = self.server.lacks_slots && rivals.iter().any(|id| self.has_nearly_as_much(**id))
+            || self.is_last_resort() && self.verified_rivals().next().is_some();
+        let after_all = if gives_way { 1 + rivals.len() as Millis } else { 0 };
         let (nearer, rivals): (Vec<&NodeId>, Vec<&NodeId>) = rivals.into_iter().partition(|id| is_nearer(id));
         let margin = if nearer.is_empty() { 0 } else { MARGIN_OF_NEARER };
         let before = (nearer.len() + rivals.into_iter().filter(|id| ranks_before(id)).count()) as Millis;
-        let before = (before + margin).max(for_consumers);
+        let before = (before + margin).max(after_all);
         let jitter = if before == 0 { 0 } else { self.random(self.config.settings.candidate_spacing() / 2) };
         let others = self.config.members.iter().any(|(id, m)| m.is_electable() && *id != self.hard.node);
-        let is_sick = self.server.disk_sick || self.probes.own_failure().is_some();
-        let sick = if is_sick && others { SICK_DISK_TIMEOUTS * self.election_timeout() } else { 0 };
+        let sick = if self.is_sick() && others { SICK_DISK_TIMEOUTS * self.election_timeout() } else { 0 };
         let delay = before * self.config.settings.candidate_spacing() + jitter + self.priority_delay() + sick;
         let gives_way_until = match &self.role {
             Role::Follower(follower) => follower.gives_way_until,
             Role::Candidate(_) | Role::Leader(_) => 0,
         };
         delay.max(gives_way_until.saturating_sub(self.now))
+    }
+
+    /// Does a disk or the probe of this node fail?
+    pub(super) fn is_sick(&self) -> bool {
+        self.server.disk_sick || self.probes.own_failure().is_some()
     }
 
     /// Is this member there, and has it nearly all WAL that this node has?
@@ -122,6 +127,7 @@ impl Node {
         };
         let first = match chosen {
             true => self.position() >= Some(request.position),
+            false if self.is_last_resort() && !request.is_last_resort => false,
             false => {
                 self.config.rank(self.hard.node, self.position())
                     < self.config.rank(asker, Some(request.position))

@@ -21,7 +21,7 @@ impl Node {
             return Some(Refusal::InProduction);
         }
         let position = self.voting_position(candidate);
-        if self.hard.error.is_some() || position.is_none() && self.position().is_some() {
+        if self.has_disabling_error() || position.is_none() && self.position().is_some() {
             return Some(Refusal::NotReady);
         }
         if self.now < self.silent_until {
@@ -102,10 +102,11 @@ impl Node {
     /// May this node stand for election? It must be ready to vote, and its WAL must end on an elected timeline.
     pub(in crate::node) fn is_ready_for_election(&self) -> bool {
         self.is_ready_to_vote()
+            && self.hard.error.is_none()
             && !matches!(self.wal, Wal::Stopped { position } if self.is_on_unelected_timeline(position))
     }
 
-    /// The position must be known, no rewind unfinished, and there must be no error.
+    /// The position must be known, no rewind unfinished, and there must be no error that forbids voting.
     fn is_ready_to_vote(&self) -> bool {
         let known = self.wal != Wal::Unknown || !self.stores_wal();
         // After a rewind, the data is complete only when recovery has become consistent.
@@ -114,7 +115,11 @@ impl Node {
         // This node was the leader and gave way during its promotion. The server will be out of recovery, with
         // WAL of its own.
         let promoting = self.order.as_ref().is_some_and(|o| matches!(o.order, Order::Promote { .. }));
-        known && whole && !unfinished && !promoting && self.hard.error.is_none()
+        known && whole && !unfinished && !promoting && !self.has_disabling_error()
+    }
+
+    fn has_disabling_error(&self) -> bool {
+        self.hard.error.as_ref().is_some_and(|error| !error.kind.allows_voting())
     }
 
     pub(in crate::node) fn on_pre_vote(&mut self, from: NodeId, request: &VoteRequest) {
@@ -134,6 +139,7 @@ impl Node {
             follower.must_read_position |= refusal == Some(Refusal::PositionBehind) && !stands && !read;
         }
         match refusal {
+            None if self.stands_instead(request) => self.stand_now(),
             None => self.defer_candidacy_once(),
             Some(Refusal::LeaderAlive(_)) => self.give_way_to_nearer(from),
             Some(_) => {}
@@ -230,6 +236,8 @@ impl Node {
             // A node that was stopped under a working leader knows nothing that could hold up another one.
             known_wal: self.known_wal().filter(|known| pre && known.fate != LeaderFate::Unobserved),
             is_promoted: position.is_some() && position != self.position(),
+            is_unverified: self.is_unverified(self.hard.node),
+            stands_instead: pre && self.stands_instead(request),
         };
         self.send(to, if pre { Message::PreVoteReply(reply) } else { Message::VoteReply(reply) });
         // After a failed promotion, the candidate gets time to fetch this node's WAL.
@@ -248,7 +256,7 @@ impl Node {
             && self.hard.timelines.get(&timeline).is_some_and(opened)
     }
 
-    /// A candidate has less WAL than this node, so this node stands without further delay.
+    /// A candidate has less WAL than this node or is unverified, so this node stands without further delay.
     fn stand_now(&mut self) {
         let now = self.now;
         if let Role::Follower(follower) = &mut self.role

@@ -297,12 +297,16 @@ impl Node {
             && self.config.pause_without(self.hard.node, target, runs).is_none()
     }
 
-    /// Of the other members that can lead and satisfy the condition, the one with the most WAL, if possible at this site.
+    /// Of the other members that can lead and satisfy the condition, the one with the most WAL, if possible at this site. A verified
+    /// member comes first, unless a sick disk may keep the rest of the WAL from reaching it.
     pub(super) fn best_successor(&self, passes: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
         let position = |id: &NodeId| self.peers.get(id).and_then(|peer| peer.position);
         let able = self.config.members.iter().filter(|(_, member)| member.is_electable()).map(|(id, _)| *id);
-        able.filter(|id| *id != self.hard.node && passes(id))
-            .max_by_key(|id| (position(id), !self.config.is_far(*id), std::cmp::Reverse(*id)))
+        able.filter(|id| *id != self.hard.node && passes(id)).max_by_key(|id| {
+            let is_verified = !self.is_unverified(*id);
+            let comes_first = is_verified && self.disk_sick_since.is_none();
+            (comes_first, position(id), is_verified, !self.config.is_far(*id), std::cmp::Reverse(*id))
+        })
     }
 
     pub(super) fn tick_handover(&mut self) {

@@ -14,8 +14,8 @@ const READY_WITHIN: Millis = 1000;
 const PROGRESS_TIMEOUT: Millis = 10_000;
 /// Less than this many bytes are no progress.
 const MIN_PROGRESS: u64 = 1024 * 1024;
-/// The switchover is refused if the target's copies of the replication slots are not ready after so many ms.
-const SLOTS_TIMEOUT: Millis = 30_000;
+/// The switchover is refused if the target's copies of the replication slots are not ready, or its repair is not verified, after so many ms.
+const READINESS_TIMEOUT: Millis = 30_000;
 
 /// Why the leader must not stop writes for the target yet, apart from its replay.
 #[derive(Clone, Copy, Debug)]
@@ -24,6 +24,8 @@ pub(super) enum Obstacle {
     Backlog(Backlog),
     /// Consumers of the leader's replication slots could not continue at the target.
     Slots,
+    /// The target's last repair is not verified.
+    Unverified,
 }
 
 impl Obstacle {
@@ -31,6 +33,7 @@ impl Obstacle {
         match self {
             Obstacle::Backlog(backlog) => format!("node {target} {}", backlog.describe()),
             Obstacle::Slots => format!("the copies of the replication slots on node {target} are not ready"),
+            Obstacle::Unverified => format!("the last repair of node {target} is not verified yet"),
         }
     }
 }
@@ -99,12 +102,17 @@ impl AwaitedTarget {
                 format!("{text}; it is not catching up"),
                 "The leader still accepts writes. Wait until the write load is lower, or choose another node.",
             )),
-            Obstacle::Slots if now >= since + SLOTS_TIMEOUT => Judgement::Refuse(invalid(
+            Obstacle::Slots if now >= since + READINESS_TIMEOUT => Judgement::Refuse(invalid(
                 text,
                 "biha.kept_slots() on that node lists the slots. Start their consumers or drop the slots. To switch over \
                  without them: bihactl switchover --force --reason 'WHY', or biha.accept_loss() on the leader.",
             )),
-            Obstacle::Backlog(_) | Obstacle::Slots => Judgement::Wait,
+            Obstacle::Unverified if now >= since + READINESS_TIMEOUT => Judgement::Refuse(invalid(
+                text,
+                "biha.repair_verification() on that node shows the state. Wait, or choose another node. To switch over \
+                 regardless: bihactl switchover --force --reason 'WHY', or biha.accept_loss() on the leader.",
+            )),
+            Obstacle::Backlog(_) | Obstacle::Slots | Obstacle::Unverified => Judgement::Wait,
         }
     }
 

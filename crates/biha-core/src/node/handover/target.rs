@@ -1,6 +1,6 @@
 //! Before a hand-over the leader waits until the target has received and replayed nearly all WAL, because nobody can write while it
-//! receives and replays the rest. It also waits for the target's copies of the replication slots. The leader accepts writes as long as it
-//! waits here.
+//! receives and replays the rest. It also waits for the target's copies of the replication slots, and for the verification of its last
+//! repair. The leader accepts writes as long as it waits here.
 
 use crate::command::CommandError;
 use crate::message::Message;
@@ -27,7 +27,8 @@ impl Node {
         if ack.backlog.forecast().is_none_or(|ms| ms > self.election_timeout() / 4) {
             return Some(Obstacle::Backlog(ack.backlog));
         }
-        (ack.lacks_slots && !self.accepts_loss()).then_some(Obstacle::Slots)
+        let unverified = self.is_unverified(target).then_some(Obstacle::Unverified);
+        unverified.or(ack.lacks_slots.then_some(Obstacle::Slots)).filter(|_| !self.accepts_loss())
     }
 
     /// Why a switchover to this member would have to wait now, apart from its replay.
@@ -97,8 +98,8 @@ impl Node {
         let mut replay = || replayed.map_or(Judgement::Ready, |replayed| awaited.judge(now, replayed, end));
         let judgement = match obstacle {
             Some(backlog @ Obstacle::Backlog(_)) => awaited.judge_obstacle(now, backlog),
-            Some(slots) => match replay() {
-                Judgement::Ready => awaited.judge_obstacle(now, slots),
+            Some(obstacle) => match replay() {
+                Judgement::Ready => awaited.judge_obstacle(now, obstacle),
                 other => other,
             },
             None => replay(),

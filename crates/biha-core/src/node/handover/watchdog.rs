@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::config::{ClusterConfig, Mode};
 use crate::event::EventKind;
 use crate::message::{Goodbye, NodeState};
-use crate::{Millis, NodeId, ProbeFailure, ProbeReport, ProbeSummary};
+use crate::{Millis, NodeId, ProbeFailure, ProbeReport, ProbeSummary, RepairCheck};
 
 use super::{HandoverPhase, OngoingHandover};
 use crate::node::{Node, Role};
@@ -169,6 +169,7 @@ impl Node {
     pub(super) fn tick_watchdog(&mut self) {
         self.hand_over_if_disk_sick();
         self.give_up_if_disk_sick();
+        self.hand_over_if_data_differs();
         let failure = self.leader_failure();
         let Role::Leader(leader) = &mut self.role else { return };
         match failure {
@@ -198,6 +199,27 @@ impl Node {
         if self.hand_over_at_once(best.filter(|_| !self.in_service_mode()), false) {
             // Recorded only now, because writing the event may hang on the same disk.
             self.record_event(EventKind::Demoted, "a disk of the leader is not writable", Vec::new());
+        }
+    }
+
+    /// A leader whose repair has failed its verification hands over as soon as a verified member is ready, and leads until then.
+    fn hand_over_if_data_differs(&mut self) {
+        let may_leave = matches!(self.repair_check, RepairCheck::Failed(_))
+            && matches!(&self.role, Role::Leader(leader) if leader.is_free_to_change())
+            && !self.in_service_mode()
+            && self.others_can_take_over();
+        let is_ready = |id: &NodeId| {
+            self.streams_from_leader(*id)
+                && !self.is_unverified(*id)
+                && self.obstacle_at_target(*id).is_none()
+                && self.probe_report_of(*id).is_none_or(|report| report.failure.is_none())
+        };
+        if may_leave && self.hand_over_at_once(self.best_successor(is_ready), false) {
+            self.record_event(
+                EventKind::Demoted,
+                "the verification of the leader's repair failed",
+                Vec::new(),
+            );
         }
     }
 

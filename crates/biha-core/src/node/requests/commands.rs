@@ -61,6 +61,14 @@ impl Node {
             );
             return Err(invalid(text, kind.remedy()));
         }
+        if let Some(kind @ NodeErrorKind::VerificationFailed) = kind
+            && self.follows_with_different_data()
+        {
+            return Err(invalid(
+                format!("{} cannot be reset: this node's data differs from the leader's", kind.name()),
+                kind.remedy(),
+            ));
+        }
         if self.hard.error.take().is_some() {
             self.hard.rewind = RewindState::None;
             self.hard.lower_bound = None;

@@ -209,6 +209,9 @@ fn pending_changes(view: &ClusterView) -> Vec<String> {
 fn wrong_state(node: &NodeView) -> Option<String> {
     let expected = if node.receives_wal() { "FOLLOWER" } else { "REFEREE" };
     match node.state.as_deref() {
+        Some(state) if node.online && state == expected && node.is_unverified => {
+            Some(format!("the last repair of node {} is not verified yet", node.id))
+        }
         Some(state) if node.online && state == expected => None,
         Some(state) if node.online => Some(format!("node {} is in state {state}", node.id)),
         _ => Some(format!("node {} is not online", node.id)),

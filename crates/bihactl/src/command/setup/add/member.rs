@@ -66,6 +66,7 @@ fn why_unfit(node: &NodeView) -> Option<String> {
         _ if node.joining => Some("it is still joining".to_owned()),
         _ if !node.online => Some("it is not online".to_owned()),
         _ if state != "FOLLOWER" => Some(format!("its state is {state}")),
+        _ if node.is_unverified => Some("its last repair is not verified".to_owned()),
         (Some(lag), _) if lag >= LITTLE_WAL => Some(format!("it lacks {} of the leader's WAL", bytes(lag))),
         (_, Some(lag)) if lag >= LITTLE_WAL => Some(format!("it has to replay {} of WAL", bytes(lag))),
         (Some(_), Some(_)) => None,
@@ -153,6 +154,14 @@ mod tests {
         assert_eq!(copied(&view, None), Some((1, Some(why.to_owned()))));
         view.nodes.truncate(1);
         assert_eq!(copied(&view, None), Some((1, None)), "there is no follower");
+    }
+
+    #[test]
+    fn an_unverified_follower_is_not_copied() {
+        let mut view = view();
+        view.nodes[2].is_unverified = true;
+        assert_eq!(copied(&view, None), Some((2, None)));
+        assert_eq!(copied(&view, Some(3)), None);
     }
 
     #[test]
