@@ -1,6 +1,6 @@
 //! The background worker "biha controller": it runs the core, the control channel and the state files.
 //!
-//! It is one loop in one thread, apart from the [`probe`] and the [`secrets`]. The loop turns whatever has happened into inputs of the core ([`Node::step`]) and has
+//! It is one loop in one thread, apart from the [`probe`], the [`secrets`] and the [`wal_marks`]. The loop turns whatever has happened into inputs of the core ([`Node::step`]) and has
 //! the core's outputs carried out ([`outputs`]).
 //!
 //! **Architecture invariant:** the controller decides nothing. And nothing here blocks but the fsync of a state file. Only when it ends
@@ -20,6 +20,7 @@ mod rejections;
 mod secrets;
 mod server;
 mod shutdown;
+mod wal_marks;
 
 use std::os::fd::AsRawFd;
 use std::path::Path;
@@ -37,6 +38,7 @@ use self::probe::Probe;
 use self::publish::Essentials;
 use self::rejections::Rejections;
 use self::secrets::Secrets;
+use self::wal_marks::MarksWriter;
 use crate::board::{self, counts};
 use crate::files::{paths, referee, state_files};
 use crate::lifecycle::{self, MissingSpace};
@@ -74,6 +76,7 @@ struct Controller {
     node: Node,
     network: Network,
     files: StateFiles,
+    marks: MarksWriter,
     history: History,
     /// Number of events that this controller has recorded.
     events_recorded: u32,
@@ -113,7 +116,9 @@ impl Controller {
         let rewound = lifecycle::repair_result();
         let timeout = config.settings.election_timeout();
         let missing_space = MissingSpace::noted();
-        let (node, first) = Node::new(now, seed, hard, config, options(missing_space.as_ref()), rewound);
+        let (marks, was_repaired) = (files.load_marks(&hard), rewound.is_some());
+        let (mut node, first) = Node::new(now, seed, hard, config, options(missing_space.as_ref()), rewound);
+        node.watch_wal(pg_sys::XLOG_BLCKSZ.into(), marks, was_repaired);
         let tls = peers::tls()?;
         let certificates = Certificates::in_use(tls.as_ref());
         let network = Network::bind(NetworkConfig {
@@ -141,6 +146,7 @@ impl Controller {
             .map_err(|e| e.to_string())?;
         let mut controller = Controller {
             secrets: Secrets::new(cluster, &network),
+            marks: MarksWriter::start(files.clone(), node.hard().clone()).map_err(|e| e.to_string())?,
             node,
             network,
             files,
@@ -168,6 +174,7 @@ impl Controller {
         board::latches().controller.store(process::my_latch(), Ordering::SeqCst);
         counts::note_events(controller.history.records());
         controller.carry_out(first);
+        controller.marks.store(controller.node.wal_marks());
         lifecycle::remove_repair_result()?;
         controller.observe_repair_check();
         controller.read_own_files();
@@ -212,6 +219,7 @@ impl Controller {
             }
             self.publish();
             self.exchange_secrets();
+            self.marks.store(self.node.wal_marks());
         }
     }
 

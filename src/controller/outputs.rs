@@ -61,6 +61,7 @@ impl Controller {
                 Output::Dial { members, trials } => self.dial(members, &trials),
                 Output::Log(text) => CHANNEL.log(&format!("biha: {text}")),
                 Output::Warning { text, hint } => warn(text, hint),
+                Output::WalLost(text) => warn_of_lost_wal(text),
             }
         }
     }
@@ -94,6 +95,13 @@ pub(super) fn log_message(direction: &str, node: NodeId, message: &Message) {
 fn warn(text: String, hint: String) {
     ErrorReport::new(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text, "biha")
         .set_hint(hint)
+        .report(PgLogLevel::WARNING);
+}
+
+fn warn_of_lost_wal(text: String) {
+    ErrorReport::new(PgSqlErrorCode::ERRCODE_DATA_CORRUPTED, text, "biha")
+        .set_detail("A WAL file is corrupt, truncated or missing. The node receives the WAL again if the leader has it.")
+        .set_hint("Check this node's storage. biha.missing_wal() shows whether the cluster lacks acknowledged commits.")
         .report(PgLogLevel::WARNING);
 }
 

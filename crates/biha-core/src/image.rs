@@ -1,14 +1,14 @@
-//! The format of the state files `biha.state`, `biha.conf` and `biha.stop`. Only this file and `formats/codec.rs` use the
+//! The format of the state files `biha.state`, `biha.conf`, `biha.stop` and `biha.flushed`. Only this file and `formats/codec.rs` use the
 //! codec. The files themselves are read and written by the crate biha-io.
 //!
 //! Integers are little-endian:
 //!
 //! | size | what |
 //! |---|---|
-//! | 8 | `BIHASTAT`, `BIHACONF` or `BIHASTOP` |
+//! | 8 | `BIHASTAT`, `BIHACONF`, `BIHASTOP` or `BIHAFLSH` |
 //! | 2 | format version |
 //! | 4 | length of the body in bytes |
-//! | 20 | biha.state and biha.stop only: cluster id (8), system identifier (8), node id (4) |
+//! | 20 | all but biha.conf: cluster id (8), system identifier (8), node id (4) |
 //! | | body |
 //! | 4 | crc32c of everything before it |
 //!
@@ -21,7 +21,7 @@
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::formats::{self, ConfigV1, ConfigV2, ConfigV3, ConfigV4};
-use crate::{ClusterConfig, ClusterId, HardState, Incarnation, KnownWal, NodeId};
+use crate::{ClusterConfig, ClusterId, HardState, Incarnation, KnownWal, NodeId, WalMarks};
 
 /// Version of the format of `biha.state` that is written.
 pub const STATE_VERSION: u16 = 1;
@@ -34,6 +34,8 @@ const STATE_MAGIC: [u8; 8] = *b"BIHASTAT";
 const CONFIG_MAGIC: [u8; 8] = *b"BIHACONF";
 const STOP_MAGIC: [u8; 8] = *b"BIHASTOP";
 const STOP_VERSION: u16 = 1;
+const MARKS_MAGIC: [u8; 8] = *b"BIHAFLSH";
+const MARKS_VERSION: u16 = 1;
 const IDENTITY_SIZE: usize = 20;
 
 fn codec() -> impl bincode::config::Config {
@@ -95,9 +97,28 @@ pub fn encode_stop(state: &HardState, known: &KnownWal) -> Result<Vec<u8>, Image
 
 /// Decodes the content of `biha.stop`; `None` if another node or another incarnation than that of `state` has written it.
 pub fn decode_stop(state: &HardState, bytes: &[u8]) -> Result<Option<KnownWal>, ImageError> {
-    let (_, head, body) = unseal(STOP_MAGIC, STOP_VERSION, IDENTITY_SIZE, bytes)?;
-    let (incarnation, known): (Incarnation, KnownWal) = unpack(body)?;
-    Ok((head == identity(state) && incarnation == state.incarnation).then_some(known))
+    decode_of_incarnation(STOP_MAGIC, STOP_VERSION, state, bytes)
+}
+
+/// The content of `biha.flushed` for the incarnation of this state.
+pub fn encode_marks(state: &HardState, marks: &WalMarks) -> Result<Vec<u8>, ImageError> {
+    seal(MARKS_MAGIC, MARKS_VERSION, &identity(state), &(state.incarnation, marks))
+}
+
+/// Decodes the content of `biha.flushed`, as [`decode_stop`] does.
+pub fn decode_marks(state: &HardState, bytes: &[u8]) -> Result<Option<WalMarks>, ImageError> {
+    decode_of_incarnation(MARKS_MAGIC, MARKS_VERSION, state, bytes)
+}
+
+fn decode_of_incarnation<T: DeserializeOwned>(
+    magic: [u8; 8],
+    version: u16,
+    state: &HardState,
+    bytes: &[u8],
+) -> Result<Option<T>, ImageError> {
+    let (_, head, body) = unseal(magic, version, IDENTITY_SIZE, bytes)?;
+    let (incarnation, value): (Incarnation, T) = unpack(body)?;
+    Ok((head == identity(state) && incarnation == state.incarnation).then_some(value))
 }
 
 /// The content of `biha.conf` for this configuration.

@@ -35,6 +35,24 @@ pub enum LeaderFate {
     Sending,
 }
 
+/// WAL that the synchronous standbys have flushed, so that every quorum should have it. It is sent and stored as it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct ReplicatedWal {
+    /// The end of a record.
+    pub end: Position,
+    /// A quorum has voted for a candidate without this WAL, so one of its voters has lost WAL.
+    pub is_missing: bool,
+}
+
+/// The positions by which a loss of WAL is detected after a restart. They are lower bounds, so an older copy is still true.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct WalMarks {
+    /// The end of a record that this node has flushed and acknowledged.
+    pub flushed: Option<Position>,
+    /// What the last leader has reported.
+    pub replicated: Option<ReplicatedWal>,
+}
+
 /// WAL that is known to exist, and that this node lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct MissingWal {
@@ -59,6 +77,8 @@ pub enum MissingCause {
     NotFetched,
     /// The node does not answer.
     Silent,
+    /// A voter has lost WAL that it had acknowledged, and the node may have the only copy left.
+    CopyLost,
 }
 
 impl MissingWal {
@@ -75,7 +95,7 @@ impl MissingWal {
 
     /// Does the wait end only when the node is started, or when an operator accepts the loss?
     pub fn needs_operator(&self) -> bool {
-        matches!(self.cause, MissingCause::Stopped | MissingCause::SiteBehind)
+        matches!(self.cause, MissingCause::Stopped | MissingCause::SiteBehind | MissingCause::CopyLost)
     }
 
     /// Says why no leader is elected yet.
@@ -94,6 +114,10 @@ impl MissingWal {
             }
             MissingCause::NotFetched => format!("the WAL of node {node} is being fetched{}", self.size()),
             MissingCause::Silent => format!("node {node} has not reported its WAL position yet"),
+            MissingCause::CopyLost => format!(
+                "a node has lost WAL that it had acknowledged, and node {node} may have the only copy{}",
+                self.size()
+            ),
         }
     }
 
@@ -102,6 +126,7 @@ impl MissingWal {
         let what = match self.cause {
             MissingCause::NotFetched => format!("the WAL of node {} could not be fetched", self.node),
             MissingCause::Silent => format!("node {} has not answered", self.node),
+            MissingCause::CopyLost => "a node has lost WAL that it had acknowledged".to_owned(),
             _ => format!("the last WAL of node {} has not arrived", self.node),
         };
         format!("{what}{}, so acknowledged commits may be lost", self.size())

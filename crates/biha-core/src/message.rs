@@ -13,8 +13,8 @@ use crate::hardstate::PeerMemory;
 use crate::history::HistoryEntry;
 use crate::leader_wal::LeaderWal;
 use crate::{
-    ClusterId, Incarnation, KnownWal, Lsn, Millis, NodeId, Position, ProbeReport, ProbeSummary, Term,
-    Timeline,
+    ClusterId, Incarnation, KnownWal, Lsn, Millis, NodeId, Position, ProbeReport, ProbeSummary,
+    ReplicatedWal, Term, Timeline,
 };
 
 /// A message with its addresses and the memory of its sender.
@@ -249,6 +249,9 @@ pub struct Heartbeat {
     /// The members whose last repair is not verified, which may include the leader.
     #[serde(skip)]
     pub unverified: BTreeSet<NodeId>,
+    /// The WAL that every later leader must have.
+    #[serde(skip)]
+    pub replicated: Option<ReplicatedWal>,
 }
 
 /// The answer to a heartbeat. It also reports the sender's state.
@@ -315,6 +318,9 @@ pub struct VoteReply {
     /// What the voter knows about the WAL of the last leader.
     #[serde(skip)]
     pub known_wal: Option<KnownWal>,
+    /// The WAL that the next leader must have, as far as the voter knows.
+    #[serde(skip)]
+    pub replicated: Option<ReplicatedWal>,
     /// The voter's server was promoted without an election, so the voter does not stand. `position` is where it left the WAL of
     /// elected leaders.
     #[serde(skip)]

@@ -275,6 +275,8 @@ pub enum Output {
     },
     /// Log this everyday message about the connections between the nodes.
     Log(String),
+    /// Warn the operator with this message that the storage has lost WAL.
+    WalLost(String),
     /// Tell the operator what is wrong, and what to do.
     Warning {
         /// What is wrong.

@@ -57,6 +57,33 @@ fn removal_and_eviction_are_stored_as_released_whatever_their_wording() {
     }
 }
 
+#[test]
+fn a_failed_verification_is_stored_as_a_failed_rewind() {
+    let state = |kind, text: &str| HardState {
+        error: Some(NodeError { kind, text: text.to_owned(), position: None, leader: None }),
+        ..Numbers::counting().state()
+    };
+    let failed = state(NodeErrorKind::VerificationFailed, "block 7");
+    let released = encode_state(&state(NodeErrorKind::RewindFailed, "VERIFICATION_FAILED: block 7")).unwrap();
+    assert_eq!(encode_state(&failed).unwrap(), released);
+    assert_eq!(decode_state(&released), Ok(failed));
+}
+
+#[test]
+fn wal_marks_are_valid_only_for_the_incarnation_that_wrote_them() {
+    let mut state = Numbers::counting().state();
+    let at = |lsn| Position { timeline: 7, lsn: Lsn(lsn) };
+    let marks = WalMarks {
+        flushed: Some(at(0x28)),
+        replicated: Some(ReplicatedWal { end: at(0x60), is_missing: true }),
+    };
+    let bytes = image::encode_marks(&state, &marks).unwrap();
+    support::golden("flushed-v1", &bytes);
+    assert_eq!(image::decode_marks(&state, &bytes), Ok(Some(marks)));
+    state.incarnation.0 += 1;
+    assert_eq!(image::decode_marks(&state, &bytes), Ok(None));
+}
+
 /// With service mode off, biha 0.1.0 can read the file.
 #[test]
 fn service_mode_alone_needs_version_2() {

@@ -250,6 +250,7 @@ fn reply(granted: bool) -> VoteReply {
         is_promoted: false,
         is_unverified: false,
         stands_instead: false,
+        replicated: None,
     }
 }
 

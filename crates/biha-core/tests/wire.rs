@@ -312,3 +312,43 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn verification_and_replicated_wal_are_optional_fields() {
+    let mut numbers = Numbers::counting();
+    let replicated =
+        Some(ReplicatedWal { end: Position { timeline: 7, lsn: Lsn(0x300_0028) }, is_missing: true });
+    let heartbeat = Heartbeat { unverified: [NodeId(2)].into(), replicated, ..numbers.heartbeat() };
+    let mut all = Vec::new();
+    for message in [
+        Message::Heartbeat(Box::new(heartbeat)),
+        Message::HeartbeatAck(HeartbeatAck { is_unverified: true, ..numbers.ack() }),
+        Message::PreVote(VoteRequest { is_last_resort: true, ..numbers.request() }),
+        Message::PreVoteReply(VoteReply { is_unverified: true, replicated, ..numbers.reply() }),
+        Message::PreVoteReply(VoteReply { stands_instead: true, ..numbers.reply() }),
+    ] {
+        let envelope = numbers.envelope(message);
+        assert_eq!(wire::encode_for(&envelope, 3).unwrap()[4], 1, "every release reads it");
+        let bytes = wire::encode(&envelope).unwrap();
+        assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
+        all.extend(bytes);
+    }
+    support::golden("wire-v4-integrity", &all);
+}
+
+#[test]
+fn a_repair_event_is_not_sent_to_releases_that_lack_its_kind() {
+    let event = Event {
+        kind: EventKind::Repair,
+        term: Term(2),
+        leader: None,
+        position: None,
+        cause: String::new(),
+        steps: Vec::new(),
+    };
+    let record = EventRecord { node: NodeId(1), incarnation: Incarnation(1), seq: 1, at: 0, event };
+    let envelope = Numbers::counting().envelope(Message::Event(Box::new(record)));
+    assert!(!wire::can_read(wire::UNANNOUNCED, &envelope.message));
+    let bytes = wire::encode_for(&envelope, 3).unwrap();
+    assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
+}

@@ -1,11 +1,12 @@
-//! The state files `biha.state`, `biha.conf` and `biha.stop`.
+//! The state files `biha.state`, `biha.conf`, `biha.stop` and `biha.flushed`.
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use biha_core::image::{self, ImageError, MAX_IMAGE_BODY};
-use biha_core::{ClusterConfig, ClusterId, HardState, KnownWal, NodeId};
+use biha_core::{ClusterConfig, ClusterId, HardState, KnownWal, NodeId, WalMarks};
 
 use crate::durable_write;
 
@@ -75,6 +76,7 @@ pub struct StateFiles {
     state: PathBuf,
     config: PathBuf,
     stop: PathBuf,
+    marks: PathBuf,
 }
 
 impl StateFiles {
@@ -84,6 +86,7 @@ impl StateFiles {
             state: directory.join("biha.state"),
             config: directory.join("biha.conf"),
             stop: directory.join("biha.stop"),
+            marks: directory.join("biha.flushed"),
         }
     }
 
@@ -112,6 +115,21 @@ impl StateFiles {
         // The file only lets an election wait longer. Without it the node starts as it does after a crash.
         state.at_stop = read(&self.stop).ok().and_then(|bytes| image::decode_stop(&state, &bytes).ok()?);
         Ok(state)
+    }
+
+    /// Reads `biha.flushed`. The result is empty unless the incarnation of `state` has written the file completely.
+    pub fn load_marks(&self, state: &HardState) -> WalMarks {
+        read(&self.marks).ok().and_then(|bytes| image::decode_marks(state, &bytes).ok()?).unwrap_or_default()
+    }
+
+    /// Overwrites `biha.flushed` in place. The file changes several times a second, and a sync or a rename would compete with the WAL for
+    /// the disk. After a power failure it may therefore be older or unusable.
+    pub fn write_marks(&self, state: &HardState, marks: &WalMarks) -> io::Result<()> {
+        let content = image::encode_marks(state, marks).map_err(io::Error::other)?;
+        let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(&self.marks)?;
+        file.write_all_at(&content, 0)?;
+        let length = content.len() as u64;
+        if file.metadata()?.len() > length { file.set_len(length) } else { Ok(()) }
     }
 
     /// Reads `biha.conf`.

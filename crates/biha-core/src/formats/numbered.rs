@@ -56,6 +56,8 @@ const UNVERIFIED: u16 = 19;
 const IS_LAST_RESORT: u16 = 20;
 /// Field of [`VoteReply::stands_instead`](crate::VoteReply::stands_instead).
 const STANDS_INSTEAD: u16 = 21;
+/// Field of [`Heartbeat::replicated`](crate::Heartbeat::replicated) and [`VoteReply::replicated`](crate::VoteReply::replicated).
+const REPLICATED: u16 = 22;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -105,11 +107,13 @@ impl Fields {
                 .with(KNOWN_WAL, &reply.known_wal)?
                 .with(IS_PROMOTED, &reply.is_promoted)?
                 .with(IS_UNVERIFIED, &reply.is_unverified)?
-                .with(STANDS_INSTEAD, &reply.stands_instead),
+                .with(STANDS_INSTEAD, &reply.stands_instead)?
+                .with(REPLICATED, &reply.replicated),
             Message::Heartbeat(heartbeat) => none
                 .with(PROBE_SUMMARY, &heartbeat.probes)?
                 .with(SEALED_AT, &heartbeat.sealed_at)?
-                .with(UNVERIFIED, &heartbeat.unverified),
+                .with(UNVERIFIED, &heartbeat.unverified)?
+                .with(REPLICATED, &heartbeat.replicated),
             Message::HeartbeatAck(ack) => none
                 .with(LACKS_SLOTS, &ack.lacks_slots)?
                 .with(PROBE_REPORT, &ack.probe)?
@@ -145,11 +149,13 @@ impl Fields {
                 reply.is_promoted = self.take(IS_PROMOTED)?;
                 reply.is_unverified = self.take(IS_UNVERIFIED)?;
                 reply.stands_instead = self.take(STANDS_INSTEAD)?;
+                reply.replicated = self.take(REPLICATED)?;
             }
             Message::Heartbeat(heartbeat) => {
                 heartbeat.probes = self.take(PROBE_SUMMARY)?;
                 heartbeat.sealed_at = self.take(SEALED_AT)?;
                 heartbeat.unverified = self.take(UNVERIFIED)?;
+                heartbeat.replicated = self.take(REPLICATED)?;
             }
             Message::HeartbeatAck(ack) => {
                 ack.lacks_slots = self.take(LACKS_SLOTS)?;

@@ -220,6 +220,7 @@ impl Node {
     /// Checks at the first reading after a start that the WAL is as long as recorded. If it is shorter,
     /// flushed WAL was lost.
     fn check_first_position(&mut self, position: Position) {
+        self.report_lost_wal(position);
         if let Some(bound) = self.hard.lower_bound
             && position < bound
         {

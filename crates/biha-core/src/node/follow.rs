@@ -31,6 +31,7 @@ impl Node {
         self.observe_term(term);
         if !matches!(self.role, Role::Leader(_)) {
             self.observe_leader(from, term, &heartbeat);
+            self.note_replicated_by_leader(&heartbeat);
         }
         if heartbeat.promise == 0 && heartbeat.state == NodeState::LeaderRo {
             self.on_leader_without_quorum(from, incarnation, &heartbeat);

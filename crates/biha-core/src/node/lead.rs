@@ -355,6 +355,7 @@ impl Node {
         let (now, checkpointed) = (self.now, self.server.checkpointed);
         let config = self.config.version;
         let oldest_wal = self.server.oldest_wal;
+        let replicated = self.wal_marks().replicated;
         let Role::Leader(leader) = &mut self.role else { return };
         leader.seq += 1;
         leader.next_heartbeat = now + period;
@@ -381,6 +382,7 @@ impl Node {
             peers,
             probes,
             unverified,
+            replicated,
             sealed_at: self.server.sealed_at.map(|lsn| Position { timeline: leader.term.0, lsn }),
         };
         for to in self.other_members() {
@@ -606,6 +608,7 @@ impl Node {
         self.renew_lease();
         self.hard.promotion = None;
         self.observe_timeline(term.0);
+        self.forget_replicated_of_other_terms();
         // Timelines that this node has heard of, but that are not in the history of its WAL, must not be
         // taken for a part of it later.
         self.hard.timelines.retain(|at, _| history.iter().any(|entry| entry.timeline == *at));

@@ -29,6 +29,7 @@ mod sites;
 mod stall;
 mod verification;
 mod view;
+mod wal_loss;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,6 +80,7 @@ pub struct Node {
     disk_sick_since: Option<Millis>,
     probes: handover::watchdog::Probes,
     wal: Wal,
+    wal_watch: wal_loss::WalWatch,
     /// The leader of the current term, once a heartbeat of it has arrived.
     known_leader: Option<KnownLeader>,
     vote_promise: Option<VotePromise>,
@@ -235,6 +237,7 @@ impl Node {
             disk_sick_since: None,
             probes: Default::default(),
             wal: Wal::Unknown,
+            wal_watch: Default::default(),
             known_leader: None,
             vote_promise: None,
             receiver_starved: false,
@@ -473,6 +476,7 @@ impl Node {
         let disk_health_changed = status.disk_sick != self.server.disk_sick;
         let before = std::mem::replace(&mut self.server, status);
         self.note_stream_progress(&before);
+        self.advance_wal_marks();
         self.observe_timeline(status.archived_timeline);
         let now = self.now;
         if disk_health_changed {

@@ -40,6 +40,7 @@ pub enum Fault {
     Switchover,
     Parameter,
     FilesEdited,
+    Verification,
     Moved,
     AddressMistyped,
     Member,
@@ -162,6 +163,10 @@ impl Run {
             Switchover => self.user(a, Command::SetLeader(b)),
             Parameter => self.change_parameter(a, b),
             FilesEdited => self.edit_files(b),
+            Verification => {
+                self.cluster.set_repair_check(a, RepairCheck::Passed(String::new()));
+                self.cluster.set_repair_check(b, RepairCheck::Pending);
+            }
             Moved => return Ok(self.move_node(a)),
             AddressMistyped => return Ok(self.mistype_address(a)),
             Member => return Ok(self.change_members(b)),

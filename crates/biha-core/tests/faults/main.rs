@@ -30,7 +30,7 @@ mod voting_site;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use figures::Figures;
-use run::{Plan, Run, batches, changes, edited, minorities, operated, relaxed, relaxed_changes};
+use run::{Plan, Run, batches, changes, edited, minorities, operated, relaxed, relaxed_changes, unverified};
 
 /// Seeds in an ordinary run.
 const SEEDS: u64 = 1_000;
@@ -126,6 +126,15 @@ fn own_settings_are_taken_over() {
     }
 }
 
+/// The preference for verified nodes neither loses a commit nor leaves the cluster without a leader.
+#[test]
+fn safety_and_liveness_with_unverified_nodes() {
+    match number("SEED") {
+        Some(seed) => replay(seed, &unverified()),
+        None => drop(many(SEEDS / 5, &unverified())),
+    }
+}
+
 /// Runs this many seeds, unless the environment says otherwise.
 fn many(usual: u64, plan: &Plan) -> Figures {
     let (first, seeds) = (number("FIRST").unwrap_or(0), number("SEEDS").unwrap_or(usual));
@@ -177,6 +186,7 @@ fn one(seed: u64, plan: &Plan) -> Result<Figures, String> {
         Plan { service_mode: true, .. } => "safety_in_service",
         Plan { relaxed: true, .. } => "safety_in_relaxed",
         Plan { more: Some(fault::Fault::FilesEdited), .. } => "own_settings",
+        Plan { more: Some(fault::Fault::Verification), .. } => "unverified",
         _ => "safety_under",
     };
     let replay = format!("SEED={seed} cargo test -p biha-core --test faults {test} -- --nocapture");

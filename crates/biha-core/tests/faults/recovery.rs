@@ -292,6 +292,9 @@ impl Run {
             |cluster: &Cluster| !cluster.host(leader).controller.as_ref().is_some_and(Node::is_changing);
         self.cluster.run_until(self.cluster.now + timeout, is_settled);
         let begin = self.cluster.now;
+        if self.cluster.host(target).repair_check.is_unverified() {
+            self.cluster.set_repair_check(target, RepairCheck::Passed(String::new()));
+        }
         say!(self.cluster, leader, "is to hand over to n{target}");
         self.user(leader, Command::SetLeader(target));
         while self.leader() != Some(target) {

@@ -76,6 +76,11 @@ pub fn minorities() -> Plan {
     Plan { minorities: true, more: Some(Fault::MajorityAgain), ..Plan::default() }
 }
 
+/// Nodes await the verification of a repair, some of them until the end.
+pub fn unverified() -> Plan {
+    Plan { more: Some(Fault::Verification), ..Plan::default() }
+}
+
 /// The configuration files of the nodes are edited.
 pub fn edited() -> Plan {
     Plan { more: Some(Fault::FilesEdited), ..Plan::default() }

@@ -152,7 +152,11 @@ impl<'a> Turn<'a> {
             Output::Order(number, order) => self.order(id, number, order),
             Output::Reply(request, result) => self.replied(id, request, &result),
             Output::Event(event) => self.event(&event),
-            Output::PeerEvent(_) | Output::Dial { .. } | Output::Log(_) | Output::Warning { .. } => {}
+            Output::PeerEvent(_)
+            | Output::Dial { .. }
+            | Output::Log(_)
+            | Output::WalLost(_)
+            | Output::Warning { .. } => {}
         }
     }
 

@@ -271,6 +271,7 @@ impl Scene {
     fn wal(&mut self, args: &mut Args) -> Parsed<()> {
         let (id, records) = (args.node()?, args.key::<u64>("records")?);
         let cut = args.key::<usize>("loses")?;
+        self.cluster.disks_lose_wal |= cut.is_some();
         let server = &mut self.cluster.host_mut(id).server;
         if server.mode != ServerMode::Down {
             return Err("the server runs".into());

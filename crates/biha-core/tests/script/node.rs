@@ -165,6 +165,7 @@ impl Scene {
             is_promoted: false,
             is_unverified: false,
             stands_instead: false,
+            replicated: None,
         };
         // A starting cluster waits for the positions of all voters, and a candidate for their votes.
         let others: Vec<NodeId> = self.node.config().voters().filter(|id| *id != NodeId(1)).collect();
@@ -384,6 +385,7 @@ fn heartbeat(args: &mut Args, seq: u64, config: ConfigVersion) -> Parsed<Heartbe
         probes: ProbeSummary::default(),
         sealed_at: None,
         unverified: Default::default(),
+        replicated: None,
     })
 }
 
@@ -421,6 +423,7 @@ fn reply(args: &mut Args, term: Term) -> Parsed<VoteReply> {
         is_promoted: false,
         is_unverified: false,
         stands_instead: false,
+        replicated: None,
     })
 }
 

@@ -55,6 +55,8 @@ pub struct Host {
     pub place: Place,
     /// The verification of the last repair.
     pub repair_check: RepairCheck,
+    /// The content of `biha.flushed`.
+    pub marks: WalMarks,
     /// The end of the lease in shared memory, by this host's clock.
     pub gate: Millis,
     /// Nothing runs on this host.
@@ -101,6 +103,7 @@ impl Host {
             files: Vec::new(),
             place: Place::default(),
             repair_check: RepairCheck::NotNeeded,
+            marks: WalMarks::default(),
             gate: 0,
             frozen: false,
             frozen_since: 0,
@@ -185,7 +188,9 @@ impl Cluster {
         };
         let local = host.clock.local(now);
         let config = host.disk.config.clone();
-        let (node, outputs) = Node::new(local, seed, hard, config, host.options, rewound);
+        let was_repaired = rewound.is_some();
+        let (mut node, outputs) = Node::new(local, seed, hard, config, host.options, rewound);
+        node.watch_wal(super::wal::PAGE, host.marks, was_repaired);
         host.controller = Some(node);
         let life = host.life;
         self.fingerprint.add(&(now, id, &outputs));
@@ -381,6 +386,7 @@ impl Cluster {
         let host = self.host_mut(id);
         host.disk.config = config;
         host.disk.renew();
+        host.marks = WalMarks::default();
         host.server = Server { log, ..Server::default() };
         say!(self, id, "is made anew from n{like}");
         self.checks.forget_notes(id);

@@ -63,6 +63,8 @@ pub struct Cluster {
     pub mutations: Vec<Mutation>,
     /// A server was promoted by hand in this run.
     pub promoted_by_hand: bool,
+    /// A script has removed flushed WAL.
+    pub disks_lose_wal: bool,
     next_commit: u64,
     /// Orders of this kind, named by their first word, take so long or fail with this text.
     pub order_delay: BTreeMap<(NodeId, &'static str), Millis>,
@@ -86,6 +88,7 @@ impl Cluster {
             checks: Checks::default(),
             mutations: Vec::new(),
             promoted_by_hand: false,
+            disks_lose_wal: false,
             next_commit: 0,
             order_delay: BTreeMap::new(),
             order_fails: BTreeMap::new(),
@@ -218,6 +221,11 @@ impl Cluster {
             self.checks.asked(*request, command, node.state().is_leader());
         }
         outputs.extend(node.step(local, input));
+        host.marks = node.wal_marks();
+        if host.marks.replicated.is_some_and(|wal| wal.is_missing) && !self.disks_lose_wal {
+            self.checks
+                .violation(Rule::S3, format!("n{id} misses replicated WAL, although no disk has lost any"));
+        }
         self.fingerprint.add(&(now, id, &outputs));
         self.perform(id, outputs);
         self.choose_source(id);
@@ -349,6 +357,7 @@ impl Cluster {
             Output::PeerEvent(_) => {}
             Output::Dial { members, trials } => self.dials(id, members, trials),
             Output::Log(text) => say!(self, id, "{text}"),
+            Output::WalLost(text) => say!(self, id, "WARNING: {text}"),
             Output::Warning { text, hint } => say!(self, id, "WARNING: {text} HINT: {hint}"),
         }
     }

@@ -9,6 +9,8 @@ use biha_core::*;
 /// Size of a record in bytes, and that of a [`Kind::Bulk`].
 pub const RECORD: u64 = 0x10;
 const BULK: u64 = 64 * 1024;
+/// Size of a WAL page in bytes.
+pub const PAGE: u64 = 8192;
 
 /// The content of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

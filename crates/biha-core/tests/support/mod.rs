@@ -95,7 +95,7 @@ impl Numbers {
         }
     }
 
-    fn request(&mut self) -> VoteRequest {
+    pub fn request(&mut self) -> VoteRequest {
         VoteRequest {
             term: Term(self.small()),
             position: self.position(),
@@ -106,7 +106,7 @@ impl Numbers {
         }
     }
 
-    fn reply(&mut self) -> VoteReply {
+    pub fn reply(&mut self) -> VoteReply {
         let position = self.position();
         VoteReply {
             term: Term(self.small()),
@@ -118,6 +118,7 @@ impl Numbers {
             is_promoted: false,
             is_unverified: false,
             stands_instead: false,
+            replicated: None,
         }
     }
 
@@ -137,6 +138,7 @@ impl Numbers {
             probes: ProbeSummary::default(),
             sealed_at: None,
             unverified: Default::default(),
+            replicated: None,
             peers: vec![PeerView {
                 id: NodeId(self.small()),
                 state: NodeState::Follower,
@@ -147,7 +149,7 @@ impl Numbers {
         }
     }
 
-    fn ack(&mut self) -> HeartbeatAck {
+    pub fn ack(&mut self) -> HeartbeatAck {
         let position = self.position();
         HeartbeatAck {
             seq: self.n(),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::config::{Member, Mode};
 use crate::event::Step;
 use crate::message::{Message, Refusal, VoteReply, VoteRequest};
-use crate::{Millis, NodeId, Position, Term};
+use crate::{Millis, MissingCause, NodeId, Position, Term};
 
 use super::candidacy::{Candidacy, Cause};
 use super::fetch::WalFetch;
@@ -390,6 +390,9 @@ impl Node {
 
     fn record_vote_reply(&mut self, from: NodeId, reply: &VoteReply) {
         self.highest_term = self.highest_term.max(reply.highest_term);
+        if self.candidate().is_some() {
+            self.note_replicated(reply.replicated);
+        }
         if let Some(peer) = self.peers.get_mut(&from) {
             peer.position = reply.position.or(peer.position);
             peer.is_promoted = reply.is_promoted;
@@ -549,6 +552,10 @@ impl Node {
     fn count_votes(&mut self) {
         if !self.is_elected() {
             return;
+        }
+        self.check_replicated_wal();
+        if self.awaited_wal().is_some_and(|wal| wal.cause == MissingCause::CopyLost) {
+            return self.start_pre_vote();
         }
         let (now, discarded, wait) = (self.now, self.discarded_wal(), self.voting_round_timeout() / 2);
         let Role::Candidate(candidate) = &mut self.role else { return };

@@ -235,6 +235,7 @@ impl Node {
             last_leader_term,
             // A node that was stopped under a working leader knows nothing that could hold up another one.
             known_wal: self.known_wal().filter(|known| pre && known.fate != LeaderFate::Unobserved),
+            replicated: self.wal_marks().replicated,
             is_promoted: position.is_some() && position != self.position(),
             is_unverified: self.is_unverified(self.hard.node),
             stands_instead: pre && self.stands_instead(request),

@@ -9,7 +9,8 @@
 //! A position in the pre-vote is not final, because the WAL receiver may still be running. So a candidate with enough votes also waits
 //! briefly for the other voters, which stop their receivers before they agree.
 //!
-//! None of this is needed if k + 1 + nquorum > voters: then every quorum has every acknowledged commit.
+//! None of this is needed if k + 1 + nquorum > voters: then every quorum has every acknowledged commit. If a voter has lost such WAL
+//! nevertheless (`wal_loss.rs`), the candidate waits for the voters that may have another copy, or for an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -170,7 +171,26 @@ impl Node {
         });
         let last = Some(self.config.version.leader)
             .filter(|last| self.config.is_site_behind(me) && is_awaited(last));
-        planned.or(last.map(|node| MissingWal { node, bytes: None, cause: MissingCause::SiteBehind }))
+        let lost_copy = self.lost_copy().filter(|_| self.config.quorums_limit_loss()).and_then(|wal| {
+            let node = [wal.node].into_iter().chain(self.config.wal_voters()).find(is_awaited)?;
+            Some(MissingWal { node, ..wal })
+        });
+        lost_copy.or(planned).or(last.map(|node| MissingWal {
+            node,
+            bytes: None,
+            cause: MissingCause::SiteBehind,
+        }))
+    }
+
+    /// The last leader's WAL that a voter has acknowledged and lost.
+    fn lost_copy(&self) -> Option<MissingWal> {
+        let end = self.missing_replicated_end()?;
+        Some(MissingWal::between(
+            self.config.version.leader,
+            self.position(),
+            Some(end),
+            MissingCause::CopyLost,
+        ))
     }
 
     /// The WAL that keeps this node from being elected now.
@@ -283,7 +303,7 @@ impl Node {
         });
         let behind = self.config.is_site_behind(self.hard.node).then_some(self.config.version.leader);
         let unknown = unobserved.map(|known| known.leader).or(behind.filter(|_| self.accepts_loss()));
-        given_up.or(lacking).or(unknown.map(|node| MissingWal {
+        given_up.or(lacking).or(self.lost_copy()).or(unknown.map(|node| MissingWal {
             node,
             bytes: None,
             cause: MissingCause::Silent,
