@@ -146,21 +146,22 @@ fn a_deleted_segment_is_reported_after_a_crash_of_all_nodes() {
     });
 }
 
-#[test]
-fn a_truncated_segment_is_reported_and_received_again() {
-    run(test_name!(), builder(), &expected(), |cluster, _| {
+fn damage_beside_leader(name: &str, damage: fn(&Tail, &Path) -> Result<()>) {
+    run(name, builder(), &expected(), |cluster, _| {
         let leader = cluster.leader()?;
         let holder = cluster.others(leader.id)[0];
         let tail = Tail::write(cluster, leader, holder)?;
         holder.kill_all()?;
         leader.thaw()?;
-        File::options()
-            .write(true)
-            .open(holder.data.join("pg_wal").join(&tail.segment))?
-            .set_len(tail.offset)?;
+        damage(&tail, &holder.data.join("pg_wal").join(&tail.segment))?;
         start_and_expect_report(holder, leader)?;
         holder.wait_value("the rows", ROWS, "100", LONG_ENOUGH)?;
         ensure!(leader.biha_value(STATE)? == "none", "a loss is reported");
         Ok(())
     });
+}
+
+#[test]
+fn a_corrupt_record_is_reported_and_received_again() {
+    damage_beside_leader(test_name!(), Tail::corrupt_in);
 }

@@ -15,6 +15,7 @@ use biha_cluster_tests::scenario::run;
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::lost_acknowledged_wal::WAL_LOST;
 
 /// A transaction with more subtransactions than PostgreSQL tells its standbys of.
 const BATCH: &str = "DO $$ BEGIN
@@ -135,7 +136,8 @@ const SEGMENT: u64 = 16 << 20;
 /// Its replay cannot come to where the data is consistent, and that is no reason to let it lead.
 #[test]
 fn a_node_whose_data_lacks_wal_does_not_lead() {
-    run(test_name!(), Cluster::builder().nodes(2).referee(), &expected(), |cluster, _| {
+    let expected = [expected(), vec![WAL_LOST]].concat();
+    run(test_name!(), Cluster::builder().nodes(2).referee(), &expected, |cluster, _| {
         let leader = cluster.leader()?;
         let node = cluster.others(leader.id)[0];
         leader.query("SELECT pg_switch_wal()")?;

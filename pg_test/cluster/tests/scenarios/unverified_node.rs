@@ -7,6 +7,7 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http::{self, with_http};
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::run::give_to_server_user;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 
@@ -15,10 +16,16 @@ use crate::common::{LONG_ENOUGH, diverge, failover_lines, freeze_other_walsender
 const HOLD: &str = "pg_biha/fault.hold-verification";
 const READER_CHECKS: [&str; 4] = ["/replica", "/read-only", "/async", "/readiness"];
 
+fn inject(node: &Node, fault: &str) -> Result<()> {
+    let file = node.data.join(fault);
+    fs::write(&file, "")?;
+    give_to_server_user(&file)
+}
+
 /// Has the leader repaired, and keeps its verification pending. Returns that node and the new leader.
 fn repair_leader(cluster: &Cluster) -> Result<(&Node, &Node)> {
     let old = cluster.settle()?;
-    fs::write(old.data.join(HOLD), "")?;
+    inject(old, HOLD)?;
     diverge(old, 100)?;
     old.kill_all()?;
     let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
@@ -141,7 +148,10 @@ fn a_switchover_waits_until_its_target_is_verified() {
 fn a_failed_verification_is_an_error_until_the_reclone() {
     let builder =
         with_http().heartbeat(200, 50).setting("biha.autoreclone", "off").setting("shared_buffers", "4MB");
-    let differs = vec![expect("WARNING:  *verif", "the trim has left a changed page")];
+    let differs = vec![expect(
+        "WARNING:  the verification of this node's repair failed",
+        "the trim has left a changed page",
+    )];
     run(test_name!(), builder, &[failover_lines(), differs].concat(), |cluster, _| {
         const ERROR: &str = "SELECT type FROM biha.error_details()";
         let old = cluster.leader()?;
@@ -149,7 +159,7 @@ fn a_failed_verification_is_an_error_until_the_reclone() {
              CREATE TABLE filler WITH (fillfactor = 10) AS SELECT repeat('x', 500) FROM generate_series(1, 700)")?;
         old.query("CHECKPOINT")?;
         cluster.settle()?;
-        fs::write(old.data.join("pg_biha/fault.skip-cut-proof"), "")?;
+        inject(old, "pg_biha/fault.skip-cut-proof")?;
         old.freeze_walsenders()?;
         old.query("UPDATE t SET n = 2")?;
         // This displaces the changed page from the buffers.
