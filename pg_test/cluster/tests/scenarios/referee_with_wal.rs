@@ -20,6 +20,7 @@ use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::wait::wait_until;
 
 use crate::common::{LONG_ENOUGH, has_disks, wait_process, wait_received};
+use crate::lost_acknowledged_wal::WAL_LOST;
 use crate::referee::{Kind, follower, wait_receives_all};
 
 /// It counts as a standby, and serves no client.
@@ -196,7 +197,7 @@ fn segments(referee: &Node) -> Result<Vec<PathBuf>> {
 fn a_referee_with_an_unfinished_segment_keeps_its_position_and_resumes() {
     const REMOVED: &str = "although a data node may still need it";
     let mut lines = Kind::WithWal.lines();
-    lines.push(expect(REMOVED, "the limit is lowered"));
+    lines.extend([expect(REMOVED, "the limit is lowered"), WAL_LOST]);
     run(test_name!(), Kind::WithWal.cluster(), &lines, |cluster, _| {
         let (leader, follower, referee) = (cluster.leader()?, follower(cluster)?, cluster.referee());
         follower.stop(StopMode::Fast)?;
