@@ -29,6 +29,7 @@ mod report;
 mod settle;
 mod sites;
 mod statement;
+mod subscription;
 mod synchronous;
 
 use std::ffi::c_void;
@@ -129,6 +130,7 @@ fn wait_until_open(reserve: Millis) -> Option<u64> {
 unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_void) {
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) {
         hold::after_transaction();
+        subscription::intercept_feedback();
     }
     if !is_done_at_once(event) {
         // SAFETY: the arguments are passed on as they came.
@@ -262,6 +264,7 @@ fn end_transaction() {
 /// The first check, of a transaction that has written and can still fail. `command` is named in the ERROR that refuses
 /// it.
 fn before_commit(command: &str) {
+    subscription::before_commit();
     if !wait_to_pass(0) {
         report::refuse_commit(command);
     }

@@ -1,1 +1,105 @@
 //! Rows that arrive by subscription are as durable as any commit.
+
+use anyhow::{Result, ensure};
+use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::provision::plain_primary;
+use biha_cluster_tests::scenario::run;
+
+use crate::common::{LONG_ENOUGH, failover_lines};
+
+/// Each table has its own subscription of the same name, so that one worker's wait does not hide another worker's confirmation.
+const TABLES: [&str; 3] = ["plain", "prepared", "restarted"];
+
+fn subscribe(leader: &Node, publisher: &Node, table: &str) -> Result<()> {
+    let create = format!("CREATE TABLE {table} (i int PRIMARY KEY)");
+    publisher.query(&format!(
+        "{create}; INSERT INTO {table} VALUES (1); CREATE PUBLICATION {table} FOR TABLE {table}"
+    ))?;
+    leader.query(&create)?;
+    let is_two_phase = table != "plain";
+    let (host, port) = (&publisher.address.host, publisher.address.port);
+    leader.query(&format!(
+        "CREATE SUBSCRIPTION {table} CONNECTION 'host={host} port={port} user=postgres dbname=postgres' PUBLICATION {table} \
+         WITH (two_phase = {is_two_phase})"
+    ))?;
+    let ready = "SELECT bool_and(srsubstate = 'r' AND subtwophasestate <> 'p') FROM pg_subscription JOIN pg_subscription_rel ON srsubid = oid";
+    leader.wait_value("the initial copy", ready, "t", LONG_ENOUGH)
+}
+
+/// Waits until the worker is held up by the standbys: in PostgreSQL's wait at a commit, or in biha's before a confirmation.
+fn wait_blocked(leader: &Node, subscription: &str) -> Result<()> {
+    let sql = format!(
+        "SELECT wait_event IN ('SyncRep', 'Extension') FROM pg_stat_activity \
+         JOIN pg_stat_subscription USING (pid) WHERE subname = '{subscription}'"
+    );
+    leader.wait_value(&format!("the wait of subscription {subscription}"), &sql, "t", LONG_ENOUGH)
+}
+
+fn wait_rows(node: &Node, table: &str, rows: &str) -> Result<()> {
+    node.wait_value(
+        &format!("the rows of {table}"),
+        &format!("SELECT count(*) FROM {table}"),
+        rows,
+        LONG_ENOUGH,
+    )
+}
+
+#[test]
+fn subscribed_rows_survive_the_loss_of_the_leader() {
+    let mut lines = failover_lines();
+    lines.extend([
+        expect("FATAL:  terminating logical replication worker", "a worker is restarted"),
+        expect(
+            "ERROR:  could not start WAL streaming*is active for PID",
+            "the publisher has not noticed the last worker's end yet",
+        ),
+    ]);
+    let builder = Cluster::builder()
+        .setting("max_prepared_transactions", "5")
+        .setting("max_worker_processes", "16")
+        .setting("wal_retrieve_retry_interval", "200ms");
+    run(test_name!(), builder, &lines, |cluster, _| {
+        let publisher = cluster.next_node()?;
+        plain_primary(cluster, &publisher)?;
+        publisher.append("postgresql.conf", "wal_level = logical\n")?;
+        publisher.restart(StopMode::Fast)?;
+        cluster.leader()?.biha("SELECT biha.set_durability('node')")?;
+        let old = cluster.settle()?;
+        for table in TABLES {
+            subscribe(old, &publisher, table)?;
+        }
+        publisher.query("BEGIN; INSERT INTO prepared VALUES (2); INSERT INTO restarted VALUES (2); PREPARE TRANSACTION 'both'")?;
+        publisher.query("INSERT INTO plain VALUES (2)")?;
+        let end = publisher.value("SELECT pg_current_wal_lsn()")?;
+        let confirmed = format!("SELECT bool_and(confirmed_flush_lsn >= '{end}') FROM pg_replication_slots");
+        publisher.wait_value("the confirmations", &confirmed, "t", LONG_ENOUGH)?;
+        ensure!(
+            old.biha_value("SELECT bool_and(lossless) FROM biha.config()")? == "t",
+            "a worker has not waited for the standbys"
+        );
+
+        old.freeze_walsenders()?;
+        publisher.query("INSERT INTO plain VALUES (3)")?;
+        publisher.query("COMMIT PREPARED 'both'")?;
+        wait_blocked(old, "restarted")?;
+        old.query(
+            "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_subscription WHERE subname = 'restarted'",
+        )?;
+        for table in TABLES {
+            wait_blocked(old, table)?;
+        }
+        ensure!(old.value("SELECT count(*) FROM plain")? == "2", "a row is visible that only the leader has");
+        old.kill_all()?;
+
+        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        for (table, rows) in TABLES.into_iter().zip(["3", "2", "2"]) {
+            wait_rows(new, table, rows)?;
+        }
+        for table in TABLES {
+            new.query(&format!("DROP SUBSCRIPTION {table}"))?;
+        }
+        publisher.stop(StopMode::Fast)
+    });
+}
