@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use biha_core::{Lsn, Timeline};
-use rustix::process::{Pid, geteuid, test_kill_process};
+use rustix::process::geteuid;
 
 use crate::files;
+use crate::pid_file::{Line, Owner, PidFile};
 use crate::tools::{Show, Tools, run};
 
 /// File that marks a directory as made by a bihactl that did not finish. A later run may empty it.
@@ -134,13 +135,10 @@ fn content(path: &Path) -> Result<Content> {
     Ok(version.and_then(|text| text.trim().parse().ok()).map_or(Content::Other, Content::Cluster))
 }
 
-/// The server of a data directory, if its postmaster lives.
+/// The server that runs, or may run, on a data directory. A signal needs [`crate::pid_file::check_before_signal`] in addition.
 pub fn running(path: &Path) -> Result<Option<Running>> {
-    let text = files::read_text(&path.join("postmaster.pid"))?.unwrap_or_default();
-    Ok(parse_pid_file(&text).filter(|server| {
-        let pid = i32::try_from(server.pid).ok().and_then(Pid::from_raw);
-        pid.is_some_and(|pid| !matches!(test_kill_process(pid), Err(rustix::io::Errno::SRCH)))
-    }))
+    let file = PidFile::read(path)?;
+    Ok(parse_pid_file(&file).filter(|_| matches!(file.owner(), Owner::Server | Owner::Unproven)))
 }
 
 /// Does the server accept connections? The last line of its postmaster.pid says so (pidfile.h).
@@ -153,18 +151,20 @@ pub fn takes_writes(path: &Path) -> Result<bool> {
     Ok(status(path)? == "ready")
 }
 
+/// The last status of this directory's server, even if that server has been killed since.
 fn status(path: &Path) -> Result<String> {
-    let text = files::read_text(&path.join("postmaster.pid"))?.unwrap_or_default();
-    Ok(text.lines().nth(7).unwrap_or_default().trim().to_owned())
+    let file = PidFile::read(path)?;
+    let is_foreign = matches!(file.owner(), Owner::Original(_) | Owner::Unrelated);
+    Ok(if is_foreign { "" } else { file.line(Line::Status) }.to_owned())
 }
 
-/// Lines of postmaster.pid (pidfile.h): pid, data directory, start time, port, socket directory, address, …
-fn parse_pid_file(text: &str) -> Option<Running> {
-    let mut lines = text.lines();
-    let pid = lines.next()?.trim().parse().ok()?;
-    let port = lines.nth(2).and_then(|line| line.trim().parse().ok()).unwrap_or(0);
-    let [socket_dir, listens_on] = [(); 2].map(|()| lines.next().unwrap_or("").trim().to_owned());
-    Some(Running { pid, port, socket_dir, listens_on })
+fn parse_pid_file(file: &PidFile) -> Option<Running> {
+    Some(Running {
+        pid: file.pid()?,
+        port: file.line(Line::Port).parse().unwrap_or(0),
+        socket_dir: file.line(Line::SocketDirectory).to_owned(),
+        listens_on: file.line(Line::ListenAddress).to_owned(),
+    })
 }
 
 /// What a server was when it last wrote its control file.
@@ -267,8 +267,11 @@ mod tests {
     fn reads_the_pid_file() {
         let text = "4711\n/d\n1700000000\n5433\n/tmp\n*\n  123 4\nready   \n";
         let server = Running { pid: 4711, port: 5433, socket_dir: "/tmp".into(), listens_on: "*".into() };
-        assert_eq!(parse_pid_file(text), Some(server));
-        assert_eq!(parse_pid_file(""), None);
+        let dir = tempfile::tempdir().expect("directory");
+        let parsed = || parse_pid_file(&PidFile::read(dir.path()).expect("read"));
+        assert_eq!(parsed(), None);
+        fs::write(dir.path().join("postmaster.pid"), text).expect("written");
+        assert_eq!(parsed(), Some(server));
     }
 
     #[test]
@@ -296,7 +299,7 @@ mod tests {
     fn a_server_that_recovers_is_not_ready() {
         let dir = tempfile::tempdir().expect("directory");
         let is_ready = |status: &str| {
-            let text = format!("4711\n/d\n1700000000\n5433\n/tmp\n*\n  123 4\n{status}");
+            let text = format!("2147483647\n/d\n1700000000\n5433\n/tmp\n*\n  123 4\n{status}");
             fs::write(dir.path().join("postmaster.pid"), text).expect("written");
             super::is_ready(dir.path()).expect("read")
         };

@@ -11,6 +11,7 @@ pub mod interrupt;
 pub mod local_server;
 pub mod outcome;
 pub mod parse;
+pub mod pid_file;
 pub mod plan;
 pub mod random;
 pub mod reachability;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use anyhow::{Context, Error, Result, anyhow};
+use anyhow::{Context, Error, Result, anyhow, bail};
 use clap::Args;
 use clap::builder::ArgPredicate;
 
@@ -14,6 +14,7 @@ use crate::datadir::{self, is_ready};
 use crate::files;
 use crate::local_server::debian;
 use crate::outcome::refused;
+use crate::pid_file::{Owner, PidFile};
 use crate::sql::{
     CLOSED_STANDBY, Client, ClusterView, Login, MEMBER_USER, NoAnswer, Parameters, Refusal, Variables,
     find_leader, no_leader, os_user,
@@ -94,6 +95,13 @@ fn from_data_directory(args: &Connect, login: &mut Login) -> Result<()> {
     }
     if let Some(server) = datadir::running(pgdata)? {
         login.hosts = vec![server.address()];
+    } else if let Owner::Original(original) = PidFile::read(pgdata)?.owner() {
+        // The copy's port and password would lead to the original.
+        bail!(
+            "no server runs in \"{}\": its postmaster.pid is a copy from another running server\nHINT:  To reach that server: -D {}",
+            pgdata.display(),
+            quoted(&original.display().to_string())
+        );
     } else {
         let text = files::read_text(&pgdata.join(crate::conf::BIHA_CONF_FILE))?;
         let conf =

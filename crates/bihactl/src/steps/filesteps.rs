@@ -439,7 +439,7 @@ mod tests {
         mark_unfinished(&pgdata).expect("marked");
         let marked = || datadir::DataDir::probe(&pgdata).expect("probe").content == Content::Unfinished;
 
-        fs::write(pgdata.join("postmaster.pid"), format!("{}\n", std::process::id())).expect("written");
+        let _server = crate::pid_file::tests::Occupant::start(&pgdata, "postgres");
         assert!(wipe(&pgdata, true).is_err() && marked() && pgdata.join("base/1").exists(), "it runs");
         fs::remove_file(pgdata.join("postmaster.pid")).expect("removed");
 

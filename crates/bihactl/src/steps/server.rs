@@ -20,7 +20,7 @@ use crate::outcome::refused;
 use crate::sql::{Created, Login, Objects, create_objects, drop_objects, find_leader, os_user, read_cluster};
 use crate::tools::{Failed, run_through};
 use crate::undo::Undo;
-use crate::{files, interrupt, ui};
+use crate::{files, interrupt, pid_file, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a server that restarts in place may be without its postmaster.pid.
@@ -169,6 +169,7 @@ impl PrivateServer {
 pub fn stop(server: &LocalServer, mode: &str) -> Result<()> {
     let pgdata = &server.pgdata;
     let before = datadir::running(pgdata)?;
+    pid_file::check_before_signal(pgdata)?;
     let mut command = server.tools.command("pg_ctl");
     let result = run_through(command.args(["stop", "-w", "-m", mode, "-D"]).arg(pgdata)).map(drop);
     match before.filter(|_| is_slow(&result)) {
@@ -187,6 +188,7 @@ fn ensure_stopped(server: &LocalServer, timeout: Duration) -> Result<()> {
     if datadir::running(pgdata)?.is_none() {
         return Ok(());
     }
+    pid_file::check_before_signal(pgdata)?;
     let limit = timeout.as_secs().to_string();
     ui::say(&format!("stopping the server; waiting up to {limit} s for it to exit"));
     let mut command = server.tools.command("pg_ctl");
@@ -382,6 +384,7 @@ impl Work {
 
     /// Also starts a server that has ended, with the options that it had.
     fn restart_once(&self) -> Result<()> {
+        pid_file::check_before_signal(&self.server.pgdata)?;
         if let Some(cluster) = cluster(&self.server, &self.log) {
             return service::restart(&cluster, self.timeout);
         }
@@ -521,6 +524,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+    use crate::pid_file::tests::Occupant;
     use crate::tools::Tools;
 
     /// A server in this directory, with this script in the place of pg_ctl.
@@ -538,10 +542,9 @@ mod tests {
     #[test]
     fn a_server_that_does_not_end_is_told_of_with_what_to_do() {
         let dir = tempfile::tempdir().expect("directory");
-        let pid_file = dir.path().join("postmaster.pid");
         let wait = Duration::from_secs(7);
         ensure_stopped(&server(dir.path(), "exit 1"), wait).expect("none runs");
-        fs::write(&pid_file, format!("{}\n", std::process::id())).expect("written");
+        let _server = Occupant::start(dir.path(), "postgres");
         let runs_on = server(dir.path(), "echo \"$*\"; echo not yet >&2; exit 1");
         let error = format!("{:#}", ensure_stopped(&runs_on, wait).expect_err("it runs on"));
         assert!(error.contains("stop -w -m fast -t 7 -D"), "{error}");
@@ -558,11 +561,11 @@ mod tests {
             |script: &str| pg_ctl_start(&server(dir.path(), script), &log, Duration::from_secs(7), &[]);
         let error = format!("{:#}", start("echo 'FATAL:  no room' >\"$8\"; exit 0").expect_err("none runs"));
         assert!(error.contains("did not start") && error.contains("FATAL:  no room"), "{error}");
-        let runs = format!("echo {} >\"$6\"/postmaster.pid", std::process::id());
-        start(&runs).expect("it runs");
-        start(&format!("{runs}; exit 1")).expect_err("it is not known why");
-        let slow = format!("{runs}; echo 'pg_ctl: server did not start in time' >&2; exit 1");
-        start(&slow).expect("it goes on recovering");
+        let _server = Occupant::start(dir.path(), "postgres");
+        start("exit 0").expect("it runs");
+        start("exit 1").expect_err("it is not known why");
+        let slow = "echo 'pg_ctl: server did not start in time' >&2; exit 1";
+        start(slow).expect("it goes on recovering");
     }
 
     #[test]

@@ -17,8 +17,9 @@ use super::layout;
 use crate::command::connect::quoted;
 use crate::command::node_files::NodeFiles;
 use crate::conf::{BIHA_CONF_FILE, BihaConf};
-use crate::datadir::{self, Content, DataDir};
+use crate::datadir::{Content, DataDir};
 use crate::local_server::LocalServer;
+use crate::pid_file::{Owner, PidFile};
 use crate::steps::staging;
 use crate::tools::Tools;
 use crate::{files, steps, ui};
@@ -142,9 +143,7 @@ fn create(pgdata: &Path) -> Result<()> {
 
 /// Whether a server runs in this directory. Process IDs start over in each container, so postmaster.pid alone does not tell.
 pub fn has_server(pgdata: &Path) -> Result<bool> {
-    let Some(server) = datadir::running(pgdata)? else { return Ok(false) };
-    let is_own = Path::new(&format!("/proc/self/task/{}", server.pid)).exists();
-    Ok(!is_own && fs::read_link(format!("/proc/{}/cwd", server.pid)).ok() == Some(fs::canonicalize(pgdata)?))
+    Ok(PidFile::read(pgdata)?.owner() == Owner::Server)
 }
 
 /// A name beside the data directory.
@@ -392,7 +391,7 @@ mod tests {
         let tools = Tools { bindir: "/nonexistent".into(), version: 15 };
         prepare(&environment, &tools).expect("nothing is to be done");
         assert_eq!(inspect(&environment).expect("looked"), Found::Node);
-        fs::write(pgdata.join(datadir::UNFINISHED), "bihactl run\n").expect("written");
+        fs::write(pgdata.join(crate::datadir::UNFINISHED), "bihactl run\n").expect("written");
         assert_eq!(inspect(&environment).expect("looked"), Found::Nothing);
         prepare(&environment, &tools).expect("removed");
         assert!(

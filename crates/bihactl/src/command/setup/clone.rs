@@ -5,7 +5,7 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Result, bail};
 use biha_core::{Mode, NodeId};
@@ -25,7 +25,7 @@ use crate::local_server::LocalServer;
 use crate::sql::os_user;
 use crate::steps::inherited::Inherited;
 use crate::steps::{PrivateServer, Recovery};
-use crate::{files, report, ui};
+use crate::{files, pid_file, report, ui};
 
 /// Settings that keep the new cluster away from the original's archive, publishers, poolers and machines.
 const DETACHED: [(&str, &str); 8] = [
@@ -84,11 +84,7 @@ pub fn run(args: &CloneCopy) -> Result<()> {
             false => shared::give_magic(&existing.magic()?.encode()?, args.magic_file.as_deref(), None),
         };
     }
-    let is_pid_file_copied = has_copied_pid_file(&node.pgdata);
-    let mut dir = DataDir::probe(&node.pgdata)?;
-    if is_pid_file_copied {
-        dir.running = None;
-    }
+    let dir = DataDir::probe(&node.pgdata)?;
     let server = LocalServer::probe(&dir, node.config_file.as_deref(), node.bindir.as_deref())?;
     let dir = if node.dry_run { dir } else { shared::without_private_server(dir, &server)? };
     check(args, &dir, &server)?;
@@ -105,9 +101,7 @@ pub fn run(args: &CloneCopy) -> Result<()> {
     report::record_change();
     Receipt::remove(&dir.path)?;
     Inherited::read(&dir)?.tell(node.successor(), &DETACHED.map(|(name, _)| name));
-    if is_pid_file_copied {
-        fs::remove_file(dir.file("postmaster.pid"))?;
-    }
+    pid_file::remove_from_copy(&dir.path)?;
     detach(&dir, &server, &args.username.clone().unwrap_or_else(os_user))?;
     if let Some(port) = node.port {
         // The conversion tries a start with the present settings, and the original may be listening at the old port.
@@ -121,17 +115,6 @@ pub fn run(args: &CloneCopy) -> Result<()> {
         receipt.write()?;
     }
     converted
-}
-
-/// Whether postmaster.pid was copied from a server that is running on this machine in another directory.
-fn has_copied_pid_file(pgdata: &Path) -> bool {
-    let text = fs::read_to_string(pgdata.join("postmaster.pid")).unwrap_or_default();
-    let Some(pid) = text.lines().next().and_then(|line| line.trim().parse::<u32>().ok()) else {
-        return false;
-    };
-    let identity = |path: &Path| rustix::fs::stat(path).ok().map(|status| (status.st_dev, status.st_ino));
-    let directory = PathBuf::from(format!("/proc/{pid}/cwd"));
-    directory.join("PG_VERSION").exists() && identity(&directory) != identity(pgdata)
 }
 
 fn check(args: &CloneCopy, dir: &DataDir, server: &LocalServer) -> Result<()> {

@@ -31,7 +31,7 @@ use crate::tools::{self, Show, Tools};
 use crate::undo::Undo;
 use crate::wal::archive::{Archive, shell};
 use crate::wal::timeline::{Begin, Fork, later_segments, newest};
-use crate::{files, interrupt, report, ui};
+use crate::{files, interrupt, pid_file, report, ui};
 
 const SECRET: u32 = 0o600;
 /// How long a member of the lost cluster has to answer.
@@ -305,6 +305,7 @@ impl Place<'_> {
                 path.display()
             );
         }
+        pid_file::remove_from_copy(path)?;
         if !matches!(dir.mode, 0o700 | 0o750) {
             fs::set_permissions(path, Permissions::from_mode(0o700))?;
         }
