@@ -5,7 +5,7 @@ use clap::{Parser, Subcommand};
 
 use crate::checks::awaits_restart;
 use crate::command::connect::Connect;
-use crate::command::inspect::{doctor, history, show_config, status, verify_wal};
+use crate::command::inspect::{doctor, history, show_config, status, verify, verify_wal};
 use crate::command::integrate::{balancer_check, config, proxy, vip};
 use crate::command::operate::{
     drill, encryption, off, reclone, reload, repair, restart, rotate, service_mode, settings, switchover,
@@ -23,7 +23,7 @@ use crate::report::{self, Format};
 /// command that fails rolls back its changes and can be repeated.
 ///
 /// Exit status: 0 success; 1 a condition was not met; 2 usage error or failure; 3 (switchover only) a leader was
-/// elected without WAL that is known to exist.
+/// elected without WAL that is known to exist; 4 (verify only) some data was not compared.
 #[derive(Debug, Parser)]
 #[command(name = "bihactl", version, max_term_width = 100)]
 pub struct Cli {
@@ -71,6 +71,8 @@ pub enum Command {
     Rotate(rotate::Rotate),
     /// Repair corrupt pages from another node.
     Repair(repair::Repair),
+    /// Check that all nodes hold the same data.
+    Verify(verify::Verify),
     /// Verify the WAL of the local node and of the archive.
     VerifyWal(verify_wal::VerifyWal),
     /// Remove a member from the cluster, or remove biha from a stopped server.
@@ -182,6 +184,7 @@ pub fn run(cli: &Cli) -> Result<()> {
         Command::Reload(args) => (reload::run(args), &args.connect),
         Command::Reclone(args) => (reclone::run(args), &args.connect),
         Command::Repair(args) => (repair::run(args), &args.connect),
+        Command::Verify(args) => (verify::run(args), &args.connect),
         Command::VerifyWal(args) => (verify_wal::run(args), &args.connect),
         Command::Restart(args) => (restart::run(args), &args.connect),
         Command::Settings(args) => (settings::run(args), args.connect()),

@@ -34,10 +34,25 @@ impl fmt::Display for CommitsLost {
 
 impl std::error::Error for CommitsLost {}
 
-/// Exit status 1: a condition was not met. 2: failure. 3: done, but commits may be lost.
+/// A comparison has found no difference, but has not covered all data. It ends with exit status 4.
+#[derive(Debug)]
+pub struct Incomplete;
+
+impl fmt::Display for Incomplete {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("no difference was found, but the comparison is incomplete")
+    }
+}
+
+impl std::error::Error for Incomplete {}
+
+/// Exit status 1: a condition was not met. 2: failure. 3: done, but commits may be lost. 4: an incomplete comparison.
 pub fn exit_status(error: &anyhow::Error) -> u8 {
     if error.is::<CommitsLost>() {
         return 3;
+    }
+    if error.is::<Incomplete>() {
+        return 4;
     }
     if error.chain().any(|cause| cause.is::<Refused>()) { 1 } else { 2 }
 }

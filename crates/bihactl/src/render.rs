@@ -19,6 +19,13 @@ pub fn bytes(n: i64) -> String {
     if unit == 0 { format!("{n} B") } else { format!("{value:.1} {}", UNITS[unit]) }
 }
 
+/// A period of seconds to days, rounded down to one unit.
+pub fn period(seconds: i64) -> String {
+    let units = [(86_400, "days"), (3600, "h"), (60, "min")];
+    let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, "s"));
+    format!("{} {unit}", seconds / length)
+}
+
 /// A time in milliseconds in a short form.
 pub fn time(ms: f64) -> String {
     match ms {
@@ -369,6 +376,7 @@ pub(crate) mod tests {
             replay_lag: Some(2048),
             waiting_settings: None,
             kept_slots: None,
+            repair_verification: None,
         }
     }
 

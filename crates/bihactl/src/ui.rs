@@ -20,6 +20,11 @@ pub fn warn(text: &str, hint: &str) {
     tell(&format!("bihactl: warning: {text}\n{hint}"));
 }
 
+/// Replaces the current line of the terminal.
+pub fn overwrite_line(text: &str) {
+    tell(&format!("\r{text}\x1b[K"));
+}
+
 /// Errors are ignored: if the terminal is closed, everything must still be undone.
 fn tell(text: &str) {
     let _ = io::stderr().write_all(text.as_bytes());

@@ -1,16 +1,18 @@
-//! A connection on which no wait is endless: each answer has a timeout, and a signal to bihactl ends the wait.
+//! A connection on which each answer has a timeout unless the caller removes it, and on which a signal to bihactl ends the wait.
 
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, poll_fn};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use once_cell::sync::OnceCell;
 use postgres::error::{DbError, SqlState};
 use postgres::types::ToSql;
 use postgres::{Row, SimpleQueryMessage};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time;
-use tokio_postgres::Connection;
+use tokio_postgres::{AsyncMessage, Connection};
 
 use super::tls::Tls;
 use crate::{interrupt, report};
@@ -83,6 +85,9 @@ impl From<postgres::Error> for SqlError {
     }
 }
 
+/// Receives the server's notices. They are discarded while there is no handler.
+type NoticeHandler = Arc<OnceCell<Box<dyn Fn(&DbError) + Send + Sync>>>;
+
 /// Runs requests. When it is dropped it does not wait for the lookup of a name that hangs.
 struct Waiter(Option<Runtime>);
 
@@ -117,7 +122,8 @@ impl Waiter {
     fn keep<S, T>(
         &self,
         client: tokio_postgres::Client,
-        connection: Connection<S, T>,
+        mut connection: Connection<S, T>,
+        notices: NoticeHandler,
     ) -> tokio_postgres::Client
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -125,7 +131,13 @@ impl Waiter {
     {
         if let Some(runtime) = &self.0 {
             // An error of the connection also fails the next request, and is reported there.
-            runtime.spawn(async { drop(connection.await) });
+            runtime.spawn(async move {
+                while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
+                    if let (AsyncMessage::Notice(notice), Some(handle)) = (message, notices.get()) {
+                        handle(&notice);
+                    }
+                }
+            });
         }
         client
     }
@@ -147,6 +159,7 @@ pub struct Client {
     /// A cancel request is protected like the connection.
     tls: Tls,
     waiter: Waiter,
+    notices: NoticeHandler,
     timeout: Duration,
 }
 
@@ -162,7 +175,9 @@ impl Client {
         let waiter = Waiter::new().map_err(|_| SqlError::Silent(timeout))?;
         let (client, connection) =
             waiter.wait(timeout, config.ssl_mode(tls.negotiation).connect(tls.clone()))?;
-        let mut client = Client { client: Some(waiter.keep(client, connection)), tls, waiter, timeout };
+        let notices = NoticeHandler::default();
+        let client = Some(waiter.keep(client, connection, Arc::clone(&notices)));
+        let mut client = Client { client, tls, waiter, notices, timeout };
         client.set_timeout(STATEMENT_TIMEOUT)?;
         client.batch_execute(DEFAULTS)?;
         Ok(client)
@@ -174,6 +189,23 @@ impl Client {
         self.batch_execute(&format!("SET statement_timeout = {}", timeout.as_millis()))?;
         self.timeout = timeout + GRACE_PERIOD;
         Ok(())
+    }
+
+    /// Lets statements take any time. TCP keepalives still detect a lost server, and the server ends a statement whose client was killed.
+    pub fn remove_timeouts(&mut self) -> Result<(), SqlError> {
+        // transaction_timeout exists since PostgreSQL 17.
+        self.batch_execute(
+            "SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ('statement_timeout', 'transaction_timeout'); \
+             SET client_connection_check_interval = '1s'",
+        )?;
+        self.timeout = Duration::MAX;
+        Ok(())
+    }
+
+    /// Passes the server's notices to `handle` while a request waits. A connection keeps its first handler.
+    pub fn on_notice(&mut self, handle: impl Fn(&DbError) + Send + Sync + 'static) -> Result<(), SqlError> {
+        self.notices.get_or_init(|| Box::new(handle));
+        self.batch_execute("SET client_min_messages = notice")
     }
 
     /// Closes the connection from now on if an answer takes longer. Unlike [`Client::set_timeout`], this needs nothing from the server.

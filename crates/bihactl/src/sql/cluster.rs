@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result};
 use biha_core::{Level, Mode, NodeId, WhenUnavailable, commits_wait_for, commits_wait_for_sites};
 
+use super::verification::RepairVerification;
 use super::{Client, Configuration, Login, NoAnswer, Rotation, Scheduled};
 use crate::interrupt;
 use crate::outcome::refused;
@@ -53,6 +54,8 @@ pub struct NodeView {
     pub waiting_settings: Option<String>,
     /// The slots that it keeps for backup servers and other consumers; `None` if it was not asked, or does not know.
     pub kept_slots: Option<Vec<KeptSlot>>,
+    /// `None` if it was not asked, or does not know.
+    pub repair_verification: Option<RepairVerification>,
 }
 
 /// A replication slot of a consumer that is no member.
@@ -336,6 +339,7 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
             replay_lag: None,
             waiting_settings: None,
             kept_slots: None,
+            repair_verification: None,
         });
         view.term = view.term.max(row.get::<_, Option<i64>>(9).unwrap_or(0));
         view.leader = view.leader.or(row.get::<_, Option<i32>>(13).filter(|id| *id > 0));
@@ -465,8 +469,8 @@ fn leader_known_to(login: &Login) -> Result<Option<(Client, ClusterView)>> {
     Ok(Some((client, view)))
 }
 
-/// Asks every member that is online, all at once, what only it knows: which of its settings wait for a restart, and which slots it
-/// keeps.
+/// Asks every member that is online, all at once, what only it knows: which of its settings wait for a restart, which slots it
+/// keeps, and whether its repair is verified.
 pub fn ask_members(view: &mut ClusterView, login: &Login) {
     thread::scope(|scope| {
         for node in view.nodes.iter_mut().filter(|node| node.online) {
@@ -486,6 +490,7 @@ fn ask(node: &mut NodeView, login: &Login) -> Result<()> {
         let sql = "SELECT greatest(pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn(), 0)::bigint";
         node.replay_lag = Some(lag + client.query_one(sql, &[])?.get::<_, i64>(0));
     }
+    node.repair_verification = RepairVerification::read(&mut client).ok();
     // Servers of older versions have neither.
     node.waiting_settings =
         client.query_one("SELECT current_setting('biha.waiting_settings', true)", &[])?.get(0);

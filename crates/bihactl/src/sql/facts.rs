@@ -8,6 +8,7 @@ use postgres::{Error, Row};
 
 use super::databases::Databases;
 use super::lossy_text::LossyText;
+use super::verification::{LastVerification, RepairVerification};
 use super::{
     Client, ClusterView, Configuration, Connections, READING, Service, SqlError, describe, read_view,
 };
@@ -72,6 +73,8 @@ pub struct ServerFacts {
     pub timelines_left_out: Answer<i64>,
     /// When `bihactl verify-wal` was last run there, and its result; `None` if it never was.
     pub wal_check: Answer<Option<(String, String)>>,
+    pub last_verification: Answer<Option<LastVerification>>,
+    pub repair_verification: Answer<RepairVerification>,
     /// Prepared transactions with their age in seconds.
     pub prepared: Answer<Vec<(String, f64)>>,
     /// Functions that pg_rewind needs and the members may not call.
@@ -240,6 +243,8 @@ impl ServerFacts {
             archive_refusal: run_check(client, "biha.check_archive_command()", "biha.archive_refusal"),
             timelines_left_out: one(client, TIMELINES_LEFT_OUT, |row| row.try_get(0)),
             wal_check: last_wal_check(client),
+            last_verification: LastVerification::read(client),
+            repair_verification: RepairVerification::read(client),
             prepared: rows(client, PREPARED, |row| Ok((row.try_get(0)?, row.try_get(1)?))),
             missing_rights: missing_rights(client),
         }

@@ -16,6 +16,7 @@ mod schedule;
 mod server_files;
 mod service;
 mod tls;
+pub mod verification;
 
 use postgres::error::SqlState;
 

@@ -4,4 +4,5 @@ pub mod doctor;
 pub mod history;
 pub mod show_config;
 pub mod status;
+pub mod verify;
 pub mod verify_wal;

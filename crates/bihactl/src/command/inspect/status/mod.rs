@@ -38,7 +38,8 @@ pub struct Status {
     /// First wait until the cluster has settled, for at most this many seconds [default: 60].
     ///
     /// The cluster has settled when the leader accepts writes, all members have the same term and configuration, the
-    /// followers stream and have replayed the WAL that was written before the wait, and their slot copies are ready.
+    /// followers stream and have replayed the WAL that was written before the wait, their slot copies are ready, and no
+    /// verification of a repair is pending.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "60", conflicts_with = "watch")]
     pub wait: Option<u32>,
 }
@@ -110,10 +111,11 @@ fn read(args: &Status, login: &Login, client: Option<Client>) -> Result<(Client,
     };
     let mut view = read_cluster(&mut client, login)?;
     view.scheduled = Scheduled::read(&mut client)?;
-    let verdict = Verdict::read(&mut client, login, &args.connect, &mut view)?;
+    let mut verdict = Verdict::read(&mut client, login, &args.connect, &mut view)?;
     if args.connect.pgdata.is_some() {
         ask_members(&mut view, login);
     }
+    verdict.note_doubtful_repairs(&view);
     Ok((client, view, verdict))
 }
 

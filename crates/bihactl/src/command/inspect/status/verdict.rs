@@ -7,6 +7,7 @@ use super::QUERY_TIMEOUT;
 use crate::command::connect::{self, Connect};
 use crate::command::operate::off;
 use crate::outcome::refused;
+use crate::sql::verification::RepairVerification;
 use crate::sql::{
     Client, ClusterView, Connections, FailedProbe, Login, NoAnswer, NodeView, Obstacle, Refusal, Service,
     read_view,
@@ -60,7 +61,18 @@ impl Verdict {
         if !view.writable() {
             verdict.problems = vec![no_leader(client, login, view, own.as_ref(), &doctor)];
         }
+        if let Some(own) = view.nodes.iter_mut().find(|node| node.id == own_id) {
+            own.repair_verification = RepairVerification::read(client).ok();
+        }
         Ok(verdict)
+    }
+
+    /// Warns of the queried nodes whose repair is not verified.
+    pub fn note_doubtful_repairs(&mut self, view: &ClusterView) {
+        for node in &view.nodes {
+            let doubtful = node.repair_verification.as_ref().filter(|state| state.is_doubtful());
+            self.warnings.extend(doubtful.map(|state| format!("node {}: {}", node.id, state.describe())));
+        }
     }
 
     fn check_leader(&mut self, client: &mut Client, leader: &NodeView, view: &mut ClusterView) -> Result<()> {

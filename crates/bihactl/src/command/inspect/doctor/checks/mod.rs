@@ -9,6 +9,7 @@ mod report;
 mod resources;
 mod server;
 mod settings;
+mod verification;
 mod wal;
 
 use std::collections::BTreeMap;
@@ -175,7 +176,7 @@ enum Judge {
 }
 
 /// All checks, in the order in which they are shown. The names are those of `--json`, so they stay.
-const CHECKS: [(&str, Judge); 43] = [
+const CHECKS: [(&str, Judge); 45] = [
     ("leader", Judge::Cluster(members::leader)),
     ("writes", Judge::Cluster(members::writes)),
     ("service_mode", Judge::Cluster(members::service_mode)),
@@ -185,6 +186,7 @@ const CHECKS: [(&str, Judge); 43] = [
     ("sites", Judge::Cluster(members::sites)),
     ("encryption", Judge::Cluster(members::encryption)),
     ("election_timeout", Judge::Cluster(election_timeout::check)),
+    ("verification", Judge::Cluster(verification::last_result)),
     ("server", Judge::Member(members::server)),
     ("control_channel", Judge::Member(members::control_channel)),
     ("state", Judge::Server(Of::All, members::state)),
@@ -208,6 +210,7 @@ const CHECKS: [(&str, Judge); 43] = [
     ("wraparound", Judge::Server(Of::Leader, resources::wraparound)),
     ("databases", Judge::Server(Of::WithData, server::databases)),
     ("corrupt_pages", Judge::Server(Of::WithData, server::corrupt_pages)),
+    ("repair_verification", Judge::Server(Of::WithData, verification::repair)),
     ("unreadable_files", Judge::Server(Of::WithData, server::unreadable_files)),
     ("certificate", Judge::Server(Of::All, server::certificate)),
     ("clock", Judge::Server(Of::All, server::clock)),

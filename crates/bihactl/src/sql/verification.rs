@@ -1,0 +1,180 @@
+//! Comparisons of the nodes' data: `biha.verify()`, its last result, and the verification of a node's repair.
+
+use postgres::error::DbError;
+use postgres::{Error, Row};
+use serde_json::Value;
+
+use super::facts::call;
+use super::lossy_text::LossyText;
+use super::{Answer, Client, SqlError};
+
+/// The result of a comparison, from the best to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Comparison {
+    Equal,
+    NotCompared,
+    Different,
+}
+
+impl Comparison {
+    /// The name in SQL.
+    pub fn name(self) -> &'static str {
+        match self {
+            Comparison::Equal => "equal",
+            Comparison::NotCompared => "not compared",
+            Comparison::Different => "different",
+        }
+    }
+
+    /// A result that a later release adds must not count as equal.
+    fn parse(name: &str) -> Comparison {
+        let known =
+            [Comparison::Equal, Comparison::Different].into_iter().find(|result| result.name() == name);
+        known.unwrap_or(Comparison::NotCompared)
+    }
+}
+
+/// A row of `biha.verify()`.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    pub result: Comparison,
+    /// `None` for a difference without a majority.
+    pub node: Option<i32>,
+    /// What is counted: block, file, transaction or node.
+    pub kind: String,
+    pub database: Option<String>,
+    pub relation: Option<String>,
+    /// The first block number or transaction ID.
+    pub block: Option<i64>,
+    pub count: i64,
+    pub detail: Option<String>,
+    pub hint: Option<String>,
+}
+
+impl Finding {
+    fn read(row: &Row) -> Result<Finding, Error> {
+        Ok(Finding {
+            result: Comparison::parse(row.try_get("result")?),
+            node: row.try_get("node")?,
+            kind: row.try_get("kind")?,
+            database: text(row, "database")?,
+            relation: text(row, "relation")?,
+            block: row.try_get("block")?,
+            count: row.try_get::<_, Option<i64>>("count")?.unwrap_or(1),
+            detail: text(row, "detail")?,
+            hint: text(row, "hint")?,
+        })
+    }
+}
+
+fn text(row: &Row, column: &str) -> Result<Option<String>, Error> {
+    Ok(row.try_get::<_, Option<LossyText>>(column)?.map(|text| text.0))
+}
+
+/// How far a comparison is, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Progress {
+    pub done: i64,
+    pub total: i64,
+}
+
+impl Progress {
+    /// `None` for any other notice.
+    pub fn from_notice(notice: &DbError) -> Option<Progress> {
+        let detail: Value = serde_json::from_str(notice.detail()?).ok()?;
+        Some(Progress { done: detail["done"].as_i64()?, total: detail["total"].as_i64()? })
+    }
+}
+
+/// The arguments of `biha.verify()`. An empty list selects everything.
+pub struct Request<'a> {
+    pub databases: &'a [String],
+    pub tables: &'a [String],
+    /// Bytes per second, as `pg_size_bytes()` reads them.
+    pub max_rate: &'a str,
+    pub max_lag_seconds: u32,
+    pub reports_progress: bool,
+}
+
+impl Request<'_> {
+    /// Runs the comparison, however long it takes.
+    pub fn run(&self, client: &mut Client) -> Result<Vec<Finding>, SqlError> {
+        client.remove_timeouts()?;
+        let rows = client.query(
+            "SELECT * FROM biha.verify(nullif($1::text[], '{}'), nullif($2::text[], '{}'), pg_size_bytes($3), \
+             make_interval(secs => $4), $5)",
+            &[&self.databases, &self.tables, &self.max_rate, &f64::from(self.max_lag_seconds), &self.reports_progress],
+        )?;
+        Ok(rows.iter().map(Finding::read).collect::<Result<_, _>>()?)
+    }
+}
+
+/// The row of `biha.last_verification()`.
+#[derive(Clone, Debug)]
+pub struct LastVerification {
+    /// Seconds since 1970.
+    pub finished_at: i64,
+    pub age_seconds: i64,
+    pub result: Comparison,
+    pub detail: String,
+}
+
+impl LastVerification {
+    /// `None` if the data has never been compared.
+    pub fn read(client: &mut Client) -> Answer<Option<LastVerification>> {
+        const QUERY: &str = "\
+SELECT extract(epoch FROM finished_at)::bigint, greatest(extract(epoch FROM now() - finished_at), 0)::bigint, result, detail
+FROM biha.last_verification()";
+        let mut rows = call(client, "biha.last_verification()", QUERY, |row| {
+            Ok(LastVerification {
+                finished_at: row.try_get(0)?,
+                age_seconds: row.try_get(1)?,
+                result: Comparison::parse(row.try_get("result")?),
+                detail: text(row, "detail")?.unwrap_or_default(),
+            })
+        })?;
+        Ok(rows.pop())
+    }
+}
+
+/// The row of `biha.repair_verification()`, with its detail.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RepairVerification {
+    NotNeeded,
+    Pending,
+    NotVerified(String),
+    Verified(String),
+    Failed(String),
+}
+
+impl RepairVerification {
+    pub fn read(client: &mut Client) -> Answer<RepairVerification> {
+        let query = "SELECT state, detail FROM biha.repair_verification()";
+        let mut rows = call(client, "biha.repair_verification()", query, |row| {
+            let detail = text(row, "detail")?.unwrap_or_default();
+            Ok(match row.try_get("state")? {
+                "not needed" => Self::NotNeeded,
+                "pending" => Self::Pending,
+                "verified" => Self::Verified(detail),
+                "failed" => Self::Failed(detail),
+                _ => Self::NotVerified(detail),
+            })
+        })?;
+        Ok(rows.pop().unwrap_or(Self::NotNeeded))
+    }
+
+    /// Whether the node's data is in doubt.
+    pub fn is_doubtful(&self) -> bool {
+        !matches!(self, Self::NotNeeded | Self::Verified(_))
+    }
+
+    pub fn describe(&self) -> String {
+        match self {
+            Self::NotNeeded => "no repair awaits verification".to_owned(),
+            Self::Pending => "the verification of its repair is pending".to_owned(),
+            Self::NotVerified(why) => format!("its repair is not verified: {why}"),
+            Self::Verified(what) => format!("its repair is verified: {what}"),
+            Self::Failed(what) => format!("its data differs after a repair: {what}"),
+        }
+    }
+}
