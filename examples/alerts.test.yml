@@ -164,3 +164,26 @@ tests:
         eval_time: 15m
         exp_samples:
           - { labels: '{slot="barman"}', value: 1 }
+
+  - name: a difference counts until a newer comparison, and a repair may be pending for a while
+    interval: 1m
+    input_series:
+      - series: 'biha_verification_result{instance="db1", cluster="shop", result="different"}'
+        values: "1x9 0x20"
+      - series: 'biha_verification_timestamp_seconds{instance="db1", cluster="shop"}'
+        values: "100x9 600x20"
+      - series: 'biha_verification_result{instance="db2", cluster="shop", result="different"}'
+        values: "1x30"
+      - series: 'biha_verification_timestamp_seconds{instance="db2", cluster="shop"}'
+        values: "100x30"
+      - series: 'biha_repair_verification_state{instance="db2", cluster="shop", state="pending"}'
+        values: "1x30"
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="BihaDataDiffers"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="BihaRepairNotVerified"}', value: 1 }

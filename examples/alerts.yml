@@ -130,6 +130,28 @@ groups:
           description: >-
             A rewind or a re-clone has failed, or is not allowed. biha.error_details() on the node gives the remedy.
 
+      # Only the newest result counts, because a node that was down may have missed it.
+      - alert: BihaDataDiffers
+        expr: >-
+          max by (cluster) (biha_verification_timestamp_seconds and ignoring (result) biha_verification_result{result="different"} == 1)
+          == max by (cluster) (biha_verification_timestamp_seconds)
+        labels:
+          severity: critical
+        annotations:
+          summary: "The nodes of cluster {{ $labels.cluster }} do not hold the same data."
+          description: >-
+            "bihactl verify" names the node and the remedy. Run it again afterwards to clear this alert.
+
+      - alert: BihaRepairNotVerified
+        expr: sum without (state) (biha_repair_verification_state{state=~"pending|not verified|failed"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The last repair of {{ $labels.instance }} is not verified."
+          description: >-
+            The node's data may differ from the leader's. "bihactl doctor" gives the reason.
+
       - alert: BihaDiskFailing
         expr: biha_disk_failing == 1 or biha_disk_silence_seconds > 5
         for: 10s

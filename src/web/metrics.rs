@@ -6,8 +6,11 @@ use std::fmt::{Display, Write};
 
 use biha_core::{MaxLoss, NodeState, ProbeFailure};
 
+use super::last_verification;
 use super::snapshot::Snapshot;
 use crate::board::counts::{CHANGES, Distribution, KINDS, ROUND_TRIPS, STEP_TIMES, STEPS};
+use crate::board::verification::RepairCheck;
+use crate::verify::report::Verdict;
 use crate::wal::rate;
 
 /// The format's name for `Content-Type`.
@@ -117,6 +120,7 @@ pub fn text(seen: &Snapshot, now: Now) -> String {
     max_loss(&mut page, seen);
     heartbeats(&mut page, seen);
     changes(&mut page, seen);
+    verification(&mut page, seen);
     page.0
 }
 
@@ -422,6 +426,39 @@ fn changes(page: &mut Page, seen: &Snapshot) {
         for (step, times) in STEPS.iter().zip(steps) {
             page.distribution(name, &[("event", &kind.name()), ("step", step)], &STEP_TIMES, times);
         }
+    }
+}
+
+fn verification(page: &mut Page, seen: &Snapshot) {
+    let last = last_verification::get();
+    let name = "verification_result";
+    page.family(
+        name,
+        "gauge",
+        "1 for the result of the last comparison of the nodes' data; 0 for all others.",
+    );
+    for result in [Verdict::Equal, Verdict::Different, Verdict::NotCompared] {
+        page.value(
+            name,
+            &[("result", &result.name())],
+            u8::from(last.as_ref().map(Verdict::of) == Some(result)),
+        );
+    }
+    page.gauge(
+        "verification_timestamp_seconds",
+        "When the last comparison of the nodes' data ended, in seconds since 1970; 0 if there was none.",
+        Some(last.map_or(0, |last| last.finished_at)),
+    );
+    let (name, check) = ("repair_verification_state", &seen.details.repair_check);
+    page.family(name, "gauge", "1 for this node's state in biha.repair_verification(); 0 for all others.");
+    for (state, is_current) in [
+        ("not needed", matches!(check, RepairCheck::NotNeeded)),
+        ("pending", matches!(check, RepairCheck::Pending)),
+        ("not verified", matches!(check, RepairCheck::Postponed(_))),
+        ("verified", matches!(check, RepairCheck::Passed(_))),
+        ("failed", matches!(check, RepairCheck::Failed(_))),
+    ] {
+        page.value(name, &[("state", &state)], u8::from(is_current));
     }
 }
 

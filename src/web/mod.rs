@@ -15,6 +15,7 @@ mod connection;
 mod events;
 mod facts;
 mod health;
+mod last_verification;
 mod metrics;
 mod patroni;
 mod patroni_metrics;

@@ -8,6 +8,7 @@ use biha_core::{EventRecord, Lsn, Millis, Mode, NodeId, NodeState};
 
 use super::facts::Facts;
 use crate::board::counts::{self, Counts};
+use crate::board::verification::RepairCheck;
 use crate::board::{self, MemberStatus, Status};
 use crate::pg::archiver;
 use crate::pg::overview::{self, Overview};
@@ -61,6 +62,8 @@ pub struct Details {
     pub counts: Counts,
     /// The archive, if this node leads and archives.
     pub archive: Option<Archive>,
+    /// The verification of this node's last repair.
+    pub repair_check: RepairCheck,
 }
 
 /// How far the archive is.
@@ -93,6 +96,7 @@ impl Details {
             events: counts::events(),
             counts: counts::counts(),
             archive: Archive::look(),
+            repair_check: board::verification::repair_check(),
         }
     }
 }
