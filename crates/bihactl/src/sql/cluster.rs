@@ -183,6 +183,11 @@ impl NodeView {
         NodeId(self.id.unsigned_abs())
     }
 
+    /// Says that its last repair awaits or has failed its verification, if that is so.
+    pub fn unverified_repair(&self) -> Option<String> {
+        self.is_unverified.then(|| format!("the last repair of node {} is not verified yet", self.id))
+    }
+
     /// Does it vote, and has none of the data?
     pub fn is_referee(&self) -> bool {
         self.mode != mode_name(Mode::Regular)

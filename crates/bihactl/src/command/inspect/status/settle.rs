@@ -1,6 +1,6 @@
 //! `bihactl status --wait`: waits until the cluster has settled.
 //!
-//! Every condition is read through SQL that `biha_monitoring` may run. A condition that an older release cannot report counts as met.
+//! Every condition is read through SQL that all releases have, and that `biha_monitoring` may run.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,7 +10,6 @@ use biha_core::NodeId;
 
 use super::QUERY_TIMEOUT;
 use crate::interrupt;
-use crate::sql::verification::RepairVerification;
 use crate::sql::{Client, ClusterView, Login, NoAnswer, NodeView, Refusal, read_view};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -72,15 +71,11 @@ struct Server {
     standbys: Vec<String>,
     /// On the leader the usable slots of WAL consumers. On a follower those of them that have no ready copy.
     slots: Vec<String>,
-    /// `None` if the server cannot tell.
-    repair: Option<RepairVerification>,
 }
 
 impl Server {
     /// `leader` is `None` if this server is the leader.
     fn read(client: &mut Client, leader: Option<&Server>) -> Result<Server> {
-        // This comes first, so that the next query reports a lost connection.
-        let repair = RepairVerification::read(client).ok();
         let (view, _) = read_view(client)?;
         let row = client.query_one(SERVER, &[])?;
         let slots = match leader {
@@ -96,15 +91,7 @@ impl Server {
             has_wal_receiver: row.get(3),
             standbys: row.get(4),
             slots,
-            repair,
         })
-    }
-
-    /// A failed verification counts too, because a re-clone follows.
-    fn unsettled_repair(&self, id: i32) -> Option<String> {
-        let state = self.repair.as_ref()?;
-        matches!(state, RepairVerification::Pending | RepairVerification::Failed(_))
-            .then(|| format!("node {id}: {}", state.describe()))
     }
 
     fn has_configuration_of(&self, other: &Server) -> bool {
@@ -150,7 +137,7 @@ impl Poller<'_> {
         let goal = *self.goal.insert(current.unwrap_or(Goal { term: view.term, position: leader.position }));
 
         let mut unmet = pending_changes(view);
-        unmet.extend(leader.unsettled_repair(leader_node.id));
+        unmet.extend(view.leader().and_then(NodeView::unverified_repair));
         let mut standbys = leader.standbys.clone();
         let mut receivers = Vec::new();
         for node in view.nodes.iter().filter(|node| node.id != leader_node.id) {
@@ -223,10 +210,7 @@ fn pending_changes(view: &ClusterView) -> Vec<String> {
 fn wrong_state(node: &NodeView) -> Option<String> {
     let expected = if node.receives_wal() { "FOLLOWER" } else { "REFEREE" };
     match node.state.as_deref() {
-        Some(state) if node.online && state == expected && node.is_unverified => {
-            Some(format!("the last repair of node {} is not verified yet", node.id))
-        }
-        Some(state) if node.online && state == expected => None,
+        Some(state) if node.online && state == expected => node.unverified_repair(),
         Some(state) if node.online => Some(format!("node {} is in state {state}", node.id)),
         _ => Some(format!("node {} is not online", node.id)),
     }
@@ -244,7 +228,6 @@ fn unmet_by_follower(id: i32, follower: &Server, leader: &Server, goal: Goal) ->
         unmet
             .push(format!("node {id} has {} bytes of WAL left to replay", goal.position - follower.position));
     }
-    unmet.extend(follower.unsettled_repair(id));
     unmet.extend(follower.slots.iter().map(|slot| format!("node {id} has no ready copy of slot \"{slot}\"")));
     unmet
 }

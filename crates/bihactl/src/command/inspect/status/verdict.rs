@@ -67,11 +67,12 @@ impl Verdict {
         Ok(verdict)
     }
 
-    /// Warns of the queried nodes whose repair is not verified.
+    /// Warns of the nodes whose repair is not verified. Only a node that was queried gives the reason.
     pub fn note_doubtful_repairs(&mut self, view: &ClusterView) {
         for node in &view.nodes {
             let doubtful = node.repair_verification.as_ref().filter(|state| state.is_doubtful());
-            self.warnings.extend(doubtful.map(|state| format!("node {}: {}", node.id, state.describe())));
+            let reason = doubtful.map(|state| format!("node {}: {}", node.id, state.describe()));
+            self.warnings.extend(reason.or_else(|| node.unverified_repair()));
         }
     }
 
