@@ -1,5 +1,7 @@
 //! Real PostgreSQL programs, with a stand-in for the extension: everything of bihactl but the controller.
 
+mod stand_in;
+
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
@@ -63,12 +65,7 @@ impl World {
         symlink(library.join("auth_delay.so"), stand_in).expect("linked");
         let control = "default_version = '0.1'\nrelocatable = false\nschema = 'biha'\n";
         fs::write(extensions.join("biha.control"), control).expect("written");
-        let script = [
-            include_str!("biha--0.1.sql"),
-            include_str!("../../../../sql/views.sql"),
-            include_str!("../../../../sql/grants.sql"),
-        ];
-        fs::write(extensions.join("biha--0.1.sql"), script.concat()).expect("written");
+        fs::write(extensions.join("biha--0.1.sql"), stand_in::script()).expect("written");
     }
 
     /// Makes the extension fail to be created.

@@ -31,9 +31,6 @@ CREATE FUNCTION biha.status(
     FROM biha.config_v1() c
 $$;
 
-CREATE FUNCTION biha.probe_failures(OUT id int, OUT failed_check text, OUT detail text)
-RETURNS SETOF record LANGUAGE sql AS $$ SELECT 0, NULL::text, NULL::text WHERE false $$;
-
 CREATE FUNCTION biha.nodes(OUT id int, OUT host text, OUT port int, OUT state text)
 RETURNS SETOF record LANGUAGE sql AS 'SELECT id, host, port, ''ACTIVE'' FROM biha.config_v1()';
 
@@ -49,17 +46,3 @@ BEGIN
     RAISE EXCEPTION 'node % cannot lead', id USING HINT = 'It is a stand-in.', ERRCODE = '55000';
 END
 $$;
-
-CREATE FUNCTION biha.commit_token() RETURNS text LANGUAGE sql RETURN NULL;
-CREATE FUNCTION biha.commit_outcome(token text) RETURNS text LANGUAGE sql RETURN NULL;
-CREATE FUNCTION biha.conninfo(dbname text, read_only boolean) RETURNS text LANGUAGE sql RETURN NULL;
-CREATE PROCEDURE biha.wait_for_lsn(lsn pg_lsn, timeout interval) LANGUAGE sql AS '';
-
-CREATE FUNCTION biha.topology() RETURNS TABLE (id int, site text, wal_source int, round_trip interval, evicted bool)
-LANGUAGE sql AS 'SELECT 0, NULL::text, 0, NULL::interval, false WHERE false';
-
-CREATE FUNCTION biha.scheduled()
-RETURNS TABLE (operation text, at timestamptz, node int, if_pending bool, running bool, current_node int)
-LANGUAGE sql AS 'SELECT NULL::text, NULL::timestamptz, 0, false, false, 0 WHERE false';
-
-CREATE PROCEDURE biha.prewarm(timeout interval) LANGUAGE sql AS 'SELECT 1';
