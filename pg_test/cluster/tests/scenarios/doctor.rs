@@ -52,7 +52,7 @@ fn findings(cluster: &Cluster, node: &Node, options: &[&str]) -> Result<(Vec<Val
 }
 
 /// Makes the server read its files, and waits until it has.
-fn reload(node: &Node) -> Result<()> {
+pub fn reload(node: &Node) -> Result<()> {
     let before = node.value("SELECT pg_conf_load_time()")?;
     node.query("SELECT pg_reload_conf()")?;
     wait_until("the server to read its files", LONG_ENOUGH, || {
