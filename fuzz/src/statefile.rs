@@ -46,8 +46,9 @@ fn right(input: &mut Input<'_>) -> (Vec<u8>, Vec<u8>) {
     let body = [&identity, rest].concat();
     let length = |body: &[u8]| (body.len() as u32).to_le_bytes();
     let state = [b"BIHASTAT\x01\0", &length(&body)[..], &identity, &body].concat();
-    let config = |version: u8| with_crc([b"BIHACONF", &[version, 0][..], &length(rest), rest].concat());
-    check(&config(2));
+    let config =
+        |version: u16| with_crc([b"BIHACONF", &version.to_le_bytes()[..], &length(rest), rest].concat());
+    (2..=image::CONFIG_VERSION).for_each(|version| check(&config(version)));
     (with_crc(state), config(1))
 }
 
