@@ -63,6 +63,10 @@ pub struct Builder {
     pub settings: Vec<(String, String)>,
     /// Options for the first node's initdb.
     pub initdb: Option<String>,
+    /// Are WAL segments 1 MB instead of 16 MB?
+    pub small_segments: bool,
+    /// Why the nodes' data cannot be compared at the end of the scenario, if that is so.
+    pub not_compared: Option<&'static str>,
     /// Heartbeat period in ms and number of heartbeats that may be lost, if not the default.
     pub heartbeat: Option<(u32, u32)>,
     /// An older release of biha that all nodes begin with.
@@ -131,6 +135,18 @@ impl Builder {
     /// Options for the first node's initdb.
     pub fn initdb(mut self, options: &str) -> Self {
         self.initdb = Some(options.into());
+        self
+    }
+
+    /// Makes WAL segments 1 MB, so that their boundaries are frequent.
+    pub fn small_segments(mut self) -> Self {
+        self.small_segments = true;
+        self
+    }
+
+    /// Omits the comparison with which a scenario ends that has repaired a node, for this reason.
+    pub fn not_compared(mut self, why: &'static str) -> Self {
+        self.not_compared = Some(why);
         self
     }
 
@@ -266,6 +282,8 @@ impl Cluster {
             encrypted: false,
             settings: Vec::new(),
             initdb: None,
+            small_segments: false,
+            not_compared: None,
             heartbeat: None,
             release: None,
             directory: None,
@@ -455,6 +473,12 @@ impl Cluster {
         poll_servers("one leader and all others streaming", timeout, || self.expect_healthy())
     }
 
+    /// The number of members that receive the leader's WAL.
+    pub fn standbys(&self) -> usize {
+        let receives_wal = self.builder.referee == Some("referee_with_wal") && self.referee.is_some();
+        self.nodes.len() - 1 + usize::from(receives_wal)
+    }
+
     /// Checks the conditions of [`Cluster::wait_healthy`] once, and returns the leader.
     fn expect_healthy(&self) -> Result<&Node> {
         let leader = self.leader()?;
@@ -462,8 +486,7 @@ impl Cluster {
         let sql = "SELECT count(*) FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid
             WHERE state = 'streaming' AND slot_name ~ '^(biha_node|standby)_'";
         let mut streaming: usize = leader.value(sql)?.parse()?;
-        let receives_wal = self.builder.referee == Some("referee_with_wal") && self.referee.is_some();
-        let expected = self.nodes.len() - 1 + usize::from(receives_wal);
+        let expected = self.standbys();
         if !leader.value("SELECT coalesce(current_setting('biha.wal_sources', true), '')")?.is_empty() {
             for node in self.others(leader.id) {
                 streaming += node.value(sql)?.parse::<usize>()?;

@@ -20,7 +20,7 @@ use tokio_postgres::config::TargetSessionAttrs;
 
 use crate::client::{Address, Connection, connect, connect_writable, is_refusal, runtime, sqlstate};
 use crate::cluster::Cluster;
-use crate::verdict::{Ack, FIRST_PATIENT, Key, LoadRecord};
+use crate::verdict::{Ack, FIRST_PATIENT, Key, LoadRecord, Progress, replicated};
 use crate::wait::{LONG_ENOUGH, judges_times, wait_for};
 
 /// Pause after no host was found writable. Each attempt costs every server a process, and the clients of a few scenarios would
@@ -36,6 +36,8 @@ const FAILOVER: Duration = Duration::from_secs(2);
 const PATIENT_PERIOD: Duration = Duration::from_millis(50);
 /// How long a patient client waits for an answer.
 const PATIENCE: Duration = Duration::from_secs(300);
+/// The least time between two writes that also ask how far the followers have flushed.
+const SAMPLE_PERIOD: Duration = Duration::from_millis(50);
 
 /// How the oracle loads the cluster.
 #[derive(Clone, Debug)]
@@ -82,6 +84,9 @@ struct Shared {
     stop: AtomicBool,
     acknowledged: AtomicUsize,
     acks: Mutex<Vec<Ack>>,
+    /// The number of members that receive WAL.
+    standbys: usize,
+    progress: Mutex<Vec<Progress>>,
     refused: Mutex<Vec<Key>>,
     errors: Mutex<BTreeMap<String, usize>>,
     hosts: Mutex<Vec<Address>>,
@@ -138,6 +143,7 @@ impl Oracle {
         let shared = Arc::new(Shared {
             hosts: Mutex::new(if load.hosts.is_empty() { cluster.addresses() } else { load.hosts.clone() }),
             patient: Mutex::new(patient),
+            standbys: cluster.standbys(),
             ..Shared::default()
         });
         let theirs = shared.clone();
@@ -171,6 +177,11 @@ impl Oracle {
         self.shared.acknowledged.load(Ordering::Relaxed)
     }
 
+    /// The acknowledged writes that all followers are known to have flushed so far.
+    pub fn replicated(&self) -> Vec<Ack> {
+        replicated(&self.shared.acks.lock(), &self.shared.progress.lock())
+    }
+
     /// Tells the ordinary workers the addresses of the cluster's members.
     pub fn set_hosts(&self, hosts: Vec<Address>) {
         *self.shared.hosts.lock() = hosts;
@@ -184,11 +195,12 @@ impl Oracle {
     /// Ends the load and gives its record.
     pub fn stop(mut self) -> Result<LoadRecord> {
         self.join()?;
+        let replicated = self.replicated();
         let mut acks = std::mem::take(&mut *self.shared.acks.lock());
         acks.sort_by_key(|ack| ack.acked);
         let errors = std::mem::take(&mut *self.shared.errors.lock());
         let refused = std::mem::take(&mut *self.shared.refused.lock());
-        Ok(LoadRecord { acks, refused, errors, started: self.started, ended: Instant::now() })
+        Ok(LoadRecord { acks, replicated, refused, errors, started: self.started, ended: Instant::now() })
     }
 
     fn join(&mut self) -> Result<()> {
@@ -217,16 +229,31 @@ pub fn rows_of(node: &crate::node::Node) -> Result<Vec<Key>> {
 }
 
 /// Writes one row; gives the timeline that acknowledged it, and the transaction's number.
-async fn write(connection: &Connection, key: Key, limit: Duration) -> Result<(u32, u32)> {
-    let sql = format!(
+async fn write(connection: &Connection, key: Key, limit: Duration, shared: &Shared) -> Result<(u32, u32)> {
+    let sent = Instant::now();
+    let is_sample = shared.progress.lock().last().is_none_or(|last| sent > last.sent + SAMPLE_PERIOD);
+    let mut sql = format!(
         "INSERT INTO oracle VALUES ({}, {}) \
          RETURNING substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8), pg_current_xact_id()::xid",
         key.client, key.seq
     );
+    if is_sample {
+        sql.push_str(&format!(
+            ", pg_current_wal_insert_lsn() - '0/0',
+             (SELECT min(flush_lsn) - '0/0' FROM pg_stat_get_wal_senders() JOIN pg_get_replication_slots() ON active_pid = pid
+              WHERE state = 'streaming' AND slot_name ~ '^(biha_node|standby)_' HAVING count(flush_lsn) >= {})",
+            shared.standbys
+        ));
+    }
     let rows = timeout(limit, connection.query(&sql)).await.context("no answer to a write")??;
     ensure!(rows.len() == 1, "an insert answered {rows:?}");
     let field = |n: usize| rows[0][n].as_deref().context("no timeline, or no transaction");
-    Ok((u32::from_str_radix(field(0)?, 16)?, field(1)?.parse()?))
+    let timeline = u32::from_str_radix(field(0)?, 16)?;
+    if is_sample {
+        let (written, flushed) = (field(2)?.parse()?, rows[0][3].as_deref().map(str::parse).transpose()?);
+        shared.progress.lock().push(Progress { timeline, sent, written, flushed });
+    }
+    Ok((timeline, field(1)?.parse()?))
 }
 
 async fn worker(client: u32, load: Load, shared: Arc<Shared>) {
@@ -264,7 +291,7 @@ async fn worker(client: u32, load: Load, shared: Arc<Shared>) {
         seq += 1;
         let key = Key { client, seq };
         let sent = Instant::now();
-        let answer = write(&open, key, load.write_limit).await;
+        let answer = write(&open, key, load.write_limit, &shared).await;
         if shared.answer(key, sent, &answer) {
             connection = Some(open);
             written = Instant::now();
@@ -316,7 +343,7 @@ async fn patient_client(node: u32, address: Address, shared: Arc<Shared>) {
         seq += 1;
         let key = Key { client, seq };
         let sent = Instant::now();
-        let answer = write(&open, key, PATIENCE).await;
+        let answer = write(&open, key, PATIENCE, &shared).await;
         shared.answer(key, sent, &answer);
         if !open.client.is_closed() {
             connection = Some(open);

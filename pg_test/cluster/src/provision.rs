@@ -75,8 +75,10 @@ pub fn init(cluster: &Cluster, node: &Node) -> Result<()> {
     if !cluster.builder.encrypted && cluster.builder.release.is_none() {
         command.arg("--no-encryption");
     }
-    if let Some(options) = &cluster.builder.initdb {
-        command.arg(format!("--options={options}"));
+    let segment_size = cluster.builder.small_segments.then_some("--wal-segsize=1");
+    let options: Vec<&str> = cluster.builder.initdb.as_deref().into_iter().chain(segment_size).collect();
+    if !options.is_empty() {
+        command.arg(format!("--options={}", options.join(" ")));
     }
     run(&mut command)?;
     configure(cluster, node)?;

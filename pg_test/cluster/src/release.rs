@@ -12,6 +12,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::run::{Runner, run};
+use crate::skip::not_run;
 
 /// Where the files of a release are.
 #[derive(Clone, Debug)]
@@ -20,10 +21,14 @@ pub struct Release {
 }
 
 impl Release {
-    /// This version, as `scripts/build-release` leaves it in a directory of `$BIHA_RELEASES`; `None` if it is not there.
-    pub fn built(version: &str) -> Option<Release> {
-        let directory = Path::new(&env::var_os("BIHA_RELEASES")?).join(version);
-        directory.join("built").is_file().then_some(Release { directory })
+    /// This version, as `scripts/build-release` leaves it in a directory of `$BIHA_RELEASES`. Without it the scenario is not run.
+    pub fn find(scenario: &str, version: &str) -> Option<Release> {
+        let directory = env::var_os("BIHA_RELEASES").map(|releases| Path::new(&releases).join(version));
+        let directory = directory.filter(|directory| directory.join("built").is_file());
+        if directory.is_none() {
+            not_run(scenario, &format!("release {version} (make releases)"));
+        }
+        directory.map(|directory| Release { directory })
     }
 
     /// The release's bihactl.

@@ -1,16 +1,19 @@
-//! Running one scenario: a cluster, a body, the check of the logs, figures, and a dump where it fails.
+//! Running one scenario: a cluster, a body, the check of the logs and the data, figures, and a dump where it fails.
 
 use std::env;
 use std::fmt::Write as _;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::cluster::{Builder, Cluster};
-use crate::logs::{self, Expected};
+use crate::comparison::{expect_same_data, repairs};
+use crate::logs::{self, Expected, expect};
 use crate::network::{Namespaces, Network};
+use crate::node::Node;
 use crate::oracle::rows_of;
+use crate::skip::not_run;
 use crate::verdict::{LoadRecord, Verdict};
 use crate::wait::LONG_ENOUGH;
 
@@ -40,24 +43,23 @@ pub fn run(
     body: impl FnOnce(&mut Cluster, &mut Figures) -> Result<()> + Send,
 ) {
     if builder.network == Network::Namespaces && !Namespaces::possible() {
-        assert!(env::var_os("CI").is_none(), "{name} needs network namespaces, that is, root");
-        eprintln!("{name}: NOT RUN, it needs network namespaces, that is, root");
-        return;
+        return not_run(name, "network namespaces, that is, root");
     }
     // Autovacuum writes WAL and takes locks at unpredictable times. A scenario that needs it sets one of its parameters.
     if !builder.settings.iter().any(|(name, _)| name.starts_with("autovacuum")) {
         builder = builder.setting("autovacuum", "off");
+    }
+    if env::var_os("BIHA_WAL_CONSISTENCY").is_some() {
+        builder = builder.setting("wal_consistency_checking", "all");
     }
     let started = Instant::now();
     let work = || -> Result<String> {
         let mut cluster = builder.start()?;
         let made = started.elapsed();
         let mut figures = Figures::default();
-        let result = body(&mut cluster, &mut figures).and_then(|()| {
-            let lines = logs::check(&cluster.directory, cluster.servers(), expected)?;
-            ensure!(lines.is_empty(), "unexpected lines in the server logs:\n  {}", lines.join("\n  "));
-            Ok(())
-        });
+        let result = body(&mut cluster, &mut figures)
+            .and_then(|()| check_logs(&cluster, expected))
+            .and_then(|()| compare_if_repaired(&cluster, expected, &mut figures));
         match result {
             Ok(()) => Ok(format!("{} [made in {:.1} s]", figures.0, made.as_secs_f64())),
             Err(error) => {
@@ -72,6 +74,32 @@ pub fn run(
         Ok(Err(error)) => panic!("{name}: {error:#}"),
         Err(panic) => std::panic::resume_unwind(panic),
     }
+}
+
+fn check_logs(cluster: &Cluster, expected: &[Expected]) -> Result<()> {
+    let lines = logs::check(&cluster.directory, cluster.servers(), expected)?;
+    ensure!(lines.is_empty(), "unexpected lines in the server logs:\n  {}", lines.join("\n  "));
+    Ok(())
+}
+
+/// If a node was repaired, this ends the partitions and freezes that the scenario has left, and compares the nodes' data.
+fn compare_if_repaired(cluster: &Cluster, expected: &[Expected], figures: &mut Figures) -> Result<()> {
+    if repairs(cluster)? == 0 {
+        return Ok(());
+    }
+    if let Some(why) = cluster.builder.not_compared {
+        figures.note("not compared:", why);
+        return Ok(());
+    }
+    cluster.thaw_disks();
+    cluster.servers().try_for_each(Node::thaw)?;
+    cluster.network().map_or(Ok(()), Namespaces::heal)?;
+    let equal = expect_same_data(cluster).context("the final comparison (see Builder::not_compared)")?;
+    figures.note("equal blocks", equal);
+    // Crashes, internal errors and failed verifications still count.
+    let ordinary =
+        [" WARNING:  ", " ERROR:  ", " FATAL:  "].map(|level| expect(level, "the scenario is over"));
+    check_logs(cluster, &[expected, &ordinary].concat())
 }
 
 /// Compares the record with the rows of the leader, and all other nodes' rows with the leader's.

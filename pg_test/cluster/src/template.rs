@@ -5,6 +5,7 @@
 
 use std::env;
 use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
@@ -81,16 +82,12 @@ impl Template {
         if !ordinary {
             return Ok(None);
         }
-        let mut name = format!("{}-nodes-{}-synchronous", builder.nodes, builder.sync_standbys);
-        if builder.sync_standbys_min >= 0 {
-            name.push_str(&format!("-at-least-{}", builder.sync_standbys_min));
-        }
-        if builder.encrypted {
-            name.push_str("-encrypted");
-        }
-        for (size, value) in sizes(builder) {
-            name.push_str(&format!("-{size}-{value}"));
-        }
+        // The name is a hash because the path of a socket below it may have only 107 bytes.
+        let mut hasher = DefaultHasher::new();
+        let Builder { nodes, sync_standbys, sync_standbys_min, encrypted, small_segments, .. } = builder;
+        (nodes, sync_standbys, sync_standbys_min, encrypted, small_segments).hash(&mut hasher);
+        sizes(builder).for_each(|size| size.hash(&mut hasher));
+        let name = format!("{:016x}", hasher.finish());
         let lock = File::create(templates.join(format!("{name}.lock")))?;
         flock(&lock, FlockOperation::LockExclusive)?;
         let template = Template { directory: templates.join(name) };
@@ -107,6 +104,7 @@ impl Template {
             .sync_standbys_min(wanted.sync_standbys_min)
             .directory(&self.directory);
         builder.encrypted = wanted.encrypted;
+        builder.small_segments = wanted.small_segments;
         builder.settings = sizes(wanted).cloned().collect();
         let cluster = builder.start_anew()?;
         let leader = cluster.leader()?;

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use rustix::process::Signal;
 
 use crate::process;
+use crate::skip::not_run;
 
 /// Where Debian puts what is not on an ordinary user's path.
 const SYSTEM: &str = "/usr/sbin";
@@ -19,8 +20,7 @@ pub fn find(scenario: &str, name: &str) -> Option<PathBuf> {
     let places = env::split_paths(&path).chain([SYSTEM.into()]);
     let found = places.map(|place| place.join(name)).find(|program| program.is_file());
     if found.is_none() {
-        assert!(env::var_os("CI").is_none(), "{scenario} needs {name}; \"make deps-tests\" installs it");
-        eprintln!("{scenario}: NOT RUN, it needs {name} (make deps-tests)");
+        not_run(scenario, &format!("{name} (make deps-tests)"));
     }
     found
 }

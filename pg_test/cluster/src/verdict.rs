@@ -33,11 +33,40 @@ pub struct Ack {
     pub acked: Instant,
 }
 
+/// How far replication had come during one write. Positions are in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Progress {
+    /// The leader's timeline.
+    pub timeline: u32,
+    /// When the write was sent. This only orders it after earlier acknowledgements.
+    pub sent: Instant,
+    /// The end of the leader's WAL, which is behind the commits of all rows that were acknowledged before `sent`.
+    pub written: u64,
+    /// How far all followers had flushed, if all were streaming from the leader.
+    pub flushed: Option<u64>,
+}
+
+/// The acknowledged rows that all followers are known to have flushed.
+pub fn replicated(acks: &[Ack], progress: &[Progress]) -> Vec<Ack> {
+    let timelines: BTreeSet<u32> = progress.iter().map(|sample| sample.timeline).collect();
+    let mut found = Vec::new();
+    for timeline in timelines {
+        let samples = || progress.iter().filter(|sample| sample.timeline == timeline);
+        let flushed = samples().filter_map(|sample| sample.flushed).max();
+        let until =
+            samples().filter(|sample| Some(sample.written) <= flushed).map(|sample| sample.sent).max();
+        found.extend(acks.iter().filter(|ack| ack.timeline == timeline && Some(ack.acked) < until));
+    }
+    found
+}
+
 /// What the oracle's clients have recorded.
 #[derive(Clone, Debug)]
 pub struct LoadRecord {
     /// In the order of their acknowledgement.
     pub acks: Vec<Ack>,
+    /// Those that all followers are known to have flushed.
+    pub replicated: Vec<Ack>,
     /// Rows of which a server said that nothing of them was committed.
     pub refused: Vec<Key>,
     /// Failed attempts by SQLSTATE, or by message where the server told none.
@@ -55,6 +84,8 @@ pub struct Verdict {
     pub acknowledged: usize,
     /// Acknowledged, but not there.
     pub lost: Vec<Ack>,
+    /// Lost, although all followers had flushed them.
+    pub lost_replicated: Vec<Ack>,
     /// There, but never acknowledged: allowed, the answer was lost.
     pub unacknowledged: usize,
     /// There, though a server had said that nothing of it was committed.
@@ -95,9 +126,11 @@ impl LoadRecord {
     pub fn judge(&self, present: &[Key]) -> Verdict {
         let present: BTreeSet<Key> = present.iter().copied().collect();
         let acknowledged: BTreeSet<Key> = self.acks.iter().map(|ack| ack.key).collect();
+        let missing = |acks: &[Ack]| acks.iter().filter(|ack| !present.contains(&ack.key)).copied().collect();
         Verdict {
             acknowledged: acknowledged.len(),
-            lost: self.acks.iter().filter(|ack| !present.contains(&ack.key)).copied().collect(),
+            lost: missing(&self.acks),
+            lost_replicated: missing(&self.replicated),
             unacknowledged: present.difference(&acknowledged).count(),
             refused: self.refused.iter().filter(|key| present.contains(key)).copied().collect(),
             stale: stale(&self.acks),
@@ -137,6 +170,18 @@ impl Verdict {
         Ok(())
     }
 
+    /// Fails if a row is lost that all followers had flushed. No failover may lose such a row, however slow the machine is.
+    pub fn expect_replicated_kept(&self) -> Result<()> {
+        let lost = &self.lost_replicated;
+        ensure!(
+            lost.is_empty(),
+            "{} rows are lost that all followers had flushed, such as {:?}",
+            lost.len(),
+            lost[0]
+        );
+        Ok(())
+    }
+
     /// Fails if an acknowledged row is lost, or if [`Verdict::expect_one_leader`] fails.
     pub fn expect_nothing_lost(&self) -> Result<()> {
         ensure!(
@@ -168,7 +213,14 @@ mod tests {
                 acked: at(ms),
             })
             .collect();
-        LoadRecord { acks, refused: Vec::new(), errors: BTreeMap::new(), started, ended: at(end) }
+        LoadRecord {
+            acks,
+            replicated: Vec::new(),
+            refused: Vec::new(),
+            errors: BTreeMap::new(),
+            started,
+            ended: at(end),
+        }
     }
 
     #[test]
@@ -212,6 +264,22 @@ mod tests {
         assert_eq!(verdict.lost.iter().map(|ack| ack.key.seq).collect::<Vec<_>>(), [1]);
         assert!(verdict.expect_nothing_lost().is_err());
         assert!(verdict.expect_one_leader().is_ok());
+    }
+
+    #[test]
+    fn only_rows_that_a_follower_lacked_may_be_lost() {
+        let mut run = record(&[(0, 2, 10), (0, 2, 20), (0, 3, 30)], 40);
+        let samples = [(2, 15, 100, None), (2, 25, 200, Some(100)), (3, 35, 300, Some(299))];
+        let progress = samples.map(|(timeline, ms, written, flushed)| Progress {
+            timeline,
+            sent: run.started + Duration::from_millis(ms),
+            written,
+            flushed,
+        });
+        run.replicated = replicated(&run.acks, &progress);
+        assert_eq!(run.replicated, run.acks[..1]);
+        assert!(run.judge(&[run.acks[0].key]).expect_replicated_kept().is_ok());
+        assert!(run.judge(&[run.acks[1].key]).expect_replicated_kept().is_err());
     }
 
     #[test]

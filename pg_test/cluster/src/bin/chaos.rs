@@ -13,7 +13,7 @@ use biha_cluster_tests::chaos::shape::Shape;
 use biha_cluster_tests::logs;
 
 const USAGE: &str = "usage: chaos [--seed N] [--shape NAME] [--faults N] [--planned N] [--useless N] [--lossless] [--autoreclone]
-             [--consumer] [--hours H]
+             [--diverging N] [--consumer] [--hours H]
 Without --hours one round. With it rounds of the seeds from N on, which take the shapes in turn, asynchronous and lossless,
 with and without biha.autoreclone and a consumer of WAL.";
 /// Number of failed rounds after which it ends, because each of them keeps its cluster's files.
@@ -26,7 +26,7 @@ struct Options {
 
 fn options() -> Result<Options> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-    let mut round = Round { seed: now, faults: 40, planned: 7, useless: 4, ..Round::DEFAULT };
+    let mut round = Round { seed: now, faults: 40, planned: 7, useless: 4, diverging: 6, ..Round::DEFAULT };
     let mut hours = None;
     let mut words = env::args().skip(1);
     while let Some(word) = words.next() {
@@ -36,6 +36,7 @@ fn options() -> Result<Options> {
             "--shape" => round.shape = value()?.parse()?,
             "--planned" => round.planned = value()?.parse().context(USAGE)?,
             "--useless" => round.useless = value()?.parse().context(USAGE)?,
+            "--diverging" => round.diverging = value()?.parse().context(USAGE)?,
             "--consumer" => round.consumer = true,
             "--faults" => round.faults = value()?.parse().context(USAGE)?,
             "--hours" => hours = Some(value()?.parse().context(USAGE)?),

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use crate::chaos::timing::LONG_TIMEOUT;
+use crate::chaos::varied::SLOTS;
 use crate::client::Address;
 use crate::cluster::Cluster;
 use crate::node::Node;
@@ -25,7 +26,7 @@ const SLOT: &str = "consumer";
 /// How long the replay of a whole round may take.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The tables that the clients of a round write.
-const TABLES: [&str; 4] = ["oracle", "account", "register", "bulk"];
+const TABLES: [&str; 8] = ["stock", "movement", "toasted", "shape", "oracle", "account", "register", "bulk"];
 
 /// What a round can be restored from.
 #[derive(Debug)]
@@ -132,7 +133,7 @@ fn restore(cluster: &Cluster, host: &Node, wal: &Path, timeline: &str) -> Result
     // These settings replace all of the cluster's, so biha is not loaded.
     let settings = format!(
         "port = {}\nlisten_addresses = '*'\nunix_socket_directories = ''\nhot_standby = off\nmax_replication_slots = 20\n\
-         restore_command = 'cp {}/%f %p'\nrecovery_target_timeline = '{timeline}'\n",
+         max_prepared_transactions = {SLOTS}\nrestore_command = 'cp {}/%f %p'\nrecovery_target_timeline = '{timeline}'\n",
         address.port,
         wal.display(),
     );

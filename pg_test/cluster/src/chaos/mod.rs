@@ -16,6 +16,7 @@
 //! | [`record`] | what happened in a round, step by step |
 //! | [`fault`] | injects a fault, undoes it, and does what an operator would have to |
 //! | [`workload`], [`history`] | the clients beside the oracle's; the events that the nodes themselves record |
+//! | [`varied`] | statements for many kinds of WAL records, and the checks of their tables |
 //! | [`plan`], [`leadership`], [`linearizability`], [`timing`] | the order of faults, two algorithms, time limits |
 
 pub mod backup;
@@ -30,4 +31,5 @@ pub mod report;
 pub mod round;
 pub mod shape;
 pub mod timing;
+pub mod varied;
 pub mod workload;

@@ -83,6 +83,12 @@ pub enum FaultKind {
     PortClosed,
     /// Large packets from the leader's server are dropped on their way to one follower, or to all.
     WrongMtu,
+    /// A new leader is killed before its first checkpoint has ended.
+    CrashBeforeCheckpoint,
+    /// The leader is killed, and its successor too while the former leader is being repaired.
+    DoubleFailover,
+    /// The leader loses its power, and loses it again while it is being repaired.
+    PowerLossInRepair,
     /// `bihactl switchover` while the followers lag.
     LagSwitchover,
     /// A fast shutdown of the leader while the followers lag. The node stays down for seconds.
@@ -96,14 +102,15 @@ pub enum FaultKind {
 }
 
 use FaultKind::{
-    AddKilled, ClockStep, CutOneWay, CutPair, Delay, DiskFull, DiskHangs, DiskRefuses, DiskSlow, FreezeLong,
-    FreezeShort, KillAgent, KillAll, KillBackend, KillController, KillNode, KillPostmaster, LagRestart,
-    LagRolling, LagStop, LagStopAll, LagSwitchover, LinkDown, Loss, Membership, Partition, PortClosed,
-    PostmasterHangs, PowerLoss, PowerLossAll, RestartStorm, RewindKilled, Settings, Silence, SlowLink,
-    StateFlipped, StateSwapped, StateTruncated, StopFast, StopImmediate, StreamHangs, Switchover, WrongMtu,
+    AddKilled, ClockStep, CrashBeforeCheckpoint, CutOneWay, CutPair, Delay, DiskFull, DiskHangs, DiskRefuses,
+    DiskSlow, DoubleFailover, FreezeLong, FreezeShort, KillAgent, KillAll, KillBackend, KillController,
+    KillNode, KillPostmaster, LagRestart, LagRolling, LagStop, LagStopAll, LagSwitchover, LinkDown, Loss,
+    Membership, Partition, PortClosed, PostmasterHangs, PowerLoss, PowerLossAll, PowerLossInRepair,
+    RestartStorm, RewindKilled, Settings, Silence, SlowLink, StateFlipped, StateSwapped, StateTruncated,
+    StopFast, StopImmediate, StreamHangs, Switchover, WrongMtu,
 };
 
-/// All kinds of faults, except [`PLANNED`] and [`USELESS`].
+/// All kinds of faults, except [`PLANNED`], [`DIVERGING`] and [`USELESS`].
 pub const KINDS: [FaultKind; 34] = [
     KillPostmaster,
     KillController,
@@ -147,6 +154,9 @@ pub const PLANNED: [FaultKind; 7] =
 
 /// The faults that leave a node alive but useless.
 pub const USELESS: [FaultKind; 4] = [PostmasterHangs, StreamHangs, PortClosed, WrongMtu];
+
+/// The faults that leave a leader with diverged WAL, and make its repair difficult.
+pub const DIVERGING: [FaultKind; 3] = [CrashBeforeCheckpoint, DoubleFailover, PowerLossInRepair];
 
 /// Kinds that are injected in an instant, so that any two of them can be there at the same time.
 const PAIRS: [FaultKind; 21] = [
@@ -193,7 +203,10 @@ const COMMANDS: [FaultKind; 4] = [Switchover, Settings, Membership, StopFast];
 impl FaultKind {
     /// Can it be injected only if each node has a disk of its own?
     pub fn needs_disk(self) -> bool {
-        matches!(self, DiskFull | DiskRefuses | DiskHangs | DiskSlow | PowerLoss | PowerLossAll)
+        matches!(
+            self,
+            DiskFull | DiskRefuses | DiskHangs | DiskSlow | PowerLoss | PowerLossAll | PowerLossInRepair
+        )
     }
 
     /// Is it a planned operation under lag?
@@ -342,7 +355,7 @@ pub fn insert(steps: &mut Vec<Step>, kinds: &[FaultKind], seed: u64, count: usiz
             bag = kinds.to_vec();
             random.shuffle(&mut bag);
         }
-        let fault = |kind: FaultKind| match kind.is_planned() {
+        let fault = |kind: FaultKind| match kind.is_planned() || DIVERGING.contains(&kind) {
             true => Fault { kind, target: Target::Leader, duration: 0, chance: random.draw() },
             false => random_fault(kind, &mut random),
         };

@@ -11,13 +11,15 @@ use crate::chaos::check::{self, Criteria, liveness, losses};
 use crate::chaos::fault::{
     InjectedFault, ManualRepair, Remedy, inject, make_anew, remove, repair_stuck_nodes, undo,
 };
-use crate::chaos::plan::{FaultKind, KINDS, PLANNED, Step, USELESS, insert, plan};
+use crate::chaos::plan::{DIVERGING, FaultKind, KINDS, PLANNED, Step, USELESS, insert, plan};
 use crate::chaos::record::{RoundRecord, StepRecord};
 use crate::chaos::report::Report;
 use crate::chaos::shape::Shape;
 use crate::chaos::timing::{HEARTBEAT, LONG_TIMEOUT, sleep_ms, unix_micros};
+use crate::chaos::varied;
 use crate::chaos::workload::Workload;
 use crate::cluster::{Builder, Cluster};
+use crate::comparison;
 use crate::delay::Delay;
 use crate::disk::Disk;
 use crate::logs::{Expected, expect};
@@ -45,6 +47,8 @@ pub struct Round {
     pub planned: usize,
     /// Number of further faults that leave a node alive but useless.
     pub useless: usize,
+    /// Number of further faults that make the repair of a diverged leader difficult.
+    pub diverging: usize,
     /// Does pg_receivewal stream from each leader through a slot?
     pub consumer: bool,
     /// Is it a violation if the cluster takes longer than L1 allows? Only if nothing else uses this machine. A cluster that
@@ -55,8 +59,8 @@ pub struct Round {
 /// Two short rounds that have every kind of fault between them. They also have a leader whose disk hangs for longer than the
 /// watchdog waits, and rewinds that are killed while they copy files.
 pub const BRIEF: [Round; 2] = [
-    Round { seed: 456, autoreclone: true, timed: false, ..Round::DEFAULT },
-    Round { seed: 531, lossless: true, autoreclone: false, timed: false, ..Round::DEFAULT },
+    Round { seed: 456, diverging: 3, autoreclone: true, timed: false, ..Round::DEFAULT },
+    Round { seed: 531, diverging: 3, lossless: true, autoreclone: false, timed: false, ..Round::DEFAULT },
 ];
 
 impl Round {
@@ -69,6 +73,7 @@ impl Round {
         faults: 30,
         planned: 0,
         useless: 0,
+        diverging: 0,
         consumer: false,
         timed: true,
     };
@@ -79,7 +84,7 @@ impl Round {
         // commits that relaxed mode has confirmed without it.
         let needs_old_leader = self.lossless && matches!(self.shape, Shape::Referee | Shape::Relaxed);
         self.shape.allows(kind)
-            && !(needs_old_leader && kind == FaultKind::RewindKilled)
+            && !(needs_old_leader && (kind == FaultKind::RewindKilled || DIVERGING.contains(&kind)))
             && !(self.consumer && kind.replaces_a_node())
     }
 
@@ -93,6 +98,7 @@ impl fmt::Display for Round {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Round { seed, shape, faults, planned, useless, .. } = self;
         write!(f, "--seed {seed} --shape {shape} --faults {faults} --planned {planned} --useless {useless}")?;
+        write!(f, " --diverging {}", self.diverging)?;
         let flags =
             [(self.lossless, "lossless"), (self.autoreclone, "autoreclone"), (self.consumer, "consumer")];
         flags.into_iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, name)| write!(f, " --{name}"))
@@ -105,7 +111,12 @@ pub fn builder(round: &Round) -> Builder {
         .shape
         .members(Cluster::builder().encrypted(), round.lossless)
         .network(Network::Namespaces)
-        .setting("shared_buffers", "16MB")
+        .small_segments()
+        // Pages reach the disk soon after their change, and a spread checkpoint is in progress most of the time.
+        .setting("shared_buffers", "4MB")
+        .setting("checkpoint_timeout", "30s")
+        .setting("max_prepared_transactions", &varied::SLOTS.to_string())
+        .setting("track_commit_timestamp", "on")
         .setting("max_wal_size", "128MB")
         .setting("autovacuum", "on")
         .setting("archive_mode", "on")
@@ -146,8 +157,8 @@ pub fn expected() -> Vec<Expected> {
     ]
 }
 
-/// Runs a round on a cluster that was made with [`builder`]. An error means that the cluster did not heal. Everything else
-/// that is wrong is in the report.
+/// Runs a round on a cluster that was made with [`builder`]. An error means that the cluster did not heal, or that the
+/// nodes' data differs. Everything else that is wrong is in the report.
 pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
     let (disks, delay) = (cluster.builder.disks, Delay::possible());
     let can = |kind: FaultKind| (disks || !kind.needs_disk()) && (delay || kind != FaultKind::Delay);
@@ -174,7 +185,14 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
     let mut steps = plan(round.seed, round.faults, |kind| can(kind) && round.allows(kind));
     insert(&mut steps, &PLANNED, round.seed, round.planned);
     insert(&mut steps, &USELESS, round.seed, round.useless);
+    let diverging: Vec<_> = DIVERGING.into_iter().filter(|kind| can(*kind) && round.allows(*kind)).collect();
+    if !diverging.is_empty() {
+        insert(&mut steps, &diverging, round.seed, round.diverging);
+    }
     for (number, step) in steps.iter().enumerate() {
+        // WAL that changes files is never trimmed, and its volume would saturate a slow link.
+        workload.change_files(number % 3 != 2 && !step.faults.iter().any(|fault| fault.kind.slows()));
+        let repairs = comparison::repairs(cluster)?;
         let done = run_step(cluster, round, step, &oracle, &workload, &mut record)
             .with_context(|| format!("step {} of {}: {step}", number + 1, steps.len()))?;
         eprintln!(
@@ -188,9 +206,15 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
         );
         record.steps.push(done);
         backup.restart_consumer(cluster)?;
+        // Page images in later WAL would overwrite a difference before the end of the round.
+        if comparison::repairs(cluster)? != repairs {
+            comparison::expect_same_data(cluster)
+                .with_context(|| format!("after step {}: {step}", number + 1))?;
+        }
     }
     let seen = workload.stop()?;
     let load = oracle.stop()?;
+    ensure!(comparison::expect_same_data(cluster)? > 0, "no nodes were left to compare");
     let criteria = Criteria { lossless: round.lossless, timed: round.timed, has_faults: round.faults > 0 };
     let mut report = check::judge(cluster, criteria, &load, &seen, record)?;
     report.violations.extend(backup.violations(cluster)?);

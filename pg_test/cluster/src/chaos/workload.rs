@@ -1,5 +1,6 @@
 //! Clients that work beside the oracle's. Some transfer money between accounts, whose sum must never change. Some read and
-//! write registers, whose history must be linearizable. One cancels and terminates sessions that wait for standbys.
+//! write registers, whose history must be linearizable. One cancels and terminates sessions that wait for standbys. Three run
+//! the [`varied`] statements.
 //!
 //! Registers are read with SELECT ... FOR UPDATE, because such a read is a commit that biha's gate lets pass only while the
 //! leader's lease is valid. A plain SELECT is answered by a leader that was deposed, too.
@@ -15,7 +16,9 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::config::TargetSessionAttrs;
 
 use crate::chaos::linearizability::{Call, Outcome};
-use crate::client::{Address, Connection, Rows, connect, connect_writable, is_refusal, runtime};
+use crate::chaos::timing::SHORT_TIMEOUT;
+use crate::chaos::varied::{self, MAINTENANCE, ROW_CHANGES, TRANSACTIONS};
+use crate::client::{Address, Connection, Rows, connect, connect_writable, is_refusal, runtime, sqlstate};
 use crate::cluster::Cluster;
 use crate::random::Random;
 
@@ -66,11 +69,16 @@ pub struct Observations {
     pub sums: usize,
     /// Number of acknowledged transfers.
     pub transfers: usize,
+    /// Number of varied scripts that succeeded.
+    pub scripts: usize,
+    /// Errors of these scripts that no fault excuses.
+    pub wrong_errors: Vec<String>,
 }
 
 #[derive(Debug)]
 struct Shared {
     stop: AtomicBool,
+    changes_files: AtomicBool,
     transfers: AtomicUsize,
     seen: Mutex<Observations>,
     hosts: Mutex<Vec<Address>>,
@@ -104,9 +112,11 @@ impl Workload {
              CREATE TABLE register (key int PRIMARY KEY, value bigint);
              INSERT INTO register SELECT key, {INITIAL} FROM generate_series(1, {REGISTERS}) key"
         ))?;
+        varied::create(cluster)?;
         cluster.wait_caught_up(Duration::from_secs(20))?;
         let shared = Arc::new(Shared {
             stop: AtomicBool::new(false),
+            changes_files: AtomicBool::new(false),
             transfers: AtomicUsize::new(0),
             seen: Mutex::default(),
             hosts: Mutex::new(cluster.addresses()),
@@ -121,6 +131,11 @@ impl Workload {
     /// Tells the clients the addresses of the cluster's members.
     pub fn set_hosts(&self, hosts: Vec<Address>) {
         *self.shared.hosts.lock() = hosts;
+    }
+
+    /// Allows or forbids the varied statements that change more than pages.
+    pub fn change_files(&self, is_allowed: bool) {
+        self.shared.changes_files.store(is_allowed, Ordering::Relaxed);
     }
 
     /// Stops the clients and gives what they have seen.
@@ -158,6 +173,11 @@ async fn run_clients(shared: Arc<Shared>, seed: u64) -> Result<()> {
     tasks.push(tokio::spawn(client(200).read_sums(TargetSessionAttrs::ReadWrite)));
     tasks.push(tokio::spawn(client(201).read_sums(TargetSessionAttrs::Any)));
     tasks.push(tokio::spawn(client(300).cancel_waiting()));
+    for (number, scripts, pause) in
+        [(400, ROW_CHANGES, PAUSE), (401, TRANSACTIONS, 6 * PAUSE), (402, MAINTENANCE, 15 * PAUSE)]
+    {
+        tasks.push(tokio::spawn(client(number).run_scripts(scripts, pause)));
+    }
     for task in tasks {
         task.await?;
     }
@@ -218,6 +238,28 @@ impl Client {
                 connection = Some(open);
             }
             sleep(PAUSE).await;
+        }
+    }
+
+    /// Runs random ones of these scripts.
+    async fn run_scripts(mut self, scripts: &[varied::Script], pause: Duration) {
+        let mut connection = None;
+        while self.goes_on() {
+            sleep(pause).await;
+            if scripts != ROW_CHANGES && !self.shared.changes_files.load(Ordering::Relaxed) {
+                continue;
+            }
+            let Some(open) = self.reuse_or_connect(connection.take()).await else { continue };
+            match run_script(&open, varied::choose(scripts, &mut self.random)).await {
+                Ok(()) => {
+                    self.shared.seen.lock().scripts += 1;
+                    connection = Some(open);
+                }
+                Err(error) if sqlstate(&error).is_some_and(|state| varied::is_inexcusable(&state)) => {
+                    self.shared.seen.lock().wrong_errors.push(format!("{error:#}"));
+                }
+                Err(_) => {}
+            }
         }
     }
 
@@ -284,6 +326,15 @@ impl Client {
             sleep(PAUSE).await;
         }
     }
+}
+
+async fn run_script(connection: &Connection, statements: Vec<String>) -> Result<()> {
+    // A prepared transaction may hold a lock for a long time.
+    query(connection, "SET lock_timeout = 200").await?;
+    for sql in statements {
+        timeout(SHORT_TIMEOUT, connection.query(&sql)).await?.context(sql)?;
+    }
+    Ok(())
 }
 
 /// Only a refusal says that nothing was committed. After any other error the outcome is unknown.

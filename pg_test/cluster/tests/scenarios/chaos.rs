@@ -1,6 +1,6 @@
 //! Random faults of every kind and planned operations under lag, in every shape of a cluster: no commit is lost that must
 //! not be, no two nodes lead at the same time, the cluster heals without an operator, and its archive can be restored.
-//! `SEED=`, `FAULTS=`, `PLANNED=` and `SHAPE=` change a round.
+//! `SEED=`, `FAULTS=`, `PLANNED=`, `DIVERGING=` and `SHAPE=` change a round.
 
 use std::env;
 use std::str::FromStr;
@@ -20,11 +20,12 @@ fn variable<T: FromStr<Err: std::fmt::Display>>(name: &str, default: T) -> Resul
 fn chaos(name: &str, round: Round) -> Result<()> {
     let (seed, shape) = (variable("SEED", round.seed)?, variable("SHAPE", round.shape)?);
     let (faults, planned) = (variable("FAULTS", round.faults)?, variable("PLANNED", round.planned)?);
-    let round = Round { seed, shape, faults, planned, ..round };
+    let diverging = variable("DIVERGING", round.diverging)?;
+    let round = Round { seed, shape, faults, planned, diverging, ..round };
     run(name, round::builder(&round), &round::expected(), |cluster, figures| {
         let again = || {
             format!(
-                "to play it again: make test-cluster SCENARIO={name} SEED={seed} SHAPE={shape} FAULTS={faults} PLANNED={planned}"
+                "to play it again: make test-cluster SCENARIO={name} SEED={seed} SHAPE={shape} FAULTS={faults} PLANNED={planned} DIVERGING={diverging}"
             )
         };
         let report = round::run(cluster, &round).with_context(again)?;
@@ -42,8 +43,8 @@ fn chaos(name: &str, round: Round) -> Result<()> {
     Ok(())
 }
 
-/// A round with every kind of planned operation, and of a node that is alive but useless, between its faults.
-const MIXED: Round = Round { planned: 7, useless: 4, ..Round::DEFAULT };
+/// A round with every kind of planned operation, of a difficult repair, and of a node that is alive but useless, between its faults.
+const MIXED: Round = Round { planned: 7, useless: 4, diverging: 6, ..Round::DEFAULT };
 
 /// Two short rounds that have all kinds of faults between them.
 #[test]

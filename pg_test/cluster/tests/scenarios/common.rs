@@ -16,6 +16,7 @@ use biha_cluster_tests::process::{self, Process};
 use biha_cluster_tests::provision;
 use biha_cluster_tests::run::{pg_major, run as run_program};
 use biha_cluster_tests::scenario::{Figures, judge};
+use biha_cluster_tests::skip::not_run;
 use biha_cluster_tests::verdict::Verdict;
 use biha_cluster_tests::wait::{judges_times, wait_until};
 
@@ -84,7 +85,7 @@ const FENCED: [Expected; 8] = [
     expect("FATAL:  terminating connection due to unexpected postmaster exit", "killed by the test"),
 ];
 
-/// An asynchronous cluster may lose the last rows that no other node had received yet, but no older ones.
+/// An asynchronous cluster may lose its last rows, but none that all followers had flushed.
 pub fn expect_little_lost(verdict: &Verdict) -> Result<()> {
     expect_lost_at_most(verdict, LOST_MAX)
 }
@@ -100,6 +101,7 @@ pub fn judge_failover(
     let record = oracle.stop()?;
     figures.time("outage", record.outage(fault));
     let verdict = judge(cluster, &record)?;
+    figures.note("replicated", record.replicated.len());
     figures.note("lost", verdict.lost.len());
     expect_little_lost(&verdict)
 }
@@ -111,6 +113,7 @@ pub fn expect_lost_within_lease(verdict: &Verdict) -> Result<()> {
 
 fn expect_lost_at_most(verdict: &Verdict, most: usize) -> Result<()> {
     verdict.expect_one_leader()?;
+    verdict.expect_replicated_kept()?;
     let lost = verdict.lost.len();
     // On a busy machine replication may be behind for longer.
     ensure!(
@@ -219,16 +222,17 @@ pub fn left_behind(cluster: &Cluster) -> Result<&Node> {
 pub fn has_disks(name: &str) -> bool {
     let possible = Disk::possible();
     if !possible {
-        eprintln!("{name}: NOT RUN, it needs loop devices, that is, root");
+        not_run(name, "loop devices, that is, root");
     }
     possible
 }
 
-/// Is PostgreSQL of this major version, or a later one? If not, this prints that the scenario is not run.
+/// Is PostgreSQL of this major version, or a later one? `scripts/version-scenarios` finds the calls in the bodies of tests, so
+/// that `make check` runs those on the newest version.
 pub fn has_version(name: &str, least: u32) -> bool {
     let version = pg_major().expect("PostgreSQL is installed");
     if version < least {
-        eprintln!("{name}: NOT RUN, it needs PostgreSQL {least}, and this is {version}");
+        eprintln!("{name}: NOT APPLICABLE, it needs PostgreSQL {least}, and this is {version}");
     }
     version >= least
 }

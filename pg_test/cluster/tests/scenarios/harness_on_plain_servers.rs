@@ -10,6 +10,7 @@ use biha_cluster_tests::network::{Namespaces, Network, address};
 use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
 use biha_cluster_tests::scenario::{judge, run};
+use biha_cluster_tests::skip::not_run;
 use biha_cluster_tests::wait::wait_for;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
@@ -58,6 +59,7 @@ fn harness_finds_two_leaders_and_lost_rows() {
     run(test_name!(), builder, &failover_lines(), |cluster, figures| {
         let oracle = Oracle::start(cluster, Load { patient: vec![1, 2], ..Load::default() })?;
         let (primary, standby) = (cluster.node(1), cluster.node(2));
+        wait_for("rows that the standby has flushed", LONG_ENOUGH, || !oracle.replicated().is_empty())?;
         let frozen = Instant::now();
         primary.freeze()?;
         wait_outage(&oracle, Duration::from_millis(500))?;
@@ -76,6 +78,11 @@ fn harness_finds_two_leaders_and_lost_rows() {
         figures.note("acknowledged by the old leader", verdict.stale.len());
         ensure!(record.outage(frozen) >= Duration::from_millis(500), "the freeze did not freeze");
         ensure!(verdict.lost.len() >= 20, "rows that were not replicated must count as lost");
+        verdict.expect_replicated_kept()?;
+        ensure!(
+            record.judge(&[]).expect_replicated_kept().is_err(),
+            "the loss of flushed rows must be found"
+        );
         ensure!(verdict.expect_one_leader().is_err(), "two writable servers must be found");
         Ok(())
     });
@@ -84,7 +91,7 @@ fn harness_finds_two_leaders_and_lost_rows() {
 #[test]
 fn harness_delays_and_reorders() {
     if !Namespaces::possible() {
-        return;
+        return not_run(test_name!(), "network namespaces, that is, root");
     }
     // Making namespaces moves the thread into one, and the next test must not begin there.
     std::thread::spawn(|| delays_and_reorders().unwrap()).join().unwrap();

@@ -13,6 +13,7 @@ use biha_cluster_tests::network::Namespaces;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::scenario::{judge, run};
+use biha_cluster_tests::skip::not_run;
 use biha_cluster_tests::wait::wait_until;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
@@ -57,7 +58,7 @@ fn lose_followers(cluster: &Cluster, leader: u32) -> Result<()> {
 fn power_loss_of_followers_after_a_change_of_leader() {
     let name = test_name!();
     if !Disk::possible() || !Namespaces::possible() {
-        eprintln!("{name}: NOT RUN, it needs loop devices, that is, root");
+        not_run(name, "loop devices, that is, root");
         return;
     }
     run(name, Cluster::builder().sync_standbys(1).disks(true), &expected(), |cluster, figures| {

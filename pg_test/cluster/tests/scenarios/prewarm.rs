@@ -394,9 +394,7 @@ fn a_load_waits_for_replay_and_ends_without_a_free_worker() {
 
 #[test]
 fn a_target_of_an_older_release_takes_over_cold() {
-    let Some(release) = Release::built("0.3.0") else {
-        return eprintln!("{}: NOT RUN, \"make releases\" builds the release that it needs", test_name!());
-    };
+    let Some(release) = Release::find(test_name!(), "0.3.0") else { return };
     let expected = lines(&[
         expect(
             "invalid configuration parameter name \"biha.",

@@ -468,10 +468,7 @@ fn a_referee_and_a_data_node_are_not_mistaken_for_each_other() {
 #[test]
 fn a_leader_of_the_first_release_takes_no_referee() {
     let name = test_name!();
-    let Some(release) = Release::built("0.1.0") else {
-        eprintln!("{name}: NOT RUN, \"make test-upgrade\" builds the release that it needs");
-        return;
-    };
+    let Some(release) = Release::find(name, "0.1.0") else { return };
     run(name, Cluster::builder().nodes(2).release(release), &failover_lines(), |cluster, _| {
         cluster.bihactl = copy_program(&find_bihactl()?, &cluster.directory.join("new"))?;
         let node = cluster.next_node()?;

@@ -20,6 +20,7 @@ use biha_cluster_tests::process::{self, Process};
 use biha_cluster_tests::run::{copy_program, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::service::{Service, Start};
+use biha_cluster_tests::skip::not_run;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
@@ -73,7 +74,7 @@ fn systemd_hears_of_no_stop_in_a_demotion() {
     run(name, Cluster::builder(), &failover_lines(), |cluster, _| {
         let (node, other) = follower_and_leader(cluster)?;
         if !with_systemd(node)? {
-            eprintln!("{name}: NOT RUN, this PostgreSQL is built without systemd");
+            not_run(name, "a PostgreSQL that is built with systemd");
             return Ok(());
         }
         let path = cluster.directory.join("notify");

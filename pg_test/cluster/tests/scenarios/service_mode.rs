@@ -240,10 +240,7 @@ fn in_service_mode_nothing_is_rewound() {
 #[test]
 fn service_mode_needs_this_release_everywhere() {
     let name = test_name!();
-    let Some(release) = Release::built("0.1.0") else {
-        eprintln!("{name}: NOT RUN, \"make test-upgrade\" builds the release that it needs");
-        return;
-    };
+    let Some(release) = Release::find(name, "0.1.0") else { return };
     let mut expected = lines();
     expected.push(expect("invalid configuration parameter name \"biha.", "it does not know all settings"));
     run(name, Cluster::builder().release(release), &expected, |cluster, _| {

@@ -15,6 +15,7 @@ use biha_cluster_tests::process::{self, signal};
 use biha_cluster_tests::provision::{add_command, write_magic};
 use biha_cluster_tests::run::{both_streams, output, run as run_command};
 use biha_cluster_tests::scenario::{judge, run};
+use biha_cluster_tests::skip::not_run;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 
 use rustix::process::Signal;
@@ -243,7 +244,7 @@ fn break_line(cluster: &Cluster, far: u32) -> Result<()> {
 fn a_break_of_the_line_costs_neither_a_rewind_nor_a_copy() {
     let name = test_name!();
     if !Namespaces::possible() || !Delay::possible() {
-        eprintln!("{name}: NOT RUN, it needs root and a kernel that hands packets to a program");
+        not_run(name, "root and a kernel that hands packets to a program");
         return;
     }
     run(name, Cluster::builder(), &failover_lines(), |cluster, figures| {

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::{Session, query, sqlstate};
 use biha_cluster_tests::cluster::Cluster;
-use biha_cluster_tests::http::with_http;
+use biha_cluster_tests::http::{self, with_http};
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
@@ -11,26 +11,29 @@ use biha_cluster_tests::proxy::Proxy;
 use biha_cluster_tests::release::{Release, has_loaded_installed};
 use biha_cluster_tests::run::{copy_program, find_bihactl, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
+use biha_cluster_tests::wait::wait_for;
 
-use crate::common::{LONG_ENOUGH, failover_lines};
-
-/// The release to begin with. Without it the scenario is not run, and says so.
-fn release(name: &str, version: &str) -> Option<Release> {
-    let release = Release::built(version);
-    if release.is_none() {
-        eprintln!("{name}: NOT RUN, \"make test-upgrade\" builds the release that it needs");
-    }
-    release
-}
+use crate::common::{LONG_ENOUGH, diverge, failover_lines, make_leader};
 
 fn has_this_release(node: &Node) -> Result<bool> {
     has_loaded_installed(node.postmaster().context("the server does not run")?)
 }
 
+/// Does this release lack durability levels, cluster parameters, draining and the other features of 0.4.0?
+fn is_before_0_4_0(version: &str) -> bool {
+    ["0.1.0", "0.2.0", "0.3.0"].contains(&version)
+}
+
+fn expect_refused(node: &Node, call: &str, state: &str) -> Result<()> {
+    let error = node.biha(&format!("SELECT biha.{call}")).err();
+    ensure!(error.as_ref().and_then(sqlstate).as_deref() == Some(state), "{call} was not refused: {error:?}");
+    Ok(())
+}
+
 /// Node by node, by an operator who stops and starts servers, with a long time between the steps: each kind of leader has
 /// followers of both releases, and both kinds win an election.
 fn mixed_cluster(name: &str, version: &str) {
-    let Some(release) = release(name, version) else { return };
+    let Some(release) = Release::find(name, version) else { return };
     let mut expected = failover_lines();
     expected.push(expect(
         "invalid configuration parameter name \"biha.",
@@ -81,39 +84,23 @@ fn mixed_cluster(name: &str, version: &str) {
         leader.biha("SELECT biha.set_parameter('work_mem', '5MB')")?;
         cluster.install_older_release(back)?;
         cluster.node(back).start()?;
-        let refused =
-            cluster.wait_healthy(LONG_ENOUGH)?.biha("SELECT biha.reset_parameter('work_mem')").err();
-        ensure!(
-            refused.as_ref().and_then(sqlstate).as_deref() == Some("55000"),
-            "a cluster parameter was not refused: {refused:?}"
-        );
-        let refused = cluster.leader()?.biha("SELECT biha.schedule_switchover('2999-01-01')").err();
-        ensure!(
-            refused.as_ref().and_then(sqlstate).as_deref() == Some("22023"),
-            "a schedule was not refused: {refused:?}"
-        );
-        let refused = cluster.wait_healthy(LONG_ENOUGH)?.biha("SELECT biha.set_encryption(true)").err();
-        ensure!(
-            refused.as_ref().and_then(sqlstate).as_deref() == Some("22023"),
-            "encryption was not refused: {refused:?}"
-        );
-        let refused = cluster.wait_healthy(LONG_ENOUGH)?.biha("SELECT biha.rotate('password')").err();
-        ensure!(
-            refused.as_ref().and_then(sqlstate).as_deref() == Some("55000"),
-            "a rotation was not refused: {refused:?}"
-        );
-        let refused = cluster.leader()?.biha("SELECT biha.set_max_loss('1MB')").err();
-        ensure!(
-            refused.as_ref().and_then(sqlstate).as_deref() == Some("22023"),
-            "a bound was not refused: {refused:?}"
-        );
+        if is_before_0_4_0(version) {
+            for (call, state) in [
+                ("reset_parameter('work_mem')", "55000"),
+                ("schedule_switchover('2999-01-01')", "22023"),
+                ("set_encryption(true)", "22023"),
+                ("rotate('password')", "55000"),
+                ("set_max_loss('1MB')", "22023"),
+            ] {
+                expect_refused(cluster.wait_healthy(LONG_ENOUGH)?, call, state)?;
+            }
+        }
+        cluster.wait_healthy(LONG_ENOUGH)?;
         cluster.set_leader(cluster.node(back), back)?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back, "another node leads");
-        let refused = cluster.others(back)[0].biha("SELECT biha.set_durability('node')").err();
-        ensure!(
-            refused.as_ref().and_then(sqlstate).as_deref() == Some("22023"),
-            "a level was not refused: {refused:?}"
-        );
+        if is_before_0_4_0(version) {
+            expect_refused(cluster.others(back)[0], "set_durability('node')", "22023")?;
+        }
         oracle.wait_acks(50, LONG_ENOUGH)?;
         let record = oracle.stop()?;
         let verdict = judge(cluster, &record)?;
@@ -141,11 +128,54 @@ fn nodes_of_0_3_0_and_new_ones_run_in_one_cluster() {
     mixed_cluster(test_name!(), "0.3.0");
 }
 
+#[test]
+fn nodes_of_0_4_0_and_new_ones_run_in_one_cluster() {
+    mixed_cluster(test_name!(), "0.4.0");
+}
+
+/// A leader of 0.4.0 cannot answer a verification. The rewound node says so, and serves readers meanwhile.
+#[test]
+fn a_rewind_beside_an_older_leader_is_verified_after_the_upgrade() {
+    let name = test_name!();
+    let Some(release) = Release::find(name, "0.4.0") else { return };
+    let mut expected = failover_lines();
+    expected.push(expect("not verified", "the leader runs the older release"));
+    run(name, with_http().release(release), &expected, |cluster, _| {
+        let id = cluster.others(cluster.leader()?.id)[0].id;
+        cluster.install_this_release(id)?;
+        cluster.node(id).restart(StopMode::Fast)?;
+        let node = make_leader(cluster, id)?.clone();
+        diverge(&node, 1000)?;
+        node.kill_all()?;
+        let leader = cluster.wait_leader_other_than(id, LONG_ENOUGH)?;
+        ensure!(!has_this_release(leader)?, "the leader has the new release");
+        let (leader, mark) = (leader.id, node.log_mark());
+        node.start_unawaited()?;
+        node.wait_log(mark, "rewinding before the restart in place", LONG_ENOUGH)?;
+        node.wait_log(mark, "not verified", LONG_ENOUGH)?;
+        let recorded = "SELECT count(*) > 0 FROM biha.history() h WHERE h::text LIKE '%not verified%'";
+        node.wait_biha_value("the event", recorded, "t", LONG_ENOUGH)?;
+        wait_for("the node to take readers", LONG_ENOUGH, || {
+            http::status(&node, "/replica").is_ok_and(|status| status == 200)
+        })?;
+        ensure!(node.value("SELECT to_regclass('only_here') IS NULL")? == "t", "the lost table is there");
+
+        let third = cluster.others(id).iter().find(|node| node.id != leader).context("no third node")?.id;
+        cluster.install_this_release(third)?;
+        cluster.node(third).restart(StopMode::Fast)?;
+        cluster.install_this_release(leader)?;
+        make_leader(cluster, third)?.biha("ALTER EXTENSION biha UPDATE")?;
+        cluster.settle()?;
+        let state = "SELECT state FROM biha.repair_verification()";
+        node.wait_biha_value("the verification", state, "verified", LONG_ENOUGH)
+    });
+}
+
 /// Nodes of this release have no stream of reports, so the proxy polls them.
 #[test]
 fn the_proxy_follows_nodes_of_0_3_0() {
     let name = test_name!();
-    let Some(release) = release(name, "0.3.0") else { return };
+    let Some(release) = Release::find(name, "0.3.0") else { return };
     run(name, with_http().release(release), &failover_lines(), |cluster, _| {
         let proxy = Proxy::start(cluster, &cluster.nodes()[..1], &[])?;
         proxy.wait_metric("ready_followers", 2)?;
@@ -168,14 +198,19 @@ fn one_command_upgrades_a_cluster_of_0_1_0() {
 }
 
 #[test]
-fn one_command_upgrades_a_cluster() {
+fn one_command_upgrades_a_cluster_of_0_3_0() {
     upgrade_with_one_command(test_name!(), "0.3.0");
+}
+
+#[test]
+fn one_command_upgrades_a_cluster() {
+    upgrade_with_one_command(test_name!(), "0.4.0");
 }
 
 /// `bihactl` restarts all nodes with one command: first while the SQL objects are still those of the older
 /// release, then with the new ones.
 fn upgrade_with_one_command(name: &str, version: &str) {
-    let Some(release) = release(name, version) else { return };
+    let Some(release) = Release::find(name, version) else { return };
     run(name, Cluster::builder().release(release), &failover_lines(), |cluster, figures| {
         let ids: Vec<u32> = cluster.nodes().iter().map(|node| node.id).collect();
         let oracle = Oracle::start(cluster, Load { patient: ids.clone(), ..Load::default() })?;
@@ -187,9 +222,11 @@ fn upgrade_with_one_command(name: &str, version: &str) {
         bihactl(cluster, &["status", &format!("--wait={}", LONG_ENOUGH.as_secs())])?;
         let said = bihactl(cluster, &["doctor"])?;
         ensure!(said.contains("ALTER EXTENSION biha UPDATE") && !said.contains("ERROR"), "{said}");
-        let refusal =
-            bihactl(cluster, &["switchover", "--drain", "5"]).err().context("--drain was ignored")?;
-        ensure!(format!("{refusal:#}").contains("does not support --drain"), "{refusal:#}");
+        if is_before_0_4_0(version) {
+            let refusal =
+                bihactl(cluster, &["switchover", "--drain", "5"]).err().context("--drain was ignored")?;
+            ensure!(format!("{refusal:#}").contains("does not support --drain"), "{refusal:#}");
+        }
         let said = rolling_restart(cluster)?;
         // Only the first release cannot restart a follower.
         ensure!(said.contains("each node leads for a moment") == (version == "0.1.0"), "{said}");

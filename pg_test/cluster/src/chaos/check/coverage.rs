@@ -16,6 +16,8 @@ const REGISTER_CALLS: f64 = 0.4;
 const TRANSFERS: f64 = 3.0;
 /// Reads of the sum of all accounts.
 const SUMS: f64 = 3.0;
+/// Scripts of varied statements.
+const SCRIPTS: f64 = 1.0;
 /// Rows written by the oracle's clients.
 const ROWS: f64 = 8.0;
 
@@ -32,6 +34,7 @@ pub fn too_few_operations(record: &LoadRecord, seen: &Observations) -> Vec<Strin
         }
     }
     found.extend(too_few(TRANSFERS, time, seen.transfers, "transfers"));
+    found.extend(too_few(SCRIPTS, time, seen.scripts, "varied scripts"));
     found.extend(too_few(SUMS, time, seen.sums, "sums"));
     found.extend(too_few(ROWS, time, record.acks.len(), "rows of the oracle"));
     found
@@ -78,12 +81,14 @@ mod tests {
         let ack = Ack { key, timeline: 1, xid: 1, sent: started, acked: started };
         let run = LoadRecord {
             acks: vec![ack; others],
+            replicated: Vec::new(),
             refused: Vec::new(),
             errors: BTreeMap::new(),
             started,
             ended: started + Duration::from_secs(60),
         };
-        let mut seen = Observations { sums: others, transfers: others, ..Observations::default() };
+        let mut seen =
+            Observations { sums: others, scripts: others, transfers: others, ..Observations::default() };
         for key in 1..=REGISTERS {
             for write in [false, true] {
                 let call = Call { write, value: 1, from: 0, to: 1, outcome: Outcome::Done };

@@ -12,6 +12,7 @@ use crate::chaos::linearizability::{Call, Initial, Outcome, check};
 use crate::chaos::record::{RoundRecord, StepRecord};
 use crate::chaos::report::{Report, StepReport};
 use crate::chaos::timing::LEASE_MIN;
+use crate::chaos::varied;
 use crate::chaos::workload::{INITIAL, Observations, RegisterCall};
 use crate::cluster::Cluster;
 use crate::scenario;
@@ -66,6 +67,9 @@ pub fn judge(
         violations.push(format!("{} rows {wrong}, the first in {step} {:?}", acks.len(), acks[0]));
     }
     violations.extend(seen.wrong_sums.iter().map(|sum| format!("the sum of all accounts is wrong: {sum}")));
+    violations.extend(verdict.expect_replicated_kept().err().map(|error| error.to_string()));
+    violations.extend(seen.wrong_errors.iter().cloned());
+    violations.extend(varied::violations(cluster)?);
     violations.extend(content::violations(cluster)?);
     violations.extend(check_registers(&seen.register_calls, lossless));
     violations.extend(shared_timelines(&seen.register_calls));

@@ -73,7 +73,14 @@ mod tests {
         let (sent, acked) = (at(sent), at(3000));
         let entry = RegisterCall { key: 2, call, answered_by: Some((timeline, 1)), sent, acked };
         let (acks, refused, errors) = (vec![ack], Vec::new(), BTreeMap::new());
-        let record = LoadRecord { acks, refused, errors, started: step.began, ended: at(60_000) };
+        let record = LoadRecord {
+            acks,
+            replicated: Vec::new(),
+            refused,
+            errors,
+            started: step.began,
+            ended: at(60_000),
+        };
         (record, Observations { register_calls: vec![entry], ..Observations::default() })
     }
 

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 
 use crate::chaos::fault::injected::{InjectedFault, Remedy};
-use crate::chaos::fault::{damage, hardware, interrupted, links, operator, planned, useless};
+use crate::chaos::fault::{damage, divergence, hardware, interrupted, links, operator, planned, useless};
 use crate::chaos::plan::{Fault, FaultKind, Target};
 use crate::chaos::timing::{SHORT_TIMEOUT, unix_micros};
 use crate::cluster::Cluster;
@@ -70,6 +70,9 @@ pub fn inject(cluster: &mut Cluster, leader: u32, fault: &Fault, spared: &[u32])
             hardware::make_disk_sick(cluster, &node, fault)?
         }
         FaultKind::PowerLoss | FaultKind::PowerLossAll => hardware::lose_power(cluster, &node, fault)?,
+        FaultKind::CrashBeforeCheckpoint => divergence::crash_before_checkpoint(cluster, leader, fault)?,
+        FaultKind::DoubleFailover => divergence::fail_over_twice(cluster, leader, fault)?,
+        FaultKind::PowerLossInRepair => divergence::lose_power_twice(cluster, leader, fault)?,
         FaultKind::ClockStep => hardware::step_clock(cluster, &node, fault.chance)?,
         FaultKind::AddKilled => interrupted::kill_add(cluster, &node, fault)?,
         FaultKind::RestartStorm => interrupted::restart_storm(&node, fault.chance)?.killed_at(at),

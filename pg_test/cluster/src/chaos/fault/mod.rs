@@ -1,6 +1,7 @@
 //! Injecting faults into a cluster, and undoing them. [`inject()`] and [`undo()`] are the way in.
 
 mod damage;
+mod divergence;
 mod exit_watch;
 mod hardware;
 mod inject;
