@@ -23,9 +23,10 @@ PGTESTDIR := $(or $(TMPDIR),/tmp)/biha-pgrx-test
 help:
 	@echo 'make demo       three servers, a write load, a killed leader, a switchover'
 	@echo 'make test       the tests that need no cluster'
-	@echo 'make quick      before each commit: the core, the tests in the server, 25 scenarios'
+	@echo 'make quick      before each commit: clippy, the core, the tests in the server, 25 scenarios'
 	@echo 'make check      lints and tests on this PostgreSQL, and some scenarios on the newest one'
 	@echo 'make check-extended  the slow scenarios and proofs that make check omits'
+	@echo 'make check-assert  the scenarios on a PostgreSQL that is built with assertions'
 	@echo 'make check-all  everything on PostgreSQL 15 to 18, older releases, RPM, containers, Kubernetes, backup tools, drivers'
 	@echo 'make bench      the figures, beside their targets'
 	@echo 'make docs       the manual as a site with search, in $(TARGET)/book'
@@ -34,6 +35,7 @@ help:
 	@echo 'make uninstall  remove both'
 	@echo 'make chaos      faults of every kind and planned operations under lag, on real servers'
 	@echo 'make soak       the model one fault deeper, a million simulated clusters, the scenarios with their time limits, faults on real servers for HOURS (8)'
+	@echo 'make soak-boundaries  the whole matrix of WAL boundaries, on this PostgreSQL and the newest one'
 	@echo 'make soak-overload  an overloaded leader for MINUTES (60), which must not be replaced'
 	@echo 'make soak-timeout  full load for MINUTES (60) with the election timeout for one data center, which must cause no election'
 	@echo 'make soak-fuzz  hostile bytes with libFuzzer, SOAK_SECONDS (3600) for each target'
@@ -139,11 +141,12 @@ fmt:
 # With the examples, cargo takes the dependencies as clippy has just checked them, and does not check them again with fewer features.
 # The program bihactl has the name of its library, whose pages it would overwrite.
 DOCUMENTED = --lib --examples --bin bench --bin chaos --bin demo
+CLIPPY     = $(CARGO) clippy --workspace --all-targets $(FEATURES) -- -D warnings
 
 .PHONY: lint
 lint:
 	$(CARGO) fmt --all -- --check
-	$(CARGO) clippy --workspace --all-targets $(FEATURES) -- -D warnings
+	$(CLIPPY)
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --no-deps --document-private-items $(FEATURES) $(DOCUMENTED)
 	scripts/deny bans licenses sources
 
@@ -167,6 +170,7 @@ QUICK = kill9_postmaster:: silent_loss_of_leader_with_short_heartbeats partition
 .PHONY: quick
 quick: deps-servers
 	$(CARGO) fmt --all -- --check
+	$(CLIPPY)
 	$(CARGO) test $(CRATES) --test architecture --test links --test scenarios
 	$(MAKE) test-cluster FILTER="$(QUICK)"
 	$(MAKE) test-server
@@ -179,7 +183,11 @@ test: deps-tests
 # Runs the scenarios in which versions of PostgreSQL may differ on the newest one, in a place of its own (scripts/with-pg). Only the
 # extension is built for it: the scenarios and bihactl are the same for all versions.
 NEWEST    := $(if $(shell command -v micromamba),18,sid)
-DIFFER     = kill9_postmaster:: hint_bits_of_a_lost_commit files_of_a_lost_transaction a_new_cluster_encrypts logical_slots:: a_follower_whose_wal_is_removed a_rewind_takes_wal_from_the_archive planned_changes_leave_no_commit_in_doubt
+DIFFER     = $(or $(shell scripts/version-scenarios),$(error could not list the scenarios that depend on the version)) \
+             kill9_postmaster:: hint_bits_of_a_lost_commit files_of_a_lost_transaction logical_slots:: a_follower_whose_wal_is_removed \
+             a_rewind_takes_wal_from_the_archive planned_changes_leave_no_commit_in_doubt wal_boundaries:: verified_repairs::
+# The PostgreSQL of conda-forge is built without systemd, and so is the one with assertions.
+NO_SYSTEMD = --skip systemd_hears_of_no_stop_in_a_demotion
 ON_NEWEST  = DEPS=deps-servers scripts/with-pg $(NEWEST)
 .PHONY: test-newest
 test-newest: install-newest
@@ -192,21 +200,43 @@ install-newest:
 .PHONY: scenarios-newest
 scenarios-newest:
 	@if $(ON_NEWEST) true; then \
-	    DEPS=deps-servers JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/with-pg $(NEWEST) scripts/test-servers) -- $(DIFFER); \
+	    DEPS=deps-servers JOBS=$(JOBS) LOGS=scenarios-newest $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/with-pg $(NEWEST) scripts/test-servers) -- \
+	        $(or $(FILTER),$(DIFFER) $(if $(filter sid,$(NEWEST)),,$(NO_SYSTEMD))); \
 	else \
-	    echo 'NOT RUN: the tests on the newest PostgreSQL: it could not be installed' >&2; fi
+	    scripts/not-run 'the tests on the newest PostgreSQL' 'it could not be installed'; fi
 
-# Runs what `make check` omits in order to finish within 25 minutes.
-EXTENDED = $(shell grep '^[a-z]' pg_test/cluster/extended-scenarios)
+# The names in one of the lists of scenarios.
+LISTED = $(shell grep '^[a-z]' pg_test/cluster/$(1))
+
+# Runs the scenarios, or those of FILTER="name name", on this major version of PostgreSQL built with assertions. Those of CONSISTENT,
+# which repair nodes, then run again with wal_consistency_checking. The library is the same as for other tests.
+ASSERT     = $(or $(BIHA_CACHE),/var/cache/biha-test)/postgresql-$(PG:pg%=%)-assert
+CONSISTENT = $(if $(FILTER),,kill9_postmaster:: prepared_transactions:: a_leader_killed_before_its_first_checkpoint hint_bits_of_a_lost_commit \
+             files_of_a_lost_transaction crashes_under_load_leave_the_leaders_data a_seal_under_load_loses_no_commit)
+ON_ASSERT  = JOBS=$(JOBS) $(SERVERS) $(call RUNNER,env PG_CONFIG=$(ASSERT)/bin/pg_config $(CURDIR)/scripts/test-servers) --
+.PHONY: check-assert
+check-assert: $(if $(FILTER),,deps-tests)
+	@PG_CONFIG=$(PG_CONFIG) scripts/deps assert
+	scripts/build-assert $(PG:pg%=%) $(ASSERT)
+	$(MAKE) install-for-tests
+	$(MAKE) install-extension PROFILE=dev PG_CONFIG=$(ASSERT)/bin/pg_config
+	status=0; \
+	LOGS=scenarios-assert $(ON_ASSERT) $(or $(FILTER),$(ORDINARY) $(NO_SYSTEMD) $(addprefix --skip ,$(call LISTED,assert-exclusions))) || status=1; \
+	$(if $(CONSISTENT),BIHA_WAL_CONSISTENCY=1 LOGS=scenarios-consistency $(ON_ASSERT) $(CONSISTENT) || status=1;) \
+	exit $$status
+
+# Runs what `make check` omits in order to finish within 40 minutes.
+EXTENDED = $(call LISTED,extended-scenarios)
 .PHONY: check-extended
 check-extended: deps-tests
+	$(MAKE) releases
 	$(MAKE) test-cluster FILTER="--exact $(EXTENDED)"
 	$(MAKE) test-proofs
 
 # Takes hours. On 16 without the crates' tests: they copy PostgreSQL's programs, and those of conda-forge look for their files
 # where they were installed.
 .PHONY: check-all
-check-all: check check-extended test-upgrade test-rpm test-containers test-kubernetes test-backups test-ansible test-drivers test-poolers test-major-upgrade
+check-all: check check-extended check-assert test-upgrade test-rpm test-containers test-kubernetes test-backups test-ansible test-drivers test-poolers test-major-upgrade
 	scripts/with-pg 16 make test-server releases test-cluster
 	set -e; for suite in trixie sid; do scripts/with-pg $$suite make test releases test-cluster; done
 
@@ -314,15 +344,17 @@ install-library:
 
 # Runs all scenarios but the random faults and those that need other programs, or those of FILTER="name name", several at a time.
 # OMIT="name name" omits further ones. With SCENARIO="name name" it runs these one after the other, and shows all that they print.
+# REPEAT=n runs each n times, several at a time.
 JOBS    ?= $(shell expr 2 '*' $$(nproc))
 # Under root each scenario has a /dev/shm of its own, into which only a subdirectory can be mounted (scripts/isolated).
 SERVERDIR = $(if $(SUDO),$(TESTDIR),$(TESTDIR:/dev/shm=/dev/shm/biha))
 SERVERS  = BIHA_TEST_DIR=$(SERVERDIR) BIHA_RELEASES=$(RELEASES) $(CARGO) test $(CRATES) --test servers
 RUNNER   = --config 'target."cfg(all())".runner = [$(patsubst %,"%"$(comma),$(1))]'
 comma    = ,
+ORDINARY = --skip chaos:: --skip ansible:: --skip backup_tools:: --skip drivers:: --skip major_upgrade:: --skip poolers::
 .PHONY: test-cluster
 test-cluster: install-for-tests
-	$(if $(SCENARIO),$(SERVERS) $(call RUNNER,$(CURDIR)/scripts/isolated) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(FILTER),--skip chaos:: --skip ansible:: --skip backup_tools:: --skip drivers:: --skip major_upgrade:: --skip poolers:: --skip an_hour_of $(addprefix --skip ,$(OMIT))))
+	$(if $(if $(REPEAT),,$(SCENARIO)),$(SERVERS) $(call RUNNER,$(CURDIR)/scripts/isolated) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(SCENARIO),$(FILTER),$(ORDINARY) $(addprefix --skip ,$(OMIT))))
 
 # Builds what that runs.
 .PHONY: build-for-cluster
@@ -333,13 +365,14 @@ build-for-cluster: install-for-tests
 RELEASES ?= $(abspath $(TARGET))/releases
 .PHONY: previous-release
 previous-release:
-	PG_CONFIG=$(PG_CONFIG) scripts/build-release 10b3450 $(RELEASES)/0.3.0
+	PG_CONFIG=$(PG_CONFIG) scripts/build-release ff933f99 $(RELEASES)/0.4.0
 
 # Builds all earlier releases.
 .PHONY: releases
 releases: previous-release
 	PG_CONFIG=$(PG_CONFIG) scripts/build-release 57b8d3d $(RELEASES)/0.1.0
 	PG_CONFIG=$(PG_CONFIG) scripts/build-release 41010cc $(RELEASES)/0.2.0
+	PG_CONFIG=$(PG_CONFIG) scripts/build-release 10b3450 $(RELEASES)/0.3.0
 
 .PHONY: test-upgrade
 test-upgrade: releases
@@ -436,8 +469,13 @@ soak-model:
 
 # Runs the scenarios one at a time with their limits on times and on lost rows. Nothing else may run on the machine.
 .PHONY: soak-scenarios
-soak-scenarios: deps-tests previous-release
+soak-scenarios: deps-tests releases
 	BIHA_LONG=1 $(MAKE) test-cluster JOBS=1
+
+# Runs every case of the matrix of WAL boundaries, or those with CASES in their names, on this PostgreSQL and on the newest one.
+.PHONY: soak-boundaries
+soak-boundaries: deps-servers
+	$(MAKE) -k test-cluster test-newest FILTER="--ignored wal_boundaries::"
 
 # Overloads a leader for MINUTES (60). The probe must raise no alarm.
 .PHONY: soak-overload
@@ -450,7 +488,7 @@ soak-timeout: deps-servers
 	$(MAKE) test-cluster SCENARIO="--ignored an_hour_of_full_load"
 
 .PHONY: soak
-soak: soak-model soak-sim soak-scenarios soak-overload soak-timeout soak-chaos
+soak: soak-model soak-sim soak-scenarios soak-boundaries soak-overload soak-timeout soak-chaos
 
 .PHONY: bench
 bench: deps-tests install
