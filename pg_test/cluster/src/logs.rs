@@ -30,6 +30,9 @@ const LOOKED_AT: [&str; 16] = [
 /// SQLSTATEs of internal errors and of damaged data, as they stand in the prefix of a line. A Rust panic in a server
 /// process is reported with one of them, too.
 const INTERNAL: [&str; 3] = [" XX000 ", " XX001 ", " XX002 "];
+/// The warnings of a verification that has found a difference. They count as damaged data.
+const DIFFERENT: [&str; 2] =
+    ["the verification of this node's repair failed", "the nodes hold different data"];
 /// How the postmaster reports a process that has aborted.
 const ABORTED: &str = " was terminated by signal 6";
 
@@ -89,7 +92,7 @@ pub fn unexpected<'a>(log: &'a str, expected: &[Expected]) -> Vec<&'a str> {
 impl Expected {
     fn excuses(&self, line: &str) -> bool {
         let of_any_message = self.pattern.ends_with(":  ");
-        let internal = INTERNAL.iter().any(|state| line.contains(state));
+        let internal = INTERNAL.iter().chain(&DIFFERENT).any(|state| line.contains(state));
         matches(self.pattern, line) && !(of_any_message && internal)
     }
 }
@@ -173,6 +176,12 @@ thread '<unnamed>' panicked at src/lib.rs:1:1:
             assert_eq!(unexpected(&line(code, level), &any).len(), 1, "{code}");
             let named = expect("startup XX00*:  it is", "this very one");
             assert!(unexpected(&line(code, level), &[any[0], named]).is_empty(), "{code}");
+        }
+        for warning in DIFFERENT {
+            assert_eq!(
+                unexpected(&format!("… biha agent 01000 WARNING:  {warning}: block 1"), &any).len(),
+                1
+            );
         }
         assert!(unexpected(&line("58030", "ERROR"), &any).is_empty());
         assert!(unexpected("… client backend 22023 ERROR:  no SQLSTATE is XX000", &any).is_empty());

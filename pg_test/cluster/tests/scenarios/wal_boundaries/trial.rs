@@ -257,13 +257,25 @@ impl<'a> Trial<'a> {
     /// Reconnects the subject so that only the chosen source can supply it, and waits until it has all rows.
     fn bring_back(&mut self) -> Result<()> {
         let (subject, network) = (self.subject, self.cluster.network()?);
-        match (self.case.source, self.case.step) {
-            (Source::Leader | Source::Archive, _) => {}
-            (_, Step::Promote) => self.leader.kill_all()?,
-            _ => network.drop_matching(subject.id, &format!("tcp sport {}", self.leader.address.port))?,
+        let block =
+            |node: &Node| network.drop_matching(subject.id, &format!("tcp sport {}", node.address.port));
+        if self.case.step == Step::Promote && self.case.source != Source::Leader {
+            self.leader.kill_all()?;
         }
-        for node in self.cluster.servers().filter(|node| node.id != subject.id) {
-            network.mend(subject.id, node.id)?;
+        if self.leader.postmaster().is_some()
+            && self.case.missed != Missed::None
+            && self.case.step != Step::Rewind
+        {
+            // Until the subject follows the new leader, its receiver would take WAL from the former leader's server.
+            self.cluster.others(subject.id).into_iter().try_for_each(block)?;
+            self.cluster.others(subject.id).iter().try_for_each(|node| network.mend(subject.id, node.id))?;
+            subject.thaw()?;
+            subject.wait_log(0, &format!("term {}: FOLLOW", self.leader.own_status()?.term), LONG_ENOUGH)?;
+        }
+        subject.freeze()?;
+        network.heal()?;
+        if self.case.source == Source::Follower {
+            block(self.leader)?;
         }
         subject.thaw()?;
         if self.leader.postmaster().is_some() {
@@ -283,6 +295,7 @@ impl<'a> Trial<'a> {
             Replay::Current | Replay::Behind => Ok(()),
         })?;
         self.wait_rows(subject)?;
+        ensure!(self.case.step != Step::Rewind || repairs_since(subject, 0)? > 0, "it was not repaired");
         let has_restored = subject.log_since(0)?.contains("restored log file");
         ensure!(has_restored || self.case.source != Source::Archive, "the archive was not used");
         Ok(())
@@ -294,13 +307,15 @@ impl<'a> Trial<'a> {
         let term = leader.own_status()?.term;
         let has_all = format!("{RECEIVED} >= {}", leader.value("SELECT pg_current_wal_flush_lsn() - '0/0'")?);
         poll_servers("the subject's reaction to the leader", LONG_ENOUGH, || {
-            if self.case.step == Step::Rewind {
+            // A repair would end the operator's pause, so it waits for the end of the pause.
+            if self.case.step == Step::Rewind && self.case.replay != Replay::Paused {
                 ensure!(repairs_since(subject, 0)? > 0, "it was not repaired");
                 return Ok(());
             }
             let own = subject.own_status()?;
             ensure!((own.leader, own.term) == (Some(leader.id), term), "it is {own:?}");
-            let awaits_replay = subject.log_since(0)?.contains("replay must advance");
+            let awaits_replay =
+                self.case.step == Step::Rewind || subject.log_since(0)?.contains("replay must advance");
             ensure!(
                 self.case.source != Source::Leader || awaits_replay || subject.value(&has_all)? == "t",
                 "it lacks WAL"
