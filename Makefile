@@ -209,10 +209,10 @@ scenarios-newest:
 LISTED = $(shell grep '^[a-z]' pg_test/cluster/$(1))
 
 # Runs the scenarios, or those of FILTER="name name", on this major version of PostgreSQL built with assertions. Those of CONSISTENT,
-# which repair nodes, then run again with wal_consistency_checking. The library is the same as for other tests.
+# which repair nodes, then run again with wal_consistency_checking. That logs a page image for each row, so they must not load in bulk.
 ASSERT     = $(or $(BIHA_CACHE),/var/cache/biha-test)/postgresql-$(PG:pg%=%)-assert
-CONSISTENT = $(if $(FILTER),,kill9_postmaster:: prepared_transactions:: a_leader_killed_before_its_first_checkpoint hint_bits_of_a_lost_commit \
-             files_of_a_lost_transaction crashes_under_load_leave_the_leaders_data a_seal_under_load_loses_no_commit)
+CONSISTENT = $(if $(FILTER),,kill9_postmaster_fails_over current_leader_rewind prepared_transactions:: a_leader_killed_before_its_first_checkpoint hint_bits_of_a_lost_commit \
+             files_of_a_lost_transaction)
 ON_ASSERT  = JOBS=$(JOBS) $(SERVERS) $(call RUNNER,env PG_CONFIG=$(ASSERT)/bin/pg_config $(CURDIR)/scripts/test-servers) --
 .PHONY: check-assert
 check-assert: $(if $(FILTER),,deps-tests)

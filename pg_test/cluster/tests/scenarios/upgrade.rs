@@ -138,7 +138,9 @@ fn nodes_of_0_4_0_and_new_ones_run_in_one_cluster() {
 fn a_rewind_beside_an_older_leader_is_verified_after_the_upgrade() {
     let name = test_name!();
     let Some(release) = Release::find(name, "0.4.0") else { return };
-    run(name, with_http().release(release), &failover_lines(), |cluster, _| {
+    let mut expected = failover_lines();
+    expected.push(expect("42883 ERROR:  function biha.verify_step", "the extension is not updated yet"));
+    run(name, with_http().release(release), &expected, |cluster, _| {
         let id = cluster.others(cluster.leader()?.id)[0].id;
         cluster.install_this_release(id)?;
         cluster.node(id).restart(StopMode::Fast)?;
