@@ -8,6 +8,7 @@ mod own_address;
 mod prepared_transactions;
 mod required_settings;
 pub mod trial;
+mod truncated_segments;
 mod unfinished_promotion;
 mod unflushed_segments;
 pub mod worker_places;
@@ -88,6 +89,11 @@ pub fn prepare(first: bool) -> Result<(), Refusal> {
     let removed = unfinished_promotion::clear().map_err(|e| could_not("remove unused history files", &e))?;
     if !removed.is_empty() {
         pgrx::log!("removed history files of a promotion that did not happen: {}", removed.join(", "));
+    }
+    match truncated_segments::extend() {
+        Ok(names) if names.is_empty() => {}
+        Ok(names) => pgrx::log!("extended truncated WAL segments: {}", names.join(", ")),
+        Err(error) => pgrx::log!("could not extend truncated WAL segments: {error}"),
     }
     let removed = remove_unflushed_segments().map_err(|e| could_not("remove segments without WAL", &e))?;
     if !removed.is_empty() {

@@ -165,3 +165,10 @@ fn damage_beside_leader(name: &str, damage: fn(&Tail, &Path) -> Result<()>) {
 fn a_corrupt_record_is_reported_and_received_again() {
     damage_beside_leader(test_name!(), Tail::corrupt_in);
 }
+
+#[test]
+fn a_truncated_segment_is_reported_and_received_again() {
+    damage_beside_leader(test_name!(), |tail, file| {
+        Ok(File::options().write(true).open(file)?.set_len(tail.offset)?)
+    });
+}

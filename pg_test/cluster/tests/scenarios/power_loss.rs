@@ -17,6 +17,7 @@ use biha_cluster_tests::skip::not_run;
 use biha_cluster_tests::wait::wait_until;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::lost_acknowledged_wal::WAL_LOST;
 
 /// Number of repetitions. What is on a disk when the power goes depends on milliseconds.
 const TIMES: usize = 3;
@@ -92,7 +93,7 @@ fn power_loss_of_followers_after_a_change_of_leader() {
 #[test]
 fn power_loss_before_the_first_flush_of_a_timeline() {
     let name = test_name!();
-    run(name, Cluster::builder(), &expected(), |cluster, figures| {
+    run(name, Cluster::builder(), &[expected(), vec![WAL_LOST]].concat(), |cluster, figures| {
         let leader = cluster.leader()?;
         let (target, victim) = (cluster.others(leader.id)[0], cluster.others(leader.id)[1]);
         cluster.set_leader(target, target.id)?;
