@@ -15,7 +15,6 @@ use crate::board::damaged_pages::{forget, noted};
 use crate::members::block_repair::{self, Reasons};
 use crate::members::block_state::BlockState;
 use crate::pg::block::{self, Fork, Place, Stored};
-use crate::pg::client::Client;
 use crate::pg::{compat, page_scan, recovery, wait};
 
 /// The greatest number of a block (`MaxBlockNumber`, block.h).
@@ -223,14 +222,7 @@ fn block_for_leader(
     timeline: Option<i64>,
     lsn: Option<&str>,
 ) -> TableIterator<'static, (name!(damage, Option<String>), name!(page, Option<Vec<u8>>))> {
-    // Whoever may call biha's functions may not read all tables.
-    if !Client::of_this_session().is_some_and(|client| client.is_superuser() || client.is_member()) {
-        error_with_hint(
-            PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
-            "only the members of the cluster may read blocks",
-            "",
-        );
-    }
+    super::require_access_to_blocks();
     let number = |name, value| match u32::try_from(require(name, value)) {
         Ok(value) => value,
         Err(_) => invalid(format!("{name} must be between 0 and {}", u32::MAX), ""),

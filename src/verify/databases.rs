@@ -39,9 +39,9 @@ pub fn verify(
     compare(&mut comparison, selection)?;
     let Comparison { mut nodes, report, .. } = comparison;
     let summary = report.summary();
-    // A run that has omitted a node must not hide a difference that an earlier run found there.
-    let may_hide = report.findings().iter().any(|finding| finding.kind == Kind::Node)
-        && last_verification::read().is_some_and(|last| last.different > 0);
+    // An incomplete run must not hide a difference that an earlier run has found.
+    let may_hide =
+        summary.not_compared > 0 && last_verification::read().is_some_and(|last| last.different > 0);
     if summary.different > 0 || *selection == Selection::default() && !may_hide {
         // A node that cannot store the summary keeps its last one, whose age shows that.
         let _ = nodes.ask::<()>(&nodes.all(), &Request::Record(summary));

@@ -13,6 +13,7 @@ use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process::{has_pending, signal, stop};
+use biha_cluster_tests::run::give_to_server_user;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 use rustix::process::Signal;
@@ -36,6 +37,7 @@ fn lines() -> Vec<Expected> {
 fn inject(node: &Node, fault: &str) -> Result<PathBuf> {
     let file = node.data.join(format!("pg_biha/fault.{fault}"));
     fs::write(&file, "")?;
+    give_to_server_user(&file)?;
     Ok(file)
 }
 
@@ -85,7 +87,7 @@ fn crash_before_first_checkpoint(cluster: &Cluster) -> Result<&Node> {
     stop(wait_process(second, "checkpointer", LONG_ENOUGH)?.pid)?;
     make_leader(cluster, second.id)?;
     stop_replication(cluster, second)?;
-    second.query(&format!("UPDATE t SET n = n + 1; COMMIT; {EVICT}"))?;
+    second.query(&format!("BEGIN; UPDATE t SET n = n + 1; COMMIT; {EVICT}"))?;
     kill_leader(cluster, second)
 }
 
@@ -246,12 +248,14 @@ fn an_spgist_index_accepts_inserts_after_a_rewind() {
 /// Recovery and pg_rewind both take the corrupt record for the end of the WAL, so they overlook the written pages after it.
 #[test]
 fn all_data_is_compared_if_the_lost_wal_is_corrupt() {
-    run(test_name!(), builder(), &lines(), |cluster, _| {
+    let mut lines = lines();
+    lines.push(crate::lost_acknowledged_wal::WAL_LOST);
+    run(test_name!(), builder(), &lines, |cluster, _| {
         create_tables(cluster)?;
         let (old, session) = checkpointed_leader(cluster)?;
         stop_replication(cluster, old)?;
         let (file, offset) = next_record(&session)?;
-        session.query(&format!("UPDATE t SET n = n + 1; COMMIT; {EVICT}"))?;
+        session.query(&format!("BEGIN; UPDATE t SET n = n + 1; COMMIT; {EVICT}"))?;
         kill_leader(cluster, old)?;
         File::options()
             .write(true)
