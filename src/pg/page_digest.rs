@@ -117,7 +117,8 @@ impl PageDigests {
             // A primary hands out values that it has logged in advance, so only the last record is the same on all servers.
             Method::Sequence => return Ok(page.lsn().0),
             Method::SpGist if place.block == 0 && spgist::is_metapage(page) => {
-                if spgist::take_cache(page) >= live_pages::block_count(place) {
+                let highest_cached = spgist::take_cache(page);
+                if highest_cached >= live_pages::block_count(place) {
                     return Err("the metapage refers to a block beyond the end of the index".into());
                 }
             }

@@ -92,16 +92,17 @@ fn compare(args: &Verify) -> Result<Vec<Finding>> {
     })
 }
 
-/// Prefers the named server to the leader, because the user may not be able to log in elsewhere.
+/// Prefers the leader, because a long statement on a follower can hold up replay. The user may be able to log in only on the named server.
 fn connect_to_data_node(args: &Connect) -> Result<Client> {
     let login = connect::login(args)?;
     let connected = || {
         let mut client = login.connect().map_err(|error| connect::explain(args, error))?;
         let (view, _) = read_view(&mut client)?;
         let own = client.query_one("SELECT current_setting('biha.id')::int", &[])?.get(0);
-        match view.node(own).is_some_and(NodeView::is_referee) {
-            true => Ok(connect::leader(args, &login)?.0),
-            false => Ok(client),
+        match connect::leader(args, &login) {
+            Ok((leader, _)) => Ok(leader),
+            Err(error) if view.node(own).is_some_and(NodeView::is_referee) => Err(error),
+            Err(_) => Ok(client),
         }
     };
     connected().map_err(|error: anyhow::Error| match login.dbname.as_str() {
