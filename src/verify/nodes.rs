@@ -211,7 +211,8 @@ impl<'a> Nodes<'a> {
                 match answers.get(id) {
                     None => {}
                     Some(Some(replayed)) if replayed.timeline > wanted.timeline => {
-                        return Err(Error::LeaderChanged);
+                        node.failure =
+                            Some(Error::NoAnswer(*id, "it is on a newer timeline than the leader".into()));
                     }
                     Some(Some(replayed)) if *replayed >= wanted => node.is_behind = false,
                     Some(Some(_)) if !node.is_behind && began.elapsed() < self.limits.max_lag => {

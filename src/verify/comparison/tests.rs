@@ -133,7 +133,7 @@ fn what_cannot_be_compared_is_counted() {
         |timeline, lsn| Simulated { replayed: Position { timeline, lsn: Lsn(lsn) }, ..node(|_| 2) };
     assert_eq!(with(replayed(2, 499)).unwrap(), ["not compared 3 70+2"]);
     assert_eq!(with(replayed(1, 900)).unwrap(), ["not compared 3 70+2"]);
-    assert_eq!(with(replayed(3, 900)), Err(Error::LeaderChanged));
+    assert_eq!(with(replayed(3, 900)).unwrap(), ["not compared 3 0+1", "not compared 3 0+64"]);
     assert_eq!(
         with(Simulated { is_down: true, ..node(|_| 1) }).unwrap(),
         ["not compared 3 0+1", "not compared 3 0+1000"]
