@@ -30,54 +30,6 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'apply_parameters_wrapper';
 
-CREATE FUNCTION "last_verification"() RETURNS TABLE (
-    "finished_at" timestamp with time zone,
-    "result" TEXT,
-    "equal" bigint,
-    "different" bigint,
-    "not_compared" bigint,
-    "detail" TEXT
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'last_verification_wrapper';
-
-CREATE FUNCTION "repair_verification"() RETURNS TABLE (
-    "state" TEXT,
-    "detail" TEXT
-)
-STRICT STABLE PARALLEL SAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'repair_verification_wrapper';
-
-CREATE FUNCTION "verify"(
-    "databases" TEXT[] DEFAULT NULL,
-    "tables" TEXT[] DEFAULT NULL,
-    "max_rate" bigint DEFAULT 0,
-    "max_lag" interval DEFAULT '30 s',
-    "progress" bool DEFAULT false
-) RETURNS TABLE (
-    "result" TEXT,
-    "node" INT,
-    "kind" TEXT,
-    "database" TEXT,
-    "relation" TEXT,
-    "block" bigint,
-    "count" bigint,
-    "detail" TEXT,
-    "hint" TEXT
-)
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'verify_wrapper';
-
-CREATE FUNCTION "verify_step"(
-    "request" TEXT
-) RETURNS TEXT
-VOLATILE PARALLEL UNSAFE
-LANGUAGE c
-AS 'MODULE_PATHNAME', 'verify_step_wrapper';
-
 CREATE FUNCTION "block_for_leader"(
     "tablespace" bigint,
     "database" bigint,
@@ -289,6 +241,18 @@ STRICT VOLATILE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'kept_slots_wrapper';
 
+CREATE FUNCTION "last_verification"() RETURNS TABLE (
+    "finished_at" timestamp with time zone,
+    "result" TEXT,
+    "equal" bigint,
+    "different" bigint,
+    "not_compared" bigint,
+    "detail" TEXT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'last_verification_wrapper';
+
 CREATE FUNCTION "lost_transactions"() RETURNS TABLE (
     "timeline" bigint,
     "xid" bigint,
@@ -435,6 +399,14 @@ CREATE FUNCTION "repair_block"(
 VOLATILE PARALLEL UNSAFE 
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'repair_block_of_file_wrapper';
+
+CREATE FUNCTION "repair_verification"() RETURNS TABLE (
+    "state" TEXT,
+    "detail" TEXT
+)
+STRICT STABLE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'repair_verification_wrapper';
 
 CREATE FUNCTION "reset_node_error"() RETURNS bool
 STRICT VOLATILE PARALLEL UNSAFE
@@ -1018,6 +990,34 @@ CREATE FUNCTION "unloaded_files"() RETURNS TABLE (
 STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'unloaded_files_wrapper';
+
+CREATE FUNCTION "verify"(
+    "databases" TEXT[] DEFAULT NULL,
+    "tables" TEXT[] DEFAULT NULL,
+    "max_rate" bigint DEFAULT 0,
+    "max_lag" interval DEFAULT '30 s',
+    "progress" bool DEFAULT false
+) RETURNS TABLE (
+    "result" TEXT,
+    "node" INT,
+    "kind" TEXT,
+    "database" TEXT,
+    "relation" TEXT,
+    "block" bigint,
+    "count" bigint,
+    "detail" TEXT,
+    "hint" TEXT
+)
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'verify_wrapper';
+
+CREATE FUNCTION "verify_step"(
+    "request" TEXT
+) RETURNS TEXT
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'verify_step_wrapper';
 
 CREATE PROCEDURE biha."wait_for_lsn"("lsn" pg_lsn, "timeout" interval DEFAULT '10 s')
 LANGUAGE c AS 'MODULE_PATHNAME', 'wait_for_lsn_wrapper';
