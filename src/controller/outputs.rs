@@ -44,7 +44,7 @@ impl Controller {
                     match order {
                         Order::PrepareHandover { .. } => board::hold().set_current(Some(id)),
                         // The agent needs this leader's history.
-                        Order::Follow { .. } => self.publish(),
+                        Order::Follow { .. } | Order::Restart { rewind: Some(_), .. } => self.publish(),
                         _ => {}
                     }
                     board::orders::give(id, &order);

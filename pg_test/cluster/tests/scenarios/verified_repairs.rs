@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::{Session, single};
-use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::pause_point::PausePoint;
@@ -20,12 +20,17 @@ use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, freeze_other_walsenders, make_leader, wait_process};
 use crate::wal_trimming::{
-    EVICT, UPDATE, builder, checkpointed_leader, crash_after, create_tables, expect_leaders_data,
-    expect_rewound, stop_replication, table_file,
+    EVICT, UPDATE, checkpointed_leader, crash_after, create_tables, expect_leaders_data, expect_rewound,
+    stop_replication, table_file,
 };
 
 const VERIFIED: &str = "verified this node's repair";
 const FAILED: &str = "the verification of this node's repair failed";
+
+/// A commit of the probe in the lost WAL would change which repair is chosen.
+fn builder() -> Builder {
+    crate::wal_trimming::builder().setting("biha.watchdog_timeout", "0")
+}
 
 fn lines() -> Vec<Expected> {
     let mut lines = failover_lines();
