@@ -73,7 +73,10 @@ pub fn type_row(cluster: &Cluster, node: &Node, what: &str) -> Result<String> {
 fn each_row_has_a_test() -> Result<()> {
     let mut sources = String::new();
     for file in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios"))? {
-        sources += &fs::read_to_string(file?.path())?;
+        let path = file?.path();
+        if path.is_file() {
+            sources += &fs::read_to_string(path)?;
+        }
     }
     let typed: Vec<&str> = sources.split("type_row(").filter_map(|call| call.split('"').nth(1)).collect();
     for (what, scenario) in SHOWN_BY {
