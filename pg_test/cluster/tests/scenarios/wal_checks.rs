@@ -13,6 +13,7 @@ use biha_cluster_tests::scenario::run;
 
 use crate::archive::Archive;
 use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::lost_acknowledged_wal::WAL_LOST;
 
 /// Has a leader fill some files with records. Gives the last of them.
 fn write(leader: &Node) -> Result<String> {
@@ -48,36 +49,41 @@ fn damage(file: &Path) -> Result<()> {
 #[test]
 fn missing_and_damaged_wal_is_found_before_a_restore_needs_it() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archive.that_takes_all(Cluster::builder()), &failover_lines(), |cluster, _| {
-        let old = cluster.leader()?;
-        let before = write(old)?;
-        let leader = cluster.others(old.id)[0];
-        cluster.set_leader(old, leader.id)?;
-        cluster.wait_healthy(LONG_ENOUGH)?;
-        let after = write(leader)?;
-        archive.wait_for(&after)?;
-        cluster.wait_caught_up(LONG_ENOUGH)?;
-        for node in cluster.nodes() {
-            verify(cluster, node, archive.path(), 0, &["the archive: sound from"])?;
-        }
-        let follower = cluster.others(leader.id)[0];
-        follower.stop(StopMode::Fast)?;
-        verify(cluster, follower, archive.path(), 0, &["the archive: sound from"])?;
+    run(
+        test_name!(),
+        archive.that_takes_all(Cluster::builder()),
+        &[failover_lines(), vec![WAL_LOST]].concat(),
+        |cluster, _| {
+            let old = cluster.leader()?;
+            let before = write(old)?;
+            let leader = cluster.others(old.id)[0];
+            cluster.set_leader(old, leader.id)?;
+            cluster.wait_healthy(LONG_ENOUGH)?;
+            let after = write(leader)?;
+            archive.wait_for(&after)?;
+            cluster.wait_caught_up(LONG_ENOUGH)?;
+            for node in cluster.nodes() {
+                verify(cluster, node, archive.path(), 0, &["the archive: sound from"])?;
+            }
+            let follower = cluster.others(leader.id)[0];
+            follower.stop(StopMode::Fast)?;
+            verify(cluster, follower, archive.path(), 0, &["the archive: sound from"])?;
 
-        damage(&follower.data.join("pg_wal").join(&after))?;
-        fs::remove_file(archive.path().join(&before))?;
-        damage(&archive.path().join(&after))?;
-        let missing = format!("the archive: {before} is missing");
-        let (own, archived) =
-            (format!("pg_wal\": {after}: error in"), format!("the archive: {after}: error in"));
-        let words = [own.as_str(), missing.as_str(), archived.as_str()];
-        verify(cluster, follower, archive.path(), 1, &words)?;
-        // The follower has replayed the damaged file already.
-        follower.start()?;
-        cluster.wait_healthy(LONG_ENOUGH)?;
-        let mut doctor = follower.runner.command(&cluster.bihactl);
-        let said = both_streams(&output(doctor.args(["doctor", "-D"]).arg(&follower.data))?);
-        ensure!(said.contains(&own), "doctor does not show the result: {said}");
-        Ok(())
-    });
+            damage(&follower.data.join("pg_wal").join(&after))?;
+            fs::remove_file(archive.path().join(&before))?;
+            damage(&archive.path().join(&after))?;
+            let missing = format!("the archive: {before} is missing");
+            let (own, archived) =
+                (format!("pg_wal\": {after}: error in"), format!("the archive: {after}: error in"));
+            let words = [own.as_str(), missing.as_str(), archived.as_str()];
+            verify(cluster, follower, archive.path(), 1, &words)?;
+            // The follower has replayed the damaged file already.
+            follower.start()?;
+            cluster.wait_healthy(LONG_ENOUGH)?;
+            let mut doctor = follower.runner.command(&cluster.bihactl);
+            let said = both_streams(&output(doctor.args(["doctor", "-D"]).arg(&follower.data))?);
+            ensure!(said.contains(&own), "doctor does not show the result: {said}");
+            Ok(())
+        },
+    );
 }
