@@ -5,6 +5,7 @@ mod logical_copies;
 mod lowered_settings;
 pub mod minimum_settings;
 mod own_address;
+mod passed_forks;
 mod prepared_transactions;
 mod required_settings;
 pub mod trial;
@@ -94,6 +95,14 @@ pub fn prepare(first: bool) -> Result<(), Refusal> {
         Ok(names) if names.is_empty() => {}
         Ok(names) => pgrx::log!("extended truncated WAL segments: {}", names.join(", ")),
         Err(error) => pgrx::log!("could not extend truncated WAL segments: {error}"),
+    }
+    let removed =
+        passed_forks::remove_histories().map_err(|e| could_not("remove unusable history files", &e))?;
+    if !removed.is_empty() {
+        pgrx::log!(
+            "removed history files of timelines from which this node has diverged: {}",
+            removed.join(", ")
+        );
     }
     let removed = remove_unflushed_segments().map_err(|e| could_not("remove segments without WAL", &e))?;
     if !removed.is_empty() {

@@ -260,3 +260,22 @@ fn a_crashed_follower_replays_its_wal_before_it_is_rewound() {
         Ok(())
     });
 }
+
+/// A diverged follower can have the next leader's history file. PostgreSQL alone would refuse to start with that file.
+#[test]
+fn a_follower_starts_with_the_history_of_a_fork_that_it_has_passed() {
+    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
+        let leader = cluster.leader()?;
+        let node = cluster.others(leader.id)[0];
+        let (timeline, fork) = (leader.timeline()?, leader.value("SELECT pg_current_wal_flush_lsn()")?);
+        leader.query("CREATE TABLE t (n int)")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        node.stop(StopMode::Fast)?;
+        let former = fs::read_to_string(node.data.join(format!("pg_wal/{timeline:08X}.history")))?;
+        let history = format!("{former}{timeline}\t{fork}\tno reason\n");
+        write_as_server(node, &format!("{:08X}.history", timeline + 1), history.as_bytes())?;
+        node.start()?;
+        node.wait_log(0, "timelines from which this node has diverged", LONG_ENOUGH)?;
+        cluster.settle().map(drop)
+    });
+}
