@@ -3,7 +3,7 @@
 //!
 //! The name of a case lists its end of WAL, missed timelines, replay, source and next step. These known limits are allowed for:
 //!
-//! - A delayed follower can PANIC once at a timeline switch, and then restarts by itself.
+//! - A delayed follower can PANIC once at a timeline switch, and then restarts automatically.
 //! - A paused follower keeps a synchronous leader read-only if it is the only standby. So the leader always has another one here.
 //! - A follower with an incomplete record can stall until its restart in place, if its receiver learns of the new timelines before biha
 //!   has abandoned that record. So the other servers stay unreachable here until it follows the new leader.

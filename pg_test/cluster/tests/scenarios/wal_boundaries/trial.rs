@@ -47,7 +47,7 @@ fn builder(case: Case, archive: &Archive) -> Builder {
         (Source::Archive, _) => {
             archive.that_takes_all(Cluster::builder()).setting("restore_command", &archive.restore_command())
         }
-        // Two nodes must go on without the two that have the diverged WAL.
+        // Two nodes must continue without the two that have the diverged WAL.
         (_, Step::Rewind) => Cluster::builder().nodes(4),
         _ => Cluster::builder(),
     };
