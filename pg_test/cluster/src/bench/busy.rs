@@ -5,11 +5,11 @@ use std::hash::{BuildHasher, RandomState};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_postgres::config::TargetSessionAttrs;
 
-use super::figure::{Figure, Target, ms, repeat, spread};
+use super::figure::{Figure, Target, median, ms, repeat};
 use crate::client::{self, Session};
 use crate::cluster::{Builder, Cluster};
 use crate::node::{Node, StopMode};
@@ -24,6 +24,7 @@ const SCALE: u32 = 50;
 /// By how many ms a change of leader may exceed a plain promotion, and a rejoin may exceed plain crash recovery.
 const PAUSE_MARGIN: f64 = 100.0;
 const REJOIN_MARGIN: f64 = 3000.0;
+const VERIFICATION_TARGET: Target = Target::AtMost(2000.0);
 
 /// What the leader serves besides the clients that measure the pause.
 struct Workload {
@@ -67,13 +68,21 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
     let mut figures = Vec::new();
     for workload in &WORKLOADS {
         let name = |what: &str| format!("load {}: {what}", workload.name);
-        let [switchover, crash] = ["switchover", "crash"].map(name);
-        if !wanted(&switchover) && !wanted(&crash) {
-            continue;
-        }
+        let [switchover, crash, verification] = ["switchover", "crash", "repair is verified"].map(name);
         let run = Run { workload, duration: Duration::from_secs(seconds.into()) };
         let mut add = |name, target, series| figures.push(Figure { name, unit: "ms", target, series });
 
+        if workload.clients > 0 && wanted(&verification) {
+            let cluster = run.cluster(Cluster::builder().encrypted())?;
+            for (suffix, load_continues) in [("", false), (", load continues", true)] {
+                let name = format!("{verification}{suffix}");
+                let series = repeat(&name, times, &cluster, || run.verification(&cluster, load_continues))?;
+                add(name, VERIFICATION_TARGET, series);
+            }
+        }
+        if !wanted(&switchover) && !wanted(&crash) {
+            continue;
+        }
         let cluster = run.cluster(Cluster::builder().plain())?;
         let [promotion, recovery] =
             crashes(&name("plain promotion"), times, &cluster, || run.plain_crash(&cluster))?;
@@ -95,10 +104,6 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
         }
     }
     Ok(figures)
-}
-
-fn median(series: &[f64]) -> Result<f64> {
-    Ok(spread(series).context("nothing was measured")?.median)
 }
 
 /// What a crash has cost.
@@ -195,6 +200,36 @@ impl Run<'_> {
         let recovery = restart(old, || cluster.wait_healthy(LONG_ENOUGH).map(drop))?;
         judge(cluster, &record)?.expect_one_leader()?;
         Ok(Crash { pause, recovery })
+    }
+
+    /// Kills a leader that has diverged. Measures from its first session after the repair until that repair is verified.
+    fn verification(&self, cluster: &Cluster, load_continues: bool) -> Result<f64> {
+        let old = cluster.settle()?;
+        self.under_load(cluster, old, || {
+            old.freeze_walsenders()?;
+            old.query("UPDATE pgbench_accounts SET abalance = abalance WHERE aid = 1")?;
+            old.kill_all()
+        })?;
+        let new = cluster.leader()?;
+        let _load =
+            load_continues.then(|| pgbench::start(cluster, new, self.workload.clients)).transpose()?;
+        old.wait_gone(LONG_ENOUGH)?;
+        old.start_unawaited()?;
+        // The usual waits poll too seldom for this measurement.
+        let started = Instant::now();
+        let wait_for_state = |is_wanted: fn(&str) -> bool| {
+            while !old
+                .biha_value("SELECT state FROM biha.repair_verification()")
+                .is_ok_and(|state| is_wanted(&state))
+            {
+                ensure!(started.elapsed() < LONG_ENOUGH, "the repair was not verified");
+                sleep(Duration::from_millis(20));
+            }
+            Ok(Instant::now())
+        };
+        let from = client::reusing_sessions(|| wait_for_state(|state| state != "not needed"))?;
+        client::reusing_sessions(|| wait_for_state(|state| state == "verified"))?;
+        Ok(ms(from.elapsed()))
     }
 
     /// Kills the primary, and promotes a standby in the same instant: no time is spent on detection or on an election.

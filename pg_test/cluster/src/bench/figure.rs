@@ -80,6 +80,11 @@ pub fn spread(figures: &[f64]) -> Option<Spread> {
     Some(Spread { median, min, max, count: sorted.len() })
 }
 
+/// The median of a series, which must not be empty.
+pub fn median(series: &[f64]) -> Result<f64> {
+    Ok(spread(series).context("nothing was measured")?.median)
+}
+
 /// The table that is printed in the end.
 pub fn table(figures: &[Figure]) -> String {
     let width = figures.iter().map(|figure| figure.name.chars().count()).max().unwrap_or(0);

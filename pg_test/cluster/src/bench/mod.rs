@@ -11,5 +11,6 @@ pub mod prewarm;
 pub mod proxy;
 pub mod sites;
 pub mod steady;
+pub mod verification;
 
 pub use figure::{Figure, Spread, Target, ms, repeat, spread, table};
