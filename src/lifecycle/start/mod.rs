@@ -87,41 +87,30 @@ pub fn prepare(first: bool) -> Result<(), Refusal> {
     if !referee::is_referee() {
         note_unelected_promotion().map_err(|e| could_not("record a promotion without an election", &e))?;
     }
-    let removed = unfinished_promotion::clear().map_err(|e| could_not("remove unused history files", &e))?;
-    if !removed.is_empty() {
-        pgrx::log!("removed history files of a promotion that did not happen: {}", removed.join(", "));
-    }
+    let log_removed = |what: &str, removed: io::Result<Vec<String>>| {
+        let names = removed.map_err(|e| could_not(&format!("remove {what}"), &e))?;
+        if !names.is_empty() {
+            pgrx::log!("removed {what}: {}", names.join(", "));
+        }
+        Ok(())
+    };
+    log_removed("history files of a promotion that did not happen", unfinished_promotion::clear())?;
     match truncated_segments::extend() {
         Ok(names) if names.is_empty() => {}
         Ok(names) => pgrx::log!("extended truncated WAL segments: {}", names.join(", ")),
         Err(error) => pgrx::log!("could not extend truncated WAL segments: {error}"),
     }
-    let removed =
-        passed_forks::remove_histories().map_err(|e| could_not("remove unusable history files", &e))?;
-    if !removed.is_empty() {
-        pgrx::log!(
-            "removed history files of timelines from which this node has diverged: {}",
-            removed.join(", ")
-        );
-    }
-    let removed = remove_unflushed_segments().map_err(|e| could_not("remove segments without WAL", &e))?;
-    if !removed.is_empty() {
-        pgrx::log!("removed WAL segments that were never flushed: {}", removed.join(", "));
-    }
-    let removed =
-        logical_copies::clear().map_err(|e| could_not("remove copies of logical replication slots", &e))?;
-    if !removed.is_empty() {
-        pgrx::log!(
-            "removed copies of logical replication slots, as wal_level is not logical: {}",
-            removed.join(", ")
-        );
-    }
+    log_removed(
+        "history files of timelines from which this node has diverged",
+        passed_forks::remove_histories(),
+    )?;
+    log_removed("WAL segments that were never flushed", remove_unflushed_segments())?;
+    log_removed("copies of logical replication slots, as wal_level is not logical", logical_copies::clear())?;
     if compat::FORGETS_PREPARED_TRANSACTIONS {
-        let removed = prepared_transactions::remove_files_from_the_future()
-            .map_err(|e| could_not("remove files of transactions that recovery prepares again", &e))?;
-        if !removed.is_empty() {
-            pgrx::log!("removed files of transactions that recovery prepares again: {}", removed.join(", "));
-        }
+        log_removed(
+            "files of transactions that recovery prepares again",
+            prepared_transactions::remove_files_from_the_future(),
+        )?;
     }
     // The WAL archive may hold a branch that the cluster has abandoned. So until a leader is known, no WAL is
     // restored from there either.
