@@ -23,6 +23,10 @@ pub fn read() -> Option<Summary> {
     serde_json::from_slice(&fs::read(paths::LAST_VERIFICATION).ok()?).ok()
 }
 
-pub fn write(summary: &Summary) -> io::Result<()> {
+/// Stores a result, unless that result is incomplete and would hide a stored difference.
+pub fn record(summary: &Summary) -> io::Result<()> {
+    if summary.different == 0 && summary.not_compared > 0 && read().is_some_and(|last| last.different > 0) {
+        return Ok(());
+    }
     biha_io::durable_write(paths::LAST_VERIFICATION.as_ref(), &serde_json::to_vec(summary)?)
 }

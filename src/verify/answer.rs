@@ -34,7 +34,7 @@ pub fn to(request: Request) -> Result<String, String> {
         }
         Request::Read { items, watch } => encode(&read_all(&items, watch)),
         Request::Record(summary) => {
-            last_verification::write(&summary)
+            last_verification::record(&summary)
                 .map_err(|error| format!("could not store the result: {error}"))?;
             encode(&())
         }

@@ -10,7 +10,6 @@ use super::nodes::Nodes;
 use super::protocol::{Item, Overview, Request, Target};
 use super::report::{Finding, Kind, Report, Verdict};
 use super::{Caller, Error};
-use crate::files::last_verification;
 use crate::pg::raw_catalog::{Database, Relation};
 
 /// What to compare. `None` selects everything.
@@ -39,10 +38,7 @@ pub fn verify(
     compare(&mut comparison, selection)?;
     let Comparison { mut nodes, report, .. } = comparison;
     let summary = report.summary();
-    // An incomplete run must not hide a difference that an earlier run has found.
-    let may_hide =
-        summary.not_compared > 0 && last_verification::read().is_some_and(|last| last.different > 0);
-    if summary.different > 0 || *selection == Selection::default() && !may_hide {
+    if summary.different > 0 || *selection == Selection::default() {
         // A node that cannot store the summary keeps its last one, whose age shows that.
         let _ = nodes.ask::<()>(&nodes.all(), &Request::Record(summary));
     }
