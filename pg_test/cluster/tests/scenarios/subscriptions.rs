@@ -1,28 +1,29 @@
 //! Rows that arrive by subscription are as durable as any commit.
 
 use anyhow::{Result, ensure};
+use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::provision::plain_primary;
 use biha_cluster_tests::scenario::run;
 
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, failover_lines, freeze_other_walsenders, has_version};
+use crate::sites::{give_up_north, place};
 
 /// Each table has its own subscription of the same name, so that one worker's wait does not hide another worker's confirmation.
 const TABLES: [&str; 3] = ["plain", "prepared", "restarted"];
 
-fn subscribe(leader: &Node, publisher: &Node, table: &str) -> Result<()> {
+fn subscribe(leader: &Node, publisher: &Node, table: &str, options: &str) -> Result<()> {
     let create = format!("CREATE TABLE {table} (i int PRIMARY KEY)");
     publisher.query(&format!(
         "{create}; INSERT INTO {table} VALUES (1); CREATE PUBLICATION {table} FOR TABLE {table}"
     ))?;
     leader.query(&create)?;
-    let is_two_phase = table != "plain";
     let (host, port) = (&publisher.address.host, publisher.address.port);
     leader.query(&format!(
         "CREATE SUBSCRIPTION {table} CONNECTION 'host={host} port={port} user=postgres dbname=postgres' PUBLICATION {table} \
-         WITH (two_phase = {is_two_phase})"
+         WITH ({options})"
     ))?;
     let ready = "SELECT bool_and(srsubstate = 'r' AND subtwophasestate <> 'p') FROM pg_subscription JOIN pg_subscription_rel ON srsubid = oid";
     leader.wait_value("the initial copy", ready, "t", LONG_ENOUGH)
@@ -31,7 +32,7 @@ fn subscribe(leader: &Node, publisher: &Node, table: &str) -> Result<()> {
 /// Waits until the worker is held up by the standbys: in PostgreSQL's wait at a commit, or in biha's before a confirmation.
 fn wait_blocked(leader: &Node, subscription: &str) -> Result<()> {
     let sql = format!(
-        "SELECT wait_event IN ('SyncRep', 'Extension') FROM pg_stat_activity \
+        "SELECT bool_or(wait_event IN ('SyncRep', 'Extension')) FROM pg_stat_activity \
          JOIN pg_stat_subscription USING (pid) WHERE subname = '{subscription}'"
     );
     leader.wait_value(&format!("the wait of subscription {subscription}"), &sql, "t", LONG_ENOUGH)
@@ -46,11 +47,12 @@ fn wait_rows(node: &Node, table: &str, rows: &str) -> Result<()> {
     )
 }
 
-#[test]
-fn subscribed_rows_survive_the_loss_of_the_leader() {
+/// Runs `body` with a cluster of this durability level, its leader, and a publisher outside the cluster.
+fn with_publisher(name: &str, level: &str, body: fn(&Cluster, &Node, &Node) -> Result<()>) {
     let mut lines = failover_lines();
     lines.extend([
         expect("FATAL:  terminating logical replication worker", "a worker is restarted"),
+        expect("WARNING:  commits that only node * had are lost", "a site is given up"),
         expect(
             "ERROR:  could not start WAL streaming*is active for PID",
             "the publisher has not noticed the last worker's end yet",
@@ -60,15 +62,29 @@ fn subscribed_rows_survive_the_loss_of_the_leader() {
         .setting("max_prepared_transactions", "5")
         .setting("max_worker_processes", "16")
         .setting("wal_retrieve_retry_interval", "200ms");
-    run(test_name!(), builder, &lines, |cluster, _| {
+    run(name, builder, &lines, |cluster, _| {
         let publisher = cluster.next_node()?;
         plain_primary(cluster, &publisher)?;
-        publisher.append("postgresql.conf", "wal_level = logical\n")?;
+        publisher.append("postgresql.conf", "wal_level = logical\nlogical_decoding_work_mem = 64kB\n")?;
         publisher.restart(StopMode::Fast)?;
-        cluster.leader()?.biha("SELECT biha.set_durability('node')")?;
-        let old = cluster.settle()?;
+        if level == "site" {
+            place(cluster, &["north", "north", "south"])?;
+        }
+        cluster.leader()?.biha(&format!("SELECT biha.set_durability('{level}')"))?;
+        body(cluster, cluster.settle()?, &publisher)?;
+        let leader = cluster.wait_leader(LONG_ENOUGH)?;
         for table in TABLES {
-            subscribe(old, &publisher, table)?;
+            leader.query(&format!("DROP SUBSCRIPTION IF EXISTS {table}"))?;
+        }
+        publisher.stop(StopMode::Fast)
+    });
+}
+
+#[test]
+fn subscribed_rows_survive_the_loss_of_the_leader() {
+    with_publisher(test_name!(), "node", |cluster, old, publisher| {
+        for table in TABLES {
+            subscribe(old, publisher, table, &format!("two_phase = {}", table != "plain"))?;
         }
         publisher.query("BEGIN; INSERT INTO prepared VALUES (2); INSERT INTO restarted VALUES (2); PREPARE TRANSACTION 'both'")?;
         publisher.query("INSERT INTO plain VALUES (2)")?;
@@ -97,9 +113,41 @@ fn subscribed_rows_survive_the_loss_of_the_leader() {
         for (table, rows) in TABLES.into_iter().zip(["3", "2", "2"]) {
             wait_rows(new, table, rows)?;
         }
-        for table in TABLES {
-            new.query(&format!("DROP SUBSCRIPTION {table}"))?;
-        }
-        publisher.stop(StopMode::Fast)
+        Ok(())
+    });
+}
+
+#[test]
+fn subscribed_rows_survive_the_loss_of_the_site() {
+    with_publisher(test_name!(), "site", |cluster, old, publisher| {
+        subscribe(old, publisher, "plain", "two_phase = false")?;
+        freeze_other_walsenders(old, cluster.node(2))?;
+        publisher.query("INSERT INTO plain VALUES (2)")?;
+        wait_blocked(old, "plain")?;
+        // The other node of the site must not pass the row on.
+        cluster.node(2).freeze()?;
+        let south = give_up_north(cluster)?;
+        wait_rows(south, "plain", "2")
+    });
+}
+
+#[test]
+fn rows_of_a_parallel_apply_worker_survive_the_loss_of_the_leader() {
+    if !has_version(test_name!(), 16) {
+        return;
+    }
+    with_publisher(test_name!(), "node", |cluster, old, publisher| {
+        subscribe(old, publisher, "plain", "streaming = parallel")?;
+        // A confirmation of the initial copy could otherwise block the apply worker before the transaction arrives.
+        let writer = Session::open(&publisher.address, "postgres", LONG_ENOUGH)?;
+        writer.query("BEGIN; INSERT INTO plain SELECT generate_series(2, 5000)")?;
+        let parallel = "SELECT count(*) FROM pg_stat_subscription WHERE leader_pid IS NOT NULL";
+        old.wait_value("the parallel worker", parallel, "1", LONG_ENOUGH)?;
+        old.freeze_walsenders()?;
+        writer.query("COMMIT")?;
+        wait_blocked(old, "plain")?;
+        ensure!(old.value("SELECT count(*) FROM plain")? == "1", "rows are visible that only the leader has");
+        old.kill_all()?;
+        wait_rows(cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?, "plain", "5000")
     });
 }
