@@ -7,9 +7,9 @@ use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, ereport, warning};
 
 use super::Controller;
-use crate::board;
 use crate::files::referee;
 use crate::settings::log_level::{CHANNEL, CONTROLLER};
+use crate::{board, lifecycle};
 
 impl Controller {
     /// Carries out each output before the next one. Nothing that follows a write is done before the write is on disk:
@@ -61,7 +61,12 @@ impl Controller {
                 Output::Dial { members, trials } => self.dial(members, &trials),
                 Output::Log(text) => CHANNEL.log(&format!("biha: {text}")),
                 Output::Warning { text, hint } => warn(text, hint),
-                Output::WalLost(text) => warn_of_lost_wal(text),
+                Output::WalLost { end, text } => {
+                    warn_of_lost_wal(text);
+                    if lifecycle::crashed_timeline().is_some() {
+                        expect_written(lifecycle::require_full_verification(end.lsn));
+                    }
+                }
             }
         }
     }

@@ -240,6 +240,14 @@ pub fn held_replay() -> Option<Replay> {
     POSTMASTER_STATE.get()?.page.crash_recovery.activity()
 }
 
+/// Has all data compared with the other nodes, because the data files may have changes from unreadable WAL after `end`.
+pub fn require_full_verification(end: biha_core::Lsn) -> std::io::Result<()> {
+    Footprint::record_unknown(end, format!("the WAL at {end} cannot be read"))?;
+    set_repair_check(RepairCheck::Pending);
+    board::latches().wake_controller();
+    Ok(())
+}
+
 /// The timeline on which this server crashed as a primary just before this start.
 pub fn crashed_timeline() -> Option<Timeline> {
     POSTMASTER_STATE.get()?.page.crash_recovery.crashed_timeline()

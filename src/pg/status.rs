@@ -55,6 +55,7 @@ pub fn read(last: &ServerStatus) -> ServerStatus {
             consistent: true,
             checkpointed: last.checkpointed
                 || control::read().is_some_and(|file| file.checkpoint_timeline == timeline),
+            flushed: Lsn(lsn),
             position_hint: Some(Position { timeline, lsn: Lsn(lsn) }),
             ..ServerStatus::default()
         }

@@ -105,6 +105,8 @@ pub struct ServerStatus {
     pub decodes: bool,
     /// In production: start of the oldest WAL that the server has; 0 if not known.
     pub oldest_wal: Lsn,
+    /// In production: this server has flushed its WAL up to here.
+    pub flushed: Lsn,
     /// In production: as many standbys as `sync_standbys` asks for have flushed the WAL up to here; 0 if
     /// there are fewer.
     pub sync_flushed: Lsn,
@@ -275,8 +277,13 @@ pub enum Output {
     },
     /// Log this everyday message about the connections between the nodes.
     Log(String),
-    /// Warn the operator with this message that the storage has lost WAL.
-    WalLost(String),
+    /// The storage has lost WAL. The data files of a former leader may have changes from that WAL.
+    WalLost {
+        /// The end of the remaining WAL.
+        end: Position,
+        /// The warning for the operator.
+        text: String,
+    },
     /// Tell the operator what is wrong, and what to do.
     Warning {
         /// What is wrong.

@@ -149,9 +149,8 @@ pub fn check_crashed_wal(end: Position) -> Result<(), String> {
         return Ok(());
     };
     if wal::own_reader(&control, timeline)?.has_pages_after(end.lsn) {
-        Footprint::record_unknown(end.lsn, format!("the WAL at {} cannot be read", end.lsn))
+        lifecycle::require_full_verification(end.lsn)
             .map_err(|error| format!("could not write file \"{}\": {error}", paths::UNVERIFIED))?;
-        publish(RepairCheck::Pending);
     }
     Ok(())
 }

@@ -45,26 +45,26 @@ impl Node {
     /// Called with each new state of the server.
     pub(super) fn advance_wal_marks(&mut self) {
         let timeline = self.hard.term.0;
-        let end = match (&self.role, self.wal) {
-            (Role::Leader(leader), _) => {
-                let lsn = self.server.sync_flushed;
+        let (flushed, replicated) = match (&self.role, self.wal) {
+            (Role::Leader(leader), _) if leader.is_open() => {
+                let own = |lsn| {
+                    leader
+                        .history
+                        .last()
+                        .is_some_and(|own| lsn > own.fork)
+                        .then_some(Position { timeline, lsn })
+                };
                 // During a change, the standbys that count may not be those on which the next election relies.
-                let is_in_every_quorum =
-                    leader.is_open() && !self.is_changing() && self.config.quorums_limit_loss();
-                let is_own = leader.history.last().is_some_and(|own| lsn > own.fork);
-                (is_in_every_quorum && is_own).then_some(Position { timeline, lsn })
+                let is_in_every_quorum = !self.is_changing() && self.config.quorums_limit_loss();
+                (own(self.server.flushed), own(self.server.sync_flushed).filter(|_| is_in_every_quorum))
             }
-            (_, Wal::Receiving { .. }) if !self.server.in_production => self.server.position_hint,
-            _ => None,
+            (_, Wal::Receiving { .. }) if !self.server.in_production => (self.server.position_hint, None),
+            _ => return,
         };
-        let Some(end) = end.filter(|end| end.timeline == timeline && self.wal_watch.is_record_end(end.lsn))
-        else {
-            return;
-        };
-        self.wal_watch.marks.flushed = self.wal_watch.marks.flushed.max(Some(end));
-        if matches!(self.role, Role::Leader(_)) {
-            self.note_replicated(Some(ReplicatedWal { end, is_missing: false }));
-        }
+        let [flushed, replicated] = [flushed, replicated]
+            .map(|end| end.filter(|end| end.timeline == timeline && self.wal_watch.is_record_end(end.lsn)));
+        self.wal_watch.marks.flushed = self.wal_watch.marks.flushed.max(flushed).max(replicated);
+        self.note_replicated(replicated.map(|end| ReplicatedWal { end, is_missing: false }));
     }
 
     /// Compares the first position after a start with what this node had flushed.
@@ -74,7 +74,7 @@ impl Node {
                 "this node has lost WAL that it had acknowledged: its valid WAL ends at {position} instead of {flushed}"
             );
             self.record_event(EventKind::Repair, &text, Vec::new());
-            self.outputs.push(Output::WalLost(text));
+            self.outputs.push(Output::WalLost { end: position, text });
         }
     }
 

@@ -155,7 +155,7 @@ impl<'a> Turn<'a> {
             Output::PeerEvent(_)
             | Output::Dial { .. }
             | Output::Log(_)
-            | Output::WalLost(_)
+            | Output::WalLost { .. }
             | Output::Warning { .. } => {}
         }
     }

@@ -341,6 +341,7 @@ fn server(args: &mut Args) -> Parsed<Input> {
         sealed_at: None,
         decodes: false,
         oldest_wal: Lsn(args.key_or("oldest", 0)?),
+        flushed: Lsn(0),
         sync_flushed: Lsn(args.key_or("synced", 0)?),
         counts_former_standbys: args.flag("counts-others"),
         min_recovery_point: Lsn(args.key_or("on_file", end)?),

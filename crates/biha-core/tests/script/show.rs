@@ -90,7 +90,7 @@ pub fn show(output: &Output) -> String {
         Output::PeerEvent(record) => format!("remember {}", record.event.kind.name()),
         Output::Dial { members, trials } => format!("dial {members:?}, look for {trials:?}"),
         Output::Log(text) => format!("log: {text}"),
-        Output::WalLost(text) => format!("WARNING: {text}"),
+        Output::WalLost { text, .. } => format!("WARNING: {text}"),
         Output::Warning { text, hint } => format!("WARNING: {text} HINT: {hint}"),
     }
 }

@@ -357,7 +357,7 @@ impl Cluster {
             Output::PeerEvent(_) => {}
             Output::Dial { members, trials } => self.dials(id, members, trials),
             Output::Log(text) => say!(self, id, "{text}"),
-            Output::WalLost(text) => say!(self, id, "WARNING: {text}"),
+            Output::WalLost { text, .. } => say!(self, id, "WARNING: {text}"),
             Output::Warning { text, hint } => say!(self, id, "WARNING: {text} HINT: {hint}"),
         }
     }

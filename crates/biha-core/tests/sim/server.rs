@@ -121,6 +121,7 @@ impl Server {
             written: Lsn(0),
             replay: if up && self.replay_timeline.is_none() { Replay::AwaitsWal } else { Replay::Busy },
             oldest_wal: Lsn(0),
+            flushed: Lsn(0),
             sync_flushed: Lsn(0),
             counts_former_standbys: false,
             min_recovery_point: self.log.end().lsn,

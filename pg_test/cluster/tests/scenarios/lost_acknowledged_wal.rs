@@ -72,7 +72,7 @@ impl Tail {
     }
 }
 
-fn marks(node: &Node) -> Result<WalMarks> {
+pub fn marks(node: &Node) -> Result<WalMarks> {
     let state = image::decode_state(&fs::read(node.data.join("pg_biha/biha.state"))?)?;
     image::decode_marks(&state, &fs::read(node.data.join("pg_biha/biha.flushed"))?)?
         .context("the marks are outdated")

@@ -3,29 +3,25 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
+use biha_cluster_tests::client::{query, single};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http::{self, with_http};
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
-use biha_cluster_tests::run::give_to_server_user;
+use biha_cluster_tests::proxy::Proxy;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 
 use crate::common::{LONG_ENOUGH, diverge, failover_lines, freeze_other_walsenders, wait_received};
+use crate::verified_repairs::inject;
 
 const HOLD: &str = "pg_biha/fault.hold-verification";
 const READER_CHECKS: [&str; 4] = ["/replica", "/read-only", "/async", "/readiness"];
 
-fn inject(node: &Node, fault: &str) -> Result<()> {
-    let file = node.data.join(fault);
-    fs::write(&file, "")?;
-    give_to_server_user(&file)
-}
-
 /// Has the leader repaired, and keeps its verification pending. Returns that node and the new leader.
 fn repair_leader(cluster: &Cluster) -> Result<(&Node, &Node)> {
     let old = cluster.settle()?;
-    inject(old, HOLD)?;
+    inject(old, "hold-verification")?;
     diverge(old, 100)?;
     old.kill_all()?;
     let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
@@ -86,6 +82,24 @@ fn an_unverified_node_supplies_no_rows_pages_or_copies() {
         wait_for("readers", LONG_ENOUGH, || {
             READER_CHECKS.iter().all(|path| matches!(http::status(pending, path), Ok(200)))
         })
+    });
+}
+
+#[test]
+fn the_proxy_sends_no_reader_to_an_unverified_node() {
+    run(test_name!(), with_http(), &failover_lines(), |cluster, _| {
+        let (pending, leader) = repair_leader(cluster)?;
+        let proxy = Proxy::start(cluster, cluster.nodes(), &[])?;
+        let reader = || single(query(&proxy.follower(), "postgres", "SHOW biha.id", LONG_ENOUGH)?);
+        proxy.wait_metric(&format!("node_up{{address=\"{}\"}}", http::address(pending)?), 1)?;
+        third(cluster, pending, leader).stop(StopMode::Fast)?;
+        proxy.wait_metric("ready_followers", 0)?;
+        ensure!(reader()? == leader.id.to_string(), "the reader did not reach the leader");
+
+        fs::remove_file(pending.data.join(HOLD))?;
+        proxy.wait_metric("ready_followers", 1)?;
+        ensure!(reader()? == pending.id.to_string(), "the reader did not reach the verified node");
+        Ok(())
     });
 }
 
@@ -159,7 +173,7 @@ fn a_failed_verification_is_an_error_until_the_reclone() {
              CREATE TABLE filler WITH (fillfactor = 10) AS SELECT repeat('x', 500) FROM generate_series(1, 700)")?;
         old.query("CHECKPOINT")?;
         cluster.settle()?;
-        inject(old, "pg_biha/fault.skip-cut-proof")?;
+        inject(old, "skip-cut-proof")?;
         old.freeze_walsenders()?;
         old.query("UPDATE t SET n = 2")?;
         // This displaces the changed page from the buffers.

@@ -15,10 +15,11 @@ use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process::{has_pending, signal, stop};
 use biha_cluster_tests::run::give_to_server_user;
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_for;
+use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, freeze_other_walsenders, make_leader, wait_process};
+use crate::lost_acknowledged_wal::{WAL_LOST, marks};
 use crate::wal_trimming::{
     EVICT, UPDATE, checkpointed_leader, crash_after, create_tables, expect_leaders_data, expect_rewound,
     stop_replication, table_file,
@@ -39,7 +40,7 @@ fn lines() -> Vec<Expected> {
 }
 
 /// Disables a safeguard until the returned file is removed.
-fn inject(node: &Node, fault: &str) -> Result<PathBuf> {
+pub fn inject(node: &Node, fault: &str) -> Result<PathBuf> {
     let file = node.data.join(format!("pg_biha/fault.{fault}"));
     fs::write(&file, "")?;
     give_to_server_user(&file)?;
@@ -253,9 +254,7 @@ fn an_spgist_index_accepts_inserts_after_a_rewind() {
 /// Recovery and pg_rewind both take the corrupt record for the end of the WAL, so they overlook the written pages after it.
 #[test]
 fn all_data_is_compared_if_the_lost_wal_is_corrupt() {
-    let mut lines = lines();
-    lines.push(crate::lost_acknowledged_wal::WAL_LOST);
-    run(test_name!(), builder(), &lines, |cluster, _| {
+    run(test_name!(), builder(), &[lines(), vec![WAL_LOST]].concat(), |cluster, _| {
         create_tables(cluster)?;
         let (old, session) = checkpointed_leader(cluster)?;
         stop_replication(cluster, old)?;
@@ -266,6 +265,27 @@ fn all_data_is_compared_if_the_lost_wal_is_corrupt() {
             .write(true)
             .open(old.data.join("pg_wal").join(file))?
             .write_all_at(&[0xFF; 8], offset + 8)?;
+        expect_caught(cluster, old, "public.t")
+    });
+}
+
+#[test]
+fn all_data_is_compared_if_the_last_segment_is_missing() {
+    run(test_name!(), builder(), &[lines(), vec![WAL_LOST]].concat(), |cluster, _| {
+        create_tables(cluster)?;
+        let (old, session) = checkpointed_leader(cluster)?;
+        stop_replication(cluster, old)?;
+        session.query("SELECT pg_switch_wal()")?;
+        session.query(&format!("BEGIN; UPDATE t SET n = n + 1; COMMIT; {EVICT}"))?;
+        let (file, _) = next_record(&session)?;
+        wait_until("the leader to note its flush position", LONG_ENOUGH, || {
+            session.query("SELECT pg_logical_emit_message(true, '', '')")?;
+            let noted = marks(old)?.flushed.context("there is no mark")?.lsn;
+            ensure!(old.value(&format!("SELECT pg_walfile_name('{noted}')"))? == file, "the mark is {noted}");
+            Ok(())
+        })?;
+        kill_leader(cluster, old)?;
+        fs::remove_file(old.data.join("pg_wal").join(file))?;
         expect_caught(cluster, old, "public.t")
     });
 }

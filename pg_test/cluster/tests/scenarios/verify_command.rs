@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 use crate::common::{IN_PLACE, LONG_ENOUGH, diverge, failover_lines, make_leader};
 use crate::doctor::reload;
 use crate::sites::bihactl;
+use crate::verified_repairs::inject;
 
 /// The exit statuses.
 const EQUAL: i32 = 0;
@@ -271,9 +272,7 @@ fn the_comparison_is_throttled_canceled_and_refused() {
 fn status_doctor_and_metrics_show_a_pending_repair() {
     run(test_name!(), http::with_http(), &failover_lines(), |cluster, _| {
         let old = cluster.leader()?;
-        let hold = old.data.join("pg_biha/fault.hold-verification");
-        File::create(&hold)?;
-        give_to_server_user(&hold)?;
+        let hold = inject(old, "hold-verification")?;
         diverge(old, 100)?;
         old.kill_all()?;
         let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
