@@ -176,9 +176,13 @@ pub fn at_very_end(callback: unsafe extern "C-unwind" fn(*mut c_void)) {
     }
 }
 
-/// Sleeps without serving interrupts.
+/// Sleeps without serving interrupts. pg_stat_activity shows the wait event Extension meanwhile.
 pub fn sleep(ms: Millis) {
+    // SAFETY: this is what `pgstat_report_wait_start` does. The pointer is always valid.
+    let report = |event| unsafe { pg_sys::my_wait_event_info.write_volatile(event) };
+    report(pg_sys::PG_WAIT_EXTENSION);
     std::thread::sleep(std::time::Duration::from_millis(ms));
+    report(0);
 }
 
 /// Whether this transaction has neither committed nor aborted, as far as this server knows. To be called in a transaction.

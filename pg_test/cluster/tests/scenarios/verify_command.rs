@@ -13,7 +13,7 @@ use biha_cluster_tests::http;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
-use biha_cluster_tests::run::{give_to_server_user, run as run_program};
+use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::wait_until;
