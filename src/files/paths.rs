@@ -86,6 +86,10 @@ pub const PASSFILE: &str = "pg_biha/pgpass";
 pub const HAS_LED: &str = "pg_biha/has_led";
 /// The replication slots that this node keeps as copies of the leader's, or would keep if another node led.
 pub const SLOTS: &str = "pg_biha/slots";
+/// The physical slots that users have created on this node while it followed. No other node copies them.
+pub const LOCAL_SLOTS: &str = "pg_biha/local_slots";
+/// The position at which replay last ended in a PANIC.
+pub const REPLAY_FAILURE: &str = "pg_biha/replay_failure";
 /// Which logical replication slots are good, and on which timeline.
 pub const LOGICAL_SLOTS: &str = "pg_biha/logical_slots";
 /// With this file the data directory is a referee's. `bihactl add` writes it. It is empty, or contains

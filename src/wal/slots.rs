@@ -128,6 +128,21 @@ pub fn write_copies(names: &BTreeSet<String>) -> io::Result<()> {
     write(Path::new(paths::SLOTS), names)
 }
 
+/// Drops the names of missing slots from the list of this node's local slots, adds `new`, and returns the list.
+pub fn update_local(own: &[Slot], new: impl Fn(&str) -> bool) -> io::Result<BTreeSet<String>> {
+    let before = read(paths::LOCAL_SLOTS.as_ref())?;
+    let local = own
+        .iter()
+        .map(|slot| &slot.name)
+        .filter(|name| before.contains(*name) || new(name))
+        .cloned()
+        .collect();
+    if local != before {
+        write(paths::LOCAL_SLOTS.as_ref(), &local)?;
+    }
+    Ok(local)
+}
+
 fn read(path: &Path) -> io::Result<BTreeSet<String>> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()),

@@ -60,6 +60,9 @@ impl KeptPhysicalSlots {
             own = kept_slots::made_by_users();
         }
         self.warn_of_lost(&own);
+        // The consumer of such a slot stays with this node, so copies on the other nodes would never advance.
+        let local = kept_slots::update_local(&own, |_| false)?;
+        own.retain(|slot| !local.contains(&slot.name));
         let copies = own.iter().map(|slot| &slot.name).filter(|name| keep_slots::names(name));
         self.set_copies(copies.cloned().collect())?;
         let kept = |slot: Slot| KeptSlot { name: slot.name, restart_lsn: slot.restart.unwrap_or(Lsn(0)) };
@@ -75,11 +78,13 @@ impl KeptPhysicalSlots {
             return Ok(());
         }
         let wanted: Vec<_> = told.into_iter().filter(|slot| keep_slots::names(&slot.name)).collect();
-        if wanted.is_empty() && self.copies()?.is_empty() {
+        let (own, mut copies) = (kept_slots::made_by_users(), self.copies()?.clone());
+        kept_slots::update_local(&own, |name| {
+            keep_slots::names(name) && !copies.contains(name) && wanted.iter().all(|slot| slot.name != name)
+        })?;
+        if wanted.is_empty() && copies.is_empty() {
             return Ok(());
         }
-        let own = kept_slots::made_by_users();
-        let mut copies = self.copies()?.clone();
         // Copies are written down before they are made, and forgotten only once they are gone.
         copies.retain(|name| has(&own, name) || wanted.iter().any(|slot| slot.name == *name));
         copies.extend(wanted.iter().map(|slot| &slot.name).filter(|name| !has(&own, name)).cloned());

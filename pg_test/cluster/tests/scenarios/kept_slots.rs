@@ -14,7 +14,7 @@ use biha_cluster_tests::process::signal;
 use biha_cluster_tests::run::{make_directory, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools::Running;
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
@@ -343,5 +343,23 @@ fn a_slot_is_dropped_with_the_leaders() {
         other.set("biha.keep_slots", "")?;
         wait_slots(other, "")?;
         wait_slots(leader, "xyz")
+    });
+}
+
+#[test]
+fn a_followers_own_slot_stays_its_own_after_it_has_led() {
+    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
+        let first = cluster.settle()?;
+        let owner = cluster.others(first.id)[0];
+        let create =
+            |name| owner.query(&format!("SELECT pg_create_physical_replication_slot('{name}', true)"));
+        create("reports")?;
+        wait_for("the list of local slots", LONG_ENOUGH, || owner.data.join("pg_biha/local_slots").exists())?;
+        make_leader(cluster, owner.id)?;
+        create("backup")?;
+        let slots = "SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots WHERE slot_name !~ '^biha'";
+        first.wait_value("the copy of the leader's slot alone", slots, "backup", LONG_ENOUGH)?;
+        make_leader(cluster, first.id)?.query("SELECT pg_drop_replication_slot('backup')")?;
+        owner.wait_value("the local slot alone", slots, "reports", LONG_ENOUGH)
     });
 }
