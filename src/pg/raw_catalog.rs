@@ -65,7 +65,7 @@ pub fn databases() -> Result<Vec<Database>, String> {
         let valid = rows.into_iter().filter(|(_, row)| row.datconnlimit != BEING_DROPPED);
         let database = |(oid, row): (u32, pg_sys::FormData_pg_database)| Database {
             oid,
-            name: text(&row.datname, pg_sys::pg_enc::PG_UTF8 as i32),
+            name: database_name(&row),
             tablespace: row.dattablespace.to_u32(),
             encoding: row.encoding,
         };
@@ -199,6 +199,12 @@ fn scan<Row: Columns, Key: Ord>(
         }
     }
     count(blocks).map(|_| rows)
+}
+
+/// A shared catalog has no encoding. A name that is not UTF-8 is most likely in the encoding of its own database.
+fn database_name(row: &pg_sys::FormData_pg_database) -> String {
+    let name = text(&row.datname, pg_sys::pg_enc::PG_UTF8 as i32);
+    if name.contains(char::REPLACEMENT_CHARACTER) { text(&row.datname, row.encoding) } else { name }
 }
 
 /// A name in UTF-8.

@@ -10,6 +10,7 @@ use pgrx::prelude::*;
 use super::forecast::heard;
 use super::{error_with_hint, non_negative, published_status, require, verdict};
 use crate::board;
+use crate::pg::text::Text;
 use crate::pg::wait;
 
 /// How long a session waits for the controller's answer. The controller answers every command sooner than that, so the
@@ -195,7 +196,8 @@ fn set_nquorum_and_minnodes(nquorum: Option<i32>, minnodes: Option<i32>) -> bool
 }
 
 #[pg_extern(volatile, parallel_unsafe)]
-fn set_lossless(mode: Option<&str>) -> bool {
+fn set_lossless(mode: Option<Text>) -> bool {
+    let mode = mode.as_deref();
     let mode: Lossless = require("mode", mode).parse().unwrap_or_else(|text: String| {
         error_with_hint(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, &text, "")
     });
@@ -203,7 +205,8 @@ fn set_lossless(mode: Option<&str>) -> bool {
 }
 
 #[pg_extern(volatile, parallel_unsafe)]
-fn set_voting_site(site: Option<&str>) -> bool {
+fn set_voting_site(site: Option<Text>) -> bool {
+    let site = site.as_deref();
     let site = require("site", site);
     if !is_valid_site(site) {
         raise(&not_a_site());

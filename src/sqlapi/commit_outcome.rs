@@ -23,6 +23,7 @@ use pgrx::prelude::*;
 
 use super::commit_token::CommitToken;
 use super::{error_with_hint, invalid, require, require_member};
+use crate::pg::text::Text;
 use crate::pg::{compat, status, xact, xlog};
 use crate::session::gate;
 use crate::wal::history;
@@ -49,7 +50,8 @@ fn commit_token() -> String {
 }
 
 #[pg_extern(volatile, parallel_unsafe)]
-fn commit_outcome(token: Option<&str>) -> &'static str {
+fn commit_outcome(token: Option<Text>) -> &'static str {
+    let token = token.as_deref();
     let Some(token) = CommitToken::parse(require("token", token)) else { no_token() };
     if token.cluster != status::system_identifier() {
         invalid("the commit token belongs to another cluster", "");

@@ -4,6 +4,7 @@ use biha_core::{Member, Mode, conninfo_of_servers, quote_conninfo_value};
 use pgrx::prelude::*;
 
 use super::{published_status, require};
+use crate::pg::text::Text;
 
 /// How long a client waits for a host that does not answer before it tries the next one, in seconds. libpq takes less for
 /// this.
@@ -14,7 +15,8 @@ const CONNECT_TIMEOUT: u32 = 2;
 const USER_TIMEOUT: u32 = 8000;
 
 #[pg_extern(stable, parallel_safe)]
-fn conninfo(dbname: default!(Option<&str>, "NULL"), readers: default!(Option<bool>, false)) -> String {
+fn conninfo(dbname: default!(Option<Text>, "NULL"), readers: default!(Option<bool>, false)) -> String {
+    let dbname = dbname.as_deref();
     let readers = require("readers", readers);
     let members = published_status().config.members;
     // A member that joins is named already, because applications keep the string for long.

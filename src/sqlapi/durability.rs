@@ -8,9 +8,11 @@ use pgrx::prelude::*;
 use super::command::change_settings;
 use super::verdict::verdict;
 use super::{invalid, published_status, require};
+use crate::pg::text::Text;
 
 #[pg_extern(volatile, parallel_unsafe)]
-fn set_durability(level: Option<&str>, when_unavailable: default!(Option<&str>, "'wait'")) -> bool {
+fn set_durability(level: Option<Text>, when_unavailable: default!(Option<Text>, "'wait'")) -> bool {
+    let (level, when_unavailable) = (level.as_deref(), when_unavailable.as_deref());
     change_settings(vec![Setting::Durability(
         choice("level", level),
         choice("when_unavailable", when_unavailable),

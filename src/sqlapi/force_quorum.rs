@@ -7,6 +7,7 @@ use pgrx::prelude::*;
 
 use super::command::submit;
 use super::{invalid, node_id, published_status, require, verdict};
+use crate::pg::text::Text;
 
 /// The longest reason in bytes. It stands in the history of every node.
 const MAX_REASON: usize = 200;
@@ -24,7 +25,8 @@ pub(super) fn checked_reason(reason: Option<&str>, hint: &str) -> String {
 }
 
 #[pg_extern(volatile, parallel_unsafe)]
-fn force_quorum(nodes: Option<pgrx::Array<i32>>, reason: Option<&str>) -> bool {
+fn force_quorum(nodes: Option<pgrx::Array<i32>>, reason: Option<Text>) -> bool {
+    let reason = reason.as_deref();
     let nodes: BTreeSet<_> = require("nodes", nodes).iter().map(node_id).collect();
     let reason = checked_reason(reason, "State why the other nodes are lost.");
     let lost: Vec<String> = published_status()

@@ -5,9 +5,11 @@ use pgrx::prelude::*;
 
 use super::command::change_settings;
 use super::{error_with_detail, published_status, require};
+use crate::pg::text::Text;
 
 #[pg_extern(volatile, parallel_unsafe)]
-fn set_max_loss(bound: Option<&str>, when_unavailable: default!(Option<&str>, "'wait'")) -> bool {
+fn set_max_loss(bound: Option<Text>, when_unavailable: default!(Option<Text>, "'wait'")) -> bool {
+    let (bound, when_unavailable) = (bound.as_deref(), when_unavailable.as_deref());
     let bound = Some(require("bound", bound)).filter(|text| !text.eq_ignore_ascii_case("off"));
     let bound = bound.map(|text| text.parse().unwrap_or_else(|detail: String| refuse("max_loss", &detail)));
     let when = require("when_unavailable", when_unavailable).parse();

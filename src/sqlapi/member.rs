@@ -10,6 +10,7 @@ use super::command::submit;
 use super::{error_with_hint, invalid, node_id, non_negative, published_status, require};
 use crate::files::{paths, state_files};
 use crate::pg::status;
+use crate::pg::text::Text;
 
 fn valid_port(name: &str, value: Option<i32>) -> u16 {
     match u16::try_from(non_negative(name, value)) {
@@ -31,11 +32,12 @@ fn valid_host(value: &str) -> String {
 #[pg_extern(volatile, parallel_unsafe)]
 fn add_node(
     id: Option<i32>,
-    host: Option<&str>,
+    host: Option<Text>,
     port: Option<i32>,
     biha_port: Option<i32>,
-    mode: default!(Option<&str>, "'regular'"),
+    mode: default!(Option<Text>, "'regular'"),
 ) -> bool {
+    let (host, mode) = (host.as_deref(), mode.as_deref());
     let mode = match require("mode", mode) {
         "regular" => Mode::Regular,
         "referee" => Mode::Referee,

@@ -7,6 +7,7 @@ use super::command::submit;
 use super::force_quorum::checked_reason;
 use super::published_status;
 use super::read::{bigint, sql_id};
+use crate::pg::text::Text;
 
 #[pg_extern(volatile, parallel_safe)]
 fn missing_wal() -> TableIterator<
@@ -25,6 +26,7 @@ fn missing_wal() -> TableIterator<
 }
 
 #[pg_extern(volatile, parallel_unsafe)]
-fn accept_loss(reason: Option<&str>) -> bool {
+fn accept_loss(reason: Option<Text>) -> bool {
+    let reason = reason.as_deref();
     submit(&Command::AcceptLoss(checked_reason(reason, "State why the loss is accepted.")))
 }

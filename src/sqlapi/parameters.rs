@@ -4,7 +4,7 @@ use std::ffi::CString;
 
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::prelude::*;
-use pgrx::{JsonB, spi};
+use pgrx::spi;
 
 use super::{error_with_detail, error_with_hint, invalid, published_status, require, require_member};
 use crate::agent::parameters::proposal::{self, Verdict};
@@ -12,6 +12,7 @@ use crate::agent::parameters::refusal::Refusal;
 use crate::agent::parameters::{rule_trial, table, try_start};
 use crate::files::{cluster_rules, rule_lines};
 use crate::members::role::DATABASE;
+use crate::pg::text::{JsonText, Text};
 use crate::pg::{recovery, settings};
 use crate::settings::client_rules::RuleFile;
 use crate::settings::parameters::{self, MAX_SIZE, Parameters, Values};
@@ -50,10 +51,11 @@ impl Scope {
 /// Sets a parameter on all nodes. Returns whether that is a change.
 #[pg_extern(volatile, parallel_unsafe)]
 fn set_parameter(
-    name: Option<&str>,
-    value: Option<&str>,
-    role: default!(Option<&str>, "'all'"),
+    name: Option<Text>,
+    value: Option<Text>,
+    role: default!(Option<Text>, "'all'"),
 ) -> spi::Result<bool> {
+    let (name, value, role) = (name.as_deref(), value.as_deref(), role.as_deref());
     require_superuser();
     let (name, value) = (require("name", name).to_ascii_lowercase(), require("value", value));
     let scope = Scope::of(role);
@@ -67,7 +69,8 @@ fn set_parameter(
 
 /// Removes a cluster parameter, so that each node's own files apply again. Returns whether that is a change.
 #[pg_extern(volatile, parallel_unsafe)]
-fn reset_parameter(name: Option<&str>, role: default!(Option<&str>, "'all'")) -> spi::Result<bool> {
+fn reset_parameter(name: Option<Text>, role: default!(Option<Text>, "'all'")) -> spi::Result<bool> {
+    let (name, role) = (name.as_deref(), role.as_deref());
     require_superuser();
     let (name, scope) = (require("name", name).to_ascii_lowercase(), Scope::of(role));
     parameters::check_name(&name).unwrap_or_else(refuse);
@@ -80,14 +83,15 @@ fn reset_parameter(name: Option<&str>, role: default!(Option<&str>, "'all'")) ->
 
 /// Replaces the cluster's lines for pg_hba.conf or pg_ident.conf. Returns whether that is a change.
 #[pg_extern(volatile, parallel_unsafe)]
-fn set_client_rules(file: Option<&str>, rules: Option<Vec<Option<String>>>) -> spi::Result<bool> {
+fn set_client_rules(file: Option<Text>, rules: Option<Vec<Option<Text>>>) -> spi::Result<bool> {
+    let file = file.as_deref();
     require_superuser();
     let name = require("file", file);
     let Some(file) = RuleFile::BOTH.into_iter().find(|file| file.name() == name) else {
         invalid(format!("there is no file \"{name:.63}\""), "The files are pg_hba and pg_ident.")
     };
     let rules: Vec<String> =
-        require("rules", rules).into_iter().map(|rule| require("a rule", rule)).collect();
+        require("rules", rules).into_iter().map(|rule| require("a rule", rule).0).collect();
     file.check(&rules).unwrap_or_else(refuse);
     change(|current| match file {
         RuleFile::Hba => Parameters { pg_hba: rules, ..readable(current) },
@@ -97,10 +101,12 @@ fn set_client_rules(file: Option<&str>, rules: Option<Vec<Option<String>>>) -> s
 
 /// Replaces all cluster parameters and client rules. Returns whether that is a change.
 #[pg_extern(volatile, parallel_unsafe)]
-fn apply_parameters(parameters: Option<JsonB>) -> spi::Result<bool> {
+fn apply_parameters(parameters: Option<JsonText>) -> spi::Result<bool> {
     require_superuser();
-    let JsonB(json) = require("parameters", parameters);
+    let JsonText(json) = require("parameters", parameters);
     let hint = r#"Pass an object such as {"all": {"work_mem": "64MB"}, "leader": {}, "follower": {}}. Values are strings."#;
+    let json: serde_json::Value = serde_json::from_str(&json)
+        .unwrap_or_else(|error| invalid(format!("invalid parameters: {error}"), hint));
     // serde would also accept an array for a struct.
     if !json.is_object() {
         invalid("parameters must be a JSON object", hint);
@@ -260,7 +266,7 @@ fn change(edit: impl FnOnce(Result<Parameters, String>) -> Parameters) -> spi::R
         );
     }
     // The extension may exist in other databases, where nobody would read its table.
-    if Spi::get_one::<String>("SELECT pg_catalog.current_database()::pg_catalog.text")?.as_deref()
+    if Spi::get_one::<Text>("SELECT pg_catalog.current_database()::pg_catalog.text")?.as_deref()
         != Some(DATABASE)
     {
         error_with_hint(

@@ -10,6 +10,7 @@ use pgrx::prelude::*;
 use super::{error_with_hint, published_status, verdict};
 use crate::board::{MemberStatus, Status};
 use crate::files::paths;
+use crate::pg::text::Text;
 
 pub(super) fn sql_id(id: NodeId) -> i32 {
     i32::try_from(id.0).unwrap_or(i32::MAX)
@@ -187,7 +188,7 @@ fn history() -> TableIterator<
         name!(event, String),
         name!(leader_id, Option<i32>),
         name!(position, Option<String>),
-        name!(cause, String),
+        name!(cause, Text),
         name!(total_ms, Option<i64>),
         name!(steps, Option<pgrx::JsonB>),
     ),
@@ -221,7 +222,7 @@ fn history() -> TableIterator<
                 event.kind.name().to_owned(),
                 event.leader.map(sql_id),
                 event.position.map(|p| p.to_string()),
-                event.cause,
+                Text(event.cause),
                 total,
                 steps,
             )

@@ -15,6 +15,7 @@ use crate::board::damaged_pages::{forget, noted};
 use crate::members::block_repair::{self, Reasons};
 use crate::members::block_state::BlockState;
 use crate::pg::block::{self, Fork, Place, Stored};
+use crate::pg::text::Text;
 use crate::pg::{compat, page_scan, recovery, wait};
 
 /// The greatest number of a block (`MaxBlockNumber`, block.h).
@@ -26,9 +27,10 @@ type Rows =
 #[pg_extern(volatile, parallel_unsafe)]
 fn repair_block(
     relation: Option<PgRelation>,
-    fork: Option<&str>,
+    fork: Option<Text>,
     block: Option<i64>,
 ) -> TableIterator<'static, (name!(node_id, i32), name!(damage, String), name!(source_id, Option<i32>))> {
+    let fork = fork.as_deref();
     let relation = require("relation", relation);
     let [tablespace, database, file] = compat::files(&relation);
     let place = Place { tablespace, database, file, fork: valid_fork(fork), block: valid_block(block) };
@@ -43,9 +45,10 @@ fn repair_block(
 /// The same for a relation of any database, by the path that PostgreSQL's messages have.
 #[pg_extern(name = "repair_block", volatile, parallel_unsafe)]
 fn repair_block_of_file(
-    path: Option<&str>,
+    path: Option<Text>,
     block: Option<i64>,
 ) -> TableIterator<'static, (name!(node_id, i32), name!(damage, String), name!(source_id, Option<i32>))> {
+    let path = path.as_deref();
     let (path, block) = (require("path", path), valid_block(block));
     let place = Place::in_file(path, block).unwrap_or_else(|| {
         invalid(
@@ -217,11 +220,12 @@ fn block_for_leader(
     tablespace: Option<i64>,
     database: Option<i64>,
     file: Option<i64>,
-    fork: Option<&str>,
+    fork: Option<Text>,
     block: Option<i64>,
     timeline: Option<i64>,
-    lsn: Option<&str>,
+    lsn: Option<Text>,
 ) -> TableIterator<'static, (name!(damage, Option<String>), name!(page, Option<Vec<u8>>))> {
+    let (fork, lsn) = (fork.as_deref(), lsn.as_deref());
     super::require_access_to_blocks();
     let number = |name, value| match u32::try_from(require(name, value)) {
         Ok(value) => value,

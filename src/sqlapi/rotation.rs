@@ -8,6 +8,7 @@ use pgrx::prelude::*;
 use super::read::sql_id;
 use super::{error_with_detail, error_with_hint, invalid, published_status, require};
 use crate::board;
+use crate::pg::text::Text;
 use crate::pg::{recovery, wait};
 
 /// How long a member may take to report.
@@ -18,7 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Begins a rotation. Returns false if the same one is in progress already.
 #[pg_extern(volatile, parallel_unsafe)]
-fn rotate(secret: Option<&str>, force: default!(Option<bool>, false)) -> bool {
+fn rotate(secret: Option<Text>, force: default!(Option<bool>, false)) -> bool {
+    let secret = secret.as_deref();
     let secret = Secret::parse(require("secret", secret)).unwrap_or_else(|| {
         invalid("unrecognized secret", "Valid values are \"password\", \"certificates\", \"ca\" and \"all\".")
     });

@@ -8,6 +8,7 @@ use pgrx::prelude::*;
 use super::command::{answer, ask, when_free};
 use super::read::{EPOCH_DIFFERENCE_US, sql_id, timestamp};
 use super::{error_with_detail, invalid, node_id, published_status, require};
+use crate::pg::text::Text;
 use crate::pg::{clock, wait};
 
 /// The beginning of the year 10000, which RFC 3339 cannot represent.
@@ -31,7 +32,8 @@ fn schedule_restart(
 }
 
 #[pg_extern(volatile, parallel_unsafe)]
-fn cancel_scheduled(operation: Option<&str>) -> bool {
+fn cancel_scheduled(operation: Option<Text>) -> bool {
+    let operation = operation.as_deref();
     let Some(operation) = Operation::named(require("operation", operation)) else {
         invalid("operation must be \"switchover\" or \"restart\"", "")
     };

@@ -15,6 +15,7 @@ use super::{error_with_detail, invalid, node_id, published_status, require};
 use crate::agent::handover::DETAIL_SEPARATOR;
 use crate::board;
 use crate::board::clients::Description;
+use crate::pg::text::Text;
 use crate::pg::{interrupts, recovery, wait, xact};
 use crate::session::gate::hold;
 
@@ -47,7 +48,7 @@ fn set_leader(id: Option<i32>) -> bool {
 fn switchover(
     id: Option<i32>,
     drain: default!(Option<Interval>, "'2 s'"),
-    on_drain_timeout: default!(Option<&str>, "'terminate'"),
+    on_drain_timeout: default!(Option<Text>, "'terminate'"),
 ) -> TableIterator<
     'static,
     (
@@ -58,6 +59,7 @@ fn switchover(
         name!(age, Interval),
     ),
 > {
+    let on_drain_timeout = on_drain_timeout.as_deref();
     let target = node_id(id);
     let drain = checked_drain(require("drain", drain), require("on_drain_timeout", on_drain_timeout));
     TableIterator::new(change_leader(target, drain).into_iter().filter_map(row))

@@ -11,6 +11,7 @@ use super::{error_with_detail, error_with_hint, invalid, published_status, requi
 use crate::board::verification::{RepairCheck, repair_check};
 use crate::files::last_verification;
 use crate::pg::interrupts;
+use crate::pg::text::Text;
 use crate::verify::connection::Addresses;
 use crate::verify::databases::{self, Limits, Selection, TableName};
 use crate::verify::report::Verdict;
@@ -47,8 +48,8 @@ impl Caller for Session {
 #[pg_extern(volatile, parallel_unsafe)]
 #[allow(clippy::type_complexity, reason = "pgrx derives the columns from this type")]
 fn verify(
-    databases: default!(Option<Vec<Option<String>>>, "NULL"),
-    tables: default!(Option<Vec<Option<String>>>, "NULL"),
+    databases: default!(Option<Vec<Option<Text>>>, "NULL"),
+    tables: default!(Option<Vec<Option<Text>>>, "NULL"),
     max_rate: default!(Option<i64>, 0),
     max_lag: default!(Option<Interval>, "'30 s'"),
     progress: default!(Option<bool>, false),
@@ -58,12 +59,12 @@ fn verify(
         name!(result, &'static str),
         name!(node, Option<i32>),
         name!(kind, &'static str),
-        name!(database, Option<String>),
-        name!(relation, Option<String>),
+        name!(database, Option<Text>),
+        name!(relation, Option<Text>),
         name!(block, Option<i64>),
         name!(count, i64),
-        name!(detail, Option<String>),
-        name!(hint, Option<String>),
+        name!(detail, Option<Text>),
+        name!(hint, Option<Text>),
     ),
 > {
     let selection = Selection {
@@ -90,8 +91,8 @@ fn verify(
             result,
             node,
             kind,
-            found.name.database,
-            found.name.relation,
+            found.name.database.map(Text),
+            found.name.relation.map(Text),
             block,
             count,
             or_null(found.detail),
@@ -100,17 +101,17 @@ fn verify(
     }))
 }
 
-fn or_null(text: String) -> Option<String> {
-    (!text.is_empty()).then_some(text)
+fn or_null(text: String) -> Option<Text> {
+    (!text.is_empty()).then_some(Text(text))
 }
 
 fn names<T: Ord>(
     argument: &str,
-    names: Option<Vec<Option<String>>>,
+    names: Option<Vec<Option<Text>>>,
     parse: fn(String) -> T,
 ) -> Option<BTreeSet<T>> {
     let names: BTreeSet<T> =
-        names?.into_iter().map(|name| parse(require(&format!("an element of {argument}"), name))).collect();
+        names?.into_iter().map(|name| parse(require(&format!("an element of {argument}"), name).0)).collect();
     if names.is_empty() {
         invalid(format!("{argument} must not be empty"), "Pass NULL to select all.");
     }
@@ -120,11 +121,11 @@ fn names<T: Ord>(
 fn table_name(text: String) -> TableName {
     let sql = "SELECT pg_catalog.parse_ident($1)::pg_catalog.name[]::pg_catalog.text[]";
     let parts = Spi::connect(|client| {
-        client.select(sql, None, &[text.as_str().into()])?.first().get_one::<Vec<String>>()
+        client.select(sql, None, &[Text(text.clone()).into()])?.first().get_one::<Vec<Text>>()
     });
     match parts.ok().flatten().as_deref() {
-        Some([name]) => TableName { schema: None, name: name.clone() },
-        Some([schema, name]) => TableName { schema: Some(schema.clone()), name: name.clone() },
+        Some([name]) => TableName { schema: None, name: name.0.clone() },
+        Some([schema, name]) => TableName { schema: Some(schema.0.clone()), name: name.0.clone() },
         _ => invalid(
             format!("improper table name: {text}"),
             "Write table or schema.table, and select the database separately.",
@@ -159,7 +160,8 @@ fn could_not_verify(detail: &str) -> ! {
 
 /// Answers a request of the node that coordinates a verification.
 #[pg_extern(volatile, parallel_unsafe)]
-fn verify_step(request: Option<&str>) -> String {
+fn verify_step(request: Option<Text>) -> String {
+    let request = request.as_deref();
     let Some(request) = protocol::decode(require("request", request)) else {
         invalid("invalid request", "This function is internal. Call biha.verify() instead.")
     };
@@ -181,7 +183,7 @@ fn last_verification() -> TableIterator<
         name!(equal, i64),
         name!(different, i64),
         name!(not_compared, i64),
-        name!(detail, Option<String>),
+        name!(detail, Option<Text>),
     ),
 > {
     require_member();
@@ -200,14 +202,14 @@ fn last_verification() -> TableIterator<
 }
 
 #[pg_extern(stable, parallel_safe)]
-fn repair_verification() -> TableIterator<'static, (name!(state, &'static str), name!(detail, Option<String>))>
+fn repair_verification() -> TableIterator<'static, (name!(state, &'static str), name!(detail, Option<Text>))>
 {
     require_member();
     TableIterator::once(match repair_check() {
         RepairCheck::NotNeeded => ("not needed", None),
         RepairCheck::Pending => ("pending", None),
-        RepairCheck::Postponed(reason) => ("not verified", Some(reason)),
-        RepairCheck::Passed(text) => ("verified", Some(text)),
-        RepairCheck::Failed(text) => ("failed", Some(text)),
+        RepairCheck::Postponed(reason) => ("not verified", or_null(reason)),
+        RepairCheck::Passed(text) => ("verified", or_null(text)),
+        RepairCheck::Failed(text) => ("failed", or_null(text)),
     })
 }

@@ -4,6 +4,7 @@ use pgrx::{Spi, spi};
 
 use super::MESSAGE_PREFIX;
 use crate::board;
+use crate::pg::text::Text;
 use crate::pg::xact;
 use crate::settings::parameters::Parameters;
 
@@ -22,7 +23,7 @@ pub struct Version {
 impl Version {
     fn of(mut rows: spi::SpiTupleTable<'_>) -> spi::Result<Version> {
         let Some(row) = rows.next() else { return Ok(Version::none()) };
-        let json: String = row.get(2)?.unwrap_or_default();
+        let json: Text = row.get(2)?.unwrap_or_default();
         Ok(Version { number: row.get(1)?.unwrap_or(0), parameters: Parameters::from_json(json.as_bytes()) })
     }
 
@@ -52,7 +53,7 @@ pub fn newest_for_update() -> spi::Result<Version> {
 pub fn insert(number: i32, parameters: &Parameters) -> spi::Result<()> {
     Spi::run_with_args(
         "INSERT INTO biha.parameter_versions (version, parameters) VALUES ($1, $2::pg_catalog.jsonb)",
-        &[number.into(), parameters.to_json().into()],
+        &[number.into(), Text(parameters.to_json()).into()],
     )?;
     // A subtransaction's ID would not do: it may abort while an earlier change in the same transaction remains.
     let transaction = xact::top_id();
