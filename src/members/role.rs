@@ -172,15 +172,19 @@ const MISSING_RIGHTS: &str = r#"
   UNION ALL
     SELECT 'GRANT EXECUTE ON ALL ROUTINES IN SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE"'
     WHERE EXISTS (SELECT FROM pg_proc WHERE pronamespace = to_regnamespace('biha')
-                  AND NOT has_function_privilege('BIHA_CLUSTER_MANAGEMENT_ROLE', oid, 'EXECUTE'))
-  UNION ALL
-    SELECT format('ALTER ROLE biha_replication_user SET %I = %L', name, value)
-    FROM (VALUES ('role', 'none'), ('search_path', 'pg_catalog'), ('default_transaction_isolation', 'read committed'),
-                 ('default_transaction_read_only', 'off'), ('statement_timeout', '0'), ('lock_timeout', '0'),
-                 ('idle_session_timeout', '0'), ('idle_in_transaction_session_timeout', '0')) needed (name, value)
-    WHERE NOT EXISTS (SELECT FROM pg_db_role_setting s JOIN pg_roles r ON r.oid = s.setrole
-                      WHERE r.rolname = 'biha_replication_user' AND s.setdatabase = 0
-                        AND s.setconfig @> ARRAY[name || '=' || value])"#;
+                  AND NOT has_function_privilege('BIHA_CLUSTER_MANAGEMENT_ROLE', oid, 'EXECUTE'))"#;
+
+/// A query for the statements that give the members' role its [`biha_core::session_settings`].
+fn missing_settings() -> String {
+    let rows = biha_core::session_settings(pg_sys::PG_MAJORVERSION_NUM)
+        .map(|(name, value)| format!("('{name}', '{value}')"));
+    format!(
+        "SELECT format('ALTER ROLE {ROLE} SET %I = %L', name, value) FROM (VALUES {}) needed (name, value)
+         WHERE NOT EXISTS (SELECT FROM pg_db_role_setting s JOIN pg_roles r ON r.oid = s.setrole
+                           WHERE r.rolname = '{ROLE}' AND s.setdatabase = 0 AND s.setconfig @> ARRAY[name || '=' || value])",
+        rows.collect::<Vec<_>>().join(", ")
+    )
+}
 
 /// Gives the members' role all that it needs, in this transaction and for this database. Returns what was not as it must be.
 pub(crate) fn put_right(password: &str) -> spi::Result<Vec<String>> {
@@ -196,6 +200,7 @@ pub(crate) fn put_right(password: &str) -> spi::Result<Vec<String>> {
         done.push(format!("the password and the login of role \"{ROLE}\""));
     }
     done.extend(carry_out(MISSING_RIGHTS)?);
+    done.extend(carry_out(&missing_settings())?);
     Ok(done)
 }
 

@@ -1,6 +1,6 @@
 //! For background workers that connect to a database and soon end.
 
-use std::ffi::CStr;
+use std::ffi::CString;
 use std::time::Duration;
 
 use pgrx::bgworkers::{BackgroundWorker, BgWorkerStartTime, DynamicBackgroundWorker, SignalWakeFlags};
@@ -25,14 +25,6 @@ pub fn start_with(name: &str, main: &str, task: &str) -> Option<DynamicBackgroun
         .ok()
 }
 
-/// What others may have set for a database, for a role or for all, and biha's own work must not have.
-const OWN_SETTINGS: [(&CStr, &CStr); 4] = [
-    (c"role", c"none"),
-    (c"default_transaction_read_only", c"off"),
-    (c"default_transaction_isolation", c"read committed"),
-    (c"lock_timeout", c"0"),
-];
-
 /// Connects this worker to a database, as a user or as the superuser of initdb. Whatever it does then is cancelled after
 /// `limit`.
 pub fn connect(database: &str, user: Option<&str>, limit: Duration) {
@@ -45,7 +37,16 @@ pub fn connect(database: &str, user: Option<&str>, limit: Duration) {
 
 /// Overrides the settings of the database and the role that would hinder biha's own work.
 pub fn use_own_settings() {
-    OWN_SETTINGS.iter().for_each(|(name, value)| settings::set_for_session(name, value));
+    apply_settings(|_| true);
+}
+
+fn apply_settings(is_wanted: fn(&str) -> bool) {
+    for (name, value) in
+        biha_core::session_settings(pg_sys::PG_MAJORVERSION_NUM).filter(|(name, _)| is_wanted(name))
+    {
+        let [name, value] = [name, value].map(|text| CString::new(text).expect("the settings have no NUL"));
+        settings::set_for_session(&name, &value);
+    }
 }
 
 /// As [`connect`], as the superuser of initdb, and also to a database that lets nobody in, such as template0. It ends with the
@@ -63,6 +64,8 @@ pub fn connect_by_number(database: u32, limit: Duration) {
 }
 
 fn prepare(is_short: bool, limit: Duration) {
+    // The connection is itself a transaction, and the worker has its own limit.
+    apply_settings(|name| name == "transaction_timeout");
     if is_short {
         // biha's own short queries need not be interrupted when the server stops.
         BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGTERM);

@@ -18,9 +18,6 @@ use crate::pg::exec::OwnedChild;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const UNDEFINED_FUNCTION: &str = "42883";
-/// The users' settings must not end the session, or make its statements fail on a standby.
-const SESSION_SETTINGS: &str = "-c statement_timeout=0 -c idle_session_timeout=0 -c client_min_messages=error \
-                                -c default_transaction_isolation=read\\ committed";
 
 /// Carries encoded requests to a node, and their answers back. Sending is separate, so that all nodes can work at the same time.
 pub trait Channel {
@@ -76,7 +73,9 @@ impl Session {
         socket.set_read_timeout(Some(POLL_INTERVAL))?;
         socket.set_write_timeout(Some(POLL_INTERVAL))?;
         let mut psql = psql::command(&conninfo::named(address, "biha_verify"), &[]);
-        psql.args(["-v", "ON_ERROR_STOP=0", "-v", "VERBOSITY=terse"]).env("PGOPTIONS", SESSION_SETTINGS);
+        let options =
+            biha_core::session_options(pgrx::pg_sys::PG_MAJORVERSION_NUM) + " -c client_min_messages=error";
+        psql.args(["-v", "ON_ERROR_STOP=0", "-v", "VERBOSITY=terse"]).env("PGOPTIONS", options);
         psql.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs)).stderr(Stdio::piped());
         Ok(Session { psql: OwnedChild::start(&mut psql)?, socket })
     }

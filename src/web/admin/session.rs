@@ -22,11 +22,6 @@ use crate::web::facts::Facts;
 /// How long the server may take to finish its last reply. A statement that has timed out is still running.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The server's defaults are meant for applications. A standby refuses a serializable transaction, for example.
-const OPTIONS: &str = "-c search_path=pg_catalog,pg_temp -c default_transaction_isolation=read\\ committed \
-    -c default_transaction_read_only=off -c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0 \
-    -c idle_in_transaction_session_timeout=0";
-
 pub struct Session {
     pub client: Client,
     connection: JoinHandle<Result<(), tokio_postgres::Error>>,
@@ -45,7 +40,8 @@ impl Session {
 pub async fn open(facts: &Facts, credentials: &Credentials) -> Result<Session, Reply> {
     let mut config = Config::new();
     config.user(&credentials.role).password(&credentials.password).dbname(DATABASE);
-    config.application_name("biha http").options(OPTIONS).ssl_mode(SslMode::Disable);
+    let options = biha_core::session_options(pgrx::pg_sys::PG_MAJORVERSION_NUM);
+    config.application_name("biha http").options(&options).ssl_mode(SslMode::Disable);
     let stream = RequirePassword { stream: connect(facts).await?, beginning: Vec::new() };
     let (client, connection) = config.connect_raw(stream, NoTls).await.map_err(|error| refusal(&error))?;
     Ok(Session { client, connection: tokio::spawn(connection) })

@@ -27,13 +27,6 @@ const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How soon a signal is noticed.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Settings that are made for all users or for a database are not meant for bihactl, and could stop it. For example,
-/// a standby refuses every query if transactions are serializable by default.
-const DEFAULTS: &str = "\
-SET ROLE NONE; SET lock_timeout = 0; SET idle_session_timeout = 0; SET idle_in_transaction_session_timeout = 0;
-SET default_transaction_read_only = off; SET default_transaction_isolation = 'read committed';
-SET default_transaction_deferrable = off; SET search_path = pg_catalog; SET client_min_messages = warning";
-
 /// Why there is no answer.
 #[derive(Debug)]
 pub enum SqlError {
@@ -161,6 +154,8 @@ pub struct Client {
     waiter: Waiter,
     notices: NoticeHandler,
     timeout: Duration,
+    /// The server's major version; 0 if it is unknown.
+    major: u32,
 }
 
 type Params<'a> = &'a [&'a (dyn ToSql + Sync)];
@@ -175,12 +170,28 @@ impl Client {
         let waiter = Waiter::new().map_err(|_| SqlError::Silent(timeout))?;
         let (client, connection) =
             waiter.wait(timeout, config.ssl_mode(tls.negotiation).connect(tls.clone()))?;
+        let version = connection.parameter("server_version").unwrap_or_default();
+        let major = version
+            .split(|c: char| !c.is_ascii_digit())
+            .next()
+            .and_then(|digits| digits.parse().ok())
+            .unwrap_or(0);
         let notices = NoticeHandler::default();
         let client = Some(waiter.keep(client, connection, Arc::clone(&notices)));
-        let mut client = Client { client, tls, waiter, notices, timeout };
+        let mut client = Client { client, tls, waiter, notices, timeout, major };
+        let settings = client
+            .session_settings()
+            .chain([("default_transaction_deferrable", "off"), ("client_min_messages", "warning")]);
+        client.batch_execute(
+            &settings.map(|(name, value)| format!("SET {name} = '{value}';")).collect::<String>(),
+        )?;
         client.set_timeout(STATEMENT_TIMEOUT)?;
-        client.batch_execute(DEFAULTS)?;
         Ok(client)
+    }
+
+    /// [`biha_core::session_settings`] for this server.
+    pub fn session_settings(&self) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
+        biha_core::session_settings(self.major)
     }
 
     /// Limits the time of each statement from now on. The server cancels it then, and if no answer comes the
@@ -193,11 +204,7 @@ impl Client {
 
     /// Lets statements take any time. TCP keepalives still detect a lost server, and the server ends a statement whose client was killed.
     pub fn remove_timeouts(&mut self) -> Result<(), SqlError> {
-        // transaction_timeout exists since PostgreSQL 17.
-        self.batch_execute(
-            "SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ('statement_timeout', 'transaction_timeout'); \
-             SET client_connection_check_interval = '1s'",
-        )?;
+        self.batch_execute("SET statement_timeout = 0; SET client_connection_check_interval = '1s'")?;
         self.timeout = Duration::MAX;
         Ok(())
     }

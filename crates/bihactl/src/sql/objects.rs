@@ -31,18 +31,6 @@ pub const READING: [&str; 4] = [
 /// directly, so that they do not depend on that.
 const FROM_PUBLIC: [&str; 2] = ["CONNECT ON DATABASE biha_db", "USAGE ON SCHEMA pg_catalog"];
 
-/// Settings of the members' own role. What is set for all users could otherwise stop pg_rewind or a base backup.
-const ROLE_SETTINGS: [(&str, &str); 8] = [
-    ("role", "none"),
-    ("search_path", "pg_catalog"),
-    ("default_transaction_isolation", "read committed"),
-    ("default_transaction_read_only", "off"),
-    ("statement_timeout", "0"),
-    ("lock_timeout", "0"),
-    ("idle_session_timeout", "0"),
-    ("idle_in_transaction_session_timeout", "0"),
-];
-
 /// What a call of [`create_objects`] made or changed, and so may be taken back.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Created {
@@ -104,7 +92,7 @@ pub fn create_objects(objects: &Objects<'_>, created: &mut Created) -> Result<()
     }
     let verifier = scram_sha_256(objects.password.as_bytes());
     run(&mut session, &format!("ALTER ROLE {USER} LOGIN REPLICATION PASSWORD '{verifier}'"))?;
-    for (name, value) in ROLE_SETTINGS {
+    for (name, value) in session.session_settings() {
         run(&mut session, &format!("ALTER ROLE {USER} SET {name} = '{value}'"))?;
     }
     run(&mut session, &format!("GRANT {groups} TO {USER}"))?;
