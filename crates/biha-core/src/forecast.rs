@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use crate::settings::{commits_wait_for, commits_wait_for_sites};
-use crate::{ClusterConfig, Millis, Mode, NodeId, NodeState, Position};
+use crate::{ClusterConfig, Millis, Mode, NodeId, NodeState, Position, Shortfall, WriteNeeds};
 
 /// A member as it was last heard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -180,9 +180,6 @@ impl ClusterConfig {
         };
         let new_leader =
             if leads { next.as_ref().map(|next| next.id) } else { leader.map(|leader| leader.id) };
-        let votes =
-            left.iter().filter(|member| self.members.get(&member.id).is_some_and(|m| m.is_voter())).count();
-        let (nquorum, minnodes) = (self.nquorum(), self.minnodes());
         let standbys = left.iter().filter(|member| {
             Some(member.id) != new_leader && self.members.get(&member.id).is_some_and(|m| m.is_wal_voter())
         });
@@ -200,27 +197,36 @@ impl ClusterConfig {
         // No more than the leader's site is lost here, and an election asks the other ones for their copies.
         let has_copies = self.has_site_copies();
         let keeps_all = self.lossless().0 || has_copies;
-        let obstacle = if leader.is_none() {
-            Some("there is no leader now".to_owned())
-        } else if votes < nquorum {
-            Some(format!("{votes} of the {nquorum} votes that a leader needs would be left"))
-        } else if new_leader.is_none() && self.settings.service_mode {
-            Some("service mode is on, so automatic failover is suspended".to_owned())
-        } else if new_leader.is_none() {
-            Some("no other member can lead".to_owned())
-        } else if left.len() < minnodes {
-            Some(format!("{} nodes would be left, and minnodes is {minnodes}", left.len()))
-        } else if self.enforces_sync_commit() && standbys < wanted && !relaxes {
-            Some(match self.settings.max_loss {
-                Some(_) => format!("{standbys} followers would be left, and max_loss needs {wanted}"),
-                None => {
-                    format!("{standbys} synchronous standbys would be left, and sync_standbys is {wanted}")
-                }
-            })
-        } else if lacks_sites && self.settings.sync_standbys_min < 0 {
-            Some(format!("{sites} other sites would be left, and sync_sites is {}", self.settings.sync_sites))
-        } else {
-            None
+        let all = self.write_needs();
+        let needs = WriteNeeds {
+            sync_standbys: if self.enforces_sync_commit() && !relaxes { wanted } else { 0 },
+            sync_sites: if self.settings.sync_standbys_min < 0 { all.sync_sites } else { 0 },
+            ..all
+        };
+        let running = self.contributions(new_leader, |id| left.iter().any(|member| member.id == id));
+        let shortfall = needs.unmet_by(&running);
+        let has_quorum = !matches!(shortfall, Some(Shortfall::Votes(..)));
+        let obstacle = match shortfall {
+            _ if leader.is_none() => Some("there is no leader now".to_owned()),
+            Some(Shortfall::Votes(left, needed)) => {
+                Some(format!("{left} of the {needed} votes that a leader needs would be left"))
+            }
+            _ if new_leader.is_none() && self.settings.service_mode => {
+                Some("service mode is on, so automatic failover is suspended".to_owned())
+            }
+            _ if new_leader.is_none() => Some("no other member can lead".to_owned()),
+            Some(Shortfall::Nodes(left, needed)) => {
+                Some(format!("{left} nodes would be left, and minnodes is {needed}"))
+            }
+            Some(Shortfall::Standbys(left, needed)) => Some(match self.settings.max_loss {
+                Some(_) => format!("{left} followers would be left, and max_loss needs {needed}"),
+                None => format!("{left} synchronous standbys would be left, and sync_standbys is {needed}"),
+            }),
+            Some(Shortfall::Sites(left, _)) => Some(format!(
+                "{left} other sites would be left, and sync_sites is {}",
+                self.settings.sync_sites
+            )),
+            None => None,
         };
         let bound = self.settings.max_loss.filter(|_| self.quorums_limit_loss());
         let bytes = match &next {
@@ -252,7 +258,7 @@ impl ClusterConfig {
             let then = if relaxes { "and" } else { "after a pause: then" };
             text.push_str(&format!(", {then} {}", commits_wait_for_sites(sites, self.settings.sync_sites)));
         }
-        Loss { writes: obstacle.is_none(), leader: new_leader.filter(|_| votes >= nquorum), bytes, text }
+        Loss { writes: obstacle.is_none(), leader: new_leader.filter(|_| has_quorum), bytes, text }
     }
 
     /// What a switchover to `target` needs, as far as every member knows it. Where nobody leads it is an election.
@@ -295,19 +301,16 @@ impl ClusterConfig {
         let there = |id: &NodeId| {
             *id != leader && heard.iter().any(|member| member.id == *id && member.state != NodeState::Unknown)
         };
-        let votes = self.voters().filter(there).count();
-        let alive = self.members.keys().filter(|id| there(id)).count();
-        let standbys = self.wal_voters().filter(|id| *id != target && there(id)).count();
-        let (nquorum, minnodes) = (self.nquorum(), self.minnodes());
-        let wanted = if self.enforces_sync_commit() { self.settings.sync_standbys as usize } else { 0 };
-        let left = if votes < nquorum {
-            format!("{votes} of the {nquorum} votes that it needs")
-        } else if alive < minnodes {
-            format!("{alive} nodes, and minnodes is {minnodes}")
-        } else if standbys < wanted {
-            format!("{standbys} synchronous standbys, and sync_standbys is {wanted}")
-        } else {
-            return None;
+        let sync_standbys =
+            if self.enforces_sync_commit() { self.settings.sync_standbys as usize } else { 0 };
+        let needs = WriteNeeds { sync_standbys, ..self.write_needs() };
+        let left = match needs.unmet_by(&self.contributions(Some(target), |id| there(&id)))? {
+            Shortfall::Votes(left, needed) => format!("{left} of the {needed} votes that it needs"),
+            Shortfall::Nodes(left, needed) => format!("{left} nodes, and minnodes is {needed}"),
+            Shortfall::Standbys(left, needed) => {
+                format!("{left} synchronous standbys, and sync_standbys is {needed}")
+            }
+            Shortfall::Sites(left, needed) => format!("{left} other sites, and sync_sites is {needed}"),
         };
         Some(format!("writes would pause until node {leader} has restarted: without it there are {left}"))
     }

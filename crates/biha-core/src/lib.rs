@@ -51,6 +51,7 @@ mod slot_copies;
 mod step;
 mod verification;
 pub mod wire;
+mod write_needs;
 
 pub use command::*;
 pub use config::*;
@@ -76,3 +77,4 @@ pub use settings::*;
 pub use slot_copies::*;
 pub use step::*;
 pub use verification::*;
+pub use write_needs::*;

@@ -2,71 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{ClusterConfig, NodeId, REPLAYED_SOON};
-
-/// What a running member contributes to the leader's ability to accept writes.
-#[derive(Clone, Copy, Debug)]
-pub struct Contribution {
-    /// Its vote counts.
-    pub votes: bool,
-    /// It is a standby that can acknowledge commits.
-    pub is_standby: bool,
-}
-
-/// What the leader needs to accept writes.
-#[derive(Clone, Copy, Debug)]
-pub struct WriteNeeds {
-    /// Votes, including its own.
-    pub nquorum: usize,
-    /// Running nodes, including itself.
-    pub minnodes: usize,
-    /// Synchronous standbys.
-    pub sync_standbys: usize,
-}
-
-impl WriteNeeds {
-    /// Why writes would wait if only these members ran; `None` if they would continue.
-    pub fn unmet_by(self, running: &[Contribution]) -> Option<String> {
-        let votes = running.iter().filter(|member| member.votes).count();
-        let standbys = running.iter().filter(|member| member.is_standby).count();
-        if votes < self.nquorum {
-            Some(format!("{votes} votes are left, and nquorum is {}", self.nquorum))
-        } else if running.len() < self.minnodes {
-            Some(format!("{} nodes are left, and minnodes is {}", running.len(), self.minnodes))
-        } else if standbys < self.sync_standbys {
-            Some(format!("{standbys} followers are left, and sync_standbys is {}", self.sync_standbys))
-        } else {
-            None
-        }
-    }
-}
-
-impl ClusterConfig {
-    /// Why writes would wait while a follower restarts, if `runs` tells which members are there otherwise.
-    pub fn pause_without(
-        &self,
-        follower: NodeId,
-        leader: NodeId,
-        runs: impl Fn(NodeId) -> bool,
-    ) -> Option<String> {
-        let is_left = |id: NodeId| id != follower && runs(id);
-        let left = self.members.iter().filter(|(id, member)| !member.joining && is_left(**id));
-        let left = left.map(|(id, member)| Contribution {
-            votes: member.is_voter(),
-            is_standby: member.is_wal_voter() && *id != leader,
-        });
-        let needs = WriteNeeds {
-            nquorum: self.nquorum(),
-            minnodes: self.minnodes(),
-            sync_standbys: self.settings.full_sync_standbys() as usize,
-        };
-        let (sites, needed) = (self.max_sync_sites(is_left), self.settings.sync_sites_now);
-        let reason = needs.unmet_by(&left.collect::<Vec<_>>()).or_else(|| {
-            (sites < needed).then(|| format!("{sites} other sites are left, and sync_sites is {needed}"))
-        })?;
-        Some(format!("writes would wait while node {follower} restarts: {reason}"))
-    }
-}
+use crate::{NodeId, REPLAYED_SOON};
 
 /// A follower that could be the target of a switchover.
 #[derive(Clone, Copy, Debug)]
@@ -91,6 +27,15 @@ impl Successor {
             self.replay_lag.filter(|bytes| u64::try_from(*bytes).is_ok_and(|n| n > REPLAYED_SOON));
         (self.is_unverified, to_replay.unwrap_or(0), self.is_far, self.lag.unwrap_or(i64::MAX), self.id)
     }
+}
+
+/// The background workers that biha needs at the same time: the controller, the agent, the web worker, the worker for events, and one
+/// for short tasks.
+pub const OWN_WORKERS: u32 = 5;
+
+/// The `max_worker_processes` with which a member runs. From PostgreSQL's default on, the number is the administrator's.
+pub fn effective_workers(configured: u32) -> u32 {
+    configured.saturating_add(OWN_WORKERS).min(8).max(configured)
 }
 
 /// A setting with which a server runs.
@@ -120,9 +65,8 @@ impl<'a> StartSettings<'a> {
     /// The value with which the files would start the server, if a standby needed no higher one.
     fn next_value(&self, name: &str) -> Option<String> {
         let value = *self.in_files.as_ref()?.get(name)?;
-        // `src/lifecycle/start/worker_places.rs` raises a low number at each start.
-        let low = value.parse::<u32>().ok().filter(|number| name == "max_worker_processes" && *number < 8);
-        Some(low.map_or_else(|| value.to_owned(), |number| (number + 5).min(8).to_string()))
+        let workers = value.parse().ok().filter(|_| name == "max_worker_processes");
+        Some(workers.map_or_else(|| value.to_owned(), |number| effective_workers(number).to_string()))
     }
 
     /// Does PostgreSQL show this setting as waiting for a restart although nothing is left to do?

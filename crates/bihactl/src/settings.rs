@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use biha_core::NodeId;
 use biha_io::ListenAddress;
 
+use biha_core::{OWN_WORKERS, effective_workers};
+
 use crate::conf::{BihaConf, Source, without_biha};
 
 const HTTP_LISTEN: &str = "biha.http_listen";
@@ -66,6 +68,18 @@ impl ServerSettings {
                 line: 0,
             });
         }
+    }
+
+    /// What to raise if biha's workers reduce the number that is available to the server's own features.
+    pub fn worker_advice(&self) -> Option<String> {
+        let configured = self.number("max_worker_processes");
+        let (available, needed) = (effective_workers(configured), configured + OWN_WORKERS);
+        (available < needed).then(|| {
+            format!(
+                "biha uses up to {OWN_WORKERS} of the {available} background workers, so subscriptions, extensions and parallel queries may \
+                 find none. To keep {configured} for them, set max_worker_processes = {needed} on every node and restart"
+            )
+        })
     }
 
     fn number(&self, name: &str) -> u32 {

@@ -4,13 +4,8 @@
 use crate::pg::settings;
 
 const SETTING: &std::ffi::CStr = c"max_worker_processes";
-/// How many workers biha needs at the same time: controller, agent, web, events, and one for callbacks, the members' role or the
-/// cluster parameters.
-const OWN: i32 = 5;
-/// PostgreSQL's default. From there on the number is the administrator's.
-const ENOUGH: i32 = 8;
 
-/// Adds them to a number below PostgreSQL's default. To be called in `_PG_init` of a member, before anything depends on the
+/// Adds biha's workers to a number below PostgreSQL's default. To be called in `_PG_init` of a member, before anything depends on the
 /// setting.
 pub fn add() {
     let configured = settings::get(SETTING).and_then(|value| value.parse().ok());
@@ -20,8 +15,8 @@ pub fn add() {
 }
 
 /// The number with biha's workers; `None` if it is enough as it is.
-fn with_own(configured: i32) -> Option<i32> {
-    (configured < ENOUGH).then(|| (configured + OWN).min(ENOUGH))
+fn with_own(configured: u32) -> Option<u32> {
+    Some(biha_core::effective_workers(configured)).filter(|raised| *raised != configured)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use biha_core::{Contribution, NodeId, Operation, Task, WriteNeeds};
+use biha_core::{Contribution, NodeId, Operation, Shortfall, Task, WriteNeeds};
 use clap::Args;
 
 use super::schedule::When;
@@ -82,7 +82,9 @@ pub fn run(args: &Restart) -> Result<()> {
         }
     }
     if !args.allow_pause {
-        check_writes_continue(&view, &followers)?;
+        for pause in check_writes_continue(&view, &followers)? {
+            ui::warn(&pause, "That takes a few seconds. --allow-pause omits this warning.");
+        }
     }
     for node in &view.nodes {
         // A login that works with one member only would end the work half-way.
@@ -177,28 +179,39 @@ fn followers(view: &ClusterView, id: Option<u32>) -> Result<Vec<&NodeView>> {
     Ok(others().collect())
 }
 
-/// Would the leader continue to accept writes while any one of these nodes is down?
-fn check_writes_continue(view: &ClusterView, followers: &[&NodeView]) -> Result<()> {
+/// Would the leader continue to accept writes while any one of these nodes is down? A pause that version 0.4.0 did not refuse is
+/// returned as a warning.
+fn check_writes_continue(view: &ClusterView, followers: &[&NodeView]) -> Result<Vec<String>> {
     let count = |number: i32| usize::try_from(number).unwrap_or(0);
     let needs = WriteNeeds {
         nquorum: count(view.nquorum),
         minnodes: count(view.minnodes),
         sync_standbys: count(view.sync_standbys),
+        sync_sites: view.sync_sites_now as usize,
     };
-    let contribution = |node: &NodeView| Contribution {
-        votes: node.can_vote,
-        is_standby: node.receives_wal() && Some(node.id) != view.leader,
-    };
+    let mut warnings = Vec::new();
     for node in followers {
         let others = view.nodes.iter().filter(|other| other.online && other.id != node.id);
-        let Some(reason) = needs.unmet_by(&others.map(contribution).collect::<Vec<_>>()) else { continue };
-        return Err(refused(format!(
-            "writes would wait while node {} restarts: {reason}\nHINT:  That takes a few seconds. To accept it, add \
-             --allow-pause.",
-            node.id
-        )));
+        let running: Vec<Contribution<'_>> = others
+            .map(|other| Contribution {
+                is_leader: Some(other.id) == view.leader,
+                votes: other.can_vote,
+                has_wal: other.receives_wal(),
+                site: &other.site,
+            })
+            .collect();
+        let Some(shortfall) = needs.unmet_by(&running) else { continue };
+        let text = format!("writes would wait while node {} restarts: {shortfall}", node.id);
+        let receivers = running.iter().filter(|other| other.has_wal && !other.is_leader).count();
+        if matches!(shortfall, Shortfall::Votes(..) | Shortfall::Nodes(..)) || receivers < needs.sync_standbys
+        {
+            return Err(refused(format!(
+                "{text}\nHINT:  That takes a few seconds. To accept it, add --allow-pause."
+            )));
+        }
+        warnings.push(text);
     }
-    Ok(())
+    Ok(warnings)
 }
 
 /// What came of the request to restart a follower.
@@ -434,6 +447,22 @@ mod tests {
         assert_eq!(pause(&view), None);
         view.sync_standbys = 1;
         assert!(pause(&view).expect("commits wait").contains("node 2 restarts: 0 followers are left"));
+    }
+
+    #[test]
+    fn a_pause_for_a_site_or_for_voters_is_announced() {
+        let warnings = |view: &ClusterView| {
+            check_writes_continue(view, &followers(view, None).expect("well")).expect("no refusal")
+        };
+        let mut sites = ClusterView { sync_sites_now: 1, ..view(3) };
+        sites.nodes.iter_mut().zip(["a", "a", "b"]).for_each(|(node, site)| node.site = site.to_owned());
+        assert_eq!(
+            warnings(&sites),
+            ["writes would wait while node 3 restarts: 0 other sites are left, and sync_sites is 1"]
+        );
+        let mut voters = ClusterView { sync_standbys: 2, ..view(4) };
+        voters.nodes[3].can_vote = false;
+        assert_eq!(warnings(&voters).len(), 2);
     }
 
     #[test]

@@ -492,6 +492,9 @@ fn init_existing(args: &Init, dir: &DataDir, server: LocalServer, mut findings: 
     let kept = configuration::command_line(&mut findings, &facts.command_line, &conf, starter);
     findings.report()?;
     steps::try_start(&facts.server, &facts.settings, &conf)?;
+    if let Some(advice) = facts.settings.worker_advice() {
+        ui::note(&advice);
+    }
     if args.node.dry_run && dir.running.is_some() {
         steps::warn_of_unlogged_tables(&facts.login)?;
     }
