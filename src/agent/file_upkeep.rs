@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use pgrx::{log, warning};
 
+use super::kept_histories::KeptHistories;
 use crate::files::{self, paths, state_files};
 use crate::pg::directories::{self, OFTEN_EMPTY};
 use crate::settings::log_level::AGENT;
@@ -21,6 +22,7 @@ pub struct FileUpkeep {
     checked_at: Option<Instant>,
     /// The members' password file, as it was last read.
     passfile: Option<Vec<u8>>,
+    histories: KeptHistories,
 }
 
 impl FileUpkeep {
@@ -35,7 +37,9 @@ impl FileUpkeep {
     pub fn check(&mut self) {
         self.checked_at = Some(Instant::now());
         let directories = directories::all().map(correct_directory);
-        let results = [state_files::correct_modes(), self.restore_passfile()].into_iter().chain(directories);
+        let results = [state_files::correct_modes(), self.restore_passfile(), self.histories.restore()]
+            .into_iter()
+            .chain(directories);
         for error in results.filter_map(Result::err) {
             AGENT.detail(|| format!("could not correct a file: {error}"));
         }

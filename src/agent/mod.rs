@@ -9,6 +9,7 @@ pub mod block_repairs;
 mod disk_probe;
 mod file_upkeep;
 pub mod handover;
+mod kept_histories;
 mod order;
 pub mod parameters;
 pub mod prewarm;

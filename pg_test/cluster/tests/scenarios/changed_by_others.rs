@@ -11,8 +11,9 @@ use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools;
+use biha_cluster_tests::wait::wait_for;
 
-use crate::common::{LONG_ENOUGH, failover_lines, make_anew};
+use crate::common::{LONG_ENOUGH, diverge, failover_lines, make_anew};
 
 /// What clean-ups, rules and restored dumps do.
 const CHANGES: [&str; 5] = [
@@ -157,5 +158,32 @@ fn members_log_in_whatever_others_change() {
         cluster.set_leader(follower, leader.id)?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         expect_logins(follower)
+    });
+}
+
+#[test]
+fn deleted_history_files_are_restored() {
+    let lines = [failover_lines(), vec![expect("WARNING:  *, which had been removed", "the fault")]].concat();
+    run(test_name!(), Cluster::builder(), &lines, |cluster, _| {
+        let old = cluster.settle()?;
+        let name = format!("pg_wal/{:08X}.history", old.timeline()?);
+        for node in cluster.nodes() {
+            // Once this directory is back, the agent has checked its files on this timeline.
+            for _ in 0..2 {
+                fs::remove_dir(node.data.join("pg_snapshots"))?;
+                wait_for("a check of the files", LONG_ENOUGH, || node.data.join("pg_snapshots").exists())?;
+            }
+            fs::remove_file(node.data.join(&name))?;
+        }
+        wait_for("the files", LONG_ENOUGH, || {
+            cluster.nodes().iter().all(|node| node.data.join(&name).exists())
+        })?;
+        diverge(old, 100)?;
+        old.kill_all()?;
+        cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        old.start()?;
+        cluster.settle()?;
+        ensure!(!old.log_since(0)?.contains("re-cloning"), "the node could not be rewound");
+        Ok(())
     });
 }
