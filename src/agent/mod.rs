@@ -5,6 +5,7 @@
 //! programs, and has no database connection.
 
 pub mod archive;
+mod autovacuum_backlog;
 pub mod block_repairs;
 mod disk_probe;
 mod file_upkeep;
@@ -79,6 +80,7 @@ struct Agent {
     wal_rate: rate::WalRate,
     disks: disk_probe::DiskProbe,
     callbacks: Callbacks,
+    autovacuum: autovacuum_backlog::AutovacuumBacklog,
     events: event_command::Launcher,
     auto_repair: block_repairs::AutoRepair,
     hba: crate::members::hba::Keeper,
@@ -108,6 +110,7 @@ impl Agent {
             wal_rate: rate::WalRate::default(),
             disks: disk_probe::DiskProbe::start(),
             callbacks: Callbacks::default(),
+            autovacuum: autovacuum_backlog::AutovacuumBacklog::new(),
             events: event_command::Launcher::default(),
             auto_repair: block_repairs::AutoRepair::default(),
             hba: crate::members::hba::Keeper::default(),
@@ -266,6 +269,7 @@ impl Agent {
         self.schedule.maintain(status);
         self.prewarm.maintain(status);
         self.verification.maintain(status);
+        self.autovacuum.maintain();
         self.wal.report();
     }
 }

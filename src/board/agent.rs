@@ -26,6 +26,8 @@ pub struct AgentWords {
     pub suspends_apply_delay: AtomicBool,
     /// Where the oldest WAL in pg_wal begins, while the server is out of recovery; 0 if that is not known.
     pub oldest_wal: AtomicU64,
+    /// The next database for `biha.autoanalyze`, which a worker has found; 0 if there is none.
+    pub next_database: AtomicU32,
     /// How many bytes of WAL this node has written or received a second, lately.
     pub wal_rate: AtomicU64,
     /// The newest timeline of which the archive has a history file, as far as this node has asked; 0 if it has none.

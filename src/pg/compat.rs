@@ -199,10 +199,37 @@ pub fn use_reserved_connections() {
     let reserves = [&raw mut pg_sys::ReservedBackends];
     #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
     let reserves = [&raw mut pg_sys::SuperuserReservedConnections, &raw mut pg_sys::ReservedConnections];
-    for reserve in reserves {
-        // SAFETY: this is a plain variable of this process. PostgreSQL reads it only once, at the end of a session's start.
-        unsafe { reserve.write(0) };
-    }
+    // SAFETY: these are plain variables of this process.
+    let configured = reserves.map(|reserve| unsafe { reserve.replace(0) });
+    // PostgreSQL has checked the reserves when the login's transaction ends. A value that differed from the files would count as a change
+    // that awaits a restart.
+    pgrx::register_xact_callback(pgrx::PgXactCallbackEvent::Commit, move || {
+        // SAFETY: as above.
+        reserves.into_iter().zip(configured).for_each(|(reserve, value)| unsafe { reserve.write(value) });
+    });
+}
+
+/// The process ID of the checkpointer; 0 if there is none.
+pub fn checkpointer() -> i32 {
+    // SAFETY: the structures are never unmapped. The checkpointer announces its PGPROC when it starts.
+    let latch = unsafe {
+        #[cfg(not(feature = "pg18"))]
+        {
+            (*pg_sys::ProcGlobal).checkpointerLatch as usize
+        }
+        #[cfg(feature = "pg18")]
+        usize::try_from((*pg_sys::ProcGlobal).checkpointerProc)
+            .map_or(0, |number| &raw const (*(*pg_sys::ProcGlobal).allProcs.add(number)).procLatch as usize)
+    };
+    super::process::latch_owner(latch)
+}
+
+/// The number of changes that this process has yet to add to a table's `n_mod_since_analyze`.
+pub fn pending_changes(table: &mut pg_sys::PgStat_TableStatus) -> &mut i64 {
+    #[cfg(feature = "pg15")]
+    return &mut table.t_counts.t_changed_tuples;
+    #[cfg(not(feature = "pg15"))]
+    return &mut table.counts.changed_tuples;
 }
 
 /// Whether at least `count` more clients could connect now.

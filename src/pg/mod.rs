@@ -48,6 +48,7 @@ pub mod signal;
 pub mod slots;
 pub mod spgist;
 pub mod status;
+pub mod table_counters;
 pub mod text;
 pub mod unreadable;
 pub mod utility;

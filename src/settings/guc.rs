@@ -36,6 +36,8 @@ pub static HOST: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::ne
 pub static PORT: GucSetting<i32> = GucSetting::<i32>::new(0);
 /// `biha.autorewind`: whether the node is rewound automatically when its WAL has diverged from the leader's.
 pub static AUTOREWIND: GucSetting<bool> = GucSetting::<bool>::new(true);
+/// `biha.autoanalyze`: whether a new leader has autovacuum analyze the tables whose counters are missing or stale.
+pub static AUTOANALYZE: GucSetting<bool> = GucSetting::<bool>::new(true);
 /// `biha.autowaltrim`: whether a crashed leader's diverged WAL is trimmed where that makes pg_rewind unnecessary.
 pub static AUTOWALTRIM: GucSetting<bool> = GucSetting::<bool>::new(true);
 /// `biha.switchover_shutdown`: how this node shuts down when it hands over as the leader.
@@ -164,6 +166,12 @@ pub fn register() {
         c"biha.autorewind",
         c"Rewind this node automatically when its WAL has diverged.",
         &AUTOREWIND,
+        Sighup,
+    );
+    boolean(
+        c"biha.autoanalyze",
+        c"Have autovacuum analyze changed tables after a change of leader, which loses their counters.",
+        &AUTOANALYZE,
         Sighup,
     );
     boolean(

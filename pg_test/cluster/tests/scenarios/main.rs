@@ -103,6 +103,7 @@ mod restore;
 mod rewind_interrupted;
 mod rotation;
 mod schedule;
+mod server_features;
 mod service_mode;
 mod settings_from_any_node;
 mod settling;

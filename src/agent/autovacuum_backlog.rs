@@ -1,0 +1,118 @@
+//! `biha.autoanalyze`: restores autovacuum's knowledge of dead rows after a change of leader.
+//!
+//! The counters of a table are not replicated, and ANALYZE estimates them again. biha only makes autovacuum run that ANALYZE, because
+//! autovacuum obeys the cost limits and the table's options, and yields to a statement that needs its lock.
+
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
+use pgrx::{Spi, pg_guard, pg_sys, spi};
+
+use crate::board;
+use crate::members::role::DATABASE;
+use crate::pg::{database_worker, recovery, settings, table_counters, worker};
+use crate::settings::guc;
+
+const WORKER_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The agent has no database connection, so a worker does each step.
+#[derive(Clone, Copy)]
+enum Task {
+    /// Finds the database with the next higher OID.
+    FindAfter(u32),
+    Mark(u32),
+    Done,
+}
+
+pub struct AutovacuumBacklog {
+    promoted_at: Option<Instant>,
+    task: Task,
+    worker: Option<DynamicBackgroundWorker>,
+}
+
+impl AutovacuumBacklog {
+    pub fn new() -> Self {
+        AutovacuumBacklog { promoted_at: None, task: Task::FindAfter(0), worker: None }
+    }
+
+    /// To be called once a second. A server is promoted at most once in the life of its agent.
+    pub fn maintain(&mut self) {
+        if recovery::in_progress() || self.worker.as_ref().is_some_and(worker::is_active) {
+            return;
+        }
+        if self.worker.take().is_some() {
+            self.task = match (self.task, board::agent().next_database.swap(0, SeqCst)) {
+                (Task::Mark(database), _) => Task::FindAfter(database),
+                (_, 0) => Task::Done,
+                (_, next) => Task::Mark(next),
+            };
+        }
+        let (main, database) = match self.task {
+            Task::FindAfter(database) => ("biha_next_database_main", database),
+            Task::Mark(database) => ("biha_mark_tables_main", database),
+            Task::Done => return,
+        };
+        // The delay keeps the reads away from a cold leader, and from a node that leads only during a rolling restart.
+        let seconds = self.promoted_at.get_or_insert_with(Instant::now).elapsed().as_secs();
+        let is_due = settings::get(c"autovacuum_naptime")
+            .and_then(|value| value.parse().ok())
+            .is_some_and(|nap| seconds >= nap);
+        if is_due && guc::AUTOANALYZE.get() && settings::get(c"autovacuum").is_some_and(|value| value == "on")
+        {
+            self.worker =
+                database_worker::start_with("biha autoanalyze", main, &format!("{database} {seconds}"));
+        }
+    }
+}
+
+/// The database of this worker's task, and the seconds since the promotion.
+fn arguments() -> Option<(u32, u64)> {
+    let (database, seconds) = BackgroundWorker::get_extra().split_once(' ')?;
+    database.parse().ok().zip(seconds.parse().ok())
+}
+
+fn select_oids(query: &str) -> Vec<pg_sys::Oid> {
+    let select = |client: &spi::SpiClient<'_>| -> spi::Result<_> {
+        client.select(query, None, &[])?.filter_map(|row| row.get(1).transpose()).collect()
+    };
+    BackgroundWorker::transaction(|| Spi::connect(select))
+        .unwrap_or_else(|error| pgrx::error!("could not read a catalog: {error}"))
+}
+
+/// The main function of the worker for [`Task::FindAfter`].
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn biha_next_database_main(_argument: pg_sys::Datum) {
+    let Some((last, _)) = arguments() else { return };
+    database_worker::connect(DATABASE, None, WORKER_TIMEOUT);
+    let query = format!(
+        "SELECT min(oid) FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 AND oid > '{last}'"
+    );
+    board::agent().next_database.store(select_oids(&query).pop().map_or(0, |oid| oid.to_u32()), SeqCst);
+}
+
+/// The main function of the worker for [`Task::Mark`].
+#[pg_guard]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn biha_mark_tables_main(_argument: pg_sys::Datum) {
+    let Some((database, seconds)) = arguments() else { return };
+    database_worker::connect_by_number(database, WORKER_TIMEOUT);
+    database_worker::use_own_settings();
+    let tables = select_oids(&format!(
+        "SELECT oid FROM pg_class WHERE relkind IN ('r', 'm') AND relpersistence = 'p' AND relam = {} AND oid <> 'pg_statistic'::regclass
+         AND greatest(pg_stat_get_last_analyze_time(oid), pg_stat_get_last_autoanalyze_time(oid), '-infinity')
+             < now() - interval '{seconds} s'",
+        pg_sys::HEAP_TABLE_AM_OID.to_u32()
+    ));
+    let mark = |table: &pg_sys::Oid| {
+        pgrx::check_for_interrupts!();
+        BackgroundWorker::transaction(|| table_counters::mark_as_modified(*table))
+    };
+    let count = tables.into_iter().filter(mark).count();
+    if count > 0 {
+        pgrx::log!(
+            "autovacuum will analyze {count} tables in the database with OID {database}, because the leader has changed"
+        );
+    }
+}
