@@ -48,6 +48,7 @@ pub extern "C-unwind" fn _PG_init() {
     pg::log_hook::on_idle_orphan(session::exit::delay_idle_orphan);
     pg::log_hook::install(|state, id, text| {
         board::damaged_pages::note_error(state, text);
+        lifecycle::note_error(state);
         members::hba::note_refusal(id, text);
     });
     lifecycle::init();

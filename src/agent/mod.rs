@@ -226,8 +226,13 @@ impl Agent {
     /// Runs once a second, and whenever the controller has published something new.
     fn maintain(&mut self, status: &Status) {
         self.callbacks.maintain(status);
-        let due = self.maintained_at.elapsed() >= MAINTENANCE || self.next_due().is_some();
-        if !due && status.published == self.seen {
+        let is_urgent = self.next_due().is_some();
+        let is_due = self.maintained_at.elapsed() >= MAINTENANCE || is_urgent && self.referee_wal.is_some();
+        if !is_due && status.published == self.seen {
+            // The receiver can need frequent steps for hours, which must be cheap.
+            if is_urgent {
+                self.receiving.receiver.maintain(status);
+            }
             return;
         }
         self.seen = status.published;

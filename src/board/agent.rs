@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use biha_core::{Lsn, Position};
 use pgrx::{PGRXSharedMemory, PgAtomic, pg_guard, pg_shmem_init, pg_sys};
 
-use crate::pg::intercept::server_tls;
+use crate::pg::intercept::{receiver_view, server_tls};
 use crate::pg::{postmaster, process, recovery, settings};
 
 /// What the agent tells others, and what it is told. No two of these values have to agree exactly, so atomics are enough.
@@ -20,6 +20,8 @@ pub struct AgentWords {
     pub receiver_epoch_seen: AtomicI32,
     /// Process ID of the startup process; 0 until it has read its settings again.
     pub startup_pid: AtomicI32,
+    /// The startup process ignores the WAL receiver. See [`receiver_view`].
+    pub is_startup_detached: AtomicBool,
     /// The recovery target timeline of the startup process at its last reload.
     pub recovery_target: AtomicU32,
     /// From its next reload on, the startup process is to ignore `recovery_min_apply_delay`.
@@ -91,6 +93,7 @@ pub unsafe extern "C-unwind" fn receiver_epoch_assigned(value: i32, _extra: *mut
         let delay = agent().suspends_apply_delay.load(Ordering::SeqCst).then_some(c"0");
         settings::set_for_process(c"recovery_min_apply_delay", delay);
         agent().recovery_target.store(recovery::target_timeline(), Ordering::SeqCst);
+        agent().is_startup_detached.store(receiver_view::update(), Ordering::SeqCst);
         agent().receiver_epoch_seen.store(value, Ordering::SeqCst);
         agent().startup_pid.store(postmaster::my_pid(), Ordering::SeqCst);
     }

@@ -68,6 +68,10 @@ pub struct Status {
     pub hands_over_to: Option<NodeId>,
     /// The members that are to receive WAL from another one than the leader, each with that one.
     pub wal_sources: BTreeMap<NodeId, NodeId>,
+    /// See [`biha_core::Node::commits_need_stream`].
+    pub commits_need_stream: bool,
+    /// See [`biha_core::Node::leaders_oldest_wal`].
+    pub leaders_oldest_wal: Lsn,
     /// What a commit waits for.
     pub sync: SyncRule,
     /// On a leader that enforces `max_loss`: how near it is to that bound.

@@ -148,6 +148,8 @@ impl Controller {
             handover_has_begun: view.handover_has_begun,
             hands_over_to: view.hands_over_to,
             wal_sources: view.wal_sources,
+            commits_need_stream: self.node.commits_need_stream(),
+            leaders_oldest_wal: self.node.leaders_oldest_wal(),
             sync: view.sync,
             exposure: max_loss.map(|rule| board::max_loss::exposure(rule.bound)),
             awaited_wal: view.awaited_wal,

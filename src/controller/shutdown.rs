@@ -29,7 +29,7 @@ impl Controller {
             // The last heartbeat reports a position after which no commit is acknowledged.
             shut_gate();
             self.observe_server();
-            lifecycle::pause_point::reach("goodbye");
+            crate::files::pause_point::reach("goodbye");
         }
         let outputs = self.node.step(clock::boottime(), Input::Stop(goodbye));
         self.carry_out(outputs);

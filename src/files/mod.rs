@@ -8,6 +8,7 @@ pub mod fallback_conf;
 pub mod fault;
 pub mod last_verification;
 pub mod paths;
+pub mod pause_point;
 pub mod referee;
 pub mod rule_lines;
 pub mod secrets;

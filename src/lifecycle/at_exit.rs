@@ -87,10 +87,12 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
     // image gets it.
     signal::block_all();
     signals::leave_shutdown();
-    let request = life.page.take_request().or_else(|| life.page.request_after_exit(code));
-    let Some(request) = request.filter(|_| life.has_started()) else { return };
-    correct_directory_mode();
     let stopping = || life.page.operator_stopping() || signals::operator_stop_came();
+    if code == 1 && !stopping() && life.page.failed_replay.reclone_if_repeated() && !stopping() {
+        start_again(&life.image);
+    }
+    let Some(request) = life.page.take_request().filter(|_| life.has_started()) else { return };
+    correct_directory_mode();
     // The immediate shutdown after a seal leaves the files as a crash does.
     let code =
         if life.page.is_sealed() || IS_POSITION_STALE.load(Ordering::Relaxed) { code.max(1) } else { code };

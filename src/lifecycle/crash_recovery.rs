@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use biha_core::{Lsn, Position, Replay, Timeline};
 
 use super::messages::log;
-use super::pause_point;
 use crate::board::{self, Status};
+use crate::files::pause_point;
 use crate::files::{fault, referee};
 use crate::pg::control::{self, ControlFile, State};
 use crate::pg::intercept::redo;

@@ -12,7 +12,6 @@ mod at_exit;
 mod crash_recovery;
 mod data_directory;
 mod messages;
-pub mod pause_point;
 mod repair;
 mod restart;
 mod server_lock;
@@ -38,7 +37,7 @@ pub use self::start::{minimum_settings, trial, worker_places};
 use crate::board;
 use crate::board::verification::{RepairCheck, set_repair_check};
 use crate::files::paths;
-use crate::pg::intercept::{config_files, redo};
+use crate::pg::intercept::{config_files, receiver_view, redo};
 use crate::pg::{postmaster, sharedpage, status};
 use crate::settings::guc;
 use crate::wal::footprint::Footprint;
@@ -143,9 +142,15 @@ pub fn init() {
     if POSTMASTER_STATE.set(PostmasterState { page, image, started: AtomicBool::new(false) }).is_err() {
         return;
     }
-    redo::before_first_record(|| {
-        POSTMASTER_STATE.get().inspect(|life| life.page.crash_recovery.hold(is_stopping));
-    });
+    redo::around_replay(
+        || {
+            POSTMASTER_STATE.get().inspect(|life| life.page.crash_recovery.hold(is_stopping));
+        },
+        || {
+            board::agent().is_startup_detached.store(false, Ordering::SeqCst);
+            receiver_view::attach();
+        },
+    );
     postmaster::at_exit(at_exit::callback);
     postmaster::chain_shmem_startup(&PREVIOUS_STARTUP_HOOK, shmem_startup);
 }
@@ -197,18 +202,15 @@ pub fn request_restart(repair: Option<Repair>) -> Result<(), String> {
     })
 }
 
+/// To be called for each message of level WARNING or above.
+pub fn note_error(condition: crate::pg::log_hook::Condition) {
+    POSTMASTER_STATE.get().inspect(|life| life.page.failed_replay.note_error(condition));
+}
+
 /// Notes that the WAL is sealed. The server counts as stopping from now on, and [`request_restart`] causes an immediate shutdown.
 pub fn note_seal() {
     if let Some(life) = POSTMASTER_STATE.get() {
         life.page.set_sealed(true);
-    }
-}
-
-/// While this is set, a failure of the startup process restarts the server in place instead of ending it. The caller must know that
-/// the next start does not repeat the failure.
-pub fn set_restart_after_failure(is_wanted: bool) {
-    if let Some(life) = POSTMASTER_STATE.get() {
-        life.page.set_restart_after_failure(is_wanted);
     }
 }
 

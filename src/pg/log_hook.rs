@@ -15,6 +15,7 @@ const STORAGE_FILES: [&CStr; 4] = [c"bufmgr.c", c"bufpage.c", c"md.c", c"storage
 #[derive(Clone, Copy, Debug)]
 pub struct Condition {
     pub sqlstate: i32,
+    pub is_panic: bool,
     /// Whether PostgreSQL's storage code has raised the message.
     pub is_from_storage: bool,
 }
@@ -74,7 +75,11 @@ unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
             let file = (*message).filename;
             let is_from_storage = !file.is_null() && STORAGE_FILES.contains(&CStr::from_ptr(file));
             seen(
-                Condition { sqlstate: (*message).sqlerrcode, is_from_storage },
+                Condition {
+                    sqlstate: (*message).sqlerrcode,
+                    is_panic: (*message).elevel == pg_sys::PANIC as i32,
+                    is_from_storage,
+                },
                 CStr::from_ptr((*message).message_id),
                 CStr::from_ptr((*message).message),
             );

@@ -52,7 +52,7 @@ pub fn read() -> Overview {
     // SAFETY: both read shared memory under its spinlock.
     let (commit, pause) = unsafe { (pg_sys::GetLatestXTime(), pg_sys::GetRecoveryPauseState()) };
     Overview {
-        streaming: walreceiver::state() == walreceiver::State::Streaming,
+        streaming: walreceiver::is_streaming(),
         replay_paused: pause != pg_sys::RecoveryPauseState::RECOVERY_NOT_PAUSED,
         written: Some(walreceiver::received()).filter(|position| position.lsn.0 != 0).max(replayed),
         replayed,

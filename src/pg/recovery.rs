@@ -10,7 +10,7 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::WaitEventActivity::WAIT_EVENT_RECOVERY_WAL_STREAM;
 use pgrx::pg_sys::WaitEventIPC::{
     WAIT_EVENT_RECOVERY_CONFLICT_SNAPSHOT, WAIT_EVENT_RECOVERY_CONFLICT_TABLESPACE,
-    WAIT_EVENT_RESTORE_COMMAND, WAIT_EVENT_WAL_RECEIVER_EXIT,
+    WAIT_EVENT_RESTORE_COMMAND,
 };
 use pgrx::pg_sys::WaitEventTimeout::{
     WAIT_EVENT_RECOVERY_APPLY_DELAY, WAIT_EVENT_RECOVERY_RETRIEVE_RETRY_INTERVAL,
@@ -120,11 +120,6 @@ pub fn awaits_wal() -> bool {
     auxiliary_process(|event| EVENTS.contains(&event)).is_some()
 }
 
-/// Whether the startup process waits until no WAL receiver runs.
-pub fn awaits_receiver_exit() -> bool {
-    auxiliary_process(|event| event == WAIT_EVENT_WAL_RECEIVER_EXIT).is_some()
-}
-
 /// Process ID of the startup process, if it waits for `restore_command`.
 pub fn in_restore_command() -> Option<i32> {
     auxiliary_process(|event| event == WAIT_EVENT_RESTORE_COMMAND)
@@ -142,6 +137,10 @@ pub fn activity() -> Replay {
         Replay::Paused
     } else if awaits_wal() {
         Replay::AwaitsWal
+    } else if in_apply_delay().is_some() {
+        Replay::Delayed
+    } else if held_by_conflict().is_some() {
+        Replay::Conflict
     } else {
         Replay::Busy
     }

@@ -8,7 +8,6 @@ use biha_core::Lsn;
 use pgrx::pg_sys::{self, RmgrIds};
 
 use super::compat;
-use super::intercept::redo::STORAGE_CREATE;
 use super::place::{Fork, Locator, Place};
 use super::visibility_map::{ALL_FROZEN, ALL_VISIBLE};
 
@@ -22,6 +21,8 @@ const HEAP_LOCK: u32 = 0x60;
 const HEAP2_REWRITE: u32 = 0x00;
 const HEAP2_MULTI_INSERT: u32 = 0x50;
 const HEAP2_LOCK_UPDATED: u32 = 0x60;
+/// `XLOG_SMGR_CREATE` (storage_xlog.h).
+pub(super) const STORAGE_CREATE: u8 = 0x10;
 
 /// A page to which a record refers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,6 +57,10 @@ pub struct Decoded<'a> {
     record: *const pg_sys::DecodedXLogRecord,
     header: pg_sys::XLogRecord,
     reader: PhantomData<&'a ()>,
+}
+
+fn is_replaced(page: &pg_sys::DecodedBkpBlock) -> bool {
+    page.apply_image || page.flags & pg_sys::BKPBLOCK_WILL_INIT as u8 != 0
 }
 
 impl<'a> Decoded<'a> {
@@ -105,10 +110,19 @@ impl<'a> Decoded<'a> {
                 let fork = Fork::from_number(entry.forknum)?;
                 Some(ChangedPage {
                     place: Locator(compat::files_of_block(entry)).place(fork, entry.blkno),
-                    is_replaced: entry.apply_image
-                        || u32::from(entry.flags) & pg_sys::BKPBLOCK_WILL_INIT != 0,
+                    is_replaced: is_replaced(entry),
                 })
             })
+        }
+    }
+
+    /// Whether [`ChangedPage::is_replaced`] holds for any page. Replay asks this for every record.
+    pub fn replaces_a_page(&self) -> bool {
+        // SAFETY: as in `pages`.
+        unsafe {
+            let first = (&raw const (*self.record).blocks).cast::<pg_sys::DecodedBkpBlock>();
+            (0..((*self.record).max_block_id + 1) as usize)
+                .any(|id| (*first.add(id)).in_use && is_replaced(&*first.add(id)))
         }
     }
 

@@ -4,59 +4,36 @@ use std::ffi::{CString, c_char};
 use std::ptr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use biha_core::{Lsn, Position, Timeline};
+pub use biha_core::standby::ReceiverState as State;
+use biha_core::{Lsn, Position};
 use pgrx::pg_sys;
 use pgrx::pg_sys::WalRcvState::{
     WALRCV_RESTARTING, WALRCV_STARTING, WALRCV_STOPPED, WALRCV_STOPPING, WALRCV_STREAMING, WALRCV_WAITING,
 };
 
-/// What the WAL receiver is doing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
-    /// There is no WAL receiver.
-    Stopped,
-    /// It is connecting or ending, and receives nothing.
-    Idle,
-    /// It has received all WAL of this timeline that its source has, and waits to be told the next timeline.
-    Waiting(Timeline),
-    /// It receives WAL, or is about to.
-    Streaming,
-}
-
 /// What the WAL receiver is doing now.
 pub fn state() -> State {
-    // At the end of a timeline PostgreSQL forgets which one was requested, but not which one was received.
-    match with_lock(|shared| (shared.walRcvState, shared.receivedTLI)) {
-        (WALRCV_STOPPED, _) => State::Stopped,
-        (WALRCV_STREAMING, _) => State::Streaming,
-        (WALRCV_WAITING, timeline) => State::Waiting(timeline),
+    with_lock(|shared| match shared.walRcvState {
+        WALRCV_STOPPED => State::Stopped,
+        WALRCV_STREAMING => State::Streaming { pid: shared.pid, timeline: shared.receiveStartTLI },
+        // At the end of a timeline PostgreSQL forgets which one was requested, but not which one was received.
+        WALRCV_WAITING => State::Waiting(shared.receivedTLI),
         _ => State::Idle,
-    }
+    })
 }
 
-/// Process ID of a WAL receiver in [`State::Streaming`].
-pub fn streaming_process() -> Option<i32> {
-    with_lock(|shared| (shared.walRcvState == WALRCV_STREAMING).then_some(shared.pid))
+/// Whether the WAL receiver is in [`State::Streaming`].
+pub fn is_streaming() -> bool {
+    state().streaming_process().is_some()
 }
 
 /// Makes the WAL receiver tell the leader at once which dead rows this standby needs, if `hot_standby_feedback` is on. It does so whenever it
 /// reads its settings again.
 pub fn send_feedback() {
-    if let Some(pid) = streaming_process() {
+    if let Some(pid) = state().streaming_process() {
         // SAFETY: the call uses no memory of this process. A receiver clears its process ID before it ends.
         unsafe { libc::kill(pid, libc::SIGHUP) };
     }
-}
-
-/// The timeline that is being streamed, if one is.
-pub fn timeline() -> Option<u32> {
-    with_lock(|shared| (shared.walRcvState == WALRCV_STREAMING).then_some(shared.receiveStartTLI))
-}
-
-/// Whether nothing more comes before the startup process requests it: there is no receiver, or it waits to be told the
-/// next timeline.
-pub fn awaits_startup() -> bool {
-    matches!(state(), State::Stopped | State::Waiting(_))
 }
 
 /// How far WAL has been received and flushed, and on which timeline. This may be less or more than what is on
@@ -82,17 +59,21 @@ pub fn sender_end() -> Option<Lsn> {
 }
 
 /// Makes the server receive WAL from `from` on, beginning with its segment. Only to be called while
-/// [`awaits_startup`] is true and the startup process's settings keep it from starting a receiver itself.
+/// the receiver awaits a request and the startup process is detached.
 pub fn start(from: Position, conninfo: &str, slot: Option<&str>) {
     let text = |text: &str| CString::new(text).unwrap_or_default();
     let (conninfo, slot) = (text(conninfo), slot.map(text));
     let slot = slot.as_ref().map_or(ptr::null::<c_char>(), |slot| slot.as_ptr());
-    // SAFETY: the startup process makes the same two calls to start a receiver. They copy the texts and change shared
-    // memory under its locks. Without the first one the receiver could not create new segments.
-    unsafe {
-        pg_sys::SetInstallXLogFileSegmentActive();
-        pg_sys::RequestXLogStreaming(from.timeline, from.lsn.0, conninfo.as_ptr(), slot, false);
-    }
+    allow_new_segments();
+    // SAFETY: the startup process makes the same call. It copies the texts, and changes shared memory under its lock.
+    unsafe { pg_sys::RequestXLogStreaming(from.timeline, from.lsn.0, conninfo.as_ptr(), slot, false) };
+}
+
+/// Lets the receiver create segments. The startup process forbids that whenever it has found no WAL, because `restore_command` could
+/// create the same files. That command must be blank.
+pub fn allow_new_segments() {
+    // SAFETY: the function changes shared memory under its lock.
+    unsafe { pg_sys::SetInstallXLogFileSegmentActive() };
 }
 
 /// Tells the WAL receiver to end, as PostgreSQL's `ShutdownWalRcv` does. It still flushes what it has received, and

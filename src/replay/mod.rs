@@ -4,8 +4,9 @@
 //! So the leader asks the others before it begins such a statement, and refuses it ([`refusal`], [`question`]). Who was
 //! away at that moment, or has lost a directory since, waits in its replay until it has what is missing ([`wait`]).
 //!
-//! Replay also needs the file numbers of new relations to be free ([`orphaned_files`]).
+//! Replay also needs the file numbers of new relations to be free ([`orphaned_files`]), and space for new pages ([`growth`]).
 
+mod growth;
 mod orphaned_files;
 mod question;
 mod refusal;
@@ -38,6 +39,7 @@ pub fn register() {
 /// Installs the hooks of the startup process. Called in `_PG_init` of a member.
 pub fn install() {
     wait::install();
+    redo::before_new_pages(growth::await_space);
     redo::before_new_fork(orphaned_files::remove);
 }
 

@@ -92,10 +92,15 @@ fn before(record: &Record) {
         Record::NewDatabase { copied: Some(source), .. } => files::disk_usage(source).unwrap_or_default(),
         _ => 0,
     };
+    while_missing(&hint(record), || missing(record, copied));
+}
+
+/// Holds replay for as long as `missing` returns a reason.
+pub(super) fn while_missing(hint: &str, missing: impl Fn() -> Option<String>) {
     let mut said = String::new();
-    while let Some(missing) = missing(record, copied) {
+    while let Some(missing) = missing() {
         if missing != said {
-            report(record, &missing);
+            report(&missing, hint);
             publish(&missing);
             said = missing;
         }
@@ -121,8 +126,8 @@ fn missing(record: &Record, copied: u64) -> Option<String> {
     }
 }
 
-fn report(record: &Record, missing: &str) {
-    let hint = match record {
+fn hint(record: &Record) -> String {
+    match record {
         Record::NewTablespace(location) => format!(
             "Create the directory on this machine, owned by the user that runs the server: install -d -m 700 -o postgres '{}'. \
              Replay resumes automatically.",
@@ -131,7 +136,10 @@ fn report(record: &Record, missing: &str) {
         Record::NewDatabase { .. } => {
             "Mount the disk, or free space on it. Replay resumes automatically.".to_owned()
         }
-    };
+    }
+}
+
+fn report(missing: &str, hint: &str) {
     ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, format!("replay waits: {missing}"), "biha")
         .set_detail("Until replay resumes, this node does not see the leader's changes and cannot replace the leader.")
         .set_hint(hint)

@@ -48,6 +48,7 @@ mod schedule;
 mod session_settings;
 mod settings;
 mod slot_copies;
+pub mod standby;
 mod step;
 mod verification;
 pub mod wire;

@@ -129,9 +129,13 @@ pub struct ServerStatus {
 /// What the startup process of a standby is doing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 pub enum Replay {
-    /// It has WAL to replay, possibly after a delay.
+    /// It replays WAL, or restores WAL from the archive.
     #[default]
     Busy,
+    /// It waits for `recovery_min_apply_delay`.
+    Delayed,
+    /// It waits for queries on this standby.
+    Conflict,
     /// It has replayed all WAL that it can find.
     AwaitsWal,
     /// An operator has paused it, or crash recovery waits for the leader's history.

@@ -1,4 +1,4 @@
-//! Stops a node at a named place in biha's code. `src/lifecycle/pause_point.rs` has the other side, in debug builds only.
+//! Stops a node at a named place in biha's code. `src/files/pause_point.rs` has the other side, in debug builds only.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,5 +1,6 @@
 //! The agent's part in a planned change of leader, and in restarts of this server.
 
+mod checkpoints;
 pub mod seal;
 mod segment_padding;
 mod transactions;
@@ -10,16 +11,18 @@ use std::time::{Duration, Instant};
 use biha_core::{Drain, Lsn, Millis, NodeId, OrderId, OrderResult, Position};
 use pgrx::log;
 
+use self::checkpoints::Checkpoints;
 pub use self::transactions::DETAIL_SEPARATOR;
 use self::transactions::Transactions;
 use super::order::{OrderError, is_superseded};
 use super::prewarm;
 pub use super::trial_start::check as check_files;
 use crate::board;
-use crate::lifecycle::{self, Repair, pause_point};
+use crate::files::pause_point;
+use crate::lifecycle::{self, Repair};
 use crate::members::conninfo;
 use crate::pg::{
-    backends, control, postmaster, process, recovery, slots, wait, walreceiver, walsender, worker, xact, xlog,
+    backends, postmaster, process, recovery, slots, wait, walreceiver, walsender, worker, xact, xlog,
 };
 use crate::session::gate::drain::drain as drain_commits;
 use crate::settings::guc;
@@ -29,16 +32,10 @@ use crate::wal::end;
 /// How long a session may take to pass biha's answer on to its client. It takes this long only where the server's processes hardly get
 /// a processor, or where the session has something else to do after biha's function.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the checkpoint before a switchover may take. Clients can write meanwhile.
-const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
-/// How often the agent checks whether it has ended.
-const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Clients change too little in this time for another checkpoint to shorten the pause.
-const SHORT_CHECKPOINT: Duration = Duration::from_millis(200);
 /// After a longer wait for transactions, in ms, the checkpoint is repeated, because the shutdown would have much to write.
 const CHECKPOINT_VALIDITY: Millis = 5000;
 /// How long the startup process and the WAL receiver may take to end when a standby restarts.
-const RECOVERY_END_TIMEOUT: Duration = Duration::from_secs(10);
+pub const RECOVERY_END_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a switchover waits for `biha.event_command`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -48,20 +45,20 @@ pub fn prepare(id: OrderId, target: NodeId, drain: Drain) -> Result<OrderResult,
     latches.handover_is_near.store(false, Ordering::SeqCst);
     check_files()?;
     let prewarming = prewarm::Request::for_switchover(target, drain);
-    let first_checkpoint = Instant::now();
-    checkpoint(id)?;
+    let (checkpoints, first_checkpoint) = (Checkpoints::new(drain, || expect_wanted(id)), Instant::now());
+    checkpoints.make()?;
     if let Some(request) = prewarming {
         request.wait(|| expect_wanted(id).is_err());
     }
     // A hand-over without a drain may be urgent.
     if drain.timeout > 0 {
-        repeat_checkpoint(id, first_checkpoint.elapsed())?;
+        checkpoints.repeat(first_checkpoint.elapsed())?;
     }
     let transactions = Transactions::drain(id, target, drain);
     if let Some(transactions) = &transactions
         && transactions.await_old()? > CHECKPOINT_VALIDITY
     {
-        checkpoint(id)?;
+        checkpoints.make()?;
     }
     segment_padding::send_in_advance(id, target);
     expect_wanted(id)?;
@@ -92,38 +89,6 @@ fn await_event_command(id: OrderId) {
     if guc::event_command().is_some() && latches.events.load(Ordering::SeqCst) != 0 {
         wait::until(COMMAND_TIMEOUT, || latches.handover_told.load(Ordering::SeqCst) || is_superseded(id));
     }
-}
-
-/// Writes what clients have changed in the `age` since the last checkpoint began, for as long as each round halves that time. The
-/// shutdown has to write the rest during the pause.
-fn repeat_checkpoint(id: OrderId, mut age: Duration) -> Result<(), OrderError> {
-    let mut previous = Duration::MAX;
-    while age > SHORT_CHECKPOINT && age < previous / 2 {
-        let began = Instant::now();
-        checkpoint(id)?;
-        (previous, age) = (age, began.elapsed());
-    }
-    Ok(())
-}
-
-/// Makes a checkpoint, so that the one at the shutdown is short. It gives up if this node loses the leadership
-/// meanwhile, as the agent is needed for other work then.
-fn checkpoint(id: OrderId) -> Result<(), OrderError> {
-    // A checkpoint in progress ends first, but omits all that has changed since it began.
-    let requested_at = xlog::inserted();
-    wait::caught(|| {
-        xlog::begin_checkpoint();
-        Ok(())
-    })?;
-    let end = Instant::now() + CHECKPOINT_TIMEOUT;
-    while control::read().is_none_or(|file| file.redo < requested_at) {
-        expect_wanted(id)?;
-        if Instant::now() > end {
-            return Err("the checkpoint did not finish".into());
-        }
-        wait::latch(CHECKPOINT_POLL_INTERVAL);
-    }
-    Ok(())
 }
 
 /// See [`biha_core::Order::Restart`].

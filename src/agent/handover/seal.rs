@@ -16,7 +16,8 @@ use pgrx::log;
 
 use crate::board;
 use crate::board::clients::{self, Session};
-use crate::lifecycle::{self, pause_point};
+use crate::files::pause_point;
+use crate::lifecycle;
 use crate::pg::{
     archiver, backends, buffer_cache, postmaster, process, wait, wal_seal, walsender, worker, xlog,
 };
@@ -79,7 +80,8 @@ fn is_wanted() -> bool {
         ShutdownMode::Fast => false,
         ShutdownMode::Immediate => true,
         ShutdownMode::Auto => {
-            clients::sessions().nth(FEW_SESSIONS).is_some()
+            super::checkpoints::is_hung()
+                || clients::sessions().nth(FEW_SESSIONS).is_some()
                 || buffer_cache::estimate_dirty() > FEW_DIRTY_BUFFERS
         }
     };

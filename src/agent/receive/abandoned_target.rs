@@ -9,7 +9,9 @@
 use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 
-use super::startup_process::restart_recovery;
+use biha_core::standby::Reason;
+
+use super::force;
 use crate::board::{self, Status};
 use crate::pg::recovery;
 use crate::wal::history;
@@ -28,8 +30,8 @@ pub fn restart_if_needed(status: &Status) -> Result<(), String> {
     let Some(newest) = newer.last().filter(|newest| *newest <= status.term.0) else { return Ok(()) };
     let chain = history::read(newest).map_err(|error| error.to_string())?;
     if history::contains(&chain, replayed) && chain.iter().all(|entry| entry.timeline != target) {
-        restart_recovery(
-            status,
+        force::restart(
+            Reason::WrongTimeline,
             &format!("recovery targets timeline {target}, which is not an ancestor of timeline {newest}"),
         )?;
     }

@@ -6,9 +6,10 @@
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use biha_core::Position;
+use biha_core::standby::Reason;
+use biha_core::{Position, Replay};
 
-use super::startup_process::free_replay;
+use super::{force, raised_settings};
 use crate::board;
 use crate::pg::{backends, recovery, wait};
 
@@ -44,6 +45,7 @@ pub fn advance_to(end: Position, is_canceled: impl Fn() -> bool) -> Result<Posit
             }
             recovery::wake();
         }
+        crate::replay::may_lead()?;
         free_replay()?;
         if delay.is_none() {
             delay = recovery::in_apply_delay().map(SuspendedDelay::new);
@@ -51,6 +53,19 @@ pub fn advance_to(end: Position, is_canceled: impl Fn() -> bool) -> Result<Posit
         let pause = progress.elapsed().clamp(POLL_BOUNDS.0, POLL_BOUNDS.1);
         wait::until(pause, || recovery::replayed() >= Some(end));
     }
+}
+
+/// Ends a pause and cancels conflicting queries, as the promotion would. Fails if that does not help.
+fn free_replay() -> Result<(), String> {
+    const CAUSE: &str = "this node was elected";
+    // Ending a pause for an insufficient setting would shut the server down, so the check must come after the pause was seen.
+    let is_paused = recovery::activity() == Replay::Paused;
+    raised_settings::check()?;
+    if is_paused {
+        force::resume_replay(Reason::Promotion, CAUSE)?;
+    }
+    force::unblock_startup(Reason::Promotion, CAUSE);
+    Ok(())
 }
 
 /// While this value exists, the startup process ignores `recovery_min_apply_delay`, as it would after a request for promotion.

@@ -6,11 +6,11 @@
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
+use biha_core::standby::Reason;
 use pgrx::warning;
 
-use crate::agent::handover;
-use crate::board::{self, Status};
-use crate::hooks::runs;
+use super::force;
+use crate::board;
 use crate::pg::scheduler::{self, State};
 use crate::pg::{process, recovery};
 use crate::settings::guc;
@@ -44,7 +44,7 @@ impl HungReplay {
         let timeout = Duration::from_secs(guc::WATCHDOG_TIMEOUT.get().unsigned_abs().into());
         if !timeout.is_zero() && silence >= timeout * if state == State::Stopped { 1 } else { SLEEP_FACTOR } {
             self.silent_since = None;
-            board::status().inspect(|status| self.repair(status, silence));
+            self.repair(silence);
         }
     }
 
@@ -64,21 +64,16 @@ impl HungReplay {
         })
     }
 
-    fn repair(&mut self, status: &Status, silence: Duration) {
+    fn repair(&mut self, silence: Duration) {
         let fault = format!("the startup process has not responded for {} s", silence.as_secs());
-        let result = match status.config.settings.service_mode {
-            true => Err("service mode is on".to_owned()),
-            false => handover::check_files(),
-        };
-        let result = result.and_then(|()| {
-            warning!("{fault}, so the server restarts");
-            runs::record_repair(format!("restarts in place: {fault}"), Duration::ZERO);
-            handover::restart_standby(SAMPLE_INTERVAL)
-        });
-        if let Err(reason) = result
-            && !std::mem::replace(&mut self.has_warned, true)
+        let is_first = !std::mem::replace(&mut self.has_warned, true);
+        if is_first {
+            warning!("{fault}");
+        }
+        if let Err(obstacle) = force::restart(Reason::HungReplay, &fault)
+            && is_first
         {
-            warning!("{fault}, and the server is not restarted: {reason}");
+            pgrx::log!("the server is not restarted: {obstacle}");
         }
     }
 }

@@ -4,6 +4,7 @@
 mod abandoned_target;
 mod copied_wal;
 pub mod final_replay;
+mod force;
 mod held_back;
 mod hung_replay;
 mod incomplete_record;
@@ -12,15 +13,14 @@ pub mod receiver;
 pub mod referee_wal;
 mod restore_command;
 mod server_settings;
-mod startup_process;
 mod stream;
 mod stream_repair;
 mod unverified_stream;
 mod wal_repair;
-mod wal_source;
 
 use self::held_back::HeldBack;
 use self::hung_replay::HungReplay;
+use self::raised_settings::RaisedSettings;
 use self::receiver::Receiver;
 use self::stream_repair::StreamRepair;
 use self::unverified_stream::UnverifiedStream;
@@ -33,6 +33,7 @@ pub struct Receiving {
     pub receiver: Receiver,
     pub hung_replay: HungReplay,
     held_back: HeldBack,
+    raised_settings: RaisedSettings,
     stream_repair: StreamRepair,
     unverified_stream: UnverifiedStream,
 }
@@ -43,12 +44,13 @@ impl Receiving {
             receiver: Receiver::new(),
             hung_replay: HungReplay::default(),
             held_back: HeldBack::default(),
+            raised_settings: RaisedSettings::default(),
             stream_repair: StreamRepair::default(),
             unverified_stream: UnverifiedStream::default(),
         }
     }
 
-    /// To be called once a second, and as soon as [`Receiver::next_due`] says.
+    /// To be called once a second.
     pub fn maintain(&mut self, status: &Status) {
         self.held_back.report();
         self.stream_repair.maintain(status);
@@ -57,6 +59,6 @@ impl Receiving {
         if let Err(text) = abandoned_target::restart_if_needed(status) {
             AGENT.detail(|| format!("could not leave an abandoned target timeline: {text}"));
         }
-        raised_settings::restart_if_too_low(Some(status));
+        self.raised_settings.maintain(status);
     }
 }

@@ -3,70 +3,59 @@
 
 use std::time::{Duration, Instant};
 
+use biha_core::standby::{Force, Reason};
 use biha_core::{NodeId, NodeState};
-use parking_lot::Mutex;
 
-use crate::agent::trial_start;
+use super::force;
 use crate::board::Status;
-use crate::lifecycle::{self, minimum_settings};
+use crate::lifecycle::minimum_settings;
 
 /// How much time a follower gives each other follower to restart before it.
 const TURN: Duration = Duration::from_secs(3);
 /// After a trial start that has failed, the next one is made so much later.
 const NEXT_TRIAL: Duration = Duration::from_secs(60);
 
-/// Restarts this server in place if a setting is too low for the replay to continue, and returns that setting. Until then
-/// this node could not be promoted either. If `status` is `None`, or if there is no leader, it restarts at once.
-/// Otherwise the followers take turns, so that they are not all away at the same time. In service mode that is left to the
-/// operator.
-pub fn restart_if_too_low(status: Option<&Status>) -> Option<String> {
-    static SINCE: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut since = SINCE.lock();
-    let Some(missing) = minimum_settings::missing_for_replay() else {
-        *since = None;
-        return None;
-    };
-    if status.is_some_and(|status| status.config.settings.service_mode) {
-        if since.replace(Instant::now()).is_none() {
-            pgrx::log!(
-                "replay waits for a restart: it needs {missing}, which the leader has raised. In service mode biha does not \
-                 restart this server automatically; call biha.restart() to restart it now"
-            );
-        }
-        return Some(missing);
-    }
-    let waited = since.get_or_insert_with(Instant::now).elapsed();
-    if status.is_none_or(|status| is_due(status, waited) && would_start_again()) {
-        pgrx::log!("restarting in place: replay needs {missing}, which the leader has raised");
-        if let Err(error) = lifecycle::request_restart(None) {
-            pgrx::log!("could not restart: {error}");
-        }
-    }
-    Some(missing)
+/// The state of the wait for a restart.
+#[derive(Default)]
+pub struct RaisedSettings {
+    since: Option<Instant>,
+    failed_at: Option<Instant>,
 }
 
-/// Fails if a setting is too low for the replay to continue. PostgreSQL has paused the replay then, promotes nothing, and
-/// shuts down as soon as the pause ends.
+impl RaisedSettings {
+    /// To be called once a second. The followers take turns, so that they are not all away at the same time.
+    pub fn maintain(&mut self, status: &Status) {
+        let Some(cause) = cause() else { return *self = Self::default() };
+        let is_new = self.since.is_none();
+        let waited = self.since.get_or_insert_with(Instant::now).elapsed();
+        if let Err(obstacle) = force::permit(Force::Restart, Reason::RaisedSetting) {
+            if is_new {
+                pgrx::log!(
+                    "replay waits for a restart, because {obstacle}: {cause}. Call biha.restart() to restart now"
+                );
+            }
+        } else if is_due(status, waited)
+            && self.failed_at.is_none_or(|at| at.elapsed() >= NEXT_TRIAL)
+            && let Err(error) = force::restart(Reason::RaisedSetting, &cause)
+        {
+            // A node that receives WAL without replaying it is better than a server that stays down.
+            pgrx::log!("did not restart for a setting that the leader has raised: {error}");
+            self.failed_at = Some(Instant::now());
+        }
+    }
+}
+
+fn cause() -> Option<String> {
+    minimum_settings::missing_for_replay()
+        .map(|missing| format!("replay needs {missing}, which the leader has raised"))
+}
+
+/// Fails, and restarts the server, if a setting is too low for a promotion. PostgreSQL has paused the replay then, and shuts down as soon
+/// as the pause ends.
 pub fn check() -> Result<(), String> {
-    match restart_if_too_low(None) {
-        None => Ok(()),
-        Some(missing) => Err(format!("replay needs {missing}: this server restarts first")),
-    }
-}
-
-/// Whether a trial start succeeds. If it does not, the log says so, and the next trial is made a minute later. Until then this
-/// node receives WAL without replaying it, which is better than a server that stays down.
-fn would_start_again() -> bool {
-    static FAILED: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut failed = FAILED.lock();
-    if failed.is_some_and(|at| at.elapsed() < NEXT_TRIAL) {
-        return false;
-    }
-    *failed = trial_start::check().err().map(|error| {
-        pgrx::log!("did not restart for a setting that the leader has raised: {error}");
-        Instant::now()
-    });
-    failed.is_none()
+    let Some(cause) = cause() else { return Ok(()) };
+    let outcome = force::restart(Reason::Promotion, &cause).err();
+    Err(format!("{cause}: {}", outcome.as_deref().unwrap_or("this server restarts first")))
 }
 
 /// Is it this follower's turn to restart? Each one waits for those with lower numbers, and until all others are back.

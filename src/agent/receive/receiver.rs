@@ -1,69 +1,51 @@
-//! From which leader this node receives WAL, and the proof that it receives none.
+//! Executes the core's orders about the stream of WAL, and the decisions of [`Following`] between those orders.
 //!
 //! A node votes only when it receives nothing any more. Empty settings alone do not achieve that while replay is busy.
 //! The startup process must have proven that it has read them, and the WAL receiver must have been seen stopped. Only
 //! then is the end of the WAL read.
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use biha_core::standby::{Action, Following, Reason, RecoverySnapshot};
 use biha_core::{
     Millis, Mode, NodeId, NodeState, OrderId, OrderResult, Position, SyncRule, newest_timelines,
 };
 use pgrx::log;
 
-use super::server_settings::ServerSettings;
-use super::startup_process::{SETTLING_TIME, Wakeups};
-use super::stream::Stream;
-use super::wal_source::WalSource;
-use super::{copied_wal, final_replay, incomplete_record, restore_command, wal_repair};
+use super::server_settings::{ServerSettings, reload_recovery};
+use super::stream::{Stream, is_startup_detached};
+use super::{copied_wal, final_replay, force, incomplete_record, restore_command, wal_repair};
 use crate::agent::order::{OrderError, is_superseded};
 use crate::agent::timing::Steps;
 use crate::agent::{slots, verification};
+use crate::board;
 use crate::files::paths;
 use crate::files::server_conf::ServerConf;
 use crate::members::conninfo;
 use crate::pg::walreceiver::{self, State};
-use crate::pg::{compat, recovery, wait, xlog};
+use crate::pg::{clock, compat, recovery, wait, xlog};
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
 use crate::wal::{self, begun_segment, end, history};
-use crate::{board, lifecycle};
 
 /// How long the WAL receiver may take to end. It flushes first.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// If the startup process has requested no WAL for so long after a change of leader, the agent requests it.
-const REPLAY_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often the agent checks a stream that it has begun, until that is on its leader's timeline.
-const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
 /// How often the agent checks whether the stream from a leader that is shutting down has ended. Writes are paused meanwhile.
 pub(super) const AWAIT_END_POLL: Duration = Duration::from_millis(2);
-
-/// A WAL receiver whose leader refuses to send WAL seems to stream, but ends within this time.
-pub(super) const REFUSAL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// What this node receives, and from which leader.
 pub struct Receiver {
     settings: ServerSettings,
-    /// The leader that this process follows, and the order to do so.
-    leader: Option<(NodeId, OrderId)>,
-    /// Who sends the leader's WAL.
-    source: WalSource,
-    /// Where the WAL ended when this node had stopped receiving; `None` once more has come since.
+    following: Option<Following>,
+    /// Where the WAL ended when this node had stopped receiving; `None` once more may have arrived.
     end: Option<Position>,
+    /// The same position, which remains a lower bound.
+    last_end: Option<Position>,
     /// Received WAL that the last promotion could not replay.
     unreadable: Option<Range<Position>>,
-    /// The stream that this process has begun, as the startup process still has much to replay.
+    /// The stream that the agent has requested from the leader.
     stream: Option<Stream>,
-    /// Set as long as a new leader's timeline is not streamed yet, and after a stream broke.
-    wakeups: Option<Wakeups>,
-    /// WAL was being streamed at the last check.
-    was_streaming: bool,
-    /// The WAL receiver that streams, and when it was first seen.
-    process: Option<(i32, Instant)>,
-    /// When WAL was last being streamed, or a leader was chosen.
-    last_streaming: Instant,
 }
 
 impl Receiver {
@@ -71,15 +53,11 @@ impl Receiver {
     pub fn new() -> Self {
         Receiver {
             settings: ServerSettings::in_force(),
-            leader: None,
-            source: WalSource::default(),
+            following: None,
             end: None,
+            last_end: None,
             unreadable: None,
             stream: None,
-            wakeups: None,
-            was_streaming: false,
-            process: None,
-            last_streaming: Instant::now(),
         }
     }
 
@@ -98,7 +76,7 @@ impl Receiver {
         let mut steps = Steps::new();
         self.stop_all_sources(id, &mut steps)?;
         let end = end::find()?;
-        self.end = Some(end.position);
+        (self.end, self.last_end) = (Some(end.position), Some(end.position));
         verification::check_crashed_wal(end.position)?;
         let max_timeline = end::max_timeline(wal::DIR.as_ref(), end.position.timeline)?;
         steps.done("read");
@@ -159,10 +137,14 @@ impl Receiver {
             } else if is_promoted {
                 copy(wal::DIR, end)
             } else {
-                let mut stream = Stream::begin(conninfo::for_streaming(from)?, None, end, until.timeline);
-                match stream.wait_for(until, Duration::from_millis(timeout), || is_superseded(id)) {
+                if !is_startup_detached() {
+                    reload_recovery();
+                    self.settings.await_startup(id, |_| is_startup_detached())?;
+                }
+                let stream = Stream { source: from, slot: None, from: end, target: until.timeline };
+                match stream.fetch(until, Duration::from_millis(timeout), || is_superseded(id)) {
                     // A standby sends no WAL of a timeline that its replay has not reached, and needs a free WAL sender.
-                    Err(_) if walreceiver::awaits_startup() && !is_superseded(id) => {
+                    Err(_) if walreceiver::state().awaits_request() && !is_superseded(id) => {
                         stop_walreceiver(id)?;
                         copy(wal::DIR, end::find()?.position)
                     }
@@ -188,16 +170,20 @@ impl Receiver {
 
     /// See [`biha_core::Order::AwaitEnd`].
     pub fn await_end(&mut self, id: OrderId) -> Result<OrderResult, OrderError> {
+        let has_relay = self
+            .following
+            .as_ref()
+            .is_some_and(|state| state.source().is_some_and(|id| id != state.leader()));
         loop {
             if is_superseded(id) {
                 return Err(OrderError::Superseded);
             }
             // A relay does not end the stream when the leader has stopped.
-            let may_have_ended = self.source.is_relay() || walreceiver::state() != State::Streaming;
+            let may_have_ended = has_relay || !walreceiver::is_streaming();
             if may_have_ended && end::find().is_ok_and(|end| end.complete) {
                 break;
             }
-            if self.source.is_relay() && walreceiver::awaits_startup() {
+            if has_relay && walreceiver::state().awaits_request() {
                 recovery::wake();
             }
             wait::latch(AWAIT_END_POLL);
@@ -230,104 +216,53 @@ impl Receiver {
         if let Some((end, status)) = self.end.zip(board::status()) {
             incomplete_record::abandon(end, &status.leader_history)?;
         }
+        // After a canceled switchover the order is repeated, and the agent's stream continues.
+        if self.following.as_ref().is_some_and(|state| state.leader() == leader && state.source().is_none()) {
+            return Ok(OrderResult::Done);
+        }
+        if is_startup_detached() {
+            stop_walreceiver(id)?;
+        }
         let mut steps = Steps::new();
-        self.stream_by_startup_process(id, leader, &mut steps)?;
-        self.leader = Some((leader, id));
+        self.settings.put_in_force(id, self.conf_with_source(Some(leader))?, &mut steps)?;
+        self.following = Some(Following::new(clock::boottime(), leader));
         AGENT.log(&format!("following node {leader} ({steps})"));
         Ok(OrderResult::Done)
     }
 
     /// Makes sure that no more WAL comes, neither from a leader nor from the archive.
     pub fn stop_all_sources(&mut self, id: OrderId, steps: &mut Steps) -> Result<(), OrderError> {
-        (self.wakeups, self.leader, self.stream) = (None, None, None);
+        (self.following, self.stream) = (None, None);
         if !recovery::in_progress() {
             return Err("the server is not in recovery".into());
         }
-        self.settings.put_in_force(id, self.conf_without_sources(), steps)?;
+        self.settings.put_in_force(id, self.conf_with_source(None)?, steps)?;
         stop_walreceiver(id)?;
         steps.done("receiver");
         Ok(())
     }
 
-    /// The settings with which the startup process receives nothing.
-    fn conf_without_sources(&self) -> ServerConf {
-        ServerConf {
-            primary_conninfo: String::new(),
-            primary_slot_name: String::new(),
+    /// The settings with which the startup process streams from this member or from none, and does not use the archive.
+    fn conf_with_source(&self, source: Option<NodeId>) -> Result<ServerConf, String> {
+        Ok(ServerConf {
+            primary_conninfo: source.map(conninfo::for_streaming).transpose()?.unwrap_or_default(),
+            primary_slot_name: source.map(|_| guc::node_id().server_name()).unwrap_or_default(),
             blank_restore_command: true,
             ..self.settings.conf().clone()
-        }
+        })
     }
 
-    /// Makes the startup process request WAL from this leader, which it does as soon as it has nothing left to
-    /// replay.
-    fn stream_by_startup_process(
-        &mut self,
-        id: OrderId,
-        leader: NodeId,
-        steps: &mut Steps,
-    ) -> Result<(), OrderError> {
-        let conf = ServerConf {
-            primary_conninfo: conninfo::for_streaming(leader)?,
-            primary_slot_name: guc::node_id().server_name(),
-            // On the timeline where this node still is, the archive may hold WAL that the new leader does not
-            // have.
-            blank_restore_command: true,
-            ..self.settings.conf().clone()
-        };
-        self.settings.put_in_force(id, conf, steps)?;
-        self.source.reset();
-        self.last_streaming = Instant::now();
-        self.wakeups = Some(Wakeups::for_new_leader(self.last_streaming));
-        Ok(())
-    }
-
-    /// The work between orders. It brings up a new leader's stream fast, and keeps the server's settings as the
-    /// cluster's state requires: the leader's address, `synchronous_standby_names`, whether WAL may come from the
-    /// archive, and whether a leader that may not confirm commits appears as read-only.
+    /// The work between orders. It keeps WAL arriving, and keeps the server's settings as the cluster's state requires.
     pub fn maintain(&mut self, status: &board::Status) {
-        let process = walreceiver::streaming_process();
-        let is_streaming = process.is_some();
-        if process != self.process.map(|(pid, _)| pid) {
-            self.process = process.map(|pid| (pid, Instant::now()));
+        if !recovery::in_progress() {
+            (self.following, self.stream) = (None, None);
         }
-        if self.process.is_some_and(|(_, first_seen)| first_seen.elapsed() > REFUSAL_TIMEOUT) {
-            self.last_streaming = Instant::now();
+        if let Err(text) = self.step(status) {
+            AGENT.detail(|| format!("could not stream WAL while replay is held up: {text}"));
         }
-        if is_streaming {
-            self.end = None;
-        }
-        // The failure that `Stream::begin` expects can also come after the end of that stream.
-        if !recovery::in_progress() || recovery::replayed().is_some_and(|at| at.timeline >= status.term.0) {
-            lifecycle::set_restart_after_failure(false);
-        }
-        if recovery::in_progress() {
-            self.wake_startup_process(status, is_streaming);
-            if let Err(text) = self.stream_during_replay(status) {
-                AGENT.detail(|| format!("could not stream WAL while replay is held up: {text}"));
-            }
-        } else {
-            self.wakeups = None;
-        }
-        let mut conf = self.settings.conf().clone();
-        // Another member may send the leader's WAL now, and addresses may have changed.
-        if let Some((leader, _)) = self.leader {
-            let follows = is_streaming && walreceiver::timeline() == Some(status.term.0);
-            match &mut self.stream {
-                Some(stream) => {
-                    if let Ok(conninfo) = conninfo::for_streaming(leader) {
-                        stream.conninfo = conninfo;
-                    }
-                }
-                None => {
-                    let source = self.source.choose(status, leader, is_streaming, follows);
-                    if let Ok(conninfo) = conninfo::for_streaming(source) {
-                        (conf.primary_conninfo, conf.primary_slot_name) =
-                            (conninfo, guc::node_id().server_name());
-                    }
-                }
-            }
-        }
+        let with_source =
+            self.following.as_ref().and_then(|state| self.conf_with_source(state.source()).ok());
+        let mut conf = with_source.unwrap_or_else(|| self.settings.conf().clone());
         conf.synchronous_standby_names = synchronous_standby_names(&status.sync);
         if compat::HAS_FAILOVER_SLOTS {
             conf.synchronized_standby_slots = slots::members::awaited_by_logical(status).join(", ");
@@ -337,67 +272,83 @@ impl Receiver {
         self.settings.update(conf);
     }
 
-    /// PostgreSQL requests WAL only when nothing is left to replay. A follower whose replay is delayed by an hour, or
-    /// held up, would get nothing from a new leader meanwhile. So this process requests it, until the startup process
-    /// has replayed all and can do so itself.
-    fn stream_during_replay(&mut self, status: &board::Status) -> Result<(), OrderError> {
-        let Some((leader, id)) = self.leader else { return Ok(()) };
-        lifecycle::pause_point::reach("stream");
-        let is_stopped = walreceiver::state() == State::Stopped;
-        let has_replayed_all = recovery::awaits_wal();
-        let Some(stream) = &mut self.stream else {
-            let is_needed = is_stopped && !has_replayed_all && self.last_streaming.elapsed() > REPLAY_TIMEOUT;
-            return if is_needed && recovery::is_consistent() {
-                self.stream_by_agent(id, leader, status)
-            } else {
-                Ok(())
-            };
-        };
-        if !has_replayed_all {
-            stream.keep_up()?;
-            return Ok(stream.restart_if_delayed(status)?);
+    fn observe(&self, status: &board::Status, leader: NodeId) -> RecoverySnapshot {
+        let conf = self.settings.conf();
+        let known_ends = [self.last_end, recovery::replayed(), Some(walreceiver::received())];
+        RecoverySnapshot {
+            // These two come first: once they hold, the startup process cannot start a receiver after its state was read.
+            has_no_source: conf.primary_conninfo.is_empty()
+                && conf.blank_restore_command
+                && self.settings.is_read(),
+            is_detached: is_startup_detached(),
+            receiver: walreceiver::state(),
+            replay: recovery::activity(),
+            is_consistent: recovery::is_consistent(),
+            timeline: status.term.0,
+            hears_leader: status.is_leader_online(),
+            leader_lacks_wal: known_ends.iter().flatten().all(|end| end.lsn < status.leaders_oldest_wal),
+            commits_wait: status.commits_need_stream,
+            is_stalled: status.is_stalled(status.node),
+            relay: status.wal_sources.get(&status.node).copied().filter(|_| status.leader == Some(leader)),
         }
-        stop_walreceiver(id)?;
-        self.stream = None;
-        self.stream_by_startup_process(id, leader, &mut Steps::new())
     }
 
-    /// Requests WAL from the leader without the startup process.
-    fn stream_by_agent(
-        &mut self,
-        id: OrderId,
-        leader: NodeId,
-        status: &board::Status,
-    ) -> Result<(), OrderError> {
-        let end = match (self.end, walreceiver::received()) {
-            (Some(end), _) => end,
-            (None, Position { timeline: 0, .. }) => end::find()?.position,
-            // All WAL up to there has come without a gap.
-            (None, received) => received,
-        };
-        self.settings.put_in_force(id, self.conf_without_sources(), &mut Steps::new())?;
-        stop_walreceiver(id)?;
-        self.wakeups = None;
-        let slot = Some(guc::node_id().server_name());
-        self.stream = Some(Stream::begin(conninfo::for_streaming(leader)?, slot, end, status.term.0));
-        AGENT.log(&format!("streaming from node {leader} at {end}, though there is WAL left to replay"));
+    fn step(&mut self, status: &board::Status) -> Result<(), String> {
+        let seen = self.following.as_ref().map(|state| self.observe(status, state.leader()));
+        let Some((state, seen)) = self.following.as_mut().zip(seen) else { return Ok(()) };
+        let (leader, before) = (state.leader(), state.source());
+        let action = state.step(clock::boottime(), &seen);
+        if let Some(source) = state.source() {
+            self.stream = None;
+            if before != Some(source) {
+                AGENT.log(&format!("receiving WAL from node {source}"));
+            }
+        }
+        if seen.receiver != State::Stopped || state.uses_archive() {
+            self.end = None;
+        }
+        if self.stream.is_some() {
+            walreceiver::allow_new_segments();
+        }
+        match action {
+            None => {}
+            Some(Action::WakeStartup) => recovery::wake(),
+            Some(Action::ReloadStartup) => drop(reload_recovery()),
+            Some(Action::CancelQueries) => {
+                force::unblock_startup(Reason::NoWal, "commits wait for this node's broken stream")
+            }
+            Some(Action::StopReceiver) => walreceiver::terminate(),
+            Some(Action::RequestStream) => self.request_stream(leader, status)?,
+            Some(Action::RequestNextTimeline) => self.stream.iter().try_for_each(Stream::advance)?,
+            Some(Action::CompleteSegments) => self.complete_begun_segments(end::find()?.position)?,
+        }
         Ok(())
+    }
+
+    fn request_stream(&mut self, leader: NodeId, status: &board::Status) -> Result<(), String> {
+        if let Some(stream) = &self.stream {
+            return stream.request(walreceiver::received().max(stream.from));
+        }
+        // A short stream may have come and gone between two steps.
+        let known = self.end.filter(|end| walreceiver::received() <= *end);
+        let from = known.map_or_else(|| end::find().map(|end| end.position), Ok)?;
+        AGENT.log(&format!("streaming from node {leader} at {from}, though there is WAL left to replay"));
+        let slot = Some(guc::node_id().server_name());
+        self.stream.insert(Stream { source: leader, slot, from, target: status.term.0 }).request(from)
     }
 
     /// Is `restore_command` to be blank, and if not, which value replaces the operator's?
     ///
-    /// WAL may come from the archive only if the leader has sent none for a while, since a slow command would hold up
-    /// an election. The archive may also have WAL that the cluster has abandoned, and that of a server which was restored
-    /// from a backup and archives into the same place. So the command is limited to the leader's history.
+    /// The archive may have WAL that the cluster has abandoned, and that of a server which was restored from a backup and archives into
+    /// the same place. So the command is limited to the leader's history.
     fn restore_command(&self, status: &board::Status) -> (bool, Option<String>) {
         // A leader restores nothing. If it is later started without biha, this file must not hide the operator's
         // command.
         if !recovery::in_progress() {
             return (false, None);
         }
-        let follows = !self.settings.conf().primary_conninfo.is_empty();
-        let gets_nothing = follows && self.last_streaming.elapsed() > SETTLING_TIME;
-        let Some(replayed) = recovery::replayed().filter(|_| gets_nothing) else { return (true, None) };
+        let is_needed = self.following.as_ref().is_some_and(Following::uses_archive);
+        let Some(replayed) = recovery::replayed().filter(|_| is_needed) else { return (true, None) };
         // A leader sends its history file before any WAL, also if it has no WAL for this node.
         let chain = history::read(status.term.0).unwrap_or_default();
         let command = if history::contains(&chain, replayed) {
@@ -412,31 +363,10 @@ impl Receiver {
         (command.is_none(), command)
     }
 
-    /// Wakes the startup process until WAL is streamed on the new leader's timeline. On the way there may be others,
-    /// and PostgreSQL would pause at the end of each. It is also woken after a stream broke, as long as its leader is
-    /// heard.
-    fn wake_startup_process(&mut self, status: &board::Status, is_streaming: bool) {
-        let now = Instant::now();
-        let broke = std::mem::replace(&mut self.was_streaming, is_streaming) && !is_streaming;
-        let follows = !self.settings.conf().primary_conninfo.is_empty();
-        if broke && self.wakeups.is_none() && follows && status.is_leader_online() {
-            self.wakeups = Some(Wakeups::after_break(now));
-        }
-        if walreceiver::timeline() == Some(status.term.0) {
-            self.wakeups = None;
-        }
-        match self.wakeups.as_mut().map(|wakeups| wakeups.due(now)) {
-            Some(None) => self.wakeups = None,
-            Some(Some(true)) if walreceiver::awaits_startup() => recovery::wake(),
-            _ => {}
-        }
-    }
-
     /// How soon [`Receiver::maintain`] is to be called again; `None` if there is no hurry.
     pub fn next_due(&self) -> Option<Duration> {
-        let is_on_its_way = self.stream.as_ref().is_some_and(Stream::is_on_its_way);
-        let wakeup = self.wakeups.as_ref().map(|wakeups| wakeups.wait(Instant::now()));
-        if is_on_its_way { Some(STREAM_POLL_INTERVAL) } else { wakeup }
+        let due = self.following.as_ref()?.next_step()?;
+        Some(Duration::from_millis(due.saturating_sub(clock::boottime())))
     }
 }
 

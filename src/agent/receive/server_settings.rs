@@ -9,9 +9,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use biha_core::OrderId;
+use biha_core::standby::{Reason, SETTLING_TIME};
 
-use super::restore_command;
-use super::startup_process::{SETTLING_TIME, cancel_conflicting_queries, complete_receiver_shutdown};
+use super::force;
 use crate::agent::order::{OrderError, is_superseded};
 use crate::agent::timing::Steps;
 use crate::board;
@@ -87,10 +87,20 @@ impl ServerSettings {
             self.write(conf)?;
             steps.done("write");
         }
-        let epoch = self.conf.epoch;
-        let is_read = || board::agent().receiver_epoch_seen.load(Ordering::SeqCst) == epoch;
+        self.await_startup(id, Self::is_read)?;
+        steps.done("reload");
+        Ok(())
+    }
+
+    /// Whether the startup process has read what was written last.
+    pub fn is_read(&self) -> bool {
+        self.is_certain && board::agent().receiver_epoch_seen.load(Ordering::SeqCst) == self.conf.epoch
+    }
+
+    /// Waits for an effect of a reload in the startup process.
+    pub fn await_startup(&mut self, id: OrderId, is_done: impl Fn(&Self) -> bool) -> Result<(), OrderError> {
         let end = Instant::now() + READ_TIMEOUT;
-        while !wait::until(CANCEL_DELAY, &is_read) {
+        while !wait::until(CANCEL_DELAY, || is_done(self)) {
             if Instant::now() >= end {
                 return Err("the startup process did not reload its settings".into());
             }
@@ -98,11 +108,11 @@ impl ServerSettings {
                 return Err(OrderError::Superseded);
             }
             self.reload_if_due();
-            cancel_conflicting_queries();
-            complete_receiver_shutdown();
-            recovery::in_restore_command().into_iter().for_each(restore_command::interrupt);
+            force::unblock_startup(
+                Reason::Order,
+                "an election or a stalled stream requires a change of the source of WAL",
+            );
         }
-        steps.done("reload");
         Ok(())
     }
 
@@ -120,7 +130,7 @@ impl ServerSettings {
         }
         // Making a spare file waits for the disk. So it is not done soon after a change, when another one may be
         // urgent.
-        if self.written_at.is_some_and(|at| at.elapsed() > SETTLING_TIME) {
+        if self.written_at.is_some_and(|at| at.elapsed() > Duration::from_millis(SETTLING_TIME)) {
             match server_conf::keep_spares() {
                 Ok(()) => self.written_at = None,
                 Err(error) => {
@@ -181,7 +191,7 @@ impl ServerSettings {
 }
 
 /// Makes the startup process, if there is one, read the settings. Returns false if that process is not known.
-fn reload_recovery() -> bool {
+pub fn reload_recovery() -> bool {
     !recovery::in_progress() || backends::reload(board::agent().startup_pid.load(Ordering::SeqCst))
 }
 

@@ -6,11 +6,11 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use biha_core::standby::{Force, Reason};
 use biha_core::{HistoryEntry, NodeId, Position, Timeline};
 use pgrx::log;
 
-use super::startup_process::may_restart;
-use crate::agent::handover;
+use super::force;
 use crate::board::Status;
 use crate::files;
 use crate::hooks::runs;
@@ -79,7 +79,10 @@ fn replace_wrong_history_files(status: &Status) -> Result<(), String> {
             .map(|file| Position { timeline: file.timeline, lsn: file.min_recovery.max(file.checkpoint) })
     };
     let replayed = recovery::replayed().or_else(on_file).filter(|end| history::contains(leader, *end));
-    let Some(replayed) = replayed.filter(|_| may_restart(status)) else { return Ok(()) };
+    let Some(replayed) = replayed.filter(|_| force::permit(Force::Restart, Reason::WrongTimeline).is_ok())
+    else {
+        return Ok(());
+    };
     let mut wrong = history::timelines().map_err(|error| error.to_string())?;
     wrong.retain(|timeline| {
         let text = fs::read(history::path(*timeline));
@@ -92,7 +95,7 @@ fn replace_wrong_history_files(status: &Status) -> Result<(), String> {
         files::remove(Path::new(&path)).map_err(|error| error.to_string())?;
         report(format!("removed file \"{path}\", which contradicts the timeline history of the leader"));
     }
-    handover::restart(None, false).map(drop)
+    force::restart(Reason::WrongTimeline, "recovery may have read a wrong timeline history")
 }
 
 /// Is the history file of `timeline` wrong, on a node that replays timeline `replayed`? A valid file that describes replayed WAL is

@@ -20,7 +20,7 @@ impl UnverifiedStream {
     /// To be called regularly. The stream is then requested again like any other that broke.
     pub fn maintain(&mut self, encryption: Encryption) {
         let is_unverified = encryption.is_required()
-            && walreceiver::streaming_process().is_some()
+            && walreceiver::is_streaming()
             && !ENCRYPTED_CONNINFO.split(' ').all(walreceiver::has_option);
         if !is_unverified {
             self.first_seen = None;

@@ -97,7 +97,7 @@ impl KeptLogicalSlots {
             files::write_good(&good)?;
         }
 
-        if walreceiver::state() != walreceiver::State::Streaming {
+        if !walreceiver::is_streaming() {
             // What was heard before may not hold any more when the stream continues.
             self.heard = None;
             return Ok(());

@@ -55,9 +55,7 @@ impl RepairVerifier {
             _ => return None,
         };
         if recovery::accepts_sessions() && !fault::is_injected("hold-verification") {
-            if recovery::in_progress()
-                && (recovery::activity() == Replay::Paused || recovery::in_apply_delay().is_some())
-            {
+            if recovery::in_progress() && matches!(recovery::activity(), Replay::Paused | Replay::Delayed) {
                 postpone("replay is delayed or paused".into());
             }
             let is_due = self.failures.as_ref().is_none_or(|failures| failures.retry_at <= Instant::now());

@@ -19,7 +19,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::messages::warn_could_not;
-use super::pause_point;
+use crate::files::pause_point;
 use crate::files::{
     create_private_directory, entries, entry_exists, move_over, paths, remove, remove_contents,
     standby_signal, sync_directory, with_path,

@@ -7,6 +7,7 @@ mod child_process;
 mod common_wal;
 mod disk_error;
 pub mod disk_space;
+pub mod failed_replay;
 mod keep_lost_wal;
 mod pg15_control_file;
 mod pg_rewind_output;

@@ -58,6 +58,11 @@ pub fn after_rewind(source: &str) -> Result<(), Failure> {
     replace(OldDatabase::HalfRewound, &Source { conninfo: source })
 }
 
+/// Like [`run`], for a server that cannot start. A failure is not noted.
+pub fn after_failed_replay(source: &str, end: Position) -> Result<(), Failure> {
+    replace(OldDatabase::Whole(end), &Source { conninfo: source })
+}
+
 /// Removes what rewinds and re-clones have left. To be called at each start on a whole data directory.
 pub fn remove_leftovers() {
     let removed = DataDirectory::current().and_then(|data| {

@@ -24,7 +24,7 @@ use crate::web::StandIn;
 
 /// `target_session_attrs` with which the leader is looked for, in turn. A leader that accepts no writes now may need just
 /// this node to take them again.
-const SESSIONS: [&str; 2] = ["read-write", "primary"];
+pub(super) const SESSIONS: [&str; 2] = ["read-write", "primary"];
 /// How long to wait between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 

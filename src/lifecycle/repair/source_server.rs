@@ -14,7 +14,7 @@ use super::child_process::{ChildProcess, End};
 use super::pg_rewind_output::error_messages;
 use super::program_output::ProgramOutput;
 use crate::files::paths;
-use crate::lifecycle::pause_point;
+use crate::files::pause_point;
 use crate::members::{conninfo, psql, rows};
 use crate::pg::{control, libpq_errors, postmaster, wal_segment, xlog};
 use crate::settings::guc;

@@ -10,9 +10,9 @@ use biha_core::{Position, Repaired};
 
 use super::disk_error::disk_error;
 use super::{keep_lost_wal, result};
+use crate::files::pause_point;
 use crate::files::{self, slot_directory, sync_directory};
 use crate::lifecycle::messages::log;
-use crate::lifecycle::pause_point;
 use crate::pg::control::{self, ControlFile, State};
 use crate::pg::{wal_segment, xlog};
 use crate::wal::footprint::{Footprint, Maps};

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU8, AtomicU32, AtomicU64, A
 use biha_core::{Lsn, Position};
 
 use crate::lifecycle::crash_recovery::CrashRecovery;
+use crate::lifecycle::repair::failed_replay::FailedReplay;
 use crate::pg::sharedpage::Shareable;
 
 /// Longest conninfo of a repair's source, in bytes.
@@ -68,12 +69,12 @@ impl Repair {
 #[repr(C)]
 pub struct SharedPage {
     pub crash_recovery: CrashRecovery,
+    pub failed_replay: FailedReplay,
     state: AtomicU32,
     requester: AtomicI32,
     operator_stop: AtomicBool,
     fast_stop: AtomicBool,
     sealed: AtomicBool,
-    restarts_after_failure: AtomicBool,
     repair: AtomicU32,
     end_timeline: AtomicU32,
     end_lsn: AtomicU64,
@@ -135,16 +136,6 @@ impl SharedPage {
         };
         self.withdraw_request();
         Some(Request { repair })
-    }
-
-    /// Says whether the server is to start again if it ends with a failure.
-    pub fn set_restart_after_failure(&self, is_wanted: bool) {
-        self.restarts_after_failure.store(is_wanted, Ordering::SeqCst);
-    }
-
-    /// The request that stands for a postmaster with this exit code, if no other was made.
-    pub fn request_after_exit(&self, code: i32) -> Option<Request> {
-        (code == 1 && self.restarts_after_failure.load(Ordering::SeqCst)).then_some(Request { repair: None })
     }
 
     /// Drops the request, if there is one.

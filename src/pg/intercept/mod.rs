@@ -1,4 +1,4 @@
-//! Replaces parts of PostgreSQL for which it has no hook: entries of `RmgrTable`, `PqCommMethods`, `ConfigFileName`, `EnableSSL`, and
+//! Replaces parts of PostgreSQL for which it has no hook: entries of `RmgrTable`, `PqCommMethods`, `ConfigFileName`, `EnableSSL`, `WalRcv`, and
 //! the parse tree of pg_rewind's query.
 //!
 //! PostgreSQL does not promise that these stay as they are, so each module must be checked against each new major version.
@@ -6,6 +6,7 @@
 
 mod comm_methods;
 pub mod config_files;
+pub mod receiver_view;
 pub mod redo;
 pub mod server_tls;
 pub mod source_view;

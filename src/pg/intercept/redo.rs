@@ -1,5 +1,5 @@
 //! Lets biha inspect a WAL record before PostgreSQL replays it, where that needs more of this server than its WAL: a
-//! directory for a tablespace, or disk space for the copy of a database. It also shows biha the logical decoding messages, with
+//! directory for a tablespace, or disk space. It also shows biha the logical decoding messages, with
 //! which a transaction on the leader notifies the followers, and lets biha act before the first record and before a
 //! relation is created.
 //!
@@ -17,6 +17,7 @@ use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::pg::place::{Fork, Locator, Place, database_directory};
+use crate::pg::wal_effects::{Decoded, STORAGE_CREATE};
 use crate::pg::{compat, wait};
 
 /// A record that is about to be replayed.
@@ -51,11 +52,13 @@ type Redo = Option<RedoFunction>;
 static BEFORE: OnceCell<fn(&Record)> = OnceCell::new();
 static TABLESPACE_REDO: OnceCell<Redo> = OnceCell::new();
 static DATABASE_REDO: OnceCell<Redo> = OnceCell::new();
-static BEFORE_FIRST: OnceCell<fn()> = OnceCell::new();
+static AROUND: OnceCell<[fn(); 2]> = OnceCell::new();
 static MESSAGE_SEEN: OnceCell<fn(Message<'_>)> = OnceCell::new();
 static MESSAGE_REDO: OnceCell<Redo> = OnceCell::new();
 static BEFORE_NEW_FORK: OnceCell<fn(&Place)> = OnceCell::new();
 static STORAGE_REDO: OnceCell<Redo> = OnceCell::new();
+static BEFORE_NEW_PAGES: OnceCell<fn(&Decoded<'_>)> = OnceCell::new();
+static PAGE_REDO: [OnceCell<Redo>; pg_sys::RmgrIds::RM_NEXT_ID as usize] = [const { OnceCell::new() }; _];
 
 unsafe extern "C-unwind" {
     fn DropRelationFiles(relations: *mut Locator, count: c_int, is_redo: bool);
@@ -77,8 +80,7 @@ struct MessageHeader {
     message_size: usize,
 }
 
-/// Kinds of records about relations, tablespaces and databases (storage_xlog.h, tablespace.h, dbcommands_xlog.h).
-pub(in crate::pg) const STORAGE_CREATE: u8 = 0x10;
+/// Kinds of records about tablespaces and databases (tablespace.h, dbcommands_xlog.h).
 const TABLESPACE_CREATE: u8 = 0x00;
 const DATABASE_CREATE_FILE_COPY: u8 = 0x00;
 const DATABASE_CREATE_WAL_LOG: u8 = 0x10;
@@ -109,6 +111,36 @@ pub fn before_new_fork(before: fn(&Place)) {
     }
 }
 
+/// Has `before` called in the startup process for each record that initializes or replaces a page. Only such a record extends a table or
+/// an index. Called as [`install`] is.
+pub fn before_new_pages(before: fn(&Decoded<'_>)) {
+    use pg_sys::RmgrIds::*;
+    if BEFORE_NEW_PAGES.set(before).is_ok() {
+        for manager in [RM_XLOG_ID].into_iter().chain(RM_HEAP2_ID..=RM_BRIN_ID).chain([RM_GENERIC_ID]) {
+            replace(manager, &PAGE_REDO[manager as usize], Some(replay_pages));
+        }
+    }
+}
+
+/// As [`inspect_and_replay`].
+unsafe extern "C-unwind" fn replay_pages(record: *mut pg_sys::XLogReaderState) {
+    // SAFETY: PostgreSQL passes a decoded record of one of its own resource managers, which is passed on as it came.
+    unsafe {
+        if Decoded::new((*record).record).replaces_a_page() {
+            before_pages(record);
+        }
+        if let Some(Some(original)) = PAGE_REDO[usize::from((*(*record).record).header.xl_rmid)].get() {
+            original(record);
+        }
+    }
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn before_pages(record: *mut pg_sys::XLogReaderState) {
+    // SAFETY: the record is decoded.
+    BEFORE_NEW_PAGES.get().inspect(|before| before(&unsafe { Decoded::new((*record).record) }));
+}
+
 /// Removes all forks of a relation with their buffers, as the replay of DROP TABLE does. Only for the startup process.
 pub fn drop_relation_files(place: &Place) {
     let mut locator = place.locator();
@@ -116,22 +148,28 @@ pub fn drop_relation_files(place: &Place) {
     unsafe { pg_guard_ffi_boundary(|| DropRelationFiles(&raw mut locator, 1, true)) };
 }
 
-/// Has `before` called in the startup process before the first record is replayed. Called as [`install`] is.
-pub fn before_first_record(before: fn()) {
-    if BEFORE_FIRST.set(before).is_ok() {
-        // SAFETY: as in `replace`. This resource manager has no startup function of its own (rmgrlist.h).
+/// Has these functions called in the startup process before the first record and after the last one. Called as [`install`] is.
+pub fn around_replay(before: fn(), after: fn()) {
+    if AROUND.set([before, after]).is_ok() {
+        // SAFETY: as in `replace`. This resource manager has no such functions of its own (rmgrlist.h).
         unsafe {
             let entry = (&raw mut pg_sys::RmgrTable)
                 .cast::<pg_sys::RmgrData>()
                 .add(pg_sys::RmgrIds::RM_XLOG_ID as usize);
             (*entry).rm_startup = Some(start_replay);
+            (*entry).rm_cleanup = Some(end_replay);
         }
     }
 }
 
 #[pg_guard]
+extern "C-unwind" fn end_replay() {
+    AROUND.get().inspect(|[_, after]| after());
+}
+
+#[pg_guard]
 extern "C-unwind" fn start_replay() {
-    BEFORE_FIRST.get().inspect(|before| before());
+    AROUND.get().inspect(|[before, _]| before());
 }
 
 fn replace(manager: pg_sys::RmgrIds::Type, original: &OnceCell<Redo>, replacement: Redo) {

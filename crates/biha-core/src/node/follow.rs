@@ -5,6 +5,7 @@ use crate::event::EventKind;
 use crate::hardstate::{NodeErrorKind, RewindState, TimelineEntry};
 use crate::history::{Ancestry, HistoryEntry, ancestry};
 use crate::message::{Heartbeat, HeartbeatAck, Message, NodeState};
+use crate::standby::{Force, Reason};
 use crate::step::{Order, Output, Replay};
 use crate::{Incarnation, Lsn, NodeId, Position, Term, Timeline};
 
@@ -317,7 +318,12 @@ impl Node {
                 // The switchover was cancelled.
                 return Some(Order::Follow { leader });
             }
-            if from_it && self.is_on_abandoned_timeline(&known.heartbeat.history) {
+            if from_it
+                && self.is_on_abandoned_timeline(&known.heartbeat.history)
+                && self.permits(Force::Restart, Reason::WrongTimeline)
+            {
+                let text = format!("{}: recovery requests an abandoned timeline", Force::Restart.predicate());
+                self.record_event(EventKind::Follow, &text, Vec::new());
                 return Some(Order::Restart { rewind: None, drain: false });
             }
             let stalled = self.receiver_stalled();
@@ -421,7 +427,8 @@ impl Node {
                 let timeout = u64::from(self.config.settings.no_wal_on_follower);
                 let stall = self.config.settings.stall_timeout();
                 let is_idle = self.is_stalled_for(stall) && self.now >= advanced_at + stall;
-                failed || is_idle || !self.server.streaming && self.now >= advanced_at + timeout
+                let is_broken = !self.server.streaming && self.now >= advanced_at + timeout;
+                failed || (is_idle || is_broken) && !self.is_repair_postponed()
             }
             _ => false,
         }

@@ -15,6 +15,7 @@ use crate::event::EventKind;
 use crate::hardstate::{NodeErrorKind, RewindState};
 use crate::history::{Ancestry, ancestry};
 use crate::message::{NodeState, PeerView};
+use crate::standby::{Circumstances, Force, Reason};
 use crate::step::{Order, Replay, ServerStatus};
 use crate::{Lsn, Millis, NodeId, Position, Settings, Term};
 
@@ -39,6 +40,8 @@ pub(super) struct Stall {
     due: Millis,
     /// How often all steps have been tried.
     rounds: u8,
+    /// No step is taken before this time, because each step would cancel the queries that block replay.
+    postponed_until: Millis,
 }
 
 /// The step that was taken last.
@@ -149,7 +152,21 @@ impl Node {
             self.end_stall();
         } else if self.stall.is_none() {
             let (since, due) = (self.now, self.now + self.config.settings.stall_timeout());
-            self.stall = Some(Stall { term, since, written: Lsn(0), step: Step::None, due, rounds: 0 });
+            self.stall = Some(Stall {
+                term,
+                since,
+                written: Lsn(0),
+                step: Step::None,
+                due,
+                rounds: 0,
+                postponed_until: 0,
+            });
+        }
+        let spares_queries =
+            self.server.replay == Replay::Conflict && !self.permits(Force::CancelQueries, Reason::NoWal);
+        if let Some(stall) = self.stall.as_mut().filter(|_| spares_queries) {
+            // This also gives the stream time to resume when the queries have ended.
+            stall.postponed_until = self.now + TOLERANCE;
         }
         // A stopped receiver is about to connect again, or the node waits for a rewind.
         if let Some(stall) = self.stall.filter(|_| !matches!(self.wal, Wal::Stopped { .. })) {
@@ -168,7 +185,7 @@ impl Node {
             Step::OtherSource(Some(_)) if delivers && self.is_leader_unreachable() => {
                 take(stall.step, TOLERANCE / 5)
             }
-            _ if now < stall.due => Some(stall),
+            _ if now < stall.due.max(stall.postponed_until) => Some(stall),
             // The agent may still find a wrong history file, which has the same effect.
             Step::None if self.lacks_checkpoint() => take(Step::Reconnect, TOLERANCE),
             _ if self.lacks_checkpoint() => {
@@ -253,19 +270,48 @@ impl Node {
         report.is_some_and(|(report, leader)| !report.reached.contains(&leader))
     }
 
-    /// The restart or re-clone that may help. Both end this node's sessions and take its vote away for a while, so the other members
-    /// must work and suffice for the leader. That also rules out causes that lie with the leader.
-    fn disruptive_step(&self) -> Option<Step> {
+    /// Would the leader's commits wait if this follower received no WAL?
+    pub fn commits_need_stream(&self) -> bool {
+        let Some(known) = self.known_leader.as_ref().filter(|_| self.heard_leader().is_some()) else {
+            return false;
+        };
+        let failures = self.probe_failures();
+        let receives = |peer: &PeerView| {
+            peer.online
+                && matches!(peer.state, NodeState::Follower | NodeState::Referee)
+                && !failures.contains_key(&peer.id)
+        };
+        let others =
+            |id| id == known.id || known.heartbeat.peers.iter().any(|peer| peer.id == id && receives(peer));
+        self.config.commits_need(self.hard.node, known.id, others)
+    }
+
+    /// Where the leader's oldest WAL begins; 0 if that is not known.
+    pub fn leaders_oldest_wal(&self) -> Lsn {
+        self.known_leader.as_ref().map_or(Lsn(0), |known| known.heartbeat.oldest_wal)
+    }
+
+    pub(super) fn is_repair_postponed(&self) -> bool {
+        self.stall.is_some_and(|stall| self.now < stall.postponed_until)
+    }
+
+    pub(super) fn permits(&self, force: Force, reason: Reason) -> bool {
         let working = self.working_peers();
         let works =
             |id: &NodeId| Some(*id) == self.heard_leader() || working.iter().any(|peer| peer.id == *id);
-        let is_allowed = self.lacks_wal()
-            && self.config.is_quorum(works)
-            && working.len() + 1 >= self.config.minnodes()
-            && !self.in_service_mode()
-            && !self.server.disk_sick
-            // A restart would end the operator's pause.
-            && self.server.replay != Replay::Paused;
+        let circumstances = Circumstances {
+            service_mode: self.in_service_mode(),
+            is_paused: self.server.replay == Replay::Paused,
+            is_dispensable: self.config.is_quorum(works) && working.len() + 1 >= self.config.minnodes(),
+            commits_wait: self.commits_need_stream(),
+        };
+        circumstances.permit(force, reason).is_ok()
+    }
+
+    /// The restart or re-clone that may help. Both end this node's sessions and take its vote away for a while.
+    fn disruptive_step(&self) -> Option<Step> {
+        let is_allowed =
+            self.lacks_wal() && !self.server.disk_sick && self.permits(Force::Restart, Reason::NoWal);
         if self.has_streamed {
             return is_allowed.then_some(Step::Restart);
         }
@@ -291,7 +337,7 @@ impl Node {
         let stall =
             self.stall.as_mut().filter(|stall| matches!(stall.step, Step::Restart | Step::Reclone))?;
         if std::mem::replace(&mut stall.step, Step::None) == Step::Restart {
-            self.record_step("restarts in place");
+            self.record_step(Force::Restart.predicate());
             return Some(Order::Restart { rewind: None, drain: false });
         }
         let end = self.position()?;

@@ -350,6 +350,7 @@ fn server(args: &mut Args) -> Parsed<Input> {
         written: Lsn(args.key_or("written", 0)?),
         replay: match (args.flag("paused"), args.flag("awaits-wal")) {
             _ if args.flag("trimmable") => Replay::Trimmable,
+            _ if args.flag("conflict") => Replay::Conflict,
             (true, _) => Replay::Paused,
             (false, true) => Replay::AwaitsWal,
             (false, false) => Replay::Busy,

@@ -47,9 +47,14 @@ pub fn make_anew(cluster: &Cluster, leader: &Node, node: &Node) -> Result<()> {
 /// Makes a tablespace "slow" on a disk of its own, which can hang. The cluster must allow tablespaces in place.
 pub fn slow_tablespace(cluster: &Cluster, leader: &Node) -> Result<Disk> {
     leader.query("CREATE TABLESPACE slow LOCATION ''")?;
+    move_tablespace(cluster, leader)
+}
+
+/// Moves one node's tablespace "slow" to a disk of its own.
+pub fn move_tablespace(cluster: &Cluster, node: &Node) -> Result<Disk> {
     let disk = Disk::create(&cluster.directory.join("slow"))?;
-    let number = leader.value("SELECT oid FROM pg_tablespace WHERE spcname = 'slow'")?;
-    let (place, away) = (leader.data.join("pg_tblspc").join(&number), disk.mount.join(&number));
+    let number = node.value("SELECT oid FROM pg_tablespace WHERE spcname = 'slow'")?;
+    let (place, away) = (node.data.join("pg_tblspc").join(&number), disk.mount.join(&number));
     run_program(Command::new("cp").arg("-a").args([&place, &away]))?;
     fs::remove_dir_all(&place)?;
     symlink(&away, &place)?;

@@ -180,8 +180,7 @@ fn conflict_does_not_hold_up_an_election_nor_lose_wal() {
     });
 }
 
-/// An operator's pause of replay ends on the node that is promoted, and on no other. The cluster is asynchronous,
-/// because PostgreSQL receives nothing from a new leader while replay is paused, so no standby could acknowledge.
+/// An operator's pause of replay ends on the node that is promoted, and on no other.
 #[test]
 fn voter_stops_receiving_while_replay_is_paused() {
     run(test_name!(), builder().sync_standbys(0), &expected(), |cluster, figures| {

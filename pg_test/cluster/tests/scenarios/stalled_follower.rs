@@ -241,10 +241,7 @@ fn a_follower_whose_pg_wal_was_emptied_is_recloned() {
 /// Only the delayed follower receives the last commit of a leader that is then lost.
 #[test]
 fn a_delayed_follower_discards_unreplayed_wal_and_keeps_its_delay() {
-    let why = "replay reaches a timeline that only the agent's stream knows";
-    let expected =
-        [expect("XX000 PANIC:  unexpected timeline ID", why), expect("was terminated by signal 6", why)];
-    run(test_name!(), Cluster::builder().nodes(4), &lines(&expected), |cluster, figures| {
+    run(test_name!(), Cluster::builder().nodes(4), &lines(&[]), |cluster, figures| {
         let (old, delayed) = prepare(cluster)?;
         old.biha(&format!("SELECT biha.set_can_be_leader({}, false)", delayed.id))?;
         old.biha(&format!("SELECT biha.set_can_vote({}, false)", delayed.id))?;
@@ -265,24 +262,20 @@ fn a_delayed_follower_discards_unreplayed_wal_and_keeps_its_delay() {
         delayed.start()?;
         delayed.wait_log(mark, "which had not been replayed", LONG_ENOUGH)?;
         new.query("INSERT INTO t VALUES (3)")?;
-        wait_until("the stream", LONG_ENOUGH, || {
-            ensure!(delayed.timeline()? == new.timeline()?, "it is on another timeline");
-            Ok(())
-        })?;
+        wait_received(delayed, new)?;
         figures.time("streams after", fault.elapsed());
         let rows = "SELECT coalesce(string_agg(n::text, ',' ORDER BY n), '') FROM t";
         ensure!(delayed.value(rows)?.is_empty(), "the delay was lost");
         ensure!(delayed.biha_value("SELECT count(*) FROM biha.lost_transactions()")? == "1");
         // On a busy cluster, WAL arrives before the agent notices that replay has reached the end of the old timeline.
-        let (agent, mark) = (wait_process(delayed, "biha agent", LONG_ENOUGH)?.pid, delayed.log_mark());
+        let agent = wait_process(delayed, "biha agent", LONG_ENOUGH)?.pid;
         signal(agent, Signal::STOP)?;
         delayed.set("recovery_min_apply_delay", "0")?;
-        wait_until("the startup process to fail", LONG_ENOUGH, || {
+        wait_until("replay to pass the fork", LONG_ENOUGH, || {
             new.query("SELECT pg_logical_emit_message(true, 'test', '')")?;
-            ensure!(delayed.log_since(mark)?.contains("was terminated by signal 6"), "it runs");
+            ensure!(delayed.value(rows)? == "1,3", "rows are missing");
             Ok(())
         })?;
-        signal(agent, Signal::CONT).ok();
-        delayed.wait_value("the rows of the cluster", rows, "1,3", LONG_ENOUGH)
+        signal(agent, Signal::CONT)
     });
 }

@@ -10,13 +10,13 @@ use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::pgbench;
-use biha_cluster_tests::process::signal;
+use biha_cluster_tests::process::{self, signal};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::wait::{judges_times, wait_for};
 use rustix::process::Signal;
 
 use crate::archive::{Archive, base_backup, restore};
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, failover_lines, wait_process};
 use crate::wal_trimming::expect_leaders_data;
 
 const SEALED: &str = "sealed the WAL at";
@@ -220,4 +220,26 @@ fn a_sealed_leader_finishes_archiving() -> Result<()> {
         Ok(())
     });
     Ok(())
+}
+
+#[test]
+fn a_hung_checkpointer_does_not_block_a_switchover() {
+    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
+        cluster.leader()?.query("CREATE TABLE t (n int)")?;
+        for (rows, shutdown) in [("1", "auto"), ("2", "fast")] {
+            let old = cluster.settle()?;
+            let target = cluster.others(old.id)[0];
+            old.set("biha.switchover_shutdown", shutdown)?;
+            old.query("CHECKPOINT; INSERT INTO t VALUES (1)")?;
+            process::stop(wait_process(old, "checkpointer", LONG_ENOUGH)?.pid)?;
+            target.biha(&format!("SELECT biha.switchover({}, '0 s')", target.id))?;
+            let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+            ensure!(
+                new.id == target.id && new.value("SELECT count(*) FROM t")? == rows,
+                "{shutdown}: the wrong leader or rows"
+            );
+            old.thaw()?;
+        }
+        cluster.settle().map(drop)
+    });
 }

@@ -168,15 +168,10 @@ fn a_node_that_has_fetched_corrupt_wal_can_lead_with_the_valid_part() {
     });
 }
 
-/// The startup process does not know the streamed timeline. At a page boundary it fails only after the agent has ended its stream.
+/// The startup process does not know the timeline that the agent streams.
 #[test]
 fn a_delayed_follower_passes_a_fork_at_a_segment_boundary() {
-    let mut lines = failover_lines();
-    lines.extend(
-        ["FATAL:  according to history file", "PANIC:  unexpected timeline ID", "was terminated by signal 6"]
-            .map(|line| expect(line, "replay reaches a timeline that only the agent's stream knows")),
-    );
-    run(test_name!(), Cluster::builder(), &lines, |cluster, _| {
+    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
         let old = cluster.leader()?;
         let followers = cluster.others(old.id);
         let delayed = followers[0];
@@ -192,16 +187,19 @@ fn a_delayed_follower_passes_a_fork_at_a_segment_boundary() {
         delayed.start()?;
         wait_received(delayed, new)?;
         // On a busy cluster, WAL arrives before the agent notices that replay has reached the end of the old timeline.
-        let (agent, mark) = (wait_process(delayed, "biha agent", LONG_ENOUGH)?.pid, delayed.log_mark());
+        let agent = wait_process(delayed, "biha agent", LONG_ENOUGH)?.pid;
+        let has_passed = format!(
+            "SELECT pg_last_wal_replay_lsn() > '{}'",
+            new.value("SELECT pg_current_wal_flush_lsn()")?
+        );
         process::stop(agent)?;
         delayed.set("recovery_min_apply_delay", "0")?;
-        wait_until("replay to reach the fork", LONG_ENOUGH, || {
+        wait_until("replay to pass the fork", LONG_ENOUGH, || {
             new.query("INSERT INTO t VALUES (0)")?;
-            ensure!(delayed.log_since(mark)?.contains("unexpected timeline ID"), "not yet");
+            ensure!(delayed.value(&has_passed)? == "t", "not yet");
             Ok(())
         })?;
-        // If the probe has written after the switch, a PANIC has already ended the agent.
-        let _ = process::signal(agent, Signal::CONT);
+        process::signal(agent, Signal::CONT)?;
         delayed.wait_value("all rows", COUNT, &new.value(COUNT)?, LONG_ENOUGH)
     });
 }

@@ -1,12 +1,10 @@
 //! Wherever a follower's WAL ends, and whatever it has missed, it can follow, be promoted or be rewound: no synchronously
 //! acknowledged row is lost, all nodes have the same rows, and none is re-cloned.
 //!
-//! The name of a case lists its end of WAL, missed timelines, replay, source and next step. These known limits are allowed for:
+//! The name of a case lists its end of WAL, missed timelines, replay, source and next step.
 //!
-//! - A delayed follower can PANIC once at a timeline switch, and then restarts automatically.
-//! - A paused follower keeps a synchronous leader read-only if it is the only standby. So the leader always has another one here.
-//! - A follower with an incomplete record can stall until its restart in place, if its receiver learns of the new timelines before biha
-//!   has abandoned that record. So the other servers stay unreachable here until it follows the new leader.
+//! A known limit is allowed for: a follower with an incomplete record can stall until its restart in place, if its receiver learns of the
+//! new timelines before biha has abandoned that record. So the other servers stay unreachable here until it follows the new leader.
 
 mod case;
 mod trial;

@@ -10,14 +10,15 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
-use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process;
 use biha_cluster_tests::run::{base_directory, make_directory, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::wait::{wait_for, wait_until};
+use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, diverge, failover_lines, keeps_little_wal, left_behind, left_behind_lines};
+use crate::common::{
+    LONG_ENOUGH, diverge, failover_lines, keeps_little_wal, left_behind, left_behind_lines, wait_received,
+};
 
 /// From now on only `fullest` receives the leader's WAL.
 fn starve_all_but(leader: &Node, fullest: &Node) -> Result<()> {
@@ -136,39 +137,12 @@ fn a_follower_that_replays_late_streams_from_each_new_leader() {
             late.value("SELECT count(*) FROM pg_class WHERE relname = 'held'")? == "0",
             "it did not wait"
         );
-        end_delay_with_slow_startup_process(late)?;
+        late.set("recovery_min_apply_delay", "0")?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
         ensure!(late.value("SELECT count(*) FROM held WHERE n = 2")? == "2", "rows are missing");
         cluster.wait_healthy(LONG_ENOUGH).map(|_| ())
     });
 }
-
-/// At the end of its timeline the startup process shuts down the agent's WAL receiver. Here the agent notices the exit first.
-fn end_delay_with_slow_startup_process(node: &Node) -> Result<()> {
-    let pid_of = |title| node.processes_titled(title).first().map(|process| process.pid).context(title);
-    let agent = PausePoint::arm(node, "stream")?.reached()?;
-    let (startup, receiver) = (pid_of("startup")?, pid_of("walreceiver")?);
-    process::stop(receiver)?;
-    node.set("recovery_min_apply_delay", "0")?;
-    let event = "SELECT wait_event FROM pg_stat_activity WHERE backend_type = 'startup'";
-    wait_until("the receiver's shutdown", LONG_ENOUGH, || {
-        // The stopped receiver cannot wake the startup process.
-        process::signal(startup, Signal::HUP)?;
-        ensure!(node.value(event)? == "WalReceiverExit", "the startup process has not requested it");
-        Ok(())
-    })?;
-    process::stop(startup)?;
-    process::signal(receiver, Signal::CONT)?;
-    wait_for("the receiver's exit", LONG_ENOUGH, || !process::alive(receiver))?;
-    let next_round = PausePoint::arm(node, "stream")?;
-    process::signal(agent, Signal::CONT)?;
-    next_round.reached()?;
-    process::signal(startup, Signal::CONT)?;
-    process::signal(agent, Signal::CONT)
-}
-
-/// Says that a node has more than one WAL file to replay when the leader changes.
-const MUST_REPLAY: &str = "replay must advance before this node can receive the WAL";
 
 /// Somebody pauses the replay on a follower, which then gets more than one WAL file. After that the leader changes. Returns the first
 /// leader, the next one, and the paused node.
@@ -182,7 +156,6 @@ fn change_leader_while_replay_is_paused(cluster: &Cluster) -> Result<[&Node; 3]>
         first.query("INSERT INTO t VALUES (1)")?;
         first.query("SELECT pg_switch_wal()")?;
     }
-    let mark = paused.log_mark();
     // The paused node may take a second to vote. The former leader can be back by then, and lead again.
     wait_until("the other node to lead", LONG_ENOUGH, || {
         let leader = cluster.wait_leader(LONG_ENOUGH)?;
@@ -192,7 +165,7 @@ fn change_leader_while_replay_is_paused(cluster: &Cluster) -> Result<[&Node; 3]>
         ensure!(cluster.wait_leader(LONG_ENOUGH)?.id == second.id, "the former leader leads again");
         Ok(())
     })?;
-    paused.wait_log(mark, MUST_REPLAY, LONG_ENOUGH)?;
+    wait_received(paused, second)?;
     Ok([first, second, paused])
 }
 
@@ -211,21 +184,22 @@ fn a_follower_whose_replay_was_paused_follows_the_next_leader() {
     });
 }
 
-/// The only node that may lead still has much to replay, and for that reason it lacks the WAL of the last leader. It must fetch that from
-/// a member that may not lead, but only once it has replayed the rest.
+/// The only node that may lead still has two timelines to replay, and must fetch the last commit from a member that may not lead.
 #[test]
-fn a_candidate_replays_before_it_fetches_the_wal_of_a_new_timeline() {
+fn a_paused_candidate_fetches_the_wal_of_a_new_timeline() {
     run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
         let [first, second, paused] = change_leader_while_replay_is_paused(cluster)?;
         first.wait_state(&["FOLLOWER"], LONG_ENOUGH)?;
         second.biha_value(&format!("SELECT biha.set_can_be_leader({}, false)", first.id))?;
+        wait_received(first, second)?;
+        starve_all_but(second, first)?;
         second.query("INSERT INTO t VALUES (1)")?;
         first.wait_value("the last row", "SELECT count(*) FROM t", "6", LONG_ENOUGH)?;
         let mark = paused.log_mark();
         second.kill_all()?;
         let leader = cluster.wait_leader_other_than(second.id, LONG_ENOUGH)?;
         ensure!(leader.id == paused.id, "node {} leads, which may not", leader.id);
-        paused.wait_log(mark, MUST_REPLAY, LONG_ENOUGH)?;
+        paused.wait_log(mark, "fetched the WAL", LONG_ENOUGH)?;
         ensure!(leader.value("SELECT count(*) FROM t")? == "6", "a row is missing that a voter had");
         second.start()?;
         cluster.wait_healthy(LONG_ENOUGH)?;

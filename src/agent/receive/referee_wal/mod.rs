@@ -9,12 +9,13 @@ use std::process::Stdio;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
+use biha_core::standby::REFUSAL_TIMEOUT;
 use biha_core::{HistoryEntry, Lsn, Mode, NodeId, Order, OrderId, OrderResult, Position, Repaired};
 use pgrx::{log, warning};
 
 use self::received::ReceivedWal;
 use super::copied_wal::read_history;
-use super::receiver::{AWAIT_END_POLL, REFUSAL_TIMEOUT};
+use super::receiver::AWAIT_END_POLL;
 use crate::agent::handover;
 use crate::agent::order::{OrderError, is_superseded};
 use crate::files::paths;
@@ -330,7 +331,8 @@ impl Program {
             self.streams_since = Some(Instant::now());
         }
         let is_streaming =
-            self.streams_since.is_some_and(|since| since.elapsed() > REFUSAL_TIMEOUT) && self.is_running();
+            self.streams_since.is_some_and(|since| since.elapsed() > Duration::from_millis(REFUSAL_TIMEOUT))
+                && self.is_running();
         self.has_streamed |= is_streaming;
         is_streaming
     }

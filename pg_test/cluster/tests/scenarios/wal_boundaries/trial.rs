@@ -29,7 +29,7 @@ const ROWS: &str = "SELECT count(*) || ' ' || sum(n) FROM t";
 /// Runs a case as a scenario.
 pub fn play(case: Case) {
     let archive = Archive::make().expect("the archive's directory");
-    run(&case.name(), builder(case, &archive), &lines(case), |cluster, _| {
+    run(&case.name(), builder(case, &archive), &lines(), |cluster, _| {
         let leader = cluster.leader()?;
         let subject = cluster.others(leader.id)[0];
         let mut trial = Trial { case, cluster, leader, subject, acknowledged: 0, has_diverged: false };
@@ -60,18 +60,9 @@ fn builder(case: Case, archive: &Archive) -> Builder {
         .setting("biha.watchdog_timeout", "0")
 }
 
-fn lines(case: Case) -> Vec<Expected> {
+fn lines() -> Vec<Expected> {
     let mut lines = Kind::WithWal.lines();
     lines.push(expect("Is a directory", "a directory stops the stream at a segment boundary"));
-    if case.replay == Replay::Delayed && case.missed != Missed::None {
-        let why = "a known limit: delayed replay reaches a timeline that only the agent's stream knows";
-        let failures = [
-            "FATAL:  according to history file",
-            "PANIC:  unexpected timeline ID",
-            "was terminated by signal 6",
-        ];
-        lines.extend(failures.map(|line| expect(line, why)));
-    }
     lines
 }
 
@@ -314,8 +305,7 @@ impl<'a> Trial<'a> {
             }
             let own = subject.own_status()?;
             ensure!((own.leader, own.term) == (Some(leader.id), term), "it is {own:?}");
-            let awaits_replay =
-                self.case.step == Step::Rewind || subject.log_since(0)?.contains("replay must advance");
+            let awaits_replay = self.case.step == Step::Rewind;
             ensure!(
                 self.case.source != Source::Leader || awaits_replay || subject.value(&has_all)? == "t",
                 "it lacks WAL"
@@ -339,8 +329,6 @@ impl<'a> Trial<'a> {
             self.wait_rows(node)?;
             let log = node.log_since(0)?;
             ensure!(!log.contains("re-cloning"), "node {} was re-cloned", node.id);
-            let allowed = usize::from(node.id == self.subject.id);
-            ensure!(log.matches(" PANIC:  ").count() <= allowed, "node {} has had too many PANICs", node.id);
         }
         Ok(())
     }

@@ -1,0 +1,116 @@
+//! A follower that cannot replay does not cost the leader its writes, and returns without a manual repair.
+
+use std::fs::File;
+
+use anyhow::{Result, ensure};
+use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_for;
+
+use crate::common::{IN_PLACE, LONG_ENOUGH, failover_lines, has_disks, move_tablespace, wait_received};
+
+#[test]
+fn a_paused_follower_is_the_only_standby_of_the_next_leader() {
+    run(
+        test_name!(),
+        Cluster::builder().small_segments().sync_standbys(1),
+        &failover_lines(),
+        |cluster, _| {
+            let old = cluster.leader()?;
+            let (next, paused) = (cluster.others(old.id)[0], cluster.others(old.id)[1]);
+            old.biha(&format!("SELECT biha.set_can_be_leader({}, false)", paused.id))?;
+            old.query("CREATE TABLE t (n int)")?;
+            cluster.settle()?;
+            paused.query("SELECT pg_wal_replay_pause()")?;
+            let write_segments = |node| (0..3).try_for_each(|_| insert_and_switch(node));
+            write_segments(old)?;
+            [next, paused].into_iter().try_for_each(|node| wait_received(node, old))?;
+            old.kill_all()?;
+            write_segments(cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?)?;
+            ensure!(paused.value("SELECT count(*) FROM t")? == "0", "the pause has ended");
+            paused.query("SELECT pg_wal_replay_resume()")?;
+            write_segments(next)?;
+            paused.wait_value("all rows", "SELECT count(*) FROM t", "9", LONG_ENOUGH)
+        },
+    );
+}
+
+fn insert_and_switch(node: &Node) -> Result<()> {
+    node.query("INSERT INTO t VALUES (1); SELECT pg_switch_wal()").map(drop)
+}
+
+#[test]
+fn a_follower_with_a_full_disk_lets_the_leader_drop_the_table() {
+    if !has_disks(test_name!()) {
+        return;
+    }
+    let builder = Cluster::builder().nodes(2).sync_standbys(1).setting("allow_in_place_tablespaces", "on");
+    run(
+        test_name!(),
+        builder,
+        &[IN_PLACE, expect("WARNING:  replay waits: the file system", "the fault")],
+        |cluster, _| {
+            let leader = cluster.leader()?;
+            let follower = cluster.others(leader.id)[0];
+            leader.query("CREATE TABLESPACE slow LOCATION ''")?;
+            cluster.settle()?;
+            let disk = move_tablespace(cluster, follower)?;
+            disk.fill(3 << 20)?;
+            leader.query(
+                "CREATE TABLE big TABLESPACE slow AS SELECT repeat('x', 1000) FROM generate_series(1, 6000)",
+            )?;
+            follower.wait_value(
+                "the wait",
+                "SELECT current_setting('biha.replay_waits_for') ~ 'is full'",
+                "t",
+                LONG_ENOUGH,
+            )?;
+            leader.query("DROP TABLE big; CREATE TABLE kept TABLESPACE slow AS SELECT 1")?;
+            disk.empty()?;
+            cluster.wait_caught_up(LONG_ENOUGH)?;
+            ensure!(follower.value("TABLE kept")? == "1", "the new table is wrong");
+            follower.stop(StopMode::Fast)?;
+            disk.destroy()
+        },
+    );
+}
+
+#[test]
+fn a_follower_whose_replay_panics_twice_is_recloned() {
+    let own = [
+        "XX000 PANIC:  WAL contains references to invalid pages",
+        "WARNING:  page * of relation",
+        "was terminated by signal 6",
+    ];
+    let lines = [failover_lines(), own.map(|line| expect(line, "a file was truncated")).to_vec()].concat();
+    // Another follower would refuse a base backup because of full_page_writes.
+    run(test_name!(), Cluster::builder().nodes(2).referee(), &lines, |cluster, _| {
+        let leader = cluster.leader()?;
+        let node = cluster.others(leader.id)[0];
+        leader.query("CREATE TABLE t AS SELECT generate_series(1, 10000) n")?;
+        leader.query("VACUUM FREEZE t")?;
+        leader.set("full_page_writes", "off")?;
+        leader.query("CHECKPOINT")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        node.stop(StopMode::Fast)?;
+        File::options()
+            .write(true)
+            .open(node.data.join(leader.value("SELECT pg_relation_filepath('t')")?))?
+            .set_len(8192)?;
+        leader.query("DELETE FROM t WHERE n = 5000")?;
+        leader.set("full_page_writes", "on")?;
+        for autoreclone in ["on", "off"] {
+            node.append("postgresql.auto.conf", &format!("biha.autoreclone = {autoreclone}\n"))?;
+            let mark = node.log_mark();
+            node.start_unawaited()?;
+            node.wait_log(mark, "replay has failed at", LONG_ENOUGH)?;
+            wait_for("the server's exit", LONG_ENOUGH, || node.is_gone())?;
+        }
+        node.append("postgresql.auto.conf", "biha.autoreclone = on\n")?;
+        node.start_unawaited()?;
+        node.wait_value("the leader's rows", "SELECT count(*) FROM t", "9999", LONG_ENOUGH)?;
+        cluster.settle().map(drop)
+    });
+}

@@ -1,0 +1,54 @@
+//! Makes replay wait for disk space before it extends a relation. PostgreSQL would shut the standby down. Equal disks fill at the same
+//! time, so the leader would lose its quorum just when the administrator must drop a table.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::wait;
+use crate::files::free_bytes;
+use crate::pg::block::{self, Place};
+use crate::pg::live_pages::block_count;
+use crate::pg::wal_effects::Decoded;
+
+/// The space for a record's pages, the maps, pg_xact and biha's state files. A larger reserve would stop a replay that could still reach
+/// a DROP TABLE.
+const RESERVE: u64 = 1 << 20;
+/// With so much free space, a tablespace is not checked again for the interval.
+const AMPLE: u64 = 1 << 30;
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const HINT: &str = "Free space on that file system, or enlarge it. Replay resumes automatically.";
+
+thread_local! {
+    /// When each tablespace was last found to have ample space.
+    static AMPLE_AT: Cell<BTreeMap<u32, Instant>> = const { Cell::new(BTreeMap::new()) };
+}
+
+/// Returns when there is space for the new pages of this record.
+pub fn await_space(record: &Decoded<'_>) {
+    let (mut ample_at, now) = (AMPLE_AT.take(), Instant::now());
+    for place in record.pages().filter(|page| page.is_replaced).map(|page| page.place) {
+        if ample_at.get(&place.tablespace).is_some_and(|at| now < *at + CHECK_INTERVAL) {
+            continue;
+        }
+        // PostgreSQL deals with a missing directory.
+        if free_bytes(&directory(&place)).is_ok_and(|free| free < AMPLE) {
+            wait::while_missing(HINT, || missing_space(&place));
+        } else {
+            ample_at.insert(place.tablespace, now);
+        }
+    }
+    AMPLE_AT.set(ample_at);
+}
+
+fn directory(place: &Place) -> PathBuf {
+    place.relation_path().parent().map(Path::to_owned).unwrap_or_default()
+}
+
+fn missing_space(place: &Place) -> Option<String> {
+    let new_blocks = u64::from(place.block.checked_sub(block_count(place).unwrap_or(0))?) + 1;
+    let directory = directory(place);
+    (free_bytes(&directory).ok()? < new_blocks * block::SIZE as u64 + RESERVE)
+        .then(|| format!("the file system of \"{}\" is full", directory.display()))
+}
