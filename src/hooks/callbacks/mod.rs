@@ -10,7 +10,7 @@ mod worker;
 use std::collections::VecDeque;
 use std::fs;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use biha_core::Millis;
 use pgrx::bgworkers::DynamicBackgroundWorker;
@@ -26,6 +26,9 @@ use crate::pg::worker::is_active;
 use crate::pg::{clock, database_worker};
 use crate::settings::guc;
 
+/// biha's other short tasks can occupy the last worker for a moment.
+const WARNING_DELAY: Duration = Duration::from_secs(10);
+
 /// Notices events, and has one worker at a time.
 #[derive(Default)]
 pub struct Callbacks {
@@ -39,6 +42,9 @@ pub struct Callbacks {
     worker: Option<DynamicBackgroundWorker>,
     /// The call that the worker was started for.
     call: Option<Call>,
+    /// While a call waits for a free worker: what is left of the time limit, and since when the call waits.
+    remaining: Option<Millis>,
+    waits_since: Option<Instant>,
     warned: bool,
 }
 
@@ -79,17 +85,29 @@ impl Callbacks {
             return;
         }
         self.worker = database_worker::start("biha callbacks", "biha_callbacks_main");
-        if let (Some(_), CallbackTask::Call(callback, event, _)) = (&self.worker, &task) {
+        // A failed attempt to read the table is repeated too, and needs no warning, because there may be no callback.
+        let CallbackTask::Call(callback, event, remaining) = task else { return };
+        if self.worker.is_some() {
             let text = format!("callback {}, {}, for {}", callback.id, callback.function, event.name());
-            self.call = Some(Call { text, started: Instant::now() });
+            (self.call, self.waits_since, self.warned) =
+                (Some(Call { text, started: Instant::now() }), None, false);
+        } else {
+            self.postpone(callback, remaining);
         }
-        // This warns only if a function is to be called. Without registered functions it does not matter that the
-        // table could not be read.
-        let is_call = matches!(task, CallbackTask::Call(..));
-        if self.worker.is_none() && is_call && !std::mem::replace(&mut self.warned, true) {
+    }
+
+    /// Keeps a call that has found no free worker at the head of the queue. The wait does not count toward the event's time limit.
+    fn postpone(&mut self, callback: Callback, remaining: Millis) {
+        if let Some((_, calls)) = self.calls.front_mut() {
+            calls.push_front(callback);
+        }
+        (self.deadline, self.remaining) = (None, Some(remaining));
+        if self.waits_since.get_or_insert_with(Instant::now).elapsed() > WARNING_DELAY
+            && !std::mem::replace(&mut self.warned, true)
+        {
             ErrorReport::new(
                 PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
-                "biha.callbacks are not called: there is no free background worker",
+                "biha.callbacks are delayed: there is no free background worker",
                 "biha",
             )
             .set_hint("Raise max_worker_processes, and restart this node.")
@@ -122,6 +140,7 @@ impl Callbacks {
                 found.iter().filter(|callback| callback.event == event.name()).cloned().collect();
             if !calls.is_empty() {
                 self.calls.push_back((event, calls));
+                crate::files::pause_point::reach("callbacks-found");
             }
         }
     }
@@ -129,7 +148,9 @@ impl Callbacks {
     fn next_task(&mut self) -> Option<CallbackTask> {
         while let Some((event, calls)) = self.calls.front_mut() {
             let now = clock::boottime();
-            let deadline = *self.deadline.get_or_insert(now + guc::callbacks_timeout());
+            let deadline = *self
+                .deadline
+                .get_or_insert(now + self.remaining.take().unwrap_or_else(guc::callbacks_timeout));
             match calls.pop_front() {
                 Some(callback) if now < deadline => {
                     return Some(CallbackTask::Call(callback, event.clone(), deadline - now));

@@ -1,10 +1,16 @@
 //! Functions in `biha.callbacks` are called at each event, on the nodes that it concerns.
 
+use std::thread;
+
 use anyhow::{Result, bail, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::pause_point::PausePoint;
+use biha_cluster_tests::process::signal;
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_for;
+use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, wait_recorded};
 
@@ -107,5 +113,44 @@ fn functions_are_called_at_each_event() {
         third.wait_log(mark, &called(&writable, "LEADER_STATE_IS_RW"), LONG_ENOUGH)?;
         ensure!(!third.log_since(mark)?.contains("LEADER_CHANGED"), "a removed callback was called");
         Ok(())
+    });
+}
+
+#[test]
+fn a_callback_waits_for_a_free_worker() {
+    let delayed = [
+        expect("WARNING:  biha.callbacks are delayed", "a parallel query has all workers"),
+        expect("ERROR:  canceling statement", "that query is canceled"),
+    ];
+    // The stopped agent does not probe the disks.
+    let builder = Cluster::builder().setting("biha.watchdog_timeout", "0");
+    run(test_name!(), builder, &[failover_lines(), delayed.to_vec()].concat(), |cluster, _| {
+        let leader = cluster.leader()?;
+        leader.query(&format!(
+            "{FUNCTIONS}; CREATE TABLE wide WITH (parallel_workers = 8, fillfactor = 10) AS SELECT generate_series(1, 1000)"
+        ))?;
+        let id = register(leader, "NODE_REMOVED", "number")?;
+        let point = PausePoint::arm(leader, "callbacks-found")?;
+        let removed = cluster.others(leader.id)[0];
+        removed.stop(StopMode::Fast)?;
+        leader.biha(&format!("SELECT biha.remove_node({})", removed.id))?;
+        let agent = point.reached()?;
+        wait_for("the end of biha's short tasks", LONG_ENOUGH, || {
+            leader.processes_titled(": biha ").len() == 2
+        })?;
+        thread::scope(|scope| {
+            scope.spawn(|| leader.query("SET max_parallel_workers_per_gather = 8; SET parallel_setup_cost = 0; SELECT count(pg_sleep(100)) FROM wide"));
+            let workers = "FROM pg_stat_activity WHERE backend_type = 'parallel worker'";
+            leader.wait_value(
+                "the parallel query",
+                &format!("SELECT count(*) {workers}"),
+                "5",
+                LONG_ENOUGH,
+            )?;
+            signal(agent, Signal::CONT)?;
+            leader.wait_log(0, "there is no free background worker", LONG_ENOUGH)?;
+            leader.query(&format!("SELECT pg_cancel_backend(min(leader_pid)) {workers}"))
+        })?;
+        leader.wait_log(0, &called(&id, "NODE_REMOVED"), LONG_ENOUGH)
     });
 }
