@@ -1,6 +1,7 @@
 //! The row versions in the copy of a heap page (htup_details.h). The page may be corrupt, so every offset is checked.
 
 use pgrx::pg_sys;
+use twox_hash::XxHash3_64;
 
 use super::block::{FLAGS, HEADER_SIZE, LOWER, Page, SIZE};
 use super::visibility_map::{ALL_FROZEN, ALL_VISIBLE};
@@ -102,11 +103,15 @@ impl Row {
 
 /// Checks the hints of a page, which may differ between servers but must be true on each. `map_bits` are the page's bits in the
 /// visibility map. Afterwards the flag for combo command IDs is cleared, which replay does not set and `heap_mask` leaves in frozen rows.
-pub fn check_hints(page: &mut Page, map_bits: u8, log: &mut XactLog) -> Result<(), String> {
-    if map_bits & ALL_VISIBLE != 0 && u32::from(page.field(FLAGS)) & pg_sys::PD_ALL_VISIBLE == 0 {
+///
+/// Returns a digest of the flags that tell whether xmax is a locker or a multixact. They are no hints, but `heap_mask` clears them.
+pub fn check_hints(page: &mut Page, map_bits: u8, log: &mut XactLog) -> Result<u64, String> {
+    let is_all_visible = u32::from(page.field(FLAGS)) & pg_sys::PD_ALL_VISIBLE != 0;
+    if map_bits & ALL_VISIBLE != 0 && !is_all_visible {
         return Err("the visibility map wrongly marks the page as all-visible".into());
     }
     let wrong_hint = |xid| Err(format!("a hint bit contradicts the status of transaction {xid}"));
+    let mut digest = 0;
     for item in 0..item_count(page) {
         let Some(row) = row(page, item) else { continue };
         let is_frozen = row.is_frozen();
@@ -118,17 +123,23 @@ pub fn check_hints(page: &mut Page, map_bits: u8, log: &mut XactLog) -> Result<(
         {
             return wrong_hint(row.xmin);
         }
-        if row.xmax >= FIRST_NORMAL
-            && row.has_deleter()
-            && !row.has(pg_sys::HEAP_XMAX_IS_MULTI)
-            && row.has_wrong_hint(row.xmax, [pg_sys::HEAP_XMAX_COMMITTED, pg_sys::HEAP_XMAX_INVALID], log)
-        {
-            return wrong_hint(row.xmax);
+        if row.xmax != 0 {
+            let (deletes, is_multi) = (row.has_deleter(), row.has(pg_sys::HEAP_XMAX_IS_MULTI));
+            digest = XxHash3_64::oneshot_with_seed(digest, &[deletes.into(), is_multi.into()]);
+            if deletes && !is_multi && row.xmax >= FIRST_NORMAL {
+                if row.has_wrong_hint(row.xmax, [pg_sys::HEAP_XMAX_COMMITTED, pg_sys::HEAP_XMAX_INVALID], log)
+                {
+                    return wrong_hint(row.xmax);
+                }
+                if is_all_visible && log.status(row.xmax) == Some(Status::Committed) {
+                    return Err("the page is marked as all-visible, but has a deleted row".into());
+                }
+            }
         }
         if row.has(pg_sys::HEAP_COMBOCID) {
             let flags = (row.flags & !pg_sys::HEAP_COMBOCID) as u16;
             page.bytes_mut()[row.start + INFOMASK..][..2].copy_from_slice(&flags.to_ne_bytes());
         }
     }
-    Ok(())
+    Ok(digest)
 }

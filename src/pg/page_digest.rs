@@ -106,7 +106,7 @@ impl PageDigests {
     }
 
     fn digest(&mut self, place: &Place, method: Method) -> Result<u64, String> {
-        let page = &mut self.scratch[0];
+        let (page, mut masked_flags) = (&mut self.scratch[0], 0);
         match method {
             _ if !page.has_content() => return Ok(EMPTY),
             _ if page.field(LOWER) < HEADER_SIZE => {
@@ -125,7 +125,7 @@ impl PageDigests {
             Method::Heap => {
                 let bits = self.map_bits(place);
                 // The map may have changed since it was read.
-                heap_page::check_hints(&mut self.scratch[0], bits, &mut self.log)
+                masked_flags = heap_page::check_hints(&mut self.scratch[0], bits, &mut self.log)
                     .inspect_err(|_| self.map.0 = None)?;
             }
             _ => {}
@@ -135,6 +135,6 @@ impl PageDigests {
             // SAFETY: the page's header is valid, and everything that a line pointer can reach belongs to the scratch space.
             unsafe { pg_guard_ffi_boundary(|| mask(page.cast(), place.block)) };
         }
-        Ok(XxHash3_64::oneshot(self.scratch[0].bytes()))
+        Ok(XxHash3_64::oneshot(self.scratch[0].bytes()) ^ masked_flags)
     }
 }

@@ -120,6 +120,15 @@ pub struct LastVerification {
 }
 
 impl LastVerification {
+    /// A warning if the last comparison that this server knows of has found a difference.
+    pub fn warning(client: &mut Client) -> Option<String> {
+        let last = Self::read(client).ok()?.filter(|last| last.result == Comparison::Different)?;
+        Some(format!(
+            "the last verification found different data, so run \"bihactl verify\": {}",
+            last.detail
+        ))
+    }
+
     /// `None` if the data has never been compared.
     pub fn read(client: &mut Client) -> Answer<Option<LastVerification>> {
         const QUERY: &str = "\

@@ -1,6 +1,6 @@
 //! `bihactl verify` and `biha.verify()` find the node whose data differs, while clients write.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -20,7 +20,7 @@ use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::common::{IN_PLACE, LONG_ENOUGH, diverge, failover_lines, make_leader};
+use crate::common::{IN_PLACE, LONG_ENOUGH, diverge, failover_lines};
 use crate::doctor::reload;
 use crate::sites::bihactl;
 use crate::verified_repairs::inject;
@@ -192,7 +192,10 @@ fn an_outdated_page_is_found_on_a_follower_and_on_the_leader() {
             ensure!(found == json!([page_on(Some(stale.id))]), "{selection:?}: {found}");
         }
 
-        make_leader(cluster, stale.id)?;
+        for (command, options) in [("status", &[][..]), ("switchover", &["--to", &stale.id.to_string()])] {
+            let (_, said) = bihactl(cluster, leader, command, options)?;
+            ensure!(said.contains("the last verification found different data"), "{command}: {said}");
+        }
         cluster.settle()?;
         let said = verify(cluster, third, &["--table=orders"], DIFFERENT)?;
         let line = format!(
@@ -294,5 +297,40 @@ fn status_doctor_and_metrics_show_a_pending_repair() {
         ensure!(code == Some(0), "{code:?}: {said}");
         expect_doctor(cluster, new, "repair_verification", "ok", "is verified")?;
         wait_metric(old, "biha_repair_verification_state{state=\"verified\"}")
+    });
+}
+
+/// Each flag makes a deleted row visible or unreadable, although `wal_consistency_checking` ignores that flag.
+#[test]
+fn wrong_flags_of_a_deleted_row_are_found() {
+    // The only row of a page takes its last 32 bytes. The offsets are those of `pd_flags` and `t_infomask`.
+    const FLAGS: [(&str, usize, u16); 3] =
+        [("all_visible", 10, 0x4), ("lock_only", 8180, 0x80), ("is_multi", 8180, 0x1000)];
+    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
+        let leader = cluster.leader()?;
+        let node = cluster.others(leader.id)[0];
+        for (table, ..) in FLAGS {
+            leader.query(&format!("CREATE TABLE {table} AS SELECT 1; DELETE FROM {table}"))?;
+        }
+        leader.query("CHECKPOINT")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        node.stop(StopMode::Fast)?;
+        for (table, offset, flag) in FLAGS {
+            let file = node.data.join(leader.value(&format!("SELECT pg_relation_filepath('{table}')"))?);
+            let mut page = fs::read(&file)?;
+            page[offset..].iter_mut().zip(flag.to_ne_bytes()).for_each(|(byte, bits)| *byte |= bits);
+            fs::write(file, page)?;
+        }
+        for action in ["--disable", "--enable"] {
+            run_program(node.program("pg_checksums").arg(action).arg(&node.data))?;
+        }
+        node.start()?;
+        cluster.settle()?;
+        let found = leader.biha_value(&format!(
+            "SELECT string_agg(relation, ' ' ORDER BY relation) FROM biha.verify('{{postgres}}') WHERE result = 'different' AND node = {}",
+            node.id
+        ))?;
+        ensure!(found == "public.all_visible public.is_multi public.lock_only", "{found}");
+        Ok(())
     });
 }

@@ -7,7 +7,7 @@ use super::QUERY_TIMEOUT;
 use crate::command::connect::{self, Connect};
 use crate::command::operate::off;
 use crate::outcome::refused;
-use crate::sql::verification::RepairVerification;
+use crate::sql::verification::{LastVerification, RepairVerification};
 use crate::sql::{
     Client, ClusterView, Connections, FailedProbe, Login, NoAnswer, NodeView, Obstacle, Refusal, Service,
     read_view,
@@ -64,6 +64,7 @@ impl Verdict {
         if let Some(own) = view.nodes.iter_mut().find(|node| node.id == own_id) {
             own.repair_verification = RepairVerification::read(client).ok();
         }
+        verdict.warnings.extend(LastVerification::warning(client));
         Ok(verdict)
     }
 

@@ -19,6 +19,7 @@ use super::schedule::When;
 use crate::command::connect::{self, Connect};
 use crate::command::inspect::doctor;
 use crate::outcome::{CommitsLost, refused};
+use crate::sql::verification::LastVerification;
 use crate::sql::{
     Client, ClusterView, Configuration, Login, NodeView, SqlError, describe, find_leader, is_loss,
     read_cluster, read_view,
@@ -199,6 +200,9 @@ fn refuse_second_primary(view: &ClusterView, login: &Login) -> Result<()> {
 
 /// Warns of settings and rules for clients that the switchover would change. They do not prevent it.
 fn warn_of_differences(login: &Login, client: &mut Client, leader: &NodeView, target: &NodeView) {
+    if let Some(text) = LastVerification::warning(client) {
+        ui::warn(&text, "Only a node without differences should lead.");
+    }
     let own = match login.at(&target.host, target.port).connect_within(LEADER_LOGIN_TIMEOUT) {
         Ok(mut client) => Configuration::read(&mut client),
         Err(error) => {
