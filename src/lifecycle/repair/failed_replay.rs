@@ -4,7 +4,7 @@
 use std::fs;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 
-use biha_core::{Lsn, Position, RepairFailure};
+use biha_core::{ClusterConfig, Lsn, Position, RepairFailure};
 use pgrx::PgSqlErrorCode::{ERRCODE_DATA_CORRUPTED, ERRCODE_INDEX_CORRUPTED, ERRCODE_INTERNAL_ERROR};
 
 use super::source_server::Failure;
@@ -51,13 +51,11 @@ impl FailedReplay {
         }
         let is_repeated = fs::read_to_string(paths::REPLAY_FAILURE).is_ok_and(|text| text == at.to_string());
         let config = state_files::files().load_config().ok();
-        let Some(config) =
-            config.filter(|config| is_repeated && guc::AUTORECLONE.get() && !config.settings.service_mode)
-        else {
+        let Some(config) = config.filter(|config| is_repeated && is_allowed(config)) else {
             fs::write(paths::REPLAY_FAILURE, at.to_string())
                 .unwrap_or_else(|error| warn_could_not("record the failure of replay", &error));
             let hint = "Start the server again. If replay fails at the same position, this node is re-cloned, provided that \
-                        biha.autoreclone is on and service mode is off.";
+                        biha.autoreclone and biha.autorewind are on and service mode is off.";
             log(&format!("replay has failed at {at}"), Some(hint));
             return false;
         };
@@ -78,6 +76,15 @@ impl FailedReplay {
         }
         false
     }
+}
+
+/// The node may have diverged, or may be in NODE_ERROR so that the operator can inspect its data.
+fn is_allowed(config: &ClusterConfig) -> bool {
+    let state = control::read().and_then(|file| state_files::load_state(file.system_identifier).ok());
+    guc::AUTORECLONE.get()
+        && guc::AUTOREWIND.get()
+        && !config.settings.service_mode
+        && state.is_some_and(|state| state.error.is_none())
 }
 
 /// If the end is unknown, all WAL after a fork is saved.
