@@ -192,7 +192,7 @@ impl Following {
         let is_urgent = match self.requester {
             Requester::Startup(attempts) => return attempts.map(|attempts| attempts.next_at),
             // Synchronous commits may wait until the stream runs again.
-            Requester::PassingToStartup { .. } => return Some(now + 1),
+            Requester::PassingToStartup { .. } => return Some(now + POLL_INTERVAL / 10),
             Requester::PassingToAgent => action.is_some() || seen.replay != Replay::Conflict,
             // A detached startup process that has caught up logs every attempt to read further.
             Requester::Agent(attempts) => {

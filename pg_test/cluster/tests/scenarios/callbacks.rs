@@ -121,6 +121,7 @@ fn a_callback_waits_for_a_free_worker() {
     let delayed = [
         expect("WARNING:  biha.callbacks are delayed", "a parallel query has all workers"),
         expect("ERROR:  canceling statement", "that query is canceled"),
+        expect("parallel worker*FATAL:  terminating", "that query is canceled"),
     ];
     // The stopped agent does not probe the disks.
     let builder = Cluster::builder().setting("biha.watchdog_timeout", "0");
