@@ -10,6 +10,7 @@ use super::wait;
 use crate::files::free_bytes;
 use crate::pg::block::{self, Place};
 use crate::pg::live_pages::block_count;
+use crate::pg::recovery;
 use crate::pg::wal_effects::Decoded;
 
 /// The space for a record's pages, the maps, pg_xact and biha's state files. A larger reserve would stop a replay that could still reach
@@ -49,6 +50,8 @@ fn directory(place: &Place) -> PathBuf {
 fn missing_space(place: &Place) -> Option<String> {
     let new_blocks = u64::from(place.block.checked_sub(block_count(place).unwrap_or(0))?) + 1;
     let directory = directory(place);
-    (free_bytes(&directory).ok()? < new_blocks * block::SIZE as u64 + RESERVE)
+    // A node that has not finished its crash recovery can neither vote nor be rewound, so that recovery may use all space.
+    let reserve = if recovery::accepts_sessions() { RESERVE } else { 0 };
+    (free_bytes(&directory).ok()? < new_blocks * block::SIZE as u64 + reserve)
         .then(|| format!("the file system of \"{}\" is full", directory.display()))
 }
