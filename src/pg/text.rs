@@ -49,8 +49,8 @@ impl FromDatum for Text {
 
 impl FromDatum for JsonText {
     unsafe fn from_polymorphic_datum(datum: pg_sys::Datum, is_null: bool, _: pg_sys::Oid) -> Option<Self> {
-        // SAFETY: the caller passes a jsonb, for which this is the output function.
         (!is_null).then(|| {
+            // SAFETY: the caller passes a jsonb, for which this is the output function.
             JsonText(unsafe { to_utf8(pg_sys::OidOutputFunctionCall(pg_sys::F_JSONB_OUT.into(), datum)) })
         })
     }

@@ -187,7 +187,7 @@ mod tests {
             operator_stop: AtomicBool::new(false),
             sealed: AtomicBool::new(false),
             fast_stop: AtomicBool::new(false),
-            restarts_after_failure: AtomicBool::new(false),
+            failed_replay: FailedReplay::default(),
             repair: AtomicU32::new(0),
             end_timeline: AtomicU32::new(0),
             end_lsn: AtomicU64::new(0),

@@ -20,7 +20,7 @@ fn builder() -> Builder {
 }
 
 fn lines() -> Vec<Expected> {
-    let mut lines = failover_lines();
+    let mut lines = [failover_lines(), vec![crate::lost_acknowledged_wal::WAL_LOST]].concat();
     lines.push(expect("Is a directory", "a directory stops the stream at a segment boundary"));
     lines
 }

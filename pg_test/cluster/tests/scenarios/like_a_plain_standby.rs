@@ -126,7 +126,7 @@ const SITUATIONS: [Situation; 13] = [
         "1",
     ),
     ("backup", backup_is_taken_from_the_standby, "backup successfully verified"),
-    ("cascade", consumer_streams_from_the_standby, "t"),
+    ("cascade", consumer_streams_from_the_standby, "true"),
 ];
 
 fn report_outlasts_a_broken_stream(trial: &Trial<'_>) -> Result<String> {
@@ -208,8 +208,9 @@ fn backup_is_taken_from_the_standby(trial: &Trial<'_>) -> Result<String> {
 }
 
 fn consumer_streams_from_the_standby(trial: &Trial<'_>) -> Result<String> {
-    let start = trial.read("SELECT lsn FROM pg_create_physical_replication_slot('@', true)")?;
-    let end = trial.leader.value("SELECT pg_switch_wal()")?;
+    trial.read("SELECT lsn FROM pg_create_physical_replication_slot('@', true)")?;
+    let end = trial.leader.value("SELECT pg_logical_emit_message(true, '', '')")?;
+    trial.write("SELECT pg_switch_wal()")?;
     trial.catch_up()?;
     let directory = trial.standby.log.with_extension("wal");
     make_directory(&directory)?;
@@ -217,10 +218,8 @@ fn consumer_streams_from_the_standby(trial: &Trial<'_>) -> Result<String> {
         "pg_receivewal",
         &["--synchronous", "-n", "-S", &trial.table, "-E", &end, "-D", &directory.to_string_lossy()],
     )?;
-    let has_files = fs::read_dir(directory)?.next().is_some();
-    trial.read(&format!(
-        "SELECT restart_lsn >= '{start}' AND {has_files} FROM pg_replication_slots WHERE slot_name = '@'"
-    ))
+    let segment = directory.join(trial.leader.value(&format!("SELECT pg_walfile_name('{end}')"))?);
+    Ok((segment.exists() || segment.with_extension("partial").exists()).to_string())
 }
 
 /// Starts a standby of the leader that does not load biha.

@@ -127,6 +127,7 @@ fn subscribed_rows_survive_the_loss_of_the_site() {
         // The other node of the site must not pass the row on.
         cluster.node(2).freeze()?;
         let south = give_up_north(cluster)?;
+        south.biha("SELECT biha.set_durability('async')")?;
         wait_rows(south, "plain", "2")
     });
 }

@@ -29,7 +29,7 @@ const ROWS: &str = "SELECT count(*) || ' ' || sum(n) FROM t";
 /// Runs a case as a scenario.
 pub fn play(case: Case) {
     let archive = Archive::make().expect("the archive's directory");
-    run(&case.name(), builder(case, &archive), &lines(), |cluster, _| {
+    run(&case.name(), builder(case, &archive), &lines(case), |cluster, _| {
         let leader = cluster.leader()?;
         let subject = cluster.others(leader.id)[0];
         let mut trial = Trial { case, cluster, leader, subject, acknowledged: 0, has_diverged: false };
@@ -60,9 +60,13 @@ fn builder(case: Case, archive: &Archive) -> Builder {
         .setting("biha.watchdog_timeout", "0")
 }
 
-fn lines() -> Vec<Expected> {
+fn lines(case: Case) -> Vec<Expected> {
     let mut lines = Kind::WithWal.lines();
     lines.push(expect("Is a directory", "a directory stops the stream at a segment boundary"));
+    // The leader's last segment is removed to leave the record incomplete.
+    if matches!(case.end, End::InRecordOfTwo | End::InRecordOfThree) {
+        lines.push(crate::lost_acknowledged_wal::WAL_LOST);
+    }
     lines
 }
 
