@@ -246,7 +246,7 @@ fn kill_while(dir: &Path, there: impl Fn() -> Vec<Process>) -> Result<()> {
 
 /// Stops (SIGSTOP) everything that works in `dir`, until all of it stands still.
 pub fn freeze_all(dir: &Path) -> Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(2);
+    let deadline = Instant::now() + LONG_ENOUGH;
     loop {
         let running: Vec<_> = in_directory(dir).into_iter().filter(|p| p.state != 'T').collect();
         if running.is_empty() {

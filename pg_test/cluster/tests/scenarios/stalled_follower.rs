@@ -107,7 +107,7 @@ fn a_startup_process_that_hangs_is_replaced_by_a_restart() {
         signal(wait_process(follower, "startup", LONG_ENOUGH)?.pid, Signal::STOP)?;
         let fault = Instant::now();
         leader.kill_all()?;
-        follower.wait_log(0, "so the server restarts", LONG_ENOUGH)?;
+        follower.wait_log(0, "restarts in place: the startup process", LONG_ENOUGH)?;
         delayed.set("recovery_min_apply_delay", "0")?;
         let new = cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?;
         figures.time("a leader again after", fault.elapsed());

@@ -89,16 +89,18 @@ fn stop_when_changing(pid: i32) -> Result<bool> {
 /// Waits for pg_rewind, which may be there for milliseconds only. `None` if the node streams without having been rewound.
 fn find_rewind(node: &Node, title: &str) -> Result<Option<i32>> {
     let start = Instant::now();
-    let mut looks = 0;
+    let mut queried_at = start;
     while start.elapsed() < LONG_TIMEOUT {
-        if let Some(process) = node.processes_titled(title).pop() {
+        // Listing all processes of a busy machine can take longer than pg_rewind runs.
+        let mut children = node.postmaster().into_iter().flat_map(process::descendants);
+        if let Some(process) = children.find(|process| process.title.contains(title)) {
             return Ok(Some(process.pid));
         }
-        looks += 1;
-        let streams =
-            |node: &Node| node.value("SELECT count(*) FROM pg_stat_wal_receiver").is_ok_and(|n| n == "1");
-        if looks % 100 == 0 && streams(node) {
-            return Ok(None);
+        if queried_at.elapsed().as_secs() >= 1 {
+            if node.value("SELECT count(*) FROM pg_stat_wal_receiver").is_ok_and(|n| n == "1") {
+                return Ok(None);
+            }
+            queried_at = Instant::now();
         }
         yield_now();
     }
