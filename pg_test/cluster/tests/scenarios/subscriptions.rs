@@ -52,7 +52,12 @@ fn with_publisher(name: &str, level: &str, body: fn(&Cluster, &Node, &Node) -> R
     let mut lines = failover_lines();
     lines.extend([
         expect("FATAL:  terminating logical replication worker", "a worker is restarted"),
-        expect("WARNING:  commits that only node * had are lost", "a site is given up"),
+        expect("WARNING:  commits that only node * had are lost", "a site is evicted"),
+        expect("WARNING:  durability site is not in force", "a site is evicted"),
+        expect(
+            "WARNING:  terminating connection while its commit waits for another site",
+            "the leader is killed",
+        ),
         expect(
             "ERROR:  could not start WAL streaming*is active for PID",
             "the publisher has not noticed the last worker's end yet",
