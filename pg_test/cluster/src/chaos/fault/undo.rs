@@ -16,9 +16,12 @@ pub fn undo(cluster: &Cluster, faults: &mut [InjectedFault]) -> Result<()> {
     }
     let (mut down, mut had_sick_disk): (Vec<u32>, Vec<u32>) = (Vec::new(), Vec::new());
     for fault in faults.iter_mut() {
+        // Finding the frozen processes can take a second, in which the node does not run yet.
+        if let Remedy::Thaw(id) = fault.remedy {
+            cluster.node(id).thaw()?;
+        }
         note_interruptions(cluster, fault);
         match &fault.remedy {
-            Remedy::Thaw(id) => cluster.node(*id).thaw()?,
             Remedy::FreeDisk(id) => {
                 cluster.disk(*id)?.empty()?;
                 had_sick_disk.push(*id);
@@ -38,7 +41,11 @@ pub fn undo(cluster: &Cluster, faults: &mut [InjectedFault]) -> Result<()> {
                 cluster.clock(*id).context("a node without a clock")?.set(unix_micros(), 0)?;
             }
             Remedy::Start(ids) => down.extend(ids),
-            Remedy::None | Remedy::RestoreLinks | Remedy::Remove(_) | Remedy::MakeAnew(_) => {}
+            Remedy::None
+            | Remedy::Thaw(_)
+            | Remedy::RestoreLinks
+            | Remedy::Remove(_)
+            | Remedy::MakeAnew(_) => {}
         }
     }
     down.sort_unstable();
@@ -52,7 +59,7 @@ pub fn undo(cluster: &Cluster, faults: &mut [InjectedFault]) -> Result<()> {
     had_sick_disk.into_iter().try_for_each(|id| wait_until_usable(cluster.node(id)))
 }
 
-/// Completes the times in which the fault kept nodes from writing, right before the fault is undone.
+/// Completes the times in which the fault kept nodes from writing, when the fault is undone.
 fn note_interruptions(cluster: &Cluster, fault: &mut InjectedFault) {
     if let Some(watch) = fault.exit_watch.take() {
         let node = fault.node;
