@@ -153,6 +153,9 @@ pub fn run(args: &Switchover) -> Result<()> {
         None => "there is no leader: electing".to_owned(),
     };
     ui::say(&format!("{from} node {} ({}:{})", target.id, target.host, target.port));
+    if let Some(text) = LastVerification::warning(&mut client) {
+        ui::warn(&text, "Only a node without differences should lead.");
+    }
     if args.dry_run {
         if let Some(leader) = view.leader().filter(|_| !is_forwarded) {
             warn_of_differences(&login, &mut client, leader, target);
@@ -200,9 +203,6 @@ fn refuse_second_primary(view: &ClusterView, login: &Login) -> Result<()> {
 
 /// Warns of settings and rules for clients that the switchover would change. They do not prevent it.
 fn warn_of_differences(login: &Login, client: &mut Client, leader: &NodeView, target: &NodeView) {
-    if let Some(text) = LastVerification::warning(client) {
-        ui::warn(&text, "Only a node without differences should lead.");
-    }
     let own = match login.at(&target.host, target.port).connect_within(LEADER_LOGIN_TIMEOUT) {
         Ok(mut client) => Configuration::read(&mut client),
         Err(error) => {
