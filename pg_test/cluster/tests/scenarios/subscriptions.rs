@@ -52,6 +52,10 @@ fn with_publisher(name: &str, level: &str, body: fn(&Cluster, &Node, &Node) -> R
     let mut lines = failover_lines();
     lines.extend([
         expect("FATAL:  terminating logical replication worker", "a worker is restarted"),
+        expect(
+            "ERROR:  *logical replication parallel apply worker",
+            "the leader's processes are killed one by one",
+        ),
         expect("WARNING:  commits that only node * had are lost", "a site is evicted"),
         expect("WARNING:  durability site is not in force", "a site is evicted"),
         expect(
@@ -144,15 +148,18 @@ fn rows_of_a_parallel_apply_worker_survive_the_loss_of_the_leader() {
     }
     with_publisher(test_name!(), "node", |cluster, old, publisher| {
         subscribe(old, publisher, "plain", "streaming = parallel")?;
+        // The apply worker starts no parallel worker until its next transaction has shown it that the initial copy is complete.
+        publisher.query("INSERT INTO plain VALUES (0)")?;
+        wait_rows(old, "plain", "2")?;
         // A confirmation of the initial copy could otherwise block the apply worker before the transaction arrives.
         let writer = Session::open(&publisher.address, "postgres", LONG_ENOUGH)?;
-        writer.query("BEGIN; INSERT INTO plain SELECT generate_series(2, 5000)")?;
+        writer.query("BEGIN; INSERT INTO plain SELECT generate_series(2, 4999)")?;
         let parallel = "SELECT count(*) FROM pg_stat_subscription WHERE leader_pid IS NOT NULL";
         old.wait_value("the parallel worker", parallel, "1", LONG_ENOUGH)?;
         old.freeze_walsenders()?;
         writer.query("COMMIT")?;
         wait_blocked(old, "plain")?;
-        ensure!(old.value("SELECT count(*) FROM plain")? == "1", "rows are visible that only the leader has");
+        ensure!(old.value("SELECT count(*) FROM plain")? == "2", "rows are visible that only the leader has");
         old.kill_all()?;
         wait_rows(cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?, "plain", "5000")
     });
