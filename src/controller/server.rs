@@ -31,6 +31,7 @@ impl Controller {
             position_hint: read.position_hint.map(|end| Position { lsn: end.lsn.max(unflushed), ..end }),
             archived_timeline: board::agent().archived_timeline.load(Ordering::SeqCst),
             disk_sick: sick,
+            disk_full: sick && board::disks().error.load(Ordering::SeqCst) == libc::ENOSPC,
             lacks_slots: board::agent().lacks_slots.load(Ordering::Relaxed),
             has_consumers: read.in_production && board::agent().has_consumers.load(Ordering::Relaxed),
             oldest_wal,

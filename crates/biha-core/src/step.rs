@@ -95,6 +95,8 @@ pub struct ServerStatus {
     pub checkpointed: bool,
     /// A disk of this node is nearly full, or accepts no writes, or has taken none for `biha.watchdog_timeout`.
     pub disk_sick: bool,
+    /// The disk only lacks space, and does not hang.
+    pub disk_full: bool,
     /// In recovery: consumers of the leader's replication slots, such as a backup server, could not continue if this node led.
     pub lacks_slots: bool,
     /// In production: a replication slot of a consumer outside of the cluster is in use.

@@ -336,6 +336,7 @@ fn server(args: &mut Args) -> Parsed<Input> {
         archived_timeline: args.key_or("archived", 0)?,
         checkpointed: args.flag("checkpointed"),
         disk_sick: args.flag("sick"),
+        disk_full: false,
         lacks_slots: args.flag("lacks-slots"),
         has_consumers: args.flag("has-consumers"),
         sealed_at: None,

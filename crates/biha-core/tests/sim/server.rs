@@ -114,6 +114,7 @@ impl Server {
             archived_timeline: 0,
             checkpointed: self.checkpointed,
             disk_sick: false,
+            disk_full: false,
             lacks_slots: self.lacks_slots,
             has_consumers: self.has_consumers,
             sealed_at: None,

@@ -78,6 +78,27 @@ fn a_follower_with_a_full_disk_lets_the_leader_drop_the_table() {
 }
 
 #[test]
+fn the_leader_stays_if_all_disks_are_nearly_full() {
+    if !has_disks(test_name!()) {
+        return;
+    }
+    const FULL: &str = "WARNING:  a disk is not writable: No space left on device";
+    run(test_name!(), Cluster::builder().disks(true), &[expect(FULL, "the fault")], |cluster, _| {
+        let leader = cluster.settle()?;
+        let term = leader.own_status()?.term;
+        for node in cluster.others(leader.id).into_iter().chain([leader]) {
+            node.set("biha.watchdog_timeout", if node.id == leader.id { "3" } else { "2" })?;
+            cluster.disk(node.id)?.fill(24 << 20)?;
+            node.wait_log(0, FULL, LONG_ENOUGH)?;
+        }
+        // The transaction outlasts the watchdog's timeout and an election timeout.
+        leader.query("CREATE TABLE t (); SELECT pg_sleep(7)")?;
+        ensure!(cluster.leader()?.own_status()?.term == term, "the leader has changed");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_follower_whose_replay_panics_twice_is_recloned() {
     let own = [
         "XX000 PANIC:  WAL contains references to invalid pages",

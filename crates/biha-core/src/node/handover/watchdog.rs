@@ -246,7 +246,8 @@ impl Node {
     /// If the disk of a leader stays sick and no hand-over was possible, the leader gives up: its walsenders
     /// may hang on the same disk, so that no member streams. It stays if the others cannot elect a leader
     /// without it. It also stays if its disk was sick when it was elected, because then no other candidate
-    /// was better.
+    /// was better. A full disk does not stop the walsenders: the followers' disks are then probably full too,
+    /// and the administrator needs this leader to remove data.
     fn give_up_if_disk_sick(&mut self) {
         let Some(since) = self.disk_sick_since else { return };
         let Role::Leader(leader) = &self.role else { return };
@@ -255,6 +256,7 @@ impl Node {
             || hands_over
             || self.in_service_mode()
             || !leader.disk_was_well
+            || self.server.disk_full
             || !self.others_can_take_over()
         {
             return;
