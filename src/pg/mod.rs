@@ -58,7 +58,6 @@ pub mod waits;
 pub mod wal_effects;
 pub mod wal_page;
 pub mod wal_seal;
-pub mod wal_segment;
 pub mod walreader;
 pub mod walreceiver;
 pub mod walsender;

@@ -1,5 +1,6 @@
 //! What monitoring wants to know of the server: from shared memory alone, without a file and without a database.
 
+use biha_core::wal::Flushed;
 use biha_core::{Lsn, Position};
 use pgrx::pg_sys;
 
@@ -51,10 +52,11 @@ pub fn read() -> Overview {
     }
     // SAFETY: both read shared memory under its spinlock.
     let (commit, pause) = unsafe { (pg_sys::GetLatestXTime(), pg_sys::GetRecoveryPauseState()) };
+    let Flushed { timeline, lsn } = walreceiver::received();
     Overview {
         streaming: walreceiver::is_streaming(),
         replay_paused: pause != pg_sys::RecoveryPauseState::RECOVERY_NOT_PAUSED,
-        written: Some(walreceiver::received()).filter(|position| position.lsn.0 != 0).max(replayed),
+        written: (lsn.0 != 0).then_some(Position { timeline, lsn }).max(replayed),
         replayed,
         sender_end: walreceiver::sender_end(),
         replayed_commit: (commit != 0).then(|| since_1970(commit)),

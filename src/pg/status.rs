@@ -72,8 +72,8 @@ fn standby_hint(stream_start: Option<Lsn>) -> Option<Position> {
     let received = unsafe { pg_sys::GetWalRcvFlushRecPtr(std::ptr::null_mut(), &mut timeline) };
     let (replayed, segment) = (replayed?, xlog::segment_size());
     // Replay of a segment switch jumps to the end of the segment while its padding is still arriving. That must count as progress.
-    let is_in_padding = replayed.lsn.0 % segment == 0
-        && received + segment > replayed.lsn.0
+    let is_in_padding = segment.is_boundary(replayed.lsn)
+        && received + segment.bytes() > replayed.lsn.0
         && stream_start.is_some_and(|start| received > start.0);
     // The receiver's timeline is the one that was requested, and nothing of it may have come yet.
     Some(if received > replayed.lsn.0 || is_in_padding {

@@ -9,7 +9,7 @@ use std::path::Path;
 use biha_core::{Lsn, Position};
 use pgrx::pg_sys::{self, XLogPageHeaderData};
 
-use super::{recovery, status, wal_segment, xlog};
+use super::{recovery, status, xlog};
 
 /// `XLP_FIRST_IS_CONTRECORD` (xlog_internal.h): the page begins with the rest of a record.
 const BEGINS_WITH_REST: u16 = 1;
@@ -34,7 +34,7 @@ pub fn first_end(start: Lsn) -> io::Result<Option<Lsn>> {
         return Ok(Some(start));
     }
     let size = xlog::segment_size();
-    let name = wal_segment::file_name(timeline, start.0 / size, size);
+    let name = size.file_containing(timeline, start);
     first_end_in(&Path::new("pg_wal").join(name), start)
 }
 
@@ -65,7 +65,7 @@ pub fn segment_header(start: Position) -> Vec<u8> {
         &rest.to_ne_bytes(),
         &padding,
         &status::system_identifier().to_ne_bytes(),
-        &(xlog::segment_size() as u32).to_ne_bytes(),
+        &(xlog::segment_size().bytes() as u32).to_ne_bytes(),
         &pg_sys::XLOG_BLCKSZ.to_ne_bytes(),
     ];
     fields.concat()
@@ -91,16 +91,16 @@ fn end_of_rest(header: &XLogPageHeaderData, start: Lsn) -> Option<Lsn> {
 /// timeline does not have the record in a file of its own.
 pub fn latest_end(begin: Lsn) -> Option<Lsn> {
     let size = xlog::segment_size();
-    let name = wal_segment::file_name(end_of_wal()?.timeline, begin.0 / size, size);
+    let name = size.file_containing(end_of_wal()?.timeline, begin);
     let header = match begin.0 {
-        at if at % size == 0 => xlog::LONG_PAGE_HEADER,
+        _ if size.is_boundary(begin) => xlog::LONG_PAGE_HEADER,
         at if at % xlog::PAGE == 0 => xlog::SHORT_PAGE_HEADER,
         _ => 0,
     };
     // A record begins with its length (`XLogRecord`), which is never divided between pages.
     let mut length = [0; 4];
     let file = File::open(format!("pg_wal/{name}")).ok()?;
-    file.read_exact_at(&mut length, begin.0 % size + header).ok()?;
+    file.read_exact_at(&mut length, size.offset(begin) + header).ok()?;
     Some(Lsn(begin.0 + header + max_size_of(u32::from_ne_bytes(length))))
 }
 

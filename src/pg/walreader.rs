@@ -8,12 +8,13 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::ptr;
 
+use biha_core::wal::{PARTIAL, SegmentSize, history};
 use biha_core::{HistoryEntry, Lsn};
 use pgrx::pg_sys;
 
+use crate::pg::status;
 use crate::pg::wal_effects::{Checkpoint, Decoded};
 use crate::pg::xlog::{self, PAGE};
-use crate::pg::{status, wal_segment};
 
 /// `sizeof(XLogPageHeaderData)` and `sizeof(XLogLongPageHeaderData)`.
 const PAGE_HEADERS: [u64; 2] = [24, 40];
@@ -76,8 +77,7 @@ impl Kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
     pub directory: PathBuf,
-    /// Size of a segment in bytes.
-    pub segment_size: u64,
+    pub segment_size: SegmentSize,
     /// PostgreSQL's system identifier. The reader refuses segments of another system.
     pub system_identifier: u64,
     /// Is the last segment called NAME.partial, as pg_receivewal leaves it?
@@ -102,7 +102,7 @@ impl Files {
 
     fn open(&self, name: &str) -> Option<File> {
         let complete = File::open(self.directory.join(name)).ok();
-        let partial = || File::open(self.directory.join(format!("{name}.partial"))).ok();
+        let partial = || File::open(self.directory.join(format!("{name}{PARTIAL}"))).ok();
         complete.or_else(|| self.has_partial.then(partial).flatten())
     }
 }
@@ -122,7 +122,7 @@ impl Source {
     /// The file that holds a segment.
     fn segment(&mut self, number: u64) -> Option<&File> {
         if self.open.as_ref().is_none_or(|(open, _)| *open != number) {
-            let name = wal_segment::file_name_in_history(&self.history, number, self.files.segment_size)?;
+            let name = history::file_of(&self.history, number, self.files.segment_size)?;
             self.open = Some((number, self.files.open(&name)?));
         }
         self.open.as_ref().map(|(_, file)| file)
@@ -131,7 +131,8 @@ impl Source {
     fn read_page(&mut self, page: u64, buffer: &mut [u8]) -> bool {
         let size = self.files.segment_size;
         self.last_page = Lsn(page);
-        self.segment(page / size).is_some_and(|file| file.read_exact_at(buffer, page % size).is_ok())
+        self.segment(size.containing(Lsn(page)))
+            .is_some_and(|file| file.read_exact_at(buffer, size.offset(Lsn(page))).is_ok())
     }
 }
 
@@ -158,7 +159,7 @@ unsafe extern "C-unwind" fn read_page(
 pub struct WalReader {
     state: *mut pg_sys::XLogReaderState,
     source: *mut Source,
-    segment_size: u64,
+    segment_size: SegmentSize,
 }
 
 impl WalReader {
@@ -171,7 +172,7 @@ impl WalReader {
             pg_sys::XLogReaderRoutine { page_read: Some(read_page), segment_open: None, segment_close: None };
         // SAFETY: the call copies the routine. The source lives until `drop` has freed the reader.
         let state = unsafe {
-            pg_sys::XLogReaderAllocate(segment_size as i32, ptr::null(), &mut routine, source.cast())
+            pg_sys::XLogReaderAllocate(segment_size.bytes() as i32, ptr::null(), &mut routine, source.cast())
         };
         let reader = WalReader { state, source, segment_size };
         if state.is_null() {
@@ -213,7 +214,7 @@ impl WalReader {
     /// Places the reader at the record that begins at `position`, or that follows the record that ends there.
     pub fn begin_at(&mut self, position: Lsn) {
         // PostgreSQL 15 asserts that the position is not within a page header.
-        let header = PAGE_HEADERS[usize::from(position.0.is_multiple_of(self.segment_size))];
+        let header = PAGE_HEADERS[usize::from(self.segment_size.is_boundary(position))];
         let start = if position.0.is_multiple_of(PAGE) { position.0 + header } else { position.0 };
         // SAFETY: the state is this reader's own; nothing is read before `next`.
         unsafe { pg_sys::XLogBeginRead(self.state, start) };
@@ -247,11 +248,13 @@ impl WalReader {
         let Some(Lsn(failed)) = self.failing_page(end) else { return false };
         let size = self.segment_size;
         let mut page = vec![0; PAGE as usize];
-        (1..=REACH).flat_map(|n| [failed + n * PAGE, (failed / size + n) * size]).any(|address| {
-            // SAFETY: as in `failing_page`.
-            let was_read = unsafe { (*self.source).read_page(address, &mut page) };
-            was_read && page[PAGE_ADDRESS..].starts_with(&address.to_ne_bytes())
-        })
+        (1..=REACH).flat_map(|n| [failed + n * PAGE, size.start(size.containing(Lsn(failed)) + n).0]).any(
+            |address| {
+                // SAFETY: as in `failing_page`.
+                let was_read = unsafe { (*self.source).read_page(address, &mut page) };
+                was_read && page[PAGE_ADDRESS..].starts_with(&address.to_ne_bytes())
+            },
+        )
     }
 
     /// The transaction that the last record returned has committed or prepared, if it has.
@@ -298,7 +301,7 @@ impl WalReader {
     pub fn seek_first(&mut self, position: Lsn) -> bool {
         // SAFETY: only this reader uses the state, and the position is not 0, which would be invalid. The call returns
         // 0 if it finds no record.
-        unsafe { pg_sys::XLogFindNextRecord(self.state, position.0.max(self.segment_size)) != 0 }
+        unsafe { pg_sys::XLogFindNextRecord(self.state, position.0.max(self.segment_size.bytes())) != 0 }
     }
 
     /// Finds the record that ends at `position` and returns it. [`WalReader::next`] then returns the record that
@@ -310,7 +313,7 @@ impl WalReader {
     pub fn seek(&mut self, position: Lsn) -> Option<Record> {
         let size = self.segment_size;
         let page = position.0.saturating_sub(1) / PAGE * PAGE;
-        let segment = page / size * size;
+        let segment = size.round_down(Lsn(page)).0;
         // Most records are short, so it is enough to begin a few pages earlier. More is needed after a WAL switch,
         // which leaves the rest of its segment empty.
         let pages =
@@ -324,7 +327,7 @@ impl WalReader {
         // it fills.
         let mut from = segment;
         while position.0 - from <= MAX_SPAN && self.is_filled_up_to(from, position.0) {
-            from = from.checked_sub(size)?;
+            from = from.checked_sub(size.bytes())?;
         }
         self.read_up_to(Lsn(from), position)
     }
@@ -347,7 +350,7 @@ impl WalReader {
     /// Places the reader at `position` if this is where the first record of a segment begins, and returns whether it
     /// is. The WAL of a base backup may begin so: there is no record before it.
     pub fn seek_segment_start(&mut self, position: Lsn) -> bool {
-        let offset = position.0 % self.segment_size;
+        let offset = self.segment_size.offset(position);
         let first = offset == 0 || offset == PAGE_HEADERS[1];
         if first {
             self.begin_at(position);
@@ -358,7 +361,7 @@ impl WalReader {
     /// Reads from the first record at or after `start` up to the one that ends at `position`, and returns that one.
     fn read_up_to(&mut self, start: Lsn, position: Lsn) -> Option<Record> {
         // Position 0 is invalid for PostgreSQL's reader.
-        let start = start.0.max(self.segment_size);
+        let start = start.0.max(self.segment_size.bytes());
         // SAFETY: only this reader uses the state. The call returns 0 if it finds no record.
         if unsafe { pg_sys::XLogFindNextRecord(self.state, start) } == 0 {
             return None;

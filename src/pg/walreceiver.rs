@@ -4,8 +4,9 @@ use std::ffi::{CString, c_char};
 use std::ptr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use biha_core::Lsn;
 pub use biha_core::standby::ReceiverState as State;
-use biha_core::{Lsn, Position};
+use biha_core::wal::Flushed;
 use pgrx::pg_sys;
 use pgrx::pg_sys::WalRcvState::{
     WALRCV_RESTARTING, WALRCV_STARTING, WALRCV_STOPPED, WALRCV_STOPPING, WALRCV_STREAMING, WALRCV_WAITING,
@@ -38,8 +39,8 @@ pub fn send_feedback() {
 
 /// How far WAL has been received and flushed, and on which timeline. This may be less or more than what is on
 /// disk: only reading the WAL files tells where they end.
-pub fn received() -> Position {
-    with_lock(|shared| Position { timeline: shared.receivedTLI, lsn: Lsn(shared.flushedUpto) })
+pub fn received() -> Flushed {
+    with_lock(|shared| Flushed { timeline: shared.receivedTLI, lsn: Lsn(shared.flushedUpto) })
 }
 
 /// Lowers [`received`], because the WAL after `end` is not valid. No receiver may run.
@@ -60,7 +61,7 @@ pub fn sender_end() -> Option<Lsn> {
 
 /// Makes the server receive WAL from `from` on, beginning with its segment. Only to be called while
 /// the receiver awaits a request and the startup process is detached.
-pub fn start(from: Position, conninfo: &str, slot: Option<&str>) {
+pub fn start(from: Flushed, conninfo: &str, slot: Option<&str>) {
     let text = |text: &str| CString::new(text).unwrap_or_default();
     let (conninfo, slot) = (text(conninfo), slot.map(text));
     let slot = slot.as_ref().map_or(ptr::null::<c_char>(), |slot| slot.as_ptr());

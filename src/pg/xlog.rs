@@ -2,6 +2,7 @@
 
 use std::ffi::CString;
 
+use biha_core::wal::SegmentSize;
 use biha_core::{Lsn, Timeline};
 use pgrx::pg_sys;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
@@ -28,10 +29,13 @@ pub const PROMOTE_FILE: &str = "promote";
 /// Size of a WAL page in bytes.
 pub const PAGE: u64 = pg_sys::XLOG_BLCKSZ as u64;
 
-/// Size of a WAL segment in bytes.
-pub fn segment_size() -> u64 {
+/// `wal_segment_size`.
+pub fn segment_size() -> SegmentSize {
     // SAFETY: this is a plain variable, read from the control file when the server starts.
-    u64::try_from(unsafe { pg_sys::wal_segment_size }).unwrap_or(1)
+    u64::try_from(unsafe { pg_sys::wal_segment_size })
+        .ok()
+        .and_then(SegmentSize::new)
+        .unwrap_or(SegmentSize::DEFAULT)
 }
 
 /// The timeline that this server writes; `None` while it is in recovery.
@@ -107,8 +111,8 @@ pub fn end_of_written(place: Lsn) -> Lsn {
 
 /// [`end_of_written`]. This is the same position except at the beginning of a page: there `place` lies behind the page's
 /// header, which is not written before the record is.
-fn end_of_wal(place: u64, segment_size: u64) -> u64 {
-    let header = if place % segment_size < PAGE { LONG_PAGE_HEADER } else { SHORT_PAGE_HEADER };
+fn end_of_wal(place: u64, segment_size: SegmentSize) -> u64 {
+    let header = if segment_size.offset(Lsn(place)) < PAGE { LONG_PAGE_HEADER } else { SHORT_PAGE_HEADER };
     if place % PAGE == header { place - header } else { place }
 }
 
@@ -170,7 +174,7 @@ mod tests {
     fn a_page_header_that_nobody_has_written_is_not_waited_for() {
         const SEGMENT: u64 = 16 << 20;
         for (place, end) in [(40, 0), (41, 41), (8192 + 24, 8192), (8192 + 40, 8192 + 40), (8192, 8192)] {
-            assert_eq!(end_of_wal(3 * SEGMENT + place, SEGMENT), 3 * SEGMENT + end);
+            assert_eq!(end_of_wal(3 * SEGMENT + place, SegmentSize::DEFAULT), 3 * SEGMENT + end);
         }
     }
 }

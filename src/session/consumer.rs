@@ -6,7 +6,8 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use biha_core::{Lsn, Millis, NodeId, Position, Timeline};
+use biha_core::wal::{Flushed, SegmentSize};
+use biha_core::{Lsn, Millis, NodeId, Timeline};
 use once_cell::sync::OnceCell;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, warning};
@@ -70,7 +71,7 @@ fn may_have(begin: Lsn, end: Lsn) -> bool {
         return true;
     }
     let segment = xlog::segment_size();
-    let boundary = Lsn(end.0 / segment * segment);
+    let boundary = segment.round_down(end);
     let needed = if boundary > begin { end.max(needed_to_complete(boundary, segment)) } else { end };
     SAFE.get() >= needed || refresh(end) >= needed
 }
@@ -83,11 +84,11 @@ fn is_base_backup() -> bool {
 
 /// A consumer that has completed a segment asks for the next one from then on. A new leader's timeline begins at the end of a record.
 /// So the next leader must have a record that ends at the boundary or after it.
-fn needed_to_complete(boundary: Lsn, segment: u64) -> Lsn {
+fn needed_to_complete(boundary: Lsn, size: SegmentSize) -> Lsn {
     match wal_page::first_end(boundary) {
         Ok(Some(end)) => end,
         // The next segment is not on disk yet, or belongs to an older timeline.
-        Ok(None) => Lsn(boundary.0 + segment),
+        Ok(None) => Lsn(boundary.0 + size.bytes()),
         Err(error) => {
             warning!("could not read the WAL at {boundary}: {error}");
             boundary
@@ -138,11 +139,11 @@ fn safe_on_follower(status: &Status) -> Option<Lsn> {
     let sent = history.iter().position(|entry| entry.timeline == replayed.timeline)?;
     let limit = history.get(sent + 1).map_or(Lsn(u64::MAX), |next| next.fork);
 
-    let on_timeline = |position: Position| (position.timeline == timeline).then_some(position.lsn);
+    let on_timeline = |flushed: Flushed| (flushed.timeline == timeline).then_some(flushed.lsn);
     let others = status.members.iter().filter(|member| member.id != status.node);
     let mut flushed: BTreeMap<_, _> =
-        others.filter_map(|member| Some((member.id, on_timeline(member.position?)?))).collect();
-    let own = on_timeline(replayed).max(on_timeline(walreceiver::received()));
+        others.filter_map(|member| Some((member.id, on_timeline(member.position?.into())?))).collect();
+    let own = on_timeline(replayed.into()).max(on_timeline(walreceiver::received()));
     flushed.extend(own.map(|own| (status.node, own)));
     Some(status.config.consumer_rule(leader).safe_end(&flushed, history.last()?.fork).min(limit))
 }

@@ -5,11 +5,12 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use biha_core::Timeline;
+use biha_core::wal::timeline_of_file;
 
 use super::DIR;
 use crate::board::{self, leader_wal};
 use crate::files::{self, sync_directory};
-use crate::pg::{archiver, settings, wal_segment, xact, xlog};
+use crate::pg::{archiver, settings, xact, xlog};
 
 /// The directory of the notes, in pg_wal.
 const NOTES: &str = "archive_status";
@@ -83,11 +84,6 @@ pub fn noted(note: Note) -> io::Result<Vec<String>> {
     Ok(files)
 }
 
-/// The timeline in the name of a segment or history file.
-pub fn timeline_of(file: &str) -> Option<Timeline> {
-    Timeline::from_str_radix(file.get(..8)?, 16).ok()
-}
-
 /// The files of all kinds that are not archived.
 fn unarchived() -> io::Result<Vec<String>> {
     Ok([noted(Note::Ready)?, noted(Note::SetAside)?].concat())
@@ -96,7 +92,7 @@ fn unarchived() -> io::Result<Vec<String>> {
 /// The names of the segments that are not archived, ascending.
 pub fn waiting() -> io::Result<Vec<String>> {
     let mut waiting = unarchived()?;
-    waiting.retain(|name| wal_segment::number(name, xlog::segment_size()).is_some());
+    waiting.retain(|name| xlog::segment_size().number_of(name).is_some());
     waiting.sort_unstable();
     Ok(waiting)
 }
@@ -106,12 +102,13 @@ pub fn waiting() -> io::Result<Vec<String>> {
 pub fn archived_up_to(own: Timeline, known: u64) -> io::Result<Option<(Timeline, u64)>> {
     let size = xlog::segment_size();
     // PostgreSQL marks a segment for the archiver before it says that the whole of it is flushed. So this is read first.
-    let written = xact::flushed().0 / size;
+    let written = size.containing(xact::flushed());
     let files = unarchived()?;
-    let segments = files.iter().filter_map(|name| wal_segment::number(name, size));
+    let segments = files.iter().filter_map(|name| size.number_of(name));
     let first = segments.filter(|number| *number > known).fold(written, u64::min);
     let histories = files.iter().filter(|name| name.ends_with(".history"));
-    let history = histories.filter_map(|name| timeline_of(name)?.checked_sub(1)).fold(own, Timeline::min);
+    let history =
+        histories.filter_map(|name| timeline_of_file(name)?.checked_sub(1)).fold(own, Timeline::min);
     Ok(first.checked_sub(1).map(|last| (history, last)))
 }
 
@@ -127,7 +124,7 @@ pub fn behind() -> Option<u64> {
     let (_, archived) = wal?.archived?;
     let end = status.members.iter().find(|member| member.id == leader)?.position?;
     let size = xlog::segment_size();
-    Some((end.lsn.0 / size).saturating_sub(archived + 1) * size)
+    Some(size.containing(end.lsn).saturating_sub(archived + 1) * size.bytes())
 }
 
 /// Sets aside files that this node has received, which PostgreSQL has marked as archived. Files that this node lacks, or

@@ -10,10 +10,10 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use biha_core::wal::SegmentSize;
 use biha_core::{HistoryEntry, Lsn, Position};
 
 use super::history;
-use crate::pg::wal_segment;
 
 /// Size of a WAL page. Pages are compared as a whole.
 const PAGE: u64 = 8192;
@@ -31,12 +31,17 @@ pub struct BegunSegment {
 impl BegunSegment {
     /// The first segment of a history's newest timeline, if its file exists and lacks WAL before `end` which an older
     /// timeline's file has.
-    pub fn find(wal: &Path, history: &[HistoryEntry], end: Lsn, size: u64) -> io::Result<Option<Self>> {
+    pub fn find(
+        wal: &Path,
+        history: &[HistoryEntry],
+        end: Lsn,
+        size: SegmentSize,
+    ) -> io::Result<Option<Self>> {
         let Some((newest, older)) = history.split_last() else { return Ok(None) };
-        let number = newest.fork.0 / size;
-        let repeated = newest.fork.min(end).0.saturating_sub(number * size);
+        let number = size.containing(newest.fork);
+        let repeated = newest.fork.min(end).0.saturating_sub(size.start(number).0);
         let open = |timeline| -> io::Result<Option<(String, File)>> {
-            let name = wal_segment::file_name(timeline, number, size);
+            let name = size.file_name(timeline, number);
             match File::open(wal.join(&name)) {
                 Ok(file) => Ok(Some((name, file))),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -66,7 +71,7 @@ impl BegunSegment {
 
 /// Completes the files of newer timelines up to `end`, where the WAL ends that this node has. No WAL may be received
 /// meanwhile. Returns the names of the files.
-pub fn complete_up_to(wal: &Path, end: Position, segment_size: u64) -> io::Result<Vec<String>> {
+pub fn complete_up_to(wal: &Path, end: Position, segment_size: SegmentSize) -> io::Result<Vec<String>> {
     let mut completed = Vec::new();
     // Ascending, so that a file is complete before its child's is compared with it.
     for newer in history::timelines_in(wal)?.into_iter().filter(|timeline| *timeline > end.timeline) {
@@ -108,6 +113,7 @@ mod tests {
     use super::*;
 
     const SIZE: u64 = 4 * PAGE;
+    const SEGMENTS: SegmentSize = SegmentSize::new(SIZE).unwrap();
     /// Segment 1.
     const START: u64 = SIZE;
 
@@ -143,11 +149,11 @@ mod tests {
             write(wal, 2, come);
             write(wal, 3, 0);
             let position = |timeline| Position { timeline, lsn: Lsn(START + end) };
-            assert_eq!(complete_up_to(wal, position(1), SIZE).unwrap().len(), 2, "{come}");
+            assert_eq!(complete_up_to(wal, position(1), SEGMENTS).unwrap().len(), 2, "{come}");
             for timeline in [2, 3] {
                 assert_eq!(fs::read(path(wal, timeline)).unwrap(), fs::read(path(wal, 1)).unwrap());
             }
-            assert!(complete_up_to(wal, position(1), SIZE).unwrap().is_empty(), "nothing is left to do");
+            assert!(complete_up_to(wal, position(1), SEGMENTS).unwrap().is_empty(), "nothing is left to do");
         }
     }
 
@@ -158,15 +164,15 @@ mod tests {
         let end = |offset| Position { timeline: 1, lsn: Lsn(START + offset) };
         write(wal, 1, 2 * PAGE);
         write(wal, 2, 3 * PAGE);
-        assert!(complete_up_to(wal, end(2 * PAGE), SIZE).unwrap().is_empty(), "it has more");
+        assert!(complete_up_to(wal, end(2 * PAGE), SEGMENTS).unwrap().is_empty(), "it has more");
         write(wal, 2, 0);
         assert!(
-            complete_up_to(wal, end(3 * PAGE + 101), SIZE).unwrap().is_empty(),
+            complete_up_to(wal, end(3 * PAGE + 101), SEGMENTS).unwrap().is_empty(),
             "its history has left this WAL"
         );
         fs::write(path(wal, 2), [9; SIZE as usize]).unwrap();
         assert!(
-            complete_up_to(wal, end(2 * PAGE), SIZE).unwrap().is_empty(),
+            complete_up_to(wal, end(2 * PAGE), SEGMENTS).unwrap().is_empty(),
             "it is no beginning of the same WAL"
         );
     }

@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use biha_core::{HistoryEntry, Lsn, Position, Timeline};
+use biha_core::wal::Flushed;
+use biha_core::{HistoryEntry, Position, Timeline};
 
 use super::history;
 use crate::pg::walreader::{Files, WalReader};
@@ -43,10 +44,10 @@ pub fn verify_fetched(from: Position) -> Result<(), String> {
 /// The end of a record in the segment that was received last, if more than one segment waits for its replay. An election must
 /// not wait until gigabytes are read. What the WAL receiver has flushed came from a leader without a gap, so it need not be
 /// checked again; only the end may lie further than the receiver says.
-fn received_record(files: &Files, replayed: Position, received: Position) -> Option<Position> {
+fn received_record(files: &Files, replayed: Position, received: Flushed) -> Option<Position> {
     let size = files.segment_size;
-    let segment = received.lsn.0.checked_sub(1)? / size * size;
-    if received.timeline != replayed.timeline || segment <= replayed.lsn.0 + size {
+    let segment = size.start(size.ending_at(received.lsn));
+    if received.timeline != replayed.timeline || segment <= size.end(size.containing(replayed.lsn)) {
         return None;
     }
     // Where a newer timeline is known, the WAL may have gone on there before this record.
@@ -55,7 +56,7 @@ fn received_record(files: &Files, replayed: Position, received: Position) -> Opt
     }
     let own = history::read_in(&files.directory, replayed.timeline).ok()?;
     let mut reader = WalReader::new(files.clone(), own)?;
-    let record = reader.seek_first(Lsn(segment)).then(|| reader.next()).flatten()?;
+    let record = reader.seek_first(segment).then(|| reader.next()).flatten()?;
     (record.end <= received.lsn).then_some(Position { lsn: record.end, ..replayed })
 }
 

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::{fs, io};
 
+use biha_core::wal::SegmentSize;
 use biha_core::{HistoryEntry, Lsn, Position};
 
 use super::{DIR, history};
-use crate::pg::{wal_segment, xlog};
+use crate::pg::xlog;
 
 /// The start of the oldest segment from which on `pg_wal` has all WAL up to `end`, on the history of its timeline.
 pub fn begins_at(end: Position) -> io::Result<Lsn> {
@@ -15,15 +16,19 @@ pub fn begins_at(end: Position) -> io::Result<Lsn> {
     Ok(contiguous(&names?, &history::read(end.timeline)?, end.lsn, xlog::segment_size()))
 }
 
-fn contiguous(names: &BTreeSet<String>, history: &[HistoryEntry], end: Lsn, segment_size: u64) -> Lsn {
+fn contiguous(
+    names: &BTreeSet<String>,
+    history: &[HistoryEntry],
+    end: Lsn,
+    segment_size: SegmentSize,
+) -> Lsn {
     let is_there = |number: &u64| {
-        wal_segment::file_name_in_history(history, *number, segment_size)
-            .is_some_and(|name| names.contains(&name))
+        history::file_of(history, *number, segment_size).is_some_and(|name| names.contains(&name))
     };
     // At the very beginning of a segment its file may not exist yet.
-    let next = end.0.div_ceil(segment_size);
+    let next = segment_size.following(end);
     let there = (0..next).rev().take_while(is_there).count() as u64;
-    Lsn((next - there) * segment_size).min(end)
+    segment_size.start(next - there).min(end)
 }
 
 #[cfg(test)]
@@ -32,13 +37,14 @@ mod tests {
 
     #[test]
     fn wal_goes_back_to_the_first_gap() {
-        const MB: u64 = 1 << 20;
+        const SIZE: SegmentSize = SegmentSize::SMALLEST;
+        const MB: u64 = SIZE.bytes();
         let history =
             [(1, 0), (3, 5 * MB + 9)].map(|(timeline, fork)| HistoryEntry { timeline, fork: Lsn(fork) });
         let files = |numbers: &[(u32, u64)]| {
-            numbers.iter().map(|(timeline, number)| wal_segment::file_name(*timeline, *number, MB)).collect()
+            numbers.iter().map(|(timeline, number)| SIZE.file_name(*timeline, *number)).collect()
         };
-        let from = |names: &BTreeSet<String>, end| contiguous(names, &history, Lsn(end), MB).0;
+        let from = |names: &BTreeSet<String>, end| contiguous(names, &history, Lsn(end), SIZE).0;
         let whole = files(&[(1, 2), (1, 3), (1, 4), (1, 5), (3, 5), (3, 6)]);
         assert_eq!(from(&whole, 6 * MB + 1), 2 * MB);
         assert_eq!(from(&whole, 7 * MB), 2 * MB, "where no next file is needed yet");

@@ -10,19 +10,19 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use biha_core::HistoryEntry;
+use biha_core::wal::{PARTIAL, SegmentSize};
 
+use super::history;
 use crate::files::sync_directory;
-use crate::pg::wal_segment;
 
 /// PostgreSQL removes files with this prefix after a crash.
 const TEMPORARY: &str = "xlogtemp.biha";
 
 /// Copies each renamed segment that a WAL sender needs back to its original name. `history` is that of the server's timeline.
-pub fn restore_names(wal: &Path, history: &[HistoryEntry], segment_size: u64) -> io::Result<()> {
-    for (entry, next) in history.iter().zip(history.iter().skip(1)) {
-        let number = entry.fork.0 / segment_size;
-        let name = wal_segment::file_name(entry.timeline, number, segment_size);
-        if number == next.fork.0 / segment_size && !wal.join(&name).exists() {
+pub fn restore_names(wal: &Path, history: &[HistoryEntry], segment_size: SegmentSize) -> io::Result<()> {
+    for end in history::short_timelines(history, segment_size) {
+        let name = segment_size.file_containing(end.timeline, end.lsn);
+        if !wal.join(&name).exists() {
             copy_back(wal, &name)?;
         }
     }
@@ -31,7 +31,7 @@ pub fn restore_names(wal: &Path, history: &[HistoryEntry], segment_size: u64) ->
 
 /// A hard link will not do: PostgreSQL would recycle both names, and two future segments would share one file.
 fn copy_back(wal: &Path, name: &str) -> io::Result<()> {
-    let mut partial = match File::open(wal.join(format!("{name}.partial"))) {
+    let mut partial = match File::open(wal.join(format!("{name}{PARTIAL}"))) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         other => other?,
     };
@@ -73,7 +73,7 @@ mod tests {
         }
         let history = [(1, 0), (2, 3 * SIZE + 100), (5, 3 * SIZE + 200)]
             .map(|(timeline, fork)| HistoryEntry { timeline, fork: Lsn(fork) });
-        restore_names(wal, &history, SIZE).unwrap();
+        restore_names(wal, &history, SegmentSize::DEFAULT).unwrap();
         assert!(!wal.join(long).exists());
         assert_eq!(fs::read_to_string(wal.join(short)).unwrap(), short);
         assert_eq!(fs::metadata(wal.join(short)).unwrap().nlink(), 1);

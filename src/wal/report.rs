@@ -10,7 +10,7 @@ use pgrx::warning;
 
 use super::DIR;
 use crate::board;
-use crate::pg::{recovery, wal_segment, xlog};
+use crate::pg::{recovery, xlog};
 
 /// How often the oldest segment is looked for. A follower takes longer than this to notice that it gets no WAL.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -40,7 +40,8 @@ fn oldest_wal() -> io::Result<Option<Lsn>> {
     let mut oldest = None;
     for entry in fs::read_dir(DIR)? {
         let name = entry?.file_name();
-        let start = name.to_str().and_then(|name| wal_segment::start(name, xlog::segment_size()));
+        let size = xlog::segment_size();
+        let start = name.to_str().and_then(|name| size.number_of(name)).map(|number| size.start(number));
         oldest = start.into_iter().chain(oldest).min();
     }
     Ok(oldest)

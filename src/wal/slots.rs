@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fs, io};
 
+use biha_core::wal::SegmentSize;
 use biha_core::{HistoryEntry, KeptSlot, Lsn, NodeId};
 
 use crate::board::{self, Status};
 use crate::files::paths;
 use crate::pg::slots::{self, Slot};
-use crate::pg::{recovery, wal_page, wal_segment, walsender, xlog};
+use crate::pg::{recovery, wal_page, walsender, xlog};
 use crate::settings::keep_slots;
 use crate::wal::{DIR, history};
 
@@ -66,35 +67,20 @@ fn copy_of(leaders: KeptSlot, own: &[Slot], copies: &BTreeSet<String>) -> Kept {
 
 /// Whether `pg_wal` has each file that logical decoding reads from `restart` on.
 pub(super) fn can_decode_from(restart: Lsn) -> bool {
-    has_files(|history, end, size| files_in_history(history, restart, end, size))
+    has_files(|history, end, size| history::files_between(history, restart, end, size))
 }
 
 /// Whether `pg_wal` has each file that a WAL sender opens for a physical consumer which resumes at `restart`.
 fn can_stream_from(restart: Lsn) -> bool {
-    has_files(|history, end, size| {
-        [files_in_history(history, restart, end, size), files_of_forks(history, restart, size)].concat()
-    })
+    has_files(|history, end, size| history::files_for_sender(history, restart, end, size))
 }
 
 /// `names` gets this server's timeline history, the end of its WAL, and the segment size.
-fn has_files(names: impl Fn(&[HistoryEntry], Lsn, u64) -> Vec<String>) -> bool {
+fn has_files(names: impl Fn(&[HistoryEntry], Lsn, SegmentSize) -> Vec<String>) -> bool {
     let Some(end) = wal_page::end_of_wal() else { return false };
     history::read(end.timeline).is_ok_and(|history| {
         names(&history, end.lsn, xlog::segment_size()).iter().all(|name| Path::new(DIR).join(name).exists())
     })
-}
-
-/// For each segment between two positions, the file of the newest timeline that has the segment.
-fn files_in_history(history: &[HistoryEntry], from: Lsn, end: Lsn, size: u64) -> Vec<String> {
-    let segments = from.0 / size..end.0.div_ceil(size);
-    segments.filter_map(|number| wal_segment::file_name_in_history(history, number, size)).collect()
-}
-
-/// A WAL sender reads the last, incomplete segment of an old timeline from the file of the timeline that follows it
-/// (`WalSndSegmentOpen` in walsender.c). If the next timeline ends in that segment, too, this is not the newest file of the segment.
-fn files_of_forks(history: &[HistoryEntry], from: Lsn, size: u64) -> Vec<String> {
-    let forks = history.iter().filter(|entry| entry.fork >= from && entry.fork.0 % size != 0);
-    forks.map(|entry| wal_segment::file_name(entry.timeline, entry.fork.0 / size, size)).collect()
 }
 
 /// The physical slots on this server that are no member's, and stay until somebody drops them.
@@ -160,20 +146,6 @@ fn write(path: &Path, names: &BTreeSet<String>) -> io::Result<()> {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_consumer_on_an_old_timeline_needs_the_file_of_each_fork() {
-        const MB: u64 = 1 << 20;
-        let history = [(1, 0), (2, 5 * MB + 10), (3, 5 * MB + 20), (4, 7 * MB)]
-            .map(|(timeline, fork)| HistoryEntry { timeline, fork: Lsn(fork) });
-        let file = |timeline, number| wal_segment::file_name(timeline, number, MB);
-        assert_eq!(files_of_forks(&history, Lsn(5 * MB), MB), [file(2, 5), file(3, 5)]);
-        assert_eq!(files_of_forks(&history, Lsn(5 * MB + 15), MB), [file(3, 5)]);
-        assert_eq!(
-            files_in_history(&history, Lsn(4 * MB + 1), Lsn(7 * MB + 1), MB),
-            [file(1, 4), file(3, 5), file(3, 6), file(4, 7)]
-        );
-    }
 
     #[test]
     fn the_names_of_copies_are_read_as_written() {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::history::HistoryEntry;
+use crate::wal::history::HistoryEntry;
 use crate::{ClusterId, Incarnation, KnownWal, Lsn, Millis, NodeId, Position, Term, Timeline};
 
 /// The term of a timeline that was opened without an election.

@@ -32,7 +32,6 @@ mod event;
 mod forecast;
 mod formats;
 mod hardstate;
-mod history;
 mod ids;
 pub mod image;
 mod known_wal;
@@ -51,6 +50,7 @@ mod slot_copies;
 pub mod standby;
 mod step;
 mod verification;
+pub mod wal;
 pub mod wire;
 mod write_needs;
 
@@ -63,7 +63,6 @@ pub use durability::*;
 pub use event::*;
 pub use forecast::*;
 pub use hardstate::*;
-pub use history::*;
 pub use ids::*;
 pub use known_wal::*;
 pub use leader_wal::*;
@@ -78,4 +77,8 @@ pub use settings::*;
 pub use slot_copies::*;
 pub use step::*;
 pub use verification::*;
+pub use wal::history::{
+    Ancestry, HistoryEntry, MAX_HISTORY, NOBODY_LED, ancestry, history_file_name, newest_timelines,
+    timeline_of_history_file,
+};
 pub use write_needs::*;

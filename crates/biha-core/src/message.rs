@@ -10,8 +10,8 @@ use crate::command::{Command, CommandResult, MemberSetting, RequestId};
 use crate::config::{ClusterConfig, ConfigVersion, Member};
 use crate::event::EventRecord;
 use crate::hardstate::PeerMemory;
-use crate::history::HistoryEntry;
 use crate::leader_wal::LeaderWal;
+use crate::wal::history::HistoryEntry;
 use crate::{
     ClusterId, Incarnation, KnownWal, Lsn, Millis, NodeId, Position, ProbeReport, ProbeSummary,
     ReplicatedWal, Term, Timeline,

@@ -10,8 +10,8 @@ use crate::command::{Command, CommandResult, MemberSetting, RequestId};
 use crate::config::ClusterConfig;
 use crate::event::{Event, EventRecord};
 use crate::hardstate::HardState;
-use crate::history::HistoryEntry;
 use crate::message::{Envelope, Goodbye};
+use crate::wal::history::HistoryEntry;
 use crate::{CommitRule, Drain, KnownWal, Lsn, Millis, NodeId, Position, ProbeReport, RepairCheck, Timeline};
 
 /// An input of [`Node::step`](crate::Node::step).

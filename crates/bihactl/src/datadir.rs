@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use biha_core::wal::SegmentSize;
 use biha_core::{Lsn, Timeline};
 use rustix::process::geteuid;
 
@@ -230,7 +231,7 @@ fn parse_control(text: &str) -> Option<Control> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalEnd {
     pub system_identifier: u64,
-    pub segment_size: u64,
+    pub segment_size: SegmentSize,
     pub timeline: Timeline,
     pub end: Lsn,
 }
@@ -253,7 +254,7 @@ fn parse_wal_end(text: &str) -> Option<WalEnd> {
     let system_identifier = field("Database system identifier")?.parse().ok()?;
     Some(WalEnd {
         system_identifier,
-        segment_size: field("Bytes per WAL segment")?.parse().ok()?,
+        segment_size: SegmentSize::new(field("Bytes per WAL segment")?.parse().ok()?)?,
         timeline,
         end,
     })

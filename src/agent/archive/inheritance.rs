@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use biha_core::wal::SegmentSize;
 use biha_core::{HistoryEntry, Lsn, NodeId};
 use pgrx::log;
 
@@ -13,7 +14,7 @@ use super::progress::Progress;
 use crate::board;
 use crate::board::leader_wal::{FormerLeader, await_former_leader, former_leader};
 use crate::pg::walreader::{Files, WalReader};
-use crate::pg::{wal_segment, xlog};
+use crate::pg::xlog;
 use crate::wal::{self, archive_status, history};
 
 /// How long to wait for the report of a former leader that has stepped down as planned.
@@ -48,7 +49,7 @@ impl Inheritance {
             (archived + 1..=parent.timeline).filter(|number| Path::new(&history::path(*number)).exists());
         let histories: Vec<String> = histories.map(history::file_name).collect();
         let size = xlog::segment_size();
-        let named = |number| Some((number, wal_segment::file_name_in_history(history, number, size)?));
+        let named = |number| Some((number, history::file_of(history, number, size)?));
         let segments: Vec<_> = unreported(progress, history, own, size).filter_map(named).collect();
         archive_status::mark_unarchived(histories.iter().chain(segments.iter().map(|(_, name)| name)))?;
         histories.iter().try_for_each(|name| archive_status::give(name))?;
@@ -99,24 +100,24 @@ impl Inheritance {
 }
 
 /// The segment of `history` in which the WAL of the reporting leader ends; `None` if that leader still leads.
-fn end_of_term(progress: Progress, history: &[HistoryEntry], size: u64) -> Option<u64> {
-    history.iter().find(|entry| entry.timeline > progress.term).map(|next| next.fork.0 / size)
+fn end_of_term(progress: Progress, history: &[HistoryEntry], size: SegmentSize) -> Option<u64> {
+    history.iter().find(|entry| entry.timeline > progress.term).map(|next| size.containing(next.fork))
 }
 
 /// The last segment of `history` that `progress` reports as archived. The leader may have archived later segments, but
 /// those belong to an abandoned branch.
-pub fn last_reported(progress: Progress, history: &[HistoryEntry], size: u64) -> u64 {
+pub fn last_reported(progress: Progress, history: &[HistoryEntry], size: SegmentSize) -> u64 {
     let end = end_of_term(progress, history, size);
     end.map_or(progress.segment, |end| progress.segment.min(end.saturating_sub(1)))
 }
 
 /// The segments that node `own` inherits. PostgreSQL itself archives the segment in which the newest timeline begins.
-fn unreported(progress: Progress, history: &[HistoryEntry], own: NodeId, size: u64) -> Range<u64> {
+fn unreported(progress: Progress, history: &[HistoryEntry], own: NodeId, size: SegmentSize) -> Range<u64> {
     let first = match end_of_term(progress, history, size) {
         Some(end) if progress.leader == own => end,
         _ => last_reported(progress, history, size) + 1,
     };
-    first..history.last().map_or(0, |newest| newest.fork.0 / size)
+    first..history.last().map_or(0, |newest| size.containing(newest.fork))
 }
 
 /// Was the former leader shut down cleanly? Its last record is a shutdown checkpoint then.
@@ -136,7 +137,7 @@ mod tests {
             .map(|(timeline, segment)| HistoryEntry { timeline, fork: Lsn(segment * SIZE + 40) });
         let inherited = |term, segment, own| {
             let progress = Progress { leader: NodeId(1), term, history: term, segment };
-            unreported(progress, &history, NodeId(own), SIZE)
+            unreported(progress, &history, NodeId(own), SegmentSize::DEFAULT)
         };
         assert_eq!(inherited(2, 96, 3), 97..99);
         assert!(inherited(2, 100, 3).is_empty());

@@ -20,6 +20,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use biha_core::wal::timeline_of_file;
 use biha_core::{HistoryEntry, Lsn, NodeId, Position, Timeline};
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, warning};
@@ -31,7 +32,7 @@ use self::timelines::ArchivedTimelines;
 use crate::board::leader_wal::{Told, told};
 use crate::board::{self, Status};
 use crate::files::paths;
-use crate::pg::{recovery, wal_segment, xlog};
+use crate::pg::{recovery, xlog};
 use crate::wal::{self, archive_status, history, partial_segment};
 
 /// How long a new leader may take to say what it has archived. One of biha 0.2.0 never does.
@@ -143,9 +144,9 @@ impl Archive {
             Err(error) => return warning!("could not find out what is archived: {error}"),
         };
         let size = xlog::segment_size();
-        let first = waiting.iter().filter_map(|name| wal_segment::number(name, size)).min();
+        let first = waiting.iter().filter_map(|name| size.number_of(name)).min();
         if self.has_led {
-            board::leader_wal::set_unarchived(first.unwrap_or(replayed.lsn.0 / size));
+            board::leader_wal::set_unarchived(first.unwrap_or(size.containing(replayed.lsn)));
         }
         if waiting.is_empty() {
             return;
@@ -181,7 +182,7 @@ impl Archive {
                 }
             }
         }
-        Some(Lsn(progress.segment.checked_add(1)?.checked_mul(xlog::segment_size())?))
+        Some(xlog::segment_size().end(progress.segment))
     }
 }
 
@@ -210,7 +211,7 @@ impl Leadership {
         self.refusals.maintain(self.timeline, |name| {
             is_covered(name, &self.history, self.archived_before)
                 || name.ends_with(".history")
-                    && archive_status::timeline_of(name).is_some_and(|of| of <= self.history_before)
+                    && timeline_of_file(name).is_some_and(|of| of <= self.history_before)
         })
     }
 }
@@ -227,8 +228,8 @@ fn restore_segment_names(timeline: Timeline) {
 /// Is this file one of the segments of `history` up to the number `last`?
 fn is_covered(name: &str, history: &[HistoryEntry], last: u64) -> bool {
     let size = xlog::segment_size();
-    wal_segment::number(name, size).is_some_and(|number| {
-        number <= last && wal_segment::file_name_in_history(history, number, size).as_deref() == Some(name)
+    size.number_of(name).is_some_and(|number| {
+        number <= last && history::file_of(history, number, size).as_deref() == Some(name)
     })
 }
 

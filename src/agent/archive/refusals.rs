@@ -12,6 +12,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use biha_core::Timeline;
+use biha_core::wal::timeline_of_file;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
@@ -51,7 +52,7 @@ impl Refusals {
     pub fn maintain(&mut self, own: Timeline, was_archived: impl Fn(&str) -> bool) -> io::Result<()> {
         let work = archiver::work();
         let accepted = self.forget_archived(&work)?;
-        let is_earlier = |name: &&str| archive_status::timeline_of(name).is_some_and(|of| of < own);
+        let is_earlier = |name: &&str| timeline_of_file(name).is_some_and(|of| of < own);
         let refused = self.failures.update(&work).filter(is_earlier);
         match refused.filter(|name| archive_status::has_note(name, Note::Ready)) {
             Some(name) if was_archived(name) => {

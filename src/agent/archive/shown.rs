@@ -54,7 +54,7 @@ pub fn register() {
 #[pg_guard]
 unsafe extern "C-unwind" fn show_behind() -> *const c_char {
     let bytes = if board::exists() { archive_status::behind() } else { None };
-    shown(&bytes.map_or(String::new(), |bytes| (bytes / xlog::segment_size()).to_string()))
+    shown(&bytes.map_or(String::new(), |bytes| (bytes / xlog::segment_size().bytes()).to_string()))
 }
 
 #[pg_guard]

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use biha_core::wal::SegmentSize;
 use biha_core::{Lsn, NodeId, OrderId};
 
 use crate::agent::order::is_superseded;
@@ -30,7 +31,7 @@ pub fn send_in_advance(id: OrderId, target: NodeId) {
     let Some(sender) = slot.and_then(|slot| slot.user) else { return };
     let mut size = RECORD_MIN;
     // The bound ends the loop where concurrent writes carry the WAL past the reserve of one segment after another.
-    let mut budget = xlog::segment_size();
+    let mut budget = xlog::segment_size().bytes();
     while let Some(length) = next_record(xlog::inserted(), xlog::segment_size(), size.min(budget)) {
         let started = Instant::now();
         xlog::write_filler(length);
@@ -44,9 +45,9 @@ pub fn send_in_advance(id: OrderId, target: NodeId) {
 }
 
 /// The length of the next filler record, at most `size`, if the WAL ends at `end`. `None` if no padding is left that matters.
-fn next_record(end: Lsn, segment_size: u64, size: u64) -> Option<u64> {
+fn next_record(end: Lsn, segment_size: SegmentSize, size: u64) -> Option<u64> {
     // A switch at the start of a segment writes nothing, but any further record would be followed by padding.
-    let unused = segment_size - end.0 % segment_size;
+    let unused = segment_size.bytes() - segment_size.offset(end);
     Some(unused.saturating_sub(RESERVE).min(size)).filter(|length| *length >= xlog::PAGE)
 }
 
@@ -74,7 +75,7 @@ mod tests {
     #[test]
     fn the_reserve_of_the_segment_is_not_filled() {
         const SEGMENT: u64 = 16 << 20;
-        let next = |offset| next_record(Lsn(3 * SEGMENT + offset), SEGMENT, RECORD_MAX);
+        let next = |offset| next_record(Lsn(3 * SEGMENT + offset), SegmentSize::DEFAULT, RECORD_MAX);
         assert_eq!(next(0), Some(RECORD_MAX));
         assert_eq!(next(SEGMENT - RESERVE - RECORD_MIN), Some(RECORD_MIN));
         assert_eq!(next(SEGMENT - RESERVE), None);

@@ -10,12 +10,13 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use biha_core::wal::{PARTIAL, SegmentSize};
 use biha_core::{HistoryEntry, NodeId, Position, Timeline};
 
 use crate::files::sync_directory;
 use crate::members::query::{self, Part};
+use crate::pg::recovery;
 use crate::pg::xlog::{self, PAGE};
-use crate::pg::{recovery, wal_segment};
 use crate::wal::{self, history};
 
 /// The name under which a segment is written. PostgreSQL removes files whose names begin so when it starts.
@@ -43,7 +44,7 @@ pub fn copy(
         return Err(format!("the history of timeline {} does not contain {end}", until.timeline));
     }
     let size = xlog::segment_size();
-    for number in end.lsn.0 / size..=until.lsn.0.saturating_sub(1) / size {
+    for number in size.containing(end.lsn)..=size.ending_at(until.lsn) {
         let segment = Segment { number, size, directory, chain: &chain };
         segment.copy(from, end, until, &is_superseded)?;
     }
@@ -98,7 +99,7 @@ pub fn read_history(
 
 struct Segment<'a> {
     number: u64,
-    size: u64,
+    size: SegmentSize,
     /// Where the other member has it.
     directory: &'a str,
     chain: &'a [HistoryEntry],
@@ -112,14 +113,14 @@ impl Segment<'_> {
         until: Position,
         is_superseded: &impl Fn() -> bool,
     ) -> Result<(), String> {
-        let start = self.number * self.size;
-        let name = wal_segment::file_name_in_history(self.chain, self.number, self.size)
+        let start = self.size.start(self.number).0;
+        let name = history::file_of(self.chain, self.number, self.size)
             .ok_or_else(|| format!("no timeline has segment {}", self.number))?;
         // What this node has of the segment stays as it is, up to the page in which its WAL ends.
         let own = self.own_beginning(end).map_err(|e| format!("could not read the WAL before {end}: {e}"))?;
         let offset = own.len() as u64;
-        let length = self.size.min((until.lsn.0 - start).next_multiple_of(PAGE)) - offset;
-        let parts = ["", ".partial"].map(|suffix| Part {
+        let length = self.size.bytes().min((until.lsn.0 - start).next_multiple_of(PAGE)) - offset;
+        let parts = ["", PARTIAL].map(|suffix| Part {
             path: format!("{}/{name}{suffix}", self.directory),
             offset,
             length,
@@ -130,17 +131,16 @@ impl Segment<'_> {
         let write = |name: &str, content: &[u8]| {
             write_segment(name, content).map_err(|e| format!("could not write segment {name}: {e}"))
         };
-        // A WAL sender reads the end of a timeline from the next timeline's first file, even if that timeline ends in this segment too.
-        for (entry, next) in self.chain.iter().zip(self.chain.iter().skip(1)) {
-            if entry.timeline > end.timeline && entry.fork.0 >= start && next.fork.0 < start + self.size {
-                let name = wal_segment::file_name(entry.timeline, self.number, self.size);
-                let length = usize::try_from(next.fork.0.saturating_sub(start)).unwrap_or(usize::MAX);
+        for short in history::short_timelines(self.chain, self.size) {
+            if short.timeline > end.timeline && self.size.containing(short.lsn) == self.number {
+                let name = self.size.file_name(short.timeline, self.number);
+                let length = usize::try_from(self.size.offset(short.lsn)).unwrap_or(usize::MAX);
                 write(&name, content.get(..length).unwrap_or(&content))?;
                 xlog::archive_received(&name);
             }
         }
         write(&name, &content)?;
-        if until.lsn.0 >= start + self.size {
+        if until.lsn >= self.size.end(self.number) {
             xlog::archive_received(&name);
         }
         Ok(())
@@ -148,11 +148,11 @@ impl Segment<'_> {
 
     /// Whole pages that this node has of the segment.
     fn own_beginning(&self, end: Position) -> io::Result<Vec<u8>> {
-        let length = end.lsn.0.saturating_sub(self.number * self.size) / PAGE * PAGE;
+        let length = end.lsn.0.saturating_sub(self.size.start(self.number).0) / PAGE * PAGE;
         let mut beginning = vec![0; usize::try_from(length).unwrap_or(0)];
         if length > 0 {
             let own = history::read(end.timeline)?;
-            let name = wal_segment::file_name_in_history(&own, self.number, self.size).unwrap_or_default();
+            let name = history::file_of(&own, self.number, self.size).unwrap_or_default();
             File::open(Path::new(wal::DIR).join(name))?.read_exact_at(&mut beginning, 0)?;
         }
         Ok(beginning)
@@ -167,7 +167,7 @@ pub fn write_segment(name: &str, content: &[u8]) -> io::Result<()> {
     file.write_all_at(content, 0)?;
     let written = content.len() as u64;
     // The rest is zeros, on disk: a later write into the segment must not fail for want of space.
-    let zeros = vec![0; usize::try_from(xlog::segment_size() - written).unwrap_or(0)];
+    let zeros = vec![0; usize::try_from(xlog::segment_size().bytes() - written).unwrap_or(0)];
     file.write_all_at(&zeros, written)?;
     file.sync_all()?;
     fs::rename(&unfinished, directory.join(name))?;

@@ -10,7 +10,7 @@ use biha_core::{HistoryEntry, Position};
 
 use super::copied_wal::write_segment;
 use crate::pg::walreader::{Files, WalReader};
-use crate::pg::{recovery, wal_page, wal_segment, xlog};
+use crate::pg::{recovery, wal_page, xlog};
 use crate::wal::{self, history};
 
 /// Creates the awaited segment with a page that does not continue the record, if `chain` forks at `end`, the end of the last complete
@@ -24,10 +24,11 @@ pub fn abandon(end: Position, chain: &[HistoryEntry]) -> Result<(), String> {
     let own = history::read(end.timeline).map_err(failed)?;
     let mut reader = WalReader::new(Files::of_server(wal::DIR), own).ok_or("out of memory")?;
     let size = xlog::segment_size();
-    if let Some(page) = reader.failing_page(end.lsn).filter(|page| *page > end.lsn && page.0 % size == 0) {
+    if let Some(page) = reader.failing_page(end.lsn).filter(|page| *page > end.lsn && size.is_boundary(*page))
+    {
         pgrx::log!("abandoning the incomplete WAL record at {end}");
         let header = wal_page::segment_header(Position { lsn: page, ..end });
-        write_segment(&wal_segment::file_name(end.timeline, page.0 / size, size), &header).map_err(failed)?;
+        write_segment(&size.file_containing(end.timeline, page), &header).map_err(failed)?;
         recovery::wake();
     }
     Ok(())

@@ -274,7 +274,8 @@ impl Receiver {
 
     fn observe(&self, status: &board::Status, leader: NodeId) -> RecoverySnapshot {
         let conf = self.settings.conf();
-        let known_ends = [self.last_end, recovery::replayed(), Some(walreceiver::received())];
+        let known_ends = [self.last_end, recovery::replayed()].into_iter().flatten();
+        let furthest = known_ends.map(|end| end.lsn).fold(walreceiver::received().lsn, Ord::max);
         RecoverySnapshot {
             // These two come first: once they hold, the startup process cannot start a receiver after its state was read.
             has_no_source: conf.primary_conninfo.is_empty()
@@ -286,7 +287,7 @@ impl Receiver {
             is_consistent: recovery::is_consistent(),
             timeline: status.term.0,
             hears_leader: status.is_leader_online(),
-            leader_lacks_wal: known_ends.iter().flatten().all(|end| end.lsn < status.leaders_oldest_wal),
+            leader_lacks_wal: furthest < status.leaders_oldest_wal,
             commits_wait: status.commits_need_stream,
             is_stalled: status.is_stalled(status.node),
             relay: status.wal_sources.get(&status.node).copied().filter(|_| status.leader == Some(leader)),
@@ -327,14 +328,14 @@ impl Receiver {
 
     fn request_stream(&mut self, leader: NodeId, status: &board::Status) -> Result<(), String> {
         if let Some(stream) = &self.stream {
-            return stream.request(walreceiver::received().max(stream.from));
+            return stream.request(walreceiver::received().max(stream.from.into()));
         }
         // A short stream may have come and gone between two steps.
-        let known = self.end.filter(|end| walreceiver::received() <= *end);
+        let known = self.end.filter(|end| walreceiver::received() <= (*end).into());
         let from = known.map_or_else(|| end::find().map(|end| end.position), Ok)?;
         AGENT.log(&format!("streaming from node {leader} at {from}, though there is WAL left to replay"));
         let slot = Some(guc::node_id().server_name());
-        self.stream.insert(Stream { source: leader, slot, from, target: status.term.0 }).request(from)
+        self.stream.insert(Stream { source: leader, slot, from, target: status.term.0 }).request(from.into())
     }
 
     /// Is `restore_command` to be blank, and if not, which value replaces the operator's?

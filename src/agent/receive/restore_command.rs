@@ -11,6 +11,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use biha_core::wal::SegmentSize;
 use biha_core::{HistoryEntry, Timeline};
 
 use crate::pg::backends;
@@ -21,17 +22,15 @@ const ENDING: &str = "\n) || exit 1";
 /// A shell command that runs the operator's `command` only for segments of this history (oldest timeline first), from
 /// the timeline `from` on. The segment in which a timeline ends is taken from the next timeline, which repeats its
 /// beginning. History files are not taken from the archive, as the leader sends them.
-pub fn limited(command: &str, history: &[HistoryEntry], from: Timeline, segment_size: u64) -> String {
+pub fn limited(command: &str, history: &[HistoryEntry], from: Timeline, segment_size: SegmentSize) -> String {
     let mut allowed = String::new();
     let known = history.iter().position(|entry| entry.timeline == from).unwrap_or(history.len());
     for (at, entry) in history.iter().enumerate().skip(known) {
         let test = match history.get(at + 1) {
             Some(next) => {
-                let end = next.fork.0 / segment_size;
-                let per_id = 0x1_0000_0000 / segment_size;
                 // A segment's name has the timeline, then its number in 16 hexadecimal digits. The shell compares
                 // those.
-                let end = format!("{:08X}{:08X}", end / per_id, end % per_id);
+                let end = segment_size.number_text(segment_size.containing(next.fork));
                 format!("n=%f; [ $((0x${{n#????????}})) -lt $((0x{end})) ]")
             }
             None => "true".to_owned(),
@@ -80,7 +79,7 @@ mod tests {
 
     use super::*;
 
-    const SEGMENT: u64 = 16 << 20;
+    const SEGMENT: SegmentSize = SegmentSize::DEFAULT;
 
     #[test]
     fn every_failure_is_an_ordinary_one() {
@@ -97,7 +96,8 @@ mod tests {
 
     #[test]
     fn only_the_files_of_the_history_are_asked_for() {
-        let entry = |timeline, segment: u64| HistoryEntry { timeline, fork: Lsn(segment * SEGMENT + 0x100) };
+        let entry =
+            |timeline, segment: u64| HistoryEntry { timeline, fork: Lsn(SEGMENT.start(segment).0 + 0x100) };
         let history = [entry(1, 0), entry(3, 5), entry(0x1A, 0x102)];
         // A comment at the end of the operator's command does no harm.
         let command = limited("echo 'got' %f # from the archive", &history, 3, SEGMENT);

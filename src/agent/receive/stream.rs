@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
+use biha_core::wal::Flushed;
 use biha_core::{Lsn, NodeId, Position, Timeline};
 
 use crate::agent::order::OrderError;
@@ -34,7 +35,7 @@ pub struct Stream {
 
 impl Stream {
     /// Requests the WAL after `from`. The receiver must await a request.
-    pub fn request(&self, from: Position) -> Result<(), String> {
+    pub fn request(&self, from: Flushed) -> Result<(), String> {
         let conninfo = conninfo::for_streaming(self.source)?;
         if !is_startup_detached() {
             return Err("the startup process controls the WAL receiver".into());
@@ -57,7 +58,7 @@ impl Stream {
         }
         let next = chain.iter().skip_while(|entry| entry.timeline != ended).nth(1);
         let next = next.ok_or_else(|| format!("timeline {ended} has ended"))?;
-        self.request(Position { timeline: next.timeline, lsn: next.fork })
+        self.request(Flushed { timeline: next.timeline, lsn: next.fork })
     }
 
     /// Receives all WAL before `until`. Gives up if there is no progress for `timeout`.
@@ -67,10 +68,10 @@ impl Stream {
         timeout: Duration,
         is_superseded: impl Fn() -> bool,
     ) -> Result<(), OrderError> {
-        self.request(self.from)?;
+        self.request(self.from.into())?;
         let (mut last, mut progress) = ((walreceiver::received(), Lsn(0)), Instant::now());
         let stale = walreceiver::written();
-        while last.0 < until {
+        while last.0 < until.into() {
             self.advance()?;
             if is_superseded() {
                 return Err(OrderError::Superseded);

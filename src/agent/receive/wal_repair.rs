@@ -27,7 +27,8 @@ pub fn replay_past(
     let chain = history::read(end.timeline).map_err(|error| error.to_string())?;
     let size = xlog::segment_size();
     // The record may continue in the next segment.
-    for lsn in BTreeSet::from([1, 2].map(|segments| Lsn((start.lsn.0 / size + segments) * size).min(end.lsn)))
+    for lsn in
+        BTreeSet::from([1, 2].map(|segments| size.start(size.containing(start.lsn) + segments).min(end.lsn)))
     {
         let timeline = history::timeline_at(&chain, Lsn(lsn.0 - 1)).unwrap_or(end.timeline);
         let until = Position { timeline, lsn };

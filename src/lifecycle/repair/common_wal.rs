@@ -12,7 +12,7 @@ use biha_core::Position;
 
 use crate::pg::control::ControlFile;
 use crate::pg::walreader::{Files, WalReader};
-use crate::pg::{wal_segment, xlog};
+use crate::pg::xlog;
 use crate::wal;
 
 /// Which WAL segments a rewind needs, and from whom. By default it copies all.
@@ -31,9 +31,9 @@ impl CommonWal {
     pub fn find(fork: Position, checkpoint: Option<Position>, control: &ControlFile) -> Option<CommonWal> {
         let segment_size = xlog::segment_size();
         let history = wal::history::read(control.timeline).ok()?;
-        let of_fork = fork.lsn.0 / segment_size;
+        let of_fork = segment_size.containing(fork.lsn);
         let own_file = |number: u64| {
-            let name = wal_segment::file_name_in_history(&history, number, segment_size)?;
+            let name = wal::history::file_of(&history, number, segment_size)?;
             Path::new(wal::DIR).join(&name).exists().then_some(name)
         };
         let redo = checkpoint.and_then(|checkpoint| {
@@ -45,7 +45,7 @@ impl CommonWal {
                     .min(checkpoint.lsn),
             )
         });
-        let first_needed = redo.map_or(0, |redo| redo.0 / segment_size);
+        let first_needed = redo.map_or(0, |redo| segment_size.containing(redo));
         let own: Vec<String> = (first_needed..of_fork).rev().map_while(own_file).collect();
         let has_all = first_needed + own.len() as u64 == of_fork;
         Some(CommonWal { first_needed, own, first_copied: if has_all { of_fork } else { first_needed } })
@@ -53,7 +53,7 @@ impl CommonWal {
 
     /// Whether this file of pg_wal is so old that pg_rewind need not see it.
     pub fn is_older(&self, name: &str) -> bool {
-        wal_segment::number_in(name, xlog::segment_size()).is_some_and(|number| number < self.first_needed)
+        xlog::segment_size().number_in(name).is_some_and(|number| number < self.first_needed)
     }
 
     /// pg_rewind reads this node's files in `work`, and then removes them there. So each gets a second name in its usual place.

@@ -44,7 +44,7 @@ pub fn free_for_copy(data: &Path) -> Result<u64, String> {
 
 /// Fails if there is too little space for a rewind. A full disk may have some in a while.
 pub fn check_for_rewind(data: &Path) -> Result<(), RepairFailure> {
-    let needed = SEGMENTS * xlog::segment_size() + MARGIN_BYTES;
+    let needed = SEGMENTS * xlog::segment_size().bytes() + MARGIN_BYTES;
     for directory in [data.to_path_buf(), data.join(wal::DIR)] {
         let free = free_bytes(&directory).map_err(|e| disk_error("determine the free disk space", &e))?;
         if free < needed {

@@ -8,13 +8,14 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use biha_core::wal::SegmentSize;
 use biha_core::{HistoryEntry, Position, Timeline};
 use pgrx::PgLogLevel;
 
 use crate::files::{create_private_directory, free_bytes, sync_directory, sync_parent, with_suffix};
 use crate::lifecycle::messages::{log, report};
 use crate::lifecycle::restart::signals::operator_stop_came;
-use crate::pg::{wal_segment, xlog};
+use crate::pg::xlog;
 use crate::settings::guc;
 use crate::wal::lost::{self, Set};
 use crate::wal::{self, history};
@@ -69,8 +70,7 @@ pub fn keep_before(
 pub struct Keeper<'a> {
     /// The data directory.
     pub data: &'a Path,
-    /// Size of a WAL segment in bytes.
-    pub segment_size: u64,
+    pub segment_size: SegmentSize,
     /// Most bytes that all sets may have together.
     pub limit: u64,
 }
@@ -172,10 +172,10 @@ impl Keeper<'_> {
     /// Names of a directory's segments from the fork to the end, in order.
     fn segments(&self, directory: &Path, own: &[HistoryEntry], fork: Position) -> Vec<String> {
         let size = self.segment_size;
-        (fork.lsn.0 / size..)
+        (size.containing(fork.lsn)..)
             .map_while(|number| {
-                let name = wal_segment::file_name_in_history(own, number, size)?;
-                Self::has_wal(&directory.join(&name), number * size).then_some(name)
+                let name = history::file_of(own, number, size)?;
+                Self::has_wal(&directory.join(&name), size.start(number).0).then_some(name)
             })
             .collect()
     }
@@ -351,7 +351,8 @@ mod tests {
         }
 
         fn keep(&self, fork: Position, limit: u64) -> Result<Kept, String> {
-            Keeper { data: &self.data(), segment_size: SEGMENT, limit }.copy_after(&Self::own(), fork)
+            Keeper { data: &self.data(), segment_size: SegmentSize::SMALLEST, limit }
+                .copy_after(&Self::own(), fork)
         }
 
         fn sets(&self) -> Vec<Set> {

@@ -187,7 +187,8 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     }
     let timeline = control.map_or(fork.timeline, |file| file.timeline);
     let wal = control.and_then(|file| CommonWal::find(fork, checkpoint, &file)).unwrap_or_default();
-    let first = if wal.first_copied > 0 { wal.first_copied } else { fork.lsn.0 / xlog::segment_size() };
+    let first =
+        if wal.first_copied > 0 { wal.first_copied } else { xlog::segment_size().containing(fork.lsn) };
     check_wal(source, first).map_err(unless_stopped)?;
     Footprint::record(fork, Maps::Unaffected)
         .map_err(|e| disk_error("list what the discarded WAL has changed", &e))?;

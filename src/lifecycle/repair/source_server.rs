@@ -16,7 +16,7 @@ use super::program_output::ProgramOutput;
 use crate::files::paths;
 use crate::files::pause_point;
 use crate::members::{conninfo, psql, rows};
-use crate::pg::{control, libpq_errors, postmaster, wal_segment, xlog};
+use crate::pg::{control, libpq_errors, postmaster, xlog};
 use crate::settings::guc;
 
 /// A program that does nothing for so long is killed. pg_basebackup has to wait for a checkpoint of the leader.
@@ -209,7 +209,7 @@ impl Source<'_> {
 
     /// Whether it has the WAL segment with this number, on any timeline.
     pub fn has_segment(&self, number: u64) -> Result<bool, Failure> {
-        let number = wal_segment::number_text(number, xlog::segment_size());
+        let number = xlog::segment_size().number_text(number);
         self.value(&format!(
             "EXISTS (SELECT FROM pg_ls_dir('pg_wal', true, false) AS name WHERE substr(name, 9) = '{number}')"
         ))

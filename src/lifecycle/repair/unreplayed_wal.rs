@@ -6,6 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use biha_core::wal::SegmentSize;
 use biha_core::{Position, Repaired};
 
 use super::disk_error::disk_error;
@@ -14,7 +15,7 @@ use crate::files::pause_point;
 use crate::files::{self, slot_directory, sync_directory};
 use crate::lifecycle::messages::log;
 use crate::pg::control::{self, ControlFile, State};
-use crate::pg::{wal_segment, xlog};
+use crate::pg::xlog;
 use crate::wal::footprint::{Footprint, Maps};
 use crate::wal::{self, archive_status, tail};
 
@@ -76,19 +77,20 @@ pub fn discard_after(fork: Position, maps: Maps) {
 }
 
 /// Ends the WAL of the timeline at `end`. The newest files are removed first, so that an interruption leaves no gap.
-fn truncate(directory: &Path, end: Position, segment_size: u64) -> io::Result<()> {
+fn truncate(directory: &Path, end: Position, segment_size: SegmentSize) -> io::Result<()> {
     let mut later: Vec<String> =
         files::entries(directory)?.into_iter().filter_map(|name| name.into_string().ok()).collect();
-    let begins_from = |name: &str, lsn: u64| {
-        archive_status::timeline_of(name) == Some(end.timeline)
-            && wal_segment::start(name, segment_size).is_some_and(|start| start.0 >= lsn)
+    let begins_from = |name: &str, first: u64| {
+        segment_size
+            .parse(name)
+            .is_some_and(|name| name.timeline == end.timeline && !name.is_partial && name.number >= first)
     };
-    let offset = end.lsn.0 % segment_size;
+    let offset = segment_size.offset(end.lsn);
     // The archive may already have a segment with its former contents, and would refuse the shortened one.
-    for name in later.iter().filter(|name| begins_from(name, end.lsn.0 - offset)) {
+    for name in later.iter().filter(|name| begins_from(name, segment_size.containing(end.lsn))) {
         archive_status::withdraw_in(directory, name)?;
     }
-    later.retain(|name| begins_from(name, end.lsn.0));
+    later.retain(|name| begins_from(name, segment_size.following(end.lsn)));
     later.sort_unstable();
     for name in later.iter().rev() {
         fs::remove_file(directory.join(name))?;
@@ -98,9 +100,9 @@ fn truncate(directory: &Path, end: Position, segment_size: u64) -> io::Result<()
     if offset == 0 {
         return Ok(());
     }
-    let name = wal_segment::file_name(end.timeline, end.lsn.0 / segment_size, segment_size);
+    let name = segment_size.file_containing(end.timeline, end.lsn);
     let file = File::options().write(true).open(directory.join(name))?;
-    let length = usize::try_from(segment_size - offset).map_err(io::Error::other)?;
+    let length = usize::try_from(segment_size.bytes() - offset).map_err(io::Error::other)?;
     file.write_all_at(&vec![0; length], offset)?;
     file.sync_all()
 }
@@ -114,19 +116,19 @@ mod tests {
 
     #[test]
     fn only_the_wal_of_the_timeline_after_the_fork_is_discarded() {
-        const SIZE: u64 = 1 << 20;
+        const SEGMENTS: SegmentSize = SegmentSize::SMALLEST;
+        const SIZE: u64 = SEGMENTS.bytes();
         for offset in [0, 40] {
             let wal = tempfile::tempdir().unwrap();
-            let path = |timeline, number| wal.path().join(wal_segment::file_name(timeline, number, SIZE));
+            let path = |timeline, number| wal.path().join(SEGMENTS.file_name(timeline, number));
             for (timeline, number) in [(1, 6), (2, 4), (2, 5), (2, 6)] {
                 fs::write(path(timeline, number), vec![7; SIZE as usize]).unwrap();
             }
             let notes = wal.path().join("archive_status");
             fs::create_dir(&notes).unwrap();
-            let ready =
-                [4, 5, 6].map(|number| notes.join(wal_segment::file_name(2, number, SIZE) + ".ready"));
+            let ready = [4, 5, 6].map(|number| notes.join(SEGMENTS.file_name(2, number) + ".ready"));
             ready.iter().for_each(|note| fs::write(note, "").unwrap());
-            truncate(wal.path(), Position { timeline: 2, lsn: Lsn(5 * SIZE + offset) }, SIZE).unwrap();
+            truncate(wal.path(), Position { timeline: 2, lsn: Lsn(5 * SIZE + offset) }, SEGMENTS).unwrap();
             assert_eq!(ready.map(|note| note.exists()), [true, false, false]);
             let kept = |timeline, number| {
                 let bytes = fs::read(path(timeline, number)).ok()?;

@@ -10,7 +10,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use biha_core::{Lsn, Position};
+use biha_core::Position;
+use biha_core::wal::RecoveryStart;
 
 use super::BACKUP_LABEL;
 use crate::files::sync_directory;
@@ -42,7 +43,8 @@ fn next_transaction() -> io::Result<Option<u64>> {
         }
         Err(error) => return Err(error),
     };
-    let Some(checkpoint) = beginning(&label) else { return Ok(None) };
+    let Some(start) = RecoveryStart::of_label(&label) else { return Ok(None) };
+    let checkpoint = Position { timeline: start.timeline, lsn: start.checkpoint };
     // Like recovery, this reads the newest timeline's files, since those of an older one may be gone.
     let newer = history::timelines()?.into_iter().rev().filter(|number| *number > checkpoint.timeline);
     let chains = newer.filter_map(|number| history::read(number).ok());
@@ -52,16 +54,6 @@ fn next_transaction() -> io::Result<Option<u64>> {
         let checkpoint = WalReader::new(Files::of_server(wal::DIR), chain)?.checkpoint_at(checkpoint.lsn)?;
         Some(checkpoint.next_transaction)
     }))
-}
-
-/// The checkpoint that a backup_label names. Its timeline is in the name of the first WAL file.
-fn beginning(label: &str) -> Option<Position> {
-    let value = |name: &str| label.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-    let (high, low) = value("CHECKPOINT LOCATION")?.split_once('/')?;
-    let place = (u64::from_str_radix(high, 16).ok()? << 32) | u64::from_str_radix(low, 16).ok()?;
-    let (_, file) = value("START WAL LOCATION")?.split_once("(file ")?;
-    let timeline = u32::from_str_radix(file.get(..8)?, 16).ok()?;
-    Some(Position { timeline, lsn: Lsn(place) })
 }
 
 /// Removes the files of transactions with this number or a greater one. A file's name is its transaction's number, with the
@@ -86,14 +78,6 @@ fn remove_from(directory: &Path, next: u64) -> io::Result<Vec<String>> {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_backup_label_names_the_checkpoint() {
-        let label = "START WAL LOCATION: 1/2000028 (file 000000050000000100000002)\nCHECKPOINT LOCATION: 1/2000060\n\
-                     BACKUP METHOD: pg_rewind\nBACKUP FROM: standby\nSTART TIME: 2026-01-01 00:00:00 UTC\n";
-        assert_eq!(beginning(label), Some(Position { timeline: 5, lsn: Lsn(0x1_0200_0060) }));
-        assert_eq!(beginning("START TIME: 2026-01-01 00:00:00 UTC\n"), None);
-    }
 
     #[test]
     fn only_later_transactions_lose_their_files() {

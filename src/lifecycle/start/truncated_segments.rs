@@ -6,7 +6,7 @@
 use std::fs::{self, File};
 use std::io;
 
-use crate::pg::{wal_segment, xlog};
+use crate::pg::xlog;
 use crate::wal::{self, archive_status};
 
 /// Extends truncated segments with zeros, and returns their names.
@@ -16,11 +16,11 @@ pub fn extend() -> io::Result<Vec<String>> {
     for entry in fs::read_dir(wal::DIR)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let is_truncated = wal_segment::start(&name, size).is_some()
-            && entry.metadata().is_ok_and(|file| file.is_file() && file.len() < size);
+        let is_truncated = size.number_of(&name).is_some()
+            && entry.metadata().is_ok_and(|file| file.is_file() && file.len() < size.bytes());
         // An archive must still be able to recognize the damage by the file's size.
         if is_truncated && !archive_status::is_waiting(&name) {
-            File::options().write(true).open(entry.path())?.set_len(size)?;
+            File::options().write(true).open(entry.path())?.set_len(size.bytes())?;
             extended.push(name);
         }
     }

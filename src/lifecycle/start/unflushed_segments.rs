@@ -10,6 +10,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use biha_core::wal::SegmentSize;
 use biha_core::{Lsn, Timeline};
 
 use crate::files::sync_directory;
@@ -18,7 +19,7 @@ use crate::wal::history;
 
 /// Removes the first segments of timelines newer than `known` that were never flushed, if an older timeline's file has
 /// the WAL that they should repeat. Returns their names.
-pub fn remove(wal: &Path, known: Timeline, segment_size: u64) -> io::Result<Vec<String>> {
+pub fn remove(wal: &Path, known: Timeline, segment_size: SegmentSize) -> io::Result<Vec<String>> {
     // Ascending, so that a parent's file that is removed is not compared with its child's any more.
     let mut newer = history::timelines_in(wal)?;
     newer.retain(|timeline| *timeline > known);
@@ -44,6 +45,7 @@ mod tests {
 
     const PAGE: u64 = 8192;
     const SIZE: u64 = 4 * PAGE;
+    const SEGMENTS: SegmentSize = SegmentSize::new(SIZE).unwrap();
 
     fn segment(wal: &Path, timeline: u32, pages: [u8; 4]) {
         let bytes: Vec<u8> = pages.iter().flat_map(|byte| [*byte; PAGE as usize]).collect();
@@ -78,9 +80,9 @@ mod tests {
             let wal = wal();
             segment(wal.path(), 1, parent);
             segment(wal.path(), 2, child);
-            let removed = remove(wal.path(), 1, SIZE).unwrap();
+            let removed = remove(wal.path(), 1, SEGMENTS).unwrap();
             assert_eq!(!removed.is_empty(), gone, "{parent:?} {child:?} {removed:?}");
-            assert!(remove(wal.path(), 2, SIZE).unwrap().is_empty(), "that timeline was flushed");
+            assert!(remove(wal.path(), 2, SEGMENTS).unwrap().is_empty(), "that timeline was flushed");
         }
     }
 
@@ -88,9 +90,9 @@ mod tests {
     fn a_file_without_an_older_one_stays_and_one_that_is_gone_is_no_model() {
         let wal = wal();
         segment(wal.path(), 3, [0; 4]);
-        assert!(remove(wal.path(), 1, SIZE).unwrap().is_empty());
+        assert!(remove(wal.path(), 1, SEGMENTS).unwrap().is_empty());
         segment(wal.path(), 1, [1, 2, 3, 4]);
         segment(wal.path(), 2, [1, 0, 0, 0]);
-        assert_eq!(remove(wal.path(), 1, SIZE).unwrap().len(), 2);
+        assert_eq!(remove(wal.path(), 1, SEGMENTS).unwrap().len(), 2);
     }
 }

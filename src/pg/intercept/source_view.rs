@@ -12,13 +12,14 @@
 
 use std::ffi::{CStr, c_int};
 
+use biha_core::wal::SegmentSize;
 use once_cell::sync::OnceCell;
 use pgrx::list::old_list::PgList;
 use pgrx::pg_sys::{NodeTag, RTEKind};
 use pgrx::{IntoDatum, pg_guard, pg_sys};
 
 use super::throttle;
-use crate::pg::{recovery, settings, wal_segment, walreceiver, xlog};
+use crate::pg::{recovery, settings, walreceiver, xlog};
 
 /// The `application_name` of a rewind that wants to see the database's files only. A rewind by biha 0.1.0 has another
 /// one and sees all files: it removes from its own data directory what its source does not have, and would fail where
@@ -42,8 +43,8 @@ pub fn max_rate(rate: i32) -> String {
 }
 
 /// The option with which a session of pg_rewind sees only the WAL from this segment on.
-pub fn wal_from(number: u64, segment_size: u64) -> String {
-    format!("-c {}={}", WAL_FROM.to_string_lossy(), wal_segment::number_text(number, segment_size))
+pub fn wal_from(number: u64, segment_size: SegmentSize) -> String {
+    format!("-c {}={}", WAL_FROM.to_string_lossy(), segment_size.number_text(number))
 }
 
 /// Matches the paths of the database's files, relative to the data directory. What begins with a dot or is called
@@ -66,7 +67,7 @@ fn visible() -> String {
         None => xlog::inserted(),
     };
     let size = xlog::segment_size();
-    let written = wal_segment::number_text(end.0 / size, size);
+    let written = size.number_text(size.containing(end));
     let hidden =
         [beyond(&from, |digit, limit| digit < limit), beyond(&written, |digit, limit| digit > limit)];
     let hidden: Vec<String> = hidden.into_iter().flatten().collect();

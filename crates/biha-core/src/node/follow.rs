@@ -3,10 +3,10 @@
 use crate::config::ClusterConfig;
 use crate::event::EventKind;
 use crate::hardstate::{NodeErrorKind, RewindState, TimelineEntry};
-use crate::history::{Ancestry, HistoryEntry, ancestry};
 use crate::message::{Heartbeat, HeartbeatAck, Message, NodeState};
 use crate::standby::{Force, Reason};
 use crate::step::{Order, Output, Replay};
+use crate::wal::history::{Ancestry, HistoryEntry, ancestry};
 use crate::{Incarnation, Lsn, NodeId, Position, Term, Timeline};
 
 use super::election::candidacy::{Candidacy, Cause};

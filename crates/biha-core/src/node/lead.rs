@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::config::{ClusterConfig, ConfigVersion};
 use crate::event::{EventKind, Step};
 use crate::hardstate::TimelineEntry;
-use crate::history::HistoryEntry;
 use crate::message::{Handover, Heartbeat, HeartbeatAck, Message, NodeState, PeerView};
 use crate::settings::lease_for_promise;
 use crate::step::{Order, Output};
+use crate::wal::history::HistoryEntry;
 use crate::{Millis, MissingWal, NodeId, Position, Term, Timeline};
 
 use super::commit::admission::{Admission, FormerCount, Purpose};

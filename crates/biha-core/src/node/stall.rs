@@ -13,10 +13,10 @@ use std::cmp::Reverse;
 use crate::config::Mode;
 use crate::event::EventKind;
 use crate::hardstate::{NodeErrorKind, RewindState};
-use crate::history::{Ancestry, ancestry};
 use crate::message::{NodeState, PeerView};
 use crate::standby::{Circumstances, Force, Reason};
 use crate::step::{Order, Replay, ServerStatus};
+use crate::wal::history::{Ancestry, ancestry};
 use crate::{Lsn, Millis, NodeId, Position, Settings, Term};
 
 use super::{Node, Role, Wal};

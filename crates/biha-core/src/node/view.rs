@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::config::Mode;
-use crate::history::{Ancestry, HistoryEntry, ancestry};
 use crate::message::NodeState;
+use crate::wal::history::{Ancestry, HistoryEntry, ancestry};
 use crate::{Millis, MissingWal, NodeId, Position, Term};
 
 use super::commit::sync::SyncRule;

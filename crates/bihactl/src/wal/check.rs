@@ -5,10 +5,10 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use biha_core::{Lsn, Timeline};
+use biha_core::wal::{SegmentSize, history};
+use biha_core::{HistoryEntry, Lsn, Timeline};
 use tempfile::TempDir;
 
-use super::timeline::Fork;
 use crate::tools::{Show, Tools, run};
 
 /// The event of a check in `biha.history()` begins with this, and the result follows.
@@ -24,40 +24,27 @@ const HEADER: usize = 40;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Wal {
     pub system_identifier: u64,
-    pub segment_size: u64,
+    pub segment_size: SegmentSize,
     /// The newest timeline, and where it ends by now.
     pub timeline: Timeline,
     pub end: Lsn,
-    /// Where the earlier ones end.
-    pub forks: Vec<Fork>,
+    pub history: Vec<HistoryEntry>,
 }
 
 impl Wal {
     /// Number of the last segment that is complete or begun.
     pub fn last_segment(&self) -> u64 {
-        self.end.0.saturating_sub(1) / self.segment_size
+        self.segment_size.ending_at(self.end)
     }
 
-    /// Name of the file that a recovery takes for a segment. The one in which a timeline ends is the next timeline's, which
-    /// repeats its beginning.
+    /// Name of the file that a recovery takes for a segment.
     pub fn file(&self, segment: u64) -> String {
-        let end = (segment + 1) * self.segment_size;
-        let timeline =
-            self.forks.iter().find(|fork| fork.at.0 >= end).map_or(self.timeline, |fork| fork.parent);
-        self.name(timeline, segment)
+        history::file_of(&self.history, segment, self.segment_size).unwrap_or_default()
     }
 
-    fn name(&self, timeline: Timeline, segment: u64) -> String {
-        let per_id = 0x1_0000_0000 / self.segment_size;
-        format!("{timeline:08X}{:08X}{:08X}", segment / per_id, segment % per_id)
-    }
-
-    /// Number of the segment in a file with this name; `None` if it is no WAL file.
+    /// Number of the segment in a file with this name, which a user may have typed in lower case; `None` if it is no WAL file.
     pub fn segment(&self, file: &str) -> Option<u64> {
-        let part = |range| u64::from_str_radix(file.get(range)?, 16).ok();
-        let is_name = file.len() == 24 && file.bytes().all(|byte| byte.is_ascii_hexdigit());
-        let per_id = 0x1_0000_0000 / self.segment_size;
-        is_name.then(|| Some(part(8..16)? * per_id + part(16..24)?))?
+        self.segment_size.number_of(&file.to_ascii_uppercase())
     }
 
     /// What is wrong with the header of a segment's file.
@@ -67,10 +54,9 @@ impl Wal {
             bytes[..length].copy_from_slice(&header[at..at + length]);
             u64::from_le_bytes(bytes)
         };
-        let begin = segment * self.segment_size;
-        let owner =
-            self.forks.iter().find(|fork| fork.at.0 > begin).map_or(self.timeline, |fork| fork.parent);
-        if number(8, 8) != begin {
+        let begin = self.segment_size.start(segment);
+        let owner = history::timeline_at(&self.history, begin).unwrap_or(self.timeline);
+        if number(8, 8) != begin.0 {
             Some(format!("it begins with the page of {}", Lsn(number(8, 8))))
         } else if number(24, 8) != self.system_identifier {
             Some("it is from another database system".to_owned())
@@ -102,7 +88,7 @@ pub fn check(
     mut place: impl FnMut(&str, &Path) -> Result<bool>,
 ) -> Result<Report> {
     let mut window = Window { tools, wal, directory: tempfile::tempdir()?, segments: Vec::new() };
-    let most = usize::try_from(TOGETHER / wal.segment_size)?.max(2);
+    let most = usize::try_from(TOGETHER / wal.segment_size.bytes())?.max(2);
     let (mut report, mut missing) = (Report::default(), Vec::new());
     for segment in from..=to {
         let name = wal.file(segment);
@@ -139,8 +125,8 @@ impl Wal {
         let could_not = || format!("could not read \"{}\"", path.display());
         let mut file = File::open(path).with_context(could_not)?;
         let length = file.metadata().with_context(could_not)?.len();
-        if length != self.segment_size {
-            return Ok(Some(format!("it has {length} bytes and not {}", self.segment_size)));
+        if length != self.segment_size.bytes() {
+            return Ok(Some(format!("it has {length} bytes and not {}", self.segment_size.bytes())));
         }
         let mut header = [0; HEADER];
         file.read_exact(&mut header).with_context(could_not)?;
@@ -159,17 +145,18 @@ struct Window<'a> {
 
 impl Window<'_> {
     fn path(&self, segment: u64) -> PathBuf {
-        self.directory.path().join(self.wal.name(self.wal.timeline, segment))
+        self.directory.path().join(self.wal.segment_size.file_name(self.wal.timeline, segment))
     }
 
     /// Has pg_waldump read the files. After a corrupt record it continues with the next file.
     fn read(&self, faults: &mut Vec<String>) -> Result<()> {
         let (Some(first), Some(last)) = (self.segments.first(), self.segments.last()) else { return Ok(()) };
-        let end = Lsn(((last + 1) * self.wal.segment_size).min(self.wal.end.0));
+        let size = self.wal.segment_size;
+        let end = size.end(*last).min(self.wal.end);
         let mut next = *first;
         // Where there is nothing behind a file's header there is no record.
-        while next * self.wal.segment_size + (HEADER as u64) < end.0 {
-            let begin = Lsn(next * self.wal.segment_size);
+        while size.start(next).0 + (HEADER as u64) < end.0 {
+            let begin = size.start(next);
             let mut command = self.tools.command("pg_waldump");
             command.arg("-q").arg("-p").arg(self.directory.path());
             command.args(["-t", &self.wal.timeline.to_string()]);
@@ -177,7 +164,7 @@ impl Window<'_> {
             let Err(error) = run(&mut command, Show::Failure) else { return Ok(()) };
             crate::interrupt::check()?;
             let (fault, at) = fault_and_place(&format!("{error:#}"));
-            let damaged = at.map_or(next, |at| at.0 / self.wal.segment_size).max(next);
+            let damaged = at.map_or(next, |at| size.containing(at)).max(next);
             faults.push(format!("{}: {fault}", self.wal.file(damaged)));
             next = damaged + 1;
         }
@@ -210,13 +197,14 @@ mod tests {
     const SIZE: u64 = 16 << 20;
 
     fn wal() -> Wal {
-        let fork = |parent, segment: u64, more: u64| Fork { parent, at: Lsn(segment * SIZE + more) };
+        let fork =
+            |timeline, segment: u64, more: u64| HistoryEntry { timeline, fork: Lsn(segment * SIZE + more) };
         Wal {
             system_identifier: 7,
-            segment_size: SIZE,
+            segment_size: SegmentSize::DEFAULT,
             timeline: 5,
             end: Lsn(0x101 * SIZE + 8),
-            forks: vec![fork(1, 3, 0x100), fork(3, 6, 0)],
+            history: vec![fork(1, 0, 0), fork(3, 3, 0x100), fork(5, 6, 0)],
         }
     }
 

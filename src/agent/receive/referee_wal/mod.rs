@@ -10,7 +10,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use biha_core::standby::REFUSAL_TIMEOUT;
-use biha_core::{HistoryEntry, Lsn, Mode, NodeId, Order, OrderId, OrderResult, Position, Repaired};
+use biha_core::wal::Flushed;
+use biha_core::wal::retention::Trim;
+use biha_core::{HistoryEntry, Mode, NodeId, Order, OrderId, OrderResult, Position, Repaired};
 use pgrx::{log, warning};
 
 use self::received::ReceivedWal;
@@ -232,9 +234,9 @@ impl RefereeWal {
             && self.trimmed_at.elapsed() > TRIM
         {
             self.trimmed_at = Instant::now();
-            let needed = needed_by_slowest(status);
-            match self.wal.trim(end, needed, xlog::max_slot_wal_keep_size()) {
-                Ok(Some(removed)) if needed < Some(removed) => warning!(
+            let slowest = needed_by_slowest(status);
+            match self.wal.trim(Trim { end, slowest, limit: xlog::max_slot_wal_keep_size() }) {
+                Ok(Some(removed)) if slowest.is_none_or(|flushed| flushed.lsn < removed) => warning!(
                     "removed the WAL before {removed} because of max_slot_wal_keep_size, although a data node may still need it"
                 ),
                 Ok(_) => {}
@@ -263,12 +265,12 @@ impl RefereeWal {
 }
 
 /// How far the slowest member that receives WAL has come; `None` if that is not known of all.
-fn needed_by_slowest(status: &board::Status) -> Option<Lsn> {
+fn needed_by_slowest(status: &board::Status) -> Option<Flushed> {
     let receives =
         |id: &NodeId| status.config.members.get(id).is_some_and(|member| member.mode != Mode::Referee);
     let others = status.members.iter().filter(|member| member.id != status.node && receives(&member.id));
-    let positions: Option<Vec<_>> = others.map(|member| member.position.map(|at| at.lsn)).collect();
-    positions?.into_iter().min()
+    let positions: Option<Vec<_>> = others.map(|member| member.position.map(Flushed::from)).collect();
+    positions?.into_iter().min_by_key(|flushed| flushed.lsn)
 }
 
 /// Where the leader writes, after it has run the statements `before`. Only the leader itself is sure to know its timeline: the

@@ -10,11 +10,13 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use biha_core::wal::retention::{self, Cut, Trim};
+use biha_core::wal::{SegmentName, SegmentSize};
 use biha_core::{HistoryEntry, Lsn, Position, Timeline};
 
 use crate::files::{create_private_directory, paths, remove, sync_directory};
+use crate::pg::wal_page;
 use crate::pg::walreader::{Files, WalReader};
-use crate::pg::{wal_page, wal_segment};
 use crate::wal::end::{self, End};
 use crate::wal::history;
 
@@ -22,8 +24,6 @@ use crate::wal::history;
 /// size.
 const SYSTEM_IDENTIFIER: u64 = 24;
 const SEGMENT_SIZE: u64 = 32;
-/// The ending of a segment's name that is not complete.
-const PARTIAL: &str = ".partial";
 const START: &str = "start";
 /// Zeros are written in pieces of this size.
 const ZEROS: [u8; 8192] = [0; 8192];
@@ -31,14 +31,6 @@ const ZEROS: [u8; 8192] = [0; 8192];
 /// The directory with that WAL.
 pub struct ReceivedWal {
     directory: PathBuf,
-}
-
-/// A file with WAL.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Segment {
-    timeline: Timeline,
-    start: Lsn,
-    name: String,
 }
 
 impl ReceivedWal {
@@ -73,17 +65,23 @@ impl ReceivedWal {
     }
 
     /// Where the WAL of one timeline's history ends; `None` if there is no record in it.
-    fn end_of(&self, files: &Files, segments: &[Segment], timeline: Timeline) -> Result<Option<End>, String> {
+    fn end_of(
+        &self,
+        files: &Files,
+        segments: &[SegmentName],
+        timeline: Timeline,
+    ) -> Result<Option<End>, String> {
         let chain = history::read_in(&self.directory, timeline).map_err(|e| e.to_string())?;
         let mut reader = WalReader::new(files.clone(), chain.clone()).ok_or("out of memory")?;
-        let last = segments.iter().filter(|segment| segment.timeline == timeline).map(|s| s.start).max();
+        let last = segments.iter().filter(|segment| segment.timeline == timeline).map(|s| s.number).max();
         // The last record may begin in an earlier segment than the one in which the WAL ends.
         let mut from = last;
-        while let Some(start) = from {
+        while let Some(number) = from {
+            let start = files.segment_size.start(number);
             if let Some(end) = reader.seek_first(start).then(|| end::read_on(&mut reader, &chain)).flatten() {
                 return Ok(Some(end));
             }
-            let earlier = segments.iter().map(|segment| segment.start).filter(|at| *at < start);
+            let earlier = segments.iter().map(|segment| segment.number).filter(|other| *other < number);
             from = earlier.max();
         }
         Ok(None)
@@ -138,10 +136,9 @@ impl ReceivedWal {
             read => read?,
         }
         file.read_exact_at(&mut identifier, SYSTEM_IDENTIFIER)?;
-        let size = u32::from_ne_bytes(size);
-        Ok(size.is_power_of_two().then(|| Files {
+        Ok(SegmentSize::new(u32::from_ne_bytes(size).into()).map(|segment_size| Files {
             directory: self.directory.clone(),
-            segment_size: size.into(),
+            segment_size,
             system_identifier: u64::from_ne_bytes(identifier),
             has_partial: true,
         }))
@@ -154,8 +151,8 @@ impl ReceivedWal {
             let file = OpenOptions::new().write(true).open(&path)?;
             match self.read_header(&path)? {
                 None => file.set_len(0)?,
-                Some(header) if file.metadata()?.len() < header.segment_size => {
-                    file.set_len(header.segment_size)?
+                Some(header) if file.metadata()?.len() < header.segment_size.bytes() => {
+                    file.set_len(header.segment_size.bytes())?
                 }
                 Some(_) => {}
             }
@@ -164,11 +161,11 @@ impl ReceivedWal {
     }
 
     /// All segments, by timeline and position.
-    fn segments(&self, size: u64) -> io::Result<Vec<Segment>> {
+    fn segments(&self, size: SegmentSize) -> io::Result<Vec<SegmentName>> {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.directory)? {
             let name = entry?.file_name();
-            found.extend(name.to_str().and_then(|name| Segment::of(name, size)));
+            found.extend(name.to_str().and_then(|name| size.parse(name)));
         }
         found.sort_unstable();
         Ok(found)
@@ -183,22 +180,20 @@ impl ReceivedWal {
             changed.push(START.to_owned());
         }
         let Some(size) = self.files()?.map(|files| files.segment_size) else { return Ok(changed) };
-        for segment in self.segments(size)? {
-            let path = self.directory.join(&segment.name);
-            match belongs(&segment, size, history) {
-                Belongs::Whole => continue,
-                Belongs::Not => fs::remove_file(&path)?,
-                Belongs::UpTo(fork) => {
-                    let has_changed = clear_after(&path, fork.0 - segment.start.0)?;
-                    if segment.name.ends_with(PARTIAL) && !has_changed {
+        for (segment, operation) in retention::cut(&self.segments(size)?, history, size) {
+            let path = self.directory.join(size.format(segment));
+            match operation {
+                Cut::Remove => fs::remove_file(&path)?,
+                Cut::ClearFrom(offset) => {
+                    if !clear_after(&path, offset)? && segment.is_partial {
                         continue;
                     }
                     // pg_receivewal continues with a partial segment, and after a complete one with the next.
-                    let whole = segment.name.trim_end_matches(PARTIAL);
-                    fs::rename(&path, self.directory.join(format!("{whole}{PARTIAL}")))?;
+                    let partial = size.format(SegmentName { is_partial: true, ..segment });
+                    fs::rename(&path, self.directory.join(partial))?;
                 }
             }
-            changed.push(segment.name);
+            changed.push(size.format(segment));
         }
         sync_directory(&self.directory)?;
         Ok(changed)
@@ -215,13 +210,14 @@ impl ReceivedWal {
     /// would request the old timeline at its end, and fail because the server then starts no stream (`ReceiveXlogStream` in receivelog.c).
     pub fn begin_next_timeline(&self, history: &[HistoryEntry]) -> io::Result<()> {
         let Some(size) = self.files()?.map(|files| files.segment_size) else { return Ok(()) };
-        let Some(last) = self.segments(size)?.pop().filter(|last| !last.name.ends_with(PARTIAL)) else {
+        let Some(last) = self.segments(size)?.pop().filter(|last| !last.is_partial) else {
             return Ok(());
         };
-        let Some(next) = history.iter().rfind(|entry| entry.fork.0 == last.start.0 + size) else {
+        let Some(next) = history.iter().rfind(|entry| entry.fork == size.end(last.number)) else {
             return Ok(());
         };
-        let name = wal_segment::file_name(next.timeline, next.fork.0 / size, size) + PARTIAL;
+        let name =
+            size.format(SegmentName { timeline: next.timeline, number: last.number + 1, is_partial: true });
         biha_io::durable_write(&self.directory.join(name), &[])
     }
 
@@ -237,37 +233,17 @@ impl ReceivedWal {
         sync_directory(&self.directory)
     }
 
-    /// The beginning of the oldest segment that a node needs which has flushed up to `flushed`; `None` if it may need all. That position
-    /// can lie within a record, which the node would fetch from its beginning. The segments must be sorted by position.
-    fn first_needed(&self, segments: &[Segment], flushed: Lsn) -> io::Result<Option<Lsn>> {
-        for segment in segments.iter().rev().filter(|segment| segment.start <= flushed) {
-            let first_end = wal_page::first_end_in(&self.directory.join(&segment.name), segment.start)?;
-            if first_end.is_some_and(|end| end <= flushed) {
-                return Ok(Some(segment.start));
-            }
-        }
-        Ok(None)
-    }
-
-    /// Removes segments that all others have (`needed` is where the slowest one is), and the oldest ones if there are more
-    /// than `limit` bytes. The segment in which the last record ends (`end`) stays, as do later segments. Returns the end of the
-    /// removed WAL, if any was removed.
-    pub fn trim(&self, end: Position, needed: Option<Lsn>, limit: u64) -> io::Result<Option<Lsn>> {
+    /// Removes old segments. Returns the end of the removed WAL, if any was removed.
+    pub fn trim(&self, trim: Trim) -> io::Result<Option<Lsn>> {
         let Some(size) = self.files()?.map(|files| files.segment_size) else { return Ok(None) };
-        let mut segments = self.segments(size)?;
-        segments.sort_by_key(|segment| segment.start);
-        let needed = needed.map_or(Ok(None), |flushed| self.first_needed(&segments, flushed))?;
-        let excess = segments.len().saturating_sub(usize::try_from(limit / size).unwrap_or(usize::MAX));
-        let is_obsolete = |(index, segment): &(usize, &Segment)| {
-            let next = Lsn(segment.start.0 + size);
-            next < end.lsn && (*index < excess || needed.is_some_and(|needed| next <= needed))
-        };
-        segments.truncate(segments.iter().enumerate().take_while(is_obsolete).count());
+        let path = |segment| self.directory.join(size.format(segment));
+        let first_end = |segment| wal_page::first_end_in(&path(segment), size.start(segment.number));
+        let segments = trim.obsolete(self.segments(size)?, size, first_end)?;
         let Some(last) = segments.last() else { return Ok(None) };
         // The last record may begin in a segment that is removed, and so may the record before a future fork.
         self.sync()?;
-        let mut removals = segments.iter().map(|segment| fs::remove_file(self.directory.join(&segment.name)));
-        while let Err(error) = self.set_start(end) {
+        let mut removals = segments.iter().map(|segment| fs::remove_file(path(*segment)));
+        while let Err(error) = self.set_start(trim.end) {
             match error.kind() {
                 // On a full disk, only a removal makes space for that file.
                 io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
@@ -277,7 +253,7 @@ impl ReceivedWal {
             }
         }
         removals.collect::<io::Result<()>>()?;
-        Ok(Some(Lsn(last.start.0 + size)))
+        Ok(Some(size.end(last.number)))
     }
 }
 
@@ -288,41 +264,11 @@ pub fn parse_position(text: &str) -> Option<Position> {
 }
 
 fn is_segment(name: &str) -> bool {
-    // Whether it is a segment's name does not depend on the size.
-    wal_segment::start(name.trim_end_matches(PARTIAL), 1).is_some()
+    SegmentSize::SMALLEST.parse(name).is_some()
 }
 
 fn is_partial(name: &str) -> bool {
-    is_segment(name) && name.ends_with(PARTIAL)
-}
-
-impl Segment {
-    fn of(name: &str, size: u64) -> Option<Segment> {
-        let whole = name.strip_suffix(PARTIAL).unwrap_or(name);
-        let start = wal_segment::start(whole, size)?;
-        let timeline = Timeline::from_str_radix(whole.get(..8)?, 16).ok()?;
-        Some(Segment { timeline, start, name: name.to_owned() })
-    }
-}
-
-/// How much of a segment is on a history.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Belongs {
-    Whole,
-    /// Up to the position where the history has left the segment's timeline.
-    UpTo(Lsn),
-    Not,
-}
-
-fn belongs(segment: &Segment, size: u64, history: &[HistoryEntry]) -> Belongs {
-    let Some(at) = history.iter().position(|entry| entry.timeline == segment.timeline) else {
-        return Belongs::Not;
-    };
-    match history.get(at + 1).map(|next| next.fork) {
-        Some(fork) if fork <= segment.start => Belongs::Not,
-        Some(fork) if fork.0 < segment.start.0 + size => Belongs::UpTo(fork),
-        _ => Belongs::Whole,
-    }
+    SegmentSize::SMALLEST.parse(name).is_some_and(|name| name.is_partial)
 }
 
 /// Writes zeros from this offset to the end of the file, durably. Returns false if there was nothing else before.
@@ -351,7 +297,8 @@ fn clear_after(path: &Path, from: u64) -> io::Result<bool> {
 mod tests {
     use super::*;
 
-    const MB: u64 = 1 << 20;
+    const SIZE: SegmentSize = SegmentSize::SMALLEST;
+    const MB: u64 = SIZE.bytes();
 
     fn history() -> Vec<HistoryEntry> {
         [(1, 0), (4, 3 * MB + 5), (9, 5 * MB)]
@@ -365,7 +312,7 @@ mod tests {
         for name in names {
             let mut content = vec![1; MB as usize];
             content[SEGMENT_SIZE as usize..][..4].copy_from_slice(&(MB as u32).to_ne_bytes());
-            content[8..16].copy_from_slice(&Segment::of(name, MB).unwrap().start.0.to_ne_bytes());
+            content[8..16].copy_from_slice(&SIZE.start(SIZE.number_in(name).unwrap()).0.to_ne_bytes());
             content[16..20].copy_from_slice(&100_u32.to_ne_bytes());
             fs::write(directory.path().join(name), content).unwrap();
         }
@@ -378,8 +325,12 @@ mod tests {
         Position { timeline: 1, lsn: Lsn(lsn) }
     }
 
+    fn trim(wal: &ReceivedWal, slowest: Option<u64>, limit: u64) -> Option<Lsn> {
+        wal.trim(Trim { end: at(5 * MB), slowest: slowest.map(|lsn| at(lsn).into()), limit }).unwrap()
+    }
+
     fn names(wal: &ReceivedWal) -> Vec<String> {
-        wal.segments(MB).unwrap().into_iter().map(|segment| segment.name).collect()
+        wal.segments(SIZE).unwrap().into_iter().map(|segment| SIZE.format(segment)).collect()
     }
 
     #[test]
@@ -414,12 +365,12 @@ mod tests {
     fn the_oldest_segments_go_first_and_the_last_one_stays() {
         let all = [1, 2, 3, 4].map(|number| format!("00000001000000000000000{number}"));
         let (_directory, wal) = with(&all.each_ref().map(String::as_str));
-        let trim_to = |flushed| wal.trim(at(5 * MB), Some(Lsn(flushed)), 100 * MB).unwrap();
+        let trim_to = |flushed| trim(&wal, Some(flushed), 100 * MB);
         assert_eq!(trim_to(2 * MB + 96), None, "the slowest node has a part of a record");
         assert_eq!(trim_to(2 * MB + 144), Some(Lsn(2 * MB)), "all others have the first segment");
-        assert_eq!(wal.trim(at(5 * MB), None, 2 * MB).unwrap(), Some(Lsn(3 * MB)), "the limit");
+        assert_eq!(trim(&wal, None, 2 * MB), Some(Lsn(3 * MB)), "the limit");
         assert_eq!(names(&wal), all[2..]);
-        assert_eq!(wal.trim(at(5 * MB), Some(Lsn(u64::MAX)), 0).unwrap(), Some(Lsn(4 * MB)));
+        assert_eq!(trim(&wal, Some(u64::MAX), 0), Some(Lsn(4 * MB)));
         assert_eq!(names(&wal), all[3..]);
     }
 
@@ -427,7 +378,7 @@ mod tests {
     fn the_position_outlasts_its_segments_and_falls_only_to_a_fork() {
         let all = [3, 4, 5, 6].map(|number| format!("00000001000000000000000{number}"));
         let (_directory, wal) = with(&all.each_ref().map(String::as_str));
-        wal.trim(at(5 * MB), None, 0).unwrap();
+        trim(&wal, None, 0);
         assert_eq!(names(&wal), all[1..], "an incomplete record fills the last two segments");
         assert_eq!(wal.start(), Ok(at(5 * MB)));
         wal.cut(&history()).unwrap();

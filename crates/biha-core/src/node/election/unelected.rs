@@ -2,7 +2,7 @@
 //! be needed for the leader against which it will be rewound, and it may have the only copy of acknowledged commits. So it votes by the
 //! position at which it left the WAL of elected leaders, and a candidate with less fetches the WAL up to there.
 
-use crate::history::HistoryEntry;
+use crate::wal::history::HistoryEntry;
 use crate::{NodeId, Position, Revision};
 
 use crate::node::{Node, Wal};

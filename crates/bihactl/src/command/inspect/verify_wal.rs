@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, anyhow};
+use biha_core::wal::history;
 use biha_core::{
     Event, EventKind, EventRecord, Incarnation, NodeId, Step, Term, Timeline, history_file_name,
 };
@@ -21,7 +22,6 @@ use crate::outcome::refused;
 use crate::sql::describe;
 use crate::wal::archive::Archive;
 use crate::wal::check::{EVENT, Report, WHOLE, Wal, check};
-use crate::wal::timeline::Fork;
 use crate::{files, ui};
 
 /// Verify the WAL of the local node and of the archive.
@@ -174,10 +174,13 @@ fn archive(
     }
     // Recovery finds the newest timeline through these files.
     let history = history_file_name(wal.timeline);
-    if !wal.forks.is_empty() {
+    if wal.history.len() > 1 {
         match archive.read(&history)? {
             None => add(format!("{history} is missing: a recovery would end on an older timeline")),
-            Some(text) if Fork::all(&String::from_utf8_lossy(&text)) != wal.forks => {
+            Some(text)
+                if history::parse(wal.timeline, &String::from_utf8_lossy(&text)).as_ref()
+                    != Some(&wal.history) =>
+            {
                 add(format!("{history} belongs to another cluster"));
             }
             Some(_) => {}
@@ -210,7 +213,8 @@ fn wal(args: &VerifyWal, dir: &DataDir, server: &LocalServer) -> Result<Wal> {
         segment_size: control.segment_size,
         timeline,
         end,
-        forks: Fork::all(&history.unwrap_or_default()),
+        history: history::parse(timeline, &history.unwrap_or_default())
+            .ok_or_else(|| refused(format!("file {} in pg_wal is not valid", history_file_name(timeline))))?,
     })
 }
 

@@ -8,7 +8,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
-use biha_core::{Level, Lsn, Timeline, history_file_name};
+use biha_core::wal::{RecoveryStart, SegmentSize, history};
+use biha_core::{Level, Lsn, Position, Timeline, history_file_name};
 use clap::Args;
 use serde_json::json;
 
@@ -30,7 +31,7 @@ use crate::steps::{self, PrivateServer};
 use crate::tools::{self, Show, Tools};
 use crate::undo::Undo;
 use crate::wal::archive::{Archive, shell};
-use crate::wal::timeline::{Begin, Fork, later_segments, newest};
+use crate::wal::timeline::{later_segments, newest};
 use crate::{files, interrupt, pid_file, report, ui};
 
 const SECRET: u32 = 0o600;
@@ -463,7 +464,7 @@ impl Place<'_> {
     }
 
     /// The archive, if the copy or the operator says how to reach it, and it has what the backup begins with.
-    fn archive(&self, dir: &DataDir, server: &LocalServer, begin: &Begin) -> Result<Archive> {
+    fn archive(&self, dir: &DataDir, server: &LocalServer, begin: &RecoveryStart) -> Result<Archive> {
         if let Some(command) = &self.recovery.backup.restore_command {
             write_settings(dir, &[("restore_command", command.clone())])?;
         }
@@ -518,11 +519,16 @@ impl Place<'_> {
         let timeline = Timeline::from_str_radix(row.get(2), 16)?;
         let history =
             files::read_text(&dir.file("pg_wal").join(history_file_name(timeline)))?.unwrap_or_default();
-        let fork = Fork::all(&history).pop().context("the server has not opened a new timeline")?;
+        let history = history::parse(timeline, &history).unwrap_or_default();
+        let fork = history::switch_points(&history)
+            .next_back()
+            .context("the server has not opened a new timeline")?;
         let last = last.unwrap_or_else(|| "the end of the backup".to_owned());
         let before = before.map(|seconds| format!("; {} before the time that you named", duration(seconds)));
-        ui::say(&format!("restored to {last} on timeline {}{}", fork.parent, before.unwrap_or_default()));
-        Ok(Reached { timeline, fork, segment_size: u64::try_from(row.get::<_, i64>(3))?, missing: None })
+        ui::say(&format!("restored to {last} on timeline {}{}", fork.timeline, before.unwrap_or_default()));
+        let segment_size =
+            SegmentSize::new(row.get::<_, i64>(3).try_into()?).context("invalid wal_segment_size")?;
+        Ok(Reached { timeline, fork, segment_size, missing: None })
     }
 
     /// A tool that sets a recovery_end_command has put WAL beside the data, for this recovery alone.
@@ -561,15 +567,15 @@ struct Reached {
     /// The new timeline.
     timeline: Timeline,
     /// Where it has left the one before.
-    fork: Fork,
-    segment_size: u64,
+    fork: Position,
+    segment_size: SegmentSize,
     /// What is missing, if all was wanted.
     missing: Option<String>,
 }
 
 /// Is there WAL in the archive that should have been applied, and was not?
 fn missing(reached: &Reached, wanted: Timeline, archive: &Archive) -> Result<Option<String>> {
-    let Fork { parent, at } = reached.fork;
+    let Position { timeline: parent, lsn: at } = reached.fork;
     if parent != wanted {
         return Ok(Some(format!(
             "WAL is missing in the archive: timeline {parent} ends at {at}, before the change to timeline {wanted}"
@@ -586,7 +592,7 @@ fn missing(reached: &Reached, wanted: Timeline, archive: &Archive) -> Result<Opt
 }
 
 /// The search is announced because it takes a minute with a command that needs a second for each answer.
-fn newest_timeline(begin: &Begin, archive: &Archive) -> Result<Timeline> {
+fn newest_timeline(begin: &RecoveryStart, archive: &Archive) -> Result<Timeline> {
     ui::say("searching the archive for the newest timeline");
     newest(begin, |name| archive.read(name))
 }
@@ -628,13 +634,13 @@ fn check_time(tools: &Tools, time: &str) -> Result<()> {
 }
 
 /// Where recovery begins, by the copy's own files.
-fn begin(dir: &DataDir, server: &LocalServer) -> Result<Begin> {
+fn begin(dir: &DataDir, server: &LocalServer) -> Result<RecoveryStart> {
     if let Some(label) = files::read_text(&dir.file("backup_label"))? {
-        return Begin::of_label(&label).context("unexpected content of backup_label");
+        return RecoveryStart::of_label(&label).context("unexpected content of backup_label");
     }
     let mut command = server.tools.command("pg_controldata");
     let text = tools::run(command.arg("-D").arg(&dir.path), Show::Failure)?;
-    Begin::of_control(&text).context("unexpected output of pg_controldata")
+    RecoveryStart::of_control(&text).context("unexpected output of pg_controldata")
 }
 
 /// Does the configuration say where to stop? The backup's command may have written that.
