@@ -7,6 +7,7 @@ pub mod command;
 pub mod conf;
 pub mod datadir;
 pub mod files;
+pub mod http;
 pub mod interrupt;
 pub mod local_server;
 pub mod outcome;

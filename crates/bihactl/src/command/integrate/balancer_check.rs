@@ -1,12 +1,16 @@
 //! `bihactl check-balancer`: the checks that Keepalived runs on a balancer's host, where curl may be missing.
 
-use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
+use crate::http::{self, Connection, Framing};
 use crate::outcome::refused;
 
 /// How long connecting and the answer may each take.
@@ -37,33 +41,26 @@ enum Check {
 /// Exit status 1 if the check fails.
 pub fn run(args: &CheckBalancer) -> Result<()> {
     let address = args.address;
-    let passes = match args.check {
-        Check::Liveness => is_ok(address, "/liveness"),
-        Check::Health => is_ok(address, "/health"),
-        Check::Pgbouncer => ask(address, &GSSENC_REQUEST).map(|answer| matches!(&answer, b"N" | b"G")),
-    };
-    match passes {
+    match http::runtime()?.block_on(passes(args)) {
         Ok(true) => Ok(()),
         Ok(false) => Err(refused(format!("the check of {address} failed"))),
         Err(error) => Err(refused(format!("no response from {address}: {error}"))),
     }
 }
 
-fn is_ok(address: SocketAddr, path: &str) -> io::Result<bool> {
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    Ok(&ask(address, request.as_bytes())? == b"HTTP/1.1 200")
-}
-
-/// Returns the first `N` bytes of the answer.
-fn ask<const N: usize>(address: SocketAddr, request: &[u8]) -> io::Result<[u8; N]> {
-    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.write_all(request)?;
-    let mut answer = [0; N];
-    match stream.read_exact(&mut answer) {
-        Err(error) if error.kind() == ErrorKind::WouldBlock => Err(ErrorKind::TimedOut.into()),
-        result => result.map(|()| answer),
-    }
+async fn passes(args: &CheckBalancer) -> io::Result<bool> {
+    let mut socket = timeout(TIMEOUT, TcpStream::connect(args.address)).await??;
+    let path = match args.check {
+        Check::Liveness => "/liveness",
+        Check::Health => "/health",
+        Check::Pgbouncer => {
+            socket.write_all(&GSSENC_REQUEST).await?;
+            return Ok(matches!(timeout(TIMEOUT, socket.read_u8()).await??, b'N' | b'G'));
+        }
+    };
+    let head = timeout(TIMEOUT, Connection::new(socket).get(&args.address.to_string(), path, Framing::Close))
+        .await??;
+    Ok(head.status == 200)
 }
 
 #[cfg(test)]

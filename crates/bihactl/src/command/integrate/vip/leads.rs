@@ -14,7 +14,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Exit status 1 if the server accepts no writes, or does not answer.
 pub fn run(args: &OwnHttp) -> Result<()> {
-    match Server::at(args.http, args.https).ask(REQUEST_TIMEOUT) {
+    match Server::at(args.http, args.https)?.ask(REQUEST_TIMEOUT) {
         Ok(answer) if answer.lease.is_some() => Ok(()),
         Ok(answer) => Err(refused(answer.text)),
         Err(error) => Err(refused(no_server(args.http, &error))),

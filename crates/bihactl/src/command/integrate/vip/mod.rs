@@ -13,7 +13,6 @@ mod lease;
 mod netlink;
 mod probe;
 mod server;
-mod tls;
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -165,7 +164,7 @@ fn is_left_over(args: &Vip, interface: &Interface, assigned: &[Assigned]) -> Res
 /// Fails if another machine has the address although this one's server leads. While another one leads, it rightly has it.
 fn expect_free(args: &Vip, interface: &Interface, hardware: [u8; 6]) -> Result<()> {
     let address = args.address.address;
-    let mut server = Server::at(args.server.http, args.server.https);
+    let mut server = Server::at(args.server.http, args.server.https)?;
     let begin = now();
     while server.ask(REQUEST_TIMEOUT).is_ok_and(|answer| answer.lease.is_some())
         && let Some(owner) = probe::who_has(interface, hardware, address).map_err(explain)?
@@ -194,7 +193,7 @@ fn explain(error: io::Error) -> anyhow::Error {
 
 /// Keeps the address where it belongs, until a signal comes.
 fn follow(args: &Vip, holder: &mut Holder) -> Result<()> {
-    let (address, mut server) = (args.address.address, Server::at(args.server.http, args.server.https));
+    let (address, mut server) = (args.address.address, Server::at(args.server.http, args.server.https)?);
     let mut lease: Option<Lease> = None;
     let mut log = Log::default();
     while !interrupt::requested() {
@@ -240,6 +239,9 @@ fn follow(args: &Vip, holder: &mut Holder) -> Result<()> {
 /// Why a server that cannot be asked does not lead.
 fn no_server(address: SocketAddr, error: &io::Error) -> String {
     match error.kind() {
+        crate::http::REQUIRES_TLS => {
+            format!("{address}: the server requires HTTPS (biha.http_ssl): add --https")
+        }
         ErrorKind::InvalidData => format!("{address}: {error}"),
         ErrorKind::ConnectionRefused => {
             format!(

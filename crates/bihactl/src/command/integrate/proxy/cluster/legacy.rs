@@ -6,7 +6,8 @@ use biha_core::{NodeId, Term};
 use biha_io::routing::{Member, MemberState, Report, Role};
 use serde_json::Value;
 
-use super::http::{Client, not_a_node};
+use super::http::{Client, next_line};
+use crate::http::not_a_node;
 
 /// Asks the node once.
 pub async fn poll(client: &mut Client, max_lag: u64) -> io::Result<Report> {
@@ -17,7 +18,7 @@ pub async fn poll(client: &mut Client, max_lag: u64) -> io::Result<Report> {
 
 async fn get(client: &mut Client, path: &str) -> io::Result<(u16, Value)> {
     let (status, mut body) = client.get(path).await?;
-    let text = body.next().await?.unwrap_or_default();
+    let text = next_line(&mut body).await?.unwrap_or_default();
     Ok((status, serde_json::from_str(&text).map_err(|_| not_a_node())?))
 }
 

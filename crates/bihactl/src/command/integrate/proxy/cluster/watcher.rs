@@ -13,10 +13,11 @@ use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::http::{Client, Lines, not_a_node};
+use super::http::{Client, next_line};
 use super::legacy;
 use crate::command::integrate::proxy::endpoint::Endpoint;
 use crate::command::integrate::proxy::resolver::Resolver;
+use crate::http::{Connection, not_a_node};
 use crate::unverified_tls;
 
 /// Shortest time between two connections to a node. It is also the poll interval for nodes that offer no stream.
@@ -102,7 +103,7 @@ impl Watcher {
         if stream.peer_cred()?.uid() != geteuid().as_raw() {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
-        self.follow(Lines::new(Box::new(stream))).await
+        self.follow(Connection::new(stream)).await
     }
 
     async fn follow_http(&mut self, client: &mut Client, max_lag: u64) -> io::Result<()> {
@@ -121,10 +122,10 @@ impl Watcher {
 
     /// Reads server-sent events. A node ends a stream after an hour, or after one report if it has too many, so the last report stays
     /// valid until the next connection fails.
-    async fn follow(&mut self, mut events: Lines) -> io::Result<()> {
+    async fn follow(&mut self, mut events: Connection) -> io::Result<()> {
         let mut has_reported = false;
         loop {
-            let line = match events.next().await {
+            let line = match next_line(&mut events).await {
                 Ok(Some(line)) => line,
                 Ok(None) if has_reported => return Ok(()),
                 Ok(None) => return Err(not_a_node()),
