@@ -274,7 +274,7 @@ fn poll(range: BlockRange, running: Running) -> Option<Running> {
                 return Some(Running::ByLeader { leader, psql, since });
             }
             let page = range.first.relation_path();
-            let text = match psql.result(REPAIR_TIMEOUT) {
+            let text = match psql.result(REPAIR_TIMEOUT).map(drop) {
                 // The page is in a buffer now. The file has it after the next checkpoint.
                 Ok(()) => {
                     forget(range);

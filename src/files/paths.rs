@@ -101,5 +101,3 @@ pub const RECEIVED_WAL: &str = "pg_biha/wal";
 pub const RECEIVE_LOG: &str = "pg_biha/receive.log";
 /// What `restore_command` has answered to the agent's last question.
 pub const ARCHIVED_HISTORY: &str = "pg_biha/archived.history";
-/// What another member's server has answered to the agent's last query.
-pub const ANSWER: &str = "pg_biha/answer";

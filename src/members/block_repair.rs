@@ -11,16 +11,16 @@
 //! [`BlockState`] decides which pages of a server are trustworthy.
 
 use std::fmt::{self, Display, Formatter};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use biha_core::{Mode, NodeId, Position};
 
 use crate::board::block_repairs::{Refusal, Repair};
 use crate::board::{self, Status};
 use crate::members::block_state::BlockState;
-use crate::members::psql::Psql;
+use crate::members::psql::{self, Psql};
 use crate::pg::block::{self, Page, Place, Stored};
-use crate::pg::{recovery, wait, xlog};
+use crate::pg::{recovery, xlog};
 
 /// How long a member may take to replay what the leader has written by now. It is a bit less than [`QUERY_TIMEOUT`].
 const REPLAY: &str = "25 s";
@@ -238,21 +238,11 @@ fn ask_others(status: &Status, place: &Place) -> (Answers, Vec<(NodeId, String)>
         .map(|(id, _)| *id);
     let is_online = |id: &NodeId| status.members.iter().any(|member| member.id == *id && member.online);
     let (online, away): (Vec<NodeId>, Vec<NodeId>) = data.partition(is_online);
-    let mut asked: Vec<_> =
-        online.into_iter().map(|id| (id, Psql::ask(id, NAME, &[&replayed, &question]))).collect();
-    let end = Instant::now() + QUERY_TIMEOUT;
-    while asked.iter_mut().any(|(_, psql)| psql.as_mut().is_ok_and(Psql::is_running)) && Instant::now() < end
-    {
-        wait::latch(Duration::from_millis(2));
-        pgrx::check_for_interrupts!();
-    }
+    let asked = psql::run_on(online, QUERY_TIMEOUT, |id| Psql::start(id, NAME, &[&replayed, &question]));
     let mut silent: Vec<_> = away.into_iter().map(|id| (id, "it is offline".to_owned())).collect();
     let mut answers = Vec::new();
-    for (id, psql) in asked {
-        let answer = psql
-            .and_then(|psql| psql.answer(QUERY_TIMEOUT))
-            .map_err(|error| error.to_string())
-            .and_then(|text| parse(&text, place.block));
+    for (id, output) in asked {
+        let answer = output.map_err(|error| error.to_string()).and_then(|text| parse(&text, place.block));
         match answer {
             Ok(copy) => answers.push((id, copy)),
             Err(why) => silent.push((id, why.trim_end_matches('.').to_owned())),

@@ -20,7 +20,7 @@ const STREAM: [&str; 2] = [r"\connect -reuse-previous=on replication=true", "IDE
 /// Logs in to all other members that have the cluster's WAL. Returns for each why that failed, or `None` if it did not.
 pub fn try_all(config: &ClusterConfig) -> Vec<(NodeId, Option<String>)> {
     let attempts = psql::run_on_all(config, LOGIN_TIMEOUT, begin).into_iter();
-    attempts.map(|(id, error)| (id, error.map(|error| error.to_string()))).collect()
+    attempts.map(|(id, output)| (id, output.err().map(|error| error.to_string()))).collect()
 }
 
 /// Begins the same logins to one member, encrypted and verified.

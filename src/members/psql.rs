@@ -5,15 +5,19 @@
 //! which waits on their latch; an exiting postmaster has no latch, and uses `lifecycle/repair/source_server.rs`.
 
 use std::fmt::{self, Display, Formatter};
-use std::io::{ErrorKind, Read};
+use std::fs::File;
+use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use biha_core::{ClusterConfig, Mode, NodeId};
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde::de::DeserializeOwned;
 
-use crate::members::conninfo;
+use crate::members::{conninfo, rows};
 use crate::pg::exec::OwnedChild;
 use crate::pg::{postmaster, wait};
 use crate::settings::guc;
@@ -27,14 +31,33 @@ pub enum PsqlError {
     TimedOut(Duration),
     /// The caller has stopped waiting.
     Abandoned,
-    /// The connection or a statement has failed, with this message of libpq or of the other server.
+    /// The connection has failed, or the answer is malformed.
     Failed(String),
+    /// The other server has raised an error.
+    Statement { sqlstate: String, message: String },
+}
+
+impl PsqlError {
+    pub fn has_sqlstate(&self, wanted: &str) -> bool {
+        matches!(self, PsqlError::Statement { sqlstate, .. } if sqlstate == wanted)
+    }
+
+    /// Interprets the standard error of a psql that has failed.
+    fn of(messages: &str) -> PsqlError {
+        messages
+            .lines()
+            .rev()
+            .find_map(statement_error)
+            .unwrap_or_else(|| PsqlError::Failed(reason(messages)))
+    }
 }
 
 impl Display for PsqlError {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            PsqlError::NotRun(text) | PsqlError::Failed(text) => f.write_str(text),
+            PsqlError::NotRun(text)
+            | PsqlError::Failed(text)
+            | PsqlError::Statement { message: text, .. } => f.write_str(text),
             PsqlError::TimedOut(timeout) => write!(f, "no answer within {} s", timeout.as_secs()),
             PsqlError::Abandoned => f.write_str("the answer is no longer needed"),
         }
@@ -51,109 +74,103 @@ pub fn command(conninfo: &str, commands: &[&str]) -> Command {
     psql
 }
 
-/// A running psql.
-pub struct Psql(OwnedChild);
+/// A running psql. Its output is collected in anonymous files, which unlike pipes need no reader while psql runs.
+pub struct Psql {
+    child: OwnedChild,
+    output: File,
+    errors: File,
+}
 
 impl Psql {
     /// Has psql carry out these commands, each in a transaction of its own, as user biha_replication_user in database
-    /// biha_db. `name` is the connection's `application_name`. The output is discarded.
+    /// biha_db. `name` is the connection's `application_name`.
     pub fn start(member: NodeId, name: &str, commands: &[&str]) -> Result<Psql, PsqlError> {
-        Self::start_with_output(member, name, commands, Stdio::null())
-    }
-
-    /// As [`Psql::start`], but [`Psql::answer`] returns the output. Until then it must fit into a pipe: 64 kB.
-    pub fn ask(member: NodeId, name: &str, commands: &[&str]) -> Result<Psql, PsqlError> {
-        Self::start_with_output(member, name, commands, Stdio::piped())
-    }
-
-    fn start_with_output(
-        member: NodeId,
-        name: &str,
-        commands: &[&str],
-        output: Stdio,
-    ) -> Result<Psql, PsqlError> {
         let conninfo = conninfo::for_repair(member).map_err(PsqlError::NotRun)?;
-        Self::spawn(&conninfo, name, commands, output)
+        Self::spawn(command(&conninfo::named(&conninfo, name), commands), None)
     }
 
     /// As [`Psql::start`], but with the connection that a cluster makes if it requires encryption.
     pub fn start_encrypted(member: NodeId, name: &str, commands: &[&str]) -> Result<Psql, PsqlError> {
         let conninfo = conninfo::for_repair(member).map_err(PsqlError::NotRun)?;
-        Self::spawn(&conninfo::encrypted(&conninfo), name, commands, Stdio::null())
+        Self::spawn(command(&conninfo::named(&conninfo::encrypted(&conninfo), name), commands), None)
     }
 
-    fn spawn(conninfo: &str, name: &str, commands: &[&str], output: Stdio) -> Result<Psql, PsqlError> {
-        let mut psql = command(&conninfo::named(conninfo, name), commands);
-        psql.stdout(output).stderr(Stdio::piped());
-        OwnedChild::start(&mut psql)
-            .map(Psql)
-            .map_err(|error| PsqlError::NotRun(format!("could not start psql: {error}")))
+    /// Starts a psql that reads its statements from `socket`, answers there, and exits at the first error. Any thread may call this.
+    pub fn start_session(conninfo: &str, name: &str, socket: UnixStream) -> Result<Psql, PsqlError> {
+        let mut psql = command(&conninfo::named(conninfo, name), &[]);
+        let options = biha_core::session_options(pgrx::pg_sys::PG_MAJORVERSION_NUM);
+        psql.env("PGOPTIONS", options + " -c client_min_messages=error");
+        Self::spawn(psql, Some(socket.into()))
     }
 
-    /// Does it still run?
+    fn spawn(mut psql: Command, socket: Option<OwnedFd>) -> Result<Psql, PsqlError> {
+        let file = || memfd_create(c"psql", MemfdFlags::CLOEXEC).map(File::from);
+        let start = || {
+            let (output, errors) = (file()?, file()?);
+            psql.args(["-v", "VERBOSITY=verbose"]).stderr(errors.try_clone()?);
+            match socket {
+                Some(socket) => psql.stdin(socket.try_clone()?).stdout(socket),
+                None => psql.stdout(output.try_clone()?),
+            };
+            io::Result::Ok(Psql { child: OwnedChild::start(&mut psql)?, output, errors })
+        };
+        start().map_err(|error| PsqlError::NotRun(format!("could not start psql: {error}")))
+    }
+
     pub fn is_running(&mut self) -> bool {
-        self.0.is_running()
+        self.child.is_running()
     }
 
-    /// Waits for the end of psql until `timeout` has passed, or until the answer is not needed any more. Fails with
-    /// psql's error message.
-    pub fn wait(mut self, timeout: Duration, is_superseded: impl Fn() -> bool) -> Result<(), PsqlError> {
-        wait::until(timeout, || !self.is_running() || is_superseded());
-        if self.is_running() && is_superseded() {
+    /// Waits for the output until `timeout` has passed, or until the answer is not needed any more.
+    pub fn wait(
+        mut self,
+        timeout: Duration,
+        mut gives_up: impl FnMut() -> bool,
+    ) -> Result<Vec<u8>, PsqlError> {
+        if wait::until(timeout, || !self.is_running() || gives_up()) && self.is_running() {
             return Err(PsqlError::Abandoned);
         }
         self.result(timeout)
     }
 
-    /// The result of a psql that had until `timeout` to end.
-    pub fn result(self, timeout: Duration) -> Result<(), PsqlError> {
-        self.answer(timeout).map(drop)
+    /// The output of a psql that had until `timeout` to end.
+    pub fn result(mut self, timeout: Duration) -> Result<Vec<u8>, PsqlError> {
+        match self.child.0.try_wait().map_err(unreadable)? {
+            None => Err(PsqlError::TimedOut(timeout)),
+            Some(status) if status.success() => contents(&self.output).map_err(unreadable),
+            Some(_) => Err(self.into_error()),
+        }
     }
 
-    /// The output of a psql that had until `timeout` to end.
-    pub fn answer(mut self, timeout: Duration) -> Result<String, PsqlError> {
-        if self.is_running() {
-            return Err(PsqlError::TimedOut(timeout));
-        }
-        let could_not = |error| PsqlError::NotRun(format!("could not wait for psql: {error}"));
-        let status = self.0.0.wait().map_err(could_not)?;
-        if status.success() {
-            let mut output = String::new();
-            if let Some(mut answer) = self.0.0.stdout.take() {
-                answer.read_to_string(&mut output).map_err(could_not)?;
-            }
-            return Ok(output);
-        }
-        let mut messages = Vec::new();
-        if let Some(mut errors) = self.0.0.stderr.take() {
-            errors.read_to_end(&mut messages).map_err(could_not)?;
-        }
-        Err(PsqlError::Failed(reason(&String::from_utf8_lossy(&messages))))
+    /// Ends psql, and returns its last error.
+    pub fn into_error(self) -> PsqlError {
+        contents(&self.errors)
+            .map_or_else(unreadable, |messages| PsqlError::of(&String::from_utf8_lossy(&messages)))
     }
 }
 
-/// Runs the commands as [`Psql::start`] does, and waits for an output of any length until `gives_up` returns true.
-pub fn long_answer(
+fn contents(file: &File) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
+    file.read_exact_at(&mut bytes, 0).map(|()| bytes)
+}
+
+fn unreadable(error: io::Error) -> PsqlError {
+    PsqlError::NotRun(format!("could not read from psql: {error}"))
+}
+
+/// The rows of queries that run in one session.
+pub fn query<Row: DeserializeOwned>(
     member: NodeId,
     name: &str,
-    commands: &[&str],
-    mut gives_up: impl FnMut() -> bool,
-) -> Result<String, PsqlError> {
-    let could_not = |error| PsqlError::NotRun(format!("could not read from psql: {error}"));
-    let (mut reader, writer) = UnixStream::pair().map_err(could_not)?;
-    reader.set_nonblocking(true).map_err(could_not)?;
-    let mut psql = Psql::start_with_output(member, name, commands, OwnedFd::from(writer).into())?;
-    let mut output = Vec::new();
-    loop {
-        let has_ended = !psql.is_running();
-        match reader.read_to_end(&mut output) {
-            Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(could_not(error)),
-            _ if has_ended => break,
-            _ if gives_up() => return Err(PsqlError::Abandoned),
-            _ => wait::latch(Duration::from_millis(1)),
-        }
-    }
-    psql.result(Duration::ZERO).map(|()| String::from_utf8_lossy(&output).into_owned())
+    queries: &[&str],
+    timeout: Duration,
+    gives_up: impl FnMut() -> bool,
+) -> Result<Vec<Row>, PsqlError> {
+    let statements: Vec<String> = queries.iter().map(|query| rows::statement(query)).collect();
+    let statements: Vec<&str> = statements.iter().map(String::as_str).collect();
+    let output = Psql::start(member, name, &statements)?.wait(timeout, gives_up)?;
+    rows::parse(&String::from_utf8_lossy(&output))
+        .ok_or_else(|| PsqlError::Failed("its answer is malformed".to_owned()))
 }
 
 /// Runs psql on every other member that has the cluster's WAL, as [`run_on`] does.
@@ -161,31 +178,43 @@ pub fn run_on_all(
     config: &ClusterConfig,
     timeout: Duration,
     start: impl Fn(NodeId, Mode) -> Result<Psql, PsqlError>,
-) -> Vec<(NodeId, Option<PsqlError>)> {
+) -> Vec<(NodeId, Result<String, PsqlError>)> {
     let mode = |id: &NodeId| config.members.get(id).map_or(Mode::Referee, |member| member.mode);
     let others = config.members.keys().filter(|id| **id != guc::node_id() && mode(id) != Mode::Referee);
-    run_on(&others.copied().collect::<Vec<_>>(), timeout, |id| start(id, mode(&id)))
+    run_on(others.copied(), timeout, |id| start(id, mode(&id)))
 }
 
-/// Runs psql on these members, on all at the same time and for as long as `timeout` says. Returns for each why that failed, or
-/// `None` if it did not.
+/// Runs psql on these members at the same time, and returns each output without its last line ending. An interrupt raises an ERROR.
 pub fn run_on(
-    members: &[NodeId],
+    members: impl IntoIterator<Item = NodeId>,
     timeout: Duration,
     start: impl Fn(NodeId) -> Result<Psql, PsqlError>,
-) -> Vec<(NodeId, Option<PsqlError>)> {
-    let mut attempts: Vec<_> = members.iter().map(|id| (*id, start(*id))).collect();
+) -> Vec<(NodeId, Result<String, PsqlError>)> {
+    let mut attempts: Vec<_> = members.into_iter().map(|id| (id, start(id))).collect();
     wait::until(timeout, || {
+        pgrx::check_for_interrupts!();
         !attempts.iter_mut().any(|(_, attempt)| attempt.as_mut().is_ok_and(Psql::is_running))
     });
-    attempts
-        .into_iter()
-        .map(|(id, attempt)| (id, attempt.and_then(|psql| psql.result(timeout)).err()))
-        .collect()
+    let text =
+        |psql: Psql| Ok(String::from_utf8_lossy(&psql.result(timeout)?).trim_end_matches('\n').to_owned());
+    attempts.into_iter().map(|(id, attempt)| (id, attempt.and_then(text))).collect()
+}
+
+/// libpq's verbose format is `SEVERITY:  SQLSTATE: message` in every language (`pqBuildErrorMessage3` in fe-protocol3.c).
+fn statement_error(line: &str) -> Option<PsqlError> {
+    let (severity, rest) = line.split_once(":  ")?;
+    let (sqlstate, message) = rest.split_once(": ")?;
+    let is_code = sqlstate.len() == 5
+        && sqlstate.bytes().all(|byte| byte.is_ascii_digit() || byte.is_ascii_uppercase());
+    // The classes before 03 are notices and warnings.
+    (is_code && sqlstate > "03").then(|| PsqlError::Statement {
+        sqlstate: sqlstate.to_owned(),
+        message: format!("{severity}:  {message}"),
+    })
 }
 
 /// The last error message. libpq may have tried several addresses, and each with and without encryption.
-pub fn reason(messages: &str) -> String {
+fn reason(messages: &str) -> String {
     // A line that begins with a tab goes with the one before, and only asks a question.
     let mut said = messages.lines().filter(|line| !line.starts_with('\t')).map(str::trim);
     let last = said.rfind(|line| !line.is_empty()).unwrap_or("psql failed");
@@ -211,5 +240,18 @@ mod tests {
             refused
         );
         assert_eq!(reason(""), "psql failed");
+    }
+
+    #[test]
+    fn the_sqlstate_is_found_in_any_language() {
+        let error = PsqlError::of(
+            "WARNUNG:  01000: a\nFEHLER:  42704: b: c\nHINT:  d\nLOCATION:  find_option, guc.c:1\n",
+        );
+        assert!(error.has_sqlstate("42704"));
+        assert_eq!(error.to_string(), "FEHLER:  b: c");
+        assert_eq!(
+            PsqlError::of("WARNING:  01000: a\npsql: error: lost\n"),
+            PsqlError::Failed("lost".to_owned())
+        );
     }
 }

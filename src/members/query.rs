@@ -1,12 +1,9 @@
-//! Asks another member's server for data, and reads files in its data directory. Only the agent does so: there is one
-//! file for the answer. The values are binary, and too large for the pipe through which other answers come.
+//! Reads binary values from another member's server, such as the files in its data directory.
 
-use std::fs;
 use std::time::Duration;
 
 use biha_core::NodeId;
 
-use crate::files::paths;
 use crate::members::psql::Psql;
 
 /// How long an answer may take. A segment of the WAL can be large.
@@ -67,15 +64,11 @@ pub fn select(
     query: &str,
     is_superseded: impl Fn() -> bool,
 ) -> Result<Vec<Option<Vec<u8>>>, String> {
-    let copy = format!(r"\copy ({query}) TO '{}' (FORMAT binary)", paths::ANSWER);
-    let commands = [before, &[copy.as_str()]].concat();
-    let answer = Psql::start(member, NAME, &commands)
-        .and_then(|psql| psql.wait(QUERY_TIMEOUT, is_superseded))
-        .map_err(|error| error.to_string())
-        .and_then(|()| fs::read(paths::ANSWER).map_err(|error| error.to_string()));
-    // Without an answer there is no file.
-    let _ = fs::remove_file(paths::ANSWER);
-    let answer = answer.map_err(|text| format!("node {member} has not answered: {text}"))?;
+    let copy = format!(r"\copy ({query}) TO pstdout (FORMAT binary)");
+    let commands = [&[r"\o /dev/null"], before, &[copy.as_str()]].concat();
+    let answer =
+        Psql::start(member, NAME, &commands).and_then(|psql| psql.wait(QUERY_TIMEOUT, is_superseded));
+    let answer = answer.map_err(|error| format!("node {member} has not answered: {error}"))?;
     rows(&answer).ok_or_else(|| format!("the answer of node {member} is corrupt"))
 }
 

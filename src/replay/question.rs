@@ -18,7 +18,7 @@ use crate::settings::guc;
 /// Setting it to a need raises an ERROR if this server does not have what is needed.
 pub const SETTING: &CStr = c"biha.can_replay";
 /// The prefix that marks an ERROR as the answer "no". It is part of the protocol between members, including those of biha 0.3.0, so it
-/// must never be reworded. psql passes nothing else of an ERROR on.
+/// must never be reworded.
 const NO: &str = "this node could not replay that: ";
 /// The leader makes a file with this name and its number in a directory while it asks for it.
 const MARK: &str = "biha.node-";
@@ -40,7 +40,7 @@ impl Answer {
     /// The answer of a psql that has set [`SETTING`], and has ended with this error.
     pub fn of(error: Option<PsqlError>) -> Answer {
         let Some(error) = error else { return Answer::Yes };
-        if let PsqlError::Failed(text) = &error
+        if let PsqlError::Statement { message: text, .. } = &error
             && let Some((_, missing)) = text.split_once(NO)
         {
             return Answer::No(missing.to_owned());
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn the_refusal_of_a_released_version_is_understood() {
-        let failed = |text: &str| PsqlError::Failed(text.to_owned());
+        let failed = |text: &str| PsqlError::Statement { sqlstate: "22023".into(), message: text.into() };
         let refusal = failed("ERROR:  this node could not replay that: allow_in_place_tablespaces is off");
         assert_eq!(Answer::of(Some(refusal)), Answer::No("allow_in_place_tablespaces is off".to_owned()));
         let other = failed("ERROR:  permission denied");

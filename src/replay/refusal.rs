@@ -12,7 +12,7 @@ use super::question::{self, Answer, SETTING};
 use super::{DEFAULT_TABLESPACE, Need};
 use crate::board::{self, Status};
 use crate::files;
-use crate::members::psql::{self, Psql};
+use crate::members::psql::{self, Psql, PsqlError};
 use crate::pg::place::database_directory;
 use crate::pg::utility::{NewPlace, UtilityStatement};
 use crate::pg::{recovery, settings, xact};
@@ -130,7 +130,7 @@ fn ask(status: &Status, others: &[NodeId], need: &Need) {
         match answer {
             Answer::Yes => {}
             Answer::No(missing) => unable.push((id, missing)),
-            Answer::Unknown(error) => unknown.push((id, without_answer(error.to_string()))),
+            Answer::Unknown(error) => unknown.push((id, without_answer(&error))),
         }
     }
     // What sessions begin with here is what this server's next start has.
@@ -147,16 +147,18 @@ fn ask(status: &Status, others: &[NodeId], need: &Need) {
 
 /// Runs these statements on the members, and returns the answer of each.
 fn put(members: &[NodeId], statements: &[&str]) -> Vec<(NodeId, Answer)> {
-    let ended = psql::run_on(members, QUERY_TIMEOUT, |id| Psql::start(id, NAME, statements));
-    ended.into_iter().map(|(id, error)| (id, Answer::of(error))).collect()
+    let ended = psql::run_on(members.iter().copied(), QUERY_TIMEOUT, |id| Psql::start(id, NAME, statements));
+    ended.into_iter().map(|(id, output)| (id, Answer::of(output.err()))).collect()
 }
 
 /// Why a member has not answered. An older biha does not know the question.
-fn without_answer(text: String) -> String {
-    if text.ends_with("\"biha\" is a reserved prefix.") {
+fn without_answer(error: &PsqlError) -> String {
+    // PostgreSQL raises this for an unknown setting with a reserved prefix.
+    const INVALID_NAME: &str = "42602";
+    if error.has_sqlstate(INVALID_NAME) {
         "it runs an older version of biha, which lacks this check".to_owned()
     } else {
-        text.trim_end_matches('.').to_owned()
+        error.to_string().trim_end_matches('.').to_owned()
     }
 }
 
@@ -217,8 +219,11 @@ mod tests {
 
     #[test]
     fn an_older_member_is_named_as_such() {
-        assert!(without_answer("DETAIL:  \"biha\" is a reserved prefix.".into()).contains("older version"));
-        assert_eq!(without_answer("Connection refused".into()), "Connection refused");
+        assert!(
+            without_answer(&PsqlError::Statement { sqlstate: "42602".into(), message: String::new() })
+                .contains("older version")
+        );
+        assert_eq!(without_answer(&PsqlError::Failed("Connection refused".into())), "Connection refused");
     }
 
     #[test]

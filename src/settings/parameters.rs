@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::client_rules::RuleFile;
 use super::{Invalid, cluster};
 
-/// The most bytes of JSON. A follower reads them in hexadecimal from the leader, through a pipe of 64 kB.
+/// The most bytes of JSON. A follower with biha 0.4.0 reads them in hexadecimal from the leader, through a pipe of 64 kB.
 pub const MAX_SIZE: usize = 30_000;
 /// Two identifiers and a dot.
 const MAX_NAME_LENGTH: usize = 127;

@@ -106,7 +106,7 @@ fn for_each_member(step: impl Fn(NodeId, Mode) -> Result<(), String>) -> Result<
 fn await_true(member: NodeId, query: &str) -> Result<(), String> {
     let end = Instant::now() + MEMBER_TIMEOUT;
     while Instant::now() < end {
-        if answer(Psql::ask(member, "biha_set_encryption", &[query]))?.trim() == "t" {
+        if answer(Psql::start(member, "biha_set_encryption", &[query]))? == b"t\n" {
             return Ok(());
         }
         wait::latch(POLL_INTERVAL);
@@ -115,10 +115,10 @@ fn await_true(member: NodeId, query: &str) -> Result<(), String> {
     Err(format!("It has not applied the change within {} s.", MEMBER_TIMEOUT.as_secs()))
 }
 
-fn answer(psql: Result<Psql, PsqlError>) -> Result<String, String> {
+fn answer(psql: Result<Psql, PsqlError>) -> Result<Vec<u8>, String> {
     let answered = psql.and_then(|mut psql| {
         wait_for(|| !psql.is_running());
-        psql.answer(MEMBER_TIMEOUT)
+        psql.result(MEMBER_TIMEOUT)
     });
     answered.map_err(|error| error.to_string())
 }

@@ -7,7 +7,7 @@ use pgrx::prelude::*;
 
 use super::command::submit;
 use super::{error_with_detail, published_status, require};
-use crate::members::psql::{self, Psql, PsqlError};
+use crate::members::psql::{self, Psql};
 
 /// How long all members together may take to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
@@ -36,14 +36,15 @@ fn refuse_older_members(config: &ClusterConfig, force: bool) {
     let refuse = |text: String, detail: &str, hint: &str| {
         error_with_detail(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, text, detail, hint)
     };
+    const UNDEFINED_OBJECT: &str = "42704";
     let ask = format!("SHOW {SETTING}");
     let answers =
         psql::run_on_all(config, QUERY_TIMEOUT, |id, _| Psql::start(id, "biha_service_mode", &[&ask]));
     let mut silent = Vec::new();
-    for (id, error) in answers {
-        match error {
+    for (id, answer) in answers {
+        match answer.err() {
             None => {}
-            Some(PsqlError::Failed(text)) if text.contains(SETTING) => refuse(
+            Some(error) if error.has_sqlstate(UNDEFINED_OBJECT) => refuse(
                 format!("node {id} runs biha 0.1.0, which does not support service mode"),
                 "It would still fail over automatically, and could not read the cluster's configuration.",
                 "Update biha on every node, restart them with \"bihactl restart --rolling\", and call this again.",

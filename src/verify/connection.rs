@@ -2,21 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use biha_core::{Mode, NodeId};
 
 use super::{Caller, Error};
 use crate::board::Status;
-use crate::members::{conninfo, psql};
-use crate::pg::exec::OwnedChild;
+use crate::members::conninfo;
+use crate::members::psql::{Psql, PsqlError};
 
 /// A request reads up to 128 MB, possibly from a slow and busy disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// What follows each answer.
+const END: &[u8] = b"\n.\n";
 const UNDEFINED_FUNCTION: &str = "42883";
 
 /// Carries encoded requests to a node, and their answers back. Sending is separate, so that all nodes can work at the same time.
@@ -62,7 +62,7 @@ struct Connection {
 }
 
 struct Session {
-    psql: OwnedChild,
+    psql: Psql,
     /// The standard input and output of psql.
     socket: UnixStream,
 }
@@ -72,23 +72,9 @@ impl Session {
         let (socket, theirs) = UnixStream::pair()?;
         socket.set_read_timeout(Some(POLL_INTERVAL))?;
         socket.set_write_timeout(Some(POLL_INTERVAL))?;
-        let mut psql = psql::command(&conninfo::named(address, "biha_verify"), &[]);
-        let options =
-            biha_core::session_options(pgrx::pg_sys::PG_MAJORVERSION_NUM) + " -c client_min_messages=error";
-        psql.args(["-v", "ON_ERROR_STOP=0", "-v", "VERBOSITY=terse"]).env("PGOPTIONS", options);
-        psql.stdin(OwnedFd::from(theirs.try_clone()?)).stdout(OwnedFd::from(theirs)).stderr(Stdio::piped());
-        Ok(Session { psql: OwnedChild::start(&mut psql)?, socket })
-    }
-
-    /// Ends psql, and returns its last error message.
-    fn end(mut self) -> String {
-        let errors = self.psql.0.stderr.take();
-        drop(self);
-        let mut messages = Vec::new();
-        match errors.map(|mut pipe| pipe.read_to_end(&mut messages)) {
-            Some(Err(error)) => error.to_string(),
-            _ => psql::reason(&String::from_utf8_lossy(&messages)),
-        }
+        let psql = Psql::start_session(address, "biha_verify", theirs)
+            .map_err(|error| io::Error::other(error.to_string()))?;
+        Ok(Session { psql, socket })
     }
 }
 
@@ -103,7 +89,7 @@ impl Connection {
         let mut session = match self.session.take() {
             Some(session) => session,
             None => Session::start(&self.address.clone().map_err(failed)?)
-                .map_err(|error| failed(format!("could not start psql: {error}")))?,
+                .map_err(|error| failed(error.to_string()))?,
         };
         let began = Instant::now();
         while began.elapsed() < ANSWER_TIMEOUT {
@@ -114,12 +100,15 @@ impl Connection {
                     return Ok(());
                 }
                 Err(error) if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
-                    return Err(failed(session.end()));
+                    return Err(match session.psql.into_error() {
+                        error if error.has_sqlstate(UNDEFINED_FUNCTION) => Error::Unsupported(self.node),
+                        error => failed(error.to_string()),
+                    });
                 }
                 _ => {}
             }
         }
-        let why = psql::PsqlError::TimedOut(ANSWER_TIMEOUT).to_string();
+        let why = PsqlError::TimedOut(ANSWER_TIMEOUT).to_string();
         // Another attempt would take as long.
         self.address = Err(why.clone());
         Err(failed(why))
@@ -128,8 +117,7 @@ impl Connection {
 
 impl Channel for Connection {
     fn send(&mut self, request: &str, caller: &dyn Caller) -> Result<(), Error> {
-        // After an error only the second line prints anything.
-        let script = format!("SELECT biha.verify_step('{request}');\n\\echo :SQLSTATE .\n");
+        let script = format!("SELECT biha.verify_step('{request}');\n\\echo .\n");
         let mut rest = script.as_bytes();
         self.transfer(caller, |socket| {
             rest = &rest[socket.write(rest)?..];
@@ -143,18 +131,9 @@ impl Channel for Connection {
             0 => Err(ErrorKind::UnexpectedEof.into()),
             length => {
                 output.extend_from_slice(&buffer[..length]);
-                Ok(output.ends_with(b" .\n"))
+                Ok(output.ends_with(END))
             }
         })?;
-        let output = String::from_utf8_lossy(&output);
-        if let Some(answer) = output.strip_suffix("\n00000 .\n") {
-            return Ok(answer.to_owned());
-        }
-        let why = self.session.take().map(Session::end).unwrap_or_default();
-        Err(if output.starts_with(UNDEFINED_FUNCTION) {
-            Error::Unsupported(self.node)
-        } else {
-            Error::NoAnswer(self.node, why)
-        })
+        Ok(String::from_utf8_lossy(&output[..output.len() - END.len()]).into_owned())
     }
 }

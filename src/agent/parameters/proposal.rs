@@ -12,8 +12,7 @@ use biha_core::{ClusterConfig, Mode, NodeId};
 
 use super::{at_transaction_end, rule_trial, try_start};
 use crate::files::{self, cluster_rules, paths};
-use crate::members::psql::{Psql, PsqlError};
-use crate::pg::wait;
+use crate::members::psql::{self, Psql, PsqlError};
 use crate::settings::guc;
 use crate::settings::parameters::Parameters;
 
@@ -142,11 +141,5 @@ fn ask(
     query: &str,
     timeout: Duration,
 ) -> Vec<(NodeId, Result<String, PsqlError>)> {
-    let mut asked: Vec<_> = members.map(|id| (id, Psql::ask(id, NAME, &[query]))).collect();
-    wait::until(timeout, || {
-        pgrx::check_for_interrupts!();
-        !asked.iter_mut().any(|(_, psql)| psql.as_mut().is_ok_and(Psql::is_running))
-    });
-    let value = |psql: Psql| psql.answer(timeout).map(|output| output.trim_end().to_owned());
-    asked.into_iter().map(|(id, psql)| (id, psql.and_then(value))).collect()
+    psql::run_on(members, timeout, |id| Psql::start(id, NAME, &[query]))
 }

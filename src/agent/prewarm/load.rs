@@ -13,7 +13,6 @@ use super::queue::Queue;
 use super::{NAME, POLL_INTERVAL, worker};
 use crate::board;
 use crate::members::psql::{self, PsqlError};
-use crate::members::rows;
 use crate::pg::buffer_cache::{self, Loaded};
 use crate::pg::place::{Fork, Place};
 use crate::pg::worker::is_active;
@@ -23,6 +22,8 @@ use crate::pg::{interrupts, wait};
 const BUFFER_SHARE: usize = 90;
 /// How long to wait for a free worker. The postmaster frees the slot of the previous one a moment after its exit.
 const SLOT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The limit for fetching the leader's list, unless the load has a shorter limit.
+const LIST_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Why a load has ended before the end of the list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,14 +84,14 @@ impl Load {
 
     fn fetch(&mut self) -> Result<Vec<Batch>, PsqlError> {
         let limit = (buffer_cache::size() * BUFFER_SHARE / 100).min(MAX_PAGES);
-        let query = rows::statement(&format!(
+        let query = format!(
             "SELECT database::bigint, tablespace::bigint, filenode::bigint, fork, frequent, blocks FROM biha.hot_pages({limit})"
-        ));
-        let output = psql::long_answer(self.leader, NAME, &[&query], || {
+        );
+        let rows = psql::query(self.leader, NAME, &[&query], LIST_TIMEOUT, || {
             self.stop = self.expect_wanted().err();
             self.stop.is_some()
         })?;
-        let batches = rows::parse(&output).and_then(|rows| rows.into_iter().map(Row::into_batch).collect());
+        let batches: Option<_> = rows.into_iter().map(Row::into_batch).collect();
         batches.ok_or_else(|| PsqlError::Failed("the list is malformed".to_owned()))
     }
 

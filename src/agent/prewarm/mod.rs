@@ -47,8 +47,7 @@ impl Request {
 
     fn start(follower: NodeId, timeout: Duration) -> Option<Request> {
         let call = format!("CALL biha.prewarm('{} ms')", timeout.mul_f64(LOAD_SHARE).as_millis());
-        // The terse format puts an error on one line.
-        let psql = Psql::start(follower, NAME, &[r"\set VERBOSITY terse", &call]);
+        let psql = Psql::start(follower, NAME, &[&call]);
         let psql = psql.inspect_err(|error| log_failure(follower, error)).ok()?;
         Some(Request { follower, psql, began: Instant::now(), timeout })
     }

@@ -8,8 +8,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::next::Hindrance;
-use crate::members::psql::Psql;
-use crate::members::rows;
+use crate::members::psql;
 use crate::pg::wait;
 
 /// How long a query may take, which may include a trial start.
@@ -19,15 +18,8 @@ const START_TIME: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000
 
 /// The rows of queries that run in one session.
 fn ask<Row: DeserializeOwned>(id: NodeId, queries: &[&str]) -> Result<Vec<Row>, Hindrance> {
-    let failed = |why: String| Hindrance::Temporary(format!("could not query node {id}: {why}"));
-    let statements: Vec<String> = queries.iter().map(|query| rows::statement(query)).collect();
-    let statements: Vec<&str> = statements.iter().map(String::as_str).collect();
-    let output = Psql::ask(id, "biha_schedule", &statements).and_then(|mut psql| {
-        wait::until(TIMEOUT, || !psql.is_running() || wait::stop_requested());
-        psql.answer(TIMEOUT)
-    });
-    let output = output.map_err(|error| failed(error.to_string()))?;
-    rows::parse(&output).ok_or_else(|| failed("its answer is malformed".to_owned()))
+    psql::query(id, "biha_schedule", queries, TIMEOUT, wait::stop_requested)
+        .map_err(|error| Hindrance::Temporary(format!("could not query node {id}: {error}")))
 }
 
 fn value_of<T: DeserializeOwned>(id: NodeId, expression: &str) -> Result<T, Hindrance> {
