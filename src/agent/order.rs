@@ -1,11 +1,13 @@
 //! What all orders of the controller have in common: when one is abandoned, and how one fails.
 
 use std::fmt::{self, Display, Formatter};
+use std::io;
 
 use biha_core::OrderId;
 
 use crate::board;
 use crate::pg::wait;
+use crate::wal::end::EndError;
 
 /// Why an order was not carried out.
 #[derive(Debug, PartialEq, Eq)]
@@ -34,6 +36,18 @@ impl From<String> for OrderError {
 impl From<&str> for OrderError {
     fn from(text: &str) -> Self {
         OrderError::Failed(text.to_owned())
+    }
+}
+
+impl From<EndError> for OrderError {
+    fn from(error: EndError) -> Self {
+        OrderError::Failed(error.to_string())
+    }
+}
+
+impl From<io::Error> for OrderError {
+    fn from(error: io::Error) -> Self {
+        OrderError::Failed(error.to_string())
     }
 }
 

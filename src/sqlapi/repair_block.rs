@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use biha_core::protocol_texts::NOT_DAMAGED;
 use biha_core::{Lsn, Position};
 use pgrx::PgRelation;
 use pgrx::prelude::*;
@@ -201,7 +202,7 @@ fn refuse(refusal: &Refusal, page: &str) -> ! {
                 true => String::new(),
                 false => format!("Not all nodes have answered. {}", Reasons(silent)),
             };
-            error_with_detail(state, format!("{page} is not damaged"), &detail, hint)
+            error_with_detail(state, format!("{page} {NOT_DAMAGED}"), &detail, hint)
         }
         Refusal::NoCopy { damage, others } => error_with_detail(
             PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use biha_core::protocol_texts::DETAIL_SEPARATOR;
 use biha_core::{Command, CommandError, CommandResult, Drain, NodeId, OnDrainTimeout, RequestId};
 use pgrx::datum::Interval;
 use pgrx::pg_sys::panic::CaughtError;
@@ -12,7 +13,6 @@ use super::command::{answer, submit_only, when_free};
 use super::dry_run::left_to_replay;
 use super::open_transactions::{open_for, row};
 use super::{error_with_detail, invalid, node_id, published_status, require};
-use crate::agent::handover::DETAIL_SEPARATOR;
 use crate::board;
 use crate::board::clients::Description;
 use crate::pg::text::Text;

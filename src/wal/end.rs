@@ -1,6 +1,7 @@
 //! Where this node's WAL ends. It is read from the WAL itself, once nothing is being received any more: PostgreSQL's
 //! counters in shared memory may say too little or too much.
 
+use std::io;
 use std::path::Path;
 
 use biha_core::wal::Flushed;
@@ -19,10 +20,22 @@ pub struct End {
     pub complete: bool,
 }
 
+/// Why the end of the WAL is unknown.
+#[derive(Debug, thiserror::Error)]
+pub enum EndError {
+    #[error("replay has not begun")]
+    NotBegun,
+    /// The file with the record that ends here is missing or corrupt.
+    #[error("could not read the WAL before {0}")]
+    Unreadable(Position),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// Reads on from the replay position to the end of the local WAL, also onto newer timelines that were received but not
 /// replayed yet. Fails if replay has not begun, or if the WAL cannot be read.
-pub fn find() -> Result<End, String> {
-    let replayed = recovery::replayed().ok_or("replay has not begun")?;
+pub fn find() -> Result<End, EndError> {
+    let replayed = recovery::replayed().ok_or(EndError::NotBegun)?;
     let files = Files::of_server(super::DIR);
     let from = received_record(&files, replayed, walreceiver::received()).unwrap_or(replayed);
     find_after(&files, from)
@@ -30,7 +43,7 @@ pub fn find() -> Result<End, String> {
 
 /// Checks the WAL after `from`, which a standby has sent. That standby may not have replayed it, so it can be corrupt. [`find`] ends
 /// before the first invalid record from then on. No WAL receiver may run.
-pub fn verify_fetched(from: Position) -> Result<(), String> {
+pub fn verify_fetched(from: Position) -> Result<(), EndError> {
     // A restartpoint may have removed WAL that was replayed meanwhile.
     let from = recovery::replayed().map_or(from, |replayed| replayed.max(from));
     let valid = find_after(&Files::of_server(super::DIR), from)?.position;
@@ -61,13 +74,13 @@ fn received_record(files: &Files, replayed: Position, received: Flushed) -> Opti
 }
 
 /// The same for any WAL files, from the end of one of their records.
-pub fn find_after(files: &Files, from: Position) -> Result<End, String> {
+pub fn find_after(files: &Files, from: Position) -> Result<End, EndError> {
     let directory = &files.directory;
-    let own = history::read_in(directory, from.timeline).map_err(|e| e.to_string())?;
+    let own = history::read_in(directory, from.timeline)?;
     let mut furthest = follow(files, &own, from);
-    let timelines = history::timelines_in(directory).map_err(|e| e.to_string())?;
+    let timelines = history::timelines_in(directory)?;
     for newer in timelines.into_iter().filter(|timeline| *timeline > from.timeline) {
-        let chain = history::read_in(directory, newer).map_err(|e| e.to_string())?;
+        let chain = history::read_in(directory, newer)?;
         if !history::contains(&chain, from) {
             continue;
         }
@@ -83,17 +96,18 @@ pub fn find_after(files: &Files, from: Position) -> Result<End, String> {
 }
 
 /// Highest timeline number that this directory has a history file for, also an empty one; at least `own`.
-pub fn max_timeline(directory: &Path, own: Timeline) -> Result<Timeline, String> {
-    let timelines = history::timelines_in(directory).map_err(|e| e.to_string())?;
+pub fn max_timeline(directory: &Path, own: Timeline) -> Result<Timeline, EndError> {
+    let timelines = history::timelines_in(directory)?;
     Ok(timelines.last().map_or(own, |newest| own.max(*newest)))
 }
 
 /// Follows one history from `from`, the end of a record, to where the valid WAL ends.
-fn follow(files: &Files, chain: &[HistoryEntry], from: Position) -> Result<End, String> {
-    let mut reader = WalReader::new(files.clone(), chain.to_vec()).ok_or("out of memory")?;
+fn follow(files: &Files, chain: &[HistoryEntry], from: Position) -> Result<End, EndError> {
+    let mut reader =
+        WalReader::new(files.clone(), chain.to_vec()).ok_or(io::Error::from(io::ErrorKind::OutOfMemory))?;
     let last = reader.seek(from.lsn);
     if last.is_none() && !reader.seek_segment_start(from.lsn) {
-        return Err(format!("could not read the WAL before {from}"));
+        return Err(EndError::Unreadable(from));
     }
     let end = End { position: from, complete: last.is_some_and(|record| record.shutdown_checkpoint) };
     Ok(read_on(&mut reader, chain).unwrap_or(end))

@@ -5,7 +5,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use crate::settings::{commits_wait_for, commits_wait_for_sites};
-use crate::{ClusterConfig, Millis, Mode, NodeId, NodeState, Position, Shortfall, WriteNeeds};
+use crate::{
+    ClusterConfig, Millis, Mode, NodeId, NodeState, Position, Shortfall, WhenUnavailable, WriteNeeds,
+};
 
 /// A member as it was last heard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -200,7 +202,11 @@ impl ClusterConfig {
         let all = self.write_needs();
         let needs = WriteNeeds {
             sync_standbys: if self.enforces_sync_commit() && !relaxes { wanted } else { 0 },
-            sync_sites: if self.settings.sync_standbys_min < 0 { all.sync_sites } else { 0 },
+            sync_sites: if self.settings.when_unavailable() == WhenUnavailable::Wait {
+                all.sync_sites
+            } else {
+                0
+            },
             ..all
         };
         let running = self.contributions(new_leader, |id| left.iter().any(|member| member.id == id));

@@ -42,6 +42,7 @@ mod node;
 pub mod parameters;
 mod planned;
 mod probe;
+pub mod protocol_texts;
 mod quorum;
 mod schedule;
 mod session_settings;

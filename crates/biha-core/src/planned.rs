@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::protocol_texts::parse_waiting_setting;
 use crate::{NodeId, REPLAYED_SOON};
 
 /// A follower that could be the target of a switchover.
@@ -84,12 +85,10 @@ impl<'a> StartSettings<'a> {
     /// The entries of `biha.waiting_settings`, which dates from the server's start, without those that the files no longer ask for.
     pub fn still_held_back(&self) -> Vec<&'a str> {
         let is_current = |entry: &&str| {
-            let Some((name, rest)) = entry.split_once(" = ") else { return false };
+            let Some((name, configured)) = parse_waiting_setting(entry) else { return false };
             let has_default = || self.running.get(name).is_some_and(|setting| !setting.differs_from_files);
             self.in_files.is_none()
-                || self
-                    .next_value(name)
-                    .map_or_else(has_default, |next| rest.starts_with(&format!("{next} (")))
+                || self.next_value(name).map_or_else(has_default, |next| next == configured)
         };
         self.held_back.split(", ").filter(is_current).collect()
     }
@@ -102,7 +101,9 @@ impl<'a> StartSettings<'a> {
             setting.differs_from_files
                 && !setting.is_from_command_line
                 && !name.starts_with("recovery_target")
-                && !held_back.iter().any(|entry| entry.starts_with(&format!("{name} = ")))
+                && !held_back
+                    .iter()
+                    .any(|entry| parse_waiting_setting(entry).is_some_and(|(held, _)| held == **name))
                 && !self.only_seems_pending(name)
         });
         pending.map(|(name, _)| *name).collect()

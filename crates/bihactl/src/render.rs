@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use biha_core::WhenUnavailable;
+use biha_core::{NodeState, WhenUnavailable};
 use serde_json::{Value, json};
 
 use crate::sql::{ClusterView, Durability, KeptSlot, LossBound, MissingWal, NodeView, Scheduled};
@@ -101,7 +101,7 @@ fn cells(view: &ClusterView, node: &NodeView) -> [String; 10] {
         notes.push("joining".to_owned());
     }
     // A referee's state says what it is, unless it has an error or is silent.
-    if node.is_referee() && node.state.as_deref() != Some("REFEREE") {
+    if node.is_referee() && !node.is_in(NodeState::Referee) {
         notes.push(node.mode.clone());
     }
     if !node.can_vote {
@@ -112,7 +112,9 @@ fn cells(view: &ClusterView, node: &NodeView) -> [String; 10] {
     if let Some(source) = node.wal_source {
         notes.push(format!("WAL from node {source}"));
     }
-    if let (Some("UNKNOWN"), Some(last)) = (node.state.as_deref(), &node.last_known_state) {
+    if node.is_in(NodeState::Unknown)
+        && let Some(last) = &node.last_known_state
+    {
         notes.push(format!("was {last}"));
     }
     if let Some(settings) = node.waiting_settings.as_deref().filter(|settings| !settings.is_empty()) {

@@ -12,7 +12,6 @@ use biha_core::{Drain, Lsn, Millis, NodeId, OrderId, OrderResult, Position};
 use pgrx::log;
 
 use self::checkpoints::Checkpoints;
-pub use self::transactions::DETAIL_SEPARATOR;
 use self::transactions::Transactions;
 use super::order::{OrderError, is_superseded};
 use super::prewarm;

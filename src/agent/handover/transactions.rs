@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use biha_core::protocol_texts::DETAIL_SEPARATOR;
 use biha_core::{Drain, Millis, NodeId, OnDrainTimeout, OrderId};
 use pgrx::log;
 
@@ -19,9 +20,7 @@ use crate::board::clients::{self, Session};
 use crate::pg::waits::{self, Wait};
 use crate::pg::{activity, clock, wait};
 
-/// Stands between the message of a canceled switchover and its DETAIL. Members exchange an error as one text.
-pub const DETAIL_SEPARATOR: &str = "\nDETAIL:  ";
-/// So many bytes of that DETAIL fit into the answer to a command, beside the message.
+/// So many bytes of a canceled switchover's DETAIL fit into the answer to a command, beside the message.
 const MAX_DETAIL_LENGTH: usize = 800;
 
 /// A transaction is old after this many ms, because the hold would probably last as long again.

@@ -83,13 +83,14 @@ impl Receiver {
         self.complete_begun_segments(end.position)?;
         let complete = if end.complete { ", at a shutdown checkpoint" } else { "" };
         AGENT.log(&format!("stopped receiving WAL at {}{complete} ({steps})", end.position));
-        let history = newest_timelines(history::read(end.position.timeline).map_err(|e| e.to_string())?);
+        let history = newest_timelines(history::read(end.position.timeline)?);
         Ok(OrderResult::Stopped { position: end.position, complete: end.complete, max_timeline, history })
     }
 
     /// Replays the WAL up to the end that was reported to the controller. See [`final_replay`].
     pub fn replay_to_end(&mut self, is_canceled: impl Fn() -> bool) -> Result<(), String> {
-        let end = self.end.map_or_else(|| end::find().map(|end| end.position), Ok)?;
+        let end =
+            self.end.map_or_else(|| end::find().map(|end| end.position), Ok).map_err(|e| e.to_string())?;
         let mut replayed = final_replay::advance_to(end, &is_canceled)?;
         while replayed < end {
             self.unreadable = Some(replayed..end);
@@ -129,7 +130,7 @@ impl Receiver {
         if end < until {
             let copy = |directory, end| {
                 copied_wal::copy(from, directory, end, until, || is_superseded(id))
-                    .map_err(OrderError::Failed)
+                    .map_err(|text| if is_superseded(id) { OrderError::Superseded } else { text.into() })
             };
             let fetched = if is_referee(from) {
                 // Its server has another database system, so its WAL senders could not send this WAL.
@@ -155,11 +156,12 @@ impl Receiver {
             // The WAL is verified even if the order was superseded, because the next order reports its end.
             stop_walreceiver_unless(|| false)?;
             end::verify_fetched(end)?;
-            incomplete_record::abandon(end, &history::read(until.timeline).unwrap_or_default())?;
+            incomplete_record::abandon(end, &history::read(until.timeline)?)?;
             match fetched {
                 Ok(()) => {
                     AGENT.log(&format!("fetched the WAL from {end} to {until} from node {from} ({steps})"));
                 }
+                Err(OrderError::Superseded) => {}
                 Err(text) => {
                     log!("could not fetch the WAL from {end} to {until} from node {from}: {text}");
                 }
@@ -294,7 +296,7 @@ impl Receiver {
         }
     }
 
-    fn step(&mut self, status: &board::Status) -> Result<(), String> {
+    fn step(&mut self, status: &board::Status) -> Result<(), OrderError> {
         let seen = self.following.as_ref().map(|state| self.observe(status, state.leader()));
         let Some((state, seen)) = self.following.as_mut().zip(seen) else { return Ok(()) };
         let (leader, before) = (state.leader(), state.source());
@@ -326,7 +328,7 @@ impl Receiver {
         Ok(())
     }
 
-    fn request_stream(&mut self, leader: NodeId, status: &board::Status) -> Result<(), String> {
+    fn request_stream(&mut self, leader: NodeId, status: &board::Status) -> Result<(), OrderError> {
         if let Some(stream) = &self.stream {
             return stream.request(walreceiver::received().max(stream.from.into()));
         }

@@ -35,7 +35,7 @@ pub struct Stream {
 
 impl Stream {
     /// Requests the WAL after `from`. The receiver must await a request.
-    pub fn request(&self, from: Flushed) -> Result<(), String> {
+    pub fn request(&self, from: Flushed) -> Result<(), OrderError> {
         let conninfo = conninfo::for_streaming(self.source)?;
         if !is_startup_detached() {
             return Err("the startup process controls the WAL receiver".into());
@@ -46,15 +46,17 @@ impl Stream {
 
     /// Requests the next timeline if one has ended. The source has then sent the history files of all newer ones. Fails if nothing more
     /// will arrive.
-    pub fn advance(&self) -> Result<(), String> {
+    pub fn advance(&self) -> Result<(), OrderError> {
         let ended = match walreceiver::state() {
-            State::Stopped => return Err("the WAL receiver has exited; see the server log".to_owned()),
+            State::Stopped => return Err("the WAL receiver has exited; see the server log".into()),
             State::Idle | State::Streaming { .. } => return Ok(()),
             State::Waiting(ended) => ended,
         };
-        let chain = history::read(self.target).map_err(|e| e.to_string())?;
+        let chain = history::read(self.target)?;
         if !history::contains(&chain, self.from) {
-            return Err(format!("the history of timeline {} does not contain {}", self.target, self.from));
+            return Err(
+                format!("the history of timeline {} does not contain {}", self.target, self.from).into()
+            );
         }
         let next = chain.iter().skip_while(|entry| entry.timeline != ended).nth(1);
         let next = next.ok_or_else(|| format!("timeline {ended} has ended"))?;

@@ -414,7 +414,7 @@ pub fn prepare_promotion() {
         }
         wait::until(IN_USE_TIMEOUT, || drop_overtaken(end.position))
     });
-    if dropped != Ok(true) {
+    if !matches!(dropped, Ok(true)) {
         warning!("logical replication slots may be left from a former leadership of this node");
     }
 }

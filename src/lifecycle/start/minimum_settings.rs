@@ -8,6 +8,7 @@
 
 use std::ffi::{CStr, CString};
 
+use biha_core::protocol_texts::waiting_setting;
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, PgLogLevel};
 
 use crate::lifecycle::messages::report;
@@ -44,7 +45,7 @@ pub fn raise() {
     let mut waiting = Vec::new();
     for (name, configured, needed) in too_low() {
         settings::set_at_start(name, &needed.to_string());
-        waiting.push(format!("{} = {configured} (runs with {needed})", name.to_string_lossy()));
+        waiting.push(waiting_setting(&name.to_string_lossy(), &configured.to_string(), &needed.to_string()));
     }
     settings::set_read_only(WAITING, &waiting.join(", "));
 }

@@ -9,7 +9,7 @@ use crate::message::{Handover, Heartbeat, HeartbeatAck, Message, NodeState, Peer
 use crate::settings::lease_for_promise;
 use crate::step::{Order, Output};
 use crate::wal::history::HistoryEntry;
-use crate::{Millis, MissingWal, NodeId, Position, Term, Timeline};
+use crate::{Millis, MissingWal, NodeId, Position, Term, Timeline, WhenUnavailable};
 
 use super::commit::admission::{Admission, FormerCount, Purpose};
 use super::commit::barrier::{FlushBarrier, InheritedWal};
@@ -244,8 +244,9 @@ impl Node {
         // The former leader has been missing since it was lost.
         let opened_by =
             self.position().and_then(|p| self.hard.timelines.get(&p.timeline)).map(|entry| entry.leader);
-        let former =
-            opened_by.filter(|id| *id != self.hard.node && self.config.settings.sync_standbys_min >= 0);
+        let former = opened_by.filter(|id| {
+            *id != self.hard.node && self.config.settings.when_unavailable() == WhenUnavailable::Continue
+        });
         self.known_leader = None;
         self.vote_promise = None;
         let predecessors_seal = self.observed.take().and_then(|seen| seen.sealed_at);
@@ -442,7 +443,10 @@ impl Node {
         }
         leader.acks.insert(from, new);
         let is_first = !leader.streamed.contains_key(&from);
-        if new.streaming && (makes_progress || is_first) && self.config.settings.sync_standbys_min >= 0 {
+        if new.streaming
+            && (makes_progress || is_first)
+            && self.config.settings.when_unavailable() == WhenUnavailable::Continue
+        {
             leader.streamed.insert(from, now);
         }
         self.on_probe_report(from, ack.probe.as_ref(), ack.streaming && makes_progress);

@@ -180,7 +180,9 @@ impl Node {
         let take = |step, wait: Millis| Some(Stall { step, due: now + wait, ..stall });
         let delivers = now < stall.since + TOLERANCE / 2;
         match stall.step {
-            Step::OtherSource(Some(_)) if self.is_needed_by_commits() => take(Step::LeaderAgain, TOLERANCE),
+            Step::OtherSource(Some(_)) if self.must_stream_from_leader() => {
+                take(Step::LeaderAgain, TOLERANCE)
+            }
             // A closed port need not be tried, and one that opens is tried at once.
             Step::OtherSource(Some(_)) if delivers && self.is_leader_unreachable() => {
                 take(stall.step, TOLERANCE / 5)
@@ -241,10 +243,11 @@ impl Node {
 
     /// Only the leader's own standbys acknowledge commits. A node that commits may wait for must not be connected elsewhere when the
     /// leader becomes reachable.
-    fn is_needed_by_commits(&self) -> bool {
+    fn must_stream_from_leader(&self) -> bool {
         let working = self.working_peers();
-        let standbys = self.config.wal_voters().filter(|id| working.iter().any(|peer| peer.id == *id));
-        self.config.has_site_copies() || standbys.count() < self.config.settings.full_sync_standbys() as usize
+        let Some(leader) = self.heard_leader() else { return true };
+        let receives = |id| id == leader || working.iter().any(|peer| peer.id == id);
+        self.config.has_site_copies() || self.config.commits_need(self.hard.node, leader, receives)
     }
 
     /// The follower with the most WAL on the leader's timeline, preferably of this site. Its history is the leader's.
@@ -253,7 +256,7 @@ impl Node {
         let may_switch = is_regular(self.hard.node)
             && matches!(self.wal, Wal::Receiving { .. })
             && !self.config.two_leaders_possible()
-            && !self.is_needed_by_commits();
+            && !self.must_stream_from_leader();
         let site = self.config.site_of(self.hard.node);
         let sources = self.working_peers().into_iter().filter(|peer| {
             may_switch

@@ -4,8 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result};
-use biha_core::{Level, Mode, NodeId, WhenUnavailable, commits_wait_for, commits_wait_for_sites};
+use biha_core::{Level, Mode, NodeId, NodeState, WhenUnavailable, commits_wait_for, commits_wait_for_sites};
 
+use super::optional::can_call;
 use super::verification::RepairVerification;
 use super::{Client, Configuration, Login, NoAnswer, Rotation, Scheduled};
 use crate::interrupt;
@@ -183,6 +184,16 @@ impl NodeView {
         NodeId(self.id.unsigned_abs())
     }
 
+    /// [`NodeView::state`] stays a string, because a later release may add states.
+    pub fn is_in(&self, state: NodeState) -> bool {
+        self.state.as_deref() == Some(state.name())
+    }
+
+    /// Whether it is in the normal state of a member that does not lead.
+    pub fn follows(&self) -> bool {
+        self.is_in(if self.receives_wal() { NodeState::Follower } else { NodeState::Referee })
+    }
+
     /// Says that its last repair awaits or has failed its verification, if that is so.
     pub fn unverified_repair(&self) -> Option<String> {
         self.is_unverified.then(|| format!("the last repair of node {} is not verified yet", self.id))
@@ -237,7 +248,7 @@ impl ClusterView {
 
     /// Is there a leader that accepts writes?
     pub fn writable(&self) -> bool {
-        self.leader().is_some_and(|node| node.state.as_deref() == Some("LEADER_RW"))
+        self.leader().is_some_and(|node| node.is_in(NodeState::LeaderRw))
     }
 }
 
@@ -361,12 +372,6 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
         view.requires_encryption = row.get(29);
     }
     Ok(view)
-}
-
-/// Does this server have the function, and may this role call it? Servers of older versions lack some.
-pub(super) fn can_call(client: &mut Client, signature: &str) -> Result<bool> {
-    let sql = "SELECT coalesce(has_function_privilege(to_regprocedure($1), 'EXECUTE'), false)";
-    Ok(client.query_one(sql, &[&signature])?.get(0))
 }
 
 fn read_durability(client: &mut Client) -> Result<Option<Durability>> {

@@ -7,8 +7,8 @@ use biha_core::{RunningSetting, StartSettings};
 use postgres::{Error, Row};
 
 use super::Client;
-use super::facts::{Answer, call, rows};
 use super::lossy_text::LossyText;
+use super::optional::{Answer, call, rows};
 use crate::conf::{CLUSTER_CONF_FILE, Source};
 
 const SETTINGS: &str = "SELECT lower(name COLLATE \"C\"), current_setting(name), source, pending_restart FROM pg_settings WHERE context <> 'internal'";

@@ -3,8 +3,8 @@
 
 use anyhow::Result;
 
-use super::cluster::can_call;
 use super::lossy_text::LossyText;
+use super::optional::can_call;
 use super::{Client, Obstacle};
 
 /// A setting for one database takes precedence over a setting for all of them. A limit of -2 marks a database that is being dropped.

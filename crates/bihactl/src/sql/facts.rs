@@ -8,14 +8,10 @@ use postgres::{Error, Row};
 
 use super::databases::Databases;
 use super::lossy_text::LossyText;
+use super::optional::{Answer, call, first, first_line, one, rows, why};
 use super::verification::{LastVerification, RepairVerification};
-use super::{
-    Client, ClusterView, Configuration, Connections, READING, Service, SqlError, describe, read_view,
-};
+use super::{Client, ClusterView, Configuration, Connections, READING, Service, read_view};
 use crate::wal::check::EVENT;
-
-/// An answer, or why there is none.
-pub type Answer<T> = Result<T, String>;
 
 /// The answers of one server. Each question can fail independently: a user may lack a right, and an older cluster a function.
 #[derive(Clone, Debug)]
@@ -361,52 +357,6 @@ fn last_wal_check(client: &mut Client) -> Answer<Option<(String, String)>> {
     );
     let checks = rows(client, &query, |row| Ok((row.try_get(0)?, row.try_get(1)?)))?;
     Ok(checks.into_iter().next())
-}
-
-pub(super) fn rows<T>(
-    client: &mut Client,
-    query: &str,
-    read: impl Fn(&Row) -> Result<T, Error>,
-) -> Answer<Vec<T>> {
-    let rows = client.query(query, &[]).map_err(|e| why(&e))?;
-    rows.iter().map(read).collect::<Result<_, _>>().map_err(|e| e.to_string())
-}
-
-fn first<T>(mut rows: Vec<T>) -> Answer<T> {
-    rows.pop().ok_or_else(|| "the server gave no answer".to_owned())
-}
-
-fn one<T>(client: &mut Client, query: &str, read: impl Fn(&Row) -> Result<T, Error>) -> Answer<T> {
-    rows(client, query, read).and_then(first)
-}
-
-/// The rows of a query that needs this function. It is not sent if the function is missing or the user may not call it, so
-/// that the server's log has no error that needs no fix.
-pub(super) fn call<T>(
-    client: &mut Client,
-    function: &str,
-    query: &str,
-    read: impl Fn(&Row) -> Result<T, Error>,
-) -> Answer<Vec<T>> {
-    let may_call = format!("SELECT has_function_privilege(to_regprocedure('{function}'), 'EXECUTE')");
-    match one(client, &may_call, |row| row.try_get(0))? {
-        Some(true) => rows(client, query, read),
-        Some(false) => Err(format!(
-            "this user may not call {function}. Use -D on a member's machine, or a member of BIHA_CLUSTER_MANAGEMENT_ROLE"
-        )),
-        None => Err(format!(
-            "the cluster has no {function} yet. In biha_db on the leader: ALTER EXTENSION biha UPDATE"
-        )),
-    }
-}
-
-fn why(error: &SqlError) -> String {
-    first_line(&describe(error))
-}
-
-/// The message without its detail and hint.
-fn first_line(text: &str) -> String {
-    text.lines().next().unwrap_or_default().to_owned()
 }
 
 fn trouble(row: &Row) -> Result<Option<Trouble>, Error> {

@@ -5,7 +5,7 @@ use std::fmt;
 use anyhow::Result;
 
 use super::Client;
-use super::cluster::can_call;
+use super::optional::can_call;
 
 /// An unfinished rotation: the row of `biha.rotation()`.
 #[derive(Clone, Debug, PartialEq, Eq)]

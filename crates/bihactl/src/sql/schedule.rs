@@ -6,7 +6,7 @@ use postgres::Row;
 use serde_json::{Value, json};
 
 use super::Client;
-use super::cluster::can_call;
+use super::optional::can_call;
 
 const QUERY: &str = "\
 SELECT operation, node, if_pending, running, current_node, to_char(at, 'YYYY-MM-DD HH24:MI:SSOF'), to_json(at) #>> '{}'

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use biha_core::NodeId;
 
-use super::cluster::can_call;
 use super::databases::Databases;
 use super::lossy_text::LossyText;
+use super::optional::can_call;
 use super::{Client, ClusterView, NodeView};
 use crate::conf::CLUSTER_CONF_FILE;
 use crate::interrupt;

@@ -4,8 +4,8 @@ use postgres::error::DbError;
 use postgres::{Error, Row};
 use serde_json::Value;
 
-use super::facts::call;
 use super::lossy_text::LossyText;
+use super::optional::call;
 use super::{Answer, Client, SqlError};
 
 /// The result of a comparison, from the best to the worst.

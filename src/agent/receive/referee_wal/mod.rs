@@ -101,7 +101,7 @@ impl RefereeWal {
         self.wal.sync().map_err(|error| format!("could not flush the received WAL: {error}"))?;
         let End { position, complete } = self.read_end()?;
         self.publish(false);
-        let max_timeline = end::max_timeline(self.wal.directory(), position.timeline)?;
+        let max_timeline = end::max_timeline(self.wal.directory(), position.timeline).map_err(|e| e.to_string())?;
         let at_checkpoint = if complete { ", at a shutdown checkpoint" } else { "" };
         AGENT.log(&format!("stopped receiving WAL at {position}{at_checkpoint}"));
         Ok(OrderResult::Stopped { position, complete, max_timeline, history: Vec::new() })

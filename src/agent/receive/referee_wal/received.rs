@@ -59,7 +59,7 @@ impl ReceivedWal {
     /// The same, if the WAL is known to reach at least to `from`. This reads only what has come since.
     pub fn end_after(&self, from: Position) -> Result<End, String> {
         match self.files().map_err(|e| e.to_string())? {
-            Some(files) => end::find_after(&files, from),
+            Some(files) => end::find_after(&files, from).map_err(|e| e.to_string()),
             None => self.end(),
         }
     }

@@ -8,7 +8,7 @@
 
 use crate::config::{ClusterConfig, Mode};
 use crate::event::EventKind;
-use crate::{NodeId, Position};
+use crate::{NodeId, Position, WhenUnavailable};
 
 use super::admission::{Admission, Purpose, too_few_standbys};
 use super::barrier::{FlushBarrier, InheritedWal};
@@ -46,7 +46,7 @@ impl Node {
     /// may drop only large packets, or the receiver may hang.
     pub(in crate::node) fn is_missing(&self, id: NodeId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        self.config.settings.sync_standbys_min >= 0
+        self.config.settings.when_unavailable() == WhenUnavailable::Continue
             && id != self.hard.node
             && self.now >= leader.last_streamed(id) + self.election_timeout()
     }

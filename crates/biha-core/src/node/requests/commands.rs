@@ -5,7 +5,7 @@ use crate::config::{ClusterConfig, Member, Mode};
 use crate::event::EventKind;
 use crate::hardstate::{NodeErrorKind, RewindState};
 use crate::settings::Setting;
-use crate::{Drain, NodeId, Term};
+use crate::{Drain, NodeId, Term, WhenUnavailable};
 
 use super::origin::Origin;
 use crate::node::membership::config_checks::{
@@ -284,7 +284,7 @@ impl Node {
         config.settings.keep_to_min(standbys);
         if changes.iter().any(|change| matches!(change, Setting::SyncStandbysMin(_))) {
             check_relaxed_mode(&config.settings)?;
-            if config.settings.sync_standbys_min < 0 {
+            if config.settings.when_unavailable() == WhenUnavailable::Wait {
                 config.settings.sync_sites_now =
                     config.settings.sync_sites.min(config.max_sync_sites(|_| true));
             }

@@ -5,6 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::Result;
+use biha_core::protocol_texts::NOT_DAMAGED;
 use clap::Args;
 use postgres::error::SqlState;
 
@@ -201,7 +202,7 @@ fn repair_page(leader: &mut Client, page: &Page) -> Result<(), SqlError> {
 fn is_sound_by_now(error: &SqlError) -> bool {
     error.as_db_error().is_some_and(|error| {
         *error.code() == SqlState::OBJECT_NOT_IN_PREREQUISITE_STATE
-            && error.message().ends_with("is not damaged")
+            && error.message().ends_with(NOT_DAMAGED)
             && error.detail().is_none()
     })
 }

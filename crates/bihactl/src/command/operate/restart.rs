@@ -147,10 +147,7 @@ fn followers(view: &ClusterView, id: Option<u32>) -> Result<Vec<&NodeView>> {
     if !view.writable() {
         return Err(refused("the cluster has no leader that accepts writes"));
     }
-    let follows = |node: &NodeView| {
-        let state = if node.receives_wal() { "FOLLOWER" } else { "REFEREE" };
-        node.online && !node.joining && node.state.as_deref() == Some(state)
-    };
+    let follows = |node: &NodeView| node.online && !node.joining && node.follows();
     let others = || view.nodes.iter().filter(|node| Some(node.id) != view.leader);
     if let Some(id) = id {
         let node = view.node(i32::try_from(id)?);

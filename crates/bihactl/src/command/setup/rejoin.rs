@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use biha_core::NodeState;
 use biha_io::certs::is_issued_by;
 use clap::Args;
 
@@ -178,7 +179,7 @@ fn is_entered(view: &ClusterView, node: &Removed) -> Result<bool> {
 /// refuse the node again.
 fn check_replacement(view: &ClusterView, node: &Removed) -> Result<()> {
     let id = node.id;
-    let is_running = |member: &&NodeView| member.online && member.state.as_deref() != Some("NODE_ERROR");
+    let is_running = |member: &&NodeView| member.online && !member.is_in(NodeState::NodeError);
     if let Some(member) = view.node(id).filter(is_running) {
         return Err(refused(format!(
             "node {id} is running at {}:{}, and this server is a copy of it\nHINT:  To use the copy as a separate cluster, stop it \

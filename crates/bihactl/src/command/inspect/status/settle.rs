@@ -208,9 +208,8 @@ fn pending_changes(view: &ClusterView) -> Vec<String> {
 
 /// Describes the state of a member other than the leader, unless the member follows.
 fn wrong_state(node: &NodeView) -> Option<String> {
-    let expected = if node.receives_wal() { "FOLLOWER" } else { "REFEREE" };
     match node.state.as_deref() {
-        Some(state) if node.online && state == expected => node.unverified_repair(),
+        _ if node.online && node.follows() => node.unverified_repair(),
         Some(state) if node.online => Some(format!("node {} is in state {state}", node.id)),
         _ => Some(format!("node {} is not online", node.id)),
     }

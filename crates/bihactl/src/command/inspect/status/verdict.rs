@@ -1,7 +1,7 @@
 //! The verdict of `bihactl status`: are clients served, and if not, why?
 
 use anyhow::{Error, Result};
-use biha_core::ProbeFailure;
+use biha_core::{NodeState, ProbeFailure};
 
 use super::QUERY_TIMEOUT;
 use crate::command::connect::{self, Connect};
@@ -37,7 +37,7 @@ impl Verdict {
         let own = view.node(own_id).cloned();
         let doctor = format!("To find the cause: bihactl doctor{}", connect::typed(args));
         let mut verdict = Verdict::default();
-        let claims_to_lead = |node: &&NodeView| node.state.as_deref() == Some("LEADER_RW");
+        let claims_to_lead = |node: &&NodeView| node.is_in(NodeState::LeaderRw);
         let leader =
             view.leader().or_else(|| view.nodes.iter().find(claims_to_lead)).filter(claims_to_lead).cloned();
         if let Some(leader) = leader {
@@ -156,7 +156,7 @@ fn no_leader(
             advice: render::way_back(node.id),
         };
     }
-    if own.is_none_or(|node| node.state.as_deref() == Some("NODE_ERROR"))
+    if own.is_none_or(|node| node.is_in(NodeState::NodeError))
         && let Ok(row) = client.query_one("SELECT type, message, what_to_do FROM biha.error_details()", &[])
         && let (kind, Some(message), Some(advice)) =
             (row.get::<_, &str>(0), row.get::<_, Option<&str>>(1), row.get(2))

@@ -6,12 +6,8 @@ use clap::Args;
 
 use super::members::{Member, ReachableMembers};
 use super::pgbouncer;
+use super::ports::{READ_PORT, WRITE_PORT};
 use crate::render;
-
-/// Leads to the member that accepts writes.
-pub const WRITE_PORT: u16 = 5000;
-/// Leads to the followers.
-pub const READ_PORT: u16 = 5001;
 
 /// Connections that are reserved for HAProxy's own health checks.
 const HEALTH_CONNECTIONS: u32 = 20;

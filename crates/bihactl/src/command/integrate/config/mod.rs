@@ -7,6 +7,7 @@ mod haproxy;
 pub mod keepalived;
 mod members;
 mod pgbouncer;
+mod ports;
 mod prometheus;
 
 use anyhow::Result;

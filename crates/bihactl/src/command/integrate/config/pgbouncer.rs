@@ -6,8 +6,8 @@ use std::str::FromStr;
 use anyhow::Result;
 use clap::{Args, ValueEnum};
 
-use super::haproxy::{READ_PORT, WRITE_PORT};
 use super::members::ReachableMembers;
+use super::ports::{READ_PORT, WRITE_PORT};
 use crate::outcome::refused;
 use crate::ui;
 

@@ -1,6 +1,6 @@
 //! How soon a follower could take over.
 
-use biha_core::{REPLAYED_SOON, Successor};
+use biha_core::{NodeState, REPLAYED_SOON, Successor};
 
 use crate::sql::{ClusterView, NodeView};
 
@@ -16,7 +16,7 @@ pub(super) fn ready_soonest(view: &ClusterView, wanted: impl Fn(&NodeView) -> bo
             && node.can_vote
             && !node.joining
             && !node.is_referee()
-            && node.state.as_deref() == Some("FOLLOWER")
+            && node.is_in(NodeState::Follower)
             && Some(node.id) != view.leader
     };
     let successor = |node: &NodeView| Successor {

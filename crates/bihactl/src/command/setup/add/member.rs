@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
-use biha_core::NodeId;
+use biha_core::{NodeId, NodeState};
 
 use crate::outcome::refused;
 use crate::render::bytes;
@@ -65,7 +65,7 @@ fn why_unfit(node: &NodeView) -> Option<String> {
         _ if node.is_referee() => Some("it is a referee".to_owned()),
         _ if node.joining => Some("it is still joining".to_owned()),
         _ if !node.online => Some("it is not online".to_owned()),
-        _ if state != "FOLLOWER" => Some(format!("its state is {state}")),
+        _ if !node.is_in(NodeState::Follower) => Some(format!("its state is {state}")),
         _ if node.is_unverified => Some("its last repair is not verified".to_owned()),
         (Some(lag), _) if lag >= LITTLE_WAL => Some(format!("it lacks {} of the leader's WAL", bytes(lag))),
         (_, Some(lag)) if lag >= LITTLE_WAL => Some(format!("it has to replay {} of WAL", bytes(lag))),

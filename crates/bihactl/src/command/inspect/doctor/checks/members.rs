@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use biha_core::NodeState;
+
 use super::{Answers, Judged, Silence, Subject, numbers, own_state};
 use crate::render;
 use crate::sql::{
@@ -376,7 +378,9 @@ pub(super) fn state(subject: &Subject<'_>) -> Answer<Judged> {
         return Ok(judged);
     }
     let state = own_state(subject.node, subject.facts).unwrap_or("UNKNOWN");
-    if state != "NODE_ERROR" && subject.cluster.plain_primary().is_some() && subject.cluster.leader().is_err()
+    if state != NodeState::NodeError.name()
+        && subject.cluster.plain_primary().is_some()
+        && subject.cluster.leader().is_err()
     {
         return Err("the last leader runs without biha".to_owned());
     }
@@ -386,19 +390,21 @@ pub(super) fn state(subject: &Subject<'_>) -> Answer<Judged> {
 
 fn judge_state(state: &str, joining: bool, trouble: Option<&Trouble>, options: &str) -> Judged {
     let mut judged = Judged::seen(state);
-    match (state, trouble) {
+    let is_settled =
+        [NodeState::LeaderRw, NodeState::Follower, NodeState::Referee].map(NodeState::name).contains(&state);
+    match (is_settled, trouble) {
         (_, Some(trouble)) => judged.fail(
             format!("NODE_ERROR, {}", trouble.text),
             format!("It neither follows a leader nor votes. {}", trouble.advice),
         ),
-        ("LEADER_RW" | "FOLLOWER" | "REFEREE", None) if joining => judged.warn(
+        (true, None) if joining => judged.warn(
             "it is still joining",
             format!(
                 "It does not count toward the quorum until it has caught up and nquorum is a majority \
                  with it included. Watch it: bihactl status --watch{options}"
             ),
         ),
-        ("LEADER_RW" | "FOLLOWER" | "REFEREE", None) => {}
+        (true, None) => {}
         _ => judged.fail(
             state,
             format!(

@@ -18,6 +18,8 @@ pub use differences::between;
 pub use report::{json, text};
 pub use server::missing_include;
 
+use biha_core::NodeState;
+
 use crate::render::numbers;
 use crate::sql::{Answer, ClusterView, NodeView, Obstacle, Refusal, ServerFacts};
 
@@ -101,7 +103,9 @@ impl Answers {
 
     /// The member that reports that it accepts writes. Other members may not know that yet.
     fn leader(&self) -> Answer<(&NodeView, &ServerFacts)> {
-        let leads = |(node, facts): &(&NodeView, &ServerFacts)| own_state(node, facts) == Some("LEADER_RW");
+        let leads = |(node, facts): &(&NodeView, &ServerFacts)| {
+            own_state(node, facts) == Some(NodeState::LeaderRw.name())
+        };
         self.with_data().find(leads).ok_or_else(|| "no node that answers accepts writes".to_owned())
     }
 }

@@ -1,0 +1,61 @@
+//! Queries that an older server, or a role with few rights, may be unable to answer.
+
+use anyhow::Result;
+use postgres::{Error, Row};
+
+use super::{Client, SqlError, describe};
+
+/// An answer, or why there is none.
+pub type Answer<T> = Result<T, String>;
+
+pub(super) fn rows<T>(
+    client: &mut Client,
+    query: &str,
+    read: impl Fn(&Row) -> Result<T, Error>,
+) -> Answer<Vec<T>> {
+    let rows = client.query(query, &[]).map_err(|e| why(&e))?;
+    rows.iter().map(read).collect::<Result<_, _>>().map_err(|e| e.to_string())
+}
+
+pub(super) fn one<T>(client: &mut Client, query: &str, read: impl Fn(&Row) -> Result<T, Error>) -> Answer<T> {
+    rows(client, query, read).and_then(first)
+}
+
+/// The rows of a query that needs this function. It is not sent if the function is missing or the user may not call it, so
+/// that the server's log has no error that needs no fix.
+pub(super) fn call<T>(
+    client: &mut Client,
+    function: &str,
+    query: &str,
+    read: impl Fn(&Row) -> Result<T, Error>,
+) -> Answer<Vec<T>> {
+    let may_call = format!("SELECT has_function_privilege(to_regprocedure('{function}'), 'EXECUTE')");
+    match one(client, &may_call, |row| row.try_get(0))? {
+        Some(true) => rows(client, query, read),
+        Some(false) => Err(format!(
+            "this user may not call {function}. Use -D on a member's machine, or a member of BIHA_CLUSTER_MANAGEMENT_ROLE"
+        )),
+        None => Err(format!(
+            "the cluster has no {function} yet. In biha_db on the leader: ALTER EXTENSION biha UPDATE"
+        )),
+    }
+}
+
+pub(super) fn why(error: &SqlError) -> String {
+    first_line(&describe(error))
+}
+
+/// The message without its detail and hint.
+pub(super) fn first_line(text: &str) -> String {
+    text.lines().next().unwrap_or_default().to_owned()
+}
+
+/// Does this server have the function, and may this role call it? Servers of older versions lack some.
+pub(super) fn can_call(client: &mut Client, signature: &str) -> Result<bool> {
+    let sql = "SELECT coalesce(has_function_privilege(to_regprocedure($1), 'EXECUTE'), false)";
+    Ok(client.query_one(sql, &[&signature])?.get(0))
+}
+
+pub(super) fn first<T>(mut rows: Vec<T>) -> Answer<T> {
+    rows.pop().ok_or_else(|| "the server gave no answer".to_owned())
+}
