@@ -11,6 +11,7 @@ use biha_core::RepairFailure;
 use pgrx::pg_sys;
 use pgrx::prelude::*;
 
+use super::repair::failed_replay::reclone_if_repeated;
 use super::restart::reexec::Image;
 use super::restart::request::Repair;
 use super::restart::signals;
@@ -88,7 +89,11 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
     signal::block_all();
     signals::leave_shutdown();
     let stopping = || life.page.operator_stopping() || signals::operator_stop_came();
-    if code == 1 && !stopping() && life.page.failed_replay.reclone_if_repeated() && !stopping() {
+    if code == 1
+        && !stopping()
+        && life.page.failed_replay.position().is_some_and(reclone_if_repeated)
+        && !stopping()
+    {
         start_again(&life.image);
     }
     let Some(request) = life.page.take_request().filter(|_| life.has_started()) else { return };

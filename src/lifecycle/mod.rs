@@ -13,6 +13,7 @@ mod crash_recovery;
 mod data_directory;
 mod messages;
 mod repair;
+mod replay_panic;
 mod restart;
 mod server_lock;
 mod start;

@@ -11,7 +11,6 @@ use pgrx::pg_sys;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 
 use super::place::Place;
-use super::settings;
 
 #[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
 compile_error!(
@@ -158,14 +157,6 @@ pub fn has_synchronous_standbys(status: u8) -> bool {
 
 fn has_standby_bits(version: u32) -> bool {
     !matches!(version, 150_000..150_013 | 160_000..160_009 | 170_000..170_005)
-}
-
-/// The version of the running server, as in `server_version_num`. Its minor release may not be the one that biha
-/// was built with.
-pub fn server_version() -> u32 {
-    settings::get(c"server_version_num")
-        .and_then(|number| number.parse().ok())
-        .unwrap_or(pg_sys::PG_VERSION_NUM)
 }
 
 /// Can a standby keep copies of the leader's logical slots, and logical replication wait for standbys
@@ -577,6 +568,15 @@ pub fn read_buffer(place: &Place, mode: pg_sys::ReadBufferMode::Type) -> pg_sys:
             true,
         )
     }
+}
+
+/// The version of the running server, as in `server_version_num`. Its minor release may not be the one that biha
+/// was built with.
+pub fn server_version() -> u32 {
+    // SAFETY: the setting always exists. Its text stays valid until the next call.
+    let text =
+        unsafe { CStr::from_ptr(pg_sys::GetConfigOption(c"server_version_num".as_ptr(), false, false)) };
+    text.to_string_lossy().parse().unwrap_or(pg_sys::PG_VERSION_NUM)
 }
 
 #[cfg(test)]

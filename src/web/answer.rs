@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
 use hyper::body::Incoming;
-use hyper::header::{
-    ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS,
-};
+use hyper::header::{ALLOW, CACHE_CONTROL, CONTENT_SECURITY_POLICY, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
@@ -14,6 +12,7 @@ use tokio::task::spawn_blocking;
 use super::connection::{Answerer, Content, Peer};
 use super::health::{self, Check, Conditions};
 use super::metrics::{self, Now};
+use super::response::{JSON, answer};
 use super::route::{self, File, Subject};
 use super::shared::Shared;
 use super::snapshot::Snapshot;
@@ -21,8 +20,6 @@ use super::{admin, events, patroni, patroni_metrics, routing};
 use crate::board;
 use crate::pg::clock;
 
-/// For `Content-Type`.
-pub const JSON: &str = "application/json";
 const READING: [Method; 3] = [Method::GET, Method::HEAD, Method::OPTIONS];
 /// The status page may load its own files only, and no other page may show it in a frame.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
@@ -149,13 +146,4 @@ fn node(seen: &Snapshot, is_open: bool) -> Value {
 
 fn error(text: &str) -> String {
     json!({ "error": text }).to_string()
-}
-
-pub fn answer(status: StatusCode, kind: &'static str, text: String) -> Response<Content> {
-    let mut response = Response::new(Content::of(text));
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    response
 }

@@ -31,7 +31,7 @@ const IDLE: Duration = Duration::from_secs(20);
 /// `bihactl vip` asks on one connection, but many times a second.
 const REST: Duration = Duration::from_secs(1);
 /// Longest life of a connection. It also ends connections of clients that read too slowly.
-const POSTMASTER_STATE: Duration = Duration::from_secs(3600);
+const MAX_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Whoever answers the requests.
 pub trait Answerer: 'static {
@@ -147,5 +147,5 @@ pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
             }
         }
     };
-    let _ = timeout(POSTMASTER_STATE, end).await;
+    let _ = timeout(MAX_LIFETIME, end).await;
 }

@@ -10,17 +10,21 @@
 
 mod address;
 mod admin;
+mod admin_limits;
 mod answer;
 mod connection;
 mod events;
 mod facts;
+mod failed_logins;
 mod health;
 mod last_verification;
 mod metrics;
 mod patroni;
 mod patroni_metrics;
+mod response;
 mod route;
 mod routing;
+mod routing_feed;
 mod routing_socket;
 mod server;
 mod shared;

@@ -3,13 +3,13 @@
 //! One task makes each report for all subscribers, and runs only while there are any.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use biha_io::routing::{Member, MemberState, PERIOD_MS, Report, Role};
 use hyper::body::Bytes;
 use serde_json::json;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_local;
 use tokio::time::timeout;
 
@@ -18,29 +18,6 @@ use super::health::{self, Check, Conditions};
 use super::shared::Shared;
 use super::snapshot::Snapshot;
 use crate::board::{self, MemberStatus};
-
-/// Largest number of streams. With the other connections it stays below the usual limit of 1024 open files. A further client gets a
-/// single report, and so has to poll.
-const SUBSCRIBERS: usize = 512;
-
-/// The newest report and its subscribers. Only the thread that answers requests uses it.
-#[derive(Debug)]
-pub struct Feed {
-    /// The newest report as a server-sent event; `None` while no task keeps it current.
-    newest: watch::Sender<Option<Bytes>>,
-    is_published: AtomicBool,
-    permits: Arc<Semaphore>,
-}
-
-impl Feed {
-    pub fn new() -> Self {
-        Feed {
-            newest: watch::Sender::new(None),
-            is_published: AtomicBool::new(false),
-            permits: Arc::new(Semaphore::new(SUBSCRIBERS)),
-        }
-    }
-}
 
 /// A reader of reports. A slow one skips to the newest.
 pub struct Subscription(watch::Receiver<Option<Bytes>>);

@@ -12,9 +12,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::address::Complaint;
-use super::admin;
+use super::admin_limits::AdminLimits;
 use super::facts::Facts;
-use super::routing;
+use super::routing_feed::Feed;
 use super::snapshot::{Details, Snapshot};
 use super::tls::Files;
 
@@ -52,8 +52,8 @@ pub struct Shared {
     /// Certificate and key for HTTPS.
     files: watch::Sender<Files>,
     news: Mutex<Vec<News>>,
-    admin: admin::State,
-    routing: routing::Feed,
+    admin: AdminLimits,
+    routing: Feed,
 }
 
 impl Shared {
@@ -68,8 +68,8 @@ impl Shared {
             facts: Mutex::default(),
             files: watch::Sender::default(),
             news: Mutex::default(),
-            admin: admin::State::new(),
-            routing: routing::Feed::new(),
+            admin: AdminLimits::new(),
+            routing: Feed::new(),
         })
     }
 
@@ -144,12 +144,12 @@ impl Shared {
     }
 
     /// The limits of administrative requests.
-    pub fn admin(&self) -> &admin::State {
+    pub fn admin(&self) -> &AdminLimits {
         &self.admin
     }
 
     /// The reports for proxies.
-    pub fn routing(&self) -> &routing::Feed {
+    pub fn routing(&self) -> &Feed {
         &self.routing
     }
 

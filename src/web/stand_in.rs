@@ -21,9 +21,9 @@ use tokio::sync::watch;
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
-use super::answer::{self, JSON};
 use super::connection::{Answerer, Content, Peer};
 use super::health::Check;
+use super::response::{JSON, answer};
 use super::route::{self, Subject};
 use super::tls::{Files, ReloadingAcceptor};
 use super::{address, server};
@@ -109,7 +109,7 @@ impl Answerer for Repair {
             && self.postmaster.is_at_work(HUNG);
         let status = if is_alive { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         let body = json!({ "state": "stopped", "role": "replica", "reason": self.reason });
-        let mut response = answer::answer(status, JSON, body.to_string());
+        let mut response = answer(status, JSON, body.to_string());
         if request.method() != Method::GET {
             *response.body_mut() = Content::Whole(None);
         }

@@ -2,80 +2,51 @@
 //! does not run long enough for the core or an operator to order the re-clone.
 
 use std::fs;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 
 use biha_core::{ClusterConfig, Lsn, Position, RepairFailure};
-use pgrx::PgSqlErrorCode::{ERRCODE_DATA_CORRUPTED, ERRCODE_INDEX_CORRUPTED, ERRCODE_INTERNAL_ERROR};
 
 use super::source_server::Failure;
 use super::{reclone, resume};
 use crate::files::{self, paths, referee, state_files};
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::members::conninfo;
-use crate::pg::log_hook::Condition;
+use crate::pg::control;
 use crate::pg::walreader::Files;
-use crate::pg::{control, process, recovery};
 use crate::settings::guc;
 use crate::wal;
 use crate::web::StandIn;
 
-/// The replay position at the PANIC of the startup process. All zeros means that there was none.
-#[derive(Default)]
-#[repr(C)]
-pub struct FailedReplay {
-    timeline: AtomicU32,
-    lsn: AtomicU64,
-}
-
-impl FailedReplay {
-    /// A copy does not help against other errors, such as a full or failing disk.
-    pub fn note_error(&self, condition: Condition) {
-        let is_corruption = [ERRCODE_INTERNAL_ERROR, ERRCODE_DATA_CORRUPTED, ERRCODE_INDEX_CORRUPTED]
-            .into_iter()
-            .any(|code| code as i32 == condition.sqlstate);
-        if condition.is_panic
-            && is_corruption
-            && process::is_startup()
-            && let Some(replayed) = recovery::replayed()
-        {
-            self.lsn.store(replayed.lsn.0, SeqCst);
-            self.timeline.store(replayed.timeline, SeqCst);
-        }
+/// To be called in the exiting postmaster. Returns whether the data directory was replaced.
+pub fn reclone_if_repeated(at: Position) -> bool {
+    if referee::is_referee() {
+        return false;
     }
-
-    /// To be called in the exiting postmaster. Returns whether the data directory was replaced.
-    pub fn reclone_if_repeated(&self) -> bool {
-        let at = Position { timeline: self.timeline.load(SeqCst), lsn: Lsn(self.lsn.load(SeqCst)) };
-        if at.timeline == 0 || referee::is_referee() {
-            return false;
-        }
-        let is_repeated = fs::read_to_string(paths::REPLAY_FAILURE).is_ok_and(|text| text == at.to_string());
-        let config = state_files::files().load_config().ok();
-        let Some(config) = config.filter(|config| is_repeated && is_allowed(config)) else {
-            fs::write(paths::REPLAY_FAILURE, at.to_string())
-                .unwrap_or_else(|error| warn_could_not("record the failure of replay", &error));
-            let hint = "Start the server again. If replay fails at the same position, this node is re-cloned, provided that \
-                        biha.autoreclone and biha.autorewind are on and service mode is off.";
-            log(&format!("replay has failed at {at}"), Some(hint));
-            return false;
-        };
-        log(&format!("re-cloning this node, because replay has failed again at {at}"), None);
-        let (_stand_in, end) = (StandIn::while_copying(), end_of_wal(at));
-        for session in resume::SESSIONS {
-            match reclone::after_failed_replay(&conninfo::for_repair_by_any_leader(&config, session), end) {
-                Ok(()) => {
-                    files::remove(paths::REPLAY_FAILURE.as_ref())
-                        .unwrap_or_else(|error| warn_could_not("forget the failure of replay", &error));
-                    return true;
-                }
-                Err(Failure::Stopped) => break,
-                Err(Failure::Failed(RepairFailure { text, .. }) | Failure::Full { text, .. }) => {
-                    log(&format!("the re-clone failed, and the data directory is unchanged: {text}"), None);
-                }
+    let is_repeated = fs::read_to_string(paths::REPLAY_FAILURE).is_ok_and(|text| text == at.to_string());
+    let config = state_files::files().load_config().ok();
+    let Some(config) = config.filter(|config| is_repeated && is_allowed(config)) else {
+        fs::write(paths::REPLAY_FAILURE, at.to_string())
+            .unwrap_or_else(|error| warn_could_not("record the failure of replay", &error));
+        let hint = "Start the server again. If replay fails at the same position, this node is re-cloned, provided that \
+                        biha.autoreclone and biha.autorewind are on, service mode is off, and the node is not in NODE_ERROR.";
+        log(&format!("replay has failed at {at}"), Some(hint));
+        return false;
+    };
+    log(&format!("re-cloning this node, because replay has failed again at {at}"), None);
+    let (_stand_in, end) = (StandIn::while_copying(), end_of_wal(at));
+    for session in resume::SESSIONS {
+        match reclone::after_failed_replay(&conninfo::for_repair_by_any_leader(&config, session), end) {
+            Ok(()) => {
+                files::remove(paths::REPLAY_FAILURE.as_ref())
+                    .unwrap_or_else(|error| warn_could_not("forget the failure of replay", &error));
+                return true;
+            }
+            Err(Failure::Stopped) => break,
+            Err(Failure::Failed(RepairFailure { text, .. }) | Failure::Full { text, .. }) => {
+                log(&format!("the re-clone failed, and the data directory is unchanged: {text}"), None);
             }
         }
-        false
     }
+    false
 }
 
 /// The node may have diverged, or may be in NODE_ERROR so that the operator can inspect its data.

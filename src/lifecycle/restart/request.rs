@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU8, AtomicU32, AtomicU64, A
 use biha_core::{Lsn, Position};
 
 use crate::lifecycle::crash_recovery::CrashRecovery;
-use crate::lifecycle::repair::failed_replay::FailedReplay;
+use crate::lifecycle::replay_panic::FailedReplay;
 use crate::pg::sharedpage::Shareable;
 
 /// Longest conninfo of a repair's source, in bytes.

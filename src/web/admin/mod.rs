@@ -4,7 +4,6 @@
 //! as an ordinary client of this server, so PostgreSQL alone decides who may do what.
 
 mod config;
-mod failed_logins;
 mod operations;
 mod reply;
 mod screening;
@@ -18,15 +17,12 @@ use std::time::{Duration, Instant};
 
 use hyper::body::{Body, Incoming};
 use hyper::{Method, Request, Response, StatusCode};
-use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::runtime;
-use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
-use self::failed_logins::FailedLogins;
 use self::operations::Handover;
 use self::reply::{Outcome, Reply};
 use self::screening::Credentials;
@@ -39,10 +35,6 @@ const MAX_BODY: usize = 64 * 1024;
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of an action. A switchover begins with a checkpoint, which can take minutes.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(300);
-/// Largest number of concurrent sessions, each of which has a thread.
-const MAX_SESSIONS: usize = 8;
-/// Longest delay of the worker's exit for responses that are not sent yet.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The members of a request's JSON object.
 type Fields = Map<String, Value>;
@@ -70,34 +62,6 @@ const ACTIONS: [(Method, &str, Action); 8] = [
     (Method::DELETE, "switchover", Action::CancelSwitchover),
     (Method::DELETE, "restart", Action::CancelRestart),
 ];
-
-/// What outlives a request.
-#[derive(Debug)]
-pub struct State {
-    sessions: Arc<Semaphore>,
-    failed_logins: Mutex<FailedLogins>,
-    /// Each authenticated request holds a clone until its connection has ended.
-    unanswered: Arc<()>,
-}
-
-impl State {
-    pub fn new() -> Self {
-        State {
-            sessions: Arc::new(Semaphore::new(MAX_SESSIONS)),
-            failed_logins: Mutex::default(),
-            unanswered: Arc::default(),
-        }
-    }
-
-    /// Delays the worker's exit until the responses are sent, because the restart that ends the worker may be what a client has
-    /// requested. Only for the main thread.
-    pub fn await_responses(&self) {
-        let end = Instant::now() + EXIT_TIMEOUT;
-        while Arc::strong_count(&self.unanswered) > 1 && Instant::now() < end {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-    }
-}
 
 /// Answers a request whose method is not GET, HEAD or OPTIONS.
 pub async fn answer(shared: &Arc<Shared>, request: Request<Incoming>, peer: &Peer) -> Response<Content> {

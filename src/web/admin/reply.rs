@@ -7,8 +7,8 @@ use hyper::{Response, StatusCode};
 use serde_json::Value;
 use tokio_postgres::error::SqlState;
 
-use crate::web::answer::{JSON, answer};
 use crate::web::connection::Content;
+use crate::web::response::{JSON, answer};
 
 /// `Err` is a refusal or a failure.
 pub type Outcome = Result<Reply, Reply>;

@@ -1,0 +1,39 @@
+//! Tells the postmaster where replay has ended in a PANIC.
+
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+
+use biha_core::{Lsn, Position};
+use pgrx::PgSqlErrorCode::{ERRCODE_DATA_CORRUPTED, ERRCODE_INDEX_CORRUPTED, ERRCODE_INTERNAL_ERROR};
+
+use crate::pg::log_hook::Condition;
+use crate::pg::{process, recovery};
+
+/// The replay position at the PANIC of the startup process. All zeros means that there was none.
+#[derive(Default)]
+#[repr(C)]
+pub struct FailedReplay {
+    timeline: AtomicU32,
+    lsn: AtomicU64,
+}
+
+impl FailedReplay {
+    /// A copy does not help against other errors, such as a full or failing disk.
+    pub fn note_error(&self, condition: Condition) {
+        let is_corruption = [ERRCODE_INTERNAL_ERROR, ERRCODE_DATA_CORRUPTED, ERRCODE_INDEX_CORRUPTED]
+            .into_iter()
+            .any(|code| code as i32 == condition.sqlstate);
+        if condition.is_panic
+            && is_corruption
+            && process::is_startup()
+            && let Some(replayed) = recovery::replayed()
+        {
+            self.lsn.store(replayed.lsn.0, SeqCst);
+            self.timeline.store(replayed.timeline, SeqCst);
+        }
+    }
+
+    pub fn position(&self) -> Option<Position> {
+        Some(Position { timeline: self.timeline.load(SeqCst), lsn: Lsn(self.lsn.load(SeqCst)) })
+            .filter(|at| at.timeline != 0)
+    }
+}
