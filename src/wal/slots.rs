@@ -114,13 +114,13 @@ pub fn write_copies(names: &BTreeSet<String>) -> io::Result<()> {
     write(Path::new(paths::SLOTS), names)
 }
 
-/// Drops the names of missing slots from the list of this node's local slots, adds `new`, and returns the list.
-pub fn update_local(own: &[Slot], new: impl Fn(&str) -> bool) -> io::Result<BTreeSet<String>> {
+/// Updates and returns the list of this node's local slots. `is_local` gets each slot's name, and whether the slot is listed.
+pub fn update_local(own: &[Slot], is_local: impl Fn(&str, bool) -> bool) -> io::Result<BTreeSet<String>> {
     let before = read(paths::LOCAL_SLOTS.as_ref())?;
     let local = own
         .iter()
         .map(|slot| &slot.name)
-        .filter(|name| before.contains(*name) || new(name))
+        .filter(|name| is_local(name, before.contains(*name)))
         .cloned()
         .collect();
     if local != before {

@@ -61,7 +61,7 @@ impl KeptPhysicalSlots {
         }
         self.warn_of_lost(&own);
         // The consumer of such a slot stays with this node, so copies on the other nodes would never advance.
-        let local = kept_slots::update_local(&own, |_| false)?;
+        let local = kept_slots::update_local(&own, |_, is_listed| is_listed)?;
         own.retain(|slot| !local.contains(&slot.name));
         let copies = own.iter().map(|slot| &slot.name).filter(|name| keep_slots::names(name));
         self.set_copies(copies.cloned().collect())?;
@@ -79,8 +79,10 @@ impl KeptPhysicalSlots {
         }
         let wanted: Vec<_> = told.into_iter().filter(|slot| keep_slots::names(&slot.name)).collect();
         let (own, mut copies) = (kept_slots::made_by_users(), self.copies()?.clone());
-        kept_slots::update_local(&own, |name| {
-            keep_slots::names(name) && !copies.contains(name) && wanted.iter().all(|slot| slot.name != name)
+        // A name that the leader uses must be announced when this node leads, or the other nodes would drop their copies.
+        kept_slots::update_local(&own, |name, is_listed| {
+            (is_listed || keep_slots::names(name) && !copies.contains(name))
+                && wanted.iter().all(|slot| slot.name != name)
         })?;
         if wanted.is_empty() && copies.is_empty() {
             return Ok(());

@@ -360,6 +360,13 @@ fn a_followers_own_slot_stays_its_own_after_it_has_led() {
         let slots = "SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots WHERE slot_name !~ '^biha'";
         first.wait_value("the copy of the leader's slot alone", slots, "backup", LONG_ENOUGH)?;
         make_leader(cluster, first.id)?.query("SELECT pg_drop_replication_slot('backup')")?;
-        owner.wait_value("the local slot alone", slots, "reports", LONG_ENOUGH)
+        owner.wait_value("the local slot alone", slots, "reports", LONG_ENOUGH)?;
+
+        // Once the cluster has a slot of that name, the other nodes must keep their copies.
+        first.query("SELECT pg_create_physical_replication_slot('reports', true)")?;
+        first.query("SELECT pg_create_physical_replication_slot('shared', true)")?;
+        owner.wait_value("the leader's slots", slots, "reports shared", LONG_ENOUGH)?;
+        make_leader(cluster, owner.id)?.query("SELECT pg_drop_replication_slot('shared')")?;
+        first.wait_value("the remaining copy", slots, "reports", LONG_ENOUGH)
     });
 }
