@@ -52,7 +52,7 @@ fn options() -> Result<Options> {
 fn play(round: &Round) -> Result<Report> {
     let mut cluster = round::builder(round).start()?;
     let result = round::run(&mut cluster, round).and_then(|mut report| {
-        let lines = logs::check(&cluster.directory, cluster.servers(), &round::expected())?;
+        let lines = logs::check(&cluster.directory, cluster.servers(), &round::expected(round))?;
         report.violations.extend(lines);
         Ok(report)
     });

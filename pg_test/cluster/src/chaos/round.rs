@@ -135,8 +135,8 @@ pub fn builder(round: &Round) -> Builder {
 
 /// The log lines that a round may cause. Faults make servers complain of many things, so only lines that no fault can excuse
 /// count as wrong, such as internal errors.
-pub fn expected() -> Vec<Expected> {
-    vec![
+pub fn expected(round: &Round) -> Vec<Expected> {
+    let mut lines = vec![
         expect(" WARNING:  ", "faults"),
         expect(" ERROR:  ", "faults"),
         expect(" FATAL:  ", "faults"),
@@ -154,7 +154,14 @@ pub fn expected() -> Vec<Expected> {
         expect(" XX000 FATAL:  archive command was terminated by signal", "its server crashes or stops"),
         expect("pg_rewind: error: ", "its source may go away"),
         expect("pg_rewind: fatal: ", "its source may go away"),
-    ]
+    ];
+    if round.shape == Shape::TwoSites {
+        lines.push(expect(
+            " XX000 ERROR:  requested starting point * is ahead of the WAL flush position",
+            "a relay lags behind its follower, which then returns to the leader",
+        ));
+    }
+    lines
 }
 
 /// Runs a round on a cluster that was made with [`builder`]. An error means that the cluster did not heal, or that the

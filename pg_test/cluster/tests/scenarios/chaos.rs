@@ -22,7 +22,7 @@ fn chaos(name: &str, round: Round) -> Result<()> {
     let (faults, planned) = (variable("FAULTS", round.faults)?, variable("PLANNED", round.planned)?);
     let diverging = variable("DIVERGING", round.diverging)?;
     let round = Round { seed, shape, faults, planned, diverging, ..round };
-    run(name, round::builder(&round), &round::expected(), |cluster, figures| {
+    run(name, round::builder(&round), &round::expected(&round), |cluster, figures| {
         let again = || {
             format!(
                 "to play it again: make test-cluster SCENARIO={name} SEED={seed} SHAPE={shape} FAULTS={faults} PLANNED={planned} DIVERGING={diverging}"
