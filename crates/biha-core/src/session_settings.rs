@@ -2,7 +2,7 @@
 //! transaction, for example, and a timeout would end pg_rewind.
 
 /// The name and value of each setting, and the first major version of PostgreSQL that has it. Running timeouts come first.
-const SETTINGS: [(&str, &str, u32); 9] = [
+const SETTINGS: [(&str, &str, u32); 17] = [
     ("transaction_timeout", "0", 17),
     ("statement_timeout", "0", 0),
     ("role", "none", 0),
@@ -12,6 +12,15 @@ const SETTINGS: [(&str, &str, u32); 9] = [
     ("lock_timeout", "0", 0),
     ("idle_session_timeout", "0", 0),
     ("idle_in_transaction_session_timeout", "0", 0),
+    ("exit_on_error", "off", 0),
+    // With a planner method disabled, even small queries would be compiled.
+    ("jit", "off", 0),
+    ("standard_conforming_strings", "on", 0),
+    ("array_nulls", "on", 0),
+    ("transform_null_equals", "off", 0),
+    ("quote_all_identifiers", "off", 0),
+    ("bytea_output", "hex", 0),
+    ("extra_float_digits", "1", 0),
 ];
 
 /// The names and values for this major version of PostgreSQL. No value contains a quote.

@@ -56,7 +56,10 @@ pub fn superuser_session(login: &Login) -> Result<Client> {
         "postgres" if !interrupt::requested() => at(login, "template1").connect().map_err(|_| error),
         _ => Err(error),
     })?;
-    run(&mut client, "SET synchronous_commit = local; SET default_tablespace = ''")?;
+    run(
+        &mut client,
+        "SET synchronous_commit = local; SET default_tablespace = ''; SET default_table_access_method = heap",
+    )?;
     Ok(client)
 }
 

@@ -36,6 +36,7 @@ mod cluster_parameters;
 mod coming_from;
 mod common;
 mod configuration_files;
+mod configuration_tour;
 mod copies;
 mod damaged_pages;
 mod doctor;
