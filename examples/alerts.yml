@@ -152,6 +152,16 @@ groups:
           description: >-
             The node's data may differ from the leader's. "bihactl doctor" gives the reason.
 
+      - alert: BihaDiskSpaceLow
+        expr: biha_disk_used_ratio > 0.9 or (biha_disk_used_ratio > 0.6 and predict_linear(biha_disk_used_ratio[30m], 4 * 3600) > 1)
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A disk of {{ $labels.instance }} is nearly full, or will be full within four hours."
+          description: >-
+            The disks of the other nodes usually fill at the same time. biha.disk_usage() names the directory.
+
       - alert: BihaDiskFailing
         expr: biha_disk_failing == 1 or biha_disk_silence_seconds > 5
         for: 10s

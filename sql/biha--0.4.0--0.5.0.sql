@@ -1,5 +1,15 @@
 -- What a database of biha 0.4.0 lacks for 0.5.0.
 
+CREATE FUNCTION "disk_usage"() RETURNS TABLE (
+    "directory" TEXT,
+    "free_bytes" bigint,
+    "total_bytes" bigint,
+    "low" bool
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'disk_usage_wrapper';
+
 CREATE FUNCTION "last_verification"() RETURNS TABLE (
     "finished_at" timestamp with time zone,
     "result" TEXT,
@@ -48,8 +58,8 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'verify_step_wrapper';
 
-REVOKE ALL ON FUNCTION biha.last_verification(), biha.repair_verification(), biha.verify_step(text),
+REVOKE ALL ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repair_verification(), biha.verify_step(text),
     biha.verify(text[], text[], bigint, interval, boolean) FROM PUBLIC;
-GRANT EXECUTE ON FUNCTION biha.last_verification(), biha.repair_verification(), biha.verify_step(text),
+GRANT EXECUTE ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repair_verification(), biha.verify_step(text),
     biha.verify(text[], text[], bigint, interval, boolean) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
-GRANT EXECUTE ON FUNCTION biha.last_verification(), biha.repair_verification() TO biha_monitoring;
+GRANT EXECUTE ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repair_verification() TO biha_monitoring;

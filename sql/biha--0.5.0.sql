@@ -141,6 +141,16 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'damaged_blocks_wrapper';
 
+CREATE FUNCTION "disk_usage"() RETURNS TABLE (
+    "directory" TEXT,
+    "free_bytes" bigint,
+    "total_bytes" bigint,
+    "low" bool
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'disk_usage_wrapper';
+
 CREATE FUNCTION "durability"() RETURNS TABLE (
     "level" TEXT,
     "when_unavailable" TEXT,
@@ -1062,7 +1072,7 @@ BEGIN
         WHERE p.pronamespace = 'biha'::pg_catalog.regnamespace
           AND p.proname IN ('status', 'nodes', 'config', 'config_v1', 'history', 'error_details', 'lost_transactions',
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
-                            'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
+                            'disk_usage', 'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
                             'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled',
                             'open_transactions', 'max_loss', 'heartbeat_gaps', 'last_verification', 'repair_verification')
     LOOP

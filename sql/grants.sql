@@ -38,7 +38,7 @@ BEGIN
         WHERE p.pronamespace = 'biha'::pg_catalog.regnamespace
           AND p.proname IN ('status', 'nodes', 'config', 'config_v1', 'history', 'error_details', 'lost_transactions',
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
-                            'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
+                            'disk_usage', 'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
                             'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled',
                             'open_transactions', 'max_loss', 'heartbeat_gaps', 'last_verification', 'repair_verification')
     LOOP

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use pgrx::{log, warning};
 
+use super::space_watch::SpaceWatch;
 use crate::files::{free_bytes, paths};
 use crate::pg::{clock, worker};
 use crate::{board, wal};
@@ -25,10 +26,10 @@ const MIN_FREE: u64 = 32 << 20;
 const FILE: &str = "biha.probe";
 
 /// Logs what the thread finds.
-#[derive(Default)]
 pub struct DiskProbe {
     /// The error that was logged last; 0 is none.
     logged: i32,
+    space: SpaceWatch,
 }
 
 impl DiskProbe {
@@ -44,11 +45,12 @@ impl DiskProbe {
         if let Err(error) = worker::spawn_without_signals("biha probe", Box::new(probe_for_ever)) {
             warning!("could not start the thread that monitors the disks: {error}");
         }
-        DiskProbe::default()
+        DiskProbe { logged: 0, space: SpaceWatch::start() }
     }
 
-    /// Logs when a disk begins or ceases to accept writes.
+    /// Logs when a disk begins or ceases to accept writes, or is nearly full.
     pub fn log_changes(&mut self) {
+        self.space.report();
         let error = board::disks().error.load(Ordering::SeqCst);
         if error == self.logged {
             return;

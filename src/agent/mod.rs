@@ -18,6 +18,7 @@ mod promotion;
 pub mod receive;
 mod schedule;
 mod slots;
+mod space_watch;
 mod sync_waits;
 mod timing;
 mod tls_upkeep;
@@ -52,6 +53,7 @@ pub fn register() {
 
 /// The worker's main function. It ends with exit code 1 only: 0 would mean "never start it again".
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_agent_main(_argument: pg_sys::Datum) {
     worker::handle_signals();

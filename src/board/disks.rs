@@ -1,6 +1,6 @@
 //! Whether the server's disks accept writes.
 
-use std::sync::atomic::{AtomicI32, AtomicU64};
+use std::sync::atomic::{AtomicI32, AtomicU32, AtomicU64};
 
 use pgrx::{PGRXSharedMemory, PgAtomic, pg_guard, pg_shmem_init, pg_sys};
 
@@ -13,6 +13,8 @@ pub struct Disks {
     pub last_write_at: AtomicU64,
     /// The error of the last write (errno); 0 if it succeeded.
     pub error: AtomicI32,
+    /// The used share of the fullest file system.
+    pub used_permille: AtomicU32,
 }
 
 // SAFETY: there are only atomics.

@@ -4,6 +4,7 @@
 pub mod certificates;
 pub mod cluster_conf;
 pub mod cluster_rules;
+pub mod disk_usage;
 pub mod fallback_conf;
 pub mod fault;
 pub mod last_verification;

@@ -7,8 +7,10 @@ use pgrx::prelude::*;
 
 use super::read::sql_id;
 use super::{error_with_hint, published_status, require};
+use crate::files::disk_usage::DiskUsage;
 use crate::members::logins;
 use crate::pg::database_check::{self, Outcome};
+use crate::pg::text::Text;
 use crate::pg::{postmaster, settings};
 use crate::{files, wal};
 
@@ -30,6 +32,18 @@ fn free_space()
         (holds.to_owned(), directory.display().to_string(), i64::try_from(free).unwrap_or(i64::MAX))
     });
     TableIterator::new(rows)
+}
+
+/// The space on each file system with data, WAL or a tablespace.
+#[pg_extern(volatile, parallel_safe)]
+fn disk_usage() -> TableIterator<
+    'static,
+    (name!(directory, Text), name!(free_bytes, i64), name!(total_bytes, i64), name!(low, bool)),
+> {
+    TableIterator::new(DiskUsage::of_server().into_iter().map(|disk| {
+        let [free, total] = [disk.free, disk.total].map(|bytes| i64::try_from(bytes).unwrap_or(i64::MAX));
+        (Text(disk.directory.display().to_string()), free, total, disk.is_low())
+    }))
 }
 
 /// Whether this node could log in to each other member, if that one led.

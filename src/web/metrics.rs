@@ -41,6 +41,7 @@ pub struct Now {
     pub disk_silence: Option<u64>,
     /// Whether the disks refuse writes.
     pub disk_fails: bool,
+    pub disk_used_permille: u32,
 }
 
 /// Builds the text.
@@ -163,6 +164,11 @@ fn node(page: &mut Page, seen: &Snapshot, now: Now) {
         "disk_failing",
         "1 while the disk of the data directory or of pg_wal is not writable or is full.",
         Some(u8::from(now.disk_fails)),
+    );
+    page.gauge(
+        "disk_used_ratio",
+        "Used share of the fullest file system of the data, the WAL and the tablespaces.",
+        Some(f64::from(now.disk_used_permille) / 1000.0),
     );
     if let Some(status) = &seen.status {
         page.family(

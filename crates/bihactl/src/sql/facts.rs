@@ -49,6 +49,8 @@ pub struct ServerFacts {
     pub logins: Answer<BTreeMap<i32, Option<String>>>,
     /// Free space on the server's disks.
     pub free_space: Answer<FreeSpace>,
+    /// The directory, the free bytes and the size of each file system that is nearly full.
+    pub low_disks: Answer<Vec<(String, i64, i64)>>,
     /// When its certificate for the control channel expires, in seconds since 1970; `None` if it uses none.
     pub certificate_end: Answer<Option<u64>>,
     /// Files in the data directory that the server cannot read; empty if there are none.
@@ -222,6 +224,9 @@ impl ServerFacts {
             configuration: Configuration::read(client),
             logins: call(client, "biha.check_logins()", LOGINS, |row| Ok((row.try_get(0)?, row.try_get(1)?)))
                 .map(BTreeMap::from_iter),
+            low_disks: call(client, "biha.disk_usage()", LOW_DISKS, |row| {
+                Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?))
+            }),
             free_space: call(client, "biha.free_space()", FREE_SPACE, free_space).and_then(first),
             certificate_end: certificate_end(client),
             unreadable_files: one(client, UNREADABLE, |row| row.try_get(0)),
@@ -275,6 +280,7 @@ const CORRUPT_PAGES: &str =
     "SELECT format('block %s of %s: %s', block, path, damage) FROM biha.damaged_blocks(false)";
 const LOGINS: &str = "SELECT id, error FROM biha.check_logins()";
 const SETTINGS: &str = "SELECT name, coalesce(setting, ''), pending_restart FROM pg_settings";
+const LOW_DISKS: &str = "SELECT directory, free_bytes, total_bytes FROM biha.disk_usage() WHERE low";
 const FREE_SPACE: &str = "\
 SELECT data.directory, data.free_bytes, wal.free_bytes, (SELECT coalesce(sum(size), 0)::bigint FROM pg_ls_waldir())
 FROM biha.free_space() data, biha.free_space() wal

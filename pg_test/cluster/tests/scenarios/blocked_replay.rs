@@ -57,6 +57,16 @@ fn a_follower_with_a_full_disk_lets_the_leader_drop_the_table() {
             leader.query("CREATE TABLESPACE slow LOCATION ''")?;
             cluster.settle()?;
             let disk = move_tablespace(cluster, follower)?;
+            let total: u64 = follower
+                .biha_value(
+                    "SELECT total_bytes FROM biha.disk_usage() WHERE directory !~ '/n.$' AND NOT low",
+                )?
+                .parse()?;
+            disk.fill(total / 11)?;
+            follower.wait_log(0, "disk space is low", LONG_ENOUGH)?;
+            let (_, report) = crate::sites::bihactl(cluster, leader, "doctor", &[])?;
+            ensure!(report.contains("Enlarge that disk"), "no early warning: {report}");
+            disk.empty()?;
             disk.fill(3 << 20)?;
             leader.query(
                 "CREATE TABLE big TABLESPACE slow AS SELECT repeat('x', 1000) FROM generate_series(1, 6000)",

@@ -13,7 +13,7 @@ use biha_cluster_tests::scenario::run;
 use crate::common::LONG_ENOUGH;
 
 /// Functions that only read.
-const READING: [&str; 28] = [
+const READING: [&str; 29] = [
     "check_database",
     "config",
     "config_v1",
@@ -21,6 +21,7 @@ const READING: [&str; 28] = [
     "durability",
     "error_details",
     "explain_failover",
+    "disk_usage",
     "free_space",
     "get_ssn",
     "history",

@@ -223,7 +223,14 @@ fn judge_extensions(own: &BTreeSet<String>, leaders: &BTreeSet<String>, leader: 
 }
 
 pub(super) fn disk_space(subject: &Subject<'_>) -> Answer<Judged> {
-    Ok(judge_free_space(subject.facts.free_space.as_ref()?, wal_limit(subject.facts.settings.as_ref()?)))
+    let mut judged =
+        judge_free_space(subject.facts.free_space.as_ref()?, wal_limit(subject.facts.settings.as_ref()?));
+    // Servers before 0.5.0 do not report the size of their disks.
+    for (directory, free, total) in subject.facts.low_disks.iter().flatten() {
+        judged.warn(format!("only {} of {} are free for \"{directory}\"", render::bytes(*free), render::bytes(*total)),
+"Enlarge that disk, or drop data. Equal disks fill at the same time, so a failover would not help.");
+    }
+    Ok(judged)
 }
 
 /// To how many bytes pg_wal may grow while a member is away; 0 if there is no limit.
