@@ -1,20 +1,30 @@
 //! biha: high availability built into PostgreSQL.
-#![allow(unsafe_code)]
 
 mod agent;
+#[allow(unsafe_code)]
 mod board;
+#[allow(unsafe_code)]
 mod controller;
 mod files;
+#[allow(unsafe_code)]
 mod hooks;
+#[allow(unsafe_code)]
 mod lifecycle;
+#[allow(unsafe_code)]
 mod members;
+#[allow(unsafe_code)]
 mod pg;
+#[allow(unsafe_code)]
 mod replay;
+#[allow(unsafe_code)]
 mod session;
+#[allow(unsafe_code)]
 mod settings;
+#[allow(unsafe_code)]
 mod sqlapi;
 mod verify;
 mod wal;
+#[allow(unsafe_code)]
 mod web;
 
 use pgrx::prelude::*;
@@ -22,7 +32,7 @@ use pgrx::prelude::*;
 ::pgrx::pg_module_magic!();
 
 /// Called by PostgreSQL when the library is loaded.
-#[allow(non_snake_case)]
+#[allow(non_snake_case, unsafe_code)]
 #[pg_guard]
 pub extern "C-unwind" fn _PG_init() {
     // PostgreSQL also loads the library for CREATE EXTENSION and for calls of its functions. There is nothing to set up
@@ -70,6 +80,7 @@ pub extern "C-unwind" fn _PG_init() {
 
 /// The entry point of the web worker. It is here because `web` must not depend on `lifecycle`.
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_web_main(_argument: pg_sys::Datum) {
     web::main(lifecycle::is_stopping);

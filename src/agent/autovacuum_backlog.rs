@@ -82,6 +82,7 @@ fn select_oids(query: &str) -> Vec<pg_sys::Oid> {
 
 /// The main function of the worker for [`Task::FindAfter`].
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_next_database_main(_argument: pg_sys::Datum) {
     let Some((last, _)) = arguments() else { return };
@@ -94,6 +95,7 @@ pub extern "C-unwind" fn biha_next_database_main(_argument: pg_sys::Datum) {
 
 /// The main function of the worker for [`Task::Mark`].
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_mark_tables_main(_argument: pg_sys::Datum) {
     let Some((database, seconds)) = arguments() else { return };

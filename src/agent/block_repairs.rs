@@ -19,7 +19,7 @@ use crate::members::psql::Psql;
 use crate::pg::block::{self, Fork, Place, Stored};
 use crate::pg::block_range::BlockRange;
 use crate::pg::worker::is_active;
-use crate::pg::{catalog_files, clock, compat, database_worker};
+use crate::pg::{catalog_files, clock, compat, database_worker, relation};
 use crate::settings::guc;
 
 /// How long a worker may take, and how long a follower waits for the leader.
@@ -66,8 +66,7 @@ fn repair_locked(status: &Status, relation: u32, place: &Place, page: &str) -> R
 
 /// Can other nodes have this fork of the relation?
 pub fn check(relation: &PgRelation, fork: Fork) -> Result<(), Refusal> {
-    // SAFETY: the row of pg_class belongs to the open relation.
-    let persistence = unsafe { (*relation.rd_rel).relpersistence } as u8;
+    let persistence = relation::persistence(relation);
     match compat::files(relation) {
         [_, _, 0] => Err(Refusal::NoStorage),
         _ if persistence == pg_sys::RELPERSISTENCE_TEMP => Err(Refusal::Temporary),
@@ -170,6 +169,7 @@ fn parse(task: &str) -> Option<(Place, u64)> {
 
 /// The main function of the worker in the relation's database.
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_block_repair_main(_argument: pg_sys::Datum) {
     let Some((place, request)) = parse(BackgroundWorker::get_extra()) else { return };
@@ -184,6 +184,7 @@ pub extern "C-unwind" fn biha_block_repair_main(_argument: pg_sys::Datum) {
 
 /// The main function of the worker without a database. It gives no answer for a file that belongs to no catalog.
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_catalog_repair_main(_argument: pg_sys::Datum) {
     let Some((place, request)) = parse(BackgroundWorker::get_extra()) else { return };
@@ -204,8 +205,7 @@ fn repair_files(place: &Place) -> spi::Result<Result<Repair, Refusal>> {
     let Some(found) = Spi::get_one_with_args::<pg_sys::Oid>(FIND, &files)? else {
         return Ok(Err(Refusal::NoRelation));
     };
-    // SAFETY: the function raises an ERROR if the relation was dropped since.
-    let relation = unsafe { PgRelation::with_lock(found, pg_sys::AccessShareLock as pg_sys::LOCKMODE) };
+    let relation = relation::open(found);
     // It may have got other files before it was locked.
     if compat::files(&relation) != [place.tablespace, place.database, place.file] {
         return Ok(Err(Refusal::NoRelation));

@@ -9,7 +9,7 @@
 mod stage;
 
 use std::env;
-use std::ffi::{CString, OsString, c_char};
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::OsStringExt;
@@ -17,12 +17,13 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, pg_guard, pg_sys};
+use pgrx::GucFlags;
 
 use self::stage::Stage;
 use crate::agent::slots::kept_logical;
 use crate::files::paths;
 use crate::lifecycle::trial::{CHECKS_MAPS, PROOF, Running, VARIABLE};
+use crate::pg::shown_setting::Shown;
 use crate::pg::{exec, postmaster, settings, wait};
 use crate::settings::client_rules::RuleFile;
 use crate::settings::{guc, programs};
@@ -31,38 +32,26 @@ use crate::settings::{guc, programs};
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(10);
 const DATA_DIRECTORY: &str = "data_directory";
 
-/// `biha.start_errors`: why the server would not start again.
-static START_ERRORS: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
-
 /// Defines the setting that makes a trial start each time that it is shown. To be called in `_PG_init`.
 pub fn register() {
     programs::define_marker(c"biha.start_error");
-    // SAFETY: the function has the signature of a show hook, and returns a NUL-terminated text.
-    unsafe {
-        GucRegistry::define_string_guc_with_hooks(
-            c"biha.start_errors",
-            c"Shows why this server would not start again with its present files.",
-            c"Empty if it would.",
-            &START_ERRORS,
-            GucContext::Internal,
-            // SHOW ALL must not start a program.
-            GucFlags::NO_SHOW_ALL | GucFlags::SUPERUSER_ONLY | GucFlags::DISALLOW_IN_FILE,
-            None,
-            None,
-            Some(show),
-        );
-    }
+    // SHOW ALL must not start a program.
+    StartErrors::define(
+        c"biha.start_errors",
+        c"Shows why this server would not start again with its present files.",
+        c"Empty if it would.",
+        GucFlags::NO_SHOW_ALL | GucFlags::SUPERUSER_ONLY,
+    );
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn show() -> *const c_char {
-    let is_requested = programs::is_requested("biha.start_errors", "biha.check_start()");
-    // A server that is no member has nobody who would restart it in place.
-    let text =
-        if !is_requested || guc::ID.get() == 0 { String::new() } else { check().err().unwrap_or_default() };
-    // SAFETY: the text is as long as stated. The copy lies in the current memory context, which lives longer than the
-    // caller needs it.
-    unsafe { pg_sys::pnstrdup(text.as_ptr().cast(), text.len()) }
+struct StartErrors;
+
+impl Shown for StartErrors {
+    fn value() -> String {
+        let is_requested = programs::is_requested("biha.start_errors", "biha.check_start()");
+        // A server that is no member has nobody who would restart it in place.
+        if !is_requested || guc::ID.get() == 0 { String::new() } else { check().err().unwrap_or_default() }
+    }
 }
 
 /// Fails with the reason if the server would not start again.

@@ -91,6 +91,14 @@ impl OwnedChild {
         command.spawn().map(OwnedChild)
     }
 
+    /// Sends SIGINT.
+    pub fn interrupt(&mut self) {
+        if self.is_running() {
+            // SAFETY: this is a child that was not waited for, so no other process has its number.
+            unsafe { libc::kill(self.0.id() as i32, libc::SIGINT) };
+        }
+    }
+
     /// Does it still run?
     pub fn is_running(&mut self) -> bool {
         matches!(self.0.try_wait(), Ok(None))

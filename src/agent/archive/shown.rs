@@ -1,15 +1,15 @@
 //! Settings that show how the archive is doing, for `bihactl`.
 
-use std::ffi::{CString, c_char};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, pg_guard, pg_sys};
+use pgrx::GucFlags;
 
 use super::command::expand;
 use crate::board;
 use crate::pg::exec::OwnedChild;
+use crate::pg::shown_setting::Shown;
 use crate::pg::{archiver, recovery, settings, wait, xlog};
 use crate::settings::programs;
 use crate::wal::{self, archive_status, history};
@@ -17,56 +17,40 @@ use crate::wal::{self, archive_status, history};
 /// How long `archive_command` may run when it is tried.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-static BEHIND: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
-static REFUSAL: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
-
 /// Defines the settings. To be called in `_PG_init`.
 pub fn register() {
     programs::define_marker(c"biha.archive_refusa");
-    // SAFETY: the functions have the signature of a show hook, and return a NUL-terminated text.
-    unsafe {
-        GucRegistry::define_string_guc_with_hooks(
-            c"biha.archive_behind",
-            c"Shows how many whole WAL files the leader has not archived.",
-            c"Empty if nothing is archived, or if that is not known.",
-            &BEHIND,
-            GucContext::Internal,
-            GucFlags::DISALLOW_IN_FILE,
-            None,
-            None,
-            Some(show_behind),
-        );
-        GucRegistry::define_string_guc_with_hooks(
-            c"biha.archive_refusal",
-            c"Runs archive_command for an already archived file, and shows the failure.",
-            c"Empty if it succeeds, or if this server has archived nothing.",
-            &REFUSAL,
-            GucContext::Internal,
-            // SHOW ALL must not start a program.
-            GucFlags::NO_SHOW_ALL | GucFlags::SUPERUSER_ONLY | GucFlags::DISALLOW_IN_FILE,
-            None,
-            None,
-            Some(show_refusal),
-        );
+    Behind::define(
+        c"biha.archive_behind",
+        c"Shows how many whole WAL files the leader has not archived.",
+        c"Empty if nothing is archived, or if that is not known.",
+        GucFlags::empty(),
+    );
+    // SHOW ALL must not start a program.
+    Refusal::define(
+        c"biha.archive_refusal",
+        c"Runs archive_command for an already archived file, and shows the failure.",
+        c"Empty if it succeeds, or if this server has archived nothing.",
+        GucFlags::NO_SHOW_ALL | GucFlags::SUPERUSER_ONLY,
+    );
+}
+
+struct Behind;
+
+impl Shown for Behind {
+    fn value() -> String {
+        let bytes = if board::exists() { archive_status::behind() } else { None };
+        bytes.map_or(String::new(), |bytes| (bytes / xlog::segment_size().bytes()).to_string())
     }
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn show_behind() -> *const c_char {
-    let bytes = if board::exists() { archive_status::behind() } else { None };
-    shown(&bytes.map_or(String::new(), |bytes| (bytes / xlog::segment_size().bytes()).to_string()))
-}
+struct Refusal;
 
-#[pg_guard]
-unsafe extern "C-unwind" fn show_refusal() -> *const c_char {
-    let is_requested = programs::is_requested("biha.archive_refusal", "biha.check_archive_command()");
-    shown(&is_requested.then(refusal).flatten().unwrap_or_default())
-}
-
-fn shown(text: &str) -> *const c_char {
-    // SAFETY: the text is as long as stated. The copy lies in the current memory context, which lives longer than the
-    // caller needs it.
-    unsafe { pg_sys::pnstrdup(text.as_ptr().cast(), text.len()) }
+impl Shown for Refusal {
+    fn value() -> String {
+        let is_requested = programs::is_requested("biha.archive_refusal", "biha.check_archive_command()");
+        is_requested.then(refusal).flatten().unwrap_or_default()
+    }
 }
 
 /// How `archive_command` fails for a file that it has archived.

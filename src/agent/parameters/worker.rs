@@ -28,6 +28,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The worker's main function.
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_parameters_main(_argument: pg_sys::Datum) {
     database_worker::connect(DATABASE, None, TIMEOUT);

@@ -71,6 +71,9 @@ pub fn hottest<Pages: Iterator<Item = (Place, u32)>>(pages: impl Fn() -> Pages, 
         .collect()
 }
 
+/// The batches that a session passes to its workers.
+pub type Queue = crate::pg::prewarm_queue::Queue<Batch>;
+
 #[cfg(test)]
 mod tests {
     use super::*;

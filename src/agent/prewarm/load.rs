@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use biha_core::NodeId;
 use serde::Deserialize;
 
-use super::hot_pages::{Batch, MAX_PAGES};
-use super::queue::Queue;
+use super::hot_pages::{Batch, MAX_PAGES, Queue};
 use super::{NAME, POLL_INTERVAL, worker};
 use crate::board;
 use crate::members::psql::{self, PsqlError};

@@ -5,7 +5,6 @@
 
 pub mod hot_pages;
 pub mod load;
-mod queue;
 mod worker;
 
 use std::time::{Duration, Instant};

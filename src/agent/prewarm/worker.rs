@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
 use pgrx::{pg_guard, pg_sys};
 
-use super::queue::Queue;
+use super::hot_pages::Queue;
 use super::{MAX_TIMEOUT, POLL_INTERVAL};
 use crate::pg::buffer_cache::{self, MAX_USAGE};
 use crate::pg::{block, database_worker, recovery, settings, wait, walreceiver};
@@ -30,6 +30,7 @@ pub fn start(database: u32, queue: &Queue) -> Option<DynamicBackgroundWorker> {
 
 /// The worker's main function.
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_prewarm_main(_argument: pg_sys::Datum) {
     let mut numbers = BackgroundWorker::get_extra().split(' ').map(str::parse::<u32>);

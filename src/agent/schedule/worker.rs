@@ -28,6 +28,7 @@ const MAX_EVENT_LENGTH: usize = 400;
 
 /// The worker's main function.
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_schedule_main(_argument: pg_sys::Datum) {
     worker::handle_signals();

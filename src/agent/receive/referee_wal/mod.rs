@@ -101,7 +101,8 @@ impl RefereeWal {
         self.wal.sync().map_err(|error| format!("could not flush the received WAL: {error}"))?;
         let End { position, complete } = self.read_end()?;
         self.publish(false);
-        let max_timeline = end::max_timeline(self.wal.directory(), position.timeline).map_err(|e| e.to_string())?;
+        let max_timeline =
+            end::max_timeline(self.wal.directory(), position.timeline).map_err(|e| e.to_string())?;
         let at_checkpoint = if complete { ", at a shutdown checkpoint" } else { "" };
         AGENT.log(&format!("stopped receiving WAL at {position}{at_checkpoint}"));
         Ok(OrderResult::Stopped { position, complete, max_timeline, history: Vec::new() })
@@ -349,8 +350,7 @@ impl Program {
     /// Ends it in its own way, if it does so soon. The leader then logs no broken connection.
     fn end_gently(mut self) {
         if self.is_running() {
-            // SAFETY: this is a child that was not waited for, so no other process has its number.
-            unsafe { libc::kill(self.child.0.id() as i32, libc::SIGINT) };
+            self.child.interrupt();
             wait::until(STOP_TIMEOUT, || !self.is_running());
         }
     }

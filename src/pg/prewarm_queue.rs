@@ -1,10 +1,9 @@
 //! The batches that a session passes to its workers, and their progress, in a segment of dynamic shared memory.
 
+use std::marker::PhantomData;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
 use pgrx::pg_sys;
-
-use super::hot_pages::Batch;
 
 /// The beginning of the segment. The batches follow, and never change.
 #[derive(Default)]
@@ -19,17 +18,18 @@ pub struct Header {
     pub is_closed: AtomicBool,
 }
 
-const _: () = assert!(size_of::<Header>().is_multiple_of(align_of::<Batch>()));
-
-/// A mapping of the segment. It belongs to no transaction, and lasts until it is dropped or the process exits.
-pub struct Queue {
+/// A mapping of the segment. It belongs to no transaction, and lasts until it is dropped or the process exits. A batch must contain
+/// no pointer.
+pub struct Queue<Batch> {
+    batches: PhantomData<Batch>,
     segment: *mut pg_sys::dsm_segment,
     header: *mut Header,
 }
 
-impl Queue {
+impl<Batch: Copy> Queue<Batch> {
     /// Raises an ERROR if there is not enough shared memory.
-    pub fn create(batches: &[Batch]) -> Queue {
+    pub fn create(batches: &[Batch]) -> Self {
+        const { assert!(size_of::<Header>().is_multiple_of(align_of::<Batch>())) };
         // SAFETY: the segment is large enough and aligned to a page, and no other process knows it yet.
         unsafe {
             let segment = pg_sys::dsm_create(size_of::<Header>() + size_of_val(batches), 0);
@@ -38,17 +38,20 @@ impl Queue {
             header.add(1).cast::<Batch>().copy_from_nonoverlapping(batches.as_ptr(), batches.len());
             pg_sys::on_dsm_detach(segment, Some(close), header.into());
             pg_sys::dsm_pin_mapping(segment);
-            Queue { segment, header }
+            Queue { batches: PhantomData, segment, header }
         }
     }
 
     /// For a worker, outside of a transaction. `None` if the session has left.
-    pub fn attach(handle: u32) -> Option<Queue> {
+    pub fn attach(handle: u32) -> Option<Self> {
         // SAFETY: the function returns null for an unknown handle.
         unsafe {
             let segment = pg_sys::dsm_attach(handle);
-            (!segment.is_null())
-                .then(|| Queue { segment, header: pg_sys::dsm_segment_address(segment).cast() })
+            (!segment.is_null()).then(|| Queue {
+                batches: PhantomData,
+                segment,
+                header: pg_sys::dsm_segment_address(segment).cast(),
+            })
         }
     }
 
@@ -71,7 +74,7 @@ impl Queue {
     }
 }
 
-impl Drop for Queue {
+impl<Batch> Drop for Queue<Batch> {
     fn drop(&mut self) {
         // SAFETY: the segment is mapped, and no reference outlives this value.
         unsafe { pg_sys::dsm_detach(self.segment) };
