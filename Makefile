@@ -156,23 +156,13 @@ check: deps-tests
 	$(MAKE) build-tests
 	$(MAKE) test-side-by-side
 
-# One scenario of each main subject. They need no program besides PostgreSQL.
-QUICK = kill9_postmaster:: silent_loss_of_leader_with_short_heartbeats partition_of_leader::partition_of_leader_heals \
-        switchover_from_each_node planned_changes_leave_no_commit_in_doubt stop_of_leader_fails_over \
-        whole_cluster_stopped_and_started synchronous_crash_loses_nothing lossless_stop_acknowledges_nothing_alone \
-        writes_go_on_without_the_only_standby a_referee_with_wal_elects_the_survivor_of_a_crash the_votes_move_with_the_leadership \
-        minnodes_falls_to_read_only_and_back pg_rewind_killed_while_tables_are_copied a_node_whose_wal_is_removed_copies_the_leader \
-        lost_transactions_are_listed membership_add_remove_under_load settings_from_any_node::settings_from_any_node \
-        a_rolling_restart_brings_a_setting_into_force a_backup_server_goes_on_at_each_leader a_lost_cluster_comes_back_with_every_row \
-        damaged_pages_are_repaired_on_every_node health_checks_follow_the_leader status_waits_until_the_cluster_has_settled
-
 # For each commit: five minutes at most, once everything is built. test-server comes last because it installs another library.
 .PHONY: quick
 quick: deps-servers
 	$(CARGO) fmt --all -- --check
 	$(CLIPPY)
 	$(CARGO) test $(CRATES) --test architecture --test links --test scenarios
-	$(MAKE) test-cluster FILTER="$(QUICK)"
+	$(MAKE) test-cluster FILTER="$(call LISTED,quick-scenarios)"
 	$(MAKE) test-server
 
 # Runs the tests that need no cluster.
@@ -269,20 +259,9 @@ test-proofs-short:
 	$(CARGO) test $(CRATES) $(PROOFS:%=--test %) -- --nocapture $(addprefix --skip ,$(LARGE_MODELS) bites:: without_each_rule)
 	MODEL_DEPTH=1 $(CARGO) test $(CRATES) --test model -- --nocapture $(LARGE_MODELS)
 
-# Proofs and lints need the processors, while real servers often wait for time to pass. So all run at the same time, and the servers have
-# precedence (nice). The tests in the server install another build of the library, so they wait for the others on this PostgreSQL.
 .PHONY: test-side-by-side
 test-side-by-side:
-	@run() { log=$(TARGET)/$$1.log; shift; "$$@" >$$log 2>&1; status=$$?; cat $$log; return $$status; }; \
-	run proofs nice -n 19 $(MAKE) -k lint test-proofs-short build-unit-tests & proofs=$$!; \
-	$(MAKE) -k test-crates previous-release install-newest build-for-cluster; crates=$$?; \
-	run debian $(MAKE) test-debian test-deb & debian=$$!; \
-	$(MAKE) test-cluster OMIT="$(EXTENDED)"; cluster=$$?; \
-	run newest $(MAKE) scenarios-newest & newest=$$!; \
-	wait $$debian; debian=$$?; \
-	$(MAKE) test-server; server=$$?; \
-	wait $$newest; newest=$$?; \
-	wait $$proofs; exit $$(($$? | crates | debian | cluster | newest | server))
+	@MAKE=$(MAKE) scripts/test-side-by-side $(TARGET) $(EXTENDED)
 
 # Fuzzes without libFuzzer, so that no tool is needed: each target reads the corpus, and then inputs made from it
 # for FUZZ_SECONDS. The inputs are the same at each run.
@@ -363,16 +342,15 @@ build-for-cluster: install-for-tests
 
 # Builds the previous release from this repository's history. The scenarios of upgrades begin with it.
 RELEASES ?= $(abspath $(TARGET))/releases
+BUILD_RELEASES = while read -r version commit; do PG_CONFIG=$(PG_CONFIG) scripts/build-release $$commit $(RELEASES)/$$version || exit; done
 .PHONY: previous-release
 previous-release:
-	PG_CONFIG=$(PG_CONFIG) scripts/build-release ff933f99 $(RELEASES)/0.4.0
+	tail -n 1 RELEASES | $(BUILD_RELEASES)
 
 # Builds all earlier releases.
 .PHONY: releases
-releases: previous-release
-	PG_CONFIG=$(PG_CONFIG) scripts/build-release 57b8d3d $(RELEASES)/0.1.0
-	PG_CONFIG=$(PG_CONFIG) scripts/build-release 41010cc $(RELEASES)/0.2.0
-	PG_CONFIG=$(PG_CONFIG) scripts/build-release 10b3450 $(RELEASES)/0.3.0
+releases:
+	grep -v '^#' RELEASES | $(BUILD_RELEASES)
 
 .PHONY: test-upgrade
 test-upgrade: releases

@@ -1,0 +1,25 @@
+name: check
+on:
+  push:
+  pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+permissions:
+  contents: read
+jobs:
+  check:
+    runs-on: ubuntu-latest
+    timeout-minutes: 240
+    # The scenarios need network namespaces and loop devices.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --shm-size=12g -v /dev:/dev
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The upgrade tests build earlier releases.
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$PWD" && rustup component add clippy rustfmt
+      - run: .ci/run
+      - if: github.event_name == 'schedule'
+        run: make check-extended deny
