@@ -30,6 +30,10 @@ pub struct AgentWords {
     pub oldest_wal: AtomicU64,
     /// The next database for `biha.autoanalyze`, which a worker has found; 0 if there is none.
     pub next_database: AtomicU32,
+    /// Such a worker has skipped a locked table.
+    pub has_skipped_tables: AtomicBool,
+    /// The start of the last segment that `restore_command` has delivered ahead of replay, or 0.
+    pub restored: AtomicU64,
     /// How many bytes of WAL this node has written or received a second, lately.
     pub wal_rate: AtomicU64,
     /// The newest timeline of which the archive has a history file, as far as this node has asked; 0 if it has none.

@@ -122,7 +122,8 @@ pub struct ServerStatus {
     /// The end of the WAL, which is not exact while the server receives. It is good enough to be shown and
     /// for the ranking of candidates. In production no acknowledged commit is after it, not even one that is not flushed yet.
     pub position_hint: Option<Position>,
-    /// In recovery: how far the current WAL receiver has written. It also advances while the start of a segment is received again.
+    /// In recovery: how far the current WAL receiver or `restore_command` has written. It also advances while the start of a segment
+    /// is received again, and while replay reads ahead.
     pub written: Lsn,
     /// In recovery: what replay is doing.
     pub replay: Replay,

@@ -5,11 +5,12 @@
 //! then is the end of the WAL read.
 
 use std::ops::Range;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use biha_core::standby::{Action, Following, Reason, RecoverySnapshot};
 use biha_core::{
-    Millis, Mode, NodeId, NodeState, OrderId, OrderResult, Position, SyncRule, newest_timelines,
+    Lsn, Millis, Mode, NodeId, NodeState, OrderId, OrderResult, Position, SyncRule, newest_timelines,
 };
 use pgrx::log;
 
@@ -262,6 +263,7 @@ impl Receiver {
         if let Err(text) = self.step(status) {
             AGENT.detail(|| format!("could not stream WAL while replay is held up: {text}"));
         }
+        self.publish_restored(status);
         let with_source =
             self.following.as_ref().and_then(|state| self.conf_with_source(state.source()).ok());
         let mut conf = with_source.unwrap_or_else(|| self.settings.conf().clone());
@@ -272,6 +274,14 @@ impl Receiver {
         (conf.blank_restore_command, conf.restore_command) = self.restore_command(status);
         conf.looks_read_only = is_fenced(status);
         self.settings.update(conf);
+    }
+
+    fn publish_restored(&self, status: &board::Status) {
+        let published = &board::agent().restored;
+        let from_archive = self.following.as_ref().filter(|state| state.uses_archive());
+        let restored =
+            from_archive.and_then(|_| restore_command::restored(status.term.0, Lsn(published.load(SeqCst))));
+        published.store(restored.unwrap_or_default().0, SeqCst);
     }
 
     fn observe(&self, status: &board::Status, leader: NodeId) -> RecoverySnapshot {

@@ -10,11 +10,13 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 
 use biha_core::wal::SegmentSize;
-use biha_core::{HistoryEntry, Timeline};
+use biha_core::{HistoryEntry, Lsn, Timeline};
 
-use crate::pg::backends;
+use crate::pg::{backends, recovery, wal_page, xlog};
+use crate::wal::{self, history};
 
 /// The end of a command of [`limited`]. It turns every failure into an ordinary one.
 const ENDING: &str = "\n) || exit 1";
@@ -38,6 +40,23 @@ pub fn limited(command: &str, history: &[HistoryEntry], from: Timeline, segment_
         allowed += &format!("{:08X}????????????????) {test};; ", entry.timeline);
     }
     format!("case %f in {allowed}*) false;; esac && ( {command}{ENDING}")
+}
+
+/// The start of the last consecutive segment after the replay position, on the history of `timeline`. The segments up to `known` were
+/// seen before. Recovery reads ahead by a number of records (`recovery_prefetch`), so it can restore many nearly empty segments while its
+/// position does not move.
+pub fn restored(timeline: Timeline, known: Lsn) -> Option<Lsn> {
+    let (size, chain) = (xlog::segment_size(), history::read(timeline).ok()?);
+    let is_present = |number: &u64| {
+        history::file_of(&chain, *number, size).is_some_and(|name| {
+            matches!(
+                wal_page::first_end_in(&Path::new(wal::DIR).join(name), size.start(*number)),
+                Ok(Some(_))
+            )
+        })
+    };
+    let first = size.following(recovery::replayed()?.lsn.max(known));
+    (first..).take_while(is_present).last().map(|number| size.start(number))
 }
 
 /// Kills the operator's command, if the process `startup` waits for it. The shell of [`limited`] then reports an ordinary failure.
@@ -74,8 +93,6 @@ fn processes() -> Vec<(i32, i32)> {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use std::process::Command;
-
-    use biha_core::Lsn;
 
     use super::*;
 

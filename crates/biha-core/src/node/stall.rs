@@ -40,7 +40,7 @@ pub(super) struct Stall {
     due: Millis,
     /// How often all steps have been tried.
     rounds: u8,
-    /// No step is taken before this time, because each step would cancel the queries that block replay.
+    /// No step is taken before this time, because a step would cancel queries, interrupt `restore_command` or end a delay.
     postponed_until: Millis,
 }
 
@@ -106,6 +106,10 @@ impl Node {
         {
             (stall.written, stall.since) = (self.server.written, self.now);
             stall.due = stall.due.max(self.now + TOLERANCE);
+            if !self.server.streaming {
+                // A file has come from the archive, and the next file may take as long.
+                stall.postponed_until = self.now + self.config.settings.stall_timeout();
+            }
         }
     }
 
@@ -166,7 +170,13 @@ impl Node {
             self.server.replay == Replay::Conflict && !self.permits(Force::CancelQueries, Reason::NoWal);
         if let Some(stall) = self.stall.as_mut().filter(|_| spares_queries) {
             // This also gives the stream time to resume when the queries have ended.
-            stall.postponed_until = self.now + TOLERANCE;
+            stall.postponed_until = stall.postponed_until.max(self.now + TOLERANCE);
+        }
+        // Only replay reads the archive, so the WAL is not known to be gone. A re-clone would discard the state that the operator is keeping.
+        let awaits_replay = matches!(self.server.replay, Replay::Paused | Replay::Delayed)
+            && self.server.position_hint.is_some_and(|end| end.lsn < self.leaders_oldest_wal());
+        if let Some(stall) = self.stall.as_mut().filter(|_| awaits_replay) {
+            stall.postponed_until = self.now + self.config.settings.stall_timeout();
         }
         // A stopped receiver is about to connect again, or the node waits for a rewind.
         if let Some(stall) = self.stall.filter(|_| !matches!(self.wal, Wal::Stopped { .. })) {

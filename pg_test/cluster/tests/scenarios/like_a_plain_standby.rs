@@ -305,7 +305,7 @@ fn a_report_is_canceled_if_commits_wait_for_the_broken_stream() {
 
 #[test]
 fn a_slow_archive_is_read_without_interruption() {
-    let files = if judges_times() { 60 } else { 8 };
+    let files = if judges_times() { 60 } else { 16 };
     let archive = Archive::make().expect("the archive's directory");
     let restore = format!("sleep 1; {}", archive.restore_command());
     let builder = archive.of(Cluster::builder().small_segments()).setting("restore_command", &restore);
@@ -313,22 +313,13 @@ fn a_slow_archive_is_read_without_interruption() {
         let plain = plain_standby(cluster, &format!("restore_command = '{restore}'"))?;
         let leader = cluster.leader()?;
         let (standbys, third) = ([cluster.others(leader.id)[0], &plain], cluster.others(leader.id)[1]);
+        // Recovery reads ahead for longer than this timeout, because the files have few records.
+        leader.biha("SELECT biha.set_no_wal_on_follower(10000)")?;
         leader.query("CREATE TABLE t (n int)")?;
         on_both(standbys, |standby| {
             wait_received(standby, leader).and_then(|()| standby.stop(StopMode::Fast))
         })?;
-        for _ in 0..files {
-            leader.query("INSERT INTO t VALUES (1)")?;
-            archive.wait_for(&leader.value("SELECT pg_walfile_name(pg_switch_wal())")?)?;
-        }
-        leader.query("CHECKPOINT")?;
-        wait_received(third, leader)?;
-        for file in fs::read_dir(leader.data.join("pg_wal"))? {
-            let file = file?;
-            if file.path().extension().is_none() && archive.path().join(file.file_name()).exists() {
-                fs::remove_file(file.path())?;
-            }
-        }
+        write_into_archive(leader, third, &archive, files)?;
         let [own, reference] = on_both(standbys, |standby| {
             let began = Instant::now();
             standby.start()?;
@@ -342,5 +333,53 @@ fn a_slow_archive_is_read_without_interruption() {
         ensure!(events.is_empty(), "force was used: {events}");
         cluster.wait_healthy(LONG_ENOUGH)?;
         plain.stop(StopMode::Fast)
+    });
+}
+
+/// Inserts a row into `t` in each of so many segments, and removes these segments from the leader once `third` has received them.
+fn write_into_archive(leader: &Node, third: &Node, archive: &Archive, files: u32) -> Result<()> {
+    for _ in 0..files {
+        leader.query("INSERT INTO t VALUES (1)")?;
+        archive.wait_for(&leader.value("SELECT pg_walfile_name(pg_switch_wal())")?)?;
+    }
+    leader.query("CHECKPOINT")?;
+    wait_received(third, leader)?;
+    for file in fs::read_dir(leader.data.join("pg_wal"))? {
+        let file = file?;
+        if file.path().extension().is_none() && archive.path().join(file.file_name()).exists() {
+            fs::remove_file(file.path())?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_delayed_or_paused_follower_that_needs_the_archive_is_not_recloned() {
+    let archive = Archive::make().expect("the archive's directory");
+    let builder = archive
+        .of(Cluster::builder().small_segments())
+        .setting("restore_command", &archive.restore_command())
+        .setting("recovery_prefetch", "off");
+    run(test_name!(), builder, &lines(), |cluster, _| {
+        let leader = cluster.leader()?;
+        let [held, third] = cluster.others(leader.id)[..].try_into()?;
+        leader.biha("SELECT biha.set_no_wal_on_follower(5000)")?;
+        leader.query("CREATE TABLE t (n int)")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        held.set("recovery_min_apply_delay", "1h")?;
+        held.stop(StopMode::Fast)?;
+        write_into_archive(leader, third, &archive, 4)?;
+        held.start()?;
+        held.wait_answers(LONG_ENOUGH)?;
+        // A restart or a re-clone would end this session.
+        let rows_after_timeout = "SELECT (SELECT count(*) FROM t) FROM pg_sleep(9)";
+        ensure!(held.value(rows_after_timeout)? == "0", "the delay has ended");
+        held.query("SELECT pg_wal_replay_pause()")?;
+        held.set("recovery_min_apply_delay", "0")?;
+        ensure!(held.value(rows_after_timeout)? == "0", "the pause has ended");
+        held.query("SELECT pg_wal_replay_resume()")?;
+        held.wait_value("all rows", "SELECT count(*) FROM t", "4", LONG_ENOUGH)?;
+        ensure!(!held.log_since(0)?.contains("NODE_ERROR"), "the node has given up");
+        Ok(())
     });
 }
