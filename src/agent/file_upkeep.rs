@@ -1,13 +1,14 @@
 //! Corrects what others do to files while the server runs. The server notices none of it at once, but could then neither be promoted, nor
 //! follow another leader, nor start again.
 
-use std::fs::{self, DirBuilder, Permissions};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use pgrx::{log, warning};
+use rustix::fs::{FallocateFlags, fallocate};
 
 use super::kept_histories::KeptHistories;
 use crate::files::{self, paths, state_files};
@@ -15,6 +16,8 @@ use crate::pg::directories::{self, OFTEN_EMPTY};
 use crate::settings::log_level::AGENT;
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The disk space that lets a node with a full disk record its votes and follow another leader.
+const RESERVE: u64 = 1 << 20;
 
 /// The agent's regular check of these files.
 #[derive(Default)]
@@ -30,6 +33,9 @@ impl FileUpkeep {
     pub fn maintain(&mut self) {
         if self.checked_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
             self.check();
+            if let Err(error) = refill_reserve() {
+                AGENT.detail(|| format!("could not reserve disk space: {error}"));
+            }
         }
     }
 
@@ -75,4 +81,15 @@ fn correct_directory(name: &str) -> io::Result<()> {
         Err(error) => Err(error),
     };
     corrected.map_err(|error| files::with_path(Path::new(name), &error))
+}
+
+fn refill_reserve() -> io::Result<()> {
+    let path = Path::new(paths::DIR).join(biha_io::RESERVE_FILE);
+    if fs::metadata(&path).is_ok_and(|file| file.len() >= RESERVE)
+        || files::free_bytes(paths::DIR.as_ref())? < 16 * RESERVE
+    {
+        return Ok(());
+    }
+    let file = File::options().append(true).create(true).mode(0o600).open(path)?;
+    Ok(fallocate(file, FallocateFlags::empty(), 0, RESERVE)?)
 }

@@ -7,9 +7,8 @@ use std::{fs, iter};
 
 use biha_core::Timeline;
 
-use crate::files;
 use crate::pg::wal_page;
-use crate::wal::history;
+use crate::wal::{history, history_copy};
 
 /// The number of recent timelines whose files are kept. Each file repeats its ancestors, so all files could take much memory.
 const TIMELINES: Timeline = 256;
@@ -25,7 +24,8 @@ impl KeptHistories {
         self.0.retain(|timeline, _| *timeline >= first);
         for (timeline, path) in iter::zip(first..=own, (first..).map(history::path)) {
             match self.0.get(&timeline) {
-                Some(_) if files::entry_exists(path.as_ref()) => {}
+                Some(content)
+                    if fs::metadata(&path).is_ok_and(|file| file.len() > 0 || content.is_empty()) => {}
                 Some(content) => {
                     biha_io::durable_write(path.as_ref(), content)?;
                     pgrx::warning!("restored file \"{path}\", which had been removed");
@@ -39,6 +39,6 @@ impl KeptHistories {
                 },
             }
         }
-        Ok(())
+        self.0.get(&own).map_or(Ok(()), |content| history_copy::save(own, content))
     }
 }

@@ -101,3 +101,5 @@ pub const RECEIVED_WAL: &str = "pg_biha/wal";
 pub const RECEIVE_LOG: &str = "pg_biha/receive.log";
 /// What `restore_command` has answered to the agent's last question.
 pub const ARCHIVED_HISTORY: &str = "pg_biha/archived.history";
+/// A copy of the current timeline's history file.
+pub const HISTORY_COPY: &str = "pg_biha/timeline";

@@ -6,19 +6,18 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::wait;
+use super::{RESERVE, wait};
 use crate::files::free_bytes;
 use crate::pg::block::{self, Place};
 use crate::pg::live_pages::block_count;
 use crate::pg::recovery;
 use crate::pg::wal_effects::Decoded;
 
-/// The space for a record's pages, the maps, pg_xact and biha's state files. A larger reserve would stop a replay that could still reach
-/// a DROP TABLE.
-const RESERVE: u64 = 1 << 20;
 /// With so much free space, a tablespace is not checked again for the interval.
 const AMPLE: u64 = 1 << 30;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The inodes for a relation's forks and for biha's state files.
+const RESERVED_INODES: u64 = 16;
 const HINT: &str = "Free space on that file system, or enlarge it. Replay resumes automatically.";
 
 thread_local! {
@@ -41,6 +40,17 @@ pub fn await_space(record: &Decoded<'_>) {
         }
     }
     AMPLE_AT.set(ample_at);
+}
+
+/// Returns when the file of a new relation can be created.
+pub fn await_inode(place: &Place) {
+    let directory = directory(place);
+    wait::while_missing(HINT, || {
+        // A file system without a fixed number of inodes reports a total of 0.
+        let status = rustix::fs::statvfs(&directory).ok().filter(|status| status.f_files > 0)?;
+        (status.f_favail < RESERVED_INODES && recovery::accepts_sessions())
+            .then(|| format!("the file system of \"{}\" has too few free inodes", directory.display()))
+    });
 }
 
 fn directory(place: &Place) -> PathBuf {

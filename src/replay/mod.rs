@@ -29,6 +29,9 @@ use crate::pg::postmaster::version_directory;
 
 /// Number of the tablespace `pg_default`, which is the directory `base`.
 const DEFAULT_TABLESPACE: u32 = 1663;
+/// The space for a record's pages, the maps, pg_xact and biha's state files. A larger reserve would stop a replay that could still reach
+/// a DROP TABLE.
+const RESERVE: u64 = 1 << 20;
 
 /// Defines the settings of this module. Called in `_PG_init`.
 pub fn register() {
@@ -40,7 +43,10 @@ pub fn register() {
 pub fn install() {
     wait::install();
     redo::before_new_pages(growth::await_space);
-    redo::before_new_fork(orphaned_files::remove);
+    redo::before_new_fork(|place| {
+        growth::await_inode(place);
+        orphaned_files::remove(place);
+    });
 }
 
 /// What a server needs to replay a statement.

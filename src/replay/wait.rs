@@ -1,6 +1,5 @@
 //! Lets the replay of a follower wait for what it lacks. Its server continues: it receives WAL, votes, and answers queries.
 
-use std::ffi::{CString, c_char};
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
@@ -8,13 +7,14 @@ use std::time::Duration;
 
 use once_cell::sync::OnceCell;
 use pgrx::pg_sys::panic::ErrorReport;
-use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, PgLogLevel, PgSqlErrorCode, pg_guard, pg_sys};
+use pgrx::{GucFlags, PgLogLevel, PgSqlErrorCode};
 
-use super::{missing_disk_space, own_user, unusable};
+use super::{RESERVE, missing_disk_space, own_user, unusable};
 use crate::files;
 use crate::pg::intercept::redo::{self, Record};
 use crate::pg::recovery;
 use crate::pg::sharedpage::{self, Shareable};
+use crate::pg::shown_setting::Shown;
 
 /// How often the startup process checks its signals, and after how many such checks it checks the disk.
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -23,28 +23,20 @@ const SIGNAL_POLLS_PER_DISK_POLL: u32 = 10;
 const LENGTH: usize = 512;
 
 /// What the startup process waits for: a text that ends with the first 0.
-struct Shown([AtomicU8; LENGTH]);
+struct Obstacle([AtomicU8; LENGTH]);
 // SAFETY: it has atomics only, and zeros are an empty text.
-unsafe impl Shareable for Shown {}
+unsafe impl Shareable for Obstacle {}
 
-static SHOWN: OnceCell<&'static Shown> = OnceCell::new();
-static WAITS_FOR: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
+static SHOWN: OnceCell<&'static Obstacle> = OnceCell::new();
 
 /// Defines the setting that shows it.
 pub(super) fn register() {
-    // SAFETY: the function has the signature of a show hook, and returns a NUL-terminated text.
-    unsafe {
-        GucRegistry::define_string_guc_with_hooks(
-            c"biha.replay_waits_for",
-            c"Shows what the replay of WAL waits for on this server, such as a missing directory of a tablespace.",
-            c"Empty if it does not wait.",
-            &WAITS_FOR,
-            GucContext::Internal,
-            GucFlags::DISALLOW_IN_FILE,
-            None,
-            None,
-            Some(show),
-        );
+    Obstacle::define(c"biha.replay_waits_for", c"Shows what the replay of WAL waits for on this server, such as a missing directory of a tablespace.", c"Empty if it does not wait.", GucFlags::empty());
+}
+
+impl Shown for Obstacle {
+    fn value() -> String {
+        waits_for()
     }
 }
 
@@ -63,14 +55,6 @@ pub fn may_lead() -> Result<(), String> {
     }
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn show() -> *const c_char {
-    let text = waits_for();
-    // SAFETY: the text is as long as stated. The copy lies in the current memory context, which lives longer than the
-    // caller needs it.
-    unsafe { pg_sys::pnstrdup(text.as_ptr().cast(), text.len()) }
-}
-
 fn publish(text: &str) {
     let Some(shown) = SHOWN.get() else { return };
     let bytes = text.bytes().take(LENGTH - 1).chain(std::iter::repeat(0));
@@ -80,7 +64,7 @@ fn publish(text: &str) {
 /// Has the startup process of this server wait where it lacks something. Called in `_PG_init` of a member.
 pub(super) fn install() {
     // Without the page nothing is shown, and the log still has it.
-    if let Ok(page) = sharedpage::map::<Shown>() {
+    if let Ok(page) = sharedpage::map::<Obstacle>() {
         let _ = SHOWN.set(page);
     }
     redo::install(before);
@@ -121,7 +105,9 @@ fn missing(record: &Record, copied: u64) -> Option<String> {
         // PostgreSQL removes what is there from an earlier replay, and then there is disk space.
         Record::NewDatabase { directory, .. } if fs::exists(directory).unwrap_or(false) => None,
         Record::NewDatabase { tablespace, .. } => {
-            missing_disk_space(Path::new("."), *tablespace, copied, recovery::is_consistent())
+            // Even a database whose pages follow in the WAL begins with a few files.
+            let needed = copied.max(if recovery::accepts_sessions() { RESERVE } else { 0 });
+            missing_disk_space(Path::new("."), *tablespace, needed, recovery::is_consistent())
         }
     }
 }

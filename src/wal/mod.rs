@@ -5,6 +5,7 @@ pub mod begun_segment;
 pub mod end;
 pub mod footprint;
 pub mod history;
+pub mod history_copy;
 pub mod kept;
 pub mod kept_slots;
 pub mod logical_slots;

@@ -16,9 +16,10 @@ pub mod passfile;
 pub mod routing;
 pub mod secrets;
 mod statefiles;
+pub mod unverified_tls;
 
 pub use amount::wal_amount;
-pub use durable::durable_write;
+pub use durable::{RESERVE_FILE, durable_write};
 pub use history::{History, HistoryFile};
 pub use listen::ListenAddress;
 pub use magic::{Magic, MagicError};

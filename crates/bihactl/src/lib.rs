@@ -24,7 +24,6 @@ pub mod steps;
 pub mod tools;
 pub mod ui;
 pub mod undo;
-pub mod unverified_tls;
 pub mod wal;
 
-pub use biha_io::certs;
+pub use biha_io::{certs, unverified_tls};

@@ -117,6 +117,7 @@ fn cells(view: &ClusterView, node: &NodeView) -> [String; 10] {
     {
         notes.push(format!("was {last}"));
     }
+    notes.extend(node.replay_waits_for.iter().map(|reason| format!("replay waits: {reason}")));
     if let Some(settings) = node.waiting_settings.as_deref().filter(|settings| !settings.is_empty()) {
         notes.push(format!("settings wait: {settings}"));
     }
@@ -377,6 +378,7 @@ pub(crate) mod tests {
             lag: Some(0),
             replay_lag: Some(2048),
             waiting_settings: None,
+            replay_waits_for: None,
             kept_slots: None,
             repair_verification: None,
         }

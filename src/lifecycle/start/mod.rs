@@ -66,7 +66,9 @@ pub fn offer_tls() {
     if let Err(error) = server_tls::install(certificate, key, is_wanted) {
         let hint = "While the cluster requires encryption, the other nodes cannot follow this node. Correct the cause, and reload \
                     the configuration.";
-        report(PgLogLevel::WARNING, format!("could not enable TLS: {error}"), Some(hint));
+        // A real start continues, so that the node can vote. A planned change must not lead to that state.
+        let level = if trial::is_running() { PgLogLevel::FATAL } else { PgLogLevel::WARNING };
+        report(level, format!("could not enable TLS: {error}"), Some(hint));
     }
 }
 
@@ -86,6 +88,9 @@ pub fn prepare(first: bool) -> Result<(), Refusal> {
     standby_signal::write().map_err(|e| could_not("create file \"standby.signal\"", &e))?;
     if !referee::is_referee() {
         note_unelected_promotion().map_err(|e| could_not("record a promotion without an election", &e))?;
+    }
+    if let Some(Err(error)) = control::read().map(|file| wal::history_copy::restore(file.timeline)) {
+        pgrx::log!("could not restore a timeline history file: {error}");
     }
     let log_removed = |what: &str, removed: io::Result<Vec<String>>| {
         let names = removed.map_err(|e| could_not(&format!("remove {what}"), &e))?;

@@ -53,6 +53,8 @@ pub struct NodeView {
     pub replay_lag: Option<i64>,
     /// Settings of its files that it does not run with yet; `None` if it was not asked, or does not know.
     pub waiting_settings: Option<String>,
+    /// What its replay waits for, if it was asked.
+    pub replay_waits_for: Option<String>,
     /// The slots that it keeps for backup servers and other consumers; `None` if it was not asked, or does not know.
     pub kept_slots: Option<Vec<KeptSlot>>,
     /// `None` if it was not asked, or does not know.
@@ -354,6 +356,7 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
             lag: None,
             replay_lag: None,
             waiting_settings: None,
+            replay_waits_for: None,
             kept_slots: None,
             repair_verification: None,
         });
@@ -501,7 +504,9 @@ fn ask(node: &mut NodeView, login: &Login) -> Result<()> {
         node.replay_lag = Some(lag + client.query_one(sql, &[])?.get::<_, i64>(0));
     }
     node.repair_verification = RepairVerification::read(&mut client).ok();
-    // Servers of older versions have neither.
+    // Servers of older versions lack these settings.
+    node.replay_waits_for =
+        client.query_one("SELECT nullif(current_setting('biha.replay_waits_for', true), '')", &[])?.get(0);
     node.waiting_settings =
         client.query_one("SELECT current_setting('biha.waiting_settings', true)", &[])?.get(0);
     if node.waiting_settings.as_ref().is_some_and(|settings| !settings.is_empty()) {

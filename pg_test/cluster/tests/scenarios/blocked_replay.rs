@@ -1,6 +1,6 @@
 //! A follower that cannot replay does not cost the leader its writes, and returns without a manual repair.
 
-use std::fs::File;
+use std::fs::{self, File};
 
 use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
@@ -9,7 +9,9 @@ use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 
-use crate::common::{IN_PLACE, LONG_ENOUGH, failover_lines, has_disks, move_tablespace, wait_received};
+use crate::common::{
+    IN_PLACE, LONG_ENOUGH, failover_lines, has_disks, make_leader, move_tablespace, wait_received,
+};
 
 #[test]
 fn a_paused_follower_is_the_only_standby_of_the_next_leader() {
@@ -77,6 +79,8 @@ fn a_follower_with_a_full_disk_lets_the_leader_drop_the_table() {
                 "t",
                 LONG_ENOUGH,
             )?;
+            let (_, status) = crate::sites::bihactl(cluster, leader, "status", &[])?;
+            ensure!(status.contains("replay waits: the file system"), "{status}");
             leader.query("DROP TABLE big; CREATE TABLE kept TABLESPACE slow AS SELECT 1")?;
             disk.empty()?;
             cluster.wait_caught_up(LONG_ENOUGH)?;
@@ -142,6 +146,89 @@ fn a_follower_whose_replay_panics_twice_is_recloned() {
         node.append("postgresql.auto.conf", "biha.autoreclone = on\n")?;
         node.start_unawaited()?;
         node.wait_value("the leader's rows", "SELECT count(*) FROM t", "9999", LONG_ENOUGH)?;
+        cluster.settle().map(drop)
+    });
+}
+
+#[test]
+fn a_follower_without_a_free_byte_still_votes() {
+    if !has_disks(test_name!()) {
+        return;
+    }
+    let lines = [
+        failover_lines(),
+        vec![expect("No space left on device", "the fault"), expect("WARNING:  replay waits", "the fault")],
+    ]
+    .concat();
+    run(test_name!(), Cluster::builder().disks(true), &lines, |cluster, _| {
+        let old = cluster.settle()?;
+        let (next, full) = (cluster.others(old.id)[0], cluster.others(old.id)[1]);
+        wait_for("the reserve", LONG_ENOUGH, || {
+            full.data.join("pg_biha/reserve").metadata().is_ok_and(|file| file.len() > 0)
+        })?;
+        old.biha(&format!("SELECT biha.set_can_be_leader({}, false)", full.id))?;
+        cluster.disk(full.id)?.fill(0)?;
+        old.kill_all()?;
+        next.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+        next.query("CREATE TABLE t AS SELECT 1")?;
+        ensure!(!full.log_since(0)?.contains("PANIC"), "the follower has crashed");
+        cluster.disk(full.id)?.empty()?;
+        full.wait_value(
+            "the new table",
+            "SELECT count(*) FROM pg_tables WHERE tablename = 't'",
+            "1",
+            LONG_ENOUGH,
+        )
+    });
+}
+
+#[test]
+fn replay_waits_for_free_inodes() {
+    if !has_disks(test_name!()) {
+        return;
+    }
+    const WAITS: &str = "has too few free inodes";
+    let builder = Cluster::builder().nodes(2).setting("allow_in_place_tablespaces", "on");
+    run(test_name!(), builder, &[IN_PLACE, expect(WAITS, "the fault")], |cluster, _| {
+        let leader = cluster.leader()?;
+        let follower = cluster.others(leader.id)[0];
+        leader.query("CREATE TABLESPACE slow LOCATION ''")?;
+        cluster.settle()?;
+        let disk = move_tablespace(cluster, follower)?;
+        leader.query("CREATE TABLE first () TABLESPACE slow")?;
+        cluster.settle()?;
+        let ballast = follower
+            .data
+            .join(leader.value("SELECT pg_relation_filepath('first')")?)
+            .with_file_name("ballast");
+        fs::create_dir(&ballast)?;
+        for number in 0..rustix::fs::statvfs(&ballast)?.f_ffree {
+            File::create(ballast.join(number.to_string()))?;
+        }
+        leader.query("CREATE TABLE second TABLESPACE slow AS SELECT 1")?;
+        follower.wait_log(0, WAITS, LONG_ENOUGH)?;
+        fs::remove_dir_all(ballast)?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        ensure!(follower.value("TABLE second")? == "1", "the new table is wrong");
+        follower.stop(StopMode::Fast)?;
+        disk.destroy()
+    });
+}
+
+#[test]
+fn a_follower_starts_although_its_history_file_was_deleted() {
+    let lines = [failover_lines(), vec![expect("WARNING:  restored file", "the fault")]].concat();
+    run(test_name!(), Cluster::builder().nodes(2), &lines, |cluster, _| {
+        let old = cluster.leader()?;
+        let timeline = make_leader(cluster, cluster.others(old.id)[0].id)?.timeline()?;
+        let is_current = |copy: String| copy.starts_with(&format!("# timeline {timeline}\n"));
+        wait_for("the copy", LONG_ENOUGH, || {
+            fs::read_to_string(old.data.join("pg_biha/timeline")).is_ok_and(is_current)
+        })?;
+        old.stop(StopMode::Fast)?;
+        fs::remove_file(old.data.join(format!("pg_wal/{timeline:08X}.history")))?;
+        old.start()?;
+        old.wait_log(0, "restored file", LONG_ENOUGH)?;
         cluster.settle().map(drop)
     });
 }

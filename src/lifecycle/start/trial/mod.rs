@@ -88,6 +88,11 @@ pub fn examine() {
     ereport!(FATAL, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text);
 }
 
+/// Whether this process is a trial start. Valid after [`examine`].
+pub fn is_running() -> bool {
+    RUNNING.get().is_some()
+}
+
 fn text(name: &CStr) -> String {
     settings::get(name).unwrap_or_default()
 }
