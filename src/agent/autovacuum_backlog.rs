@@ -3,6 +3,7 @@
 //! The counters of a table are not replicated, and ANALYZE estimates them again. biha only makes autovacuum run that ANALYZE, because
 //! autovacuum obeys the cost limits and the table's options, and yields to a statement that needs its lock.
 
+use std::collections::HashSet;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
@@ -27,13 +28,15 @@ enum Task {
 
 pub struct AutovacuumBacklog {
     promoted_at: Option<Instant>,
+    /// A further pass begins so many seconds after the promotion.
+    next_pass: u64,
     task: Task,
     worker: Option<DynamicBackgroundWorker>,
 }
 
 impl AutovacuumBacklog {
     pub fn new() -> Self {
-        AutovacuumBacklog { promoted_at: None, task: Task::FindAfter(0), worker: None }
+        AutovacuumBacklog { promoted_at: None, next_pass: 0, task: Task::FindAfter(0), worker: None }
     }
 
     /// To be called once a second. A server is promoted at most once in the life of its agent.
@@ -41,9 +44,14 @@ impl AutovacuumBacklog {
         if recovery::in_progress() || self.worker.as_ref().is_some_and(worker::is_active) {
             return;
         }
+        let seconds = self.promoted_at.get_or_insert_with(Instant::now).elapsed().as_secs();
         if self.worker.take().is_some() {
             self.task = match (self.task, board::agent().next_database.swap(0, SeqCst)) {
                 (Task::Mark(database), _) => Task::FindAfter(database),
+                (_, 0) if board::agent().has_skipped_tables.swap(false, SeqCst) => {
+                    self.next_pass = seconds + seconds / 2;
+                    Task::FindAfter(0)
+                }
                 (_, 0) => Task::Done,
                 (_, next) => Task::Mark(next),
             };
@@ -54,10 +62,9 @@ impl AutovacuumBacklog {
             Task::Done => return,
         };
         // The delay keeps the reads away from a cold leader, and from a node that leads only during a rolling restart.
-        let seconds = self.promoted_at.get_or_insert_with(Instant::now).elapsed().as_secs();
         let is_due = settings::get(c"autovacuum_naptime")
             .and_then(|value| value.parse().ok())
-            .is_some_and(|nap| seconds >= nap);
+            .is_some_and(|nap| seconds >= self.next_pass.max(nap));
         if is_due && guc::AUTOANALYZE.get() && settings::get(c"autovacuum").is_some_and(|value| value == "on")
         {
             self.worker =
@@ -107,9 +114,15 @@ pub extern "C-unwind" fn biha_mark_tables_main(_argument: pg_sys::Datum) {
              < now() - interval '{seconds} s'",
         pg_sys::HEAP_TABLE_AM_OID.to_u32()
     ));
+    let analyzed: HashSet<_> =
+        select_oids("SELECT DISTINCT starelid FROM pg_statistic").into_iter().collect();
     let mark = |table: &pg_sys::Oid| {
         pgrx::check_for_interrupts!();
-        BackgroundWorker::transaction(|| table_counters::mark_as_modified(*table))
+        let marked = BackgroundWorker::transaction(|| {
+            table_counters::mark_as_modified(*table, analyzed.contains(table))
+        });
+        board::agent().has_skipped_tables.fetch_or(marked.is_none(), SeqCst);
+        marked == Some(true)
     };
     let count = tables.into_iter().filter(mark).count();
     if count > 0 {

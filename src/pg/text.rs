@@ -32,6 +32,15 @@ unsafe fn to_utf8(text: *const c_char) -> String {
     }
 }
 
+/// Converts a text to the database's encoding, within a transaction. Raises an ERROR if that encoding lacks a character.
+pub fn to_server(text: &str) -> CString {
+    let utf8 = CString::new(text.replace('\0', "")).unwrap_or_default();
+    // SAFETY: the argument and the result are NUL-terminated, and the result is copied.
+    unsafe {
+        CStr::from_ptr(pg_sys::pg_any_to_server(utf8.as_ptr(), utf8.count_bytes() as c_int, UTF8)).to_owned()
+    }
+}
+
 impl Deref for Text {
     type Target = str;
 
@@ -62,18 +71,8 @@ impl IntoDatum for Text {
         if self.is_ascii() {
             return self.0.into_datum();
         }
-        let utf8 = CString::new(self.replace('\0', "")).ok()?;
         // SAFETY: the text is NUL-terminated, and is copied. A failed conversion holds no resource.
-        let convert = || unsafe {
-            Some(
-                pg_sys::cstring_to_text(pg_sys::pg_any_to_server(
-                    utf8.as_ptr(),
-                    utf8.count_bytes() as c_int,
-                    UTF8,
-                ))
-                .into(),
-            )
-        };
+        let convert = || Some(unsafe { pg_sys::cstring_to_text(to_server(&self).as_ptr()) }.into());
         let converted = PgTryBuilder::new(convert)
             .catch_when(PgSqlErrorCode::ERRCODE_UNTRANSLATABLE_CHARACTER, |_| None)
             .execute();

@@ -28,6 +28,7 @@ use crate::settings::guc;
 
 /// biha's other short tasks can occupy the last worker for a moment.
 const WARNING_DELAY: Duration = Duration::from_secs(10);
+const READ_PAUSE_BOUNDS: (Millis, Millis) = (1000, 60_000);
 
 /// Notices events, and has one worker at a time.
 #[derive(Default)]
@@ -46,6 +47,9 @@ pub struct Callbacks {
     remaining: Option<Millis>,
     waits_since: Option<Instant>,
     warned: bool,
+    /// After a failure to read the table: the pause until the next attempt, and when that pause ends.
+    read_pause: Millis,
+    next_read: Millis,
 }
 
 /// A call of a function.
@@ -76,7 +80,10 @@ impl Callbacks {
                     return;
                 }
                 // The log says why the table could not be read.
-                Some(CallbackTask::Read) => self.new.clear(),
+                Some(CallbackTask::Read) => {
+                    self.read_pause = (2 * self.read_pause).clamp(READ_PAUSE_BOUNDS.0, READ_PAUSE_BOUNDS.1);
+                    self.next_read = clock::boottime() + self.read_pause;
+                }
                 _ => call.into_iter().for_each(|call| call.ended("failed; see the server log")),
             }
         }
@@ -135,6 +142,7 @@ impl Callbacks {
 
     /// Puts the new events and their callbacks into the queue.
     fn plan(&mut self, found: &[Callback]) {
+        self.read_pause = 0;
         for event in self.new.drain(..) {
             let calls: VecDeque<Callback> =
                 found.iter().filter(|callback| callback.event == event.name()).cloned().collect();
@@ -167,6 +175,6 @@ impl Callbacks {
             self.calls.pop_front();
             self.deadline = None;
         }
-        (!self.new.is_empty()).then_some(CallbackTask::Read)
+        (!self.new.is_empty() && clock::boottime() >= self.next_read).then_some(CallbackTask::Read)
     }
 }

@@ -9,6 +9,7 @@ use super::output;
 use crate::board::callbacks::{self, Callback, CallbackTask, Event, Server};
 use crate::board::{self};
 use crate::pg::database_worker;
+use crate::pg::text::{self, Text};
 
 /// The database with the extension and its table.
 const BIHA_DB: &str = "biha_db";
@@ -71,7 +72,7 @@ fn read() -> spi::Result<Vec<Callback>> {
         }
         let mut found = Vec::new();
         for row in client.select(rows, None, &[])? {
-            let text = |column| row.get::<String>(column).map(Option::unwrap_or_default);
+            let text = |column| row.get::<Text>(column).map(|text| text.unwrap_or_default().0);
             let id = row.get(1)?.unwrap_or_default();
             found.push(Callback { id, event: text(2)?, function: text(3)?, database: text(4)? });
         }
@@ -84,8 +85,8 @@ fn call(callback: &Callback, event: &Event) -> spi::Result<()> {
     let number = |number: u32| i32::try_from(number).unwrap_or(i32::MAX);
     let run = |parameters: &str, values: &[_]| {
         // A SELECT, so that it is allowed on a follower, too.
-        let query = format!("SELECT {function}({parameters})");
-        Spi::connect(|client| client.select(&query, None, values).map(|_| ()))
+        let query = text::to_server(&format!("SELECT {function}({parameters})"));
+        Spi::connect(|client| client.select(query.as_c_str(), None, values).map(|_| ()))
     };
     match event {
         Event::CandidateToLeader | Event::LeaderToFollower | Event::OfferedToFollower => run("", &[]),

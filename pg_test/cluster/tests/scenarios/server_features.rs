@@ -1,7 +1,7 @@
 //! biha works with the server's own settings and features, and does not take them away.
 
 use anyhow::{Result, ensure};
-use biha_cluster_tests::client::sqlstate;
+use biha_cluster_tests::client::{Session, sqlstate};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::Node;
@@ -85,6 +85,8 @@ fn autovacuum_learns_of_its_backlog_after_a_switchover() {
         old.set("autovacuum", "off")?;
         old.query("CREATE TABLE bloated AS SELECT generate_series(1, 20000) n; CREATE TABLE unchanged AS TABLE bloated")?;
         old.query("VACUUM (FREEZE, ANALYZE) bloated, unchanged")?;
+        old.query("CREATE TABLE loaded AS TABLE bloated")?;
+        old.query("VACUUM FREEZE loaded")?;
         old.query("DELETE FROM bloated WHERE n % 2 = 0")?;
         let new = make_leader(cluster, cluster.others(old.id)[0].id)?;
         let tables = |counter| {
@@ -94,12 +96,35 @@ fn autovacuum_learns_of_its_backlog_after_a_switchover() {
         };
         new.query("CREATE TABLE fresh AS SELECT generate_series(1, 100)")?;
         new.wait_value("a round of autovacuum", &tables("autoanalyze_count"), "fresh", LONG_ENOUGH)?;
+        let locker = Session::open(&new.address, "postgres", LONG_ENOUGH)?;
+        locker.query("BEGIN; LOCK TABLE bloated")?;
         new.set("biha.autoanalyze", "on")?;
+        new.wait_value("the first pass", &tables("autoanalyze_count"), "fresh loaded", LONG_ENOUGH)?;
+        drop(locker);
         new.wait_value("the vacuum", &tables("autovacuum_count"), "bloated", LONG_ENOUGH)?;
         ensure!(
-            new.value(&tables("autoanalyze_count"))? == "bloated fresh",
+            new.value(&tables("autoanalyze_count"))? == "bloated fresh loaded",
             "an unchanged table was analyzed"
         );
         Ok(())
+    });
+}
+
+#[test]
+fn a_callback_with_a_latin1_name_is_called_although_its_table_was_locked() {
+    const CANCELED: &str = "ERROR:  canceling statement";
+    let builder = Cluster::builder().nodes(1).initdb("--encoding=LATIN1 --locale=C");
+    run(test_name!(), builder, &[expect(CANCELED, "the lock")], |cluster, _| {
+        let leader = cluster.leader()?;
+        leader.query("CREATE TABLE calls (id int); GRANT ALL ON calls TO PUBLIC")?;
+        leader.query("CREATE FUNCTION zähle(int, text, int) RETURNS void LANGUAGE sql AS 'INSERT INTO calls VALUES ($1)'")?;
+        leader.biha("SELECT biha.register_callback('NODE_ADDED', 'zähle', 'postgres')")?;
+        let locker = Session::open(&leader.address, "biha_db", LONG_ENOUGH)?;
+        locker.query("BEGIN; LOCK TABLE biha.callbacks")?;
+        cluster.add_node()?;
+        let leader = cluster.leader()?;
+        leader.wait_log(0, CANCELED, LONG_ENOUGH)?;
+        drop(locker);
+        leader.wait_value("the call", "SELECT count(*) FROM calls", "1", LONG_ENOUGH)
     });
 }
