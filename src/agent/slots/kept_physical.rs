@@ -7,6 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::Path;
+use std::time::SystemTime;
 
 use biha_core::{CopyStep, FollowerWal, KeptSlot, Lsn, Position, next_copy_step};
 use pgrx::pg_sys::panic::ErrorReport;
@@ -14,6 +16,7 @@ use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 
 use super::members::release_rows;
 use crate::board::Status;
+use crate::files::slot_directory;
 use crate::pg::slots::{self, Slot};
 use crate::pg::{recovery, xlog};
 use crate::settings::keep_slots;
@@ -27,6 +30,8 @@ pub struct KeptPhysicalSlots {
     copies: Option<BTreeSet<String>>,
     /// The node has followed since this process began.
     followed: bool,
+    /// These times reveal a local slot that was dropped and created again between two checks.
+    created: BTreeMap<String, SystemTime>,
     /// Slots of which the log already says that they have lost WAL.
     reported: BTreeSet<String>,
     /// What the log says of copies that could not be changed.
@@ -61,7 +66,9 @@ impl KeptPhysicalSlots {
         }
         self.warn_of_lost(&own);
         // The consumer of such a slot stays with this node, so copies on the other nodes would never advance.
-        let local = kept_slots::update_local(&own, |_, is_listed| is_listed)?;
+        let before = std::mem::replace(&mut self.created, creation_times(&own));
+        let is_same = |name: &str| before.get(name).is_none_or(|time| self.created.get(name) == Some(time));
+        let local = kept_slots::update_local(&own, |name, is_listed| is_listed && is_same(name))?;
         own.retain(|slot| !local.contains(&slot.name));
         let copies = own.iter().map(|slot| &slot.name).filter(|name| keep_slots::names(name));
         self.set_copies(copies.cloned().collect())?;
@@ -79,6 +86,7 @@ impl KeptPhysicalSlots {
         }
         let wanted: Vec<_> = told.into_iter().filter(|slot| keep_slots::names(&slot.name)).collect();
         let (own, mut copies) = (kept_slots::made_by_users(), self.copies()?.clone());
+        self.created = creation_times(&own);
         // A name that the leader uses must be announced when this node leads, or the other nodes would drop their copies.
         kept_slots::update_local(&own, |name, is_listed| {
             (is_listed || keep_slots::names(name) && !copies.contains(name))
@@ -151,6 +159,12 @@ impl KeptPhysicalSlots {
         }
         Ok(())
     }
+}
+
+/// Empty on a file system that does not record these times.
+fn creation_times(slots: &[Slot]) -> BTreeMap<String, SystemTime> {
+    let created = |name| Path::new(slot_directory::DIR).join(name).metadata().ok()?.created().ok();
+    slots.iter().filter_map(|slot| Some((slot.name.clone(), created(&slot.name)?))).collect()
 }
 
 fn has(slots: &[Slot], name: &str) -> bool {

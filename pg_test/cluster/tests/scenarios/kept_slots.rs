@@ -353,10 +353,16 @@ fn a_followers_own_slot_stays_its_own_after_it_has_led() {
         let owner = cluster.others(first.id)[0];
         let create =
             |name| owner.query(&format!("SELECT pg_create_physical_replication_slot('{name}', true)"));
-        create("reports")?;
-        wait_for("the list of local slots", LONG_ENOUGH, || owner.data.join("pg_biha/local_slots").exists())?;
-        make_leader(cluster, owner.id)?;
         create("backup")?;
+        create("reports")?;
+        wait_for("the list of local slots", LONG_ENOUGH, || {
+            std::fs::read_to_string(owner.data.join("pg_biha/local_slots"))
+                .is_ok_and(|list| list.contains("reports"))
+        })?;
+        make_leader(cluster, owner.id)?;
+        owner.query(
+            "SELECT pg_drop_replication_slot('backup'), pg_create_physical_replication_slot('backup', true)",
+        )?;
         let slots = "SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots WHERE slot_name !~ '^biha'";
         first.wait_value("the copy of the leader's slot alone", slots, "backup", LONG_ENOUGH)?;
         make_leader(cluster, first.id)?.query("SELECT pg_drop_replication_slot('backup')")?;
