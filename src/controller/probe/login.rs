@@ -8,7 +8,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use biha_core::Millis;
+use biha_io::unverified_tls;
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
+use rustls::ClientConnection;
 use socket2::{Domain, Socket, Type};
 
 use super::{SAMPLE_INTERVAL, Shared};
@@ -54,6 +56,8 @@ pub struct Pending {
 enum Abort {
     /// The server works, and applies a rule or a limit to this client.
     Refused,
+    /// pg_hba.conf rejects this kind of connection, or TLS is not available. The next attempt uses the other kind.
+    WrongTransport,
     /// No connection could be made. That says nothing about the server, because a firewall may block only the probe.
     Blocked,
     /// The server admits no sessions. That is a failure only if it has admitted some before, because it may be starting.
@@ -69,7 +73,7 @@ impl From<io::Error> for Abort {
 
 /// The thread's main function. `hosts` is `listen_addresses`.
 pub fn run(shared: &Shared, hosts: &str, port: u16) {
-    let mut known_address = None;
+    let (mut known_address, mut uses_tls) = (None, false);
     loop {
         let task = shared.task.lock().clone();
         if task.timeout == 0 {
@@ -100,8 +104,9 @@ pub fn run(shared: &Shared, hosts: &str, port: u16) {
                 (known_address, pending.is_connected) = (Some(address), true);
                 shared.attempts.lock().pending = Some(pending);
                 let result = match task.has_spare_connections {
+                    true if uses_tls => start_encrypted_session(&mut stream, password.as_deref()),
                     true => start_session(&mut stream, password.as_deref()),
-                    false => start_process(&mut stream),
+                    false => request_tls(&mut stream).map(drop),
                 };
                 // The backend recognizes the probe by the connection, so the connection must outlive the backend.
                 let _ = stream.shutdown(Shutdown::Write);
@@ -110,6 +115,7 @@ pub fn run(shared: &Shared, hosts: &str, port: u16) {
             }
         };
         probe_session::announce(0);
+        uses_tls ^= result == Err(Abort::WrongTransport);
         // Logins are most of biha's periodic CPU time, so a healthy follower makes half as many. If all nodes fail together, it still
         // reports that before the leader looks for a successor.
         let thirds = if result.is_ok() && task.leader.is_some() { 2 } else { 1 };
@@ -125,10 +131,10 @@ impl Attempts {
             self.error = None;
             return;
         }
-        self.has_answered = matches!(result, Ok(()) | Err(Abort::Refused));
+        self.has_answered = matches!(result, Ok(()) | Err(Abort::Refused | Abort::WrongTransport));
         self.successes += u64::from(self.has_answered);
         self.error = match result {
-            Ok(()) | Err(Abort::Refused | Abort::Blocked) => None,
+            Ok(()) | Err(Abort::Refused | Abort::WrongTransport | Abort::Blocked) => None,
             Err(Abort::Closed(text)) => (self.successes > 0).then_some(text),
             Err(Abort::Failed(text)) => Some(text),
         };
@@ -147,19 +153,32 @@ fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(socket.into())
 }
 
-/// Checks only that the postmaster starts a process for the connection. That process takes no connection slot.
-fn start_process(stream: &mut TcpStream) -> Result<(), Abort> {
+/// Returns whether the server offers TLS. Any answer proves that the postmaster starts a process, which has no connection slot yet.
+fn request_tls(stream: &mut TcpStream) -> Result<bool, Abort> {
     send(stream, b"", &SSL_REQUEST.to_be_bytes())?;
     let mut answer = [0];
     stream.read_exact(&mut answer)?;
-    if answer == *b"E" { Err(fork_failure()) } else { Ok(()) }
+    if answer == *b"E" { Err(fork_failure()) } else { Ok(answer == *b"S") }
+}
+
+/// The peer is this server, so its certificate is not verified.
+fn start_encrypted_session(socket: &mut TcpStream, password: Option<&str>) -> Result<(), Abort> {
+    if !request_tls(socket)? {
+        return Err(Abort::WrongTransport);
+    }
+    let name = socket.peer_addr()?.ip().into();
+    let client = unverified_tls::client_config().and_then(|config| ClientConnection::new(config, name));
+    let mut client = client.map_err(|_| Abort::WrongTransport)?;
+    // The server may be limited to algorithms that libpq has and rustls lacks.
+    client.complete_io(socket).map_err(|_| Abort::WrongTransport)?;
+    start_session(&mut rustls::Stream::new(&mut client, socket), password)
 }
 
 fn fork_failure() -> Abort {
     Abort::Failed("the postmaster could not start a process for the connection".to_owned())
 }
 
-fn start_session(stream: &mut TcpStream, password: Option<&str>) -> Result<(), Abort> {
+fn start_session(stream: &mut (impl Read + Write), password: Option<&str>) -> Result<(), Abort> {
     let parameters =
         format!("user\0{}\0database\0{}\0application_name\0biha probe\0\0", role::ROLE, role::DATABASE);
     send(stream, b"", &[&PROTOCOL_VERSION.to_be_bytes()[..], parameters.as_bytes()].concat())?;
@@ -183,7 +202,7 @@ fn start_session(stream: &mut TcpStream, password: Option<&str>) -> Result<(), A
 
 /// Answers an authentication request. Only SCRAM is used, so the password is never disclosed or passed to a directory service.
 fn authenticate(
-    stream: &mut TcpStream,
+    stream: &mut impl Write,
     request: &[u8],
     scram: Option<&mut ScramSha256>,
 ) -> Result<(), Abort> {
@@ -207,11 +226,11 @@ fn authenticate(
     Ok(())
 }
 
-fn send(stream: &mut TcpStream, kind: &[u8], body: &[u8]) -> io::Result<()> {
+fn send(stream: &mut impl Write, kind: &[u8], body: &[u8]) -> io::Result<()> {
     stream.write_all(&[kind, &(body.len() as u32 + 4).to_be_bytes(), body].concat())
 }
 
-fn receive(stream: &mut TcpStream) -> Result<(u8, Vec<u8>), Abort> {
+fn receive(stream: &mut impl Read) -> Result<(u8, Vec<u8>), Abort> {
     let mut header = [0; 5];
     stream.read_exact(&mut header)?;
     let [kind, length @ ..] = header;
@@ -231,6 +250,7 @@ fn classify(body: &[u8]) -> Abort {
     let (sqlstate, routine) = (field(b'C'), field(b'R'));
     let text = format!("{} (SQLSTATE {sqlstate})", field(b'M'));
     let is_refusal = match &*sqlstate {
+        "28000" => return Abort::WrongTransport,
         "57P03" => return Abort::Closed(text),
         // too_many_connections, a database that allows no connections, and lock_not_available.
         "53300" | "55000" | "55P03" => true,
@@ -264,7 +284,7 @@ mod tests {
             ("CXX001", false),
         ] {
             let found = classify(format!("SFATAL\0{fields}\0Mtext\0\0").as_bytes());
-            assert_eq!(found == Abort::Refused, is_refusal, "{fields}");
+            assert_eq!(matches!(found, Abort::Refused | Abort::WrongTransport), is_refusal, "{fields}");
         }
     }
 

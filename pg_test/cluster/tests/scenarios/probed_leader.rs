@@ -334,3 +334,14 @@ fn overload_is_no_failure_and_the_probe_leaves_no_trace() {
         Ok(())
     });
 }
+
+#[test]
+fn the_probe_logs_in_where_the_rules_require_tls() {
+    let missing = [expect("FATAL:  could not access file \"missing\"", "the fault")];
+    run(test_name!(), builder().nodes(1).encrypted(), &lines(&missing), |cluster, _| {
+        let node = cluster.leader()?;
+        node.prepend("pg_hba.conf", "hostnossl all biha_replication_user all reject\n")?;
+        node.set("session_preload_libraries", "missing")?;
+        node.wait_log(0, "this server cannot start new sessions: could not access file", LONG_ENOUGH)
+    });
+}
