@@ -13,6 +13,16 @@ groups:
           description: >-
             No reachable node accepts writes. Run "bihactl status" on any member, and see docs/troubleshooting.md.
 
+      - alert: BihaCommitsWait
+        expr: biha_commits_waiting == 1
+        for: 10s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Commits wait for other nodes in cluster {{ $labels.cluster }}."
+          description: >-
+            Too few followers or sites confirm WAL. "bihactl status" names them.
+
       - alert: BihaQuorumAtRisk
         # A cluster with two voters always needs both: this alert would never end.
         expr: biha_voters_online <= biha_quorum and biha_voters > 2 and biha_primary == 1

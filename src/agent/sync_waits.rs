@@ -1,4 +1,4 @@
-//! Commits that wait for more standbys than they have to, after `synchronous_standby_names` has changed.
+//! Reports commits that wait long for standbys, and releases those that wait needlessly after `synchronous_standby_names` has changed.
 //!
 //! PostgreSQL lets a waiting commit go when a standby reports that it has flushed WAL (syncrep.c:SyncRepReleaseWaiters).
 //! If the setting asks for fewer standbys, those that are left have reported long ago. They report again only after new
@@ -6,7 +6,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::pg::{backends, recovery, settings, xlog};
+use biha_core::{Lsn, Millis};
+
+use crate::board;
+use crate::pg::{backends, clock, recovery, settings, xlog};
 
 /// The WAL senders read the setting each for itself, so this is repeated for a while.
 const PERIOD: Duration = Duration::from_millis(50);
@@ -17,6 +20,8 @@ const REPEAT_DURATION: Duration = Duration::from_secs(2);
 pub struct SyncWaits {
     names: String,
     changed_at: Option<Instant>,
+    /// The position for which the oldest commit waits, and since when.
+    oldest: Option<(Lsn, Millis)>,
 }
 
 impl SyncWaits {
@@ -26,6 +31,11 @@ impl SyncWaits {
     }
 
     pub fn maintain(&mut self) {
+        self.oldest = backends::oldest_awaited()
+            .map(|lsn| self.oldest.filter(|(known, _)| *known == lsn).unwrap_or((lsn, clock::boottime())));
+        if let Some((_, since)) = self.oldest {
+            board::commits().note_wait(since);
+        }
         let names = settings::get(c"synchronous_standby_names").unwrap_or_default();
         if names != self.names {
             self.names = names;

@@ -1,8 +1,11 @@
 //! The commits that are being made.
 
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
+use biha_core::Millis;
 use pgrx::{PGRXSharedMemory, PgAtomic, pg_guard, pg_shmem_init, pg_sys};
+
+use crate::pg::clock;
 
 /// Counters of commits. Sessions change them at each commit, without a lock, for the reason given at
 /// [`super::gate::CommitGate`].
@@ -28,6 +31,25 @@ pub struct Commits {
     pub replicated_end: AtomicU64,
     /// How often a commit has waited because of `max_loss`.
     pub loss_waits: AtomicU64,
+    /// [`Commits::are_waiting`] holds until this CLOCK_BOOTTIME millisecond.
+    waiting_until: AtomicU64,
+}
+
+/// A commit that has waited for other nodes for so many ms is reported, and the report lasts as long.
+const LONG_WAIT: Millis = 3000;
+
+impl Commits {
+    /// To be called repeatedly while a commit waits for other nodes.
+    pub fn note_wait(&self, since: Millis) {
+        let now = clock::boottime();
+        if now >= since + LONG_WAIT {
+            self.waiting_until.store(now + LONG_WAIT, Relaxed);
+        }
+    }
+
+    pub fn are_waiting(&self) -> bool {
+        clock::boottime() < self.waiting_until.load(Relaxed)
+    }
 }
 
 // SAFETY: there are only atomics.

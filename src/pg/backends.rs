@@ -1,5 +1,6 @@
 //! The sessions of this server, as other processes see and control them.
 
+use biha_core::Lsn;
 use pgrx::pg_sys;
 
 use crate::pg::{compat, walsender};
@@ -40,6 +41,14 @@ pub fn sessions() -> Sessions {
         }
     }
     sessions
+}
+
+/// The lowest position for which a commit waits for synchronous standbys.
+pub fn oldest_awaited() -> Option<Lsn> {
+    // SAFETY: as in `sessions`. The word is 0 unless the process waits (syncrep.c).
+    let positions =
+        compat::backends().map(|process| unsafe { (&raw const (*process).waitLSN).read_volatile() });
+    positions.filter(|lsn| *lsn != 0).min().map(Lsn)
 }
 
 /// Tells a session to end.

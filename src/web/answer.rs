@@ -113,6 +113,7 @@ fn now() -> Now {
         lease: board::gate().lease_remaining(),
         disk_silence: (written_at != 0).then(|| time.saturating_sub(written_at)),
         disk_used_permille: board::disks().used_permille.load(SeqCst),
+        commits_wait: board::commits().are_waiting(),
         disk_fails: board::disks().error.load(SeqCst) != 0,
     }
 }

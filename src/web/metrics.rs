@@ -41,6 +41,7 @@ pub struct Now {
     pub disk_silence: Option<u64>,
     /// Whether the disks refuse writes.
     pub disk_fails: bool,
+    pub commits_wait: bool,
     pub disk_used_permille: u32,
 }
 
@@ -154,6 +155,11 @@ fn node(page: &mut Page, seen: &Snapshot, now: Now) {
         "node_error",
         &[("type", &error.map_or("", |error| error.kind.name()))],
         u8::from(error.is_some()),
+    );
+    page.gauge(
+        "commits_waiting",
+        "1 while a commit has waited for other nodes for more than 3 seconds.",
+        Some(u8::from(now.commits_wait)),
     );
     page.gauge(
         "disk_silence_seconds",

@@ -26,6 +26,7 @@ pub fn before_commit(holds: impl Fn() -> bool) {
     }
     let begun = clock::boottime();
     while must_wait() {
+        board::commits().note_wait(begun);
         wait::latch(Duration::from_millis(backoff(clock::boottime() - begun)));
         pgrx::check_for_interrupts!();
     }
@@ -44,6 +45,7 @@ pub fn after_commit(passed: u64, holds: impl Fn() -> bool) -> bool {
         if !leads || is_long && synchronous::is_told_to_end() {
             return false;
         }
+        board::commits().note_wait(begun);
         xact::sleep(backoff(waited));
     }
     true

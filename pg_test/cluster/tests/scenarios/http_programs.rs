@@ -15,10 +15,12 @@ use biha_cluster_tests::http::{self, with_http};
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::process::signal;
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::tools::{self, Running};
 use biha_cluster_tests::wait::{judges_times, wait_until};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::{LONG_ENOUGH, expect_little_lost, failover_lines};
@@ -284,5 +286,26 @@ fn the_status_page_follows_a_failover() {
             "{shown}"
         );
         Ok(())
+    });
+}
+
+#[test]
+fn a_metric_shows_that_commits_wait() {
+    run(test_name!(), with_http().nodes(2).sync_standbys(1), &[], |cluster, _| {
+        let leader = cluster.leader()?;
+        let await_metric = |wanted| {
+            wait_until("the metric", LONG_ENOUGH, || {
+                ensure!(http::metric(leader, "biha_commits_waiting")? == wanted, "it is not {wanted}");
+                Ok(())
+            })
+        };
+        let senders = leader.freeze_walsenders()?;
+        std::thread::scope(|scope| {
+            let commit = scope.spawn(|| leader.query("CREATE TABLE t ()"));
+            await_metric(1.0)?;
+            senders.into_iter().try_for_each(|pid| signal(pid, Signal::CONT))?;
+            commit.join().expect("no panic")
+        })?;
+        await_metric(0.0)
     });
 }
