@@ -44,6 +44,7 @@ use self::shared::{News, Shared};
 pub use self::stand_in::StandIn;
 use self::tls::Files;
 use crate::board::{self, counts};
+use crate::files::paths;
 use crate::pg::{process, settings, worker};
 use crate::settings::guc;
 
@@ -89,7 +90,13 @@ fn begin(is_stopping: fn() -> bool) -> std::io::Result<(Arc<Shared>, Finder)> {
 /// The server's own certificate and key. The working directory is the data directory.
 fn files() -> Files {
     let path = |name| settings::get(name).unwrap_or_default().into();
-    Files { certificate: path(c"ssl_cert_file"), key: path(c"ssl_key_file") }
+    let configured = Files { certificate: path(c"ssl_cert_file"), key: path(c"ssl_key_file") };
+    if configured.certificate.as_os_str() != "server.crt" || configured.certificate.exists() {
+        return configured;
+    }
+    // The operator has neither named nor installed a certificate.
+    let [certificate, key] = paths::TLS_FILES.map(|file| file.to_string_lossy().into_owned().into());
+    Files { certificate, key }
 }
 
 /// Copies shared memory whenever the controller has published something new or a request needs it.

@@ -196,8 +196,7 @@ fn only_connections_to_lost_and_removed_nodes_are_ended() {
         followers.iter().try_for_each(|node| node.stop(StopMode::Fast))?;
         proxy.wait_metric("leader", 0)?;
         ensure!(node_of(&writer)? == leader.id && node_of(&open(&proxy.follower())?)? == leader.id);
-        let https =
-            "biha.http_ssl = on\nssl_cert_file = 'pg_biha/node.crt'\nssl_key_file = 'pg_biha/node.key'\n";
+        let https = "biha.http_ssl = on\n";
         followers[0].append("postgresql.conf", https)?;
         thread::scope(|scope| {
             let waiting = scope.spawn(|| query(&proxy.leader(), "postgres", NODE_ID, LONG_ENOUGH));
