@@ -193,6 +193,8 @@ pub(crate) fn put_right(password: &str) -> spi::Result<Vec<String>> {
     let mut done = carry_out(MISSING_ROLES)?;
     let (sound, stored) = Spi::get_two::<bool, String>(LOGIN)?;
     if sound != Some(true) || !stored.is_some_and(|stored| is_verifier_of(&stored, password)) {
+        // The verifier contains the key with which a server proves its identity.
+        Spi::run("SET LOCAL pg_stat_statements.track = none; SET LOCAL log_min_error_statement = panic")?;
         let verifier = verifier(password);
         Spi::run(&format!(
             "ALTER ROLE {ROLE} LOGIN REPLICATION INHERIT CONNECTION LIMIT -1 VALID UNTIL 'infinity' PASSWORD '{verifier}'"

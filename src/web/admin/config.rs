@@ -121,6 +121,7 @@ impl Patch {
         if let Some(patch) = self.postgresql {
             let has_rules = patch.pg_hba.is_some();
             let parameters = patch.merge_into(lock_parameters(client).await?);
+            client.batch_execute(biha_core::HIDE_PARAMETERS).await?;
             let sql = "SELECT biha.apply_parameters($1::text::jsonb)";
             let changed = client.query_one(sql, &[&parameters.to_json()]).await.map_err(refusal)?;
             if has_rules && changed.try_get(0)? {

@@ -141,10 +141,12 @@ pub fn explain(args: &Connect, error: Error) -> Error {
     refused(format!("{text}\nHINT:  {hint}"))
 }
 
-/// The options with which the cluster was reached, to be typed again.
+/// The options with which the cluster was reached, to be typed again. Passwords are omitted.
 pub fn typed(args: &Connect) -> String {
     let pgdata = args.pgdata.as_ref().map(|dir| dir.display().to_string());
-    let dbname = Some(args.dbname.clone()).filter(|name| name != "biha_db");
+    let dbname = Parameters::parse(&args.dbname).ok().and_then(|parameters| parameters.without_passwords());
+    let dbname =
+        dbname.or(Some(args.dbname.clone())).filter(|name| !["", "biha_db"].contains(&name.as_str()));
     let options = [
         ("-D", &pgdata),
         ("--host", &args.host),
@@ -244,5 +246,17 @@ mod tests {
         let login = login(&args).expect("login");
         assert_eq!((login.user.as_str(), login.password.as_deref()), (MEMBER_USER, Some("secret")));
         assert_eq!(login.hosts, [("localhost".to_owned(), 5439)]);
+    }
+
+    #[test]
+    fn hints_repeat_no_password() {
+        for conninfo in [
+            "postgresql://boss:Secret@db1/x",
+            "postgres://boss@db1?password=Secret",
+            "user=boss password = 'a Secret'",
+        ] {
+            let text = typed(&args("db1", "5432", conninfo));
+            assert!(text.contains("boss") && !text.contains("Secret"), "{text}");
+        }
     }
 }

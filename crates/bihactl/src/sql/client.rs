@@ -176,11 +176,13 @@ impl Client {
             .next()
             .and_then(|digits| digits.parse().ok())
             .unwrap_or(0);
+        let is_superuser = connection.parameter("is_superuser") == Some("on");
         let notices = NoticeHandler::default();
         let client = Some(waiter.keep(client, connection, Arc::clone(&notices)));
         let mut client = Client { client, tls, waiter, notices, timeout, major };
         let settings = client
             .session_settings()
+            .filter(|(name, _)| is_superuser || *name != biha_core::PRIVILEGED_SETTING)
             .chain([("default_transaction_deferrable", "off"), ("client_min_messages", "warning")]);
         client.batch_execute(
             &settings.map(|(name, value)| format!("SET {name} = '{value}';")).collect::<String>(),

@@ -93,6 +93,11 @@ pub fn create_objects(objects: &Objects<'_>, created: &mut Created) -> Result<()
     if created.roles.contains(&USER) {
         run(&mut session, &format!("CREATE ROLE {USER}"))?;
     }
+    // The verifier contains the key with which a server proves its identity.
+    run(
+        &mut session,
+        "SET pg_stat_statements.track = none; SET log_statement = none; SET log_min_duration_statement = -1",
+    )?;
     let verifier = scram_sha_256(objects.password.as_bytes());
     run(&mut session, &format!("ALTER ROLE {USER} LOGIN REPLICATION PASSWORD '{verifier}'"))?;
     for (name, value) in session.session_settings() {

@@ -60,6 +60,7 @@ pub fn history(client: &mut Client) -> Result<Vec<Version>> {
 /// Begins a transaction that excludes other changes, and returns the current version.
 pub fn begin(client: &mut Client) -> Result<Version> {
     client.set_timeout(CHANGE_TIMEOUT)?;
+    client.batch_execute(biha_core::HIDE_PARAMETERS).map_err(explain)?;
     client.batch_execute("BEGIN; LOCK TABLE biha.parameter_versions IN EXCLUSIVE MODE").map_err(explain)?;
     current(client)
 }

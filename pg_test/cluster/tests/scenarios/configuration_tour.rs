@@ -79,6 +79,8 @@ fn tour(name: &str, configuration: &str) {
         convert(cluster, configuration)?;
         cluster.add_node()?;
         cluster.add_node()?;
+        // pg_basebackup needs a temporary file, so this limit cannot apply to the whole server.
+        cluster.leader()?.query("ALTER DATABASE biha_db SET temp_file_limit = 0")?;
         let mut failures = Vec::new();
         for group in COMMANDS {
             cluster.leader()?.query("INSERT INTO public.t VALUES (1)")?;

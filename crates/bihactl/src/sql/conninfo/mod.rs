@@ -101,6 +101,17 @@ impl Parameters {
         self.0.get(keyword).map(String::as_str).filter(|value| !value.is_empty())
     }
 
+    /// The connection string without its passwords; `None` if it has none.
+    pub fn without_passwords(&self) -> Option<String> {
+        let is_secret =
+            |keyword: &str| ["password", "_secret", "_key"].iter().any(|end| keyword.ends_with(end));
+        let others = self.0.iter().filter(|(keyword, _)| !is_secret(keyword));
+        let others: Vec<_> = others
+            .map(|(keyword, value)| format!("{keyword}={}", biha_core::quote_conninfo_value(value)))
+            .collect();
+        (others.len() < self.0.len()).then(|| others.join(" "))
+    }
+
     /// Sets a parameter unless it is set already.
     pub fn set_default(&mut self, keyword: &str, value: &str) {
         self.0.entry(keyword.to_owned()).or_insert_with(|| value.to_owned());
