@@ -124,7 +124,7 @@ pub fn init() {
         }
     }
     start::correct_settings(&image);
-    if !image.only_shows_a_setting() {
+    if !image.only_shows_a_setting() || start::trial::is_running() {
         start::offer_tls();
     }
     if let Err(error) = config_files::allow_substitution() {

@@ -40,6 +40,12 @@ pub fn newest() -> spi::Result<Version> {
     })
 }
 
+/// An earlier version, or version 0 if there is no such row.
+pub fn numbered(number: i32) -> spi::Result<Version> {
+    let sql = "SELECT version, parameters::pg_catalog.text FROM biha.parameter_versions WHERE version = $1";
+    Spi::connect(|client| Version::of(client.select(sql, None, &[number.into()])?))
+}
+
 /// The current version, which other transactions cannot replace until this one ends. Readers are not blocked.
 pub fn newest_for_update() -> spi::Result<Version> {
     Spi::connect_mut(|client| {

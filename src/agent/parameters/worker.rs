@@ -19,7 +19,7 @@ use crate::files::{cluster_conf, paths};
 use crate::members::role::DATABASE;
 use crate::pg::{database_worker, recovery, settings, xact, xlog};
 use crate::settings::guc;
-use crate::settings::parameters::Role;
+use crate::settings::parameters::{Parameters, Role};
 
 /// How long the worker may take, including the trial start.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,6 +57,9 @@ fn update(version: &Version, has_replayed_all: bool) -> Outcome {
         Ok(outcome) => outcome,
         Err(reason) => {
             report(&Refusal { version: version.number, reason });
+            if let Err(error) = keep_previous(version.number) {
+                log!("could not apply the previous cluster parameters for this role: {error}");
+            }
             return Outcome::Refused;
         }
     };
@@ -71,31 +74,50 @@ fn apply(version: &Version) -> Result<Outcome, String> {
     // The row may have been inserted without biha's functions.
     parameters.check().map_err(|invalid| invalid.message)?;
     let Some(_lock) = Lock::acquire(LOCK_TIMEOUT)? else { return Ok(Outcome::Uncommitted) };
-    let text_of = |role| cluster_conf::text(version.number, &parameters.of(role));
-    let text = text_of(own_role());
-    let install = || -> Result<(), String> {
-        cluster_conf::install(&text).map_err(|error| format!("could not write the parameters: {error}"))?;
-        log!("applying version {} of the cluster parameters", version.number);
-        xlog::signal_postmaster(libc::SIGHUP);
-        Ok(())
-    };
-    // The trial covers both roles. It is not repeated at a failover, where a fault that has nothing to do with the parameters
-    // would leave the new leader with a follower's values.
-    let is_tried = Role::BOTH.into_iter().any(|role| cluster_conf::is_installed(&text_of(role)));
-    if is_tried && !cluster_conf::is_installed(&text) {
-        install()?;
-    }
+    let text = cluster_conf::text(version.number, &parameters.of(own_role()));
+    let is_tried = switch_role(version.number, parameters)?;
     if !is_tried || !cluster_rules::updates(parameters)?.is_empty() {
         try_start(parameters)?;
         // The files are read again, so that an edit during the trial is not lost. The version is written last, because it tells
         // others that the rules are in force.
         cluster_rules::updates(parameters)?.iter().try_for_each(Update::install)?;
-        install()?;
+        install(version.number, &text)?;
     } else if version.number != guc::PARAMETERS_VERSION.get() {
         xlog::signal_postmaster(libc::SIGHUP);
         return Ok(Outcome::Unloaded);
     }
     Ok(Outcome::Applied)
+}
+
+/// After a refusal, the version in force must still follow the node's role.
+fn keep_previous(refused: i32) -> Result<(), String> {
+    let number = guc::PARAMETERS_VERSION.get();
+    if !(1..refused).contains(&number) {
+        return Ok(());
+    }
+    let previous = BackgroundWorker::transaction(|| table::numbered(number)).map_err(|e| e.to_string())?;
+    switch_role(number, &previous.parameters?).map(drop)
+}
+
+/// Installs the values for the present role if this version is installed for either role, and returns whether it is.
+///
+/// The trial covers both roles. It is not repeated at a failover, where a fault that has nothing to do with the parameters
+/// would leave the new leader with a follower's values.
+fn switch_role(number: i32, parameters: &Parameters) -> Result<bool, String> {
+    let text_of = |role| cluster_conf::text(number, &parameters.of(role));
+    let is_tried = Role::BOTH.into_iter().any(|role| cluster_conf::is_installed(&text_of(role)));
+    let text = text_of(own_role());
+    if is_tried && !cluster_conf::is_installed(&text) {
+        install(number, &text)?;
+    }
+    Ok(is_tried)
+}
+
+fn install(number: i32, text: &str) -> Result<(), String> {
+    cluster_conf::install(text).map_err(|error| format!("could not write the parameters: {error}"))?;
+    log!("applying version {number} of the cluster parameters");
+    xlog::signal_postmaster(libc::SIGHUP);
+    Ok(())
 }
 
 /// Warns once of each refused version.

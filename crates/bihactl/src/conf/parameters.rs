@@ -136,6 +136,12 @@ impl Parameters {
                         .context("a section is [all], [leader], [follower], [pg_hba] or [pg_ident]")
                         .with_context(place)?;
                 }
+                // Such a line has three words, as a user name map has.
+                (None, Section::Rules(file)) if line.split_whitespace().nth(1) == Some("=") => {
+                    bail!(
+                        "line {number} sets a parameter in the section [{file}]: put a line [all] before it"
+                    )
+                }
                 (None, Section::Rules(file)) => parameters.add_rule(file, line.to_owned()),
                 (None, Section::Values(role)) => {
                     let (name, value) = assignment(line).with_context(place)?;
@@ -314,5 +320,11 @@ mod tests {
             ["a=1\nb=1\nc=1", "a=1\nb=2\n[leader]\nc=1"].map(|text| Parameters::parse(text).expect("valid"));
         let changes: Vec<String> = old.changes_to(&new).iter().map(Change::to_string).collect();
         assert_eq!(changes, ["- b = '1'\n+ b = '2'", "- c = '1'", "+ [leader] c = '1'"]);
+    }
+
+    #[test]
+    fn a_parameter_is_not_taken_for_a_user_name_map() {
+        assert!(Parameters::parse("[pg_ident]\nwork_mem = '64MB'").is_err());
+        assert!(Parameters::parse("[pg_ident]\nops CN=alice app\n[all]\nwork_mem = '64MB'").is_ok());
     }
 }

@@ -14,7 +14,7 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 use serde_json::{Value, json};
 
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
 use crate::sites::bihactl;
 
 const FILE: &str = "postgresql.cluster.conf";
@@ -375,4 +375,58 @@ fn client_rules_reach_all_nodes_and_lock_nobody_out() {
         ensure!(ident.contains("\nops \"a b\" admin\n"), "{ident}");
         Ok(())
     });
+}
+
+#[test]
+fn a_node_that_refuses_a_version_takes_the_previous_values_for_its_role() {
+    let lines = [
+        failover_lines(),
+        vec![expect("WARNING:  version 2 of the cluster parameters is not applied", "the fault")],
+    ]
+    .concat();
+    run(test_name!(), Cluster::builder().nodes(2), &lines, |cluster, _| {
+        let old = cluster.leader()?;
+        let new = cluster.others(old.id)[0];
+        answer(cluster, old, &["set", "--role", "leader", "work_mem=7MB"])?;
+        old.biha(r#"INSERT INTO biha.parameter_versions (version, parameters) VALUES (2, '{"all": {"work_mem": "much"}}')"#)?;
+        make_leader(cluster, new.id)?;
+        wait_setting(new, "work_mem", "7MB")?;
+        wait_setting(old, "work_mem", "4MB")
+    });
+}
+
+#[test]
+fn a_change_neither_disables_tls_nor_discloses_a_secret() {
+    let builder = Cluster::builder()
+        .nodes(1)
+        .encrypted()
+        .setting("shared_preload_libraries", "biha, pg_stat_statements")
+        .setting("pg_stat_statements.track", "all");
+    run(
+        test_name!(),
+        builder,
+        &[expect("ERROR:  node 1 cannot use these parameters", "the file is missing")],
+        |cluster, _| {
+            let node = cluster.leader()?;
+            let (code, text) = settings(cluster, node, &["set", "ssl_ca_file=missing.crt"])?;
+            ensure!(code == Some(1) && text.contains("missing.crt"), "{text}");
+
+            node.biha(
+                "SELECT biha.set_client_rules('pg_hba', ARRAY['host shop app 192.0.2.0/24 reject # Secret'])",
+            )?;
+            node.set("log_min_duration_statement", "0")?;
+            answer(cluster, node, &["set", "work_mem=7MB"])?;
+            let log = node.log_since(0)?;
+            ensure!(log.contains("apply_parameters") && !log.contains("Secret"), "the log has the rules");
+
+            let (code, text) = bihactl(cluster, node, "rotate", &["password"])?;
+            ensure!(code == Some(0), "{text}");
+            node.query("CREATE EXTENSION pg_stat_statements")?;
+            ensure!(
+                node.query("SELECT query FROM pg_stat_statements WHERE query ~ 'SCRAM-SHA'")?.is_empty(),
+                "the statistics have the verifier"
+            );
+            Ok(())
+        },
+    );
 }
