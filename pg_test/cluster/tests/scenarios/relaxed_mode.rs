@@ -155,7 +155,8 @@ fn writes_go_on_when_the_leaders_half_is_lost() {
     let builder = Cluster::builder().nodes(4).referee().sync_standbys(2).sync_standbys_min(1);
     run(test_name!(), builder, &expected(), |cluster, figures| {
         let leader = wait_whole(cluster, 2)?;
-        let lost = [leader, cluster.others(leader.id)[0]];
+        // The follower dies first, because it could otherwise be elected between the two kills.
+        let lost = [cluster.others(leader.id)[0], leader];
         let oracle = Oracle::start(cluster, Load { write_limit: LONG_ENOUGH, ..Load::default() })?;
         oracle.wait_acks(100, LONG_ENOUGH)?;
         let fault = Instant::now();
