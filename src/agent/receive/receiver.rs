@@ -278,7 +278,11 @@ impl Receiver {
 
     fn publish_restored(&self, status: &board::Status) {
         let published = &board::agent().restored;
-        let from_archive = self.following.as_ref().filter(|state| state.uses_archive());
+        // While recovery reads ahead, it does not notice that the command has been withdrawn.
+        let from_archive = self
+            .following
+            .as_ref()
+            .filter(|state| state.uses_archive() || recovery::in_restore_command().is_some());
         let restored =
             from_archive.and_then(|_| restore_command::restored(status.term.0, Lsn(published.load(SeqCst))));
         published.store(restored.unwrap_or_default().0, SeqCst);
