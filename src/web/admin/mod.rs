@@ -141,7 +141,7 @@ struct Job {
 }
 
 impl Job {
-    /// Returns the outcome and, after a successful login, a clone of [`State::unanswered`].
+    /// Returns the outcome and, after a successful login, a clone of [`super::admin_limits::AdminLimits::unanswered`].
     async fn run(&self) -> (Outcome, Option<Arc<()>>) {
         let state = self.shared.admin();
         let facts = Arc::clone(&self.shared.fresh().await.facts);

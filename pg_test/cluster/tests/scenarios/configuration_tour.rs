@@ -73,8 +73,14 @@ fn fail_over_and_rewind(cluster: &Cluster) -> Result<()> {
 }
 
 fn tour(name: &str, configuration: &str) {
-    let lines =
-        [failover_lines(), vec![expect(" FATAL:  ", "nodes restart, and logins are tested")]].concat();
+    let lines = [
+        failover_lines(),
+        vec![
+            expect(" FATAL:  ", "nodes restart, and logins are tested"),
+            expect("parallel worker 55000 ERROR:  ", "a restart ends a parallel query of the test"),
+        ],
+    ]
+    .concat();
     run(name, Cluster::builder().nodes(0), &lines, |cluster, _| {
         convert(cluster, configuration)?;
         cluster.add_node()?;
