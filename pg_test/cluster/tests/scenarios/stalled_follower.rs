@@ -220,7 +220,8 @@ fn a_restore_command_that_fails_or_hangs_prevents_no_election() {
 #[test]
 fn a_follower_whose_pg_wal_was_emptied_is_recloned() {
     let builder = Cluster::builder().setting("biha.autoreclone", "on");
-    run(test_name!(), builder, &lines(&[]), |cluster, figures| {
+    let restored = expect("WARNING:  restored file *.history", "the history files are deleted too");
+    run(test_name!(), builder, &lines(&[restored]), |cluster, figures| {
         let (leader, follower) = prepare(cluster)?;
         follower.kill_all()?;
         for entry in fs::read_dir(follower.data.join("pg_wal"))? {
