@@ -13,7 +13,7 @@ PG         = pg$(shell $(PG_CONFIG) --version | sed -E 's/^PostgreSQL ([0-9]+).*
 FEATURES   = --no-default-features --features $(PG)
 # Every build for tests names all crates and an example, even if it needs only one of them. cargo then chooses the same features of
 # their dependencies each time, and builds these once.
-CRATES     = -p biha -p biha-core -p biha-io -p bihactl -p biha-cluster-tests -p biha-fuzz $(FEATURES)
+CRATES     = -p biha -p biha-core -p biha-health -p biha-io -p bihactl -p biha-cluster-tests -p biha-fuzz $(FEATURES)
 BUILD      = $(CARGO) build $(CRATES) --example manual
 # PostgreSQL refuses to run as root: if make runs as root, the servers run as postgres.
 RUNAS      = $(if $(SUDO),,CARGO_PGRX_TEST_RUNAS=postgres CARGO_PGRX_TEST_PGDATA=$(PGTESTDIR))

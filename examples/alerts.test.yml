@@ -9,16 +9,12 @@ tests:
   - name: a healthy cluster is quiet
     interval: 15s
     input_series:
+      - series: 'biha_problem{instance="db1", cluster="shop", code="no_redundancy", severity="notice", local="true"}'
+        values: "1x40"
       - series: 'up{job="biha", instance="db1", cluster="shop"}'
         values: "1x20"
       - series: 'biha_primary{instance="db1", cluster="shop"}'
         values: "1x20"
-      - series: 'biha_voters{instance="db1", cluster="shop"}'
-        values: "3x20"
-      - series: 'biha_voters_online{instance="db1", cluster="shop"}'
-        values: "3x20"
-      - series: 'biha_quorum{instance="db1", cluster="shop"}'
-        values: "2x20"
     alert_rule_test:
       - eval_time: 5m
         alertname: BihaNoLeader
@@ -47,9 +43,9 @@ tests:
   - name: somebody forgot to end service mode
     interval: 1m
     input_series:
-      - series: 'biha_service_mode{instance="db1", cluster="shop"}'
+      - series: 'biha_problem{instance="db1", cluster="shop", code="service_mode", severity="warning", local="true"}'
         values: "1x300"
-      - series: 'biha_service_mode{instance="db2", cluster="shop"}'
+      - series: 'biha_problem{instance="db2", cluster="shop", code="service_mode", severity="warning", local="true"}'
         values: "1x300"
     alert_rule_test:
       - eval_time: 3h
@@ -81,26 +77,22 @@ tests:
   - name: one voter is missing, a slot is nearly full, a follower is behind, a rewind failed, a certificate expires soon
     interval: 15s
     input_series:
+      - series: 'biha_problem{instance="db1", cluster="shop", code="no_redundancy", severity="error", local="true"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db2", cluster="shop", code="no_redundancy", severity="error", local="false"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db1", cluster="shop", code="slot_near_limit", severity="warning", subject="biha_node_3", local="true"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db3", cluster="shop", code="slot_not_ready", severity="notice", subject="barman", local="true"}'
+        values: "1x120"
+      - series: 'biha_problem{instance="db2", cluster="shop", code="replay_lag", severity="warning", local="true"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db3", cluster="shop", code="node_error", severity="error", local="true"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db2", cluster="shop", code="certificate_expiring", severity="warning", local="true"}'
+        values: "1x40"
       - series: 'biha_primary{instance="db1", cluster="shop"}'
         values: "1x40"
-      - series: 'biha_voters{instance="db1", cluster="shop"}'
-        values: "3x40"
-      - series: 'biha_voters_online{instance="db1", cluster="shop"}'
-        values: "2x40"
-      - series: 'biha_quorum{instance="db1", cluster="shop"}'
-        values: "2x40"
-      - series: 'biha_slot_retained_bytes{instance="db1", cluster="shop", slot="biha_node_3"}'
-        values: "90x40"
-      - series: 'biha_slot_retained_bytes{instance="db1", cluster="shop", slot="biha_node_2"}'
-        values: "10x40"
-      - series: 'biha_slot_budget_bytes{instance="db1", cluster="shop"}'
-        values: "100x40"
-      - series: 'biha_kept_slot_ready{instance="db2", cluster="shop", slot="barman", member="2"}'
-        values: "1x40"
-      - series: 'biha_kept_slot_ready{instance="db3", cluster="shop", slot="barman", member="3"}'
-        values: "0x120"
-      - series: 'biha_replay_lag_bytes{instance="db2", cluster="shop"}'
-        values: "300000000x40"
       - series: 'biha_node_error{instance="db3", cluster="shop", type="REWIND_FAILED"}'
         values: "1x40"
       - series: 'biha_certificate_expiry_timestamp_seconds{instance="db2", cluster="shop"}'
@@ -132,14 +124,12 @@ tests:
   - name: an archive that takes nothing
     interval: 1m
     input_series:
+      - series: 'biha_problem{instance="db1", cluster="shop", code="archive_behind", severity="warning", local="true"}'
+        values: "1x40"
       - series: 'biha_archive_behind_bytes{instance="db1", cluster="shop"}'
         values: "16777216x30"
-      - series: 'biha_archive_last_success_seconds{instance="db1", cluster="shop"}'
-        values: "0+60x30"
       - series: 'biha_archive_behind_bytes{instance="db2", cluster="works"}'
         values: "16777216x30"
-      - series: 'biha_archive_last_success_seconds{instance="db2", cluster="works"}'
-        values: "3x30"
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 15m
@@ -168,16 +158,10 @@ tests:
   - name: a difference counts until a newer comparison, and a repair may be pending for a while
     interval: 1m
     input_series:
-      - series: 'biha_verification_result{instance="db1", cluster="shop", result="different"}'
-        values: "1x9 0x20"
-      - series: 'biha_verification_timestamp_seconds{instance="db1", cluster="shop"}'
-        values: "100x9 600x20"
-      - series: 'biha_verification_result{instance="db2", cluster="shop", result="different"}'
-        values: "1x30"
-      - series: 'biha_verification_timestamp_seconds{instance="db2", cluster="shop"}'
-        values: "100x30"
-      - series: 'biha_repair_verification_state{instance="db2", cluster="shop", state="pending"}'
-        values: "1x30"
+      - series: 'biha_problem{instance="db1", cluster="shop", code="data_differs", severity="error", local="true"}'
+        values: "1x9 stale"
+      - series: 'biha_problem{instance="db2", cluster="shop", code="repair_unverified", severity="warning", local="true"}'
+        values: "1x40"
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 5m
@@ -187,3 +171,37 @@ tests:
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="BihaRepairNotVerified"}', value: 1 }
+
+  - name: a problem that several nodes list raises one alert, and a node that is cut off does not speak for the cluster
+    interval: 15s
+    input_series:
+      - series: 'biha_problem{instance="db1", cluster="shop", code="commits_waiting", severity="critical", local="true"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db2", cluster="shop", code="commits_waiting", severity="critical", local="false"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db1", cluster="shop", code="read_only", severity="critical", local="true"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db2", cluster="shop", code="read_only", severity="critical", local="false"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db1", cluster="shop", code="lost_commits", severity="warning", local="true"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db2", cluster="shop", code="lost_commits", severity="warning", local="false"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db1", cluster="shop", code="of_a_later_release", severity="error", local="true"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db2", cluster="shop", code="of_a_later_release", severity="error", local="false"}'
+        values: "1x40"
+      - series: 'biha_problem{instance="db3", cluster="shop", code="no_leader", severity="critical", local="true"}'
+        values: "1x40"
+      - series: 'biha_problems{instance="db1", cluster="shop", severity="critical"}'
+        values: "2x40"
+      - series: 'biha_problems{instance="db3", cluster="shop", severity="critical"}'
+        values: "1x40"
+    promql_expr_test:
+      - expr: count by (alertname, severity) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - { labels: '{alertname="BihaCommitsWait", severity="critical"}', value: 1 }
+          - { labels: '{alertname="BihaCriticalProblem", severity="critical"}', value: 1 }
+          - { labels: '{alertname="BihaLostCommits", severity="warning"}', value: 1 }
+          - { labels: '{alertname="BihaProblem", severity="warning"}', value: 1 }

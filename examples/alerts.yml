@@ -1,10 +1,16 @@
 # Alerts for a biha cluster. Each member's job is named "biha", with a label "cluster" (see prometheus.yml).
+#
+# The servers judge the problems (docs/problems.md), and these rules only decide how long a problem may last. A rule adds a condition
+# of its own only where Prometheus knows more: a node that does not answer, or a trend. Every node lists the problems of all nodes,
+# and local="true" selects the node that has found a problem.
 
 groups:
   - name: biha
     rules:
       - alert: BihaNoLeader
-        expr: sum by (cluster) (biha_primary) == 0 or sum by (cluster) (up{job="biha"}) == 0
+        expr: >-
+          count by (cluster) (biha_problem{code="no_leader"}) == count by (cluster) (biha_problems{severity="critical"})
+          or sum by (cluster) (biha_primary) == 0 or sum by (cluster) (up{job="biha"}) == 0
         for: 30s
         labels:
           severity: critical
@@ -14,7 +20,7 @@ groups:
             No reachable node accepts writes. Run "bihactl status" on any member, and see docs/troubleshooting.md.
 
       - alert: BihaCommitsWait
-        expr: biha_commits_waiting == 1
+        expr: max without (code, severity, member, subject, local) (biha_problem{code="commits_waiting", local="true"})
         for: 10s
         labels:
           severity: critical
@@ -23,20 +29,56 @@ groups:
           description: >-
             Too few followers or sites confirm WAL. "bihactl status" names them.
 
+      - alert: BihaCriticalProblem
+        expr: >-
+          max by (cluster, code, member, subject)
+          (biha_problem{severity="critical", code!~"no_leader|commits_waiting|disk_failing|tablespace_failing"})
+        for: 10s
+        labels:
+          severity: critical
+        annotations:
+          summary: "Clients cannot write in cluster {{ $labels.cluster }}: {{ $labels.code }}."
+          description: >-
+            "bihactl status" gives the cause and the remedy.
+
+      - alert: BihaLostCommits
+        expr: max by (cluster, code, member, subject) (biha_problem{code=~"lost_commits|loss_unknown"})
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Cluster {{ $labels.cluster }} {{ if eq $labels.code "lost_commits" }}has{{ else }}may have{{ end }} lost commits of node
+            {{ $labels.member }}.
+          description: >-
+            See docs/after-a-failover.md. "bihactl acknowledge" ends this alert.
+
+      # All problems that have no alert of their own.
+      - alert: BihaProblem
+        expr: >-
+          max by (cluster, code, member, subject) (biha_problem{severity=~"error|warning",
+          code!~"lost_commits|loss_unknown|no_redundancy|service_mode|replay_lag|slot_near_limit|slot_lost|archive_behind",
+          code!~"certificate_expiring|node_error|data_differs|repair_unverified|disk_space_low|disk_failing|tablespace_failing"})
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} has the problem {{ $labels.code }}."
+          description: >-
+            "bihactl status" gives the cause and the remedy.
+
       - alert: BihaQuorumAtRisk
-        # A cluster with two voters always needs both: this alert would never end.
-        expr: biha_voters_online <= biha_quorum and biha_voters > 2 and biha_primary == 1
+        expr: max without (code, severity, member, subject, local) (biha_problem{code="no_redundancy", local="true", severity="error"})
         for: 1m
         labels:
           severity: warning
         annotations:
           summary: "If one more node is lost, cluster {{ $labels.cluster }} becomes read-only."
           description: >-
-            The leader reaches only as many voters as its quorum requires. Restore the missing node.
+            "bihactl status" names the nodes that the cluster cannot do without, and the remedy.
 
       - alert: BihaServiceMode
         # Long enough for most maintenance: the alert is for a service mode that was left on by mistake.
-        expr: max by (cluster) (biha_service_mode) == 1
+        expr: max by (cluster) (biha_problem{code="service_mode"})
         for: 4h
         labels:
           severity: warning
@@ -54,7 +96,7 @@ groups:
           summary: "Node {{ $labels.instance }} does not answer."
 
       - alert: BihaReplicaBehind
-        expr: biha_replay_lag_bytes > 256 * 1024 * 1024 or biha_replay_lag_seconds > 300
+        expr: max without (code, severity, member, subject, local) (biha_problem{code="replay_lag", local="true", severity="warning"})
         for: 5m
         labels:
           severity: warning
@@ -65,7 +107,9 @@ groups:
             that cannot keep up.
 
       - alert: BihaSlotNearBudget
-        expr: biha_slot_retained_bytes > on (instance) group_left () (0.8 * biha_slot_budget_bytes)
+        expr: >-
+          max without (code, severity, subject, local)
+          (label_replace(biha_problem{code="slot_near_limit", local="true"}, "slot", "$1", "subject", "(.*)"))
         for: 1m
         labels:
           severity: warning
@@ -89,7 +133,9 @@ groups:
             Its node or backup server is offline, or cannot keep up. Restore it, or raise max_slot_wal_keep_size on every node.
 
       - alert: BihaSlotLost
-        expr: biha_slot_lost == 1
+        expr: >-
+          max without (code, severity, subject, local)
+          (label_replace(biha_problem{code="slot_lost", local="true"}, "slot", "$1", "subject", "(.*)"))
         labels:
           severity: warning
         annotations:
@@ -97,7 +143,9 @@ groups:
 
       - alert: BihaSlotNotReady
         # A new node has the slot at once, but not the WAL from before it was made.
-        expr: biha_kept_slot_ready == 0
+        expr: >-
+          max without (code, severity, subject, local)
+          (label_replace(biha_problem{code="slot_not_ready", local="true"}, "slot", "$1", "subject", "(.*)"))
         for: 15m
         labels:
           severity: warning
@@ -108,10 +156,7 @@ groups:
             behind, and whether max_replication_slots allows a copy of the slot.
 
       - alert: BihaArchiveBehind
-        # Under a heavy write load, some file is always waiting to be archived.
-        expr: >-
-          (biha_archive_behind_bytes > 0 and biha_archive_last_success_seconds > 300)
-          or biha_archive_behind_bytes > 1024 * 1024 * 1024
+        expr: biha_archive_behind_bytes and on (instance) biha_problem{code="archive_behind", local="true"}
         for: 5m
         labels:
           severity: warning
@@ -122,7 +167,8 @@ groups:
             archive_command fails.
 
       - alert: BihaCertificateEnds
-        expr: biha_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        expr: >-
+          biha_certificate_expiry_timestamp_seconds - time() and on (instance) biha_problem{code="certificate_expiring", local="true"}
         labels:
           severity: warning
         annotations:
@@ -132,7 +178,7 @@ groups:
             biha.ssl_private_key name.
 
       - alert: BihaNodeError
-        expr: biha_node_error == 1
+        expr: biha_node_error == 1 and on (instance) biha_problem{code="node_error"}
         labels:
           severity: critical
         annotations:
@@ -140,11 +186,8 @@ groups:
           description: >-
             A rewind or a re-clone has failed, or is not allowed. biha.error_details() on the node gives the remedy.
 
-      # Only the newest result counts, because a node that was down may have missed it.
       - alert: BihaDataDiffers
-        expr: >-
-          max by (cluster) (biha_verification_timestamp_seconds and ignoring (result) biha_verification_result{result="different"} == 1)
-          == max by (cluster) (biha_verification_timestamp_seconds)
+        expr: max by (cluster) (biha_problem{code="data_differs"})
         labels:
           severity: critical
         annotations:
@@ -153,17 +196,19 @@ groups:
             "bihactl verify" names the node and the remedy. Run it again afterwards to clear this alert.
 
       - alert: BihaRepairNotVerified
-        expr: sum without (state) (biha_repair_verification_state{state=~"pending|not verified|failed"}) > 0
+        expr: max by (cluster, member) (biha_problem{code="repair_unverified"})
         for: 15m
         labels:
           severity: warning
         annotations:
-          summary: "The last repair of {{ $labels.instance }} is not verified."
+          summary: "The last repair of node {{ $labels.member }} is not verified."
           description: >-
             The node's data may differ from the leader's. "bihactl doctor" gives the reason.
 
       - alert: BihaDiskSpaceLow
-        expr: biha_disk_used_ratio > 0.9 or (biha_disk_used_ratio > 0.6 and predict_linear(biha_disk_used_ratio[30m], 4 * 3600) > 1)
+        expr: >-
+          max without (code, severity, member, subject, local) (biha_problem{code="disk_space_low", local="true", severity!="notice"})
+          or (biha_disk_used_ratio > 0.6 and predict_linear(biha_disk_used_ratio[30m], 4 * 3600) > 1)
         for: 1m
         labels:
           severity: warning
@@ -173,7 +218,7 @@ groups:
             The disks of the other nodes usually fill at the same time. biha.disk_usage() names the directory.
 
       - alert: BihaDiskFailing
-        expr: biha_disk_failing == 1 or biha_disk_silence_seconds > 5
+        expr: max without (code, severity, member, subject, local) (biha_problem{code=~"disk_failing|tablespace_failing", local="true"})
         for: 10s
         labels:
           severity: critical

@@ -58,8 +58,76 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'verify_step_wrapper';
 
+CREATE FUNCTION "acknowledge_lost_commits"() RETURNS TABLE (
+    "detail" TEXT
+)
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'acknowledge_lost_commits_wrapper';
+
+CREATE FUNCTION "check_service"() RETURNS TABLE (
+    "part" TEXT,
+    "error" TEXT
+)
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'check_service_wrapper';
+
+CREATE FUNCTION "problems"() RETURNS TABLE (
+    "code" TEXT,
+    "severity" TEXT,
+    "node" INT,
+    "subject" TEXT,
+    "since" timestamp with time zone,
+    "detail" TEXT,
+    "remedy" TEXT,
+    "command" TEXT,
+    "reported_by" INT
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'problems_wrapper';
+
+CREATE FUNCTION "rollback_parameters"(
+    "version" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rollback_parameters_wrapper';
+
+CREATE FUNCTION "run_checks"(
+    "databases" INT DEFAULT 8
+) RETURNS TABLE (
+    "name" TEXT,
+    "passed" bool,
+    "seen" TEXT,
+    "skipped" TEXT
+)
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'run_checks_wrapper';
+
+CREATE FUNCTION "schedule_switchover_from"(
+    "leader" INT,
+    "at" timestamp with time zone,
+    "to_node" INT DEFAULT NULL
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'schedule_switchover_from_wrapper';
+
+CREATE FUNCTION "try_parameters"() RETURNS TEXT
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'try_parameters_wrapper';
+
 REVOKE ALL ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repair_verification(), biha.verify_step(text),
-    biha.verify(text[], text[], bigint, interval, boolean) FROM PUBLIC;
+    biha.verify(text[], text[], bigint, interval, boolean), biha.acknowledge_lost_commits(), biha.check_service(), biha.problems(),
+    biha.rollback_parameters(integer), biha.run_checks(integer), biha.schedule_switchover_from(integer, timestamptz, integer),
+    biha.try_parameters() FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repair_verification(), biha.verify_step(text),
-    biha.verify(text[], text[], bigint, interval, boolean) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
-GRANT EXECUTE ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repair_verification() TO biha_monitoring;
+    biha.verify(text[], text[], bigint, interval, boolean), biha.acknowledge_lost_commits(), biha.check_service(), biha.problems(),
+    biha.rollback_parameters(integer), biha.run_checks(integer), biha.schedule_switchover_from(integer, timestamptz, integer),
+    biha.try_parameters() TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+GRANT EXECUTE ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repair_verification(), biha.problems(), biha.run_checks(integer)
+    TO biha_monitoring;

@@ -5,6 +5,13 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'accept_loss_wrapper';
 
+CREATE FUNCTION "acknowledge_lost_commits"() RETURNS TABLE (
+    "detail" TEXT
+)
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'acknowledge_lost_commits_wrapper';
+
 CREATE FUNCTION "add_node"(
     "id" INT,
     "host" TEXT,
@@ -75,6 +82,14 @@ CREATE FUNCTION "check_parameters"() RETURNS TEXT
 STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'check_parameters_wrapper';
+
+CREATE FUNCTION "check_service"() RETURNS TABLE (
+    "part" TEXT,
+    "error" TEXT
+)
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'check_service_wrapper';
 
 CREATE FUNCTION "client_rule_lines"() RETURNS TABLE (
     "file" TEXT,
@@ -356,6 +371,21 @@ STRICT STABLE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'probe_failures_wrapper';
 
+CREATE FUNCTION "problems"() RETURNS TABLE (
+    "code" TEXT,
+    "severity" TEXT,
+    "node" INT,
+    "subject" TEXT,
+    "since" timestamp with time zone,
+    "detail" TEXT,
+    "remedy" TEXT,
+    "command" TEXT,
+    "reported_by" INT
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'problems_wrapper';
+
 CREATE FUNCTION "reclone"() RETURNS bool
 STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
@@ -447,6 +477,13 @@ STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'restart_wrapper';
 
+CREATE FUNCTION "rollback_parameters"(
+    "version" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'rollback_parameters_wrapper';
+
 CREATE FUNCTION "rotate"(
     "secret" TEXT,
     "force" bool DEFAULT false
@@ -464,6 +501,18 @@ STRICT VOLATILE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'rotation_wrapper';
 
+CREATE FUNCTION "run_checks"(
+    "databases" INT DEFAULT 8
+) RETURNS TABLE (
+    "name" TEXT,
+    "passed" bool,
+    "seen" TEXT,
+    "skipped" TEXT
+)
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'run_checks_wrapper';
+
 CREATE FUNCTION "schedule_restart"(
     "at" timestamp with time zone,
     "if_pending" bool DEFAULT false,
@@ -480,6 +529,15 @@ CREATE FUNCTION "schedule_switchover"(
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'schedule_switchover_wrapper';
+
+CREATE FUNCTION "schedule_switchover_from"(
+    "leader" INT,
+    "at" timestamp with time zone,
+    "to_node" INT DEFAULT NULL
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'schedule_switchover_from_wrapper';
 
 CREATE FUNCTION "scheduled"() RETURNS TABLE (
     "operation" TEXT,
@@ -994,6 +1052,11 @@ STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'try_client_rules_wrapper';
 
+CREATE FUNCTION "try_parameters"() RETURNS TEXT
+STRICT VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'try_parameters_wrapper';
+
 CREATE FUNCTION "unloaded_files"() RETURNS TABLE (
     "file" TEXT
 )
@@ -1074,7 +1137,8 @@ BEGIN
                             'explain_failover', 'resilience', 'monitoring', 'get_ssn', 'configuration_errors',
                             'disk_usage', 'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
                             'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled',
-                            'open_transactions', 'max_loss', 'heartbeat_gaps', 'last_verification', 'repair_verification')
+                            'open_transactions', 'max_loss', 'heartbeat_gaps', 'last_verification', 'repair_verification',
+                            'problems', 'run_checks')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

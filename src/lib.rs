@@ -6,6 +6,7 @@ mod board;
 #[allow(unsafe_code)]
 mod controller;
 mod files;
+mod health;
 #[allow(unsafe_code)]
 mod hooks;
 #[allow(unsafe_code)]

@@ -37,6 +37,7 @@ use self::receive::receiver::Receiver;
 use self::receive::referee_wal::RefereeWal;
 use crate::board::{self, Status};
 use crate::files::{referee, standby_signal};
+use crate::health;
 use crate::hooks::callbacks::Callbacks;
 use crate::hooks::event_command;
 use crate::pg::{process, recovery, scheduler, wait, worker, xlog};
@@ -93,6 +94,7 @@ struct Agent {
     first_checkpoint: promotion::FirstCheckpoint,
     repair_verifier: verification::RepairVerifier,
     verification: verification::Periodic,
+    checks: health::worker::Scheduler,
 }
 
 impl Agent {
@@ -123,6 +125,7 @@ impl Agent {
             first_checkpoint: promotion::FirstCheckpoint::default(),
             repair_verifier: verification::RepairVerifier::default(),
             verification: verification::Periodic::default(),
+            checks: health::worker::Scheduler::new(),
         }
     }
 
@@ -248,6 +251,7 @@ impl Agent {
             return;
         }
         self.password.maintain();
+        self.checks.maintain(status);
         if let Some(referee_wal) = &mut self.referee_wal {
             referee_wal.maintain(status);
         }

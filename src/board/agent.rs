@@ -55,6 +55,8 @@ pub struct AgentWords {
     pub received_lsn: AtomicU64,
     /// On such a referee: is WAL being received?
     pub is_receiving: AtomicBool,
+    /// On such a referee: it has removed WAL that no data node but the leader has.
+    pub has_removed_only_copy: AtomicBool,
 }
 
 impl AgentWords {

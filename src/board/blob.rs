@@ -32,10 +32,16 @@ impl<const N: usize> Blob<N> {
 
     /// Replaces a shared value, unless the new one does not fit. Only the used bytes are copied, which are usually a small part.
     pub fn store<T: Serialize>(shared: &PgLwLock<Self>, value: &T) {
-        let Some(encoded) = wire::pack(value).ok().filter(|encoded| encoded.len() <= N) else { return };
+        Self::try_store(shared, value);
+    }
+
+    /// As [`Blob::store`], and returns whether the value fits.
+    pub fn try_store<T: Serialize>(shared: &PgLwLock<Self>, value: &T) -> bool {
+        let Some(encoded) = wire::pack(value).ok().filter(|encoded| encoded.len() <= N) else { return false };
         let mut blob = shared.exclusive();
         blob.bytes[..encoded.len()].copy_from_slice(&encoded);
         blob.len = encoded.len() as u32;
+        true
     }
 
     /// Decodes a shared value; `None` if there is none. The lock is held only while the used bytes are copied.

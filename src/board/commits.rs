@@ -1,5 +1,6 @@
 //! The commits that are being made.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
 use biha_core::Millis;
@@ -31,8 +32,8 @@ pub struct Commits {
     pub replicated_end: AtomicU64,
     /// How often a commit has waited because of `max_loss`.
     pub loss_waits: AtomicU64,
-    /// [`Commits::are_waiting`] holds until this CLOCK_BOOTTIME millisecond.
-    waiting_until: AtomicU64,
+    /// When the oldest commit that waits long began to wait, and when that wait was last observed (CLOCK_BOOTTIME ms).
+    long_wait: [AtomicU64; 2],
 }
 
 /// A commit that has waited for other nodes for so many ms is reported, and the report lasts as long.
@@ -43,12 +44,17 @@ impl Commits {
     pub fn note_wait(&self, since: Millis) {
         let now = clock::boottime();
         if now >= since + LONG_WAIT {
-            self.waiting_until.store(now + LONG_WAIT, Relaxed);
+            if self.long_wait().is_none() {
+                self.long_wait[0].store(since, Relaxed);
+            }
+            self.long_wait[1].store(now, Relaxed);
         }
     }
 
-    pub fn are_waiting(&self) -> bool {
-        clock::boottime() < self.waiting_until.load(Relaxed)
+    /// The period for which commits are known to have waited, if that period has just ended or continues.
+    pub fn long_wait(&self) -> Option<Range<Millis>> {
+        let [since, observed] = self.long_wait.each_ref().map(|time| time.load(Relaxed));
+        (observed > 0 && clock::boottime() < observed + LONG_WAIT).then_some(since..observed)
     }
 }
 

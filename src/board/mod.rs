@@ -20,6 +20,7 @@ pub mod counts;
 pub mod damaged_pages;
 mod disks;
 mod gate;
+pub mod health;
 mod hold;
 mod latches;
 pub mod leader_wal;
@@ -53,6 +54,7 @@ pub fn register() {
     gate::register();
     commits::register();
     clients::register();
+    health::register();
     hold::register();
     agent::register();
     consumer_rule::register();

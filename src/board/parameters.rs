@@ -15,7 +15,7 @@ pub enum Outcome {
     Unloaded,
     /// The server would not start with them, or the file could not be written.
     Refused,
-    /// The transaction that changes them, or tries client rules, has not ended yet.
+    /// The transaction that changes them, or tries them, has not ended yet, or a trial must be repeated.
     Uncommitted,
     /// The table is older than the file, and there is WAL left to replay.
     Behind,
@@ -27,6 +27,8 @@ struct Words {
     is_announced: AtomicBool,
     /// The last transaction that has announced a change; 0 once it has ended. It is stored before `is_announced`.
     transaction: AtomicU32,
+    /// An operator wants harmful parameters to be tried again.
+    retries: AtomicBool,
     /// An [`Outcome`], or 0.
     outcome: AtomicU8,
 }
@@ -47,6 +49,12 @@ pub fn announce(transaction: u32) {
     WORDS.get().is_announced.store(true, SeqCst);
 }
 
+/// Makes the agent compare this node's parameters with the table.
+pub fn request_update() {
+    WORDS.get().is_announced.store(true, SeqCst);
+    super::latches().wake_agent();
+}
+
 /// Whether a change was announced since the last call.
 pub fn take_announcement() -> bool {
     WORDS.get().is_announced.swap(false, SeqCst)
@@ -62,6 +70,14 @@ pub fn is_uncommitted(is_in_progress: impl FnOnce(u32) -> bool) -> bool {
     // The ID would be used again after a wraparound. The exchange fails if another change was announced meanwhile.
     let _ = word.compare_exchange(transaction, 0, SeqCst, SeqCst);
     false
+}
+
+pub fn request_retry() {
+    WORDS.get().retries.store(true, SeqCst);
+}
+
+pub fn take_retry_request() -> bool {
+    WORDS.get().retries.swap(false, SeqCst)
 }
 
 pub fn report(outcome: Outcome) {

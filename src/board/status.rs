@@ -84,6 +84,8 @@ pub struct Status {
     pub predecessors_seal: Option<Position>,
     /// See [`biha_core::View::raises_durability`].
     pub raises_durability: bool,
+    /// A referee has removed acknowledged commits that no follower has received.
+    pub lacks_second_copy: bool,
     /// On the leader: the members to which a switchover would have to wait, each with the reason.
     pub switchover_obstacles: BTreeMap<NodeId, String>,
     /// See [`biha_core::Node::active_followers`].
@@ -116,7 +118,9 @@ impl Status {
 
     /// Does `max_loss` hold for all acknowledged commits?
     pub fn max_loss_is_in_force(&self) -> bool {
-        !self.raises_durability && self.config.max_loss_verdict().is_some_and(|(in_force, _)| in_force)
+        !self.raises_durability
+            && !self.lacks_second_copy
+            && self.config.max_loss_verdict().is_some_and(|(in_force, _)| in_force)
     }
 
     /// Does this member receive no WAL from the leader, although it hears the leader?

@@ -21,6 +21,7 @@ impl Controller {
             true => CONTROLLER.log(&text),
             false => log!("{text}"),
         }
+        self.note_succession(&event);
         self.events_recorded += 1;
         let hard = self.node.hard();
         let record = EventRecord {
@@ -38,6 +39,19 @@ impl Controller {
         }
         counts::count_event(&record);
         self.append_to_history(record);
+    }
+
+    /// Records an event that does not come from the core.
+    pub(super) fn record_note(&mut self, kind: EventKind, cause: String) {
+        let view = self.node.view();
+        self.record_event(Event {
+            kind,
+            term: view.term,
+            leader: view.leader,
+            position: None,
+            cause,
+            steps: Vec::new(),
+        });
     }
 
     /// Sends the newest events to a node that may have missed them. That node ignores those that it has already.

@@ -9,6 +9,8 @@
 mod certificates;
 mod events;
 mod gaps;
+mod health;
+mod incidents;
 mod leader_wal;
 mod observer;
 mod outputs;
@@ -31,6 +33,8 @@ use biha_io::{History, Limits, Network, NetworkConfig, StateFiles, ThreadResolve
 use pgrx::{PgSqlErrorCode, ereport, pg_guard, pg_sys, warning};
 
 use self::certificates::Certificates;
+use self::health::Health;
+use self::incidents::Incidents;
 use self::leader_wal::LastTold;
 use self::observer::Observer;
 use self::peers::Dialled;
@@ -91,6 +95,8 @@ struct Controller {
     rejections: Rejections,
     certificates: Certificates,
     secrets: Secrets,
+    health: Health,
+    incidents: Incidents,
     dialled: Dialled,
     last_told: LastTold,
     /// When the status was published last (CLOCK_BOOTTIME ms), and what was essential in it.
@@ -146,6 +152,8 @@ impl Controller {
             .map_err(|e| e.to_string())?;
         let mut controller = Controller {
             secrets: Secrets::new(cluster, &network),
+            health: Health::default(),
+            incidents: Incidents::load(cluster).map_err(|e| e.to_string())?,
             marks: MarksWriter::start(files.clone(), node.hard().clone()).map_err(|e| e.to_string())?,
             node,
             network,
@@ -174,6 +182,7 @@ impl Controller {
         board::latches().controller.store(process::my_latch(), Ordering::SeqCst);
         counts::note_events(controller.history.records());
         controller.carry_out(first);
+        controller.announce_losses();
         controller.marks.store(controller.node.wal_marks());
         lifecycle::remove_repair_result()?;
         controller.observe_repair_check();

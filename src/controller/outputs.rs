@@ -90,6 +90,7 @@ pub(super) fn log_message(direction: &str, node: NodeId, message: &Message) {
             | Message::Event(_)
             | Message::LeaderWal(_)
             | Message::Secrets(_)
+            | Message::Health(_)
     );
     if !is_frequent {
         CONTROLLER.detail(|| format!("biha: {direction} node {node}: {message:?}"));

@@ -30,11 +30,13 @@ impl Controller {
                 }
                 self.send_newest_events(peer);
                 self.send_secrets(peer);
+                self.repeat_health_report();
             }
             NetEvent::Unreached(peer) => self.feed(Input::Unreached(peer)),
             NetEvent::Found(peer, host, port) => self.feed(Input::Found(peer, host, port)),
             NetEvent::Message(envelope) => {
                 self.take_secrets(&envelope);
+                self.take_health(&envelope);
                 self.observer.received(&envelope, self.node.config());
                 log_message("from", envelope.from, &envelope.message);
                 self.take_leader_wal(&envelope);
@@ -43,7 +45,7 @@ impl Controller {
                     self.send_newest_events(envelope.from);
                 }
                 // The core would take these periodic reports as a sign that their sender takes part in elections.
-                if !matches!(envelope.message, Message::Secrets(_)) {
+                if !matches!(envelope.message, Message::Secrets(_) | Message::Health(_)) {
                     self.feed(Input::Message(envelope));
                 }
             }

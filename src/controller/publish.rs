@@ -84,6 +84,7 @@ impl Controller {
         gate.leader.store(status.leader.map_or(0, |id| id.0), Ordering::SeqCst);
         gate.term.store(status.term.0, Ordering::SeqCst);
         gate.election_timeout.store(u32::try_from(timeout).unwrap_or(u32::MAX), Ordering::SeqCst);
+        self.publish_problems(&status);
         board::publish(&status);
         if status.leader != self.published.leader {
             logins::note_leader_change(status.node, self.published.leader, status.leader);
@@ -156,6 +157,7 @@ impl Controller {
             discarded_wal: view.discarded_wal,
             predecessors_seal: view.predecessors_seal,
             raises_durability: view.raises_durability,
+            lacks_second_copy: self.health.lacks_second_copy(),
             switchover_obstacles: self.node.switchover_obstacles(),
             active_followers: self.node.active_followers(),
             unverified: self.node.unverified_members(),

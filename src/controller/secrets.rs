@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, sync_channel};
 use std::time::Duration;
 
-use biha_core::{
-    ClusterId, Envelope, Event, EventKind, Incarnation, Message, Millis, NodeId, NodeState, Revision,
-};
+use biha_core::{ClusterId, Envelope, EventKind, Incarnation, Message, Millis, NodeId, NodeState, Revision};
 use biha_io::secrets::{Effects, Input, Keeper, NewTls, Output, Peer, Presence, Report, Version};
 use biha_io::{ConnectionMark, Network};
 use parking_lot::Mutex;
@@ -167,7 +165,7 @@ impl Controller {
         while let Ok((output, effects)) = self.secrets.results.try_recv() {
             is_due |= self.secrets.output.as_ref().is_none_or(|last| last.report != output.report);
             self.publish_secrets(output);
-            effects.events.into_iter().for_each(|cause| self.record_secrets_event(cause));
+            effects.events.into_iter().for_each(|cause| self.record_note(EventKind::Config, cause));
             effects.tls.into_iter().for_each(|tls| self.load_certificates(tls, now));
         }
         if is_due {
@@ -205,18 +203,6 @@ impl Controller {
             role::check_soon();
         }
         self.secrets.output = Some(output);
-    }
-
-    fn record_secrets_event(&mut self, cause: String) {
-        let (term, leader) = (self.node.hard().term, Some(self.node.hard().node));
-        self.record_event(Event {
-            kind: EventKind::Config,
-            term,
-            leader,
-            position: None,
-            cause,
-            steps: Vec::new(),
-        });
     }
 
     fn load_certificates(&mut self, NewTls { version, config, ends_connections }: NewTls, now: Millis) {

@@ -115,12 +115,22 @@ fn received() -> ServerStatus {
 
 /// Whether no write has reached the disks for longer than `biha.watchdog_timeout`.
 fn is_disk_sick() -> bool {
-    let limit = Millis::from(guc::WATCHDOG_TIMEOUT.get().unsigned_abs()) * 1000;
+    guc::WATCHDOG_TIMEOUT.get() > 0 && has_disk_failed(fault_timeout())
+}
+
+/// After how many ms a failing disk is reported: `biha.watchdog_timeout`, or its default while the watchdog is off.
+pub(super) fn fault_timeout() -> Millis {
+    match guc::WATCHDOG_TIMEOUT.get() {
+        0 => 5000,
+        seconds => Millis::from(seconds.unsigned_abs()) * 1000,
+    }
+}
+
+pub(super) fn has_disk_failed(limit: Millis) -> bool {
     let disks = board::disks();
-    let sick = match disks.last_write_at.load(Ordering::SeqCst) {
+    match disks.last_write_at.load(Ordering::SeqCst) {
         // The server has just started. If its first write has failed already, there is no need to wait for the timeout.
         0 => disks.error.load(Ordering::SeqCst) != 0,
         at => clock::boottime().saturating_sub(at) > limit,
-    };
-    limit > 0 && sick
+    }
 }

@@ -3,12 +3,13 @@
 //! postgresql.biha.conf includes the file directly before `server.conf`. So it overrules postgresql.conf and bihactl's
 //! values, and is overruled by ALTER SYSTEM. It lies outside of `pg_biha`, so that a new node and a restored backup start with it.
 
+use std::ffi::CString;
 use std::fs;
 use std::io;
 
 use crate::files::{self, paths};
 use crate::pg::intercept::config_files::{self, Line};
-use crate::pg::postmaster;
+use crate::pg::{postmaster, settings};
 use crate::settings::parameters::Values;
 
 /// The last parameter of the file.
@@ -21,6 +22,47 @@ pub fn text(version: i32, values: &Values) -> String {
         text.push_str(&format!("{name} = '{}'\n", value.replace('\\', "\\\\").replace('\'', "''")));
     }
     text + &format!("{VERSION} = '{version}'\n")
+}
+
+/// The present text; empty if there is no file.
+pub fn read() -> io::Result<String> {
+    match fs::read(paths::CLUSTER_CONF) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        bytes => Ok(String::from_utf8_lossy(&bytes?).into_owned()),
+    }
+}
+
+/// The parameters in a text, by when they take effect.
+#[derive(Default)]
+pub struct Parts {
+    pub at_reload: String,
+    pub at_restart: String,
+}
+
+impl Parts {
+    pub fn of(text: &str) -> Parts {
+        let mut parts = Parts::default();
+        for line in text.split_inclusive('\n').filter(|line| !line.starts_with('#')) {
+            let part = match line.split(' ').next().unwrap_or_default() {
+                VERSION => continue,
+                name if CString::new(name).is_ok_and(|name| settings::needs_restart(&name)) => {
+                    &mut parts.at_restart
+                }
+                _ => &mut parts.at_reload,
+            };
+            part.push_str(line);
+        }
+        parts
+    }
+}
+
+/// The text with other lines in place of the lines `old`. The order is that of [`text`].
+pub fn replace(text: &str, old: &str, new: &str) -> String {
+    let kept = text.split_inclusive('\n').filter(|line| !old.split_inclusive('\n').any(|old| old == *line));
+    let mut lines: Vec<&str> = kept.chain(new.split_inclusive('\n')).collect();
+    lines.sort_by_key(|line| (line.starts_with(VERSION), *line));
+    lines.dedup();
+    lines.concat()
 }
 
 /// Whether the file has this text, and is included.
@@ -88,5 +130,15 @@ mod tests {
         let include = b"include_if_exists 'postgresql.cluster.conf'\n";
         assert_eq!(with_include(&[before, after].concat()), Some([before, include, after].concat()));
         assert_eq!(with_include(before), None);
+    }
+
+    #[test]
+    fn a_replacement_can_be_undone_and_repeated() {
+        let original =
+            text(3, &["a", "a.b", "a_b", "z"].map(|name| (name.to_owned(), "1".to_owned())).into());
+        let (old, new) = ("a = '1'\nz = '1'\n", "a = '2'\n");
+        let changed = replace(&original, old, new);
+        assert!(changed.contains(new) && !changed.contains("z = "));
+        assert_eq!((replace(&changed, new, old), replace(&changed, old, new)), (original, changed));
     }
 }

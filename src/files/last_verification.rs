@@ -1,10 +1,10 @@
 //! The result of the last comparison of all nodes' data. Every node that took part has a copy.
 
-use std::{fs, io};
+use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use super::paths;
+use super::{json, paths};
 
 /// The counts are sums over all nodes, of blocks, files and transactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub struct Summary {
 
 /// `None` if no result is known.
 pub fn read() -> Option<Summary> {
-    serde_json::from_slice(&fs::read(paths::LAST_VERIFICATION).ok()?).ok()
+    json::read(paths::LAST_VERIFICATION)
 }
 
 /// Stores a result, unless that result is incomplete and would hide a stored difference.
@@ -28,5 +28,5 @@ pub fn record(summary: &Summary) -> io::Result<()> {
     if summary.different == 0 && summary.not_compared > 0 && read().is_some_and(|last| last.different > 0) {
         return Ok(());
     }
-    biha_io::durable_write(paths::LAST_VERIFICATION.as_ref(), &serde_json::to_vec(summary)?)
+    json::write(paths::LAST_VERIFICATION, summary)
 }

@@ -103,3 +103,13 @@ pub const RECEIVE_LOG: &str = "pg_biha/receive.log";
 pub const ARCHIVED_HISTORY: &str = "pg_biha/archived.history";
 /// A copy of the current timeline's history file.
 pub const HISTORY_COPY: &str = "pg_biha/timeline";
+/// This node's copy of what all nodes remember of incidents, as JSON.
+pub const INCIDENTS: &str = "pg_biha/incidents.json";
+/// The commits that repairs have discarded, until the controller has stored them with the incidents.
+pub const NEW_LOSSES: &str = "pg_biha/losses.json";
+/// On a referee: the position before which it has removed WAL that a follower may still need.
+pub const REMOVED_WAL: &str = "pg_biha/removed_wal.json";
+/// The content that `postgresql.cluster.conf` had before a trial of other values. It exists until that trial has ended.
+pub const VALUES_BEFORE_TRIAL: &str = "pg_biha/parameters.before-trial";
+/// The cluster parameters that need a restart and have not proven themselves yet, as JSON.
+pub const PROBATION: &str = "pg_biha/parameters.probation";

@@ -43,3 +43,9 @@ pub fn local_password() -> Option<String> {
 pub fn edited_password() -> Option<String> {
     passfile::member_password(&fs::read_to_string(paths::PASSFILE).ok()?)
 }
+
+/// Whether a member was last known to accept another password than the cluster's newest. That member may switch at any moment.
+pub fn is_password_changing() -> bool {
+    let logins = fs::read_to_string(login_file()).unwrap_or_default();
+    logins.lines().filter_map(passfile::member_password).any(|password| Some(password) != edited_password())
+}

@@ -20,7 +20,7 @@ use crate::lifecycle::messages::{log, warn_could_not};
 use crate::lifecycle::repair::rewind::{self, HalfRewound};
 use crate::lifecycle::repair::source_server::Failure;
 use crate::lifecycle::repair::{reclone, site_turn, unreplayed_wal};
-use crate::lifecycle::{POSTMASTER_STATE, PostmasterState, server_lock};
+use crate::lifecycle::{POSTMASTER_STATE, PostmasterState, failed_start, server_lock};
 use crate::pg::control::{self, State};
 use crate::pg::{postmaster, recovery, signal};
 use crate::settings::guc;
@@ -96,7 +96,12 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
     {
         start_again(&life.image);
     }
-    let Some(request) = life.page.take_request().filter(|_| life.has_started()) else { return };
+    let Some(request) = life.page.take_request().filter(|_| life.has_started()) else {
+        if code == 1 && !stopping() && !life.image.only_shows_a_setting() && failed_start::undo_parameters() {
+            start_again(&life.image);
+        }
+        return;
+    };
     correct_directory_mode();
     // The immediate shutdown after a seal leaves the files as a crash does.
     let code =

@@ -11,6 +11,7 @@
 mod at_exit;
 mod crash_recovery;
 mod data_directory;
+mod failed_start;
 mod messages;
 mod repair;
 mod replay_panic;
@@ -122,6 +123,7 @@ pub fn init() {
         if resume::is_needed() {
             return resume::run(&image);
         }
+        failed_start::note_start();
     }
     start::correct_settings(&image);
     if !image.only_shows_a_setting() || start::trial::is_running() {

@@ -28,7 +28,8 @@ pub fn begin_encrypted(member: NodeId, mode: Mode) -> Result<Psql, PsqlError> {
     Psql::start_encrypted(member, NAME, &commands(mode))
 }
 
-fn begin(member: NodeId, mode: Mode) -> Result<Psql, PsqlError> {
+/// Begins the logins to one member, which may be this node.
+pub fn begin(member: NodeId, mode: Mode) -> Result<Psql, PsqlError> {
     Psql::start(member, NAME, &commands(mode))
 }
 

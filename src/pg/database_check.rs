@@ -199,7 +199,7 @@ unsafe extern "C-unwind" fn forget_report(_code: i32, _argument: pg_sys::Datum) 
     unsafe { pg_sys::emit_log_hook = WORKER.get().and_then(|(_, next)| *next) };
 }
 
-/// Reports an error of the worker. An interruption says nothing about the database, and is not worth a line in the log.
+/// Reports an error of the worker instead of logging it, because the check is repeated. An interruption says nothing about the database.
 unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
     use PgSqlErrorCode::{ERRCODE_OPERATOR_INTERVENTION, ERRCODE_TRANSACTION_ROLLBACK};
     // The first two characters of an SQLSTATE are in its low 12 bits (`ERRCODE_TO_CATEGORY`).
@@ -209,9 +209,8 @@ unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
     unsafe {
         if (*message).elevel >= pg_sys::PGERROR as i32 && !(*message).message.is_null() {
             let class = (*message).sqlerrcode & CLASS;
-            if class == ERRCODE_OPERATOR_INTERVENTION as i32 || class == ERRCODE_TRANSACTION_ROLLBACK as i32 {
-                (*message).output_to_server = false;
-            } else {
+            (*message).output_to_server = false;
+            if class != ERRCODE_OPERATOR_INTERVENTION as i32 && class != ERRCODE_TRANSACTION_ROLLBACK as i32 {
                 report.store(Kind::Failed, CStr::from_ptr((*message).message).to_bytes());
             }
         }

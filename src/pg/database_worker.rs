@@ -38,6 +38,9 @@ pub fn connect(database: &str, user: Option<&str>, limit: Duration) {
 /// Overrides the settings of the database and the role that would hinder biha's own work.
 pub fn use_own_settings() {
     apply_settings(|_| true);
+    if settings::get(c"pg_stat_statements.track").is_some() {
+        settings::set_for_session(c"pg_stat_statements.track", c"none");
+    }
 }
 
 fn apply_settings(is_wanted: fn(&str) -> bool) {
@@ -63,7 +66,8 @@ pub fn connect_by_number(database: u32, limit: Duration) {
     }
 }
 
-fn prepare(is_short: bool, limit: Duration) {
+/// Installs the signal handlers of a worker that is about to connect.
+pub(super) fn prepare_session(is_short: bool) {
     // The connection is itself a transaction, and the worker has its own limit.
     apply_settings(|name| name == "transaction_timeout");
     if is_short {
@@ -76,6 +80,10 @@ fn prepare(is_short: bool, limit: Duration) {
             pg_sys::BackgroundWorkerUnblockSignals();
         }
     }
+}
+
+fn prepare(is_short: bool, limit: Duration) {
+    prepare_session(is_short);
     // SAFETY: this is a plain variable of this process.
     let own_pid = unsafe { pg_sys::MyProcPid };
     let cancel = move || {

@@ -75,6 +75,11 @@ pub fn is_transient(text: &str) -> bool {
     before || parts.any(|text| !has(text, &LASTING))
 }
 
+/// Whether the program has failed before it had a session.
+pub fn is_failed_login(text: &str) -> bool {
+    text.contains(NO_CONNECTION)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

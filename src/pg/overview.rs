@@ -65,7 +65,7 @@ pub fn read() -> Overview {
 }
 
 /// PostgreSQL counts from the year 2000.
-fn since_1970(time: pg_sys::TimestampTz) -> i64 {
+pub fn since_1970(time: pg_sys::TimestampTz) -> i64 {
     const DIFFERENCE: i64 = 946_684_800 * 1_000_000;
     time.saturating_add(DIFFERENCE)
 }

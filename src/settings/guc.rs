@@ -83,6 +83,8 @@ pub static TRUST_REFUSED: GucSetting<bool> = GucSetting::<bool>::new(false);
 pub static WATCHDOG_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(5);
 /// `biha.http_listen`: where health checks, metrics and the status page are; unset is off.
 static HTTP_LISTEN: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
+/// `biha.cluster_name`: how monitoring names the cluster.
+static CLUSTER_NAME: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
 /// `biha.http_ssl`: whether that is HTTPS.
 pub static HTTP_SSL: GucSetting<bool> = GucSetting::<bool>::new(false);
 /// `biha.http_admin`: whether HTTP requests may change the cluster.
@@ -160,6 +162,14 @@ pub fn register() {
         &FENCE_COMMAND,
         Sighup,
         GucFlags::SUPERUSER_ONLY,
+    );
+    GucRegistry::define_string_guc(
+        c"biha.cluster_name",
+        c"Name of the cluster on the status page and in metrics.",
+        c"By default the cluster is named by its ID.",
+        &CLUSTER_NAME,
+        Sighup,
+        none,
     );
     let boolean = |name, short, var, ctx| GucRegistry::define_bool_guc(name, short, c"", var, ctx, none);
     boolean(
@@ -385,6 +395,11 @@ pub fn node_id() -> NodeId {
 /// `biha.http_listen`, if it is set.
 pub fn http_listen() -> Option<String> {
     text(&HTTP_LISTEN)
+}
+
+/// `biha.cluster_name`, if it is set.
+pub fn cluster_name() -> Option<String> {
+    text(&CLUSTER_NAME)
 }
 
 /// `biha.reclone_max_rate`, if there is a limit: in kB a second, as pg_basebackup takes it.

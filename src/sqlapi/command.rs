@@ -3,12 +3,13 @@
 use std::time::{Duration, Instant};
 
 use biha_core::{
-    Command, CommandError, CommandResult, Level, Lossless, RequestId, Setting, is_valid_site, not_a_site,
+    ClusterConfig, Command, CommandError, CommandResult, Level, Lossless, RequestId, Setting, is_valid_site,
+    not_a_site,
 };
 use pgrx::prelude::*;
 
 use super::forecast::heard;
-use super::{error_with_hint, non_negative, published_status, require, verdict};
+use super::{error_with_hint, non_negative, published_status, require};
 use crate::board;
 use crate::pg::text::Text;
 use crate::pg::wait;
@@ -148,7 +149,7 @@ pub(super) fn change_settings(settings: Vec<Setting>) -> bool {
             warning!("{verdict}");
         }
     } else if config.settings.durability.level > Level::Async {
-        verdict::warn_if_not_in_force(&config);
+        warn_if_not_in_force(&config);
     } else if let (false, why) = config.lossless()
         && config.enforces_sync_commit()
     {
@@ -222,4 +223,14 @@ fn set_sync_standbys(count: Option<i32>) -> bool {
 #[pg_extern(volatile, parallel_unsafe)]
 fn set_sync_sites(count: Option<i32>) -> bool {
     change_settings(vec![Setting::SyncSites(non_negative("sync_sites", count))])
+}
+
+/// Warns if the chosen level is not in force after a change.
+pub(super) fn warn_if_not_in_force(config: &ClusterConfig) {
+    let verdict = config.durability();
+    // The other site receives the earlier commits within moments.
+    let catches_up = config.settings.sync_sites_behind && config.has_other_site();
+    if verdict.in_force < verdict.level && !catches_up {
+        warning!("{}", verdict.text);
+    }
 }

@@ -6,8 +6,8 @@ use biha_core::{Setting, Verdict};
 use pgrx::prelude::*;
 
 use super::command::change_settings;
-use super::verdict::verdict;
 use super::{invalid, published_status, require};
+use crate::health::durability::verdict;
 use crate::pg::text::Text;
 
 #[pg_extern(volatile, parallel_unsafe)]

@@ -6,7 +6,7 @@ use biha_core::Command;
 use pgrx::prelude::*;
 
 use super::command::submit;
-use super::{invalid, node_id, published_status, require, verdict};
+use super::{invalid, node_id, published_status, require};
 use crate::pg::text::Text;
 
 /// The longest reason in bytes. It stands in the history of every node.
@@ -42,6 +42,6 @@ fn force_quorum(nodes: Option<pgrx::Array<i32>>, reason: Option<Text>) -> bool {
          node: together they could elect a second leader",
         lost.join(", ")
     );
-    verdict::warn_if_not_in_force(&published_status().config);
+    super::command::warn_if_not_in_force(&published_status().config);
     done
 }

@@ -6,10 +6,11 @@ use biha_core::{EventKind, Heard, Level, Millis, NodeId};
 use biha_io::History;
 use pgrx::prelude::*;
 
+use super::published_status;
 use super::read::{bigint, sql_id, state_now};
-use super::{published_status, verdict};
 use crate::board::{MemberStatus, Status};
 use crate::files::paths;
+use crate::health::durability;
 
 /// How long a promotion is assumed to take, in ms, as long as this cluster has had none.
 const PROMOTION: Millis = 300;
@@ -77,7 +78,7 @@ fn resilience() -> TableIterator<
     ),
 > {
     let mut status = published_status();
-    let (heard, verdict) = (heard(&status), verdict::verdict(&status));
+    let (heard, verdict) = (heard(&status), durability::verdict(&status));
     if status.raises_durability {
         // The earlier commits can still be lost as in an asynchronous cluster.
         status.config.settings.sync_standbys = 0;
@@ -87,7 +88,10 @@ fn resilience() -> TableIterator<
         if let Some((site, whole)) = sites.iter().find(|(site, _)| site == status.config.site_of(lost)) {
             loss.text = format!("{}. Without all of site {site}, {}", loss.text, whole.text);
         }
-        if verdict.level > Level::Async && status.leader == Some(lost) {
+        if status.lacks_second_copy && status.leader == Some(lost) {
+            (loss.writes, loss.leader, loss.text) =
+                (false, None, format!("no node can lead: {}", durability::ONLY_COPY));
+        } else if verdict.level > Level::Async && status.leader == Some(lost) {
             loss.text = format!("{} ({})", loss.text, verdict.text);
         }
         let leader: Option<NodeId> = loss.leader;

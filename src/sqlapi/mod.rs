@@ -27,6 +27,7 @@ mod node_error;
 mod open_transactions;
 mod parameters;
 mod prewarm;
+mod problems;
 mod read;
 mod reclone;
 mod reload;
@@ -38,7 +39,6 @@ mod service_mode;
 mod standby_names;
 mod switchover;
 mod topology;
-mod verdict;
 mod verify;
 mod wait_for_lsn;
 

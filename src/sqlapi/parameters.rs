@@ -2,6 +2,7 @@
 
 use std::ffi::CString;
 
+use biha_core::NodeId;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::prelude::*;
 use pgrx::spi;
@@ -9,8 +10,13 @@ use pgrx::spi;
 use super::{error_with_detail, error_with_hint, invalid, published_status, require, require_member};
 use crate::agent::parameters::proposal::{self, Verdict};
 use crate::agent::parameters::refusal::Refusal;
+use crate::agent::parameters::value_trial::{self, Failure};
 use crate::agent::parameters::{rule_trial, table, try_start};
+use crate::board;
+use crate::board::health::Rollback;
+use crate::files::probation::Probation;
 use crate::files::{cluster_rules, rule_lines};
+use crate::health::service_test;
 use crate::members::role::DATABASE;
 use crate::pg::text::{JsonText, Text};
 use crate::pg::{recovery, settings};
@@ -146,6 +152,55 @@ fn try_client_rules() {
     }
 }
 
+/// Puts the values that the leader is about to store in force on this node, and takes them back. Returns what they have broken.
+#[pg_extern(volatile, parallel_unsafe)]
+fn try_parameters() -> Option<Text> {
+    match value_trial::try_proposal(&proposed()) {
+        Ok(()) => None,
+        Err(Failure::Harmful(reason)) => Some(Text(reason)),
+        Err(Failure::Interrupted(reason) | Failure::NotTried(reason)) => error_with_hint(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("could not try the parameters: {reason}"),
+            "",
+        ),
+    }
+}
+
+/// The parts of the service test that this node fails.
+#[pg_extern(volatile, parallel_unsafe)]
+fn check_service() -> TableIterator<'static, (name!(part, String), name!(error, Text))> {
+    require_member();
+    let undone = Probation::read()
+        .as_ref()
+        .and_then(Probation::objection)
+        .map(|reason| format!("it has returned to its previous parameters, because {reason}"));
+    let failures =
+        service_test::failures().into_iter().chain(undone.map(|text| ("parameters".to_owned(), text)));
+    TableIterator::new(failures.map(|(part, error)| (part, Text(error))))
+}
+
+/// Makes all nodes return to an earlier version, without a leader. Returns whether that is a change.
+#[pg_extern(volatile, parallel_unsafe)]
+fn rollback_parameters(version: Option<i32>) -> spi::Result<bool> {
+    require_superuser();
+    require_database()?;
+    let version = require("version", version);
+    let earlier = table::numbered(version)?;
+    if earlier.number != version {
+        invalid(
+            format!("there is no version {version} of the cluster parameters"),
+            "biha.parameter_versions lists the versions.",
+        );
+    }
+    let present = table::rolled_back()?.map_or_else(table::newest, Ok)?;
+    let Some(replaces) = table::changed_at()?.filter(|_| present.parameters != earlier.parameters) else {
+        return Ok(false);
+    };
+    let number = board::health::rollback().map_or(0, |last| last.number).saturating_add(1);
+    board::health::request_rollback(Rollback { number, replaces, version });
+    Ok(true)
+}
+
 fn proposed() -> Parameters {
     if let Some(own) = proposal::own() {
         return own;
@@ -265,16 +320,7 @@ fn change(edit: impl FnOnce(Result<Parameters, String>) -> Parameters) -> spi::R
             "SELECT leader_id FROM biha.status_v shows which node leads.",
         );
     }
-    // The extension may exist in other databases, where nobody would read its table.
-    if Spi::get_one::<Text>("SELECT pg_catalog.current_database()::pg_catalog.text")?.as_deref()
-        != Some(DATABASE)
-    {
-        error_with_hint(
-            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-            format!("cluster parameters are changed in database \"{DATABASE}\""),
-            "Connect to that database.",
-        );
-    }
+    require_database()?;
     let current = table::newest_for_update()?;
     let new = edit(current.parameters.clone());
     if current.parameters.as_ref() == Ok(&new) {
@@ -282,16 +328,31 @@ fn change(edit: impl FnOnce(Result<Parameters, String>) -> Parameters) -> spi::R
     }
     new.check().unwrap_or_else(refuse);
     check_size(&new);
-    require_trial_starts(&new);
+    require_trials(&new)?;
     table::insert(current.number.saturating_add(1), &new)?;
     Ok(true)
 }
 
-fn require_trial_starts(parameters: &Parameters) {
+fn require_trials(parameters: &Parameters) -> spi::Result<()> {
     let verdicts = proposal::try_on_all(&published_status().config, parameters).unwrap_or_else(|error| {
         let text = format!("could not write the proposed parameters: {error}");
         error_with_hint(PgSqlErrorCode::ERRCODE_IO_ERROR, text, "")
     });
+    let status = published_status();
+    let mut followers: Vec<NodeId> =
+        verdicts.iter().filter(|(_, verdict)| *verdict == Verdict::Accepts).map(|(id, _)| *id).collect();
+    followers.sort_by_key(|id| !status.active_followers.contains(id));
+    raise_refusals(verdicts);
+    // The followers' function is missing until ALTER EXTENSION.
+    let is_wanted = "SELECT pg_catalog.to_regproc('biha.try_parameters') IS NOT NULL \
+                     AND pg_catalog.current_setting('bihactl.dry_run', true) IS DISTINCT FROM 'on'";
+    if Spi::get_one(is_wanted)? == Some(true) {
+        raise_refusals(proposal::try_in_force(followers.into_iter(), parameters));
+    }
+    Ok(())
+}
+
+fn raise_refusals(verdicts: impl IntoIterator<Item = (NodeId, Verdict)>) {
     for (id, verdict) in verdicts {
         match verdict {
             Verdict::Accepts => {}
@@ -300,6 +361,12 @@ fn require_trial_starts(parameters: &Parameters) {
                 format!("node {id} cannot use these parameters"),
                 &format!("Its trial start shows that {reason}."),
                 "Correct the change or that node's files. ALTER SYSTEM gives a node its own value of a parameter.",
+            ),
+            Verdict::IsHarmed(reason) => error_with_detail(
+                PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR,
+                format!("node {id} does not work with these parameters"),
+                &format!("With the parameters in force, {reason}."),
+                "Nothing was stored, and the node has returned to its previous parameters.",
             ),
             Verdict::TooOld => error_with_hint(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
@@ -314,4 +381,18 @@ fn require_trial_starts(parameters: &Parameters) {
             }
         }
     }
+}
+
+/// The extension may exist in other databases, where nobody would read its table.
+fn require_database() -> spi::Result<()> {
+    let sql = "SELECT pg_catalog.current_database()::pg_catalog.text";
+    if Spi::connect(|spi| spi.select(sql, None, &[])?.first().get_one::<Text>())?.as_deref() != Some(DATABASE)
+    {
+        error_with_hint(
+            PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
+            format!("cluster parameters are changed in database \"{DATABASE}\""),
+            "Connect to that database.",
+        );
+    }
+    Ok(())
 }

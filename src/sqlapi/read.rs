@@ -7,9 +7,10 @@ use biha_io::History;
 use pgrx::datum::Interval;
 use pgrx::prelude::*;
 
-use super::{error_with_hint, published_status, verdict};
+use super::{error_with_hint, published_status};
 use crate::board::{MemberStatus, Status};
 use crate::files::paths;
+use crate::health::durability;
 use crate::pg::text::Text;
 
 pub(super) fn sql_id(id: NodeId) -> i32 {
@@ -156,13 +157,14 @@ fn lossless(status: &Status) -> (bool, String) {
     if config.settings.is_relaxed() {
         why = format!("{why}; {}", config.settings.commits_wait_for());
     }
-    let lowered = verdict::lowered_commits().filter(|_| lossless && config.enforces_sync_commit());
-    let verdict = verdict::verdict(status);
+    let lowered = durability::lowered_commits().filter(|_| lossless && config.enforces_sync_commit());
+    let verdict = durability::verdict(status);
     match lowered {
         _ if verdict.level > Level::Async => {
             (verdict.in_force >= verdict.level && lowered.is_none(), verdict.text)
         }
-        _ if status.raises_durability => (false, verdict::CATCHING_UP.to_owned()),
+        _ if status.lacks_second_copy && lossless => (false, durability::ONLY_COPY.to_owned()),
+        _ if status.raises_durability => (false, durability::CATCHING_UP.to_owned()),
         Some(exception) => (false, format!("{why}; {exception}")),
         None => (lossless, why),
     }

@@ -3,11 +3,13 @@
 use pgrx::prelude::*;
 
 use super::{error_with_hint, require_member};
+use crate::board;
 use crate::pg::postmaster;
 
 #[pg_extern(volatile, parallel_unsafe)]
 fn reload() -> bool {
     require_member();
+    board::parameters::request_retry();
     if let Err(error) = postmaster::signal(libc::SIGHUP) {
         error_with_hint(
             PgSqlErrorCode::ERRCODE_SYSTEM_ERROR,

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use biha_io::secrets::{Overview, Refusal, Request, Secret, Stage};
+use biha_io::secrets::{Overview, Refusal, Request, Secret};
 use pgrx::prelude::*;
 
-use super::read::sql_id;
 use super::{error_with_detail, error_with_hint, invalid, published_status, require};
 use crate::board;
+use crate::health::view;
 use crate::pg::text::Text;
 use crate::pg::{recovery, wait};
 
@@ -68,11 +68,9 @@ fn rotate(secret: Option<Text>, force: default!(Option<bool>, false)) -> bool {
 fn rotation()
 -> TableIterator<'static, (name!(secret, String), name!(stage, String), name!(waiting_for, Vec<i32>))> {
     published_status();
-    let last = board::secrets::overview().and_then(|overview| overview.rotation);
-    TableIterator::new(last.filter(|last| last.stage != Stage::Finished).map(|last| {
-        let nodes = last.waiting_for.into_iter().map(sql_id).collect();
-        (last.secret.name().to_owned(), last.stage.name().to_owned(), nodes)
-    }))
+    TableIterator::new(
+        view::rotation().map(|rotation| (rotation.secret, rotation.stage, rotation.waiting_for)),
+    )
 }
 
 /// The overview, once it meets the condition or the timeout has passed.

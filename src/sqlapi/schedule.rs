@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use biha_core::{Command, CommandError, CommandResult, Job, Operation, ScheduleEdit, Task, WallTime};
+use biha_core::{Command, CommandError, CommandResult, Job, NodeId, Operation, ScheduleEdit, Task, WallTime};
 use pgrx::prelude::*;
 
 use super::command::{answer, ask, when_free};
@@ -18,7 +18,7 @@ const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[pg_extern(volatile, parallel_unsafe)]
 fn schedule_switchover(at: Option<TimestampWithTimeZone>, to_node: default!(Option<i32>, "NULL")) -> bool {
-    add(at, Task::Switchover { to: to_node.map(|id| node_id(Some(id))) })
+    add(at, Task::Switchover { to: to_node.map(|id| node_id(Some(id))) }, None)
 }
 
 #[pg_extern(volatile, parallel_unsafe)]
@@ -28,7 +28,7 @@ fn schedule_restart(
     node: default!(Option<i32>, "NULL"),
 ) -> bool {
     let if_pending = require("if_pending", if_pending);
-    add(at, Task::Restart { if_pending, node: node.map(|id| node_id(Some(id))) })
+    add(at, Task::Restart { if_pending, node: node.map(|id| node_id(Some(id))) }, None)
 }
 
 #[pg_extern(volatile, parallel_unsafe)]
@@ -73,10 +73,14 @@ fn scheduled() -> TableIterator<
     TableIterator::new(rows.collect::<Vec<_>>())
 }
 
-fn add(at: Option<TimestampWithTimeZone>, task: Task) -> bool {
+fn add(at: Option<TimestampWithTimeZone>, task: Task, leader: Option<NodeId>) -> bool {
     let (at, operation) = (future_time(require("at", at)), task.operation());
     let event = format!("{task} is scheduled for {}", clock::format_utc(at, ' '));
-    match submit(ScheduleEdit::Add(at, task), event) {
+    match submit(
+        leader
+            .map_or(ScheduleEdit::Add(at, task), |leader| ScheduleEdit::AddSwitchoverFrom(at, task, leader)),
+        event,
+    ) {
         Err(CommandError::Failed(text)) => {
             let detail =
                 local_job(operation).map(|job| format!("Its time is {}.", clock::format_utc(job.at, ' ')));
@@ -118,4 +122,14 @@ fn submit(edit: ScheduleEdit, event: String) -> CommandResult {
 
 fn local_job(operation: Operation) -> Option<Job> {
     published_status().config.settings.schedule.job(operation).cloned()
+}
+
+/// Schedules a switchover that is skipped unless this node still leads.
+#[pg_extern(volatile, parallel_unsafe)]
+fn schedule_switchover_from(
+    leader: Option<i32>,
+    at: Option<TimestampWithTimeZone>,
+    to_node: default!(Option<i32>, "NULL"),
+) -> bool {
+    add(at, Task::Switchover { to: to_node.map(|id| node_id(Some(id))) }, Some(node_id(leader)))
 }

@@ -40,7 +40,7 @@ async fn to(shared: &Arc<Shared>, request: &Request<Incoming>, peer: &Peer) -> R
         let mut refusal = answer(
             StatusCode::METHOD_NOT_ALLOWED,
             JSON,
-            error("biha changes nothing over HTTP; use SQL or bihactl"),
+            error("biha changes nothing over HTTP while biha.http_admin is off; use SQL or bihactl"),
         );
         refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD, OPTIONS"));
         return refusal;
@@ -54,6 +54,9 @@ async fn to(shared: &Arc<Shared>, request: &Request<Incoming>, peer: &Peer) -> R
         Some(Subject::Cluster) => {
             let seen = shared.fresh_details().await;
             answer(StatusCode::OK, JSON, patroni::cluster(&seen, board::gate().is_open()).to_string())
+        }
+        Some(Subject::Problems) => {
+            answer(StatusCode::OK, JSON, events::problems(&*shared.fresh_details().await).to_string())
         }
         Some(Subject::History) => history(shared).await,
         Some(Subject::Config) => match patroni::config(&*shared.fresh().await) {
@@ -113,7 +116,7 @@ fn now() -> Now {
         lease: board::gate().lease_remaining(),
         disk_silence: (written_at != 0).then(|| time.saturating_sub(written_at)),
         disk_used_permille: board::disks().used_permille.load(SeqCst),
-        commits_wait: board::commits().are_waiting(),
+
         disk_fails: board::disks().error.load(SeqCst) != 0,
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use biha_core::{EventKind, EventRecord};
+use biha_health::Problem;
 use hyper::body::Bytes;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::{self, Sender};
@@ -14,9 +15,11 @@ use tokio::task::spawn_local;
 use tokio::time::timeout;
 
 use super::connection::Content;
+use super::last_verification;
 use super::shared::Shared;
 use super::snapshot::Snapshot;
 use crate::board;
+use crate::verify::report::Verdict;
 
 /// The format's name for `Content-Type`.
 pub const TYPE: &str = "text/event-stream";
@@ -64,7 +67,9 @@ fn role(seen: &Snapshot, is_open: bool) -> Value {
 
 /// What the status page shows.
 fn cluster(seen: &Snapshot) -> Value {
-    let Some(status) = &seen.status else { return json!({ "members": [], "events": [] }) };
+    let Some(status) = &seen.status else {
+        return json!({ "members": [], "events": [], "problems": problems(seen) });
+    };
     let members = status.members.iter().map(|member| {
         let place = status.config.members.get(&member.id);
         json!({
@@ -81,6 +86,11 @@ fn cluster(seen: &Snapshot) -> Value {
     let is_change =
         |record: &&EventRecord| matches!(record.event.kind, EventKind::Failover | EventKind::Switchover);
     json!({
+        "name": seen.facts.cluster_name(),
+        "problems": problems(seen),
+        "durability": seen.details.durability.as_ref().map(|verdict| &verdict.text),
+        "archive": archive(seen),
+        "verification": last_verification::get().map(|last| json!({ "result": Verdict::of(&last).name(), "at": last.finished_at * 1_000_000 })),
         "node": status.node,
         "term": status.term,
         "leader": status.leader,
@@ -89,6 +99,17 @@ fn cluster(seen: &Snapshot) -> Value {
         "events": seen.details.events.iter().rev().map(event).collect::<Vec<_>>(),
         "change": seen.details.events.iter().rev().find(is_change).map(event),
     })
+}
+
+/// The list of problems.
+pub fn problems(seen: &Snapshot) -> Value {
+    seen.details.problems.iter().map(Problem::json).collect()
+}
+
+/// Only the leader knows the backlog.
+fn archive(seen: &Snapshot) -> Value {
+    let own = seen.details.archive;
+    json!({ "is_on": seen.facts.archives, "behind": own.map(|own| own.behind), "last_success": own.and_then(|own| own.last_success) })
 }
 
 fn event(record: &EventRecord) -> Value {

@@ -17,10 +17,14 @@ use crate::settings::guc;
 pub struct Facts {
     /// The cluster's number.
     pub cluster: Option<ClusterId>,
+    /// `biha.cluster_name`.
+    pub name: Option<String>,
     /// The running server's version, as in `server_version_num`.
     pub version: u32,
     /// Settings whose value in the configuration files needs a restart.
     pub pending: Vec<Pending>,
+    /// `archive_mode` is not off.
+    pub archives: bool,
     /// `biha.http_admin`.
     pub allows_admin: bool,
     /// Where the server listens for clients.
@@ -28,6 +32,13 @@ pub struct Facts {
     pub port: u16,
     /// The port of `biha.http_listen`.
     pub http_port: Option<u16>,
+}
+
+impl Facts {
+    /// The name that the operator has chosen, or else the cluster's number.
+    pub fn cluster_name(&self) -> Option<String> {
+        self.name.clone().or_else(|| self.cluster.map(|cluster| cluster.to_string()))
+    }
 }
 
 /// A setting that was changed in the configuration files, and needs a restart.
@@ -59,8 +70,10 @@ impl Finder {
     pub fn find(&self) -> Facts {
         Facts {
             cluster: self.cluster,
+            name: guc::cluster_name(),
             version: compat::server_version(),
             pending: self.pending(),
+            archives: settings::get(c"archive_mode").is_some_and(|mode| mode != "off"),
             allows_admin: guc::HTTP_ADMIN.get(),
             listen_addresses: settings::get(c"listen_addresses").unwrap_or_default(),
             port: settings::get(c"port").and_then(|port| port.parse().ok()).unwrap_or(0),

@@ -5,6 +5,7 @@
 use std::fmt::{Display, Write};
 
 use biha_core::{MaxLoss, NodeState, ProbeFailure};
+use biha_health::{Code, Severity};
 
 use super::last_verification;
 use super::snapshot::Snapshot;
@@ -41,7 +42,6 @@ pub struct Now {
     pub disk_silence: Option<u64>,
     /// Whether the disks refuse writes.
     pub disk_fails: bool,
-    pub commits_wait: bool,
     pub disk_used_permille: u32,
 }
 
@@ -117,6 +117,8 @@ fn of_ms(ms: u64) -> f64 {
 pub fn text(seen: &Snapshot, now: Now) -> String {
     let mut page = Page::default();
     node(&mut page, seen, now);
+    problems(&mut page, seen);
+    durability(&mut page, seen);
     members(&mut page, seen);
     replication(&mut page, seen);
     max_loss(&mut page, seen);
@@ -130,6 +132,12 @@ fn node(page: &mut Page, seen: &Snapshot, now: Now) {
     let version = seen.facts.version;
     page.family("build_info", "gauge", "Always 1; the labels give the versions.");
     page.value("build_info", &[("version", &env!("CARGO_PKG_VERSION")), ("postgresql", &version)], 1);
+    page.family(
+        "cluster_info",
+        "gauge",
+        "Always 1; the label gives biha.cluster_name, or else the cluster's ID.",
+    );
+    page.value("cluster_info", &[("name", &seen.facts.cluster_name().unwrap_or_default())], 1);
     page.gauge(
         "server_start_time_seconds",
         "When the PostgreSQL server was started, in seconds since 1970.",
@@ -158,8 +166,8 @@ fn node(page: &mut Page, seen: &Snapshot, now: Now) {
     );
     page.gauge(
         "commits_waiting",
-        "1 while a commit has waited for other nodes for more than 3 seconds.",
-        Some(u8::from(now.commits_wait)),
+        "1 while commits wait for other nodes.",
+        Some(u8::from(seen.details.has(Code::CommitsWaiting))),
     );
     page.gauge(
         "disk_silence_seconds",
@@ -203,6 +211,47 @@ fn node(page: &mut Page, seen: &Snapshot, now: Now) {
         "counter",
         "Commits whose clients got no answer, because this node lost its leadership meanwhile.",
         Some(seen.details.counts.unacknowledged),
+    );
+}
+
+fn problems(page: &mut Page, seen: &Snapshot) {
+    let problems = &seen.details.problems;
+    page.family("problems", "gauge", "Number of rows in biha.problems().");
+    for severity in Severity::ALL {
+        page.value(
+            "problems",
+            &[("severity", &severity.name())],
+            problems.iter().filter(|problem| problem.severity == severity).count(),
+        );
+    }
+    page.family(
+        "problem",
+        "gauge",
+        "1 for each row of biha.problems(); \"local\" tells whether this node has found the problem.",
+    );
+    for problem in problems {
+        let labels: [(&str, &dyn Display); 5] = [
+            ("code", &problem.code),
+            ("severity", &problem.severity.name()),
+            ("member", &problem.node.map(|id| id.to_string()).unwrap_or_default()),
+            ("subject", &problem.subject.as_deref().unwrap_or_default()),
+            ("local", &seen.node().is_none_or(|own| own == problem.reported_by)),
+        ];
+        page.value("problem", &labels, 1);
+    }
+}
+
+fn durability(page: &mut Page, seen: &Snapshot) {
+    let Some(verdict) = &seen.details.durability else { return };
+    page.family(
+        "durability_info",
+        "gauge",
+        "Always 1; the labels give the chosen level of durability, and the level in force.",
+    );
+    page.value(
+        "durability_info",
+        &[("level", &verdict.level.name()), ("in_force", &verdict.in_force.name())],
+        1,
     );
 }
 

@@ -36,6 +36,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
 use biha_core::Millis;
+use biha_health::{Code, Problem, Severity};
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
@@ -117,9 +118,19 @@ fn run(shared: &Shared, finder: &Finder, is_stopping: fn() -> bool) {
         shared.take_snapshot(is_stopping);
         for news in shared.take_news() {
             match news {
-                News::Listens(address) => log!("biha is serving HTTP on {address}"),
+                News::Listens(address) => {
+                    board::health::set_http_problem(None);
+                    log!("biha is serving HTTP on {address}");
+                }
+                News::CertificateLoaded => board::health::set_http_problem(None),
                 News::Request(line) => log!("{line}"),
                 News::Complaint(complaint) => {
+                    board::health::set_http_problem(Some(Problem::new(
+                        Code::HttpFailing,
+                        Severity::Error,
+                        &complaint.text,
+                        &complaint.hint,
+                    )));
                     ErrorReport::new(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, complaint.text, "biha")
                         .set_detail(
                             "Health checks and metrics of this node may not be answered. Nothing else is affected.",

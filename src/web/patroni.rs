@@ -46,7 +46,7 @@ pub fn node(seen: &Snapshot, is_open: bool) -> Value {
         "timeline": server.written.map(|position| position.timeline),
         "database_system_identifier": seen.system.to_string(),
         "dcs_last_seen": last_contact(seen, is_open),
-        "patroni": { "version": LIKE, "scope": scope(seen) },
+        "patroni": { "version": LIKE, "scope": seen.facts.cluster_name() },
         "biha": {
             "version": env!("CARGO_PKG_VERSION"),
             "node": seen.node(),
@@ -92,11 +92,6 @@ pub fn node(seen: &Snapshot, is_open: bool) -> Value {
     node
 }
 
-/// The cluster's name. biha's clusters have a number.
-fn scope(seen: &Snapshot) -> Option<String> {
-    seen.facts.cluster.map(|cluster| cluster.to_string())
-}
-
 /// When this node last had contact with the cluster, in seconds since 1970; 0 if it never had. A leader that may confirm writes has it now.
 fn last_contact(seen: &Snapshot, is_open: bool) -> i64 {
     let members = seen.status.iter().flat_map(|status| &status.members);
@@ -107,12 +102,14 @@ fn last_contact(seen: &Snapshot, is_open: bool) -> i64 {
 
 /// All members as this node sees them: `/cluster`.
 pub fn cluster(seen: &Snapshot, is_open: bool) -> Value {
-    let Some(status) = &seen.status else { return json!({ "members": [], "scope": scope(seen) }) };
+    let Some(status) = &seen.status else {
+        return json!({ "members": [], "scope": seen.facts.cluster_name() });
+    };
     let members = status.members.iter().map(|member| self::member(seen, member, is_open));
     let (term, leader, service_mode) = (status.term, status.leader, in_service_mode(seen));
     let mut cluster = json!({
         "members": members.collect::<Vec<_>>(),
-        "scope": scope(seen),
+        "scope": seen.facts.cluster_name(),
         "biha": { "term": term, "leader": leader, "service_mode": service_mode },
     });
     note_pause(&mut cluster, seen);

@@ -17,6 +17,8 @@ pub enum Subject {
     History,
     /// The settings of the cluster.
     Config,
+    /// The list of problems.
+    Problems,
     /// Metrics for Prometheus.
     Metrics,
     /// The stream of events.
@@ -40,11 +42,12 @@ const PAGE: File = File { kind: "text/html; charset=utf-8", text: include_str!("
 const STYLE: File = File { kind: "text/css; charset=utf-8", text: include_str!("ui/style.css") };
 const SCRIPT: File = File { kind: "text/javascript; charset=utf-8", text: include_str!("ui/script.js") };
 
-const SUBJECTS: [(&str, Subject); 10] = [
+const SUBJECTS: [(&str, Subject); 11] = [
     ("patroni", Subject::Node),
     ("cluster", Subject::Cluster),
     ("history", Subject::History),
     ("config", Subject::Config),
+    ("problems", Subject::Problems),
     ("metrics", Subject::Metrics),
     ("events", Subject::Events),
     ("routing", Subject::Routing),

@@ -48,7 +48,9 @@ pub fn run(shared: &Arc<Shared>, value: Option<&str>, is_tls: bool) {
         if let Some(greeter) = greeter.clone() {
             let files = shared.files();
             let shared = Arc::clone(shared);
-            let tell = move |complaint| shared.tell(News::Complaint(complaint));
+            let tell = move |loaded: Result<(), _>| {
+                shared.tell(loaded.map_or_else(News::Complaint, |()| News::CertificateLoaded))
+            };
             spawn_local(async move { greeter.keep(files, tell).await });
         }
         accept(&Rc::new(Arc::clone(shared)), &listener, greeter.as_deref()).await;

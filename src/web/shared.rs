@@ -28,6 +28,8 @@ pub enum News {
     Listens(String),
     /// The thread cannot listen, or cannot use its certificate.
     Complaint(Complaint),
+    /// The thread uses the certificate in the files.
+    CertificateLoaded,
     /// An administrative request has begun or ended.
     Request(String),
     /// The thread has ended.

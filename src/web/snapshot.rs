@@ -4,12 +4,14 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use biha_core::{EventRecord, Lsn, Millis, Mode, NodeId, NodeState};
+use biha_core::{EventRecord, Lsn, Millis, Mode, NodeId, NodeState, Verdict};
+use biha_health::{Code, Problem};
 
 use super::facts::Facts;
 use crate::board::counts::{self, Counts};
 use crate::board::verification::RepairCheck;
 use crate::board::{self, MemberStatus, Status};
+use crate::health;
 use crate::pg::archiver;
 use crate::pg::overview::{self, Overview};
 use crate::pg::slots::{self, Slot};
@@ -64,6 +66,8 @@ pub struct Details {
     pub archive: Option<Archive>,
     /// The verification of this node's last repair.
     pub repair_check: RepairCheck,
+    pub problems: Vec<Problem>,
+    pub durability: Option<Verdict>,
 }
 
 /// How far the archive is.
@@ -84,6 +88,10 @@ impl Archive {
 }
 
 impl Details {
+    pub fn has(&self, code: Code) -> bool {
+        self.problems.iter().any(|problem| problem.is(code))
+    }
+
     /// Reads them. Main thread only.
     pub fn take() -> Details {
         let mut slots = slots::list();
@@ -97,6 +105,8 @@ impl Details {
             counts: counts::counts(),
             archive: Archive::look(),
             repair_check: board::verification::repair_check(),
+            problems: health::problems(),
+            durability: board::status().as_ref().map(health::durability::verdict),
         }
     }
 }

@@ -55,7 +55,7 @@ impl ReloadingAcceptor {
 
     /// Reads the files now, and again if they have changed when the server has read its configuration. If that fails, the former
     /// certificate stays in use.
-    pub async fn keep(&self, mut files: watch::Receiver<Files>, tell: impl Fn(Complaint)) {
+    pub async fn keep(&self, mut files: watch::Receiver<Files>, tell: impl Fn(Result<(), Complaint>)) {
         let mut last = None;
         loop {
             let now = files.borrow_and_update().clone();
@@ -68,10 +68,7 @@ impl ReloadingAcceptor {
             });
             if let Ok(Some((loaded, found))) = read.await {
                 last = Some(found);
-                match loaded {
-                    Ok(config) => *self.0.borrow_mut() = Some(Arc::new(config).into()),
-                    Err(complaint) => tell(complaint),
-                }
+                tell(loaded.map(|config| *self.0.borrow_mut() = Some(Arc::new(config).into())));
             }
             if files.changed().await.is_err() {
                 return;

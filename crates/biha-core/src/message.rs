@@ -111,6 +111,8 @@ pub enum Message {
     ReplayReply(Option<Lsn>),
     /// The sender's copy of the cluster's secrets. It has version 4 of the frames, and the core ignores it.
     Secrets(Confidential),
+    /// The sender's problems, and its copy of what all nodes remember of incidents. It needs revision 5, and the core ignores it.
+    Health(Vec<u8>),
 }
 
 /// Bytes that must not appear in a log.

@@ -186,6 +186,8 @@ pub enum ScheduleEdit {
         /// `None` ends the job.
         progress: Option<JobProgress>,
     },
+    /// As [`ScheduleEdit::Add`], for a switchover that is skipped unless this node leads at that time. It needs revision 5.
+    AddSwitchoverFrom(WallTime, Task, NodeId),
 }
 
 #[cfg(test)]

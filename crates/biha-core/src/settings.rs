@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Durability, Level, MaxLoss, Millis, Schedule, WhenUnavailable};
+use crate::{Durability, Level, MaxLoss, Millis, NodeId, Schedule, WallTime, WhenUnavailable};
 
 /// Settings that are the same on all nodes. Times are in ms.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -44,6 +44,8 @@ pub struct Settings {
     pub durability: Durability,
     /// The switchover and the restart that are scheduled.
     pub schedule: Schedule,
+    /// The scheduled switchover with this time is skipped unless this node leads.
+    pub switchover_from: Option<(WallTime, NodeId)>,
     /// Whether the connections between the members' servers are encrypted.
     pub encryption: Encryption,
     /// How much a failover may lose. With a bound, `sync_standbys` is the number of standbys that must be within it.
@@ -71,6 +73,7 @@ impl Default for Settings {
             sync_sites_behind: false,
             durability: Durability::default(),
             schedule: Schedule::default(),
+            switchover_from: None,
             encryption: Encryption::default(),
             max_loss: None,
             unknown: BTreeMap::new(),

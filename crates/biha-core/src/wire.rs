@@ -25,10 +25,10 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::formats::codec::{MAX_BODY, PROTOCOL_VERSION, WireError, pack, unpack};
 use crate::formats::{self, EnvelopeV1, EnvelopeV2, EnvelopeV3, EnvelopeV4, Fields};
-use crate::{ClusterId, Envelope, Incarnation, Message, NodeId, Revision};
+use crate::{ClusterId, Command, Envelope, Incarnation, Message, NodeId, Revision, ScheduleEdit};
 
 /// What this release reads.
-pub const REVISION: Revision = 4;
+pub const REVISION: Revision = 5;
 /// What a node is taken to read until it says more.
 pub const UNANNOUNCED: Revision = 2;
 /// What a node sends after its hello. Release 0.3.0 understands only the first message.
@@ -110,7 +110,15 @@ pub fn encode_for(envelope: &Envelope, reader: Revision) -> Result<Vec<u8>, Wire
 
 /// Can a node that has announced this revision read the message?
 pub fn can_read(reader: Revision, message: &Message) -> bool {
-    formats::version_for_message(message) <= reader
+    match message {
+        Message::Health(_) => reader >= 5,
+        Message::Forward { command: Command::Schedule(edit, _), .. }
+            if matches!(**edit, ScheduleEdit::AddSwitchoverFrom(..)) =>
+        {
+            reader >= 5
+        }
+        _ => reader >= formats::version_for_message(message),
+    }
 }
 
 /// Decodes the frame at the start of `bytes` and says how many bytes it took; `None` if more are needed.

@@ -5,10 +5,11 @@ use clap::{Parser, Subcommand};
 
 use crate::checks::awaits_restart;
 use crate::command::connect::Connect;
-use crate::command::inspect::{doctor, history, show_config, status, verify, verify_wal};
+use crate::command::inspect::{bug_report, doctor, history, lost, show_config, status, verify, verify_wal};
 use crate::command::integrate::{balancer_check, config, proxy, vip};
 use crate::command::operate::{
-    drill, encryption, off, reclone, reload, repair, restart, rotate, service_mode, settings, switchover,
+    acknowledge, drill, encryption, off, reclone, reload, repair, restart, rotate, service_mode, settings,
+    switchover,
 };
 use crate::command::run;
 use crate::command::setup::{add, clone, init, rejoin, remove, restore};
@@ -23,7 +24,7 @@ use crate::report::{self, Format};
 /// command that fails rolls back its changes and can be repeated.
 ///
 /// Exit status: 0 success; 1 a condition was not met; 2 usage error or failure; 3 (switchover only) a leader was
-/// elected without WAL that is known to exist; 4 (verify only) some data was not compared.
+/// elected without WAL that is known to exist; 4 (verify and lost only) some data was not compared.
 #[derive(Debug, Parser)]
 #[command(name = "bihactl", version, max_term_width = 100)]
 pub struct Cli {
@@ -49,6 +50,12 @@ pub enum Command {
     History(history::History),
     /// Check whether the cluster would survive its next failover.
     Doctor(doctor::Doctor),
+    /// Show the rows that a failover has lost.
+    Lost(lost::Lost),
+    /// End the reports of lost commits.
+    Acknowledge(acknowledge::Acknowledge),
+    /// Write an archive for a bug report, without secrets.
+    Report(bug_report::Report),
     /// Make another node the leader, without data loss.
     Switchover(switchover::Switchover),
     /// Rehearse a switchover to every node, and report the write pauses.
@@ -140,6 +147,7 @@ impl Command {
             Command::Rotate(args) => args.format,
             Command::Encryption(args) => args.format,
             Command::Reload(args) => args.format,
+            Command::Acknowledge(args) => args.format,
             Command::Reclone(args) => args.format,
             Command::Repair(args) => args.format,
             Command::Remove(args) => args.format,
@@ -175,6 +183,9 @@ pub fn run(cli: &Cli) -> Result<()> {
         }
         Command::Cluster(ClusterCommand::ShowConfig(args)) => (show_config::run(args), &args.connect),
         Command::History(args) => (history::run(args), &args.connect),
+        Command::Lost(args) => (lost::run(args), &args.connect),
+        Command::Acknowledge(args) => (acknowledge::run(args), &args.connect),
+        Command::Report(args) => (bug_report::run(args), &args.connect),
         Command::Doctor(args) => (doctor::run(args), &args.connect),
         Command::Switchover(args) => (switchover::run(args), &args.connect),
         Command::Drill(args) => (drill::run(args), &args.connect),

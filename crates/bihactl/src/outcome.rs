@@ -34,13 +34,13 @@ impl fmt::Display for CommitsLost {
 
 impl std::error::Error for CommitsLost {}
 
-/// A comparison has found no difference, but has not covered all data. It ends with exit status 4.
+/// A comparison has not covered all data. It ends with exit status 4.
 #[derive(Debug)]
-pub struct Incomplete;
+pub struct Incomplete(pub &'static str);
 
 impl fmt::Display for Incomplete {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("no difference was found, but the comparison is incomplete")
+        f.write_str(self.0)
     }
 }
 

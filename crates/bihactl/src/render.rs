@@ -2,63 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use biha_core::{NodeState, WhenUnavailable};
+use biha_core::NodeState;
+use biha_health::cluster::durability_remedy;
+pub use biha_health::text::{bytes, lost_in, numbers, period, time};
 use serde_json::{Value, json};
 
 use crate::sql::{ClusterView, Durability, KeptSlot, LossBound, MissingWal, NodeView, Scheduled};
 
-/// A number of bytes in a short form.
-pub fn bytes(n: i64) -> String {
-    let mut value = n as f64;
-    let mut unit = 0;
-    const UNITS: [&str; 5] = ["B", "kB", "MB", "GB", "TB"];
-    while value >= 1024.0 && unit < UNITS.len() - 1 {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{n} B") } else { format!("{value:.1} {}", UNITS[unit]) }
-}
-
-/// A period of seconds to days, rounded down to one unit.
-pub fn period(seconds: i64) -> String {
-    let units = [(86_400, "days"), (3600, "h"), (60, "min")];
-    let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, "s"));
-    format!("{} {unit}", seconds / length)
-}
-
-/// A time in milliseconds in a short form.
-pub fn time(ms: f64) -> String {
-    match ms {
-        ms if ms < 1000.0 => format!("{ms:.0} ms"),
-        ms if ms < 120_000.0 => format!("{:.1} s", ms / 1000.0),
-        ms => format!("{:.0} min", ms / 60_000.0),
-    }
-}
-
-/// The end of a sentence about a slot that is lost after so many seconds; empty if that is not known.
-pub fn lost_in(seconds: Option<i64>) -> String {
-    const HOUR: i64 = 3600;
-    let (count, unit) = match seconds {
-        None => return String::new(),
-        Some(seconds) if seconds < 2 * HOUR => (seconds / 60, "min"),
-        Some(seconds) if seconds < 48 * HOUR => (seconds / HOUR, "hours"),
-        Some(seconds) => (seconds / HOUR / 24, "days"),
-    };
-    format!(" and is lost in {count} {unit} at this rate")
-}
-
 /// Host and port; an IPv6 address in brackets, as it is written with a port.
 pub fn address(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
-}
-
-/// Numbers of nodes in a sentence.
-pub fn numbers(ids: &[i32], last: &str) -> String {
-    let ids: Vec<String> = ids.iter().map(i32::to_string).collect();
-    match ids.split_last() {
-        Some((end, rest)) if !rest.is_empty() => format!("node {} {last} {end}", rest.join(", ")),
-        _ => format!("node {}", ids.join("")),
-    }
 }
 
 /// So many WAL files may be on their way to the archive.
@@ -178,33 +131,14 @@ fn summary(view: &ClusterView) -> String {
     let relaxed = view.relaxed().filter(|_| view.lossless != Some(false));
     let relaxed = relaxed.map_or(String::new(), |text| format!("; {text}"));
     let sites = view.awaited_sites().map_or(String::new(), |text| format!("; {text}"));
-    let evicted = view.evicted.iter().map(|id| {
-        format!(
-            "\nnode {id} was evicted, and joins again when it is back. If it is permanently lost: bihactl \
-             remove --id {id}"
-        )
-    });
-    let evicted: String = evicted.collect();
-    let missing = view.missing_wal.as_ref().map_or(String::new(), |wal| format!("\n{}", missing_wal(wal)));
-    let durability = view
-        .durability
-        .as_ref()
-        .and_then(durability_advice)
-        .map_or(String::new(), |text| format!("\n{text}"));
+    let discarded = view.missing_wal.as_ref().filter(|wal| wal.is_discarded());
+    let missing = discarded.map_or(String::new(), |wal| format!("\n{}", missing_wal(wal)));
     let scheduled = view.scheduled.iter().map(|job| {
         format!("\n{}. To cancel it: bihactl {} --cancel", job.describe(), job.task.operation().name())
     });
     let scheduled: String = scheduled.collect();
-    let rotation = view.rotation.as_ref().map_or(String::new(), |rotation| format!("\n{rotation}"));
-    let advice = if needs_both(view) { TWO_NODES } else { "" };
-    let service_mode = match view.service_mode {
-        true if view.writable() => SERVICE_MODE,
-        // The last leader may accept writes without biha, so ending service mode is not safe advice.
-        true => "\nservice mode is on: no leader is elected automatically",
-        false => "",
-    };
     format!(
-        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{at_risk}{relaxed}{sites}{service_mode}{advice}{evicted}{durability}{missing}{rotation}{scheduled}",
+        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{at_risk}{relaxed}{sites}{missing}{scheduled}",
         view.term, view.nquorum, view.minnodes
     )
 }
@@ -217,17 +151,8 @@ fn at_risk(max_loss: &LossBound) -> Option<String> {
 
 /// What the operator can do while the chosen level of durability is not in force; `None` if it is.
 pub fn durability_advice(durability: &Durability) -> Option<String> {
-    let level = durability.level.name();
-    (durability.in_force < durability.level).then(|| match durability.when_unavailable {
-        WhenUnavailable::Wait => format!(
-            "Add or start the missing nodes. SELECT biha.set_durability('{level}') ends overrides, and \
-             SELECT biha.set_durability('{level}', 'continue') lets commits that wait continue."
-        ),
-        WhenUnavailable::Continue => {
-            "Add or start the missing nodes. The level applies again as soon as they have caught up."
-                .to_owned()
-        }
-    })
+    (durability.in_force < durability.level)
+        .then(|| durability_remedy(durability.level, durability.when_unavailable))
 }
 
 /// The advice while node `id` accepts writes without biha.
@@ -251,17 +176,6 @@ pub fn missing_wal(wal: &MissingWal) -> String {
         "blocked" => format!("the election waits: {detail}. Start node {node}, and nothing is lost. {FORCE}"),
         _ => format!("the election waits: {detail}"),
     }
-}
-
-const SERVICE_MODE: &str = "\nservice mode is on: if the leader fails, no other node takes over. To end it: bihactl service-mode off";
-const TWO_NODES: &str = "\ntwo nodes: if one is lost, the other accepts no writes. To avoid that, add a referee: bihactl add \
-     --mode referee";
-
-/// Does a cluster of two nodes accept writes only while both run?
-fn needs_both(view: &ClusterView) -> bool {
-    view.nodes.len() == 2
-        && !view.nodes.iter().any(NodeView::is_referee)
-        && (view.nquorum > 1 || view.minnodes > 1)
 }
 
 /// The same as JSON. Names never change, but new ones may be added.
@@ -380,7 +294,6 @@ pub(crate) mod tests {
             waiting_settings: None,
             replay_waits_for: None,
             kept_slots: None,
-            repair_verification: None,
         }
     }
 
@@ -431,20 +344,6 @@ leader 1, term 7, nquorum 2, minnodes 2; not lossless: asynchronous";
             (&json(&view)["sync_standbys"], &json(&view)["sync_standbys_now"]),
             (&json!(2), &json!(1))
         );
-    }
-
-    #[test]
-    fn two_nodes_are_told_of_a_referee() {
-        let mut view = view();
-        view.nodes.truncate(2);
-        assert!(table(&view).ends_with("bihactl add --mode referee"));
-        let mut referee = node(3, "REFEREE");
-        referee.mode = "referee".to_owned();
-        view.nodes.push(referee);
-        let text = table(&view);
-        view.nodes.remove(1);
-        assert!(!table(&view).contains("--mode"), "it has a referee");
-        assert!(text.contains(" 3     REFEREE ") && !text.contains("--mode"), "{text}");
     }
 
     #[test]
@@ -518,18 +417,6 @@ leader 1, term 7, nquorum 2, minnodes 2; not lossless: asynchronous";
     }
 
     #[test]
-    fn service_mode_is_said() {
-        let mut view = view();
-        assert_eq!(
-            (table(&view).matches("service").count(), &json(&view)["service_mode"]),
-            (0, &json!(false))
-        );
-        view.service_mode = true;
-        assert!(table(&view).contains("\nservice mode is on: "), "{}", table(&view));
-        assert_eq!(json(&view)["service_mode"], true);
-    }
-
-    #[test]
     fn json_names_are_stable() {
         let value = json(&view());
         assert_eq!(value["leader_id"], 1);
@@ -545,14 +432,5 @@ leader 1, term 7, nquorum 2, minnodes 2; not lossless: asynchronous";
     #[test]
     fn addresses_can_be_told_from_their_ports() {
         assert_eq!((address("db1", 5), address("::1", 5)), ("db1:5".into(), "[::1]:5".into()));
-    }
-
-    #[test]
-    fn sizes_and_times_are_short() {
-        assert_eq!((bytes(0), bytes(1023), bytes(5 << 30)), ("0 B".into(), "1023 B".into(), "5.0 GB".into()));
-        assert_eq!(
-            (time(12.4), time(1500.0), time(600_000.0)),
-            ("12 ms".into(), "1.5 s".into(), "10 min".into())
-        );
     }
 }

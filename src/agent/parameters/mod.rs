@@ -6,8 +6,11 @@
 
 pub mod proposal;
 pub mod refusal;
+mod restart_trial;
 pub mod rule_trial;
 pub mod table;
+mod trial_lock;
+pub mod value_trial;
 mod worker;
 
 use std::ffi::CStr;
@@ -90,7 +93,7 @@ pub struct Scheduler {
     checks_at_reload: bool,
     /// The configuration files were reloaded after the last worker was started.
     is_reloaded: bool,
-    /// The last attempt to undo a trial of client rules has failed, which was logged.
+    /// The last attempt to undo a trial has failed, which was logged.
     is_trial_stuck: bool,
 }
 
@@ -114,7 +117,7 @@ impl Scheduler {
 
     /// To be called by the agent of a node with data, again and again.
     pub fn maintain(&mut self) {
-        let failure = rule_trial::recover().err();
+        let failure = trial_lock::recover().err();
         if let Some(error) = failure.as_ref().filter(|_| !self.is_trial_stuck) {
             warning!("{error}");
         }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use biha_core::{ClusterConfig, Mode, NodeId};
 
+use super::value_trial::{self, Failure};
 use super::{at_transaction_end, rule_trial, try_start};
 use crate::files::{self, cluster_rules, paths};
 use crate::members::psql::{self, Psql, PsqlError};
@@ -31,6 +32,8 @@ const IS_SUPPORTED: &str =
 pub enum Verdict {
     Accepts,
     Refuses(String),
+    /// It has failed the service test with the parameters in force.
+    IsHarmed(String),
     /// It runs a release without cluster parameters.
     TooOld,
     NoAnswer(PsqlError),
@@ -92,6 +95,27 @@ pub fn try_on_all(config: &ClusterConfig, parameters: &Parameters) -> io::Result
     }
     verdicts.extend(try_member_logins(config, parameters).err().map(|why| (own, Verdict::Refuses(why))));
     Ok(verdicts)
+}
+
+/// Puts the proposed values in force on one of these followers, and takes them back. Returns the node that they have harmed.
+///
+/// A leader without a follower that answers tries the values itself.
+pub fn try_in_force(
+    followers: impl Iterator<Item = NodeId>,
+    parameters: &Parameters,
+) -> Option<(NodeId, Verdict)> {
+    for id in followers {
+        if let Some((_, Ok(reason))) =
+            ask([id].into_iter(), "SELECT biha.try_parameters()", TRIAL_TIMEOUT).pop()
+        {
+            return (!reason.is_empty()).then_some((id, Verdict::IsHarmed(reason)));
+        }
+    }
+    match value_trial::try_proposal(parameters) {
+        Err(Failure::Harmful(reason)) => Some((guc::node_id(), Verdict::IsHarmed(reason))),
+        // Each node tries the values again when it applies them.
+        _ => None,
+    }
 }
 
 /// Fails if another member can log in to this node now, but could not with these client rules.

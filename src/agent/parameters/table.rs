@@ -1,5 +1,6 @@
 //! The table `biha.parameter_versions`. All functions need a transaction in biha_db.
 
+use biha_core::WallTime;
 use pgrx::{Spi, spi};
 
 use super::MESSAGE_PREFIX;
@@ -69,4 +70,31 @@ pub fn insert(number: i32, parameters: &Parameters) -> spi::Result<()> {
     )?;
     board::parameters::announce(transaction);
     Ok(())
+}
+
+/// When the current version was stored; `None` if there is no version.
+pub fn changed_at() -> spi::Result<Option<WallTime>> {
+    let sql = "SELECT (SELECT (extract(epoch FROM changed_at) * 1000000)::pg_catalog.int8 FROM biha.parameter_versions ORDER BY version DESC LIMIT 1)";
+    Spi::connect(|client| client.select(sql, None, &[])?.first().get_one())
+}
+
+/// The earlier version that an operator has put in the place of the current version without a transaction.
+pub fn rolled_back() -> spi::Result<Option<Version>> {
+    match board::health::rollback() {
+        Some(request) if newest()?.number > 0 && changed_at()? == Some(request.replaces) => {
+            numbered(request.version).map(Some)
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Stores that version again.
+pub fn store_rollback() -> spi::Result<()> {
+    let current = newest_for_update()?;
+    match rolled_back()? {
+        Some(Version { parameters: Ok(parameters), .. }) => {
+            insert(current.number.saturating_add(1), &parameters)
+        }
+        _ => Ok(()),
+    }
 }

@@ -7,22 +7,24 @@ use std::time::Duration;
 
 use pgrx::bgworkers::BackgroundWorker;
 use pgrx::pg_sys::panic::ErrorReport;
-use pgrx::{PgLogLevel, PgSqlErrorCode, log, pg_guard, pg_sys};
+use pgrx::{PgLogLevel, PgSqlErrorCode, log, pg_guard, pg_sys, spi};
 
 use super::refusal::Refusal;
-use super::rule_trial::Lock;
 use super::table::{self, Version};
-use super::{own_role, try_start};
+use super::trial_lock::Lock;
+use super::value_trial::{self, Failure};
+use super::{own_role, restart_trial, try_start};
 use crate::board::parameters::{self as board, Outcome};
 use crate::files::cluster_rules::{self, Update};
+use crate::files::probation::Probation;
 use crate::files::{cluster_conf, paths};
 use crate::members::role::DATABASE;
 use crate::pg::{database_worker, recovery, settings, xact, xlog};
 use crate::settings::guc;
 use crate::settings::parameters::{Parameters, Role};
 
-/// How long the worker may take, including the trial start.
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the worker may take, including the trials.
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// How long it waits for the end of a trial of client rules.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -36,10 +38,20 @@ pub extern "C-unwind" fn biha_parameters_main(_argument: pg_sys::Datum) {
     // Both conditions must be tested before the snapshot is taken with which the table is read.
     let has_replayed_all = !recovery::in_progress() || recovery::awaits_wal();
     let is_uncommitted = BackgroundWorker::transaction(|| board::is_uncommitted(xact::is_in_progress));
-    match BackgroundWorker::transaction(table::newest) {
-        Ok(version) => {
-            let outcome = update(&version, has_replayed_all);
+    let read = || spi::Result::Ok((table::newest()?, table::rolled_back()?));
+    match BackgroundWorker::transaction(read) {
+        Ok((newest, None)) => {
+            let outcome = update(&newest, has_replayed_all);
             board::report(if is_uncommitted { Outcome::Uncommitted } else { outcome });
+        }
+        // Without an outcome the agent starts the next worker soon, until a leader has stored the rollback.
+        Ok((_, Some(earlier))) => {
+            update(&earlier, true);
+            if crate::board::gate().is_open()
+                && let Err(error) = BackgroundWorker::transaction(table::store_rollback)
+            {
+                log!("could not store the rollback of the cluster parameters: {error}");
+            }
         }
         Err(error) => log!("could not read biha.parameter_versions: {error}"),
     }
@@ -55,8 +67,8 @@ fn update(version: &Version, has_replayed_all: bool) -> Outcome {
     let outcome = match if is_unused { Ok(Outcome::Unused) } else { apply(version) } {
         Ok(Outcome::Uncommitted) => return Outcome::Uncommitted,
         Ok(outcome) => outcome,
-        Err(reason) => {
-            report(&Refusal { version: version.number, reason });
+        Err(refusal) => {
+            report(&refusal);
             if let Err(error) = keep_previous(version.number) {
                 log!("could not apply the previous cluster parameters for this role: {error}");
             }
@@ -69,24 +81,65 @@ fn update(version: &Version, has_replayed_all: bool) -> Outcome {
     outcome
 }
 
-fn apply(version: &Version) -> Result<Outcome, String> {
-    let parameters = version.parameters.as_ref()?;
+fn apply(version: &Version) -> Result<Outcome, Refusal> {
+    let refusal = |reason| Refusal { version: version.number, reason, harmful: None };
+    let parameters = version.parameters.as_ref().map_err(|reason| refusal(reason.clone()))?;
     // The row may have been inserted without biha's functions.
-    parameters.check().map_err(|invalid| invalid.message)?;
-    let Some(_lock) = Lock::acquire(LOCK_TIMEOUT)? else { return Ok(Outcome::Uncommitted) };
-    let text = cluster_conf::text(version.number, &parameters.of(own_role()));
-    let is_tried = switch_role(version.number, parameters)?;
-    if !is_tried || !cluster_rules::updates(parameters)?.is_empty() {
-        try_start(parameters)?;
-        // The files are read again, so that an edit during the trial is not lost. The version is written last, because it tells
-        // others that the rules are in force.
-        cluster_rules::updates(parameters)?.iter().try_for_each(Update::install)?;
-        install(version.number, &text)?;
+    parameters.check().map_err(|invalid| refusal(invalid.message))?;
+    let Some(lock) = Lock::acquire(LOCK_TIMEOUT).map_err(refusal)? else { return Ok(Outcome::Uncommitted) };
+    let (retries, harmful) =
+        (board::take_retry_request(), Some(crc32c::crc32c(parameters.to_json().as_bytes())));
+    restart_trial::conclude(retries).map_err(|error| refusal(error.to_string()))?;
+    if let Some(last) =
+        Refusal::read().filter(|last| !retries && (last.version, last.harmful) == (version.number, harmful))
+    {
+        return Err(last);
+    }
+
+    let text = text_of(version.number, parameters, own_role());
+    let is_tried = switch_role(version.number, parameters).map_err(refusal)?;
+    let mut outcome = Outcome::Applied;
+    if !is_tried || !cluster_rules::updates(parameters).map_err(refusal)?.is_empty() {
+        try_start(parameters).map_err(refusal)?;
+        match value_trial::adopt(&lock, &text) {
+            Ok(()) => install_version(version.number, parameters, &text).map_err(refusal)?,
+            Err(Failure::Harmful(reason)) => {
+                return Err(Refusal { harmful, ..refusal(format!("with these parameters {reason}")) });
+            }
+            Err(Failure::Interrupted(_)) => return Ok(Outcome::Uncommitted),
+            Err(Failure::NotTried(reason)) => return Err(refusal(reason)),
+        }
     } else if version.number != guc::PARAMETERS_VERSION.get() {
         xlog::signal_postmaster(libc::SIGHUP);
-        return Ok(Outcome::Unloaded);
+        outcome = Outcome::Unloaded;
     }
-    Ok(Outcome::Applied)
+    match restart_trial::failed(&cluster_conf::text(0, &parameters.all))
+        .as_ref()
+        .and_then(Probation::objection)
+    {
+        Some(reason) => {
+            Err(refusal(format!("the values that need a restart were taken back, because {reason}")))
+        }
+        None => Ok(outcome),
+    }
+}
+
+/// The text of this node's file. It keeps the previous values in place of values that have failed after a restart.
+fn text_of(number: i32, parameters: &Parameters, role: Role) -> String {
+    let text = cluster_conf::text(number, &parameters.of(role));
+    match restart_trial::failed(&text) {
+        Some(failed) => cluster_conf::replace(&text, &failed.new, &failed.previous),
+        None => text,
+    }
+}
+
+/// The rule files are read again, so that an edit during the trial is not lost. The version is written last, because it tells others
+/// that the rules are in force.
+fn install_version(number: i32, parameters: &Parameters, text: &str) -> Result<(), String> {
+    cluster_rules::updates(parameters)?.iter().try_for_each(Update::install)?;
+    restart_trial::begin(&cluster_conf::text(number, &parameters.all))
+        .map_err(|error| format!("could not write file \"{}\": {error}", paths::PROBATION))?;
+    install(number, text)
 }
 
 /// After a refusal, the version in force must still follow the node's role.
@@ -104,7 +157,7 @@ fn keep_previous(refused: i32) -> Result<(), String> {
 /// The trial covers both roles. It is not repeated at a failover, where a fault that has nothing to do with the parameters
 /// would leave the new leader with a follower's values.
 fn switch_role(number: i32, parameters: &Parameters) -> Result<bool, String> {
-    let text_of = |role| cluster_conf::text(number, &parameters.of(role));
+    let text_of = |role| text_of(number, parameters, role);
     let is_tried = Role::BOTH.into_iter().any(|role| cluster_conf::is_installed(&text_of(role)));
     let text = text_of(own_role());
     if is_tried && !cluster_conf::is_installed(&text) {
@@ -122,7 +175,7 @@ fn install(number: i32, text: &str) -> Result<(), String> {
 
 /// Warns once of each refused version.
 fn report(refusal: &Refusal) {
-    let Refusal { version, reason } = refusal;
+    let Refusal { version, reason, .. } = refusal;
     let is_new = Refusal::read().is_none_or(|last| last.version != *version);
     if let Err(error) = refusal.write() {
         log!("could not write file \"{}\": {error}", paths::REFUSED_PARAMETERS);
@@ -133,7 +186,7 @@ fn report(refusal: &Refusal) {
         ErrorReport::new(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text, "biha")
             .set_detail("This node keeps its previous parameters.")
             .set_hint(
-                "Change the parameter for the cluster, or override it here with ALTER SYSTEM and reload.",
+                "Change the parameter for the cluster, or override it here with ALTER SYSTEM and run \"bihactl reload\".",
             )
             .report(PgLogLevel::WARNING);
     }

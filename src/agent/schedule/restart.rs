@@ -84,6 +84,7 @@ impl Restart<'_> {
         if !goal.get_or_insert_with(|| Goal::now(status)).is_reached_by(status, id) {
             return Err(Hindrance::Temporary(format!("node {id} has not caught up with the leader")));
         }
+        servers::check_service(id)?;
         record(remaining.iter().copied().filter(|other| *other != id).collect())
     }
 

@@ -8,6 +8,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::next::Hindrance;
+use crate::health::service_test;
 use crate::members::psql;
 use crate::pg::wait;
 
@@ -101,4 +102,25 @@ pub fn has_pending_settings(id: NodeId) -> Result<bool, Hindrance> {
     }
     let settings = StartSettings { running, in_files: reads_files.then_some(in_files), held_back: waiting };
     Ok(!settings.pending_restart().is_empty())
+}
+
+/// Requires a restarted server to pass the service test, apart from the parts that this server fails too.
+pub fn check_service(id: NodeId) -> Result<(), Hindrance> {
+    #[derive(Deserialize)]
+    struct Row {
+        part: String,
+        error: String,
+    }
+    if !value_of::<bool>(id, "to_regproc('biha.check_service') IS NOT NULL")? {
+        return Ok(());
+    }
+    let (excused, failures) =
+        (service_test::failures(), ask::<Row>(id, &["SELECT part, error FROM biha.check_service()"])?);
+    match failures.into_iter().rfind(|failure| !excused.contains_key(&failure.part)) {
+        None => Ok(()),
+        Some(Row { part, error }) if part == "parameters" => {
+            Err(Hindrance::Final(format!("node {id}: {error}")))
+        }
+        Some(Row { error, .. }) => Err(Hindrance::Temporary(format!("node {id}: {error}"))),
+    }
 }

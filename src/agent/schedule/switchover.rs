@@ -1,6 +1,6 @@
 //! The decisions of a scheduled switchover.
 
-use biha_core::{JobStep, Member, NodeId, Successor};
+use biha_core::{JobStep, Member, NodeId, Successor, WallTime};
 
 use super::followers::{is_well, member, require_well};
 use super::next::{Decision, Hindrance, Next};
@@ -8,7 +8,12 @@ use super::servers;
 use crate::board::Status;
 use crate::pg::overview;
 
-pub fn begin(status: &Status, to: Option<NodeId>) -> Decision {
+pub fn begin(status: &Status, at: WallTime, to: Option<NodeId>) -> Decision {
+    if let Some((_, leader)) =
+        status.config.settings.switchover_from.filter(|(time, leader)| *time == at && *leader != status.node)
+    {
+        return Err(Hindrance::Final(format!("node {leader} is no longer the leader")));
+    }
     let target = match to {
         None => ready_soonest(status)?,
         Some(id) if id == status.node => {

@@ -122,7 +122,7 @@ impl Run {
                 may_begin(status).and_then(|()| Restart { status, node }.begin(if_pending))
             }
             (Task::Switchover { to }, _, None) => {
-                may_begin(status).and_then(|()| switchover::begin(status, to))
+                may_begin(status).and_then(|()| switchover::begin(status, self.job.at, to))
             }
         }
     }

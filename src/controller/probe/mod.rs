@@ -7,18 +7,21 @@
 mod login;
 mod ports;
 mod server;
+mod tablespaces;
 
 use std::io;
 use std::sync::Arc;
 
-use biha_core::{Input, Lsn, Millis, NodeId, ProbeFailure, ProbeReport, Term};
+use biha_core::{Input, Lsn, Member, Millis, NodeId, ProbeFailure, ProbeReport, Term};
+use biha_health::Code;
 use parking_lot::Mutex;
 use pgrx::{log, warning};
 
 use super::Controller;
+use super::server::fault_timeout;
 use crate::files::referee;
 use crate::lifecycle;
-use crate::pg::{clock, compat, settings, worker};
+use crate::pg::{clock, compat, postmaster, settings, worker};
 use crate::settings::guc;
 
 /// How often the controller exchanges data with the threads, and how often the server's processes are sampled, in ms.
@@ -50,6 +53,7 @@ struct Shared {
     attempts: Mutex<login::Attempts>,
     server: Mutex<server::Findings>,
     ports: Mutex<ports::Findings>,
+    tablespace: Mutex<Option<tablespaces::Attempt>>,
 }
 
 /// The controller's part of the probe.
@@ -60,6 +64,7 @@ pub(super) struct Probe {
     told: (Option<ProbeReport>, Millis),
     /// Why this server's own check has failed.
     pub(super) detail: Option<String>,
+    pub(super) tablespace: Option<tablespaces::Fault>,
 }
 
 impl Probe {
@@ -77,8 +82,10 @@ impl Probe {
             let port = settings::get(c"port").and_then(|port| port.parse().ok()).unwrap_or(0);
             spawn("biha login", Box::new(move |shared| login::run(shared, &hosts, port)))?;
             spawn("biha monitor", Box::new(server::run))?;
+            let version = postmaster::version_directory();
+            spawn("biha tablespaces", Box::new(move |shared| tablespaces::run(shared, &version)))?;
         }
-        Ok(Probe { shared, exchanged_at: 0, told: (None, 0), detail: None })
+        Ok(Probe { shared, exchanged_at: 0, told: (None, 0), detail: None, tablespace: None })
     }
 }
 
@@ -89,7 +96,11 @@ impl Controller {
         if now < self.probe.exchanged_at + SAMPLE_INTERVAL {
             return;
         }
-        self.probe.exchanged_at = now;
+        let elapsed = (now - std::mem::replace(&mut self.probe.exchanged_at, now)).min(4 * SAMPLE_INTERVAL);
+        if let Some(mut attempt) = self.probe.shared.tablespace.try_lock() {
+            self.probe.tablespace =
+                attempt.as_mut().and_then(|attempt| attempt.after(elapsed, fault_timeout()));
+        }
         let task = self.probe_task();
         let (is_on, term) = (task.timeout > 0, task.term);
         let shared = &self.probe.shared;
@@ -101,9 +112,10 @@ impl Controller {
         let (Some(server), Some(ports)) = (server, ports) else { return };
         // What was found under an earlier leader may be from a time in which the present one was down.
         let ports = if ports.term == term { ports } else { ports::Findings::default() };
-        let (failure, detail) = server.failure.filter(|_| is_on).unzip();
+        let (failure, detail) =
+            server.failure.or_else(|| self.tablespace_failure()).filter(|_| is_on).unzip();
         let report = ProbeReport {
-            passes: server.passes,
+            passes: server.passes && self.probe.tablespace.is_none(),
             failure,
             reached: ports.reached,
             unreachable: ports.unreachable,
@@ -126,6 +138,18 @@ impl Controller {
             self.probe.told = found.clone();
             self.feed(Input::Probe { report: found.0, last_commit_at: found.1 });
         }
+    }
+
+    /// Clients can still use the other tablespaces. So a tablespace fails the leader's probe only if another node could do better.
+    fn tablespace_failure(&self) -> Option<(ProbeFailure, String)> {
+        let fault = self.probe.tablespace.as_ref().filter(|fault| fault.is_lasting)?;
+        let config = self.node.config();
+        let is_better = |id: &NodeId| {
+            config.members.get(id).is_some_and(Member::is_electable)
+                && self.health.reports(*id, Code::TablespaceFailing) == Some(false)
+        };
+        (!config.settings.service_mode && self.node.active_followers().iter().any(is_better))
+            .then(|| (ProbeFailure::Commits, fault.detail.clone()))
     }
 
     fn probe_task(&self) -> Task {

@@ -12,6 +12,7 @@ use biha_core::wal::SegmentSize;
 use biha_core::{HistoryEntry, Position, Timeline};
 use pgrx::PgLogLevel;
 
+use super::lost_commits;
 use crate::files::{create_private_directory, free_bytes, sync_directory, sync_parent, with_suffix};
 use crate::lifecycle::messages::{log, report};
 use crate::lifecycle::restart::signals::operator_stop_came;
@@ -28,17 +29,12 @@ const PAGE_ADDRESS: u64 = 8;
 /// An operator has stopped the server meanwhile.
 pub struct Stopped;
 
-/// Does `biha.keep_lost_wal` want anything to be kept?
-pub fn is_wanted() -> bool {
-    limit() > 0
-}
-
 /// `biha.keep_lost_wal` in bytes.
 fn limit() -> u64 {
     u64::try_from(guc::KEEP_LOST_WAL.get()).unwrap_or(0) << 20
 }
 
-/// Keeps the WAL after `fork` up to its end on this timeline, and logs that. `what` is about to discard it: "the
+/// Keeps the WAL after `fork` up to its end on this timeline, and records its commits. `what` is about to discard it: "the
 /// rewind". WAL that cannot be kept stops nothing.
 pub fn keep_before(
     what: &str,
@@ -46,6 +42,12 @@ pub fn keep_before(
     timeline: Timeline,
     fork: Position,
 ) -> Result<Option<Kept>, Stopped> {
+    let kept = if limit() > 0 { keep(what, data, timeline, fork)? } else { None };
+    lost_commits::record(timeline, fork, kept.is_some());
+    Ok(kept)
+}
+
+fn keep(what: &str, data: &Path, timeline: Timeline, fork: Position) -> Result<Option<Kept>, Stopped> {
     let keeper = Keeper { data, segment_size: xlog::segment_size(), limit: limit() };
     let own = history::read_in(&data.join(wal::DIR), timeline).map_err(|e| e.to_string());
     match own.and_then(|own| keeper.copy_after(&own, fork)) {

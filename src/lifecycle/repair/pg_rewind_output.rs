@@ -5,6 +5,7 @@ use std::io;
 
 use biha_core::{Position, RepairFailure};
 
+use crate::files::secrets;
 use crate::pg::libpq_errors;
 
 /// How pg_rewind ended.
@@ -74,10 +75,16 @@ impl Ending {
     pub fn failure(&self) -> RepairFailure {
         let text = self.reason();
         // Without an exit status pg_rewind has not run, and the text is biha's own.
-        let is_transient_error = !self.status.is_empty() && libpq_errors::is_transient(&text);
+        let is_transient_error = !self.status.is_empty() && is_transient(&text);
         let transient = self.killed || self.given_up.is_some() || is_transient_error;
         RepairFailure { text, transient }
     }
+}
+
+/// During a repair no controller runs that could learn the source's new password, so the next attempt may succeed.
+pub fn is_transient(error: &str) -> bool {
+    libpq_errors::is_transient(error)
+        || libpq_errors::is_failed_login(error) && secrets::is_password_changing()
 }
 
 /// A program's error messages, or its exit status if it has written none.

@@ -133,9 +133,7 @@ fn copy(data: &DataDirectory, old: OldDatabase, source: &Source<'_>) -> Result<O
         }
     };
     let kept = match old {
-        OldDatabase::Whole(end) if keep_lost_wal::is_wanted() => {
-            keep_wal_missing_in(&new, timeline, data.path(), end)?
-        }
+        OldDatabase::Whole(end) => keep_wal_missing_in(&new, timeline, data.path(), end)?,
         _ => None,
     };
     fail_if_stopped().inspect_err(|_| remove_kept_wal(kept.as_ref()))?;

@@ -192,12 +192,9 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     check_wal(source, first).map_err(unless_stopped)?;
     Footprint::record(fork, Maps::Unaffected)
         .map_err(|e| disk_error("list what the discarded WAL has changed", &e))?;
-    let mut prepared = Prepared { kept: None, wal, fork: Some(fork) };
-    if keep_lost_wal::is_wanted() {
-        prepared.kept = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
-            .map_err(|keep_lost_wal::Stopped| NotBegun::Stopped)?;
-    }
-    Ok(prepared)
+    let kept = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
+        .map_err(|keep_lost_wal::Stopped| NotBegun::Stopped)?;
+    Ok(Prepared { kept, wal, fork: Some(fork) })
 }
 
 /// Fails if the source has removed WAL without which the rewound server would never become consistent. An archive is no help:

@@ -11,12 +11,13 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::child_process::{ChildProcess, End};
+use super::pg_rewind_output;
 use super::pg_rewind_output::error_messages;
 use super::program_output::ProgramOutput;
 use crate::files::paths;
 use crate::files::pause_point;
 use crate::members::{conninfo, psql, rows};
-use crate::pg::{control, libpq_errors, postmaster, xlog};
+use crate::pg::{control, postmaster, xlog};
 use crate::settings::guc;
 
 /// A program that does nothing for so long is killed. pg_basebackup has to wait for a checkpoint of the leader.
@@ -75,7 +76,7 @@ impl From<String> for Failure {
 impl Failure {
     /// A failure with a message of one of PostgreSQL's programs. Only that message tells whether the failure is transient.
     fn of_program(text: String) -> Self {
-        let transient = libpq_errors::is_transient(&text);
+        let transient = pg_rewind_output::is_transient(&text);
         RepairFailure { text, transient }.into()
     }
 }

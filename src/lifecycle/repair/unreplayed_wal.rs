@@ -55,9 +55,7 @@ fn drop_slots() -> io::Result<()> {
 pub fn discard_after(fork: Position, maps: Maps) {
     let run = |data: &Path| {
         pause_point::reach("trim-save");
-        if keep_lost_wal::is_wanted()
-            && keep_lost_wal::keep_before("the rewind", data, fork.timeline, fork).is_err()
-        {
+        if keep_lost_wal::keep_before("the rewind", data, fork.timeline, fork).is_err() {
             return Ok(false);
         }
         Footprint::record(fork, maps)?;

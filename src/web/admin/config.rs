@@ -34,6 +34,8 @@ struct Patch {
 
 #[derive(Debug, Default)]
 struct ParametersPatch {
+    /// All parameters are removed.
+    resets: bool,
     /// `None` removes a parameter.
     values: BTreeMap<String, Option<String>>,
     pg_hba: Option<Vec<String>>,
@@ -130,6 +132,10 @@ impl Patch {
             stored = Some(parameters);
         }
         if let Some(count) = self.sync_standbys {
+            // Otherwise commits would still wait for another site.
+            let sites =
+                "SELECT biha.set_sync_sites(0) WHERE $1 = 0 AND current_setting('biha.sync_sites') <> '0'";
+            client.execute(sites, &[&count]).await.map_err(refusal)?;
             client.execute("SELECT biha.set_sync_standbys($1)", &[&count]).await.map_err(refusal)?;
             applied.push("synchronous_mode");
         }
@@ -182,6 +188,7 @@ impl ParametersPatch {
         let mut patch = ParametersPatch::default();
         for (key, value) in fields {
             match key.as_str() {
+                "parameters" if value.is_null() => patch.resets = true,
                 "parameters" => {
                     for (name, value) in object(key, value)? {
                         let text = scalar(value);
@@ -204,6 +211,9 @@ impl ParametersPatch {
     }
 
     fn merge_into(self, mut parameters: Parameters) -> Parameters {
+        if self.resets {
+            parameters.all.clear();
+        }
         for (name, value) in self.values {
             match value {
                 Some(value) => parameters.all.insert(name, value),
@@ -220,11 +230,13 @@ fn object<'a>(key: &str, value: &'a Value) -> Result<&'a Fields, Reply> {
     value.as_object().ok_or_else(|| Reply::invalid(format!("\"{key}\" must be an object")))
 }
 
-/// Null stands for no lines.
+/// Null stands for no lines. Patroni accepts comments and blank lines, which are not stored.
 fn lines(key: &str, value: &Value) -> Result<Vec<String>, Reply> {
     let lines: Result<Option<Vec<String>>, _> = serde_json::from_value(value.clone());
     lines
-        .map(Option::unwrap_or_default)
+        .map(|lines| {
+            lines.into_iter().flatten().filter(|line| line.trim().starts_with(|c| c != '#')).collect()
+        })
         .map_err(|_| Reply::invalid(format!("\"{key}\" must be an array of strings")))
 }
 
@@ -265,5 +277,14 @@ mod tests {
             let patch = Patch::parse(body.as_object().unwrap(), current);
             assert_eq!(patch.ok().map(|patch| patch.sync_standbys.unwrap()), expected, "{body}");
         }
+    }
+
+    #[test]
+    fn null_resets_the_parameters_and_comments_are_skipped() {
+        let body = json!({ "parameters": null, "pg_hba": [" # the shop", "", "host all all all reject"] });
+        let before =
+            Parameters { all: [("work_mem".to_owned(), "8MB".to_owned())].into(), ..Parameters::default() };
+        let after = ParametersPatch::parse(body.as_object().unwrap()).ok().unwrap().merge_into(before);
+        assert_eq!((after.all.len(), after.pg_hba), (0, vec!["host all all all reject".to_owned()]));
     }
 }

@@ -48,8 +48,18 @@ pub async fn hand_over(client: &Client, seen: &Snapshot, fields: &Fields, kind: 
         return Err(precondition_failed("the candidate is the leader already"));
     }
     if let Some(time) = time {
-        let sql = "SELECT biha.schedule_switchover($1::text::timestamptz, $2)";
-        let scheduled = client.execute(sql, &[&time, &candidate.map(sql_id)]).await;
+        // The SQL objects are older than the library until ALTER EXTENSION.
+        let is_updated = client
+            .query_one("SELECT to_regproc('biha.schedule_switchover_from') IS NOT NULL", &[])
+            .await?
+            .try_get(0)?;
+        let sql = match status.leader.filter(|_| is_updated) {
+            Some(leader) => {
+                format!("SELECT biha.schedule_switchover_from({leader}, $1::text::timestamptz, $2)")
+            }
+            None => "SELECT biha.schedule_switchover($1::text::timestamptz, $2)".to_owned(),
+        };
+        let scheduled = client.execute(&sql, &[&time, &candidate.map(sql_id)]).await;
         scheduled.map_err(|error| Reply::of_error(&error, &SCHEDULING_ERRORS))?;
         return Ok(Reply::text(StatusCode::ACCEPTED, "Switchover scheduled"));
     }
@@ -205,6 +215,8 @@ fn time<'a>(fields: &'a Fields, key: &str) -> Result<Option<&'a str>, Reply> {
 /// A version such as 17.2, as in `server_version_num`.
 fn version_number(version: &str) -> Option<u32> {
     let (major, minor) = version.split_once('.')?;
+    // Patroni also accepts the three parts of versions before 10.
+    let minor = minor.split('.').next()?;
     Some(u32::from(major.parse::<u8>().ok()?) * 10_000 + u32::from(minor.parse::<u8>().ok()?))
 }
 

@@ -18,6 +18,10 @@ const STEPS = {
   detect: "detected", prevote: "pre-vote", stop: "WAL stopped", fetch: "WAL fetched", vote: "vote",
   promote: "promoted", writable: "writable",
 };
+const COLORS = { critical: "bad", error: "bad", warning: "wait", notice: "quiet" };
+const HEADLINES = {
+  no_leader: "No node accepts writes", commits_waiting: "Commits wait", controller_unresponsive: "The cluster's state is unknown",
+};
 const byId = (id) => document.getElementById(id);
 
 // Changes only what differs, so that a reader's selection stays and a screen reader repeats nothing.
@@ -108,15 +112,46 @@ function change(item) {
   }));
 }
 
+function problem(item, [severity, code, node, since, detail, remedy]) {
+  set(severity, item.severity, COLORS[item.severity]);
+  set(code, item.code);
+  set(node, String(item.node ?? "–"));
+  set(since, time(Date.parse(item.since) * 1000));
+  set(detail, item.detail);
+  set(remedy, item.remedy, "quiet");
+}
+
+function archiving(archive) {
+  if (!archive?.is_on) return archive ? "off" : "unknown";
+  if (archive.behind === null) return "on; the leader's page shows the backlog";
+  return `${size(archive.behind)} waiting; ${archive.last_success ? `last file at ${time(archive.last_success)}` : "no file archived yet"}`;
+}
+
+// The page judges nothing: each verdict and color comes from the list of problems, in which the most severe is first.
+function verdicts({ problems, leader, durability, archive, verification, name }) {
+  const fact = (id, isRelated, otherwise) => {
+    const worst = problems.find(isRelated);
+    set(byId(id), worst?.detail ?? otherwise, COLORS[worst?.severity]);
+  };
+  const isCritical = (item) => item.severity === "critical";
+  fact("durability", (item) => item.code === "durability_degraded", durability?.replace(/^durability /, "") ?? "unknown");
+  fact("commits", isCritical, "none waiting");
+  fact("archive", (item) => item.code.startsWith("archive_"), archiving(archive));
+  fact("verification", (item) => item.code === "data_differs", verification ? `${verification.result}, ${time(verification.at)}` : "none");
+
+  const count = problems.filter((item) => item.severity !== "notice").length;
+  let [text, color] = [`Node ${leader} is the leader`, count > 0 ? "wait" : "good"];
+  if (problems.some(isCritical)) [text, color] = [HEADLINES[problems[0].code] ?? "Clients cannot write", "bad"];
+  if (count > 0) text += `; ${count} ${count === 1 ? "problem" : "problems"}`;
+  set(byId("summary"), text, color);
+  set(byId("name"), name ? `biha cluster ${name}` : "biha");
+  document.title = `${text} – ${name ?? "biha"}`;
+  byId("problems-section").hidden = problems.length === 0;
+  rows(byId("problems"), problems, ["Severity", "Code", "Node", "Since", "Problem", "Remedy"], problem);
+}
+
 function show(cluster) {
-  const leader = cluster.members.find((item) => item.state === "LEADER_RW");
-  const unwell = cluster.members.filter((item) => MEANING[item.state]?.[1] === "bad").length;
-  let text = leader ? `Node ${leader.id} is the leader` : "No node accepts writes";
-  if (unwell > 0) text += `, ${unwell} of ${cluster.members.length} nodes unhealthy`;
-  if (cluster.service_mode) text += ". Service mode is on: automatic failover is suspended";
-  const well = unwell === 0 && !cluster.service_mode;
-  set(byId("summary"), text, leader ? (well ? "good" : "wait") : "bad");
-  document.title = `${text} – biha`;
+  verdicts(cluster);
   set(byId("view"), `As seen by node ${cluster.node}, in term ${cluster.term}.`, "quiet");
   const names = ["Node", "Role", "Address", "Term", "Lag", "Last heard"];
   rows(byId("members"), cluster.members, names, (item, cells) => member(item, cells, cluster));

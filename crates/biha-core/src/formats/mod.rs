@@ -45,7 +45,7 @@ pub(crate) fn version_for_message(message: &Message) -> u16 {
         | Message::OwnSetting(MemberSetting::Site(_))
         | Message::LeaderWal(_) => 3,
         Message::Event(record) if record.event.kind == EventKind::Repair => 3,
-        Message::Secrets(_) => 4,
+        Message::Secrets(_) | Message::Health(_) => 4,
         _ => 1,
     }
 }

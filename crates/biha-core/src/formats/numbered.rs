@@ -58,6 +58,10 @@ const IS_LAST_RESORT: u16 = 20;
 const STANDS_INSTEAD: u16 = 21;
 /// Field of [`Heartbeat::replicated`](crate::Heartbeat::replicated) and [`VoteReply::replicated`](crate::VoteReply::replicated).
 const REPLICATED: u16 = 22;
+/// Field of [`Message::Health`], which takes the place of the message in version 3.
+const HEALTH: u16 = 23;
+/// Field of [`Settings::switchover_from`].
+const SWITCHOVER_FROM: u16 = 24;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -84,6 +88,7 @@ impl Fields {
             .with(DURABILITY, &settings.durability)?
             .with(SCHEDULE, &settings.schedule)?
             .with(ENCRYPTION, &settings.encryption)?
+            .with(SWITCHOVER_FROM, &settings.switchover_from)?
             .with(MAX_LOSS, &settings.max_loss)
     }
 
@@ -92,6 +97,7 @@ impl Fields {
         settings.schedule = self.take(SCHEDULE)?;
         settings.encryption = self.take(ENCRYPTION)?;
         settings.max_loss = self.take(MAX_LOSS)?;
+        settings.switchover_from = self.take(SWITCHOVER_FROM)?;
         settings.unknown = self.0;
         Ok(())
     }
@@ -133,6 +139,7 @@ impl Fields {
                 none.with(DRAIN, &Some(*drain))
             }
             Message::Secrets(secrets) => none.with(SECRETS, &Some(secrets)),
+            Message::Health(report) => none.with(HEALTH, &Some(report)),
             _ => Ok(none),
         }
     }
@@ -182,6 +189,8 @@ impl Fields {
             Message::ForwardReply { .. } => {
                 if let Some(secrets) = self.take(SECRETS)? {
                     *message = Message::Secrets(secrets);
+                } else if let Some(report) = self.take(HEALTH)? {
+                    *message = Message::Health(report);
                 }
             }
             _ => {}

@@ -172,6 +172,7 @@ impl From<&Settings> for SettingsV1 {
             sync_sites_behind: _,
             durability: _,
             schedule: _,
+            switchover_from: _,
             encryption: _,
             max_loss: _,
             unknown: _,
@@ -397,7 +398,7 @@ impl MessageV1 {
             Message::Event(record) => MessageV1::Event(record),
             Message::Refused(memory) => MessageV1::Refused(memory),
             // Version 1 cannot represent them. This fills their place in later versions.
-            Message::LeaderWal(_) | Message::Secrets(_) => {
+            Message::LeaderWal(_) | Message::Secrets(_) | Message::Health(_) => {
                 MessageV1::ForwardReply { request: 0, result: Ok(()) }
             }
             Message::Reads(revision) => MessageV1::ForwardReply {

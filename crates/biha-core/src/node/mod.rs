@@ -393,7 +393,7 @@ impl Node {
             Message::Event(record) => self.outputs.push(Output::PeerEvent(record)),
             Message::Refused(known) => self.on_memory_refused(from, known),
             // The controller passes them on.
-            Message::LeaderWal(_) | Message::Secrets(_) => {}
+            Message::LeaderWal(_) | Message::Secrets(_) | Message::Health(_) => {}
         }
     }
 

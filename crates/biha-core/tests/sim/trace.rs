@@ -120,6 +120,7 @@ pub fn describe(message: &Message) -> String {
         Message::OwnSettingReply(result) => format!("OwnSettingReply {}", outcome(result)),
         Message::EvictionAck(_) => "EvictionAck".to_owned(),
         Message::Secrets(_) => "Secrets".to_owned(),
+        Message::Health(_) => "Health".to_owned(),
         Message::ReplayQuery => "ReplayQuery".to_owned(),
         Message::ReplayReply(_) => "ReplayReply".to_owned(),
     }

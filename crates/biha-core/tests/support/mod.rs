@@ -364,6 +364,7 @@ pub fn kind(message: &Message) -> &'static str {
         Message::OwnSettingReply(_) => "own_setting_reply",
         Message::EvictionAck(_) => "eviction_ack",
         Message::Secrets(_) => "secrets",
+        Message::Health(_) => "health",
         Message::ReplayQuery => "replay_query",
         Message::ReplayReply(_) => "replay_reply",
     }

@@ -42,6 +42,7 @@ impl Kind {
             | Message::ReplayReply(_)
             | Message::Event(_)
             | Message::Secrets(_)
+            | Message::Health(_)
             | Message::LeaderWal(_) => Kind::Plain,
         }
     }

@@ -2,9 +2,25 @@
 
 use super::{lines, setting, setting_line};
 
+const KEPT: &str = "kept from biha";
+const FORMER: &[u8] = b"; it was: ";
+
 /// Writes a setting that a server keeps when it leaves biha.
 pub fn keep_setting(text: &[u8], name: &str, value: &str) -> Vec<u8> {
-    replace_setting(text, name, value, "kept from biha")
+    replace_setting(text, name, value, KEPT)
+}
+
+/// Undoes [`keep_setting`].
+pub fn forget_setting(text: &[u8], name: &str) -> Vec<u8> {
+    let mut new = Vec::new();
+    for (line, shown) in lines(text) {
+        let is_named = setting(&shown).is_some_and(|(found, _)| found == name);
+        match line.windows(KEPT.len()).rposition(|part| part == KEPT.as_bytes()).filter(|_| is_named) {
+            Some(at) => new.extend(line[at + KEPT.len()..].strip_prefix(FORMER).unwrap_or_default()),
+            None => new.extend(line),
+        }
+    }
+    new
 }
 
 /// Gives a setting another value, with a comment that says why.
@@ -37,7 +53,7 @@ fn put(text: &[u8], name: &str, new_line: &[u8]) -> Vec<u8> {
     let mut new = Vec::new();
     for (n, (line, _)) in all.into_iter().enumerate() {
         if n == last {
-            new.extend([new_line, b"; it was: "].concat());
+            new.extend([new_line, FORMER].concat());
         }
         new.extend(line);
     }

@@ -19,11 +19,20 @@ pub use auto::clean_auto_conf;
 pub use biha::{BihaConf, CLUSTER_FILE as CLUSTER_CONF_FILE, FILE as BIHA_CONF_FILE, insert_before_includes};
 pub use hba::{FILE as HBA_COPY_FILE, admits_members, block as hba_block, insert_hba, remove_hba};
 pub use include::{include_line, insert_include, remove_include};
-pub use kept::{copy_setting, keep_setting, replace_setting};
+pub use kept::{copy_setting, forget_setting, keep_setting, replace_setting};
 pub use libraries::{items, lists_biha, with_biha_first, without_biha};
 pub use parameters::{Change, Parameters, RULE_FILES, Role};
 pub use per_node::is_per_node;
 pub use sources::{Source, sources};
+
+/// The limits that a standby needs at least as high as its primary: each name in pg_waldump and pg_controldata, and the setting.
+pub const STANDBY_LIMITS: [(&str, &str); 5] = [
+    ("max_connections", "max_connections"),
+    ("max_worker_processes", "max_worker_processes"),
+    ("max_wal_senders", "max_wal_senders"),
+    ("max_prepared_xacts", "max_prepared_transactions"),
+    ("max_locks_per_xact", "max_locks_per_transaction"),
+];
 
 /// Settings that biha alone writes, at run time: no other file may set them.
 pub const MANAGED: [&str; 4] =

@@ -78,6 +78,17 @@ impl Parameters {
         self.values.insert((role, name.to_ascii_lowercase()), value.to_owned());
     }
 
+    /// The values for a server that accepts writes.
+    pub fn of_leader(&self) -> BTreeMap<&str, &str> {
+        let of = |wanted| {
+            self.values
+                .iter()
+                .filter(move |((role, _), _)| *role == wanted)
+                .map(|((_, name), value)| (name.as_str(), value.as_str()))
+        };
+        of(Role::All).chain(of(Role::Leader)).collect()
+    }
+
     pub fn reset(&mut self, role: Role, name: &str) {
         self.values.remove(&(role, name.to_ascii_lowercase()));
     }

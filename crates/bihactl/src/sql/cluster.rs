@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Error, Result};
 use biha_core::{Level, Mode, NodeId, NodeState, WhenUnavailable, commits_wait_for, commits_wait_for_sites};
+use biha_health::cluster::Rotation;
 
 use super::optional::can_call;
-use super::verification::RepairVerification;
-use super::{Client, Configuration, Login, NoAnswer, Rotation, Scheduled};
+
+use super::{Client, Configuration, Login, NoAnswer, Scheduled, read_rotation};
 use crate::interrupt;
 use crate::outcome::refused;
 
@@ -57,8 +58,6 @@ pub struct NodeView {
     pub replay_waits_for: Option<String>,
     /// The slots that it keeps for backup servers and other consumers; `None` if it was not asked, or does not know.
     pub kept_slots: Option<Vec<KeptSlot>>,
-    /// `None` if it was not asked, or does not know.
-    pub repair_verification: Option<RepairVerification>,
 }
 
 /// A replication slot of a consumer that is no member.
@@ -248,6 +247,20 @@ impl ClusterView {
         self.durability.as_ref().filter(|durability| durability.level > Level::Async)
     }
 
+    /// Adds what only the leader knows to a follower's view.
+    pub fn add_from_leader(&mut self, leaders: ClusterView) {
+        for node in &mut self.nodes {
+            let Some(seen) = leaders.node(node.id) else { continue };
+            (node.lag, node.replay_lag) = (seen.lag, seen.replay_lag);
+            (node.wal_source, node.round_trip) = (seen.wal_source, seen.round_trip);
+        }
+        (self.missing_wal, self.rotation) = (leaders.missing_wal, leaders.rotation);
+        // Only the leader knows of a change in progress, and of commits that have asked for less.
+        (self.lossless, self.lossless_why) = (leaders.lossless, leaders.lossless_why);
+        self.durability = leaders.durability.or(self.durability.take());
+        self.max_loss = leaders.max_loss;
+    }
+
     /// Is there a leader that accepts writes?
     pub fn writable(&self) -> bool {
         self.leader().is_some_and(|node| node.is_in(NodeState::LeaderRw))
@@ -299,16 +312,7 @@ pub fn read_cluster(client: &mut Client, login: &Login) -> Result<ClusterView> {
         // It may have ceased to lead a moment ago, so an error does not matter.
         && let Ok((leaders, false)) = read_view(&mut client)
     {
-        for node in &mut view.nodes {
-            let Some(seen) = leaders.node(node.id) else { continue };
-            (node.lag, node.replay_lag) = (seen.lag, seen.replay_lag);
-            (node.wal_source, node.round_trip) = (seen.wal_source, seen.round_trip);
-        }
-        (view.missing_wal, view.rotation) = (leaders.missing_wal, leaders.rotation);
-        // Only the leader knows of a change in progress, and of commits that have asked for less.
-        (view.lossless, view.lossless_why) = (leaders.lossless, leaders.lossless_why);
-        view.durability = leaders.durability.or(view.durability);
-        view.max_loss = leaders.max_loss;
+        view.add_from_leader(leaders);
     }
     Ok(view)
 }
@@ -320,7 +324,7 @@ pub fn read_view(client: &mut Client) -> Result<(ClusterView, bool)> {
     view.missing_wal = read_missing_wal(client)?;
     view.durability = read_durability(client)?;
     view.max_loss = read_max_loss(client)?;
-    view.rotation = Rotation::read(client)?;
+    view.rotation = read_rotation(client)?;
     let standby: bool = client.query_one("SELECT pg_is_in_recovery()", &[])?.get(0);
     if !standby {
         fill_lags(&mut view, client)?;
@@ -358,7 +362,6 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
             waiting_settings: None,
             replay_waits_for: None,
             kept_slots: None,
-            repair_verification: None,
         });
         view.term = view.term.max(row.get::<_, Option<i64>>(9).unwrap_or(0));
         view.leader = view.leader.or(row.get::<_, Option<i32>>(13).filter(|id| *id > 0));
@@ -482,11 +485,15 @@ fn leader_known_to(login: &Login) -> Result<Option<(Client, ClusterView)>> {
     Ok(Some((client, view)))
 }
 
-/// Asks every member that is online, all at once, what only it knows: which of its settings wait for a restart, which slots it
-/// keeps, and whether its repair is verified.
-pub fn ask_members(view: &mut ClusterView, login: &Login) {
+/// Asks every member that is online, all at once, what only it knows: which of its settings wait for a restart, and which slots it
+/// keeps. The members in `hung` are omitted.
+pub fn ask_members(view: &mut ClusterView, login: &Login, hung: &[(String, u16)]) {
     thread::scope(|scope| {
-        for node in view.nodes.iter_mut().filter(|node| node.online) {
+        for node in view
+            .nodes
+            .iter_mut()
+            .filter(|node| node.online && !hung.contains(&(node.host.clone(), node.port)))
+        {
             let login = login.at(&node.host, node.port);
             scope.spawn(move || {
                 // Of a member that does not answer nothing is shown.
@@ -503,7 +510,7 @@ fn ask(node: &mut NodeView, login: &Login) -> Result<()> {
         let sql = "SELECT greatest(pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn(), 0)::bigint";
         node.replay_lag = Some(lag + client.query_one(sql, &[])?.get::<_, i64>(0));
     }
-    node.repair_verification = RepairVerification::read(&mut client).ok();
+
     // Servers of older versions lack these settings.
     node.replay_waits_for =
         client.query_one("SELECT nullif(current_setting('biha.replay_waits_for', true), '')", &[])?.get(0);

@@ -9,6 +9,7 @@ use postgres::{Error, Row};
 use super::Client;
 use super::lossy_text::LossyText;
 use super::optional::{Answer, call, rows};
+use crate::conf::STANDBY_LIMITS;
 use crate::conf::{CLUSTER_CONF_FILE, Source};
 
 const SETTINGS: &str = "SELECT lower(name COLLATE \"C\"), current_setting(name), source, pending_restart FROM pg_settings WHERE context <> 'internal'";
@@ -154,6 +155,19 @@ impl Configuration {
     /// See [`StartSettings::still_held_back`].
     pub fn still_held_back(&self) -> Vec<&str> {
         self.start_settings().still_held_back()
+    }
+
+    /// Whether the files lower a limit that a standby needs at least as high as its leader.
+    pub fn has_lowered_limit(&self) -> bool {
+        let is_lowered = |name: &str| {
+            let running = &self.settings.as_ref().ok()?.get(name)?.value;
+            let wanted = self.last_line(name)?.value.parse().ok()?;
+            Some(
+                if name == "max_worker_processes" { biha_core::effective_workers(wanted) } else { wanted }
+                    < running.parse().ok()?,
+            )
+        };
+        STANDBY_LIMITS.iter().any(|(_, name)| is_lowered(name) == Some(true))
     }
 
     /// The settings that a restart of this server would change.

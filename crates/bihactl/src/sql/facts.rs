@@ -1,16 +1,17 @@
 //! What `bihactl doctor` asks each server.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use biha_core::Millis;
+use biha_health::checks::incomplete;
 use postgres::{Error, Row};
 
-use super::databases::Databases;
+use super::health::{self, Health};
 use super::lossy_text::LossyText;
 use super::optional::{Answer, call, first, first_line, one, rows, why};
-use super::verification::{LastVerification, RepairVerification};
-use super::{Client, ClusterView, Configuration, Connections, READING, Service, read_view};
+
+use super::{Client, ClusterView, Configuration, READING, read_view};
 use crate::wal::check::EVENT;
 
 /// The answers of one server. Each question can fail independently: a user may lack a right, and an older cluster a function.
@@ -20,20 +21,9 @@ pub struct ServerFacts {
     pub view: Answer<ClusterView>,
     /// Is its server a standby?
     pub in_recovery: Answer<bool>,
-    /// On the leader: whether it serves its clients.
-    pub service: Answer<Service>,
-    pub databases: Answer<Databases>,
-    pub connections: Answer<Connections>,
+    pub health: Answer<Health>,
     /// The background workers that `pg_stat_activity` shows, without those of parallel queries.
     pub visible_workers: Answer<i32>,
-    /// The database with the oldest transaction ID or multixact ID, and the age of that ID.
-    pub oldest_database: Answer<(String, i32)>,
-    /// The pages that a process could not read, and that are still corrupt.
-    pub corrupt_pages: Answer<Vec<String>>,
-    /// What the loss of each member would do.
-    pub losses: Answer<Vec<Loss>>,
-    /// Why it is in NODE_ERROR, if it is.
-    pub trouble: Answer<Option<Trouble>>,
     /// How its clock differs from that of this machine.
     pub clock: Answer<Clock>,
     /// `None` until a gap has been measured.
@@ -47,54 +37,22 @@ pub struct ServerFacts {
     pub configuration: Configuration,
     /// For each other member why this one could not log in there; `None` if it could.
     pub logins: Answer<BTreeMap<i32, Option<String>>>,
-    /// Free space on the server's disks.
-    pub free_space: Answer<FreeSpace>,
-    /// The directory, the free bytes and the size of each file system that is nearly full.
-    pub low_disks: Answer<Vec<(String, i64, i64)>>,
-    /// When its certificate for the control channel expires, in seconds since 1970; `None` if it uses none.
-    pub certificate_end: Answer<Option<u64>>,
     /// Files in the data directory that the server cannot read; empty if there are none.
     pub unreadable_files: Answer<String>,
     /// Databases whose order of text depends on the operating system.
     pub collations: Answer<Vec<Collation>>,
     /// The extensions that are installed on its machine.
     pub extensions: Answer<BTreeSet<String>>,
-    /// On a standby: the replay of WAL is paused.
-    pub replay_paused: Answer<bool>,
     /// Replication slots, without temporary ones.
     pub slots: Answer<Vec<Slot>>,
-    /// The WAL file that the last attempt to archive failed with; `None` if it succeeded.
-    pub archive_failure: Answer<Option<String>>,
     /// How archive_command fails for a file that it has archived; `None` if it succeeds.
     pub archive_refusal: Answer<Option<String>>,
     /// How many timeline numbers elections have left out in the last week.
     pub timelines_left_out: Answer<i64>,
     /// When `bihactl verify-wal` was last run there, and its result; `None` if it never was.
     pub wal_check: Answer<Option<(String, String)>>,
-    pub last_verification: Answer<Option<LastVerification>>,
-    pub repair_verification: Answer<RepairVerification>,
-    /// Prepared transactions with their age in seconds.
-    pub prepared: Answer<Vec<(String, f64)>>,
     /// Functions that pg_rewind needs and the members may not call.
     pub missing_rights: Answer<Vec<String>>,
-}
-
-/// What the loss of a member would do.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Loss {
-    pub id: i32,
-    /// Would the cluster accept writes afterwards?
-    pub takes_writes: bool,
-    /// The same in words, with the reason.
-    pub result: String,
-}
-
-/// Why a node is in NODE_ERROR.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Trouble {
-    /// The type of the error with its message.
-    pub text: String,
-    pub advice: String,
 }
 
 /// A node's row of `biha.heartbeat_gaps()`.
@@ -136,17 +94,6 @@ pub struct Settings {
     pub waiting: Vec<String>,
 }
 
-/// Free space on a server's disks, in bytes.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct FreeSpace {
-    pub data_directory: String,
-    /// Free there.
-    pub data: u64,
-    /// Free where pg_wal is.
-    pub wal: u64,
-    pub wal_size: u64,
-}
-
 /// The version of a database's collation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Collation {
@@ -161,23 +108,11 @@ pub struct Collation {
 pub struct Slot {
     pub name: String,
     pub logical: bool,
-    pub active: bool,
-    /// reserved, extended, unreserved or lost; `None` if it keeps no WAL.
-    pub wal_status: Option<String>,
-    /// Bytes that may be written until it loses WAL; `None` if there is no limit.
-    pub safe: Option<i64>,
-    /// Bytes of WAL that it keeps.
-    pub kept: i64,
+    pub is_lost: bool,
     /// Does the slot survive a failover?
     pub failover: bool,
     /// On a follower: is it the copy of a slot of the leader, PostgreSQL's or biha's?
     pub copy: bool,
-    /// Seconds until the slot is invalidated unless its consumer resumes; `None` if unknown.
-    pub seconds_left: Option<i64>,
-    /// For how many transactions it keeps dead rows of tables; `None` if it keeps none.
-    pub xmin_age: Option<i32>,
-    /// The same for the system catalogs.
-    pub catalog_xmin_age: Option<i32>,
 }
 
 impl ServerFacts {
@@ -188,34 +123,17 @@ impl ServerFacts {
     }
 
     /// Queries the server. After one query has timed out, no more are sent.
-    pub fn read(client: &mut Client) -> ServerFacts {
+    pub fn read(client: &mut Client, timeout: Duration) -> ServerFacts {
         let view = read_view(client).map(|(view, _)| view).map_err(|e| root_cause(&e));
         let in_recovery = one(client, "SELECT pg_is_in_recovery()", |row| row.try_get(0));
         let statistics = require_role(client, "pg_read_all_stats");
-        let service = match (&view, &in_recovery) {
-            (Ok(view), Ok(false)) => Service::read(client, view).map_err(|e| root_cause(&e)),
-            _ => Err("it does not lead".to_owned()),
-        };
+        let health =
+            view.clone().and_then(|view| check_health(client, &view, timeout).map_err(|e| root_cause(&e)));
         ServerFacts {
-            databases: match &service {
-                Ok(service) => Ok(service.databases.clone()),
-                Err(_) => Databases::read(client).map_err(|e| root_cause(&e)),
-            },
-            service,
+            health,
             view,
             in_recovery,
-            connections: statistics
-                .clone()
-                .and_then(|()| Connections::read(client).map_err(|e| root_cause(&e))),
             visible_workers: statistics.and_then(|()| one(client, WORKERS, |row| row.try_get(0))),
-            oldest_database: one(client, OLDEST_DATABASE, |row| {
-                Ok((row.try_get::<_, LossyText>(0)?.0, row.try_get(1)?))
-            }),
-            corrupt_pages: call(client, "biha.damaged_blocks(boolean)", CORRUPT_PAGES, |row| row.try_get(0)),
-            losses: call(client, "biha.resilience()", LOSSES, |row| {
-                Ok(Loss { id: row.try_get(0)?, takes_writes: row.try_get(1)?, result: row.try_get(2)? })
-            }),
-            trouble: one(client, TROUBLE, trouble),
             clock: clock(client),
             heartbeat_gaps: heartbeat_gaps(client),
             versions: one(client, VERSIONS, versions),
@@ -224,11 +142,6 @@ impl ServerFacts {
             configuration: Configuration::read(client),
             logins: call(client, "biha.check_logins()", LOGINS, |row| Ok((row.try_get(0)?, row.try_get(1)?)))
                 .map(BTreeMap::from_iter),
-            low_disks: call(client, "biha.disk_usage()", LOW_DISKS, |row| {
-                Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?))
-            }),
-            free_space: call(client, "biha.free_space()", FREE_SPACE, free_space).and_then(first),
-            certificate_end: certificate_end(client),
             unreadable_files: one(client, UNREADABLE, |row| row.try_get(0)),
             collations: rows(client, COLLATIONS, |row| {
                 Ok(Collation {
@@ -238,15 +151,10 @@ impl ServerFacts {
                 })
             }),
             extensions: rows(client, EXTENSIONS, |row| row.try_get(0)).map(BTreeSet::from_iter),
-            replay_paused: one(client, REPLAY_PAUSED, |row| row.try_get(0)),
             slots: slots(client),
-            archive_failure: one(client, ARCHIVE_FAILURE, |row| row.try_get(0)),
             archive_refusal: run_check(client, "biha.check_archive_command()", "biha.archive_refusal"),
             timelines_left_out: one(client, TIMELINES_LEFT_OUT, |row| row.try_get(0)),
             wal_check: last_wal_check(client),
-            last_verification: LastVerification::read(client),
-            repair_verification: RepairVerification::read(client),
-            prepared: rows(client, PREPARED, |row| Ok((row.try_get(0)?, row.try_get(1)?))),
             missing_rights: missing_rights(client),
         }
     }
@@ -254,9 +162,6 @@ impl ServerFacts {
 
 const MANAGERS: &str = "BIHA_CLUSTER_MANAGEMENT_ROLE";
 
-const LOSSES: &str = "SELECT lost_id, takes_writes, result FROM biha.resilience() ORDER BY lost_id";
-const TROUBLE: &str =
-    "SELECT type, coalesce(message, ''), coalesce(what_to_do, '') FROM biha.error_details()";
 /// The history file of a number that was left out is shorter than any that PostgreSQL writes (`src/wal/history.rs`).
 const TIMELINES_LEFT_OUT: &str = "\
 SELECT count(*) FROM pg_ls_waldir()
@@ -273,21 +178,9 @@ const WORKERS: &str = "\
 SELECT count(*)::int FROM pg_stat_activity
 WHERE backend_type NOT IN ('client backend', 'parallel worker', 'autovacuum launcher', 'autovacuum worker', 'background writer',
                            'checkpointer', 'archiver', 'startup', 'walreceiver', 'walsender', 'walwriter', 'walsummarizer',
-                           'slotsync worker', 'io worker')";
-const OLDEST_DATABASE: &str = "\
-SELECT datname::text, greatest(age(datfrozenxid), mxid_age(datminmxid)) FROM pg_database ORDER BY 2 DESC LIMIT 1";
-const CORRUPT_PAGES: &str =
-    "SELECT format('block %s of %s: %s', block, path, damage) FROM biha.damaged_blocks(false)";
+                           'slotsync worker', 'io worker', 'biha checks', 'biha database check')";
 const LOGINS: &str = "SELECT id, error FROM biha.check_logins()";
 const SETTINGS: &str = "SELECT name, coalesce(setting, ''), pending_restart FROM pg_settings";
-const LOW_DISKS: &str = "SELECT directory, free_bytes, total_bytes FROM biha.disk_usage() WHERE low";
-const FREE_SPACE: &str = "\
-SELECT data.directory, data.free_bytes, wal.free_bytes, (SELECT coalesce(sum(size), 0)::bigint FROM pg_ls_waldir())
-FROM biha.free_space() data, biha.free_space() wal
-WHERE data.holds = 'data' AND wal.holds = 'wal'";
-const CERTIFICATE: &str = "\
-SELECT CASE WHEN current_setting('biha.use_ssl', true)::bool
-            THEN pg_read_binary_file(current_setting('biha.ssl_certificate')) END";
 const UNREADABLE: &str = "SELECT coalesce(current_setting('biha.unreadable_files', true), '')";
 const COLLATIONS: &str = "\
 SELECT datname::text, datcollversion, pg_database_collation_actual_version(oid)
@@ -295,26 +188,14 @@ FROM pg_database
 WHERE datallowconn AND datcollversion IS NOT NULL AND pg_database_collation_actual_version(oid) IS NOT NULL
 ORDER BY datname";
 const EXTENSIONS: &str = "SELECT name::text FROM pg_available_extensions";
-/// CASE, because a server that leads may not be asked.
-const REPLAY_PAUSED: &str =
-    "SELECT CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END";
 /// Through jsonb, because `failover` and `synced` exist since PostgreSQL 17.
 const SLOTS: &str = "\
-SELECT slot_name::text, slot_type = 'logical', active, wal_status, safe_wal_size,
-       coalesce(pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery()
-                                     THEN greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())
-                                     ELSE pg_current_wal_lsn() END, restart_lsn), 0)::bigint,
-       coalesce((to_jsonb(s) ->> 'failover')::bool, false), coalesce((to_jsonb(s) ->> 'synced')::bool, false),
-       age(xmin), age(catalog_xmin)
+SELECT slot_name::text, slot_type = 'logical', wal_status IS NOT DISTINCT FROM 'lost',
+       coalesce((to_jsonb(s) ->> 'failover')::bool, false), coalesce((to_jsonb(s) ->> 'synced')::bool, false)
 FROM pg_replication_slots s
 WHERE NOT temporary
 ORDER BY slot_name";
-const KEPT_SLOTS: &str = "SELECT name, seconds_left FROM biha.kept_slots() WHERE restart_lsn IS NOT NULL";
-const ARCHIVE_FAILURE: &str = "\
-SELECT CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity') THEN last_failed_wal END
-FROM pg_stat_archiver";
-const PREPARED: &str = "\
-SELECT gid, extract(epoch FROM clock_timestamp() - prepared)::float8 FROM pg_prepared_xacts ORDER BY prepared";
+const KEPT_SLOTS: &str = "SELECT name FROM biha.kept_slots() WHERE restart_lsn IS NOT NULL";
 const MISSING_RIGHTS: &str = "\
 SELECT function FROM unnest($1::text[]) function
 WHERE NOT has_function_privilege('biha_replication_user', 'pg_catalog.' || function, 'EXECUTE')";
@@ -365,12 +246,6 @@ fn last_wal_check(client: &mut Client) -> Answer<Option<(String, String)>> {
     Ok(checks.into_iter().next())
 }
 
-fn trouble(row: &Row) -> Result<Option<Trouble>, Error> {
-    let (kind, message, advice): (String, String, String) =
-        (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
-    Ok((kind != "NO_ERROR").then(|| Trouble { text: format!("{kind}: {message}"), advice }))
-}
-
 fn heartbeat_gaps(client: &mut Client) -> Answer<Option<HeartbeatGaps>> {
     let sql =
         "SELECT current_setting('biha.id')::int, longest_ms, observed_ms, outages FROM biha.heartbeat_gaps()";
@@ -417,47 +292,33 @@ fn settings(rows: Vec<(String, String, bool)>) -> Settings {
     Settings { values: rows.into_iter().map(|(name, value, _)| (name, value)).collect(), waiting }
 }
 
-fn free_space(row: &Row) -> Result<FreeSpace, Error> {
-    let bytes = |column| Ok::<_, Error>(u64::try_from(row.try_get::<_, i64>(column)?).unwrap_or(0));
-    Ok(FreeSpace { data_directory: row.try_get(0)?, data: bytes(1)?, wal: bytes(2)?, wal_size: bytes(3)? })
-}
-
-fn certificate_end(client: &mut Client) -> Answer<Option<u64>> {
-    let pem =
-        call(client, "pg_read_binary_file(text)", CERTIFICATE, |row| row.try_get::<_, Option<Vec<u8>>>(0));
-    let Some(pem) = pem.and_then(first)? else { return Ok(None) };
-    let end = biha_io::certificate_end(&pem).map_err(|e| e.to_string())?;
-    end.map(Some).ok_or_else(|| "the certificate has no expiry date".to_owned())
-}
-
-fn slot(row: &Row) -> Result<Slot, Error> {
-    Ok(Slot {
-        name: row.try_get(0)?,
-        logical: row.try_get(1)?,
-        active: row.try_get(2)?,
-        wal_status: row.try_get(3)?,
-        safe: row.try_get(4)?,
-        kept: row.try_get(5)?,
-        failover: row.try_get(6)?,
-        copy: row.try_get(7)?,
-        seconds_left: None,
-        xmin_age: row.try_get(8)?,
-        catalog_xmin_age: row.try_get(9)?,
+fn slots(client: &mut Client) -> Answer<Vec<Slot>> {
+    // A cluster that was not updated yet has no such function.
+    let kept: Vec<String> =
+        call(client, "biha.kept_slots()", KEPT_SLOTS, |row| row.try_get(0)).unwrap_or_default();
+    rows(client, SLOTS, |row| {
+        let name = row.try_get(0)?;
+        Ok(Slot {
+            copy: row.try_get(4)? || kept.contains(&name),
+            name,
+            logical: row.try_get(1)?,
+            is_lost: row.try_get(2)?,
+            failover: row.try_get(3)?,
+        })
     })
 }
 
-fn slots(client: &mut Client) -> Answer<Vec<Slot>> {
-    let mut slots = rows(client, SLOTS, slot)?;
-    // A cluster that was not updated yet has no such function.
-    let kept = call(client, "biha.kept_slots()", KEPT_SLOTS, |row| {
-        Ok((row.try_get::<_, String>(0)?, row.try_get(1)?))
+/// Tries a session in every database, and allows a second for each.
+fn check_health(client: &mut Client, view: &ClusterView, timeout: Duration) -> anyhow::Result<Health> {
+    let databases: i64 = client.query_one("SELECT count(*) FROM pg_database", &[])?.get(0);
+    client.set_timeout(timeout + Duration::from_secs(databases.unsigned_abs()))?;
+    let health = health::checked(client, view, u16::MAX).or_else(|error| {
+        let mut problems = health::listed(client, view)?;
+        problems.push(incomplete(&format!("the checks of a server are incomplete: {}", root_cause(&error))));
+        Ok(Health { problems, ..Health::default() })
     });
-    for (name, seconds_left) in kept.unwrap_or_default() {
-        if let Some(slot) = slots.iter_mut().find(|slot| slot.name == name) {
-            (slot.copy, slot.seconds_left) = (true, seconds_left);
-        }
-    }
-    Ok(slots)
+    client.set_timeout(timeout)?;
+    health
 }
 
 fn missing_rights(client: &mut Client) -> Answer<Vec<String>> {

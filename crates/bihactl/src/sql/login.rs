@@ -298,17 +298,18 @@ impl Login {
     }
 
     fn saved_password(&self, host: &str, port: u16) -> Option<String> {
-        if let Ok(password) = std::env::var("PGPASSWORD") {
+        if let Some(password) = std::env::var("PGPASSWORD").ok().filter(|password| !password.is_empty()) {
             return Some(password);
         }
         let file = self
             .options
             .passfile
             .clone()
-            .or_else(|| std::env::var_os("PGPASSFILE").map(PathBuf::from))
+            .or_else(|| std::env::var_os("PGPASSFILE").filter(|file| !file.is_empty()).map(PathBuf::from))
             .or_else(|| std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".pgpass")))?;
-        let host = if host.starts_with('/') { "localhost" } else { host };
-        passfile::lookup(&files::read_text(&file).ok()??, host, port, &self.dbname, &self.user)
+        let text = files::read_text(&file).ok()??;
+        let mut names = [host].into_iter().chain(host.starts_with('/').then_some("localhost"));
+        names.find_map(|host| passfile::lookup(&text, host, port, &self.dbname, &self.user))
     }
 }
 

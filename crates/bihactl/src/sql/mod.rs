@@ -4,18 +4,18 @@ mod client;
 mod cluster;
 mod configuration;
 mod conninfo;
-mod databases;
 mod facts;
+pub mod health;
 mod http;
 mod login;
 mod lossy_text;
 mod objects;
 mod optional;
 pub mod parameters;
+pub mod responsive;
 mod rotation;
 mod schedule;
 mod server_files;
-mod service;
 mod tls;
 pub mod verification;
 
@@ -33,10 +33,9 @@ pub use http::{HttpSetting, HttpSettings, read_http_settings};
 pub use login::{CLOSED_STANDBY, Login, MEMBER_USER, NoAnswer, Refusal, os_user};
 pub use objects::*;
 pub use optional::Answer;
-pub use rotation::Rotation;
+pub use rotation::read_rotation;
 pub use schedule::Scheduled;
 pub use server_files::ServerFiles;
-pub use service::{Connections, FailedProbe, Obstacle, Service};
 pub use tls::supports_channel_binding;
 
 /// A server's error with its detail and hint, as psql shows it.

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::lossy_text::LossyText;
 use super::optional::call;
-use super::{Answer, Client, SqlError};
+use super::{Client, SqlError};
 
 /// The result of a comparison, from the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -109,81 +109,12 @@ impl Request<'_> {
     }
 }
 
-/// The row of `biha.last_verification()`.
-#[derive(Clone, Debug)]
-pub struct LastVerification {
-    /// Seconds since 1970.
-    pub finished_at: i64,
-    pub age_seconds: i64,
-    pub result: Comparison,
-    pub detail: String,
-}
-
-impl LastVerification {
-    /// A warning if the last comparison that this server knows of has found a difference.
-    pub fn warning(client: &mut Client) -> Option<String> {
-        let last = Self::read(client).ok()?.filter(|last| last.result == Comparison::Different)?;
-        Some(format!(
-            "the last verification found different data, so run \"bihactl verify\": {}",
-            last.detail
-        ))
-    }
-
-    /// `None` if the data has never been compared.
-    pub fn read(client: &mut Client) -> Answer<Option<LastVerification>> {
-        const QUERY: &str = "\
-SELECT extract(epoch FROM finished_at)::bigint, greatest(extract(epoch FROM now() - finished_at), 0)::bigint, result, detail
-FROM biha.last_verification()";
-        let mut rows = call(client, "biha.last_verification()", QUERY, |row| {
-            Ok(LastVerification {
-                finished_at: row.try_get(0)?,
-                age_seconds: row.try_get(1)?,
-                result: Comparison::parse(row.try_get("result")?),
-                detail: text(row, "detail")?.unwrap_or_default(),
-            })
-        })?;
-        Ok(rows.pop())
-    }
-}
-
-/// The row of `biha.repair_verification()`, with its detail.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RepairVerification {
-    NotNeeded,
-    Pending,
-    NotVerified(String),
-    Verified(String),
-    Failed(String),
-}
-
-impl RepairVerification {
-    pub fn read(client: &mut Client) -> Answer<RepairVerification> {
-        let query = "SELECT state, detail FROM biha.repair_verification()";
-        let mut rows = call(client, "biha.repair_verification()", query, |row| {
-            let detail = text(row, "detail")?.unwrap_or_default();
-            Ok(match row.try_get("state")? {
-                "not needed" => Self::NotNeeded,
-                "pending" => Self::Pending,
-                "verified" => Self::Verified(detail),
-                "failed" => Self::Failed(detail),
-                _ => Self::NotVerified(detail),
-            })
-        })?;
-        Ok(rows.pop().unwrap_or(Self::NotNeeded))
-    }
-
-    /// Whether the node's data is in doubt.
-    pub fn is_doubtful(&self) -> bool {
-        !matches!(self, Self::NotNeeded | Self::Verified(_))
-    }
-
-    pub fn describe(&self) -> String {
-        match self {
-            Self::NotNeeded => "no repair awaits verification".to_owned(),
-            Self::Pending => "the verification of its repair is pending".to_owned(),
-            Self::NotVerified(why) => format!("its repair is not verified: {why}"),
-            Self::Verified(what) => format!("its repair is verified: {what}"),
-            Self::Failed(what) => format!("its data differs after a repair: {what}"),
-        }
-    }
+/// A warning if the last comparison that this server knows of has found a difference.
+pub fn known_difference(client: &mut Client) -> Option<String> {
+    let query = "SELECT detail FROM biha.last_verification() WHERE result = 'different'";
+    let detail = call(client, "biha.last_verification()", query, |row| text(row, "detail"))
+        .ok()?
+        .pop()?
+        .unwrap_or_default();
+    Some(format!("the last verification found different data, so run \"bihactl verify\": {detail}"))
 }

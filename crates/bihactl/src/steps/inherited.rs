@@ -1,9 +1,14 @@
 //! What becomes of a member's settings in a restored or cloned copy, and what the operator must set again.
 
+use std::path::Path;
+
 use anyhow::Result;
 use biha_core::parameters::{Exclusion, exclusion};
 
-use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, setting};
+use crate::conf::{
+    BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, Parameters, forget_setting, keep_setting, setting,
+    without_biha,
+};
 use crate::datadir::DataDir;
 use crate::{files, report, ui};
 
@@ -41,6 +46,21 @@ impl Inherited {
             conf.names().into_iter().filter(|name| name.starts_with("biha.") && !IDENTITY.contains(name));
         let dropped = dropped.map(str::to_owned).filter(|name| !parameters.contains(name)).collect();
         Ok(Inherited { parameters, dropped })
+    }
+
+    /// Replaces the backup's parameters in postgresql.conf by the leader's parameters of the time that a recovery has reached.
+    pub fn update(&mut self, config_file: &Path, reached: &Parameters) -> Result<()> {
+        let values = reached.of_leader();
+        let mut text = files::read(config_file)?.unwrap_or_default();
+        for name in self.parameters.iter().map(String::as_str).chain(values.keys().copied()) {
+            text = forget_setting(&text, name);
+        }
+        for (&name, &value) in values.iter().filter(|(name, _)| !name.starts_with("biha.")) {
+            let value = if name == "shared_preload_libraries" { &without_biha(value) } else { value };
+            text = keep_setting(&text, name, value);
+        }
+        self.parameters = values.into_keys().map(str::to_owned).collect();
+        files::replace(config_file, &text, 0o600)
     }
 
     /// Names what the new server lacks. `disabled` are the settings that bihactl overrides in postgresql.auto.conf.

@@ -28,6 +28,7 @@ use crate::ui;
 use crate::undo::Undo;
 
 pub use filesteps::wipe;
+pub use progress::ProgressMonitor;
 pub use server::{PrivateServer, Recovery, local_login, start_server, stop, warn_of_unlogged_tables};
 pub use start_check::{next_settings, start_errors, try_start};
 

@@ -115,6 +115,11 @@ impl PrivateServer {
         self.directory.path().join("log")
     }
 
+    /// The last lines of its log.
+    pub fn log_tail(&self) -> String {
+        tail(&self.log())
+    }
+
     fn launch(&self, timeout: Duration, more: &[String]) -> Result<()> {
         let libraries = without_biha(&self.server.setting("shared_preload_libraries")?);
         self.launch_with(
@@ -412,7 +417,8 @@ impl Work {
                 }
                 Err(e) => format!("not reachable: {e:#}"),
             };
-            if datadir::running(&self.server.pgdata)?.is_none() {
+            if expect_running(&self.server.pgdata).is_err() {
+                interrupt::check()?;
                 bail!("the server has stopped; its log says:\n{}", tail(&self.log));
             }
             if !progress.poll()? {

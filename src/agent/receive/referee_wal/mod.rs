@@ -3,6 +3,7 @@
 //! disk, before the end of the WAL is read.
 
 mod received;
+mod removed;
 
 use std::fs::{self, File};
 use std::process::Stdio;
@@ -16,6 +17,7 @@ use biha_core::{HistoryEntry, Mode, NodeId, Order, OrderId, OrderResult, Positio
 use pgrx::{log, warning};
 
 use self::received::ReceivedWal;
+use self::removed::RemovedWal;
 use super::copied_wal::read_history;
 use super::receiver::AWAIT_END_POLL;
 use crate::agent::handover;
@@ -55,6 +57,7 @@ pub struct RefereeWal {
     /// Where the WAL ended when it was last read.
     end: Option<Position>,
     trimmed_at: Instant,
+    removed: RemovedWal,
 }
 
 impl RefereeWal {
@@ -70,6 +73,7 @@ impl RefereeWal {
             has_compared: false,
             end: None,
             trimmed_at: now,
+            removed: RemovedWal::load(),
         }
     }
 
@@ -207,6 +211,7 @@ impl RefereeWal {
         let slot = slot.each_ref().map(String::as_str);
         let at = position_of(leader, &slot, || is_superseded(id))?;
         self.end = None;
+        self.removed.note(at.lsn);
         self.wal.start_over(at).map_err(|e| format!("could not remove the received WAL: {e}"))?;
         log!("removed all received WAL, to continue with node {leader}'s from {at}");
         lifecycle::note_repair(Repaired::Recloned);
@@ -237,13 +242,17 @@ impl RefereeWal {
             self.trimmed_at = Instant::now();
             let slowest = needed_by_slowest(status);
             match self.wal.trim(Trim { end, slowest, limit: xlog::max_slot_wal_keep_size() }) {
-                Ok(Some(removed)) if slowest.is_none_or(|flushed| flushed.lsn < removed) => warning!(
-                    "removed the WAL before {removed} because of max_slot_wal_keep_size, although a data node may still need it"
-                ),
+                Ok(Some(removed)) if slowest.is_none_or(|flushed| flushed.lsn < removed) => {
+                    self.removed.note(removed);
+                    warning!(
+                        "removed the WAL before {removed} because of max_slot_wal_keep_size, although a data node may still need it"
+                    );
+                }
                 Ok(_) => {}
                 Err(error) => warning!("could not remove old WAL: {error}"),
             }
         }
+        self.removed.maintain(status);
     }
 
     fn publish(&self, is_receiving: bool) {

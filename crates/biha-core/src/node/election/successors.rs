@@ -16,6 +16,10 @@ impl Node {
     pub fn others_could_lead(&self) -> bool {
         // Whoever does not lead may have missed the newest configuration.
         let Role::Leader(leader) = &self.role else { return true };
+        // The target is elected with this node's vote, even if the other voters are no quorum.
+        if leader.ongoing_handover.is_some() {
+            return true;
+        }
         // As long as no quorum has the newest configuration, the others may elect by an older one.
         let unsettled = leader.change.as_ref().filter(|change| !change.is_on_quorum());
         let older = unsettled.into_iter().flat_map(|change| &change.old);

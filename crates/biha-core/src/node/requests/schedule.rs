@@ -32,6 +32,13 @@ impl Node {
                     schedule.put(task.operation(), Some(Job { at, task, progress: None }));
                 }
             },
+            ScheduleEdit::AddSwitchoverFrom(_, _, leader) if !config.members.contains_key(&leader) => {
+                return Err(not_a_member(leader));
+            }
+            ScheduleEdit::AddSwitchoverFrom(at, task, leader) => {
+                config = self.config_with_edit(ScheduleEdit::Add(at, task))?;
+                config.settings.switchover_from = Some((at, leader));
+            }
             ScheduleEdit::Cancel(operation) => {
                 let Some(job) = schedule.job(operation) else {
                     return Err(CommandError::Failed(format!("no {} is scheduled", operation.name())));
@@ -53,6 +60,9 @@ impl Node {
                 let job = job.map(|(job, progress)| Job { progress: Some(progress), ..job.clone() });
                 schedule.put(operation, job);
             }
+        }
+        if config.settings.schedule.job(Operation::Switchover).is_none() {
+            config.settings.switchover_from = None;
         }
         self.check_readers(&config)?;
         Ok(config)

@@ -1,5 +1,6 @@
 //! Commands for the maintenance of a running cluster, and for emergencies.
 
+pub mod acknowledge;
 pub mod drill;
 pub mod encryption;
 mod member;

@@ -20,6 +20,7 @@ use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, items, setting_li
 use crate::datadir::{self, Content, DataDir, control};
 use crate::local_server::{LocalServer, debian, service};
 use crate::outcome::refused;
+use crate::sql::responsive::Dialer;
 use crate::sql::{Client, ClusterView, Login, NodeView, describe, read_view};
 use crate::tools::{plain_command, run_through};
 use crate::undo::Undo;
@@ -293,7 +294,7 @@ pub fn is_off(pgdata: &Path) -> bool {
 /// The member that accepts writes without biha, if there is one.
 pub fn plain_member<'a>(view: &'a ClusterView, login: &Login) -> Option<&'a NodeView> {
     view.nodes.iter().find(|node| {
-        let client = login.at(&node.host, node.port).connect_within(QUERY_TIMEOUT);
+        let client = Dialer::default().connect(&login.at(&node.host, node.port), QUERY_TIMEOUT);
         client.is_ok_and(|mut client| matches!(ask(&mut client), Seen::Plain))
     })
 }

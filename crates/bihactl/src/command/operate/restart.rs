@@ -1,5 +1,6 @@
 //! `bihactl restart`: the servers of a cluster one after the other, while clients continue to work.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -11,7 +12,7 @@ use super::switchover;
 use crate::command::connect::{self, Connect};
 use crate::outcome::refused;
 use crate::sql::{
-    Client, ClusterView, Configuration, Login, NodeView, Scheduled, SqlError, describe, is_loss,
+    Client, ClusterView, Configuration, Login, NodeView, Scheduled, SqlError, describe, health, is_loss,
     require_leader,
 };
 use crate::{interrupt, render, report, ui};
@@ -25,11 +26,17 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of the trial start that precedes a restart.
 const TRIAL_START_TIMEOUT: Duration = Duration::from_secs(35);
 
+/// How long a restarted server may fail the service test. Within this time it takes harmful cluster parameters back.
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub const LOWERED_LIMITS: &str = "a rolling restart does not apply a lower max_connections or related limit, because a standby needs its \
+                                  leader's value. Stop all nodes, the leader last, and start them again; see docs/maintenance.md";
+
 /// Perform a rolling restart of the cluster.
 ///
 /// Use it for a new minor version of PostgreSQL or biha, or for a setting that needs a restart. Each follower is
 /// restarted and must catch up with the leader. A final switchover restarts the old leader and is the only interruption
-/// of writes. If a node does not come back, the command stops.
+/// of writes. The command stops at a node that does not come back, stream, admit the members and answer HTTP.
 #[derive(Debug, Args)]
 pub struct Restart {
     /// How to reach the cluster.
@@ -68,7 +75,10 @@ pub fn run(args: &Restart) -> Result<()> {
         return result;
     }
     let login = connect::login(&args.connect)?;
-    let (client, view) = connect::leader(&args.connect, &login)?;
+    let (mut client, view) = connect::leader(&args.connect, &login)?;
+    if Configuration::read(&mut client).has_lowered_limit() {
+        ui::note(LOWERED_LIMITS);
+    }
     refuse_beside_scheduled(client)?;
     let mut followers = followers(&view, args.id)?;
     let rolling = Rolling { login: &login, timeout: Duration::from_secs(args.timeout) };
@@ -223,6 +233,8 @@ enum Restarted {
 struct Server {
     started: String,
     version: String,
+    /// The parts of the service test that it fails, each with the reason.
+    failures: BTreeMap<String, String>,
 }
 
 struct Rolling<'a> {
@@ -240,7 +252,51 @@ impl Rolling<'_> {
     fn server(&self, node: &NodeView) -> Result<Server> {
         let sql = "SELECT pg_postmaster_start_time()::text, current_setting('server_version')";
         let row = self.connect(node)?.query_one(sql, &[])?;
-        Ok(Server { started: row.get(0), version: row.get(1) })
+        Ok(Server { started: row.get(0), version: row.get(1), failures: BTreeMap::new() })
+    }
+
+    /// As [`Rolling::server`], with the service test. Servers of earlier releases have no such test.
+    fn tested_server(&self, node: &NodeView) -> Result<Server> {
+        let mut client = self.connect(node)?;
+        client.set_timeout(SERVICE_TIMEOUT)?;
+        let rows = if health::is_supported(&mut client)? {
+            client.query("SELECT part, error FROM biha.check_service()", &[])?
+        } else {
+            Vec::new()
+        };
+        Ok(Server {
+            failures: rows.iter().map(|row| (row.get(0), row.get(1))).collect(),
+            ..self.server(node)?
+        })
+    }
+
+    /// Waits until a restarted server passes the parts of the service test that it passed before.
+    fn require_service(&self, node: &NodeView, before: &Server) -> Result<Server> {
+        let start = Instant::now();
+        let reason = loop {
+            let reason = match self.tested_server(node) {
+                Ok(mut now) => {
+                    now.failures.retain(|part, _| !before.failures.contains_key(part));
+                    if let Some(undone) = now.failures.remove("parameters") {
+                        break undone;
+                    }
+                    match now.failures.pop_first() {
+                        Some((_, reason)) => reason,
+                        None => return Ok(now),
+                    }
+                }
+                Err(error) => format!("{error:#}"),
+            };
+            if start.elapsed() >= SERVICE_TIMEOUT.min(self.timeout) {
+                break reason;
+            }
+            interrupt::pause(5 * POLL_INTERVAL)?;
+        };
+        Err(refused(format!(
+            "node {} has failed the test after its restart: {reason}\nHINT:  No further server was restarted. Correct the setting, or run \
+             \"bihactl settings rollback\"; then repeat the command.",
+            node.id
+        )))
     }
 
     /// Those of these nodes on which a setting waits for a restart.
@@ -272,7 +328,7 @@ impl Rolling<'_> {
 
     /// Restarts a follower, and waits until it has everything that the leader had written when it came back.
     fn restart(&self, leader: &NodeView, node: &NodeView) -> Result<Restarted> {
-        let before = self.server(node)?;
+        let before = self.tested_server(node)?;
         let mut client = self.connect(node)?;
         if client.query_one("SELECT to_regprocedure('biha.restart()') IS NULL", &[])?.get(0) {
             return Ok(Restarted::NotKnown);
@@ -297,7 +353,7 @@ impl Rolling<'_> {
         while start.elapsed() < self.timeout {
             match self.progress(leader, node, before, &mut goal) {
                 Ok(None) => {
-                    let now = self.server(node)?;
+                    let now = self.require_service(node, before)?;
                     let version = match now.version == before.version {
                         true => format!("PostgreSQL {}", now.version),
                         false => format!("PostgreSQL {}, was {}", now.version, before.version),
@@ -371,7 +427,7 @@ impl Rolling<'_> {
         };
         let old = leader(&view)?;
         let Some(target) = switchover::target(&view, to)? else { return Ok(()) };
-        let before = self.server(old)?;
+        let before = self.tested_server(old)?;
         ui::say(&format!("switching over from node {} to node {}", old.id, target.id));
         let start = Instant::now();
         switchover::switch_over(self.login, &mut client, &view, target, Default::default(), self.timeout)?;

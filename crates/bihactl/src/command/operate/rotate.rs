@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use biha_health::cluster::Rotation;
 use biha_io::secrets::Secret;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -10,7 +11,7 @@ use postgres::error::SqlState;
 
 use crate::command::connect::{self, Connect};
 use crate::outcome::refused;
-use crate::sql::{Client, Login, Rotation, SqlError, describe, find_leader, is_loss};
+use crate::sql::{Client, Login, SqlError, describe, find_leader, is_loss, read_rotation};
 use crate::{interrupt, report, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -98,7 +99,7 @@ fn wait(leader: Client, login: &Login, timeout: Duration) -> Result<Option<Rotat
     let mut client = Some(leader);
     let (mut last, mut since, mut is_printed) = (None, Instant::now(), false);
     loop {
-        let read = client.as_mut().context("no leader could be reached").and_then(Rotation::read);
+        let read = client.as_mut().context("no leader could be reached").and_then(read_rotation);
         match read {
             Ok(None) => return Ok(None),
             Ok(rotation) if rotation != last => (last, since, is_printed) = (rotation, Instant::now(), false),

@@ -24,7 +24,7 @@ use crate::conf::{clean_auto_conf, setting_line};
 use crate::datadir::{self, Content, DataDir};
 use crate::local_server::{LocalServer, debian};
 use crate::outcome::refused;
-use crate::sql::{describe, mode_name, os_user, superuser_session};
+use crate::sql::{Login, describe, mode_name, os_user, parameters, superuser_session};
 use crate::steps::inherited::{Inherited, Successor};
 use crate::steps::restore_mark::{FormerMember, Mark};
 use crate::steps::{self, PrivateServer};
@@ -456,7 +456,13 @@ impl Place<'_> {
             all = false;
         };
         let mut reached = self.recovery_result(dir, &private, mark.target_time.as_deref())?;
+        // A node applies the table itself. The backup may also be that of a server without biha.
+        let session = Login { dbname: "biha_db".to_owned(), ..private.login(&self.user)? };
+        let version = (self.purpose == Purpose::Look).then(|| parameters::current(&mut session.connect()?));
         private.stop()?;
+        if let Some(Ok(version)) = version {
+            mark.inherited.update(&server.config_file, &version.parameters)?;
+        }
         if all {
             reached.missing = missing(&reached, timeline, &archive)?;
         }

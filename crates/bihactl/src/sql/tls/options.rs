@@ -7,16 +7,12 @@ use std::{env, fs};
 use anyhow::{Context, Result, bail};
 use rustls::SupportedProtocolVersion;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 
 use super::verify::Trust;
 use crate::sql::Parameters;
-
-/// The system's trusted certificates on Debian, Red Hat and SUSE.
-const SYSTEM_ROOTS: [&str; 3] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/ca-bundle.pem"];
 
 /// The values of `sslmode`, from the weakest to the strongest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,6 +46,7 @@ pub struct TlsOptions {
     pub(super) omits_sni: bool,
     /// The protocol versions that must not be used.
     pub(super) excluded_versions: Vec<&'static SupportedProtocolVersion>,
+    uses_system_roots: bool,
     root_file: Option<PathBuf>,
     crl_file: Option<PathBuf>,
     certificate_file: Option<PathBuf>,
@@ -79,7 +76,8 @@ impl TlsOptions {
             requires_channel_binding: choice(parameters, "channel_binding", &bindings)? == Some(true),
             omits_sni: parameters.get("sslsni").is_some_and(|value| !value.starts_with('1')),
             excluded_versions: excluded.map(|(_, version)| version).collect(),
-            root_file: if uses_system_roots { system_roots() } else { file("sslrootcert", "root.crt") },
+            uses_system_roots,
+            root_file: file("sslrootcert", "root.crt"),
             crl_file: file("sslcrl", "root.crl"),
             certificate_file: file("sslcert", "postgresql.crt").filter(|_| sends_certificate != Some(false)),
             key_file: file("sslkey", "postgresql.key"),
@@ -96,19 +94,18 @@ impl TlsOptions {
         TlsOptions { mode: SslMode::Require, requires_channel_binding: true, ..TlsOptions::default() }
     }
 
-    /// What the server's certificate is verified against, if it is verified. libpq also verifies it in the modes below `require`,
-    /// which protects nothing, because an unencrypted connection is acceptable there.
+    /// What the server's certificate is verified against. As in libpq, it is verified in every mode if the root file exists.
     pub(super) fn trust(&self) -> Result<Option<Trust>> {
-        let file = match existing(&self.root_file) {
-            Some(file) if self.mode >= SslMode::Require => file,
+        let root_file = match existing(&self.root_file) {
+            _ if self.uses_system_roots => None,
+            Some(file) => Some(file.to_owned()),
             None if self.mode >= SslMode::VerifyCa => bail!(
                 "root certificate file \"{}\" does not exist\nHINT:  Name the file with sslrootcert or PGSSLROOTCERT.",
                 self.root_file.as_deref().unwrap_or(Path::new("root.crt")).display()
             ),
-            _ => return Ok(None),
+            None => return Ok(None),
         };
-        let crls = existing(&self.crl_file).map(read_pem::<CertificateRevocationListDer<'static>>);
-        Trust::new(read_pem(file)?, &crls.transpose()?.unwrap_or_default()).map(Some)
+        Ok(Some(Trust { root_file, crl_file: existing(&self.crl_file).map(Path::to_owned) }))
     }
 
     /// The client's certificate with its key. As in libpq, a missing certificate file is no error.
@@ -132,11 +129,6 @@ fn choice<T: Copy>(parameters: &Parameters, keyword: &str, choices: &[(&str, T)]
         let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
         format!("invalid {keyword} value \"{value}\"\nHINT:  Valid values are {}.", names.join(", "))
     })
-}
-
-fn system_roots() -> Option<PathBuf> {
-    let usual = || SYSTEM_ROOTS.map(PathBuf::from).into_iter().find(|file| file.exists());
-    env::var_os("SSL_CERT_FILE").map(PathBuf::from).or_else(usual)
 }
 
 fn existing(file: &Option<PathBuf>) -> Option<&Path> {

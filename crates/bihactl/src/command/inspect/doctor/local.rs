@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use super::checks::missing_include;
+use super::checks::{Obstacle, missing_include};
 use crate::checks::configuration::last_command_line;
 use crate::command::operate::off;
 use crate::conf;
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
-use crate::sql::Obstacle;
+
 use crate::steps::start_errors;
 
 /// What keeps the server in `pgdata` from running as a member; `None` if its files show no reason.

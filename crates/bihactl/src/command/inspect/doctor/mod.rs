@@ -1,6 +1,7 @@
 //! `bihactl doctor`: queries every member, and passes the answers to the checks.
 
 mod checks;
+mod endpoints;
 mod local;
 
 use std::collections::BTreeMap;
@@ -46,7 +47,7 @@ pub struct Doctor {
 
 /// Asks every member, and shows what is wrong.
 pub fn run(args: &Doctor) -> Result<()> {
-    let cluster = ask_any(args)?;
+    let cluster = ask_any(&args.connect)?;
     interrupt::check()?;
     let findings = examine(&cluster);
     ui::result(&if args.json {
@@ -60,17 +61,22 @@ pub fn run(args: &Doctor) -> Result<()> {
     }
 }
 
+/// The findings as `--json` prints them.
+pub fn findings(args: &Connect) -> Result<serde_json::Value> {
+    Ok(json(&examine(&ask_any(args)?)))
+}
+
 /// Asks the cluster through the server that the options name. If that is the one of a data directory, and it is down or has
 /// lost biha, the other members are tried that its files name.
-fn ask_any(args: &Doctor) -> Result<Answers> {
-    let options = connect::typed(&args.connect);
-    let error = match connect::login(&args.connect).and_then(|login| ask(&login, &options)) {
+fn ask_any(args: &Connect) -> Result<Answers> {
+    let options = connect::typed(args);
+    let error = match connect::login(args).and_then(|login| ask(&login, &options)) {
         Ok(cluster) => return Ok(cluster),
-        Err(error) => connect::explain(&args.connect, error),
+        Err(error) => connect::explain(args, error),
     };
     interrupt::check()?;
-    let is_named = args.connect.host.is_some() || args.connect.username.is_some();
-    let pgdata = args.connect.pgdata.as_deref().filter(|_| !is_named);
+    let is_named = args.host.is_some() || args.username.is_some();
+    let pgdata = args.pgdata.as_deref().filter(|_| !is_named);
     let Some((pgdata, files)) = pgdata.and_then(|pgdata| Some((pgdata, NodeFiles::read(pgdata)?))) else {
         return Err(error);
     };
@@ -101,7 +107,7 @@ fn ask(login: &Login, options: &str) -> Result<Answers> {
     let servers = thread::scope(|scope| {
         let others = view.nodes.iter().filter(|node| node.id != own);
         let asked: Vec<_> = others.map(|node| (node.id, scope.spawn(|| ask_at(login, node)))).collect();
-        let mut servers = BTreeMap::from([(own, Ok(ServerFacts::read(&mut client)))]);
+        let mut servers = BTreeMap::from([(own, Ok(ServerFacts::read(&mut client, QUERY_TIMEOUT)))]);
         for (id, thread) in asked {
             servers.insert(
                 id,
@@ -112,7 +118,14 @@ fn ask(login: &Login, options: &str) -> Result<Answers> {
         }
         servers
     });
-    Ok(Answers { view, servers, local_fault: None, user: login.user.clone(), options: options.to_owned() })
+    Ok(Answers {
+        endpoints: endpoints::try_all(&view, &servers),
+        view,
+        servers,
+        local_fault: None,
+        user: login.user.clone(),
+        options: options.to_owned(),
+    })
 }
 
 fn ask_at(login: &Login, node: &NodeView) -> Result<ServerFacts, Silence> {
@@ -124,7 +137,7 @@ fn ask_at(login: &Login, node: &NodeView) -> Result<ServerFacts, Silence> {
             other => Err(anyhow!("node {other} answers at its address, {}:{}", node.host, node.port)),
         }
     };
-    connected().map(|mut client| ServerFacts::read(&mut client)).map_err(|error| Silence {
+    connected().map(|mut client| ServerFacts::read(&mut client, QUERY_TIMEOUT)).map_err(|error| Silence {
         text: format!("{error:#}"),
         refusal: NoAnswer::refusals(&error).first().copied(),
     })

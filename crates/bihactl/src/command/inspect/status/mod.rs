@@ -1,7 +1,8 @@
 //! `bihactl status`.
 
+mod output;
 pub mod settle;
-mod verdict;
+mod state;
 
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -9,21 +10,21 @@ use std::time::Duration;
 use anyhow::{Error, Result, anyhow, bail};
 use clap::Args;
 
-use self::verdict::Verdict;
+use self::state::State;
 use crate::command::connect::{self, Connect};
 use crate::command::operate::off;
 use crate::outcome::refused;
-use crate::sql::{Client, ClusterView, Login, Scheduled, ask_members, read_cluster};
-use crate::{datadir, interrupt, render, ui};
+use crate::sql::Login;
+use crate::{datadir, interrupt, ui};
 
 /// How long a member may take to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Control sequence that clears the terminal.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// Show the members of a cluster, as the queried node sees them.
+/// Show the members of a cluster and its problems.
 ///
-/// Exit status 1 if no leader accepts writes, or with --wait if the cluster has not settled in time.
+/// Exit status 1 if clients cannot write, or with --wait if the cluster has not settled in time.
 #[derive(Debug, Args)]
 pub struct Status {
     /// How to reach the cluster.
@@ -57,9 +58,9 @@ pub fn run(args: &Status) -> Result<()> {
         if let Some(seconds) = args.wait {
             wait(args, &login, seconds)?;
         }
-        let (_, view, verdict) = read(args, &login, None).map_err(|e| explain(args, e))?;
-        ui::result(&text(&view, &verdict, args.json));
-        return verdict.into_result();
+        let state = State::read(&args.connect, &login).map_err(|e| explain(args, e))?;
+        ui::result(&text(args, &state));
+        return output::conclude(&state, &connect::typed(&args.connect));
     };
     if !(0.05..=86_400.0).contains(&seconds) {
         bail!("the interval of --watch must be between 0.05 and 86400 seconds");
@@ -75,8 +76,8 @@ fn wait(args: &Status, login: &Login, seconds: u32) -> Result<()> {
         return Ok(());
     }
     // If the server cannot be queried, that is among the unmet conditions.
-    if let Ok((_, view, verdict)) = read(args, login, None) {
-        ui::result(&text(&view, &verdict, args.json));
+    if let Ok(state) = State::read(&args.connect, login) {
+        ui::result(&text(args, &state));
     }
     Err(refused(format!(
         "the cluster has not settled within {seconds} s\nDETAIL:  {}\nHINT:  Wait longer with --wait=SECONDS, or find the cause: \
@@ -98,52 +99,21 @@ fn explain(args: &Status, error: Error) -> Error {
     }
 }
 
-/// Reads the state of the cluster through `client`, or through a new connection. The other members are asked
-/// themselves only if all of them know the login.
-fn read(args: &Status, login: &Login, client: Option<Client>) -> Result<(Client, ClusterView, Verdict)> {
-    let mut client = match client {
-        Some(client) => client,
-        None => {
-            let mut client = login.connect()?;
-            client.set_timeout(QUERY_TIMEOUT)?;
-            client
-        }
-    };
-    let mut view = read_cluster(&mut client, login)?;
-    view.scheduled = Scheduled::read(&mut client)?;
-    let mut verdict = Verdict::read(&mut client, login, &args.connect, &mut view)?;
-    if args.connect.pgdata.is_some() {
-        ask_members(&mut view, login);
+fn text(args: &Status, state: &State) -> String {
+    if args.json {
+        output::json(state).to_string()
+    } else {
+        output::text(state, &connect::typed(&args.connect))
     }
-    verdict.note_doubtful_repairs(&view);
-    Ok((client, view, verdict))
-}
-
-fn text(view: &ClusterView, verdict: &Verdict, json: bool) -> String {
-    if json {
-        let mut value = render::json(view);
-        value["problems"] = verdict.problems.iter().map(|problem| problem.text.as_str()).collect();
-        value["warnings"] = verdict.warnings.iter().map(String::as_str).collect();
-        return value.to_string();
-    }
-    let warnings = verdict.warnings.iter().map(|warning| format!("\n{warning}"));
-    render::table(view) + &warnings.collect::<String>()
 }
 
 /// Shows the state again and again. After an error it connects again, maybe to the next host, because failures are
 /// what an operator wants to watch.
 fn watch(args: &Status, login: &Login, interval: Duration) -> Result<()> {
     let clear = if std::io::stdout().is_terminal() && !args.json { CLEAR } else { "" };
-    let mut client = None;
     while !interrupt::requested() {
-        match read(args, login, client.take()) {
-            Ok((connected, view, verdict)) => {
-                ui::result(&format!("{clear}{}", text(&view, &verdict, args.json)));
-                if !args.json {
-                    verdict.problems.iter().for_each(|problem| ui::result(&problem.text));
-                }
-                client = Some(connected);
-            }
+        match State::read(&args.connect, login) {
+            Ok(state) => ui::result(&format!("{clear}{}", text(args, &state))),
             Err(_) if interrupt::requested() => break,
             Err(e) => ui::warn(&format!("{e:#}"), ""),
         }

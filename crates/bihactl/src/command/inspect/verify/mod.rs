@@ -55,7 +55,9 @@ pub fn run(args: &Verify) -> Result<()> {
     ui::result(&if args.json { output::json(&findings).to_string() } else { output::text(&findings) });
     match output::verdict(&findings) {
         Comparison::Equal => Ok(()),
-        Comparison::NotCompared => Err(Incomplete.into()),
+        Comparison::NotCompared => {
+            Err(Incomplete("no difference was found, but the comparison is incomplete").into())
+        }
         Comparison::Different => Err(refused("the nodes do not hold the same data")),
     }
 }

@@ -9,13 +9,14 @@ use serde_json::Value;
 use super::nodes::{self, Report};
 use super::{Changing, Cluster, input, logins, show};
 use crate::command::connect;
+use crate::command::operate::restart::LOWERED_LIMITS;
 use crate::conf::{Change, Parameters};
 use crate::outcome::refused;
 use crate::sql::parameters::{self, Version};
 use crate::sql::{Client, Login, MEMBER_USER, find_leader, no_leader, os_user};
 use crate::{report, ui};
 
-const SUPERUSER_HINT: &str = "Only a superuser may change cluster parameters. Run this command with -D on the leader's \
+pub const SUPERUSER_HINT: &str = "Only a superuser may change cluster parameters. Run this command with -D on the leader's \
                               machine, or name a superuser with -U.";
 
 /// Stores what `make` makes of the current version. It gets the session on the leader, in which other changes are locked out.
@@ -23,6 +24,10 @@ pub fn run(args: &Changing, make: impl FnOnce(&mut Client, Version) -> Result<Pa
     let (mut cluster, superuser) = reach_as_superuser(args)?;
     let current = parameters::begin(&mut cluster.leader)?;
     let wanted = make(&mut cluster.leader, current.clone())?;
+    if args.dry_run {
+        // The server then puts nothing in force.
+        cluster.leader.batch_execute("SET LOCAL bihactl.dry_run = on")?;
+    }
     let changed = parameters::apply(&mut cluster.leader, &wanted)?;
     let is_stored = changed && !args.dry_run;
     let changes = current.parameters.changes_to(&wanted);
@@ -47,6 +52,9 @@ pub fn run(args: &Changing, make: impl FnOnce(&mut Client, Version) -> Result<Pa
     report::set("nodes", reports.iter().map(Report::json).collect::<Value>());
     show::print_changes(&changes);
     reports.iter().flat_map(Report::deviations).for_each(|line| ui::warn(&line, ""));
+    if reports.iter().any(|report| report.has_lowered_limit) {
+        ui::note(LOWERED_LIMITS);
+    }
     if reports.iter().any(|report| !report.pending_restart.is_empty()) {
         let options = connect::typed(&args.connect);
         ui::note(&format!("to apply the pending settings: bihactl restart --rolling --if-pending{options}"));

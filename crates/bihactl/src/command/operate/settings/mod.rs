@@ -5,6 +5,7 @@ mod import;
 mod input;
 mod logins;
 mod nodes;
+mod rollback;
 mod show;
 
 use std::path::PathBuf;
@@ -13,9 +14,10 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 
 use crate::command::connect::{self, Connect};
-use crate::conf::Role;
+use crate::conf::{Parameters, Role};
 use crate::report::Format;
 use crate::sql::{Client, ClusterView, Login, parameters};
+use crate::ui;
 
 /// `bihactl settings ...`.
 #[derive(Debug, Subcommand)]
@@ -171,11 +173,15 @@ pub fn run(command: &Settings) -> Result<()> {
         }),
         Settings::Apply { file, options } => {
             let wanted = input::read(file)?;
+            if wanted == Parameters::default() {
+                ui::warn(
+                    "the file is empty, so all cluster parameters and client rules are removed",
+                    "\"bihactl settings rollback\" restores them.",
+                );
+            }
             change::run(options, |_, _| Ok(wanted))
         }
-        Settings::Rollback { version, options } => {
-            change::run(options, |leader, _| Ok(parameters::numbered(leader, *version)?.parameters))
-        }
+        Settings::Rollback { version, options } => rollback::run(options, *version),
         Settings::Import(options) => {
             change::run(options, |leader, current| import::from_leader(leader, current.parameters))
         }

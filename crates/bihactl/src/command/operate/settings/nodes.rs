@@ -24,6 +24,7 @@ pub struct Report {
     /// The parameters that it overrides, each with the place of its own value.
     overrides: Vec<(String, String)>,
     pub pending_restart: Vec<String>,
+    pub has_lowered_limit: bool,
 }
 
 impl Report {
@@ -77,6 +78,7 @@ fn ask_node(login: &Login, node: &NodeView, version: i32, timeout: Duration) -> 
     Ok(Report {
         id: node.id,
         version: Some(loaded),
+        has_lowered_limit: configuration.has_lowered_limit(),
         error,
         overrides: overrides.collect(),
         pending_restart: pending.into_iter().map(str::to_owned).collect(),

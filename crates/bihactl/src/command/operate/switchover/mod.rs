@@ -19,7 +19,7 @@ use super::schedule::When;
 use crate::command::connect::{self, Connect};
 use crate::command::inspect::doctor;
 use crate::outcome::{CommitsLost, refused};
-use crate::sql::verification::LastVerification;
+use crate::sql::verification::known_difference;
 use crate::sql::{
     Client, ClusterView, Configuration, Login, NodeView, SqlError, describe, find_leader, is_loss,
     read_cluster, read_view,
@@ -153,7 +153,7 @@ pub fn run(args: &Switchover) -> Result<()> {
         None => "there is no leader: electing".to_owned(),
     };
     ui::say(&format!("{from} node {} ({}:{})", target.id, target.host, target.port));
-    if let Some(text) = LastVerification::warning(&mut client) {
+    if let Some(text) = known_difference(&mut client) {
         ui::warn(&text, "Only a node without differences should lead.");
     }
     if args.dry_run {

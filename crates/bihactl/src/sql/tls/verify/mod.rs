@@ -1,50 +1,66 @@
 //! Verifies a server's certificate by libpq's rules.
 //!
-//! rustls's own verifier rejects what PostgreSQL's manual tells people to create: certificates of version 1, self-signed
-//! certificates that serve as their own root, and host names in the Common Name.
+//! OpenSSL verifies the chain, because no other library accepts and rejects the same certificates as psql. libpq compares the host name
+//! itself, and so does this module.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
+use openssl::ssl::{SslContext, SslFiletype, SslMethod};
+use openssl::stack::Stack;
+use openssl::x509::store::X509Lookup;
+use openssl::x509::verify::{X509VerifyFlags, X509VerifyParam};
+use openssl::x509::{X509, X509PurposeId, X509StoreContext, X509StoreContextRef};
 use ring::digest;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
-use rustls::pki_types::{
-    CertificateDer, CertificateRevocationListDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
-};
+use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, SignatureScheme};
-use webpki::{
-    CertRevocationList, EndEntityCert, ExpirationPolicy, KeyUsage, OwnedCertRevocationList,
-    RawPublicKeyEntity, RevocationOptionsBuilder,
-};
+use webpki::RawPublicKeyEntity;
 use x509_parser::oid_registry as oid;
-use x509_parser::prelude::{
-    ASN1Time, FromDer, GeneralName, ParsedExtension, X509Certificate, X509Extension, X509Version,
-};
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 use x509_parser::public_key::PublicKey;
 
-/// The most intermediate authorities between a certificate of version 1 and its root.
-const MAX_INTERMEDIATES: u32 = 6;
-const UNKNOWN_ISSUER: &str = "it is not signed by a valid authority of the root certificate file";
-
-/// The contents of the root certificate file and of the certificate revocation list file.
+/// The files against which a certificate is verified.
 #[derive(Debug)]
 pub struct Trust {
-    certificates: Vec<CertificateDer<'static>>,
-    crls: Vec<CertRevocationList<'static>>,
+    /// `None` stands for the system's certificates.
+    pub root_file: Option<PathBuf>,
+    pub crl_file: Option<PathBuf>,
 }
 
 impl Trust {
-    pub fn new(
-        certificates: Vec<CertificateDer<'static>>,
-        crls: &[CertificateRevocationListDer<'_>],
-    ) -> Result<Trust> {
-        let crls = crls.iter().map(|crl| OwnedCertRevocationList::from_der(crl).map(Into::into));
-        let crls = crls.collect::<Result<_, _>>().map_err(|error| {
-            anyhow!("the certificate revocation list is invalid, or not of version 2: {error}")
-        })?;
-        Ok(Trust { certificates, crls })
+    /// Sets OpenSSL up as `initialize_SSL` in fe-secure-openssl.c does.
+    fn context(&self) -> Result<SslContext> {
+        // The crate's functions panic for other paths.
+        let path = |file: &PathBuf| {
+            file.to_str()
+                .map(str::to_owned)
+                .with_context(|| format!("the name of \"{}\" is not in UTF-8", file.display()))
+        };
+        let mut context = SslContext::builder(SslMethod::tls_client())?;
+        match self.root_file.as_ref().map(path).transpose()? {
+            Some(file) => context
+                .set_ca_file(&file)
+                .map_err(|_| anyhow!("could not read \"{file}\" as certificates"))?,
+            None => context.set_default_verify_paths()?,
+        }
+        // A handshake would pass on the purpose and the system's minimum strength of keys and signatures.
+        let mut parameters = X509VerifyParam::new()?;
+        parameters.set_purpose(X509PurposeId::SSL_SERVER)?;
+        parameters.set_auth_level(
+            SslContext::builder(SslMethod::tls_client())?.build().security_level().try_into()?,
+        );
+        let store = context.cert_store_mut();
+        store.set_param(&parameters)?;
+        if let Some(file) = self.crl_file.as_ref().map(path).transpose()? {
+            let loaded = store.add_lookup(X509Lookup::file())?.load_crl_file(&file, SslFiletype::PEM);
+            loaded.map_err(|_| anyhow!("could not read \"{file}\" as certificate revocation lists"))?;
+            store.set_flags(X509VerifyFlags::CRL_CHECK | X509VerifyFlags::CRL_CHECK_ALL)?;
+        }
+        Ok(context.build())
     }
 
     /// Checks that a chain of valid certificates leads from `leaf` to a root, and that `leaf` is for `host`, if one is given.
@@ -53,67 +69,23 @@ impl Trust {
         leaf: &CertificateDer<'_>,
         sent: &[CertificateDer<'_>],
         host: Option<&str>,
-        now: UnixTime,
-        algorithms: &WebPkiSupportedAlgorithms,
     ) -> Result<()> {
-        let time = ASN1Time::from_timestamp(i64::try_from(now.as_secs())?)?;
-        let certificate = parse(leaf).context("it is malformed")?;
-        ensure!(certificate.validity().is_valid_at(time), "it has expired, or is not yet valid");
-        let current = |der| parse(der).filter(|parsed| parsed.validity().is_valid_at(time));
-        // As in OpenSSL, a chain ends only at a self-signed certificate of the file.
-        let (roots, mut intermediates): (Vec<_>, Vec<_>) =
-            self.certificates.iter().filter_map(current).partition(|c| c.subject() == c.issuer());
-        intermediates.extend(sent.iter().filter_map(current));
-        let is_root = roots.iter().any(|root| root.as_raw() == certificate.as_raw());
-        if is_root || certificate.version() == X509Version::V1 {
-            ensure!(
-                self.crls.is_empty(),
-                "bihactl cannot apply a revocation list to a certificate that is self-signed or of version 1"
-            );
-            ensure!(is_root || leads_to_root(&certificate, &intermediates, &roots), UNKNOWN_ISSUER);
-        } else {
-            self.verify_version_3(leaf, &intermediates, &roots, now, algorithms)?;
-        }
+        let mut chain = Stack::new()?;
+        sent.iter().try_for_each(|der| chain.push(X509::from_der(der)?))?;
+        let verify = |context: &mut X509StoreContextRef| Ok((context.verify_cert()?, context.error()));
+        let (is_valid, reason) = X509StoreContext::new()?.init(
+            self.context()?.cert_store(),
+            &*X509::from_der(leaf)?,
+            &chain,
+            verify,
+        )?;
+        ensure!(is_valid, "{reason}");
         let Some(host) = host else { return Ok(()) };
-        // webpki applies an authority's name constraints to the alternative names only.
-        let is_constrained = |c: &X509Certificate<'_>| !matches!(c.name_constraints(), Ok(None));
-        let mut issuers = roots.iter().filter(|root| is_related(root, &certificate, &intermediates));
-        let trusts_common_name = !issuers.any(is_constrained) && !intermediates.iter().any(is_constrained);
         ensure!(
-            is_for_host(&certificate, host, trusts_common_name)?,
+            is_for_host(&parse(leaf).context("it is malformed")?, host)?,
             "it does not match host name \"{host}\""
         );
         Ok(())
-    }
-
-    fn verify_version_3(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[X509Certificate<'_>],
-        roots: &[X509Certificate<'_>],
-        now: UnixTime,
-        algorithms: &WebPkiSupportedAlgorithms,
-    ) -> Result<()> {
-        let roots: Vec<CertificateDer<'_>> =
-            roots.iter().filter(|root| is_root_authority(root)).map(|root| root.as_raw().into()).collect();
-        let anchors: Vec<_> =
-            roots.iter().filter_map(|root| webpki::anchor_from_trusted_cert(root).ok()).collect();
-        let intermediates: Vec<CertificateDer<'_>> =
-            intermediates.iter().map(|c| c.as_raw().into()).collect();
-        let crls: Vec<_> = self.crls.iter().collect();
-        let revocation = RevocationOptionsBuilder::new(&crls).ok();
-        let revocation = revocation.map(|b| b.with_expiration_policy(ExpirationPolicy::Enforce).build());
-        let verified = EndEntityCert::try_from(leaf).and_then(|leaf| {
-            let usage = KeyUsage::server_auth();
-            leaf.verify_for_usage(algorithms.all, &anchors, &intermediates, now, usage, revocation, None)
-                .map(drop)
-        });
-        match verified {
-            Ok(()) => Ok(()),
-            Err(webpki::Error::UnknownIssuer | webpki::Error::CaUsedAsEndEntity) => bail!(UNKNOWN_ISSUER),
-            Err(webpki::Error::CertRevoked) => bail!("it is revoked"),
-            Err(error) => bail!("{error}"),
-        }
     }
 }
 
@@ -121,71 +93,14 @@ fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate)
 }
 
-/// Could `root` be part of the chain of `leaf`?
-fn is_related(
-    root: &X509Certificate<'_>,
-    leaf: &X509Certificate<'_>,
-    intermediates: &[X509Certificate<'_>],
-) -> bool {
-    intermediates.iter().chain([leaf]).any(|signed| signed.issuer().as_raw() == root.subject().as_raw())
-}
-
-/// A root of version 1 has no extension that could mark it as an authority.
-fn is_root_authority(root: &X509Certificate<'_>) -> bool {
-    root.is_ca() || root.version() == X509Version::V1
-}
-
-/// Follows the signatures from a certificate of version 1, which webpki cannot read, to a root.
-fn leads_to_root<'a>(
-    leaf: &X509Certificate<'a>,
-    intermediates: &[X509Certificate<'a>],
-    roots: &[X509Certificate<'a>],
-) -> bool {
-    let mut signed = leaf;
-    for depth in 0..=MAX_INTERMEDIATES {
-        let has_signed = |issuer: &X509Certificate<'_>| {
-            issuer.subject().as_raw() == signed.issuer().as_raw()
-                && issuer.extensions().iter().all(|extension| permits_signing(extension, depth))
-                && !is_signed_with_sha1(signed)
-                && signed.verify_signature(Some(issuer.public_key())).is_ok()
-        };
-        if roots.iter().any(|root| is_root_authority(root) && has_signed(root)) {
-            return true;
-        }
-        match intermediates.iter().find(|issuer| issuer.is_ca() && has_signed(issuer)) {
-            Some(issuer) => signed = issuer,
-            None => return false,
-        }
-    }
-    false
-}
-
-/// Does this extension let its authority vouch for a server, through `depth` intermediate authorities? A restriction that is not
-/// evaluated here forbids it.
-fn permits_signing(extension: &X509Extension<'_>, depth: u32) -> bool {
-    match extension.parsed_extension() {
-        ParsedExtension::BasicConstraints(basic) => {
-            basic.path_len_constraint.is_none_or(|most| depth <= most)
-        }
-        ParsedExtension::KeyUsage(usage) => usage.key_cert_sign(),
-        ParsedExtension::ExtendedKeyUsage(usage) => usage.server_auth,
-        ParsedExtension::NameConstraints(_) | ParsedExtension::ParseError { .. } => false,
-        _ => !extension.critical,
-    }
-}
-
-fn is_signed_with_sha1(certificate: &X509Certificate<'_>) -> bool {
-    [oid::OID_PKCS1_SHA1WITHRSA, oid::OID_SHA1_WITH_RSA].contains(&certificate.signature_algorithm.algorithm)
-}
-
 /// Compares the host with the alternative names, and with the first Common Name if no alternative name is of the host's type
 /// (`pgtls_verify_peer_name_matches_certificate_guts` in fe-secure-openssl.c).
-fn is_for_host(certificate: &X509Certificate<'_>, host: &str, trusts_common_name: bool) -> Result<bool> {
+fn is_for_host(certificate: &X509Certificate<'_>, host: &str) -> Result<bool> {
     let address = host.parse().ok().map(|address| match address {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),
     });
-    let mut checks_common_name = trusts_common_name;
+    let mut checks_common_name = true;
     for name in certificate.subject_alternative_name()?.iter().flat_map(|names| &names.value.general_names) {
         match name {
             GeneralName::DNSName(name) if matches_name(name, host) => return Ok(true),
@@ -255,10 +170,10 @@ impl ServerCertVerifier for Verifier {
         sent: &[CertificateDer<'_>],
         _: &ServerName<'_>,
         _: &[u8],
-        now: UnixTime,
+        _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if let Some(trust) = &self.trust {
-            trust.verify(leaf, sent, self.host.as_deref(), now, &self.algorithms).map_err(|why| {
+            trust.verify(leaf, sent, self.host.as_deref()).map_err(|why| {
                 let why: Box<dyn std::error::Error + Send + Sync> =
                     format!("the server's certificate was rejected: {why:#}").into();
                 Error::Other(OtherError(Arc::from(why)))

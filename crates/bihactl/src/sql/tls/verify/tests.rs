@@ -1,8 +1,8 @@
 //! Chains that the scenario with real servers does not present.
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, GeneralSubtree, IsCa,
-    Issuer, KeyIdMethod, KeyPair, NameConstraints, RevokedCertParams, date_time_ymd,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer, KeyIdMethod,
+    KeyPair, RevokedCertParams, date_time_ymd,
 };
 use rustls::crypto::ring::default_provider;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -36,12 +36,6 @@ fn expired(params: &mut CertificateParams) {
     params.not_after = date_time_ymd(2001, 1, 1);
 }
 
-fn only_example_org(params: &mut CertificateParams) {
-    authority(params);
-    let permitted_subtrees = vec![GeneralSubtree::DnsName("example.org".to_owned())];
-    params.name_constraints = Some(NameConstraints { permitted_subtrees, excluded_subtrees: Vec::new() });
-}
-
 fn named(names: &[&str]) -> impl FnOnce(&mut CertificateParams) {
     let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
     |params| params.subject_alt_names = CertificateParams::new(names).expect("names").subject_alt_names
@@ -51,79 +45,69 @@ fn ders(certificates: &[&Made]) -> Vec<CertificateDer<'static>> {
     certificates.iter().map(|made| made.der.clone()).collect()
 }
 
-fn verify(trust: &Trust, chain: &[&Made], host: &str) -> Result<()> {
-    let algorithms = default_provider().signature_verification_algorithms;
-    trust.verify(&chain[0].der, &ders(&chain[1..]), Some(host), UnixTime::now(), &algorithms)
+fn verify(roots: &[&Made], crls: Option<String>, chain: &[&Made], host: &str) -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let write = |name, text: &[u8]| {
+        std::fs::write(directory.path().join(name), text).map(|()| directory.path().join(name)).ok()
+    };
+    let roots: Vec<_> =
+        roots.iter().map(|root| X509::from_der(&root.der)?.to_pem()).collect::<Result<_, _>>()?;
+    let trust = Trust {
+        root_file: write("roots", &roots.concat()),
+        crl_file: crls.and_then(|crls| write("crls", crls.as_bytes())),
+    };
+    trust.verify(&chain[0].der, &ders(&chain[1..]), Some(host))
 }
 
 fn accepts(file: &[&Made], chain: &[&Made], host: &str) -> bool {
-    verify(&Trust::new(ders(file), &[]).expect("trust"), chain, host).is_ok()
-}
-
-/// The verdict on a chain, which must be the same for a leaf of version 1 and of version 3.
-fn is_chain(file: &[&Made], chain: &[&Made]) -> bool {
-    let (roots, sent) = (ders(file), ders(chain));
-    let roots: Vec<_> = roots.iter().filter_map(parse).collect();
-    let sent: Vec<_> = sent.iter().filter_map(parse).collect();
-    let verdict = accepts(file, chain, "db");
-    assert_eq!(leads_to_root(&sent[0], &sent[1..], &roots), verdict);
-    verdict
+    verify(file, None, chain, host).is_ok()
 }
 
 #[test]
-fn only_authorities_can_sign() {
-    let root = make("root", None, authority);
-    let middle = make("middle", Some(&root), authority);
-    let leaf = make("db", Some(&middle), |_| ());
-    assert!(is_chain(&[&root], &[&leaf, &middle]));
-    assert!(!is_chain(&[&root], &[&leaf]));
-    assert!(!is_chain(&[&make("root", None, authority)], &[&leaf, &middle, &root]), "another key");
-    let server = make("other", Some(&root), |_| ());
-    assert!(!is_chain(&[&root], &[&make("db", Some(&server), |_| ()), &server]));
-    let pinned = make("other", None, named(&["other"]));
-    assert!(!is_chain(&[&pinned], &[&make("db", Some(&pinned), |_| ())]));
-    let last = make("last", Some(&root), |params| params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)));
-    let below = make("below", Some(&last), authority);
-    assert!(!is_chain(&[&root], &[&make("db", Some(&below), |_| ()), &below, &last]));
-    let limited = make("limited", Some(&root), only_example_org);
-    assert!(!is_chain(&[&root], &[&make("db", Some(&limited), |_| ()), &limited]));
-    let limited = make("limited", None, only_example_org);
-    assert!(!is_chain(&[&limited], &[&make("db", Some(&limited), |_| ())]));
-
-    assert!(accepts(&[&root, &middle, &limited], &[&leaf], "db"), "the file may have the intermediate");
-    assert!(!accepts(&[&middle], &[&leaf], "db"), "it is no root");
-    assert!(accepts(&[&pinned], &[&pinned], "other"));
+fn the_restrictions_of_a_root_apply() {
+    let restrictions: [(fn(&mut CertificateParams), _); 5] = [
+        (|_| (), true),
+        (expired, false),
+        (|root| root.is_ca = IsCa::Ca(BasicConstraints::Constrained(0)), false),
+        (|root| root.key_usages = vec![rcgen::KeyUsagePurpose::DigitalSignature], false),
+        (|root| root.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth], false),
+    ];
+    for (index, (restrict, expected)) in restrictions.into_iter().enumerate() {
+        let root = make("root", None, |root| {
+            authority(root);
+            restrict(root);
+        });
+        let middle = make("middle", Some(&root), authority);
+        let leaf = make("db", Some(&middle), |_| ());
+        assert_eq!(accepts(&[&root], &[&leaf, &middle], "db"), expected, "{index}");
+        assert!(!accepts(&[&root], &[&leaf], "db") && !accepts(&[&middle], &[&leaf], "db"));
+    }
 }
 
 #[test]
-fn expired_and_revoked_certificates_are_rejected() {
-    let old = make("db", None, expired);
-    assert!(!accepts(&[&old], &[&old], "db"));
-    let old_root = make("root", None, |params| {
-        authority(params);
-        expired(params);
-    });
-    assert!(!accepts(&[&old_root], &[&make("db", Some(&old_root), |_| ())], "db"));
+fn the_newest_revocation_list_counts() {
     let root = make("root", None, authority);
-    let revoked = RevokedCertParams {
-        serial_number: 7.into(),
-        revocation_time: date_time_ymd(2001, 1, 1),
-        reason_code: None,
-        invalidity_date: None,
+    let list = |year, serial: u64| {
+        let at = date_time_ymd(year, 1, 1);
+        let revoked = RevokedCertParams {
+            serial_number: serial.into(),
+            revocation_time: at,
+            reason_code: None,
+            invalidity_date: None,
+        };
+        let list = CertificateRevocationListParams {
+            this_update: at,
+            next_update: date_time_ymd(2999, 1, 1),
+            crl_number: serial.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![revoked],
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        list.signed_by(&root.issuer).expect("signed").pem().expect("PEM")
     };
-    let crl = CertificateRevocationListParams {
-        this_update: date_time_ymd(2001, 1, 1),
-        next_update: date_time_ymd(2200, 1, 1),
-        crl_number: 1.into(),
-        issuing_distribution_point: None,
-        revoked_certs: vec![revoked],
-        key_identifier_method: KeyIdMethod::Sha256,
-    };
-    let crl = crl.signed_by(&root.issuer).expect("signed").der().clone();
-    let trust = Trust::new(ders(&[&root]), &[crl]).expect("trust");
-    let leaf = |serial: u64| make("db", Some(&root), |params| params.serial_number = Some(serial.into()));
-    verify(&trust, &[&leaf(8)], "db").expect("not revoked");
-    assert_eq!(verify(&trust, &[&leaf(7)], "db").expect_err("revoked").to_string(), "it is revoked");
+    let leaf = make("db", Some(&root), |leaf| leaf.serial_number = Some(7.into()));
+    assert!(verify(&[&root], Some(list(2001, 6)), &[&leaf], "db").is_ok());
+    assert!(verify(&[&root], Some(list(2001, 6) + &list(2002, 7)), &[&leaf], "db").is_err());
 }
 
 #[test]

@@ -1,7 +1,9 @@
-//! Would this cluster survive its next failover? The checks judge what the servers have answered, and ask nothing themselves.
+//! Would this cluster survive its next failover? The servers judge their own problems ([`listed`]). The checks here compare
+//! the servers with each other, and review their configuration. They query nothing themselves.
 
 mod differences;
 mod election_timeout;
+mod listed;
 mod members;
 mod overruled;
 mod parameters;
@@ -9,7 +11,6 @@ mod report;
 mod resources;
 mod server;
 mod settings;
-mod verification;
 mod wal;
 
 use std::collections::BTreeMap;
@@ -18,10 +19,10 @@ pub use differences::between;
 pub use report::{json, text};
 pub use server::missing_include;
 
-use biha_core::NodeState;
+use biha_core::{NodeState, WallTime};
 
 use crate::render::numbers;
-use crate::sql::{Answer, ClusterView, NodeView, Obstacle, Refusal, ServerFacts};
+use crate::sql::{Answer, ClusterView, NodeView, Refusal, ServerFacts};
 
 /// What a check has come to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,6 +47,22 @@ pub struct Finding {
     pub value: Option<String>,
     /// Why it matters and what to type next, or why it was not checked; `None` if all is well.
     pub advice: Option<String>,
+    /// The code in `biha.problems()`, and when the problem began; `None` if only bihactl can see it.
+    pub listed: Option<(String, Option<WallTime>)>,
+}
+
+/// Why a server cannot run as a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Obstacle {
+    pub text: String,
+    pub advice: String,
+}
+
+/// The result of an HTTP request to a member.
+#[derive(Clone, Debug)]
+pub struct Endpoint {
+    pub url: String,
+    pub error: Option<String>,
 }
 
 /// Why a member could not be asked.
@@ -63,6 +80,8 @@ pub struct Answers {
     pub view: ClusterView,
     /// The answers of each member, or why it gave none.
     pub servers: BTreeMap<i32, Result<ServerFacts, Silence>>,
+    /// `None` for a member whose HTTP is off.
+    pub endpoints: BTreeMap<i32, Answer<Option<Endpoint>>>,
     /// The member on this machine, if its files keep it from running as a member.
     pub local_fault: Option<(i32, Obstacle)>,
     /// The user as whom they were asked.
@@ -177,25 +196,33 @@ enum Judge {
     Member(fn(&Answers, &NodeView) -> Answer<Judged>),
     /// For each of these members, from its server's answers.
     Server(Of, fn(&Subject<'_>) -> Answer<Judged>),
+    /// Each of these members has run the check itself.
+    ByServer(Of),
+    /// The leader has run the check for the whole cluster.
+    ByLeader,
+    /// The check has passed, with this result, unless the leader lists a problem.
+    Listed(&'static str),
 }
 
 /// All checks, in the order in which they are shown. The names are those of `--json`, so they stay.
-const CHECKS: [(&str, Judge); 45] = [
+const CHECKS: [(&str, Judge); 47] = [
     ("leader", Judge::Cluster(members::leader)),
-    ("writes", Judge::Cluster(members::writes)),
-    ("service_mode", Judge::Cluster(members::service_mode)),
-    ("rotation", Judge::Cluster(members::rotation)),
-    ("loss_of_a_node", Judge::Cluster(members::loss_of_a_node)),
+    ("writes", Judge::ByLeader),
+    ("service_mode", Judge::Cluster(|_| Ok(Judged::seen("off")))),
+    ("rotation", Judge::Listed("none in progress")),
+    ("loss_of_a_node", Judge::Listed("writes continue if any single node fails")),
     ("synchronous_commits", Judge::Cluster(members::synchronous_commits)),
+    ("lost_commits", Judge::Cluster(listed::lost_commits)),
     ("sites", Judge::Cluster(members::sites)),
     ("encryption", Judge::Cluster(members::encryption)),
     ("election_timeout", Judge::Cluster(election_timeout::check)),
-    ("verification", Judge::Cluster(verification::last_result)),
+    ("verification", Judge::ByLeader),
     ("server", Judge::Member(members::server)),
     ("control_channel", Judge::Member(members::control_channel)),
     ("state", Judge::Server(Of::All, members::state)),
     ("replication", Judge::Server(Of::Followers, members::replication)),
     ("logins", Judge::Server(Of::WithData, members::logins)),
+    ("http", Judge::Server(Of::All, members::http)),
     ("configuration_files", Judge::Server(Of::All, server::configuration_files)),
     ("waiting_settings", Judge::Server(Of::All, settings::waiting)),
     ("settings", Judge::Server(Of::Followers, settings::same)),
@@ -207,24 +234,24 @@ const CHECKS: [(&str, Judge); 45] = [
     ("postgresql_version", Judge::Server(Of::WithData, server::postgresql_version)),
     ("collations", Judge::Server(Of::WithData, server::collations)),
     ("extensions", Judge::Server(Of::Followers, server::extensions)),
-    ("disk_space", Judge::Server(Of::All, server::disk_space)),
-    ("connections", Judge::Server(Of::WithData, resources::connections)),
+    ("disk_space", Judge::ByServer(Of::All)),
+    ("connections", Judge::ByServer(Of::WithData)),
     ("worker_processes", Judge::Server(Of::WithData, resources::worker_processes)),
-    ("vacuum", Judge::Server(Of::Leader, resources::vacuum)),
-    ("wraparound", Judge::Server(Of::Leader, resources::wraparound)),
-    ("databases", Judge::Server(Of::WithData, server::databases)),
-    ("corrupt_pages", Judge::Server(Of::WithData, server::corrupt_pages)),
-    ("repair_verification", Judge::Server(Of::WithData, verification::repair)),
+    ("vacuum", Judge::ByServer(Of::Leader)),
+    ("wraparound", Judge::ByServer(Of::Leader)),
+    ("databases", Judge::ByServer(Of::WithData)),
+    ("corrupt_pages", Judge::ByServer(Of::WithData)),
+    ("repair_verification", Judge::ByServer(Of::WithData)),
     ("unreadable_files", Judge::Server(Of::WithData, server::unreadable_files)),
-    ("certificate", Judge::Server(Of::All, server::certificate)),
+    ("certificate", Judge::ByServer(Of::All)),
     ("clock", Judge::Server(Of::All, server::clock)),
-    ("slots", Judge::Server(Of::WithData, wal::slots)),
+    ("slots", Judge::ByServer(Of::WithData)),
     ("logical_slots", Judge::Server(Of::Leader, wal::logical_slots)),
-    ("archiver", Judge::Server(Of::WithData, wal::archiver)),
+    ("archiver", Judge::ByServer(Of::WithData)),
     ("archive_command", Judge::Server(Of::Leader, wal::archive_command)),
     ("timelines", Judge::Server(Of::Leader, wal::timelines)),
     ("wal_files", Judge::Server(Of::WithData, wal::wal_files)),
-    ("prepared_transactions", Judge::Server(Of::Leader, wal::prepared_transactions)),
+    ("prepared_transactions", Judge::ByServer(Of::Leader)),
     ("rewind_rights", Judge::Server(Of::Leader, wal::rewind_rights)),
 ];
 
@@ -233,6 +260,23 @@ pub fn examine(cluster: &Answers) -> Vec<Finding> {
     for (check, judge) in &CHECKS {
         match judge {
             Judge::Cluster(judge) => findings.extend(results(check, None, judge(cluster))),
+            Judge::ByLeader => findings.extend(results(
+                check,
+                None,
+                cluster.leader().and_then(|(_, facts)| listed::outcome(facts, check)),
+            )),
+            Judge::Listed(seen) => {
+                findings.extend(results(check, None, listed::has_list(cluster).map(|()| Judged::seen(*seen))))
+            }
+            Judge::ByServer(of) => {
+                for node in cluster.view.nodes.iter().filter(|node| is_of(cluster, node, *of)) {
+                    findings.extend(results(
+                        check,
+                        Some(node.id),
+                        cluster.facts(node.id).and_then(|facts| listed::outcome(facts, check)),
+                    ));
+                }
+            }
             Judge::Member(judge) => {
                 for node in &cluster.view.nodes {
                     findings.extend(results(check, Some(node.id), judge(cluster, node)));
@@ -247,6 +291,7 @@ pub fn examine(cluster: &Answers) -> Vec<Finding> {
             }
         }
     }
+    listed::add(cluster, &mut findings);
     findings
 }
 
@@ -261,7 +306,7 @@ fn is_of(cluster: &Answers, node: &NodeView, of: Of) -> bool {
 }
 
 fn results(check: &'static str, node: Option<i32>, judged: Answer<Judged>) -> Vec<Finding> {
-    let finding = |verdict, value, advice| Finding { check, node, verdict, value, advice };
+    let finding = |verdict, value, advice| Finding { check, node, verdict, value, advice, listed: None };
     match judged {
         Err(why) => vec![finding(Verdict::NotChecked, None, Some(why))],
         Ok(judged) if judged.problems.is_empty() => vec![finding(Verdict::Ok, Some(judged.seen), None)],

@@ -42,6 +42,8 @@ pub fn json(findings: &[Finding]) -> Value {
             "verdict": finding.verdict.name(),
             "value": finding.value,
             "advice": finding.advice,
+            "code": finding.listed.as_ref().map(|(code, _)| code),
+            "since": finding.listed.as_ref().and_then(|(_, since)| since.map(biha_health::text::utc)),
         })
     };
     findings.iter().map(one).collect()
@@ -80,7 +82,8 @@ fn lines(finding: &Finding) -> String {
     let label = finding.verdict.label();
     match (&finding.value, &finding.advice) {
         (Some(value), Some(advice)) => {
-            format!("  {label:<7}  {}: {value}\n           {advice}\n", finding.check)
+            let code = finding.listed.as_ref().map(|(code, _)| format!(" [{code}]")).unwrap_or_default();
+            format!("  {label:<7}  {}: {value}{code}\n           {advice}\n", finding.check)
         }
         (value, advice) => {
             let text = value.as_ref().or(advice.as_ref()).map_or("", String::as_str);
@@ -136,6 +139,7 @@ mod tests {
 
     fn findings() -> Vec<Finding> {
         let finding = |check, node, verdict, value: Option<&str>, advice: Option<&str>| Finding {
+            listed: None,
             check,
             node,
             verdict,

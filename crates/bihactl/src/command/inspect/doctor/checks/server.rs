@@ -1,19 +1,13 @@
-//! Whether a server would start again, and what it runs on: software, disks, clock.
+//! Whether a server would start again, and what it runs on: software and clock.
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::SystemTime;
 
-use super::{Judged, Subject, differences};
+use super::{Judged, Obstacle, Subject, differences};
 use crate::conf::{BIHA_CONF_FILE, insert_include};
 use crate::render;
-use crate::sql::{Answer, Clock, Collation, FreeSpace, Obstacle, Settings};
+use crate::sql::{Answer, Clock, Collation, Settings};
 
-const MB: u64 = 1 << 20;
-/// With less free space a disk counts as full: biha starts a switchover at 32 MB.
-const MIN_FREE_BYTES: u64 = 256 * MB;
-/// How long before its end a certificate is to be replaced, in days. The alert BihaCertificateEnds has the same limit.
-const CERTIFICATE_DAYS: i64 = 30;
 /// By how many seconds clocks may differ.
 const CLOCK_DIFFERENCE: f64 = 1.0;
 
@@ -55,40 +49,6 @@ pub fn missing_include(config_file: &Path, pgdata: &Path) -> Obstacle {
             String::from_utf8_lossy(&line).trim_end()
         ),
     }
-}
-
-pub(super) fn databases(subject: &Subject<'_>) -> Answer<Judged> {
-    let databases = subject.facts.databases.as_ref()?;
-    let mut judged = Judged::seen("sessions can start");
-    if subject.facts.service.is_ok() {
-        // The check "writes" reports the leader's other findings.
-        databases.restrictions().into_iter().for_each(|found| judged.warn(found.text, found.advice));
-        if !databases.obstacles().is_empty() && judged.problems.is_empty() {
-            return Err("see the check \"writes\"".to_owned());
-        }
-    } else {
-        databases.faults().into_iter().for_each(|found| judged.fail(found.text, found.advice));
-    }
-    match &databases.unchecked {
-        Some(reason) if judged.problems.is_empty() => Err(reason.clone()),
-        _ => Ok(judged),
-    }
-}
-
-pub(super) fn corrupt_pages(subject: &Subject<'_>) -> Answer<Judged> {
-    let mut judged = Judged::seen("none known");
-    if let Some((first, others)) = subject.facts.corrupt_pages.as_ref()?.split_first() {
-        let more = if others.is_empty() { String::new() } else { format!(", and {} more", others.len()) };
-        judged.fail(
-            format!("{first}{more}"),
-            format!(
-                "Queries that read a corrupt page fail. Check this node's disk. To replace the page with another node's copy: bihactl \
-                 repair{}",
-                subject.cluster.options
-            ),
-        );
-    }
-    Ok(judged)
 }
 
 fn judge_configuration(errors: &[String]) -> Judged {
@@ -222,56 +182,6 @@ fn judge_extensions(own: &BTreeSet<String>, leaders: &BTreeSet<String>, leader: 
     judged
 }
 
-pub(super) fn disk_space(subject: &Subject<'_>) -> Answer<Judged> {
-    let mut judged =
-        judge_free_space(subject.facts.free_space.as_ref()?, wal_limit(subject.facts.settings.as_ref()?));
-    // Servers before 0.5.0 do not report the size of their disks.
-    for (directory, free, total) in subject.facts.low_disks.iter().flatten() {
-        judged.warn(format!("only {} of {} are free for \"{directory}\"", render::bytes(*free), render::bytes(*total)),
-"Enlarge that disk, or drop data. Equal disks fill at the same time, so a failover would not help.");
-    }
-    Ok(judged)
-}
-
-/// To how many bytes pg_wal may grow while a member is away; 0 if there is no limit.
-fn wal_limit(settings: &Settings) -> u64 {
-    let mb = |name: &str| settings.values.get(name).and_then(|value| value.parse::<i64>().ok()).unwrap_or(0);
-    match mb("max_slot_wal_keep_size") {
-        ..0 => 0,
-        slots => u64::try_from(slots.max(mb("wal_keep_size")).max(mb("max_wal_size"))).unwrap_or(0) * MB,
-    }
-}
-
-fn judge_free_space(free_space: &FreeSpace, wal_limit: u64) -> Judged {
-    let bytes = |bytes: u64| render::bytes(i64::try_from(bytes).unwrap_or(i64::MAX));
-    let mut judged =
-        Judged::seen(format!("{} free for WAL, {} for data", bytes(free_space.wal), bytes(free_space.data)));
-    let growth = wal_limit.saturating_sub(free_space.wal_size);
-    if free_space.data.min(free_space.wal) < MIN_FREE_BYTES {
-        judged.fail(
-            format!("{} are free for WAL, and {} for data", bytes(free_space.wal), bytes(free_space.data)),
-            format!(
-                "A leader whose disk is full switches over, and a follower whose disk is full falls \
-                 behind. Enlarge the disk of {}, or delete files outside of that directory. Never \
-                 delete files in pg_wal.",
-                free_space.data_directory
-            ),
-        );
-    } else if free_space.wal < growth {
-        judged.warn(
-            format!("{} are free for WAL, which may grow by {}", bytes(free_space.wal), bytes(growth)),
-            format!(
-                "While a member is down, the leader retains WAL for it until the disk is full. Enlarge \
-                 the disk, or write max_slot_wal_keep_size = {}MB into postgresql.biha.conf here; then: \
-                 SELECT pg_reload_conf()",
-                // A limit below the present size would invalidate the slots that keep this WAL.
-                (free_space.wal_size + free_space.wal / 2) / MB
-            ),
-        );
-    }
-    judged
-}
-
 pub(super) fn unreadable_files(subject: &Subject<'_>) -> Answer<Judged> {
     let files = subject.facts.unreadable_files.as_ref()?;
     let mut judged = Judged::seen("none");
@@ -284,32 +194,6 @@ pub(super) fn unreadable_files(subject: &Subject<'_>) -> Answer<Judged> {
         );
     }
     Ok(judged)
-}
-
-pub(super) fn certificate(subject: &Subject<'_>) -> Answer<Judged> {
-    if subject.facts.is_plain_primary() {
-        return Err("it runs without biha".to_owned());
-    }
-    let Some(end) = *subject.facts.certificate_end.as_ref()? else {
-        return Ok(Judged::seen("the control channel uses no certificate"));
-    };
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_err(|e| e.to_string())?;
-    let seconds = |time: u64| i64::try_from(time).unwrap_or(i64::MAX);
-    Ok(judge_certificate((seconds(end) - seconds(now.as_secs())).div_euclid(86_400)))
-}
-
-fn judge_certificate(days: i64) -> Judged {
-    let mut judged = Judged::seen(format!("it is valid for {days} days"));
-    let advice = "The other nodes refuse connections with an expired certificate. Replace the file that biha.ssl_certificate names, as \
-                  docs/security.md shows (\"Replacing a certificate\"); then, as superuser here: SELECT pg_reload_conf()";
-    match days {
-        ..0 => judged.fail("the certificate for the control channel has expired", advice),
-        0..CERTIFICATE_DAYS => {
-            judged.warn(format!("the certificate for the control channel expires in {days} days"), advice)
-        }
-        _ => {}
-    }
-    judged
 }
 
 pub(super) fn clock(subject: &Subject<'_>) -> Answer<Judged> {
@@ -377,47 +261,6 @@ mod tests {
         let judged = judge_collations(&new, Some(&old), 2);
         assert_eq!(verdicts(&judged), [Verdict::Error]);
         assert!(judged.problems[0].advice.ends_with("biha.set_can_be_leader(2, false)"), "{judged:?}");
-    }
-
-    #[test]
-    fn wal_must_have_room_to_grow() {
-        let settings = |slots: &str| Settings {
-            values: [("max_slot_wal_keep_size", slots), ("wal_keep_size", "1024"), ("max_wal_size", "2048")]
-                .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                .into(),
-            waiting: Vec::new(),
-        };
-        assert_eq!(wal_limit(&settings("5120")), 5120 * MB);
-        assert_eq!(wal_limit(&settings("10")), 2048 * MB);
-        assert_eq!(wal_limit(&settings("-1")), 0);
-        let free_space = |wal, data, wal_size| {
-            let free_space = FreeSpace {
-                data_directory: "/d".into(),
-                data: data * MB,
-                wal: wal * MB,
-                wal_size: wal_size * MB,
-            };
-            judge_free_space(&free_space, 5120 * MB)
-        };
-        assert_eq!(free_space(5120, 5120, 0).problems, []);
-        assert_eq!(free_space(1120, 5120, 4000).problems, []);
-        let judged = free_space(1000, 5120, 4000);
-        assert_eq!(judged.problems[0].value, "1000.0 MB are free for WAL, which may grow by 1.1 GB");
-        assert!(judged.problems[0].advice.contains("max_slot_wal_keep_size = 4500MB"), "{judged:?}");
-        assert_eq!(verdicts(&free_space(5120, 255, 0)), [Verdict::Error]);
-        assert_eq!(verdicts(&free_space(255, 5120, 5120)), [Verdict::Error]);
-    }
-
-    #[test]
-    fn a_certificate_is_to_be_replaced_in_time() {
-        for (days, expected) in [
-            (30, vec![]),
-            (29, vec![Verdict::Warning]),
-            (0, vec![Verdict::Warning]),
-            (-1, vec![Verdict::Error]),
-        ] {
-            assert_eq!(verdicts(&judge_certificate(days)), expected, "{days}");
-        }
     }
 
     #[test]

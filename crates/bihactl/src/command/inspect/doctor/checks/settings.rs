@@ -176,11 +176,6 @@ pub(super) fn archives(settings: &Settings) -> bool {
         && (is_set("archive_command") || is_set("archive_library"))
 }
 
-/// Does it archive as a standby, too?
-pub(super) fn archives_always(settings: &Settings) -> bool {
-    value(settings, "archive_mode") == "always"
-}
-
 pub(super) fn waiting(subject: &Subject<'_>) -> Answer<Judged> {
     if subject.facts.configuration_errors.as_ref().is_ok_and(|errors| !errors.is_empty()) {
         // A restart must not be advised for a server that would not come back.

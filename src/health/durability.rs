@@ -1,18 +1,24 @@
-//! Which level of durability is in force, as several SQL functions report it.
+//! Which level of durability is in force.
 
 use std::sync::atomic::Ordering;
 
-use biha_core::{ClusterConfig, Level, Verdict};
-use pgrx::warning;
+use biha_core::{Level, Verdict};
 
 use crate::board::{self, Status};
 
 /// Why a configuration that is lossless does not protect all commits yet.
-pub(super) const CATCHING_UP: &str = "the standbys have not received all earlier commits yet";
+pub const CATCHING_UP: &str = "the standbys have not received all earlier commits yet";
+pub const ONLY_COPY: &str =
+    "a referee has removed WAL that no follower has received, so only the leader has those commits";
 
 /// The verdict on the configuration, with what only this server knows: a change in progress, and commits that have asked for less.
-pub(super) fn verdict(status: &Status) -> Verdict {
+pub fn verdict(status: &Status) -> Verdict {
     let verdict = status.config.durability();
+    if status.lacks_second_copy && verdict.in_force > Level::Async {
+        let text =
+            format!("durability {} is not in force: {ONLY_COPY}", verdict.level.max(Level::Node).name());
+        return Verdict { in_force: Level::Async, text, ..verdict };
+    }
     if status.raises_durability && verdict.in_force == Level::Node {
         let text =
             format!("durability {} is not in force: {CATCHING_UP}", verdict.level.max(Level::Node).name());
@@ -31,18 +37,8 @@ pub(super) fn verdict(status: &Status) -> Verdict {
 }
 
 /// Says how many commits on this server did not wait for synchronous standbys, if any.
-pub(super) fn lowered_commits() -> Option<String> {
+pub fn lowered_commits() -> Option<String> {
     let count = board::commits().lowered.load(Ordering::Relaxed);
     (count > 0)
         .then(|| format!("but {count} commits since this server started asked for less (synchronous_commit)"))
-}
-
-/// Warns if the chosen level is not in force after a change.
-pub(super) fn warn_if_not_in_force(config: &ClusterConfig) {
-    let verdict = config.durability();
-    // The other site receives the earlier commits within moments.
-    let catches_up = config.settings.sync_sites_behind && config.has_other_site();
-    if verdict.in_force < verdict.level && !catches_up {
-        warning!("{}", verdict.text);
-    }
 }

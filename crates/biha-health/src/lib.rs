@@ -1,0 +1,13 @@
+//! The rules by which biha finds the problems of a cluster.
+//!
+//! **Architecture invariant:** every problem is judged here or by the server itself, and no output has a rule of its own. Servers apply
+//! these rules. bihactl applies the same rules only on behalf of a server that cannot, such as a server of an earlier release.
+#![forbid(unsafe_code)]
+
+pub mod checks;
+pub mod cluster;
+pub mod losses;
+mod problem;
+pub mod text;
+
+pub use problem::{Code, Problem, Severity, keep_start_times, merge};

@@ -1,0 +1,109 @@
+//! The servers' list of problems as findings.
+
+use biha_health::{Code, Problem, Severity, merge};
+
+use super::{Answers, Finding, Judged, Verdict};
+use crate::sql::{Answer, ServerFacts, health};
+
+/// What a server's own check has observed. [`add`] replaces the finding if the check has found problems.
+pub(super) fn outcome(facts: &ServerFacts, check: &str) -> Answer<Judged> {
+    if facts.is_plain_primary() {
+        return Err("it runs without biha".to_owned());
+    }
+    let outcome = facts
+        .health
+        .as_ref()?
+        .results
+        .outcomes
+        .get(check)
+        .ok_or("the server has not completed its checks")?;
+    outcome.skipped.clone().map_or_else(|| Ok(Judged::seen(&outcome.seen)), Err)
+}
+
+/// Fails unless the leader's list is known.
+pub(super) fn has_list(cluster: &Answers) -> Answer<()> {
+    cluster.leader()?.1.health.as_ref().map(drop).map_err(Clone::clone)
+}
+
+pub(super) fn lost_commits(cluster: &Answers) -> Answer<Judged> {
+    match cluster.leader()?.1.health.as_ref()?.is_from_server {
+        true => Ok(Judged::seen("none that are not acknowledged")),
+        false => Err(
+            "the cluster has no biha.problems() yet. In biha_db on the leader: ALTER EXTENSION biha UPDATE"
+                .to_owned(),
+        ),
+    }
+}
+
+/// The list of the leader, or else of the node with the fewest critical problems. What the other nodes have just found out about
+/// themselves replaces their earlier reports.
+fn problems(cluster: &Answers) -> Vec<Problem> {
+    let lists: Vec<_> = cluster
+        .answering()
+        .filter_map(|(node, facts)| Some((node.node_id(), &facts.health.as_ref().ok()?.problems)))
+        .collect();
+    let leader = cluster.leader().ok().map(|(leader, _)| leader.node_id());
+    let main = lists.iter().min_by_key(|(id, list)| {
+        (Some(*id) != leader, list.iter().filter(|problem| problem.is_critical()).count())
+    });
+    let relevant = lists.iter().flat_map(|(id, list)| {
+        let is_main = main.is_some_and(|(main, _)| main == id);
+        let has_answered = |problem: &Problem| lists.iter().any(|(other, _)| *other == problem.reported_by);
+        list.iter().filter(move |problem| match problem.reported_by == *id {
+            true => is_main || problem.node == Some(*id),
+            false => is_main && !has_answered(problem),
+        })
+    });
+    merge(relevant.cloned())
+}
+
+/// Adds each problem under its check. Where bihactl has diagnosed the same fault itself, that finding gets the problem's code.
+pub(super) fn add(cluster: &Answers, findings: &mut Vec<Finding>) {
+    for problem in problems(cluster) {
+        let (check, node) = place(cluster, &problem);
+        let verdict = if problem.severity >= Severity::Error { Verdict::Error } else { Verdict::Warning };
+        let listed = Some((problem.code.clone(), problem.since));
+        let is_diagnosed =
+            [Code::NoLeader, Code::MemberOffline, Code::ConfigurationError, Code::ParametersRefused]
+                .map(Some)
+                .contains(&problem.known_code());
+        let is_same = |finding: &&mut Finding| {
+            is_diagnosed && (finding.check, finding.node, finding.verdict) == (check, node, verdict)
+        };
+        if let Some(finding) = findings.iter_mut().find(is_same) {
+            finding.listed = listed;
+            continue;
+        }
+        let related = [
+            (check, node),
+            (check, None),
+            (problem.known_code().map_or(check, Code::check), problem.node.map(|id| id.0.cast_signed())),
+        ];
+        let contradicts = |finding: &Finding| {
+            related.contains(&(finding.check, finding.node))
+                || problem.is_critical() && finding.check == "writes"
+        };
+        findings.retain(|finding| {
+            finding.verdict >= Verdict::Warning
+                || !contradicts(finding)
+                || finding.verdict == Verdict::NotChecked && finding.check != check
+        });
+        let advice = Some(health::remedy(&problem, &cluster.options));
+        findings.push(Finding { check, node, verdict, value: Some(problem.detail), advice, listed });
+    }
+}
+
+/// The check and the node under which a problem is shown.
+fn place(cluster: &Answers, problem: &Problem) -> (&'static str, Option<i32>) {
+    let node = problem.node.and_then(|id| cluster.view.member(id)).map(|node| node.id);
+    match problem.known_code() {
+        Some(Code::ReadOnly | Code::DatabaseUnusable | Code::Wraparound) if problem.is_critical() => {
+            ("writes", None)
+        }
+        Some(Code::ReadOnly) => ("databases", node),
+        Some(Code::MemberOffline) if node.is_some_and(|id| cluster.facts(id).is_ok()) => {
+            ("control_channel", node)
+        }
+        code => (code.unwrap_or(Code::CheckIncomplete).check(), node),
+    }
+}

@@ -1,0 +1,131 @@
+//! Finds the lost WAL: in a diverged node's pg_wal, or where a rewind has saved it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use biha_core::wal::{SegmentSize, history};
+use biha_core::{HistoryEntry, Lsn, Position, Timeline, history_file_name};
+
+use super::control_file::ControlData;
+use crate::command::node_files::NodeFiles;
+use crate::local_server::LocalServer;
+use crate::outcome::refused;
+use crate::sql::require_leader;
+use crate::tools::{self, Show};
+use crate::{files, ui};
+
+/// WAL that the cluster has abandoned.
+pub struct Branch {
+    pub directory: PathBuf,
+    /// The node no longer has the data files that belong to this WAL.
+    pub is_saved: bool,
+    /// The timeline on which the WAL ends, and its history.
+    pub timeline: Timeline,
+    pub history: Vec<HistoryEntry>,
+    pub fork: Position,
+    pub segment_size: SegmentSize,
+    /// The host and port of the present leader.
+    pub leader: Option<(String, u16)>,
+}
+
+impl Branch {
+    pub fn find(node: &LocalServer, saved: Option<&Path>) -> Result<Branch> {
+        let control = ControlData::read(node)?;
+        let segment_size =
+            SegmentSize::new(control.value("Bytes per WAL segment")?).context("invalid WAL segment size")?;
+        let found = leader(node)
+            .inspect_err(|error| ui::note(&format!("the leader could not be queried: {error:#}")));
+        let (leader, leaders_history) = found.ok().unzip();
+        if let (None, Some(leaders)) = (saved, leaders_history) {
+            let timeline = Timeline::max(
+                control.value("Latest checkpoint's TimeLineID")?,
+                control.value("Min recovery ending loc's timeline")?,
+            );
+            let directory = node.pgdata.join("pg_wal");
+            let history = read_history(&directory, timeline)?;
+            let fork = history::fork(&history, Lsn(u64::MAX), &leaders)
+                .filter(|fork| fork.timeline < timeline || has_record(node, &directory, *fork));
+            if let Some(fork) = fork {
+                return Ok(Branch {
+                    directory,
+                    is_saved: false,
+                    timeline,
+                    history,
+                    fork,
+                    segment_size,
+                    leader,
+                });
+            }
+        }
+        let directory = saved.map_or_else(
+            || newest_saved(&node.pgdata),
+            |saved| Ok(fs::canonicalize(saved).unwrap_or_else(|_| saved.to_owned())),
+        )?;
+        let (timeline, lsn) = parse_name(&directory).filter(|_| directory.is_dir()).ok_or_else(|| {
+            refused(format!("\"{}\" is not a directory of saved WAL\nHINT:  SELECT DISTINCT wal_directory FROM biha.lost_transactions()", directory.display()))
+        })?;
+        let history = read_history(&directory, timeline)?;
+        let fork = Position {
+            timeline: history::timeline_at(&history, Lsn(lsn.0.saturating_sub(1))).unwrap_or(timeline),
+            lsn,
+        };
+        Ok(Branch { directory, is_saved: true, timeline, history, fork, segment_size, leader })
+    }
+}
+
+/// The leader's address and timeline history.
+fn leader(node: &LocalServer) -> Result<((String, u16), Vec<HistoryEntry>)> {
+    let files = NodeFiles::read(&node.pgdata).context("the directory is not that of a node")?;
+    let (mut client, view) = require_leader(
+        &files
+            .login(files.config.members.values().map(|member| (member.host.clone(), member.port)).collect()),
+    )?;
+    let query = "SELECT name, coalesce(pg_read_binary_file('pg_wal/' || name || '.history', 0, 100000000, true), '') \
+                 FROM left(pg_walfile_name(pg_current_wal_lsn()), 8) name";
+    let row = client.query_one(query, &[])?;
+    let history =
+        history::parse(Timeline::from_str_radix(row.get(0), 16)?, &String::from_utf8_lossy(row.get(1)));
+    view.leader()
+        .map(|leader| (leader.host.clone(), leader.port))
+        .zip(history)
+        .context("its timeline history is invalid")
+}
+
+fn read_history(directory: &Path, timeline: Timeline) -> Result<Vec<HistoryEntry>> {
+    let file = directory.join(history_file_name(timeline));
+    history::parse(timeline, &files::read_text(&file)?.unwrap_or_default())
+        .with_context(|| format!("\"{}\" is invalid", file.display()))
+}
+
+/// A node that is merely behind has no record at the fork.
+fn has_record(node: &LocalServer, directory: &Path, at: Position) -> bool {
+    let mut command = node.tools.command("pg_waldump");
+    command.arg("-p").arg(directory).args([
+        "-n",
+        "1",
+        "-t",
+        &at.timeline.to_string(),
+        "-s",
+        &at.lsn.to_string(),
+    ]);
+    tools::run(&mut command, Show::Failure).is_ok()
+}
+
+/// The timeline and the fork in the name of a directory (`src/wal/lost.rs`).
+fn parse_name(directory: &Path) -> Option<(Timeline, Lsn)> {
+    let (timeline, fork) = directory.file_name()?.to_str()?.split_once('-')?;
+    Some((Timeline::from_str_radix(timeline, 16).ok()?, Lsn(u64::from_str_radix(fork, 16).ok()?)))
+}
+
+fn newest_saved(pgdata: &Path) -> Result<PathBuf> {
+    let places = [fs::canonicalize(pgdata)?.with_added_extension("biha-lost"), pgdata.join("pg_biha/lost")];
+    let entries = places.iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
+    let mut sets: Vec<PathBuf> = entries.filter(|path| parse_name(path).is_some()).collect();
+    sets.sort_by_key(|path| parse_name(path));
+    let newest = sets.pop().ok_or_else(|| {
+        refused("this node is not known to have diverged, and has no saved WAL\nHINT:  \"bihactl status\" names the node that has lost commits.")
+    })?;
+    sets.iter().for_each(|older| ui::note(&format!("for an earlier failover: --wal {}", older.display())));
+    Ok(newest)
+}

@@ -1,0 +1,241 @@
+//! Compares a database at the fork and at the end of the lost WAL. The result is the temporary table `changes` on the private server, so
+//! bihactl's memory does not grow with the number of rows.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+
+use super::copy::WorkingCopy;
+use super::quote::literal;
+use super::records::{Records, RelationFile};
+use super::table::{Table, fields, list};
+use crate::sql::{Client, Login};
+
+/// With these settings a value has the same text on every server, and is read back exactly.
+pub const TEXT_SETTINGS: &str = "\
+SET client_encoding = 'UTF8';
+SET standard_conforming_strings = on;
+SET DateStyle = 'ISO, YMD';
+SET IntervalStyle = postgres;
+SET TimeZone = 'UTC';
+SET extra_float_digits = 1;
+SET bytea_output = hex;
+SET lc_monetary = 'C';
+";
+
+/// `old` is null for an inserted row, and `new` for a deleted row. The role keeps event triggers from firing.
+const TABLES: &str = "\
+SET session_replication_role = replica;
+SET temp_tablespaces = '';
+CREATE TEMP TABLE changes (id bigserial PRIMARY KEY, relation oid, root oid, old jsonb, new jsonb, conflict text);
+CREATE INDEX ON changes (relation, id);
+CREATE TEMP TABLE at_fork (file oid, place tid, xid bigint, content jsonb);
+CREATE TEMP TABLE at_end (LIKE at_fork)";
+
+/// A transaction that was open at the fork keeps its locks for ever.
+pub fn session(login: &Login) -> Result<Client> {
+    let mut client = login.connect()?;
+    client.remove_timeouts()?;
+    client.batch_execute(&format!(
+        "{TEXT_SETTINGS}SET row_security = off; SET lock_timeout = '2s'; SET enable_tidscan = on"
+    ))?;
+    Ok(client)
+}
+
+/// The OID and the name of each database that may have changed.
+pub fn databases(login: &Login, records: &Records) -> Result<Vec<(u32, String)>> {
+    let rows =
+        login.connect()?.query("SELECT oid, datname::text, datallowconn FROM pg_database ORDER BY 2", &[])?;
+    let changed = rows.iter().filter(|row| {
+        records.is_unbounded && row.get(2)
+            || records.blocks.keys().any(|file| file.database == row.get::<_, u32>(0))
+    });
+    changed.map(|row| Ok((row.get(0), row.try_get(1)?))).collect()
+}
+
+/// The file numbers of a database in which rows were changed, as an SQL array.
+fn changed_files(records: &Records, database: u32) -> String {
+    let files = records.blocks.keys().chain(&records.removed).filter(|file| file.database == database);
+    format!("'{{{}}}'::oid[]", list(files, ",", |file| file.number.to_string()))
+}
+
+/// The changed system catalogs and materialized views, without the planner's statistics.
+fn other_relations(client: &mut Client, records: &Records, database: u32) -> Result<Option<String>> {
+    let query = format!(
+        "SELECT string_agg(oid::regclass::text, ', ' ORDER BY relname) FROM pg_class \
+         WHERE (relkind = 'm' OR relkind = 'r' AND oid < 16384) AND relname NOT IN ('pg_statistic', 'pg_statistic_ext_data') \
+         AND relisshared = ({database} = 0) AND pg_relation_filenode(oid) = ANY ({})",
+        changed_files(records, database)
+    );
+    Ok(client.query_one(&query, &[])?.try_get(0)?)
+}
+
+pub fn shared_catalogs(login: &Login, records: &Records) -> Result<Option<String>> {
+    let names = other_relations(&mut session(login)?, records, 0)?;
+    Ok(names.map(|names| format!("DDL for roles, databases or tablespaces, which has changed {names}")))
+}
+
+/// The query for the rows of a table that may have changed.
+fn rows_of(table: &Table, records: &Records, database: u32, is_whole: bool) -> String {
+    let file = RelationFile { database, number: table.file };
+    let select = format!(
+        "SELECT {}::oid, t.ctid, t.xmin::text::bigint, {} FROM ONLY {} t",
+        table.file,
+        table.object(),
+        table.sql()
+    );
+    match records
+        .blocks
+        .get(&file)
+        .filter(|_| !is_whole && !records.is_unbounded && !records.removed.contains(&file))
+    {
+        // OFFSET keeps the subquery apart, so that it scans one block at a time.
+        Some(blocks) => format!(
+            "SELECT found.* FROM unnest('{{{}}}'::bigint[]) changed (block), \
+             LATERAL ({select} WHERE t.ctid >= format('(%s,0)', changed.block)::tid AND t.ctid < format('(%s,0)', changed.block + 1)::tid OFFSET 0) found",
+            list(blocks, ",", u32::to_string)
+        ),
+        None => select,
+    }
+}
+
+/// A database at the fork.
+#[derive(Default)]
+pub struct Before {
+    /// The file number of every table, by OID.
+    files: BTreeMap<u32, u32>,
+    /// The tables that may have changed, each with the SQL literal of the file that has its rows.
+    saved: BTreeMap<u32, (Table, Result<String, String>)>,
+}
+
+impl Before {
+    pub fn save(login: &Login, database: u32, copy: &WorkingCopy<'_>) -> Result<Before> {
+        let (mut client, records) = (session(login)?, &copy.records);
+        let files = client.query("SELECT oid, relfilenode FROM pg_class WHERE relkind = 'r'", &[])?;
+        let mut before =
+            Before { files: files.iter().map(|row| (row.get(0), row.get(1))).collect(), ..Before::default() };
+        for table in Table::read(
+            &mut client,
+            &format!("{} OR relfilenode = ANY ({})", records.is_unbounded, changed_files(records, database)),
+        )? {
+            let path =
+                literal(&copy.directory.path().join(format!("{database}-{}", table.oid)).to_string_lossy());
+            let rows = match !copy.is_exact
+                && records.removed.contains(&RelationFile { database, number: table.file })
+            {
+                true => Err("its former file is gone; use --from-backup".to_owned()),
+                false => client
+                    .batch_execute(&format!("COPY ({}) TO {path}", rows_of(&table, records, database, false)))
+                    .map_err(|error| crate::sql::describe(&error)),
+            };
+            before.saved.insert(table.oid, (table, rows.map(|()| path)));
+        }
+        Ok(before)
+    }
+
+    /// Fills `changes`, and returns the tables that have any. `gaps` gets what cannot be recovered.
+    pub fn compare(
+        mut self,
+        client: &mut Client,
+        database: u32,
+        copy: &WorkingCopy<'_>,
+        gaps: &mut Vec<String>,
+    ) -> Result<Vec<Table>> {
+        let records = &copy.records;
+        let catalogs = other_relations(client, records, database)?;
+        gaps.extend(catalogs.map(|names| {
+            format!(
+                "DDL (possibly for temporary tables only), large objects or materialized views, in {names}"
+            )
+        }));
+        let condition = format!(
+            "c.oid = ANY ('{{{}}}') OR c.oid <> ALL ('{{{}}}')",
+            list(self.saved.keys(), ",", u32::to_string),
+            list(self.files.keys(), ",", u32::to_string)
+        );
+        client.batch_execute(TABLES)?;
+        let mut changed = Vec::new();
+        for table in Table::read(client, &condition)? {
+            let (name, (former, saved)) = (table.sql(), self.saved.remove(&table.oid).unzip());
+            match &former {
+                None => gaps.push(format!("the definition of the new table {name}")),
+                Some(former) if (former.sql(), &former.columns) != (table.sql(), &table.columns) => {
+                    gaps.push(format!("the changed definition of table {name}"))
+                }
+                Some(_) => {}
+            }
+            if !copy.is_exact
+                && former.is_some()
+                && records.vacuumed.contains(&RelationFile { database, number: table.file })
+            {
+                gaps.push(format!("the rows of {name} that were vacuumed after the fork: deletions can be missing, and updates can appear as insertions; use --from-backup"));
+            }
+            let rows = rows_of(&table, records, database, self.files.get(&table.oid) != Some(&table.file));
+            match saved.transpose().and_then(|saved| {
+                difference(client, &table, saved, &rows).map_err(|error| format!("{error:#}"))
+            }) {
+                Ok(0) => {}
+                Ok(_) => changed.push(table),
+                Err(reason) => gaps.push(format!("the rows of {name}: {reason}")),
+            }
+        }
+        gaps.extend(self.saved.values().map(|(table, _)| format!("the removal of table {}", table.sql())));
+        Ok(changed)
+    }
+}
+
+/// Pairs the row versions that exist in only one state by their key. Without a key, equal rows are paired, so that an update appears as
+/// a deletion and an insertion. Returns the number of changes.
+fn difference(client: &mut Client, table: &Table, saved: Option<String>, rows: &str) -> Result<u64> {
+    let load = saved.map(|path| format!("COPY at_fork FROM {path};")).unwrap_or_default();
+    client.batch_execute(&format!(
+        "TRUNCATE at_fork, at_end; {load} INSERT INTO at_end {rows}; ANALYZE at_fork, at_end"
+    ))?;
+    let key = table.key().map_or("content".to_owned(), |names| fields("content", names));
+    let only_in = |own, other| {
+        format!(
+            "SELECT *, {key} AS key, row_number() OVER (PARTITION BY {key}) AS copy FROM {own} a \
+             WHERE NOT EXISTS (SELECT FROM {other} b WHERE (a.file, a.place, a.xid) = (b.file, b.place, b.xid))"
+        )
+    };
+    let insert = format!(
+        "INSERT INTO changes (relation, root, old, new) SELECT $1, $2, o.content, n.content FROM ({}) o FULL JOIN ({}) n USING (key, copy) \
+         WHERE o.content IS DISTINCT FROM n.content ORDER BY n.xid, n.place, o.place DESC",
+        only_in("at_fork", "at_end"),
+        only_in("at_end", "at_fork")
+    );
+    Ok(client.execute(&insert, &[&table.oid, &table.root])?)
+}
+
+/// A lost change of one row.
+pub struct Change {
+    pub id: i64,
+    pub old: Option<Row>,
+    pub new: Option<Row>,
+    pub conflict: Option<String>,
+}
+
+/// The text of each column, by name.
+pub type Row = BTreeMap<String, Option<String>>;
+
+/// Visits the changes of a table in batches.
+pub fn for_each_batch(
+    client: &mut Client,
+    table: &Table,
+    mut visit: impl FnMut(&mut Client, &[Change]) -> Result<()>,
+) -> Result<()> {
+    const BATCH: &str = "SELECT id, old::text, new::text, conflict FROM changes WHERE relation = $1 AND id > $2 ORDER BY id LIMIT 500";
+    let mut last = 0_i64;
+    loop {
+        let read = |row: &postgres::Row| {
+            let [old, new] =
+                [1, 2].map(|column| row.get::<_, Option<&str>>(column).map(serde_json::from_str).transpose());
+            Ok(Change { id: row.get(0), old: old?, new: new?, conflict: row.get(3) })
+        };
+        let batch: Vec<Change> =
+            client.query(BATCH, &[&table.oid, &last])?.iter().map(read).collect::<Result<_>>()?;
+        let Some(end) = batch.last() else { return Ok(()) };
+        last = end.id;
+        visit(client, &batch)?;
+    }
+}

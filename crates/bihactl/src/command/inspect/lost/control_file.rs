@@ -1,0 +1,54 @@
+//! The control file of the working copy.
+
+use std::fs;
+use std::str::FromStr;
+
+use anyhow::{Context, Result, ensure};
+use biha_core::{Lsn, Position};
+
+use crate::local_server::LocalServer;
+use crate::tools::{self, Show};
+
+/// Offsets in `ControlFileData` (pg_control.h) on 64-bit machines.
+const STATE: usize = 16;
+const MIN_RECOVERY_POINT: usize = 136;
+const DB_IN_ARCHIVE_RECOVERY: u32 = 5;
+
+/// The output of pg_controldata.
+pub struct ControlData(pub String);
+
+impl ControlData {
+    pub fn read(server: &LocalServer) -> Result<ControlData> {
+        tools::run(server.tools.command("pg_controldata").arg("-D").arg(&server.pgdata), Show::Failure)
+            .map(ControlData)
+    }
+
+    pub fn value<T: FromStr>(&self, name: &str) -> Result<T> {
+        let value =
+            self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.trim().parse().ok());
+        value.with_context(|| format!("pg_controldata does not show \"{name}\""))
+    }
+}
+
+/// Lets a recovery admit sessions from this position on, as pg_rewind does for its target. No program of PostgreSQL can do that, so
+/// pg_controldata checks the result.
+pub fn set_consistent_at(server: &LocalServer, position: Position) -> Result<()> {
+    const UNKNOWN: &str = "the control file has an unknown layout; use --from-backup";
+    let path = server.pgdata.join("global/pg_control");
+    let mut bytes = fs::read(&path)?;
+    let is_checksum = |at: &usize| {
+        bytes.get(*at..at + 4).is_some_and(|stored| stored == crc32c::crc32c(&bytes[..*at]).to_ne_bytes())
+    };
+    let end = (MIN_RECOVERY_POINT + 12..512).find(is_checksum).context(UNKNOWN)?;
+    bytes[STATE..][..4].copy_from_slice(&DB_IN_ARCHIVE_RECOVERY.to_ne_bytes());
+    bytes[MIN_RECOVERY_POINT..][..8].copy_from_slice(&position.lsn.0.to_ne_bytes());
+    bytes[MIN_RECOVERY_POINT + 8..][..4].copy_from_slice(&position.timeline.to_ne_bytes());
+    let checksum = crc32c::crc32c(&bytes[..end]);
+    bytes[end..][..4].copy_from_slice(&checksum.to_ne_bytes());
+    fs::write(path, bytes)?;
+    ensure!(
+        ControlData::read(server)?.value::<Lsn>("Minimum recovery ending location")? == position.lsn,
+        UNKNOWN
+    );
+    Ok(())
+}

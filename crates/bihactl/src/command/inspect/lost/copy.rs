@@ -1,0 +1,394 @@
+//! The temporary copy of the database, and its private server.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use biha_core::wal::{RecoveryStart, history};
+use biha_core::{Lsn, Position, history_file_name};
+use tempfile::TempDir;
+
+use super::branch::Branch;
+use super::control_file::{self, ControlData};
+use super::records::{Records, Wal};
+use crate::command::connect;
+use crate::conf::{self, STANDBY_LIMITS, setting_line, without_biha};
+use crate::local_server::LocalServer;
+use crate::outcome::refused;
+use crate::sql::{Login, NoAnswer, Refusal};
+use crate::steps::{self, PrivateServer, Recovery};
+use crate::tools::{self, Show};
+use crate::wal::archive::{Archive, shell};
+use crate::{datadir, files, interrupt, ui};
+
+/// How long the private server may make no progress.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Entries of a data directory that the private server must not have, or that are large and useless.
+const OMITTED: [&str; 10] = [
+    "log",
+    "lost+found",
+    "pg_biha",
+    "pg_replslot",
+    "pg_wal",
+    "postgresql.auto.conf",
+    "postmaster.opts",
+    "postmaster.pid",
+    "recovery.signal",
+    "standby.signal",
+];
+/// The server uses none of the node's configuration, which could name the node's own directories, or programs that act on the cluster.
+const SETTINGS: &str = "\
+allow_in_place_tablespaces = on
+autovacuum = off
+fsync = off
+max_logical_replication_workers = 0
+recovery_target_inclusive = off
+restore_command = 'false'
+";
+/// At the fork, the copy of a diverged node has pages from after the fork, and lacks the files that were dropped since.
+const MIXED_PAGES: &str = "ignore_invalid_pages = on\nignore_system_indexes = on\n";
+
+pub struct WorkingCopy<'a> {
+    branch: &'a Branch,
+    server: LocalServer,
+    private: Option<PrivateServer>,
+    pub records: Records,
+    /// The state at the fork comes from a backup, and not from old row versions.
+    pub is_exact: bool,
+    pub directory: TempDir,
+}
+
+impl Drop for WorkingCopy<'_> {
+    fn drop(&mut self) {
+        // Before its own configuration exists, a PID file can only be that of the original server.
+        if self.server.config_file.exists()
+            && matches!(datadir::running(&self.server.pgdata), Ok(Some(_)))
+            && let Err(error) = steps::stop(&self.server, "immediate")
+        {
+            ui::warn(&format!("could not stop the temporary server: {error:#}"), "");
+        }
+    }
+}
+
+impl<'a> WorkingCopy<'a> {
+    fn new(node: &LocalServer, branch: &'a Branch, output: &Path, is_exact: bool) -> Result<Self> {
+        let directory = tempfile::Builder::new()
+            .prefix(".copy-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in(output)?;
+        let [pgdata, config_file] = ["data", "postgresql.conf"].map(|name| directory.path().join(name));
+        ["data", "wal", "scan"]
+            .into_iter()
+            .try_for_each(|name| fs::create_dir(directory.path().join(name)))?;
+        let server = LocalServer { tools: node.tools.clone(), pgdata, config_file };
+        Ok(WorkingCopy { branch, server, private: None, records: Records::default(), is_exact, directory })
+    }
+
+    /// Uses a diverged node as its own base backup. Replay from the last common checkpoint restores the pages that were changed before the
+    /// fork. The other pages keep their old row versions, and a snapshot at the fork hides the new versions.
+    pub fn of_node(node: &LocalServer, branch: &'a Branch, output: &Path) -> Result<Self> {
+        let (mut copy, size) = (WorkingCopy::new(node, branch, output, false)?, branch.segment_size);
+        let has_segment = |number: &u64| {
+            copy.file_of(*number).is_ok_and(|name| copy.is_valid(&branch.directory.join(name), *number))
+        };
+        let fork_segment = size.containing(branch.fork.lsn);
+        let first = (0..fork_segment).rev().take_while(has_segment).last().unwrap_or(fork_segment);
+        ui::say("copying the diverged node");
+        let wal = copy.gather_wal(first, |name, to| Ok(fs::copy(branch.directory.join(name), to).is_ok()))?;
+        let checkpoint = wal.last_checkpoint(size.start(first), branch.fork.lsn)?.ok_or_else(|| {
+            refused("the node no longer has the WAL since the last checkpoint before the fork\nHINT:  Name a base backup with --from-backup.")
+        })?;
+        copy.records = Records::read(&wal, checkpoint.redo, branch.fork.lsn)?;
+        let is_of_database = |name: &str| {
+            ["base", "global", "PG_VERSION"].contains(&name) || name.starts_with("pg_") && !name.contains('.')
+        };
+        for entry in fs::read_dir(&node.pgdata)? {
+            let entry = entry?;
+            if entry.file_name().to_str().is_some_and(|name| is_of_database(name) && !OMITTED.contains(&name))
+            {
+                copy_tree(&entry.path(), &copy.server.pgdata.join(entry.file_name()))?;
+            }
+        }
+        ensure!(
+            Branch::find(node, None).is_ok_and(|now| !now.is_saved),
+            "the node was rewound during the copy\nHINT:  Use --from-backup."
+        );
+        let timeline = history::timeline_at(&branch.history, checkpoint.redo).unwrap_or(branch.fork.timeline);
+        let (redo, file, location) =
+            (checkpoint.redo, size.file_containing(timeline, checkpoint.redo), checkpoint.location);
+        let label = format!(
+            "START WAL LOCATION: {redo} (file {file})\nCHECKPOINT LOCATION: {location}\nBACKUP METHOD: pg_rewind\nBACKUP FROM: standby\n"
+        );
+        fs::write(copy.server.pgdata.join("backup_label"), label)?;
+        control_file::set_consistent_at(&copy.server, branch.fork)?;
+        copy.forget_lost_commits()?;
+        Ok(copy)
+    }
+
+    /// Marks the lost transactions as in progress in pg_xact (clog.c), until their commits are replayed. A standby omits from its snapshots
+    /// a running transaction that pg_xact shows as committed, so that transaction's rows would be visible at the fork.
+    fn forget_lost_commits(&self) -> Result<()> {
+        const PAGES_PER_FILE: u32 = 32;
+        const XIDS_PER_BYTE: u32 = 4;
+        let file_size =
+            PAGES_PER_FILE * ControlData::read(&self.server)?.value::<u32>("Database block size")?;
+        let mut xids: Vec<u32> = self.records.committed.iter().copied().collect();
+        xids.sort_unstable();
+        let file_of = |xid: &u32| xid / XIDS_PER_BYTE / file_size;
+        for xids in xids.chunk_by(|a, b| file_of(a) == file_of(b)) {
+            let path = self.server.pgdata.join(format!("pg_xact/{:04X}", file_of(&xids[0])));
+            // The newest pages may never have been written.
+            if !path.exists() {
+                continue;
+            }
+            let mut bytes = fs::read(&path)?;
+            for xid in xids {
+                if let Some(byte) = bytes.get_mut((xid / XIDS_PER_BYTE % file_size) as usize) {
+                    *byte &= !(0b11 << (xid % XIDS_PER_BYTE * 2));
+                }
+            }
+            fs::write(path, bytes)?;
+        }
+        Ok(())
+    }
+
+    pub fn of_backup(
+        node: &LocalServer,
+        branch: &'a Branch,
+        output: &Path,
+        command: &str,
+        restore_command: Option<&str>,
+    ) -> Result<Self> {
+        if !command.contains("%d") {
+            return Err(refused(
+                "the backup's command does not specify where to restore\nHINT:  Write %d in place of the data directory.",
+            ));
+        }
+        let (mut copy, size) = (WorkingCopy::new(node, branch, output, true)?, branch.segment_size);
+        let pgdata = copy.server.pgdata.clone();
+        ui::say("restoring the backup");
+        let command = shell(command, &[('d', &connect::quoted(&pgdata.display().to_string()))]);
+        tools::run(Command::new("sh").args(["-c", &command]).stdin(Stdio::null()), Show::All)
+            .context("the backup's command has failed")?;
+        let start = copy.check_backup(node)?;
+        copy.replace_links(node)?;
+
+        let own = conf::sources(&node.config_file, &node.pgdata)
+            .into_iter()
+            .rfind(|line| line.name == "restore_command" && !line.value.is_empty());
+        let archive = Archive::new(
+            restore_command.or(own.as_ref().map(|line| line.value.as_str())).unwrap_or_default(),
+            &pgdata,
+            &start.segment,
+        )?;
+        let first = size.number_of(&start.segment).context("the backup has another WAL segment size")?;
+        // The backup's own last segment is incomplete, so it is the last choice.
+        let copied =
+            |server: &Path, name: &str, to: &Path| fs::copy(server.join("pg_wal").join(name), to).is_ok();
+        let wal = copy.gather_wal(first, |name, to| {
+            Ok(archive.fetch_to(name, to)? || copied(&node.pgdata, name, to) || copied(&pgdata, name, to))
+        })?;
+        copy.records = Records::read(&wal, wal.redo_of(start.checkpoint)?, branch.fork.lsn)?;
+        Ok(copy)
+    }
+
+    fn check_backup(&self, node: &LocalServer) -> Result<RecoveryStart> {
+        let control = ControlData::read(&self.server)
+            .context("the backup's command has not restored a data directory")?;
+        let start = match files::read_text(&self.server.pgdata.join("backup_label"))? {
+            Some(label) => RecoveryStart::of_label(&label),
+            None => RecoveryStart::of_control(&control.0),
+        };
+        let start = start.context("the backup does not show where its recovery begins")?;
+        let system = |control: &ControlData| control.value::<u64>("Database system identifier");
+        let Branch { history, fork, .. } = self.branch;
+        let fault = if system(&control)? != system(&ControlData::read(node)?)? {
+            "belongs to another cluster"
+        } else if start.checkpoint >= fork.lsn
+            || !history::contains(history, Position { timeline: start.timeline, lsn: start.checkpoint })
+        {
+            "is not from before the failover"
+        } else {
+            return Ok(start);
+        };
+        Err(refused(format!("the backup {fault}\nHINT:  Name another backup with --from-backup.")))
+    }
+
+    /// Replaces each link by a copy, so that the server writes nowhere else.
+    fn replace_links(&self, node: &LocalServer) -> Result<()> {
+        let pgdata = &self.server.pgdata;
+        ensure!(!pgdata.is_symlink(), "the backup's command must copy the backup, and not link to it");
+        let map = pgdata.join("tablespace_map");
+        for (oid, location) in
+            files::read_text(&map)?.unwrap_or_default().lines().filter_map(|line| line.split_once(' '))
+        {
+            let link = pgdata.join("pg_tblspc").join(oid);
+            if link.symlink_metadata().is_err() {
+                std::os::unix::fs::symlink(location, link)?;
+            }
+        }
+        files::remove(&map)?;
+        let of_node: Vec<PathBuf> =
+            tablespaces(&node.pgdata).into_iter().chain(fs::canonicalize(&node.pgdata)).collect();
+        let mut directories = vec![pgdata.clone()];
+        while let Some(directory) = directories.pop() {
+            for entry in fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()? {
+                let (path, kind) = (entry.path(), entry.file_type()?);
+                if OMITTED.iter().any(|name| path == pgdata.join(name)) {
+                    continue;
+                } else if kind.is_dir() {
+                    directories.push(path);
+                } else if kind.is_symlink() || entry.metadata()?.nlink() > 1 {
+                    if fs::canonicalize(&path)
+                        .is_ok_and(|target| of_node.iter().any(|live| target.starts_with(live)))
+                    {
+                        return Err(refused(format!(
+                            "\"{}\" in the backup leads to this node's own files\nHINT:  Let the backup's command relocate the tablespaces.",
+                            path.strip_prefix(pgdata)?.display()
+                        )));
+                    }
+                    let own = self.directory.path().join("copied");
+                    copy_tree(&path, &own)?;
+                    fs::remove_file(&path).and_then(|()| fs::rename(own, path))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn file_of(&self, number: u64) -> Result<String> {
+        history::file_of(&self.branch.history, number, self.branch.segment_size)
+            .context("the timeline history is empty")
+    }
+
+    /// A recycled segment has the page address (`xlp_pageaddr`) of its former name.
+    fn is_valid(&self, segment: &Path, number: u64) -> bool {
+        let mut address = [0; 8];
+        File::open(segment).and_then(|file| file.read_exact_at(&mut address, 8)).is_ok()
+            && Lsn(u64::from_ne_bytes(address)) == self.branch.segment_size.start(number)
+    }
+
+    /// Collects all segments from `first` on, so that they can be examined before they are replayed. `fetch` copies a common segment.
+    fn gather_wal(&self, first: u64, fetch: impl Fn(&str, &Path) -> Result<bool>) -> Result<Wal> {
+        let Branch { directory: lost, segment_size: size, fork, history, .. } = self.branch;
+        let [wal, scan] = ["wal", "scan"].map(|name| self.directory.path().join(name));
+        for name in history
+            .iter()
+            .map(|entry| history_file_name(entry.timeline))
+            .filter(|name| lost.join(name).exists())
+        {
+            fs::copy(lost.join(&name), wal.join(name))?;
+        }
+        for number in first.. {
+            let name = self.file_of(number)?;
+            let (to, is_common) = (wal.join(&name), number < size.containing(fork.lsn));
+            if !is_common && self.is_valid(&lost.join(&name), number) {
+                fs::copy(lost.join(&name), &to)?;
+            } else if number > size.containing(fork.lsn) {
+                break;
+            } else if !is_common || !fetch(&name, &to)? {
+                return Err(refused(format!(
+                    "WAL file {name} is missing\nHINT:  Name the archive with --restore-command, or use a later backup."
+                )));
+            }
+            fs::hard_link(to, scan.join(size.file_name(1, number)))?;
+            interrupt::check()?;
+        }
+        Ok(Wal { tools: self.server.tools.clone(), directory: scan })
+    }
+
+    /// Starts a standby, and waits until it has paused at the fork.
+    pub fn start_at_fork(&mut self, libraries: &str, user: &str) -> Result<Login> {
+        self.configure(libraries)?;
+        let target = ["-c".to_owned(), format!("recovery_target_lsn={}", self.branch.fork.lsn)];
+        let private = self.private.insert(PrivateServer::start_with(&self.server, TIMEOUT, &target, &[])?);
+        let login = Login { dbname: "biha_db".to_owned(), ..private.login(user)? };
+        let mut progress = steps::ProgressMonitor::new(&self.server.pgdata, TIMEOUT);
+        loop {
+            match login.connect().and_then(|mut client| {
+                Ok(client.query_one("SELECT pg_get_wal_replay_pause_state() = 'paused'", &[])?.get(0))
+            }) {
+                Ok(true) => return Ok(login),
+                Ok(false) => interrupt::pause(POLL_INTERVAL)?,
+                Err(error) if NoAnswer::refusals(&error).contains(&Refusal::NotAllowed) => {
+                    bail!("{error:#}\nHINT:  Name a superuser with -U.")
+                }
+                Err(_) if datadir::running(&self.server.pgdata)?.is_some() && progress.poll()? => {}
+                Err(error) => bail!(
+                    "the recovery to the fork has failed: {error:#}\nThe server's log says:\n{}",
+                    private.log_tail()
+                ),
+            }
+        }
+    }
+
+    fn configure(&self, libraries: &str) -> Result<()> {
+        let pgdata = &self.server.pgdata;
+        for path in OMITTED.map(|name| pgdata.join(name)) {
+            if path.is_dir() { fs::remove_dir_all(path)? } else { files::remove(&path)? }
+        }
+        fs::set_permissions(pgdata, Permissions::from_mode(0o700))?;
+        fs::rename(self.directory.path().join("wal"), pgdata.join("pg_wal"))?;
+        fs::create_dir(pgdata.join("pg_replslot"))?;
+        fs::write(pgdata.join("recovery.signal"), "")?;
+        let mut text = format!(
+            "{SETTINGS}{}recovery_target_timeline = {}\n",
+            if self.is_exact { "" } else { MIXED_PAGES },
+            self.branch.timeline
+        );
+        text += &setting_line("shared_preload_libraries", &without_biha(libraries));
+        let control = ControlData::read(&self.server)?;
+        for ((name, setting), in_wal) in STANDBY_LIMITS.into_iter().zip(self.records.limits) {
+            text += &format!("{setting} = {}\n", in_wal.max(control.value(&format!("{name} setting"))?));
+        }
+        Ok(fs::write(&self.server.config_file, text)?)
+    }
+
+    /// Replays the lost WAL, and promotes the server.
+    pub fn start_at_end(&mut self, user: &str) -> Result<Login> {
+        self.private.take().map_or(Ok(()), PrivateServer::stop)?;
+        // With a target, PostgreSQL fails unless it reaches the last record.
+        let (target, is_included) = self.records.stop.map_or((self.records.last, true), |stop| (stop, false));
+        let settings = [
+            format!("recovery_target_lsn={target}"),
+            format!("recovery_target_inclusive={is_included}"),
+            "recovery_target_action=promote".to_owned(),
+            "ignore_system_indexes=off".to_owned(),
+        ];
+        match PrivateServer::recover(&self.server, TIMEOUT, &settings)? {
+            Recovery::Done(private) => {
+                Ok(Login { dbname: "biha_db".to_owned(), ..self.private.insert(private).login(user)? })
+            }
+            Recovery::Broken(log) => {
+                bail!("the replay of the lost WAL has failed; the server's log says:\n{log}")
+            }
+        }
+    }
+}
+
+/// The directories of the tablespaces outside of a data directory.
+pub fn tablespaces(pgdata: &Path) -> Vec<PathBuf> {
+    let entries =
+        fs::read_dir(pgdata.join("pg_tblspc")).into_iter().flatten().flatten().map(|entry| entry.path());
+    entries.filter(|path| path.is_symlink()).flat_map(fs::canonicalize).collect()
+}
+
+/// Follows links. The files of a running server can disappear, and a mount point has a directory that only root can read.
+fn copy_tree(from: &Path, to: &Path) -> Result<()> {
+    interrupt::check()?;
+    if !from.is_dir() {
+        let copied = fs::copy(from, to)
+            .map(drop)
+            .or_else(|error| if from.exists() || from.is_symlink() { Err(error) } else { Ok(()) });
+        return copied.with_context(|| format!("could not copy \"{}\"", from.display()));
+    }
+    fs::create_dir(to)?;
+    fs::read_dir(from)?.try_for_each(|entry| match entry?.file_name() {
+        name if name == "lost+found" => Ok(()),
+        name => copy_tree(&from.join(&name), &to.join(name)),
+    })
+}

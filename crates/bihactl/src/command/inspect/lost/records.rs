@@ -1,0 +1,239 @@
+//! What pg_waldump shows of the WAL: which transactions were lost, and which blocks they have changed.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::io::{BufRead, BufReader};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, bail};
+use biha_core::Lsn;
+
+use crate::conf::STANDBY_LIMITS;
+use crate::interrupt;
+use crate::outcome::refused;
+use crate::tools::{self, Show, Tools};
+
+/// The file of a relation. The database is 0 for a shared catalog.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RelationFile {
+    pub database: u32,
+    pub number: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Checkpoint {
+    pub location: Lsn,
+    pub redo: Lsn,
+    next_xid: u32,
+}
+
+/// One line of pg_waldump.
+struct Record<'a> {
+    manager: &'a str,
+    xid: u32,
+    lsn: Lsn,
+    kind: &'a str,
+    /// The description after the kind.
+    text: &'a str,
+}
+
+impl<'a> Record<'a> {
+    fn parse(line: &'a str) -> Option<Record<'a>> {
+        let (head, description) = line.split_once(", desc: ")?;
+        let (kind, text) = description.split_once(' ').unwrap_or((description, ""));
+        let (manager, kind) = (word_after(head, "rmgr:")?, kind.trim_end_matches("+INIT"));
+        Some(Record {
+            manager,
+            xid: word_after(head, "tx:")?.parse().ok()?,
+            lsn: word_after(head, "lsn:")?.parse().ok()?,
+            kind,
+            text,
+        })
+    }
+
+    fn checkpoint(&self) -> Option<Checkpoint> {
+        matches!((self.manager, self.kind), ("XLOG", "CHECKPOINT_ONLINE" | "CHECKPOINT_SHUTDOWN"))
+            .then_some(())?;
+        let next_xid = word_after(self.text, "; xid")?.rsplit(':').next()?.parse().ok()?;
+        Some(Checkpoint { location: self.lsn, redo: word_after(self.text, "redo")?.parse().ok()?, next_xid })
+    }
+
+    /// The items of a list in a commit record.
+    fn list(&self, label: &str) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.text.split("; ").find_map(|part| part.strip_prefix(label)).unwrap_or_default().split_whitespace()
+    }
+
+    fn blocks(&self) -> impl Iterator<Item = (RelationFile, u32)> {
+        let references = self
+            .text
+            .split("blkref #")
+            .skip(1)
+            .filter(|reference| word_after(reference, "fork").is_none_or(|fork| fork == "main"));
+        references.filter_map(|reference| {
+            Some((file(word_after(reference, "rel")?)?, word_after(reference, "blk")?.parse().ok()?))
+        })
+    }
+}
+
+fn word_after<'a>(text: &'a str, label: &str) -> Option<&'a str> {
+    text.split_once(label)?.1.trim_start().split([' ', ',', ';']).next()
+}
+
+/// Both a path and the form tablespace/database/number end with the same two numbers.
+fn file(name: &str) -> Option<RelationFile> {
+    let mut numbers = name.rsplit('/').map(str::parse);
+    Some(RelationFile { number: numbers.next()?.ok()?, database: numbers.next()?.ok()? })
+}
+
+/// The segments of one history, all under the names of timeline 1, because pg_waldump follows no change of timeline.
+pub struct Wal {
+    pub tools: Tools,
+    pub directory: PathBuf,
+}
+
+impl Wal {
+    /// Visits the records up to the first invalid record, at which pg_waldump always fails.
+    fn scan(&self, from: Lsn, mut visit: impl FnMut(&Record<'_>)) -> Result<()> {
+        let mut child = self.command(from).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
+        let lines = child.stdout.take().into_iter().flat_map(|output| BufReader::new(output).split(b'\n'));
+        for line in lines.take_while(|_| !interrupt::requested()) {
+            Record::parse(&String::from_utf8_lossy(&line?)).iter().for_each(&mut visit);
+        }
+        let status = child.wait()?;
+        interrupt::check()?;
+        if status.code().is_none() {
+            bail!("pg_waldump has failed ({status})");
+        }
+        Ok(())
+    }
+
+    /// Where a recovery from the checkpoint at this position begins.
+    pub fn redo_of(&self, checkpoint: Lsn) -> Result<Lsn> {
+        let line = tools::run(self.command(checkpoint).args(["-n", "1"]), Show::Failure)?;
+        Ok(Record::parse(&line)
+            .and_then(|record| record.checkpoint())
+            .context("the backup's checkpoint is not in the WAL")?
+            .redo)
+    }
+
+    fn command(&self, from: Lsn) -> Command {
+        let mut command = self.tools.command("pg_waldump");
+        command.arg("-p").arg(&self.directory).args(["-s", &from.to_string()]);
+        command
+    }
+
+    /// The last checkpoint in this range.
+    pub fn last_checkpoint(&self, from: Lsn, fork: Lsn) -> Result<Option<Checkpoint>> {
+        let mut last = None;
+        self.scan(from, |record| {
+            last = record.checkpoint().filter(|found| found.location < fork && found.redo >= from).or(last)
+        })?;
+        Ok(last)
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Records {
+    /// The commit and prepare records after the fork.
+    pub commits: u64,
+    /// The transactions and subtransactions that those records commit.
+    pub committed: HashSet<u32>,
+    pub prepared: Vec<u32>,
+    /// The blocks in which the lost transactions have changed rows.
+    pub blocks: BTreeMap<RelationFile, BTreeSet<u32>>,
+    /// The files that the lost transactions have dropped or replaced.
+    pub removed: BTreeSet<RelationFile>,
+    /// The files in which old row versions were removed or frozen after the fork, in blocks that the earlier WAL does not restore.
+    pub vacuumed: BTreeSet<RelationFile>,
+    /// A lost transaction is older than the available WAL, so any block may have changed.
+    pub is_unbounded: bool,
+    /// The highest value of each of the [`STANDBY_LIMITS`].
+    pub limits: [u32; STANDBY_LIMITS.len()],
+    /// Replay must end before this record, which would write into the directory of a real tablespace.
+    pub stop: Option<Lsn>,
+    /// The last record.
+    pub last: Lsn,
+}
+
+impl Records {
+    /// Reads the WAL of a recovery that begins at `redo`.
+    pub fn read(wal: &Wal, redo: Lsn, fork: Lsn) -> Result<Records> {
+        let (mut found, mut lost, mut vacuumed) = (Records::default(), HashSet::new(), BTreeSet::new());
+        wal.scan(fork, |record| match (record.manager, record.kind) {
+            ("Transaction", _) => lost.extend(found.add_outcome(record)),
+            ("Heap2", kind) if kind.starts_with("PRUNE") || kind == "FREEZE_PAGE" => {
+                vacuumed.extend(record.blocks())
+            }
+            _ => {}
+        })?;
+        let mut first_checkpoint = None;
+        wal.scan(redo, |record| {
+            (found.last, first_checkpoint) = (record.lsn, first_checkpoint.or(record.checkpoint()));
+            if record.lsn < fork && !vacuumed.is_empty() {
+                for block in record.blocks() {
+                    vacuumed.remove(&block);
+                }
+            }
+            found.add_change(record, lost.contains(&record.xid));
+        })?;
+        if found.last < fork && !lost.is_empty() {
+            bail!(
+                "the WAL cannot be read beyond {}, before the fork at {fork}\nHINT:  Name the archive with --restore-command.",
+                found.last
+            );
+        }
+        if let Some(at) = found.stop.filter(|at| *at < fork) {
+            return Err(refused(format!(
+                "the WAL creates a tablespace at {at}, and its replay would write into that tablespace\nHINT:  Name a later backup with --from-backup."
+            )));
+        }
+        found.is_unbounded = first_checkpoint
+            .is_none_or(|first| lost.iter().any(|xid| xid.wrapping_sub(first.next_xid).cast_signed() < 0));
+        found.committed = lost;
+        found.vacuumed = vacuumed.into_iter().map(|(file, _)| file).collect();
+        Ok(found)
+    }
+
+    /// Returns the IDs that the record commits.
+    fn add_outcome(&mut self, record: &Record<'_>) -> Vec<u32> {
+        // The record that ends a prepared transaction names it in its description.
+        let xid = record
+            .text
+            .split(':')
+            .next()
+            .and_then(|xid| xid.parse().ok())
+            .filter(|_| record.kind.ends_with("_PREPARED"))
+            .unwrap_or(record.xid);
+        self.prepared.retain(|prepared| *prepared != xid);
+        self.prepared.extend((record.kind == "PREPARE").then_some(xid));
+        self.commits += u64::from(matches!(record.kind, "COMMIT" | "COMMIT_PREPARED" | "PREPARE"));
+        if !record.kind.starts_with("COMMIT") {
+            return Vec::new();
+        }
+        self.removed.extend(record.list("rels:").filter_map(file));
+        record.list("subxacts:").filter_map(|xid| xid.parse().ok()).chain([xid]).collect()
+    }
+
+    fn add_change(&mut self, record: &Record<'_>, is_lost: bool) {
+        match (record.manager, record.kind) {
+            ("Heap" | "Heap2", "INSERT" | "MULTI_INSERT" | "UPDATE" | "HOT_UPDATE" | "DELETE") if is_lost => {
+                for (file, block) in record.blocks() {
+                    self.blocks.entry(file).or_default().insert(block);
+                }
+            }
+            ("XLOG", "PARAMETER_CHANGE") => {
+                for (limit, (name, _)) in self.limits.iter_mut().zip(STANDBY_LIMITS) {
+                    *limit = word_after(record.text, &format!("{name}="))
+                        .and_then(|value| value.parse().ok())
+                        .unwrap_or(0)
+                        .max(*limit);
+                }
+            }
+            // A tablespace within the data directory has an empty path.
+            ("Tablespace", "CREATE") if record.text.contains('/') => {
+                self.stop = self.stop.or(Some(record.lsn))
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! What the catalog says about a table. Rows are handled as JSON objects with the text of each column.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use serde::Deserialize;
+
+use super::quote::{identifier, literal};
+use crate::sql::Client;
+
+/// The columns of an index or a constraint, in order.
+fn names(table: &str, numbers: &str) -> String {
+    format!(
+        "ARRAY(SELECT attname FROM unnest({numbers}) WITH ORDINALITY AS listed (number, place), pg_attribute \
+         WHERE attrelid = {table} AND attnum = number ORDER BY place)"
+    )
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct Column {
+    pub name: String,
+    pub type_name: String,
+    pub is_generated: bool,
+    pub is_required: bool,
+    /// The schema and the name of the ascending sequence that belongs to it.
+    pub sequence: Option<[String; 2]>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct ForeignKey {
+    /// The [`Table::root`] of the referenced table.
+    pub parent: u32,
+    pub columns: Vec<String>,
+    pub referenced: Vec<String>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+pub struct Table {
+    pub oid: u32,
+    /// The partitioned table to which it belongs, or else the table itself.
+    pub root: u32,
+    pub file: u32,
+    pub schema: String,
+    pub name: String,
+    pub columns: Vec<Column>,
+    /// The columns of each unique index that has neither expressions nor a predicate, the primary key first.
+    pub unique: Vec<Vec<String>>,
+    pub foreign_keys: Vec<ForeignKey>,
+    pub has_triggers: bool,
+}
+
+impl Table {
+    /// The logged tables of users that meet a condition on `pg_class c`.
+    pub fn read(client: &mut Client, condition: &str) -> Result<Vec<Table>> {
+        let (indexed, referencing, referenced) = (
+            names("c.oid", "(indkey::int2[])[:indnkeyatts - 1]"),
+            names("c.oid", "conkey"),
+            names("confrelid", "confkey"),
+        );
+        let query = format!(
+            "SELECT to_json(answer)::text FROM (
+             SELECT c.oid::bigint, coalesce(pg_partition_root(c.oid), c.oid)::bigint AS root, c.relfilenode::bigint AS file,
+                    nspname AS schema, relname AS name,
+                    ARRAY(SELECT json_build_object(
+                              'name', attname, 'type_name', format_type(coalesce(nullif(typbasetype, 0), t.oid), -1),
+                              'is_generated', attgenerated <> '', 'is_required', attnotnull,
+                              'sequence', (SELECT parse_ident(seqrelid::regclass::text) FROM pg_sequence
+                                           WHERE seqincrement > 0 AND seqrelid = pg_get_serial_sequence(
+                                               coalesce(pg_partition_root(c.oid), c.oid)::text, attname)::regclass))
+                          FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+                          WHERE attrelid = c.oid AND attnum > 0 AND attgenerated <> 'v' ORDER BY attnum) AS columns,
+                    ARRAY(SELECT to_json({indexed}) FROM pg_index
+                          WHERE indrelid = c.oid AND indisunique AND indisvalid AND indexprs IS NULL AND indpred IS NULL
+                          ORDER BY NOT indisprimary, indexrelid) AS unique,
+                    ARRAY(SELECT json_build_object('parent', coalesce(pg_partition_root(confrelid), confrelid)::bigint,
+                                                   'columns', {referencing}, 'referenced', {referenced})
+                          FROM pg_constraint WHERE conrelid = c.oid AND contype = 'f') AS foreign_keys,
+                    EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal) AS has_triggers
+             FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+             WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid >= 16384 AND ({condition})
+             ORDER BY nspname, relname) answer"
+        );
+        client.query(&query, &[])?.iter().map(|row| Ok(serde_json::from_str(row.try_get(0)?)?)).collect()
+    }
+
+    /// Its qualified name in SQL.
+    pub fn sql(&self) -> String {
+        format!("{}.{}", identifier(&self.schema), identifier(&self.name))
+    }
+
+    /// The columns that identify a row.
+    pub fn key(&self) -> Option<&[String]> {
+        let is_required =
+            |name: &String| self.columns.iter().any(|column| column.name == *name && column.is_required);
+        self.unique.iter().find(|names| names.iter().all(is_required)).map(Vec::as_slice)
+    }
+
+    /// The expression for the row of the alias `t` as a JSON object.
+    pub fn object(&self) -> String {
+        let names = self.columns.iter().map(|column| &column.name);
+        let texts = list(names.clone(), ", ", |name| text_of(&format!("t.{}", identifier(name))));
+        format!(
+            "jsonb_object(ARRAY[{}]::text[], ARRAY[{texts}]::text[])",
+            list(names, ", ", |name| literal(name))
+        )
+    }
+}
+
+/// Unlike a cast, format() always uses the type's output function. IS NULL would also be true for a row of nulls.
+pub fn text_of(column: &str) -> String {
+    format!("CASE WHEN num_nulls({column}) = 0 THEN format('%s', {column}) END")
+}
+
+/// The expression for some fields of a JSON object.
+pub fn fields(object: &str, names: &[String]) -> String {
+    format!("jsonb_build_array({})", list(names, ", ", |name| format!("{object} -> {}", literal(name))))
+}
+
+pub fn list<T>(items: impl IntoIterator<Item = T>, separator: &str, text: impl FnMut(T) -> String) -> String {
+    items.into_iter().map(text).collect::<Vec<_>>().join(separator)
+}
+
+/// Puts referenced tables before the tables that refer to them, as far as cycles allow.
+pub fn sort_parents_first(tables: &mut Vec<Table>) {
+    let mut remaining = std::mem::take(tables);
+    while !remaining.is_empty() {
+        let roots: BTreeSet<u32> = remaining.iter().map(|table| table.root).collect();
+        let is_ready = |table: &mut Table| {
+            table.foreign_keys.iter().all(|key| key.parent == table.root || !roots.contains(&key.parent))
+        };
+        let ready: Vec<Table> = remaining.extract_if(.., is_ready).collect();
+        tables.extend(if ready.is_empty() { vec![remaining.remove(0)] } else { ready });
+    }
+}

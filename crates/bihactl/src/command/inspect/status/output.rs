@@ -1,0 +1,55 @@
+//! The output of `bihactl status`.
+
+use anyhow::Result;
+use biha_health::text::utc;
+use biha_health::{Problem, Severity};
+use serde_json::Value;
+
+use super::state::State;
+use crate::outcome::refused;
+use crate::render;
+use crate::sql::health::remedy;
+
+pub fn json(State { view, problems }: &State) -> Value {
+    let is_warning = |problem: &&Problem| (Severity::Warning..Severity::Critical).contains(&problem.severity);
+    let mut value = render::json(view);
+    value["problems"] = problems
+        .iter()
+        .filter(|problem| problem.is_critical())
+        .map(|problem| problem.detail.as_str())
+        .collect();
+    value["warnings"] = problems.iter().filter(is_warning).map(with_node).collect();
+    value["problem_list"] = problems.iter().map(Problem::json).collect();
+    value
+}
+
+/// `options` reach the cluster again.
+pub fn text(State { view, problems }: &State, options: &str) -> String {
+    let entries = problems.iter().map(|problem| {
+        let since = problem.since.map(|since| format!(", since {}", utc(since))).unwrap_or_default();
+        let severity = problem.severity.name().to_uppercase();
+        format!(
+            "\n\n{severity} {}{since}\n{}\nHINT:  {}",
+            problem.code,
+            with_node(problem),
+            remedy(problem, options)
+        )
+    });
+    render::table(view) + &entries.collect::<String>()
+}
+
+/// Fails with exit status 1 if there is a critical problem.
+pub fn conclude(state: &State, options: &str) -> Result<()> {
+    let critical = state.problems.iter().filter(|problem| problem.is_critical());
+    let lines: Vec<String> =
+        critical.map(|problem| format!("{}\nHINT:  {}", problem.detail, remedy(problem, options))).collect();
+    if lines.is_empty() { Ok(()) } else { Err(refused(lines.join("\nbihactl: "))) }
+}
+
+/// The detail, after its node unless the detail names that node.
+fn with_node(problem: &Problem) -> String {
+    match problem.node.filter(|id| !problem.detail.contains(&format!("node {id}"))) {
+        Some(id) => format!("node {id}: {}", problem.detail),
+        None => problem.detail.clone(),
+    }
+}

@@ -1,0 +1,72 @@
+//! `bihactl settings rollback`. Parameters can be the reason why nothing commits, so a rollback must not depend on a commit.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use biha_health::Code;
+
+use super::change::{self, SUPERUSER_HINT};
+use super::{Changing, show};
+use crate::command::connect;
+use crate::outcome::refused;
+use crate::sql::{Client, Login, MEMBER_USER, describe, find_leader, health, os_user, parameters, read_view};
+use crate::{interrupt, report, ui};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub fn run(args: &Changing, version: i32) -> Result<()> {
+    let mut login = connect::login(&args.connect)?;
+    if args.dry_run || can_commit(&login) {
+        return change::run(args, |leader, _| Ok(parameters::numbered(leader, version)?.parameters));
+    }
+    if args.connect.username.is_none() && login.user == MEMBER_USER {
+        (login.user, login.password) = (os_user(), None);
+    }
+    let mut client =
+        login.connect().map_err(|error| refused(format!("{error:#}\nHINT:  {SUPERUSER_HINT}")))?;
+    if client.query_one("SELECT to_regproc('biha.rollback_parameters') IS NULL", &[])?.get(0) {
+        return change::run(args, |leader, _| Ok(parameters::numbered(leader, version)?.parameters));
+    }
+    without_commit(args, &mut client, version)
+}
+
+fn can_commit(login: &Login) -> bool {
+    let Ok(Some((mut leader, _))) = find_leader(login) else { return false };
+    let problems = read_view(&mut leader).and_then(|(view, _)| health::checked(&mut leader, &view, 0));
+    problems.is_ok_and(|health| {
+        !health.problems.iter().any(|problem| problem.is(Code::NoLeader) || problem.is(Code::CommitsWaiting))
+    })
+}
+
+fn without_commit(args: &Changing, client: &mut Client, version: i32) -> Result<()> {
+    let current = parameters::current(client)?;
+    let changes = current.parameters.changes_to(&parameters::numbered(client, version)?.parameters);
+    if changes.is_empty() {
+        return Err(refused(format!(
+            "no leader can store a change, and this node knows only version {}, which has these parameters already\nHINT:  If there is a \
+             later version, run the command on the last leader's machine.",
+            current.number
+        )));
+    }
+    ui::say("no leader can store a change now, so the nodes get the rollback over the control channel");
+    client
+        .change("SELECT biha.rollback_parameters($1)", &[&version])
+        .map_err(|error| refused(describe(&error)))?;
+    report::set("dry_run", false);
+    report::set("version", version);
+    report::set("changes", show::changes_json(&changes));
+    show::print_changes(&changes);
+    let began = Instant::now();
+    let is_applied = "SELECT version = $1 OR version > $2 FROM biha.parameter_status()";
+    while !client.query_one(is_applied, &[&version, &current.number])?.get::<_, bool>(0) {
+        if began.elapsed().as_secs() >= args.timeout {
+            ui::warn("this node has not applied the rollback yet", "Its log shows the reason.");
+            break;
+        }
+        interrupt::pause(POLL_INTERVAL)?;
+    }
+    ui::result(&format!(
+        "the nodes return to the parameters of version {version}; the next writable leader stores them as a new version"
+    ));
+    Ok(())
+}

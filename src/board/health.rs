@@ -1,0 +1,106 @@
+//! The parts from which `health::problems` builds the list of problems, and the requests to acknowledge a problem.
+
+use biha_core::{Millis, WallTime};
+use biha_health::Problem;
+use biha_health::checks::Results;
+use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use serde::{Deserialize, Serialize};
+
+use super::blob::Blob;
+
+/// The most that the codec encodes.
+const SIZE: usize = biha_core::wire::MAX_BODY;
+
+/// The newest results of the checks that need a session. The times are CLOCK_BOOTTIME ms.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Checks {
+    pub results: Results,
+    /// This node was the leader.
+    pub has_led: bool,
+    /// When the last finished run began.
+    pub began: Millis,
+    /// When the last finished run of all checks began.
+    pub all_began: Millis,
+}
+
+/// An operator's request to restore an earlier version of the cluster parameters without a transaction. Later requests are greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Rollback {
+    pub number: u32,
+    /// The time of the version that is replaced. A failover can give one version number to two changes.
+    pub replaces: WallTime,
+    pub version: i32,
+}
+
+// SAFETY: no other library uses this name.
+static OBSERVED: PgLwLock<Blob<SIZE>> = unsafe { PgLwLock::new(c"biha problems") };
+// SAFETY: as above.
+static CHECKS: PgLwLock<Blob<SIZE>> = unsafe { PgLwLock::new(c"biha checks") };
+// SAFETY: as above.
+static HTTP: PgLwLock<Blob<2048>> = unsafe { PgLwLock::new(c"biha HTTP problem") };
+// SAFETY: as above.
+static ACKNOWLEDGED: PgLwLock<Blob<8192>> = unsafe { PgLwLock::new(c"biha acknowledgment") };
+// SAFETY: as above.
+static ROLLBACK: PgLwLock<Blob<32>> = unsafe { PgLwLock::new(c"biha rollback") };
+
+/// Publishes what the controller has observed or received. The last problems are omitted if there is no space for them.
+pub fn set_observed(mut problems: &[Problem]) {
+    while !Blob::try_store(&OBSERVED, &problems) {
+        problems = &problems[..problems.len() / 2];
+    }
+}
+
+/// `None` until the controller has run.
+pub fn observed() -> Option<Vec<Problem>> {
+    Blob::load(&OBSERVED)
+}
+
+pub fn set_checks(mut checks: Checks) {
+    if !Blob::try_store(&CHECKS, &checks) {
+        checks.results.outcomes.values_mut().for_each(|outcome| outcome.problems.truncate(1));
+        Blob::store(&CHECKS, &checks);
+    }
+}
+
+pub fn checks() -> Checks {
+    Blob::load(&CHECKS).unwrap_or_default()
+}
+
+pub fn set_http_problem(problem: Option<Problem>) {
+    Blob::store(&HTTP, &problem);
+}
+
+pub fn http_problem() -> Option<Problem> {
+    Blob::load(&HTTP)?
+}
+
+/// Asks the controller to acknowledge the problems with these subjects. A concurrent request can replace this request.
+pub fn request_acknowledgment(user: &str, subjects: &[String]) {
+    Blob::store(&ACKNOWLEDGED, &Some((user, subjects)));
+    super::latches().wake_controller();
+}
+
+pub fn take_acknowledgment() -> Option<(String, Vec<String>)> {
+    Blob::load::<Option<_>>(&ACKNOWLEDGED)?.inspect(|_| Blob::store(&ACKNOWLEDGED, &None::<()>))
+}
+
+/// The newest request that this node knows.
+pub fn rollback() -> Option<Rollback> {
+    Blob::load(&ROLLBACK)
+}
+
+/// Has a request applied and passed on to the other nodes, unless a newer request is known.
+pub fn request_rollback(request: Rollback) {
+    if rollback() < Some(request) {
+        Blob::store(&ROLLBACK, &request);
+        super::parameters::request_update();
+    }
+}
+
+pub(super) fn register() {
+    pg_shmem_init!(OBSERVED);
+    pg_shmem_init!(CHECKS);
+    pg_shmem_init!(HTTP);
+    pg_shmem_init!(ACKNOWLEDGED);
+    pg_shmem_init!(ROLLBACK);
+}

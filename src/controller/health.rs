@@ -1,0 +1,159 @@
+//! Finds the problems that need no session, and exchanges each node's own problems with the other members.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::atomic::Ordering::SeqCst;
+
+use biha_core::{Envelope, Goodbye, Message, Millis, NodeId};
+use biha_health::{Code, Problem, Severity, checks, keep_start_times, merge};
+use serde::{Deserialize, Serialize};
+
+use super::incidents::Shared;
+use super::{Controller, server};
+use crate::board::health::Checks;
+use crate::board::{self, Status};
+use crate::health::{self, durability, view};
+use crate::pg::clock;
+
+/// An unchanged report is repeated after so many ms, and forgotten after three times as many.
+const REPORT_INTERVAL: Millis = 3000;
+/// The most bytes of a report, which must fit into one frame.
+const MAX_REPORT: usize = 48 << 10;
+/// The checks are reported as incomplete if they have not all run for so many ms.
+const CHECKS_TIMEOUT: Millis = 120_000;
+
+/// The content of [`Message::Health`], as JSON.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Report {
+    problems: Vec<Problem>,
+    incidents: Shared,
+}
+
+#[derive(Default)]
+pub(super) struct Health {
+    /// What this controller has found last.
+    found: Vec<Problem>,
+    /// Each other member's problems, and when they were received.
+    received: BTreeMap<NodeId, (Millis, Vec<Problem>)>,
+    /// The last report, and when it was sent.
+    sent: (Millis, Vec<u8>),
+    started_at: Option<Millis>,
+}
+
+impl Health {
+    /// Whether a member reports this problem of itself; `None` if no report of that member is known.
+    pub(super) fn reports(&self, id: NodeId, code: Code) -> Option<bool> {
+        Some(self.received.get(&id)?.1.iter().any(|problem| problem.is(code) && problem.node == Some(id)))
+    }
+
+    /// Only a referee reports degraded durability as a problem of its own.
+    pub(super) fn lacks_second_copy(&self) -> bool {
+        board::agent().has_removed_only_copy.load(SeqCst)
+            || self.received.keys().any(|id| self.reports(*id, Code::DurabilityDegraded) == Some(true))
+    }
+
+    /// What the other members report. A deposed leader no longer speaks for the cluster.
+    fn of_others(&self, leader: Option<NodeId>) -> impl Iterator<Item = Problem> {
+        self.received.iter().flat_map(move |(id, (_, problems))| {
+            let leads = leader == Some(*id);
+            let relevant = problems.iter().filter(move |problem| leads || problem.node == Some(*id));
+            relevant.map(move |problem| Problem {
+                severity: problem.severity.min(Severity::of_fault(leads)),
+                ..problem.clone()
+            })
+        })
+    }
+}
+
+impl Controller {
+    /// Takes note of a member's message. Messages of other nodes are ignored.
+    pub(super) fn take_health(&mut self, envelope: &Envelope) {
+        match &envelope.message {
+            _ if !self.node.config().members.contains_key(&envelope.from) => {}
+            Message::Health(bytes) => {
+                if let Ok(Report { problems, incidents }) = serde_json::from_slice(bytes) {
+                    self.incidents.merge(&incidents);
+                    self.health.received.insert(envelope.from, (clock::boottime(), problems));
+                }
+            }
+            Message::Goodbye(Goodbye::CleanStop) => {
+                self.incidents.shared().ledger.note_clean_stop(envelope.from, envelope.term)
+            }
+            Message::Reads(_) => self.repeat_health_report(),
+            _ => {}
+        }
+    }
+
+    /// Has the report sent again soon, because a node may have missed it.
+    pub(super) fn repeat_health_report(&mut self) {
+        self.health.sent.1.clear();
+    }
+
+    /// Publishes the problems for a status that is about to be published.
+    pub(super) fn publish_problems(&mut self, status: &Status) {
+        self.acknowledge_losses();
+        self.incidents.update(status);
+        let (cluster, checks, now) = (view::of(status), board::health::checks(), status.published);
+        let mut own = cluster.own_problems();
+        own.extend(self.server_problems(status, &checks).into_iter().map(|problem| problem.on(status.node)));
+        let mut observed = cluster.observed_problems();
+        observed.extend(self.incidents.shared().ledger.problems());
+        for problems in [&mut own, &mut observed] {
+            keep_start_times(problems, &self.health.found, status.node, clock::wall());
+        }
+        self.health.found = [own.clone(), observed].concat();
+        let is_online = |id| cluster.member(id).is_some_and(|member| member.is_online);
+        self.health.received.retain(|id, (at, _)| is_online(*id) && now < *at + 3 * REPORT_INTERVAL);
+        board::health::set_observed(&merge(
+            self.health.of_others(status.leader).chain(self.health.found.clone()),
+        ));
+        self.send_health(status, merge(own.into_iter().chain(health::checked_problems(status, &checks))));
+    }
+
+    fn send_health(&mut self, status: &Status, problems: Vec<Problem>) {
+        let mut report = Report { problems, incidents: self.incidents.shared().clone() };
+        let bytes = loop {
+            let bytes = serde_json::to_vec(&report).unwrap_or_default();
+            if bytes.len() <= MAX_REPORT || report.problems.pop().is_none() {
+                break bytes;
+            }
+        };
+        if bytes != self.health.sent.1 || status.published >= self.health.sent.0 + REPORT_INTERVAL {
+            for member in status.members.iter().filter(|member| member.id != status.node && member.online) {
+                self.send(&self.node.envelope(member.id, Message::Health(bytes.clone())));
+            }
+            self.health.sent = (status.published, bytes);
+        }
+    }
+
+    /// What other threads and processes of this server have found.
+    fn server_problems(&mut self, status: &Status, checks: &Checks) -> Vec<Problem> {
+        let severity = Severity::of_fault(status.leader == Some(status.node));
+        let disk = server::has_disk_failed(server::fault_timeout()).then(|| {
+            let fault = match board::disks().error.load(SeqCst) {
+                0 => "does not complete writes".to_owned(),
+                error => format!("is not writable: {}", io::Error::from_raw_os_error(error)),
+            };
+            let remedy = "Repair or enlarge the disk, or delete files outside of the data directory. Never delete files in pg_wal.";
+            Problem::new(Code::DiskFailing, severity, format!("the disk of the data directory or of pg_wal {fault}"), remedy)
+        });
+        let tablespace = self.probe.tablespace.as_ref().map(|fault| {
+            let remedy = "Mount or repair the tablespace's volume. If its files are lost, re-clone the node once another node leads. If \
+                          the tablespace is no longer used, drop it.";
+            Problem::new(Code::TablespaceFailing, severity, &fault.detail, remedy)
+        });
+        let only_copy = board::agent().has_removed_only_copy.load(SeqCst).then(|| {
+            let remedy = "No other node could take over. Start the missing follower, or add a new follower.";
+            Problem::new(Code::DurabilityDegraded, Severity::Error, durability::ONLY_COPY, remedy)
+        });
+        let last_run = checks.all_began.max(*self.health.started_at.get_or_insert(status.published));
+        let outdated = (status.published > last_run + CHECKS_TIMEOUT).then(|| {
+            checks::incomplete(&format!(
+                "the checks have not completed for more than {} s",
+                CHECKS_TIMEOUT / 1000
+            ))
+        });
+        [disk, tablespace, only_copy, board::health::http_problem(), outdated].into_iter().flatten().collect()
+    }
+}

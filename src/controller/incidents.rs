@@ -1,0 +1,155 @@
+//! What all nodes remember of incidents: lost commits, and a rollback of the cluster parameters that no leader has stored yet.
+//!
+//! A thread writes this node's copy, because the disk may hang.
+
+use std::io;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::mpsc::{self, SyncSender};
+use std::time::Duration;
+
+use biha_core::{ClusterId, Event, EventKind, Level, NodeId, NodeState, Timeline};
+use biha_health::Problem;
+use biha_health::losses::{Ledger, Loss, Succession, Tenure};
+use serde::{Deserialize, Serialize};
+
+use super::Controller;
+use crate::board::health::Rollback;
+use crate::board::{self, Status};
+use crate::files::{self, json, paths};
+use crate::health::durability;
+use crate::pg::{clock, worker};
+use crate::settings::guc;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The part that the nodes exchange.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Shared {
+    pub(super) ledger: Ledger,
+    rollback: Option<Rollback>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct File {
+    /// A copy of the data directory that becomes another node must not use the file.
+    owner: Option<(ClusterId, NodeId)>,
+    shared: Shared,
+    /// The first timeline on which this data directory has taken part. A rebuilt node cannot tell what its predecessor has lost.
+    first_timeline: Option<Timeline>,
+    last_statement: Option<Tenure>,
+}
+
+pub(super) struct Incidents {
+    file: File,
+    queued: File,
+    queue: SyncSender<File>,
+}
+
+impl Incidents {
+    pub(super) fn load(cluster: ClusterId) -> io::Result<Incidents> {
+        let (queue, changes) = mpsc::sync_channel::<File>(1);
+        let write = move || {
+            for file in changes {
+                // The watchdog reports a disk that refuses writes.
+                while json::write(paths::INCIDENTS, &file)
+                    .and_then(|()| files::remove(paths::NEW_LOSSES.as_ref()))
+                    .is_err()
+                {
+                    std::thread::sleep(RETRY_INTERVAL);
+                }
+            }
+        };
+        worker::spawn_without_signals("biha incidents", Box::new(write))?;
+        let owner = Some((cluster, guc::node_id()));
+        let file = json::read::<File>(paths::INCIDENTS)
+            .filter(|file| file.owner == owner)
+            .unwrap_or(File { owner, ..File::default() });
+        file.shared.rollback.into_iter().for_each(board::health::request_rollback);
+        Ok(Incidents { queued: file.clone(), file, queue })
+    }
+
+    pub(super) fn shared(&mut self) -> &mut Shared {
+        &mut self.file.shared
+    }
+
+    pub(super) fn merge(&mut self, other: &Shared) {
+        self.file.shared.ledger.merge(&other.ledger);
+        other.rollback.into_iter().for_each(board::health::request_rollback);
+    }
+
+    /// Adds what this node's present state shows, and has changes written.
+    pub(super) fn update(&mut self, status: &Status) {
+        let File { shared: Shared { ledger, rollback }, first_timeline, last_statement, .. } = &mut self.file;
+        *rollback = board::health::rollback();
+        let own = status.members.iter().find(|member| member.id == status.node);
+        let has_stated = last_statement.is_some_and(|last| last.term == status.term);
+        last_statement.iter().for_each(|last| ledger.note_last_statement(*last));
+        if own.is_some_and(|own| own.state == NodeState::LeaderRw || own.state.is_leader() && has_stated) {
+            let is_synchronous = durability::verdict(status).in_force > Level::Async
+                && board::commits().lowered.load(Relaxed) == 0;
+            *last_statement = Some(ledger.note_leadership(
+                status.node,
+                status.term,
+                status.config.version.epoch,
+                is_synchronous,
+            ));
+        }
+        let takes_part = own.filter(|own| matches!(own.state, NodeState::Follower | NodeState::LeaderRw));
+        if takes_part.and_then(|own| own.position).is_some_and(|end| end.timeline == status.term.0) {
+            ledger.note_return(status.node, *first_timeline.get_or_insert(status.term.0)..status.term.0);
+        }
+        if self.file != self.queued && self.queue.try_send(self.file.clone()).is_ok() {
+            self.queued = self.file.clone();
+        }
+    }
+}
+
+impl Controller {
+    /// Takes over the losses that the last repairs have found. To be called before the first [`Incidents::update`].
+    pub(super) fn announce_losses(&mut self) {
+        let mut losses: Vec<Loss> = json::read(paths::NEW_LOSSES).unwrap_or_default();
+        losses.sort();
+        // A repair that is repeated counts the same WAL again, or a part of it.
+        for loss in losses.into_iter().rev().filter(|loss| loss.node == guc::node_id()) {
+            let ledger = &mut self.incidents.shared().ledger;
+            if !ledger.covers(&loss) {
+                ledger.add_losses(&[loss]);
+                let cause = ledger.describe(&loss);
+                self.record_note(EventKind::Repair, cause);
+            }
+        }
+    }
+
+    /// To be called for each event of this node.
+    pub(super) fn note_succession(&mut self, event: &Event) {
+        let succession = match event.kind {
+            EventKind::Failover | EventKind::Switchover if self.node.view().discarded_wal.is_some() => {
+                Succession::WithoutWal
+            }
+            EventKind::Failover => Succession::Failover,
+            EventKind::Switchover => Succession::Switchover,
+            _ => return,
+        };
+        self.incidents.shared().ledger.note_succession(
+            event.term,
+            self.node.config().version.epoch,
+            succession,
+            clock::wall(),
+        );
+    }
+
+    /// Executes a session's request to acknowledge losses.
+    pub(super) fn acknowledge_losses(&mut self) {
+        let Some((user, subjects)) = board::health::take_acknowledgment() else { return };
+        let ledger = &mut self.incidents.shared().ledger;
+        let before = ledger.problems();
+        ledger.acknowledge(&subjects);
+        let is_named =
+            |problem: &Problem| problem.subject.as_ref().is_some_and(|subject| subjects.contains(subject));
+        for problem in before.into_iter().filter(is_named) {
+            self.record_note(EventKind::Config, format!("{user} has acknowledged that {}", problem.detail));
+        }
+    }
+}

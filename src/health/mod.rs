@@ -1,0 +1,63 @@
+//! The list of problems, which SQL, the status page and the metrics show. The rules are in the crate `biha_health`.
+//!
+//! The controller contributes what it observes and what the other nodes report, and a [`worker`] runs the checks that need a session.
+//! Reading the list uses shared memory only, so it also works while a disk hangs.
+
+pub mod durability;
+pub mod service_test;
+pub mod view;
+pub mod worker;
+
+use biha_core::{Millis, WallTime};
+use biha_health::{Code, Problem, Severity, merge};
+
+use crate::board::health::Checks;
+use crate::board::{self, Status};
+use crate::pg::clock;
+use crate::settings::guc;
+
+/// A controller that has published nothing for so many ms has stopped working. It publishes twice a second.
+const CONTROLLER_TIMEOUT: Millis = 5000;
+
+/// The current problems of the cluster, the most severe first.
+pub fn problems() -> Vec<Problem> {
+    let status = board::status();
+    let published = status.as_ref().map_or_else(clock::boottime, |status| status.published);
+    match (&status, board::health::observed()) {
+        (Some(status), Some(observed)) if clock::boottime() < published + CONTROLLER_TIMEOUT => {
+            merge(checked_problems(status, &board::health::checks()).into_iter().chain(observed))
+        }
+        _ => {
+            let detail =
+                "biha's controller is not working on this node, so the state of the cluster is unknown here";
+            let remedy = "Query another node. This node's log shows why the controller is not running; if it hangs, restart the server.";
+            vec![began_at(
+                published,
+                Problem::new(Code::ControllerUnresponsive, Severity::Critical, detail, remedy)
+                    .on(guc::node_id()),
+            )]
+        }
+    }
+}
+
+/// What the checks have found on this node in its present role, and the commits that have been seen waiting since.
+pub fn checked_problems(status: &Status, checks: &Checks) -> Vec<Problem> {
+    let is_current = checks.has_led == (status.leader == Some(status.node));
+    let waiting = board::commits().long_wait().filter(|wait| wait.end > checks.began).map(|wait| {
+        let remedy = "Start, repair or add followers. To see which nodes are missing";
+        let problem = Problem::new(
+            Code::CommitsWaiting,
+            Severity::Critical,
+            "commits wait: too few other nodes confirm WAL",
+            remedy,
+        );
+        began_at(wait.start, problem.with_command("bihactl status"))
+    });
+    checks.results.problems().filter(|_| is_current).cloned().chain(waiting).collect()
+}
+
+/// A problem that this node has observed since `time` (CLOCK_BOOTTIME ms).
+fn began_at(time: Millis, problem: Problem) -> Problem {
+    let age = WallTime::try_from(clock::boottime().saturating_sub(time)).unwrap_or(0);
+    Problem { since: Some(clock::wall() - age * 1000), reported_by: guc::node_id(), ..problem }
+}

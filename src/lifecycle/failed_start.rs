@@ -1,0 +1,38 @@
+//! The postmaster's part in the probation of cluster parameters (`files/probation.rs`): a start that fails is repeated with the previous values.
+
+use super::messages::{log, warn_could_not};
+use crate::files::probation::{Probation, Stage};
+
+/// To be called at each real start.
+pub fn note_start() {
+    advance(|stage| match stage {
+        Stage::Pending => Some(Stage::Started),
+        Stage::Undone(reason) => Some(Stage::Confirming(reason.clone())),
+        _ => None,
+    });
+}
+
+/// To be called when the postmaster exits with an error. Returns whether it is to start again.
+pub fn undo_parameters() -> bool {
+    let entered = advance(|stage| match stage {
+        Stage::Started => Some(Stage::Undone("the server did not start; its log has the error".to_owned())),
+        Stage::Confirming(_) => Some(Stage::Pending),
+        _ => None,
+    });
+    let is_undone = matches!(entered, Some(Stage::Undone(_)));
+    if is_undone {
+        log("the server has failed with new cluster parameters, and returns to the previous values", None);
+    }
+    is_undone
+}
+
+/// Returns the stage that was entered.
+fn advance(next: impl FnOnce(&Stage) -> Option<Stage>) -> Option<Stage> {
+    let probation = Probation::read()?;
+    let stage = next(&probation.stage)?;
+    probation
+        .enter(stage.clone())
+        .inspect_err(|error| warn_could_not("update the cluster parameters", error))
+        .ok()
+        .map(|()| stage)
+}

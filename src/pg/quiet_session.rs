@@ -1,0 +1,38 @@
+//! The session of a worker that runs every few seconds. It leaves nothing in the server's log or in pg_stat_statements, survives
+//! errors, and ends at once when the server stops.
+
+use pgrx::bgworkers::BackgroundWorker;
+use pgrx::pg_sys::panic::CaughtError;
+use pgrx::{PgTryBuilder, Spi, pg_sys, spi};
+
+use super::text::Text;
+use super::{database_worker, settings};
+
+/// Connects this worker as the superuser of initdb.
+pub fn connect(database: &str) {
+    settings::set_for_session(c"log_min_messages", c"panic");
+    database_worker::prepare_session(false);
+    BackgroundWorker::connect_worker_to_spi(Some(database), None);
+    database_worker::use_own_settings();
+    settings::set_for_session(c"lock_timeout", c"2s");
+}
+
+/// Runs a query with one column of text, in a transaction of its own.
+pub fn texts(query: &str) -> Result<Vec<String>, String> {
+    let select = || -> spi::Result<Vec<String>> {
+        pgrx::check_for_interrupts!();
+        Spi::connect(|spi| {
+            spi.select(query, None, &[])?.map(|row| Ok(row.get::<Text>(1)?.unwrap_or_default().0)).collect()
+        })
+    };
+    PgTryBuilder::new(|| BackgroundWorker::transaction(select).map_err(|error: spi::Error| error.to_string()))
+        .catch_others(|cause| match cause {
+            CaughtError::PostgresError(report) | CaughtError::ErrorReport(report) => {
+                // SAFETY: `PostgresMain` recovers from an ERROR in the same way.
+                unsafe { pg_sys::AbortCurrentTransaction() };
+                Err(report.message().to_owned())
+            }
+            panic => panic.rethrow(),
+        })
+        .execute()
+}
