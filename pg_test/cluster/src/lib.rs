@@ -27,6 +27,7 @@ pub mod node;
 pub mod oracle;
 pub mod pause_point;
 pub mod pgbench;
+pub mod problems;
 pub mod process;
 pub mod provision;
 pub mod proxy;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 /// The rooms of the extension. Each uses only those before it, so that each can be understood, and changed, without those
 /// after it.
-const ROOMS: [&str; 15] = [
+const ROOMS: [&str; 16] = [
     "pg",
     "board",
     "settings",
@@ -18,6 +18,7 @@ const ROOMS: [&str; 15] = [
     "replay",
     "session",
     "hooks",
+    "health",
     "web",
     "lifecycle",
     "agent",

@@ -7,6 +7,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 
 use crate::chaos::backup::Backup;
+use crate::chaos::check::reports::{self, Reports};
 use crate::chaos::check::{self, Criteria, liveness, losses};
 use crate::chaos::fault::{
     InjectedFault, ManualRepair, Remedy, inject, make_anew, remove, repair_stuck_nodes, undo,
@@ -22,9 +23,11 @@ use crate::cluster::{Builder, Cluster};
 use crate::comparison;
 use crate::delay::Delay;
 use crate::disk::Disk;
+use crate::http;
 use crate::logs::{Expected, expect};
 use crate::network::Network;
 use crate::oracle::{Load, Oracle};
+use crate::problems::Output;
 use crate::wait::wait_until;
 
 /// `biha.watchdog_timeout`: a leader whose disk hangs for longer gives up its leadership.
@@ -120,6 +123,7 @@ pub fn builder(round: &Round) -> Builder {
         .setting("max_wal_size", "128MB")
         .setting("autovacuum", "on")
         .setting("archive_mode", "on")
+        .setting("biha.http_listen", http::LISTEN)
         .setting("biha.switchover_shutdown", if round.seed.is_multiple_of(3) { "fast" } else { "immediate" })
         .setting("biha.autoreclone", if round.has_autoreclone() { "on" } else { "off" });
     if round.faults == 0 {
@@ -200,7 +204,8 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
         // WAL that changes files is never trimmed, and its volume would saturate a slow link.
         workload.change_files(number % 3 != 2 && !step.faults.iter().any(|fault| fault.kind.slows()));
         let repairs = comparison::repairs(cluster)?;
-        let done = run_step(cluster, round, step, &oracle, &workload, &mut record)
+        let (done, wrong_reports) = Reports::of(cluster)
+            .watch(&oracle, || run_step(cluster, round, step, &oracle, &workload, &mut record))
             .with_context(|| format!("step {} of {}: {step}", number + 1, steps.len()))?;
         eprintln!(
             "{:3}/{} {step}: led after {:.1} s, healed {:.1} s after it was over, term {} to {}",
@@ -212,6 +217,8 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
             done.after.1
         );
         record.steps.push(done);
+        record.violations.extend(wrong_reports);
+        Reports::of(cluster).expect_healed(&[Output::Page])?;
         backup.restart_consumer(cluster)?;
         // Page images in later WAL would overwrite a difference before the end of the round.
         if comparison::repairs(cluster)? != repairs {
@@ -225,6 +232,11 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
     let criteria = Criteria { lossless: round.lossless, timed: round.timed, has_faults: round.faults > 0 };
     let mut report = check::judge(cluster, criteria, &load, &seen, record)?;
     report.violations.extend(backup.violations(cluster)?);
+    if round.faults > 0 {
+        report
+            .violations
+            .extend(reports::cause_outage(cluster, round.lossless && round.shape != Shape::Relaxed)?);
+    }
     Ok(report)
 }
 

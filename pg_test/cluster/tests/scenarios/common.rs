@@ -14,7 +14,7 @@ use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::Oracle;
 use biha_cluster_tests::process::{self, Process};
 use biha_cluster_tests::provision;
-use biha_cluster_tests::run::{pg_major, run as run_program};
+use biha_cluster_tests::run::{both_streams, output, pg_major, run as run_program};
 use biha_cluster_tests::scenario::{Figures, judge};
 use biha_cluster_tests::skip::not_run;
 use biha_cluster_tests::verdict::Verdict;
@@ -70,6 +70,25 @@ pub fn failover_lines() -> Vec<Expected> {
     let mut lines = LEADER_GONE.to_vec();
     lines.extend(FENCED);
     lines
+}
+
+/// Log lines of scenarios that cause many different faults. Crashes and internal errors still count.
+pub fn fault_lines() -> Vec<Expected> {
+    let levels =
+        [" WARNING:  ", " ERROR:  ", " FATAL:  "].map(|level| expect(level, "the scenario causes faults"));
+    [failover_lines().as_slice(), &levels].concat()
+}
+
+/// Runs a shell script in the node's data directory, as the server's user.
+pub fn shell(node: &Node, script: &str) -> Result<String> {
+    run_program(node.runner.command("sh").args(["-ec", &format!("cd \"$0\"; {script}")]).arg(&node.data))
+}
+
+/// Runs bihactl with these words for the node's data directory, and requires this exit code. Returns the output.
+pub fn expect_exit(cluster: &Cluster, node: &Node, words: &[&str], code: i32) -> Result<String> {
+    let ended = output(node.runner.command(&cluster.bihactl).args(words).arg("-D").arg(&node.data))?;
+    ensure!(ended.status.code() == Some(code), "{words:?}: {}: {}", ended.status, both_streams(&ended));
+    Ok(both_streams(&ended))
 }
 
 /// Log lines of a fenced leader, of a crashed one, and of one that was lost at once.

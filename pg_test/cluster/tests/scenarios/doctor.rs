@@ -72,6 +72,8 @@ fn a_healthy_cluster_is_well() {
     run(test_name!(), cluster().referee(), &lines, |cluster, figures| {
         let leader = cluster.leader()?;
         let data = leader.data.display().to_string();
+        // Data that was never compared has not passed that check.
+        bihactl(cluster, leader, "verify", &[])?;
         let seen = wait_until("the doctor to find nothing", LONG_ENOUGH, || {
             let (findings, code) = findings(cluster, leader, &["-D", &data])?;
             let wrong = others(&findings, "ok");
@@ -285,7 +287,7 @@ fn the_advice_brings_writes_back() {
         thread::scope(|scope| {
             let commit = "SET LOCAL synchronous_commit = remote_apply; CREATE TABLE applied ()";
             let writer = scope.spawn(|| query(&leader.address, "postgres", commit, 2 * LONG_ENOUGH));
-            let named = wait_said(cluster, other, "status", 1, &["have not confirmed 1 commit within"]);
+            let named = wait_said(cluster, other, "status", 1, &["have not confirmed 1 commit"]);
             away.query("SELECT pg_wal_replay_resume()")?;
             named.and(writer.join().map_err(|_| anyhow!("the writer has panicked"))?)
         })?;
@@ -429,7 +431,7 @@ fn a_database_that_accepts_no_writes_is_named() {
             other,
             "doctor",
             1,
-            &["databases: clients cannot connect to", &file, "bihactl remove"],
+            &["databases: clients cannot connect to", &file, "bihactl reclone"],
         )?;
         ensure!(
             !bihactl(cluster, other, "doctor", &[])?.1.contains("switchover"),

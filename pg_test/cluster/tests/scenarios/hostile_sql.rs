@@ -13,7 +13,7 @@ use biha_cluster_tests::scenario::run;
 use crate::common::LONG_ENOUGH;
 
 /// Functions that only read.
-const READING: [&str; 29] = [
+const READING: [&str; 31] = [
     "check_database",
     "config",
     "config_v1",
@@ -36,6 +36,8 @@ const READING: [&str; 29] = [
     "nodes",
     "open_transactions",
     "probe_failures",
+    "problems",
+    "run_checks",
     "read_only_default",
     "resilience",
     "rotation",
@@ -45,10 +47,12 @@ const READING: [&str; 29] = [
     "topology",
 ];
 /// Functions without arguments that change something, show what is not for everybody, or give the servers work.
-const WITHOUT_ARGUMENTS: [&str; 17] = [
+const WITHOUT_ARGUMENTS: [&str; 20] = [
+    "acknowledge_lost_commits",
     "check_archive_command",
     "check_logins",
     "check_parameters",
+    "check_service",
     "check_start",
     "client_rule_lines",
     "client_rules",
@@ -61,6 +65,7 @@ const WITHOUT_ARGUMENTS: [&str; 17] = [
     "reset_node_error",
     "restart",
     "try_client_rules",
+    "try_parameters",
     "unloaded_files",
     "user_name_maps",
 ];
@@ -230,6 +235,9 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
     ),
     ("schedule_switchover", &[("'2999-01-01'", NO_FUTURE), ("2", NO_NODE)]),
     ("schedule_restart", &[("'2999-01-01'", NO_FUTURE), ("false", &[]), ("2", NO_NODE)]),
+    ("schedule_switchover_from", &[("1", &["0", "-1"]), ("'2999-01-01'", NO_FUTURE), ("2", NO_NODE)]),
+    ("run_checks", &[("0", &["-1"])]),
+    ("rollback_parameters", &[("0", &["-1", "99"])]),
     ("cancel_scheduled", &[("'restart'", &["''", "'Restart'", "repeat('x', 100000)"])]),
     (
         "verify",
@@ -246,8 +254,13 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
 ];
 
 /// The functions with an argument that may be NULL, and its position.
-const NULLABLE: [(&str, usize); 4] =
-    [("verify", 0), ("verify", 1), ("schedule_switchover", 1), ("schedule_restart", 2)];
+const NULLABLE: [(&str, usize); 5] = [
+    ("verify", 0),
+    ("verify", 1),
+    ("schedule_switchover", 1),
+    ("schedule_switchover_from", 2),
+    ("schedule_restart", 2),
+];
 
 /// Calls that look wrong, and succeed because they ask for what is in force already.
 const AS_IT_IS: [&str; 2] = ["set_nquorum(0)", "set_minnodes(0)"];

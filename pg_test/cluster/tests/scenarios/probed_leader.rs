@@ -271,6 +271,9 @@ fn query_meanwhile<'a>(
     })
 }
 
+/// The overload stops the WAL senders, so waiting commits and missing streams are real.
+const ALARMS: &str = "SELECT code, detail FROM biha.problems() WHERE severity IN ('critical', 'error') AND code NOT IN ('commits_waiting', 'not_streaming')";
+
 /// With the default timeouts, for `MINUTES` (60).
 #[test]
 #[ignore = "make soak-overload"]
@@ -280,9 +283,20 @@ fn an_hour_of_overload_raises_no_alarm() {
         let leader = cluster.leader()?;
         let (term, begun) = (leader.own_status()?.term, Instant::now());
         let admin = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
+        let observer = Session::open(&leader.address, "biha_db", LONG_ENOUGH)?;
+        observer.query(ALARMS)?;
         let mut cycles = 0;
         while begun.elapsed() < Duration::from_secs(60 * minutes) {
-            overload(leader, &admin, Duration::from_secs(15))?;
+            let alarms = thread::scope(|scope| {
+                let load = scope.spawn(|| overload(leader, &admin, Duration::from_secs(15)));
+                let mut alarms = Vec::new();
+                while !load.is_finished() {
+                    alarms.extend(observer.query(ALARMS)?);
+                    sleep(Duration::from_millis(500));
+                }
+                load.join().expect("no panic").map(|()| alarms)
+            })?;
+            ensure!(alarms.is_empty(), "{alarms:?}");
             ensure!(
                 cluster.settle()?.own_status()?.term == term,
                 "the leader was replaced in cycle {cycles}"

@@ -6,5 +6,6 @@ mod judge;
 pub mod liveness;
 pub mod losses;
 mod old_leader;
+pub mod reports;
 
 pub use judge::{Criteria, judge};

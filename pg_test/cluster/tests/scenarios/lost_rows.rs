@@ -1,0 +1,148 @@
+//! `bihactl lost` recovers exactly what clients were told is committed.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, ensure};
+use biha_cluster_tests::client::Session;
+use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::node::Node;
+use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
+use biha_cluster_tests::run::run as run_program;
+use biha_cluster_tests::scenario::run;
+use serde_json::Value;
+
+use crate::common::{LONG_ENOUGH, expect_exit, fault_lines};
+
+const TABLES: &str = r#"
+    CREATE TABLE orders (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, note text, at timestamptz DEFAULT clock_timestamp(), x float8);
+    CREATE TABLE items (id int PRIMARY KEY, "order" int REFERENCES orders, twice int GENERATED ALWAYS AS (id * 2) STORED);
+    CREATE TABLE "../no ""key"" " (doc json, bytes bytea);
+    CREATE TABLE parts (n int PRIMARY KEY) PARTITION BY RANGE (n);
+    CREATE TABLE low PARTITION OF parts FOR VALUES FROM (0) TO (100);
+    CREATE TABLE high PARTITION OF parts DEFAULT;
+    INSERT INTO orders (note) SELECT 'old' FROM generate_series(1, 9);
+    INSERT INTO items VALUES (1, 1);
+    INSERT INTO parts VALUES (1), (2);
+    INSERT INTO "../no ""key"" " VALUES ('{}', NULL), ('{}', NULL)"#;
+
+const LOST: [&str; 6] = [
+    r#"INSERT INTO orders (note, x) VALUES (E'a''); DROP TABLE items; --\n\\! false\r\n\\.\n"ä,:x', 0.1), ('', 'NaN'), (NULL, pi())"#,
+    "UPDATE orders SET note = (SELECT string_agg(md5(n::text), '') FROM generate_series(1, 999) n) WHERE id = 2",
+    "INSERT INTO items VALUES (2, 10); DELETE FROM items WHERE id = 1; DELETE FROM orders WHERE id = 1",
+    r#"DELETE FROM "../no ""key"" " WHERE ctid = '(0,1)'; INSERT INTO "../no ""key"" " VALUES ('[1,  2]', '\x00ff')"#,
+    "BEGIN; SAVEPOINT a; UPDATE parts SET n = 200 WHERE n = 1; SAVEPOINT b; DELETE FROM parts; ROLLBACK TO b; COMMIT",
+    "BEGIN; INSERT INTO parts VALUES (66); ROLLBACK",
+];
+
+const CONTENT: &str = r#"
+    SELECT t::text FROM orders t UNION ALL SELECT t::text FROM items t UNION ALL SELECT t::text FROM parts t
+    UNION ALL SELECT t::text FROM "../no ""key"" " t ORDER BY 1"#;
+
+/// Takes a base backup, and returns the command that restores it.
+pub fn back_up(cluster: &Cluster, node: &Node) -> Result<String> {
+    let (backup, port) = (cluster.directory.join("backup"), node.address.port.to_string());
+    let sockets = node.value("SELECT split_part(current_setting('unix_socket_directories'), ',', 1)")?;
+    run_program(
+        node.program("pg_basebackup")
+            .args(["-h", &sockets, "-p", &port, "-c", "fast", "-N", "-D"])
+            .arg(&backup),
+    )?;
+    Ok(format!("cp -a {}/. %d", backup.display()))
+}
+
+/// Returns the output directory.
+fn lost(cluster: &Cluster, node: &Node, name: &str, options: &[&str], code: i32) -> Result<PathBuf> {
+    let output = cluster.directory.join(name);
+    expect_exit(cluster, node, &[&["lost", "-o", &output.to_string_lossy()], options].concat(), code)
+        .map(|_| output.clone())
+}
+
+fn apply(leader: &Node, output: &Path) -> Result<String> {
+    let target = format!("host={} port={} dbname=postgres", leader.address.host, leader.address.port);
+    run_program(
+        leader
+            .program("psql")
+            .args(["-X", "-v", "ON_ERROR_STOP=1", "-d", &target, "-f"])
+            .arg(output.join("postgres/lost.sql")),
+    )
+}
+
+#[test]
+fn the_script_restores_every_acknowledged_change() {
+    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, figures| {
+        let old = cluster.settle()?;
+        let restore = back_up(cluster, old)?;
+        old.query(TABLES)?;
+        let oracle = Oracle::start(cluster, Load::default())?;
+        let long = Session::open(&old.address, "postgres", LONG_ENOUGH)?;
+        long.query("BEGIN; UPDATE orders SET note = 'begun before the fork' WHERE id = 5")?;
+        old.query("CHECKPOINT")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        old.freeze_walsenders()?;
+        LOST.iter().try_for_each(|sql| old.query(sql).map(drop))?;
+        long.query("COMMIT; BEGIN; INSERT INTO parts VALUES (77)")?;
+        oracle.wait_acks(50, LONG_ENOUGH)?;
+        let (record, content) = (oracle.stop()?, old.query(CONTENT)?);
+        old.query("CHECKPOINT")?;
+        old.kill_all()?;
+        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        let missing = || -> Result<usize> {
+            let present: BTreeSet<_> = rows_of(new)?.into_iter().collect();
+            Ok(record.acks.iter().filter(|ack| !present.contains(&ack.key)).count())
+        };
+        figures.note("lost", missing()?);
+
+        let of_node = lost(cluster, old, "of_node", &[], 0)?;
+        old.start()?;
+        cluster.settle()?;
+        ensure!(!lost(cluster, old, "refused", &[], 1)?.exists());
+        let of_backup = lost(cluster, old, "of_backup", &["--from-backup", &restore], 0)?;
+        let script = |output: &Path| fs::read_to_string(output.join("postgres/lost.sql"));
+        ensure!(script(&of_node)? == script(&of_backup)?);
+        ensure!(missing()? >= 40 && new.query(CONTENT)? != content, "the command has written to the cluster");
+
+        apply(new, &of_node)?;
+        ensure!(missing()? == 0 && new.query(CONTENT)? == content, "{}", script(&of_node)?);
+        let equal_rows = format!(
+            "CREATE TEMP TABLE csv (change text, conflict text, LIKE orders, old json);
+             COPY csv FROM '{}/postgres/public.orders.csv' CSV HEADER;
+             SELECT count(*) FROM (SELECT id, note, at, x FROM csv INTERSECT TABLE orders) equal",
+            of_node.display()
+        );
+        ensure!(new.value(&equal_rows)? == "5");
+        ensure!(new.value("INSERT INTO orders DEFAULT VALUES RETURNING id > 12")? == "t");
+        Ok(())
+    });
+}
+
+#[test]
+fn conflicts_and_ddl_are_named() {
+    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+        let old = cluster.settle()?;
+        old.query(TABLES)?;
+        cluster.settle()?.freeze_walsenders()?;
+        LOST.iter().chain(&["CREATE INDEX ON orders (x)"]).try_for_each(|sql| old.query(sql).map(drop))?;
+        old.kill_all()?;
+        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        new.query("INSERT INTO orders OVERRIDING SYSTEM VALUE VALUES (10, 'newer'); UPDATE orders SET note = 'newer' WHERE id = 2")?;
+
+        let output = lost(cluster, old, "lost", &[], 4)?;
+        let summary: Value = serde_json::from_slice(&fs::read(output.join("summary.json"))?)?;
+        let conflicts: u64 = summary["tables"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|table| table["conflicts"].as_u64())
+            .sum();
+        ensure!(conflicts == 3 && summary["not_recovered"].to_string().contains("pg_index"), "{summary:#}");
+        apply(new, &output)?;
+        ensure!(
+            new.value("SELECT concat(count(*), ' ', count(*) FILTER (WHERE note = 'newer')) FROM orders")?
+                == "11 2"
+        );
+        ensure!(new.query("TABLE items")?.is_empty(), "a lost item was attached to another order");
+        Ok(())
+    });
+}
