@@ -62,10 +62,7 @@ fn lost(cluster: &Cluster, node: &Node, name: &str, options: &[&str], code: i32)
 fn apply(leader: &Node, output: &Path) -> Result<String> {
     let target = format!("host={} port={} dbname=postgres", leader.address.host, leader.address.port);
     run_program(
-        leader
-            .program("psql")
-            .args(["-X", "-v", "ON_ERROR_STOP=1", "-d", &target, "-f"])
-            .arg(output.join("postgres/lost.sql")),
+        leader.program("psql").args(["-X", "-d", &target, "-f"]).arg(output.join("postgres/lost.sql")),
     )
 }
 
@@ -143,6 +140,48 @@ fn conflicts_and_ddl_are_named() {
                 == "11 2"
         );
         ensure!(new.query("TABLE items")?.is_empty(), "a lost item was attached to another order");
+        Ok(())
+    });
+}
+
+#[test]
+fn the_script_neither_destroys_nor_skips_rows() {
+    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+        let old = cluster.settle()?;
+        old.query(
+            "CREATE TABLE parent (id numeric PRIMARY KEY, name text UNIQUE);
+             CREATE TABLE child (id int PRIMARY KEY, parent numeric REFERENCES parent ON DELETE CASCADE ON UPDATE CASCADE, of regclass);
+             CREATE TABLE nullable (u int UNIQUE, v int);
+             CREATE TABLE users (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY, mail text UNIQUE);
+             CREATE TABLE keyless AS SELECT 1 AS n;
+             INSERT INTO parent VALUES (1, 'a'), (2, 'b'), (3.0, NULL), (4, 'd');
+             INSERT INTO child VALUES (1, 1, 'child'), (4, 4, NULL);
+             INSERT INTO nullable VALUES (1, 1);
+             INSERT INTO users (mail) VALUES ('m')")?;
+        cluster.settle()?.freeze_walsenders()?;
+        old.query(
+            "UPDATE parent SET id = 5 WHERE id = 1; UPDATE child SET of = 'users' WHERE id = 1; DELETE FROM parent WHERE id IN (2, 4);
+             UPDATE parent SET id = 3.00 WHERE id = 3; UPDATE nullable SET v = 2; UPDATE keyless SET n = 2;
+             DELETE FROM users; INSERT INTO users (mail) VALUES ('m')")?;
+        old.kill_all()?;
+        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        new.query("INSERT INTO child VALUES (2, 2, NULL); UPDATE keyless SET n = 3")?;
+        let output = lost(cluster, old, "lost", &[], 0)?;
+
+        new.query("INSERT INTO child VALUES (9, 4, NULL)")?;
+        ensure!(apply(new, &output).is_err(), "the script has deleted a row that is newer than the script");
+        new.query("DELETE FROM child WHERE id = 9")?;
+        apply(new, &output)?;
+        for (table, rows) in [
+            ("parent", "(2,b)(3.00,)(5,a)"),
+            ("child", "(1,5,users)(2,2,)"),
+            ("nullable", "(1,2)"),
+            ("users", "(2,m)"),
+            ("keyless", "(3)"),
+        ] {
+            let found = new.value(&format!("SELECT string_agg(t::text, '' ORDER BY t) FROM {table} t"))?;
+            ensure!(found == rows, "{table} has {found}");
+        }
         Ok(())
     });
 }

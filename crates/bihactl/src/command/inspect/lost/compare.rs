@@ -29,6 +29,7 @@ SET session_replication_role = replica;
 SET temp_tablespaces = '';
 CREATE TEMP TABLE changes (id bigserial PRIMARY KEY, relation oid, root oid, old jsonb, new jsonb, conflict text);
 CREATE INDEX ON changes (relation, id);
+    CREATE INDEX ON changes USING hash (old) WHERE new IS NULL;
 CREATE TEMP TABLE at_fork (file oid, place tid, xid bigint, content jsonb);
 CREATE TEMP TABLE at_end (LIKE at_fork)";
 

@@ -8,19 +8,26 @@ use super::quote::{identifier, literal};
 use super::table::{Table, fields, list};
 use crate::sql::{Client, Login};
 
+const FOUND: &str = "unnest($1::bigint[], $2::text[]) found (id, value)";
+
 /// Fills `changes.conflict`. Rows that cannot be compared with the cluster count as conflicts, and `gaps` gets the reason.
-pub fn mark(private: &mut Client, cluster: &Login, tables: &[Table], gaps: &mut Vec<String>) -> Result<()> {
+pub fn mark(
+    private: &mut Client,
+    cluster: &Login,
+    tables: &mut [Table],
+    gaps: &mut Vec<String>,
+) -> Result<()> {
     let mut cluster = compare::session(cluster).and_then(|mut client| {
         Ok(client.batch_execute("SET default_transaction_read_only = on").map(|()| client)?)
     });
-    private.batch_execute("ANALYZE changes")?;
-    for table in tables {
+    private.batch_execute(
+        "ANALYZE changes; CREATE TEMP TABLE referred (id bigint, referrer bigint, count bigint)",
+    )?;
+    for table in tables.iter_mut() {
         let marked = cluster
             .as_mut()
             .map_err(|error| anyhow!("{error:#}. Name a superuser with -U, and set PGPASSWORD"))
-            .and_then(|cluster| {
-                for_each_batch(private, table, |private, batch| mark_batch(private, cluster, table, batch))
-            });
+            .and_then(|cluster| mark_table(private, cluster, table));
         if let Err(error) = marked {
             gaps.push(format!("the conflicts of {}: {error:#}", table.sql()));
             private.execute(
@@ -33,34 +40,86 @@ pub fn mark(private: &mut Client, cluster: &Login, tables: &[Table], gaps: &mut 
     Ok(())
 }
 
-fn mark_batch(private: &mut Client, cluster: &mut Client, table: &Table, batch: &[Change]) -> Result<()> {
-    let changes: Vec<_> =
-        batch.iter().map(|Change { id, old, new, .. }| json!({ "id": id, "old": old, "new": new })).collect();
-    let query = format!(
-        "SELECT c.id, {} FROM jsonb_to_recordset($1::text::jsonb) c (id bigint, old jsonb, new jsonb)",
-        conflict(table)
+fn mark_table(private: &mut Client, cluster: &mut Client, table: &mut Table) -> Result<()> {
+    table.read_referrers(cluster)?;
+    // An inserted row that has a unique value of a deleted row is that row after an update. The cluster's index decides what is equal.
+    let merge = format!(
+        "WITH pair AS (SELECT DISTINCT ON (d.id) d.id AS deletion, d.old, found.id FROM {FOUND}
+                       JOIN changes d ON d.new IS NULL AND d.old = value::jsonb AND d.relation = {}),
+              merged AS (DELETE FROM changes WHERE id IN (SELECT deletion FROM pair))
+         UPDATE changes SET old = pair.old FROM pair WHERE changes.id = pair.id",
+        table.oid
     );
-    let rows = cluster.query(&query, &[&json!(changes).to_string()])?;
-    let (ids, reasons): (Vec<i64>, Vec<&str>) =
-        rows.iter().filter_map(|row| Some((row.get::<_, i64>(0), row.get::<_, Option<&str>>(1)?))).unzip();
-    private.execute("UPDATE changes SET conflict = reason FROM unnest($1::bigint[], $2::text[]) found (id, reason) WHERE changes.id = found.id", &[&ids, &reasons])?;
+    for columns in &table.unique {
+        let holder = format!(
+            "SELECT {} {} AND c.old IS NULL LIMIT 1",
+            table.object(),
+            equal_rows(table, "c.new", columns)
+        );
+        evaluate(private, cluster, table, &holder, &merge)?;
+    }
+    evaluate(
+        private,
+        cluster,
+        table,
+        &conflict(table),
+        &format!("UPDATE changes SET conflict = value FROM {FOUND} WHERE changes.id = found.id"),
+    )?;
+    for (number, referrer) in table.referrers.iter().enumerate() {
+        let count = format!(
+            "SELECT nullif(count(*), 0) {} AND c.new IS NULL",
+            referrer.rows(|name| table.typed("c.old", name))
+        );
+        evaluate(
+            private,
+            cluster,
+            table,
+            &count,
+            &format!("INSERT INTO referred SELECT id, {number}, value::bigint FROM {FOUND}"),
+        )?;
+    }
     Ok(())
+}
+
+/// Evaluates an expression on the cluster for each change `c`. The statement `store` gets the values that are not null, in [`FOUND`].
+fn evaluate(
+    private: &mut Client,
+    cluster: &mut Client,
+    table: &Table,
+    expression: &str,
+    store: &str,
+) -> Result<()> {
+    let query = format!(
+        "SELECT c.id, ({expression})::text FROM jsonb_to_recordset($1::text::jsonb) c (id bigint, old jsonb, new jsonb)"
+    );
+    for_each_batch(private, table, |private, batch| {
+        let changes: Vec<_> = batch
+            .iter()
+            .map(|Change { id, old, new, .. }| json!({ "id": id, "old": old, "new": new }))
+            .collect();
+        let rows = cluster.query(&query, &[&json!(changes).to_string()])?;
+        let (ids, values): (Vec<i64>, Vec<&str>) = rows
+            .iter()
+            .filter_map(|row| Some((row.get::<_, i64>(0), row.get::<_, Option<&str>>(1)?)))
+            .unzip();
+        Ok(private.execute(store, &[&ids, &values]).map(drop)?)
+    })
+}
+
+/// The FROM and WHERE clauses for the rows `t` that equal a JSON object in these columns.
+fn equal_rows(table: &Table, object: &str, columns: &[String]) -> String {
+    format!(
+        "FROM ONLY {} t WHERE {}",
+        table.sql(),
+        list(columns, " AND ", |name| format!("t.{} = {}", identifier(name), table.typed(object, name)))
+    )
 }
 
 /// The expression for the conflict of the change `c`.
 fn conflict(table: &Table) -> String {
     let (name, object) = (table.sql(), table.object());
     let exists = |row: &str, columns: &[String], condition: &str| {
-        let columns = table.columns.iter().filter(|column| columns.contains(&column.name));
-        let equal = list(columns, " AND ", |column| {
-            format!(
-                "t.{} = (c.{row} ->> {})::{}",
-                identifier(&column.name),
-                literal(&column.name),
-                column.type_name
-            )
-        });
-        format!("EXISTS (SELECT FROM ONLY {name} t WHERE {equal} AND {condition})")
+        format!("EXISTS (SELECT {} AND {condition})", equal_rows(table, &format!("c.{row}"), columns))
     };
     let mut cases = match table.key() {
         Some(key) => vec![
@@ -81,8 +140,8 @@ fn conflict(table: &Table) -> String {
         )],
     };
     for columns in &table.unique {
-        let is_new = format!("{} <> {}", fields("c.old", columns), fields("c.new", columns));
-        cases.push((exists("new", columns, &is_new), format!("key ({}) is in use", columns.join(", "))));
+        let is_other = format!("{object} IS DISTINCT FROM c.old");
+        cases.push((exists("new", columns, &is_other), format!("key ({}) is in use", columns.join(", "))));
     }
     format!(
         "CASE {} END",
@@ -90,20 +149,46 @@ fn conflict(table: &Table) -> String {
     )
 }
 
-/// A row that refers to a lost row whose key was reused would be attached to an unrelated row. Returns the number of new conflicts.
+/// Marks the changes that would do harm without another change, and returns their number.
 fn mark_dependents(private: &mut Client, tables: &[Table]) -> Result<u64> {
     let mut marked = 0;
     for table in tables {
+        marked += mark_halves(private, table)?;
+        // A deletion would cascade to the rows that no lost change removes.
+        for (number, referrer) in table.referrers.iter().enumerate() {
+            let [old, new] = ["old", "new"].map(|row| fields(row, &referrer.columns));
+            let update = format!(
+                "UPDATE changes SET conflict = 'other rows refer to it' WHERE id IN (
+                     SELECT id FROM changes c JOIN referred USING (id)
+                     LEFT JOIN (SELECT {old} AS key, count(*) AS removed FROM changes WHERE root = $2 AND conflict IS NULL AND {old} <> {new}
+                                GROUP BY 1) lost ON key = {}
+                     WHERE relation = $1 AND conflict IS NULL AND referrer = {number} AND count > coalesce(removed, 0))", fields("c.old", &referrer.referenced));
+            marked += private.execute(&update, &[&table.oid, &referrer.root])?;
+        }
+        // A row that refers to a lost row whose key was reused would be attached to an unrelated row.
         for key in &table.foreign_keys {
+            let [old, new] = ["p.old", "p.new"].map(|row| fields(row, &key.referenced));
             let update = format!(
                 "UPDATE changes c SET conflict = 'it refers to a lost row that has a conflict' \
                  WHERE relation = $1 AND conflict IS NULL AND new IS NOT NULL \
-                 AND {} IN (SELECT {} FROM changes p WHERE root = $2 AND old IS NULL AND conflict IS NOT NULL)",
+                 AND {} IN (SELECT {new} FROM changes p WHERE root = $2 AND new IS NOT NULL AND {old} <> {new} AND conflict IS NOT NULL)",
                 fields("c.new", &key.columns),
-                fields("p.new", &key.referenced)
             );
             marked += private.execute(&update, &[&table.oid, &key.parent])?;
         }
     }
     Ok(marked)
+}
+
+/// An update of the key, or in a table without a key, appears as a deletion and an insertion. One half alone would remove or duplicate the row.
+fn mark_halves(private: &mut Client, table: &Table) -> Result<u64> {
+    const HALF: &str = "it may be half of an update that has a conflict";
+    let rest = table.key().map_or("true".to_owned(), |key| {
+        format!("coalesce(old, new) - ARRAY[{}]", list(key, ", ", |name| literal(name)))
+    });
+    let update = format!(
+        "UPDATE changes SET conflict = '{HALF}'
+         WHERE relation = $1 AND conflict IS NULL AND num_nulls(old, new) = 1 AND (old IS NULL, {rest}) IN (
+             SELECT new IS NULL, {rest} FROM changes WHERE root = $2 AND num_nulls(old, new) = 1 AND conflict <> '{HALF}')");
+    Ok(private.execute(&update, &[&table.oid, &table.root])?)
 }

@@ -14,6 +14,7 @@ mod copy;
 mod output;
 mod quote;
 mod records;
+mod statement;
 mod table;
 
 use std::collections::BTreeMap;
@@ -182,7 +183,7 @@ fn recover(args: &Lost, node: &LocalServer, branch: &Branch, output: &Path) -> R
                 conflicts::mark(
                     &mut session,
                     &Login { dbname: name.clone(), ..login.clone() },
-                    &tables,
+                    &mut tables,
                     &mut gaps,
                 )?;
                 table::sort_parents_first(&mut tables);

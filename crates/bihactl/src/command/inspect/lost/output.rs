@@ -12,9 +12,10 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::branch::Branch;
-use super::compare::{Change, Row, TEXT_SETTINGS, for_each_batch};
+use super::compare::{Change, TEXT_SETTINGS, for_each_batch};
 use super::quote::{csv_line, file_name, identifier, literal};
-use super::table::{Table, list, text_of};
+use super::statement::{statements, value};
+use super::table::{Table, list};
 use crate::command::inspect::show_config::aligned;
 use crate::sql::Client;
 
@@ -118,7 +119,8 @@ impl Summary {
 fn preamble(database: &str, tables: &[Table]) -> String {
     let mut text = format!(
         "-- The lost rows of database {}. Review this script, and run it at most once.\n\
-         -- Conflicts are commented out. The other changes of their transactions are not.\n\n{TEXT_SETTINGS}",
+         -- Conflicts are commented out. The other changes of their transactions are not.\n\
+         -- If an UPDATE or a DELETE finds no row, \\gset stops psql, and nothing is committed.\n\n\\set ON_ERROR_STOP on\n{TEXT_SETTINGS}",
         identifier(database)
     );
     let with_triggers = list(tables.iter().filter(|table| table.has_triggers), ", ", Table::sql);
@@ -129,10 +131,6 @@ fn preamble(database: &str, tables: &[Table]) -> String {
         );
     }
     text + "\nBEGIN;\nSET CONSTRAINTS ALL DEFERRED;\n\n"
-}
-
-fn value<'a>(row: &'a Row, column: &str) -> Option<&'a str> {
-    row.get(column)?.as_deref()
 }
 
 fn write_csv(client: &mut Client, table: &Table, directory: &Path) -> Result<Counts> {
@@ -199,64 +197,15 @@ fn write_statements(
     is_wanted: fn(&Change) -> bool,
 ) -> Result<()> {
     for_each_batch(client, table, |_, batch| {
-        for (change, statement) in batch
-            .iter()
-            .filter(|change| is_wanted(change))
-            .filter_map(|change| Some((change, statement(table, change)?)))
+        let wanted = batch.iter().filter(|change| is_wanted(change));
+        for (change, statement) in
+            wanted.flat_map(|change| statements(table, change).into_iter().map(move |text| (change, text)))
         {
             if let Some(conflict) = &change.conflict {
                 write!(script, "-- CONFLICT: {}\n-- ", conflict.replace(char::is_control, " "))?;
             }
-            writeln!(script, "{statement};")?;
+            writeln!(script, "{statement}")?;
         }
         Ok(())
-    })
-}
-
-/// An UPDATE or a DELETE applies only to a row that still has its old values, because the cluster continues to change.
-fn statement(table: &Table, change: &Change) -> Option<String> {
-    let name = table.sql();
-    let constant = |row: &Row, column: &str| value(row, column).map_or("NULL".to_owned(), literal);
-    let stored = || table.columns.iter().filter(|column| !column.is_generated).map(|column| &column.name);
-    let matches = |old: &Row| {
-        let known =
-            table.columns.iter().map(|column| &column.name).filter(|column| old.contains_key(*column));
-        let conditions = known.map(|column| match (value(old, column), identifier(column)) {
-            (Some(text), quoted) if table.key().is_some_and(|key| key.contains(column)) => {
-                format!("{quoted} = {}", literal(text))
-            }
-            (Some(""), quoted) => format!("{} = ''", text_of(&quoted)),
-            (Some(text), quoted) => format!("concat({quoted}) = {}", literal(text)),
-            (None, quoted) => format!("num_nulls({quoted}) = 1"),
-        });
-        conditions.reduce(|all, next| all + " AND " + &next).unwrap_or("true".to_owned())
-    };
-    Some(match (&change.old, &change.new) {
-        (None, _) if stored().next().is_none() => format!("INSERT INTO {name} DEFAULT VALUES"),
-        (None, new) => {
-            let new = new.as_ref()?;
-            let values = list(stored(), ", ", |column| constant(new, column));
-            format!(
-                "INSERT INTO {name} ({}) OVERRIDING SYSTEM VALUE VALUES ({values})",
-                list(stored(), ", ", |column| identifier(column))
-            )
-        }
-        (Some(old), Some(new)) => {
-            let changed = stored().filter(|column| old.get(*column) != new.get(*column));
-            let assignments =
-                list(changed, ", ", |column| format!("{} = {}", identifier(column), constant(new, column)));
-            format!(
-                "UPDATE ONLY {name} SET {} WHERE {}",
-                Some(assignments).filter(|text| !text.is_empty())?,
-                matches(old)
-            )
-        }
-        (Some(old), None) if table.key().is_some() => {
-            format!("DELETE FROM ONLY {name} WHERE {}", matches(old))
-        }
-        (Some(old), None) => format!(
-            "DELETE FROM ONLY {name} WHERE ctid = (SELECT ctid FROM ONLY {name} WHERE {} LIMIT 1)",
-            matches(old)
-        ),
     })
 }

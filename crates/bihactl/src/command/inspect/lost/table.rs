@@ -21,6 +21,8 @@ pub struct Column {
     pub name: String,
     pub type_name: String,
     pub is_generated: bool,
+    /// It is GENERATED ALWAYS AS IDENTITY, so no UPDATE can set it.
+    pub is_fixed: bool,
     pub is_required: bool,
     /// The schema and the name of the ascending sequence that belongs to it.
     pub sequence: Option<[String; 2]>,
@@ -32,6 +34,26 @@ pub struct ForeignKey {
     pub parent: u32,
     pub columns: Vec<String>,
     pub referenced: Vec<String>,
+}
+
+/// A foreign key, as the referenced table sees it.
+#[derive(Clone, Debug, Deserialize)]
+pub struct Referrer {
+    /// The [`Table::root`], the schema and the name of the referencing table.
+    pub root: u32,
+    name: [String; 2],
+    pub columns: Vec<String>,
+    pub referenced: Vec<String>,
+}
+
+impl Referrer {
+    /// The FROM and WHERE clauses for the rows that refer to a row, whose values `value_of` gives in SQL.
+    pub fn rows(&self, value_of: impl Fn(&str) -> String) -> String {
+        let equal = list(self.columns.iter().zip(&self.referenced), " AND ", |(column, referenced)| {
+            format!("r.{} = {}", identifier(column), value_of(referenced))
+        });
+        format!("FROM {} r WHERE {equal}", list(&self.name, ".", |part| identifier(part)))
+    }
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -47,6 +69,9 @@ pub struct Table {
     pub unique: Vec<Vec<String>>,
     pub foreign_keys: Vec<ForeignKey>,
     pub has_triggers: bool,
+    /// The foreign keys that refer to it in the cluster.
+    #[serde(skip)]
+    pub referrers: Vec<Referrer>,
 }
 
 impl Table {
@@ -63,7 +88,7 @@ impl Table {
                     nspname AS schema, relname AS name,
                     ARRAY(SELECT json_build_object(
                               'name', attname, 'type_name', format_type(coalesce(nullif(typbasetype, 0), t.oid), -1),
-                              'is_generated', attgenerated <> '', 'is_required', attnotnull,
+                              'is_generated', attgenerated <> '', 'is_fixed', attidentity = 'a', 'is_required', attnotnull,
                               'sequence', (SELECT parse_ident(seqrelid::regclass::text) FROM pg_sequence
                                            WHERE seqincrement > 0 AND seqrelid = pg_get_serial_sequence(
                                                coalesce(pg_partition_root(c.oid), c.oid)::text, attname)::regclass))
@@ -81,6 +106,23 @@ impl Table {
              ORDER BY nspname, relname) answer"
         );
         client.query(&query, &[])?.iter().map(|row| Ok(serde_json::from_str(row.try_get(0)?)?)).collect()
+    }
+
+    pub fn read_referrers(&mut self, cluster: &mut Client) -> Result<()> {
+        let query = format!(
+            "SELECT json_build_object('root', coalesce(pg_partition_root(conrelid), conrelid)::bigint,
+                                      'name', parse_ident(conrelid::regclass::text), 'columns', {}, 'referenced', {})::text
+             FROM pg_constraint WHERE confrelid = $1::text::regclass ORDER BY oid", names("conrelid", "conkey"), names("confrelid", "confkey"));
+        for row in cluster.query(&query, &[&self.sql()])? {
+            self.referrers.push(serde_json::from_str(row.try_get(0)?)?);
+        }
+        Ok(())
+    }
+
+    /// The expression for a field of a JSON object, with the type of that column.
+    pub fn typed(&self, object: &str, name: &str) -> String {
+        let column = self.columns.iter().find(|column| column.name == name);
+        format!("({object} ->> {})::{}", literal(name), column.map_or("text", |column| &column.type_name))
     }
 
     /// Its qualified name in SQL.
