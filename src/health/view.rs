@@ -1,6 +1,6 @@
 //! The controller's status in the form that the rules take.
 
-use biha_core::{Heard, Mode, NodeId};
+use biha_core::{Heard, Mode, NodeId, NodeState};
 use biha_health::cluster::{Awaited, AwaitedWal, Cluster, Member, OwnError, Rotation};
 use biha_io::secrets::Stage;
 
@@ -48,7 +48,8 @@ fn member(status: &Status, seen: &MemberStatus) -> Option<Member> {
         id,
         state: seen.state.name().to_owned(),
         site: configured.site.clone(),
-        is_online: seen.online,
+        // A node that has announced its stop still counts as online until the timeout.
+        is_online: seen.online && seen.state != NodeState::Unknown,
         is_joining: configured.joining,
         can_vote: configured.can_vote,
         can_lead: configured.can_be_leader,

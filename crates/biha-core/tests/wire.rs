@@ -77,6 +77,14 @@ fn a_node_gets_only_what_it_has_announced() {
 }
 
 #[test]
+fn a_health_report_goes_only_to_nodes_that_read_it() {
+    let envelope = Numbers::counting().envelope(Message::Health(b"{}".to_vec()));
+    assert!(!wire::can_read(4, &envelope.message) && wire::can_read(wire::REVISION, &envelope.message));
+    let bytes = wire::encode(&envelope).unwrap();
+    assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
+}
+
+#[test]
 fn only_a_drain_other_than_the_default_needs_version_4() {
     let forward = |drain| Message::Forward { request: 1, command: Command::set_leader(NodeId(2), drain) };
     assert!(wire::can_read(wire::UNANNOUNCED, &forward(Drain::DEFAULT)));

@@ -316,7 +316,7 @@ impl Numbers {
                 command: Command::Set(vec![Setting::Durability(Level::Node, WhenUnavailable::Continue)]),
             },
         ];
-        messages.extend(wire::ANNOUNCEMENTS);
+        messages.extend([3, 4].map(Message::Reads));
         // These draw their numbers from a copy, so that the golden files of the messages before them stay as they are.
         let mut copy = Numbers(self.0.clone(), self.1);
         messages.push(Message::VoteReply(VoteReply { is_promoted: true, ..copy.reply() }));

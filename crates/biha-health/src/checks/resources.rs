@@ -23,6 +23,9 @@ SELECT (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backe
        current_setting('max_connections')::int
            - greatest(current_setting('superuser_reserved_connections')::int
                       + coalesce(current_setting('reserved_connections', true)::int, 0), 2) AS limit";
+const FULL_DATABASES: &str = "\
+    ARRAY(SELECT datname FROM pg_database WHERE datconnlimit > 0 AND pg_stat_get_db_numbackends(oid) >= 0.9 * datconnlimit)";
+
 const OLDEST_DATABASE: &str = "\
 SELECT datname AS name, greatest(age(datfrozenxid), mxid_age(datminmxid)) AS age,
        greatest(current_setting('autovacuum_freeze_max_age')::int, current_setting('autovacuum_multixact_freeze_max_age')::int)
@@ -57,6 +60,13 @@ pub fn connections(subject: &mut Subject<'_>) -> Answer<String> {
             format!("{used} of the {limit} connections for applications are in use"),
             remedy,
         );
+    }
+    for name in subject.value::<Vec<String>>(FULL_DATABASES)? {
+        let detail =
+            format!("database \"{name}\" has at least 90 % of the sessions that its connection limit allows");
+        let remedy =
+            "New clients are refused at the limit. Close sessions, or raise the limit with ALTER DATABASE.";
+        subject.add(Problem::new(Code::ConnectionsLow, Warning, detail, remedy).about(name));
     }
     Ok(format!("{used} of {limit} are in use"))
 }

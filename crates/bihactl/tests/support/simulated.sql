@@ -34,6 +34,9 @@ $$;
 CREATE FUNCTION biha.nodes(OUT id int, OUT host text, OUT port int, OUT state text)
 RETURNS SETOF record LANGUAGE sql AS 'SELECT id, host, port, ''ACTIVE'' FROM biha.config_v1()';
 
+CREATE FUNCTION biha.error_details(OUT type text, OUT message text, OUT what_to_do text)
+LANGUAGE sql AS $$ SELECT 'NO_ERROR', '', '' $$;
+
 CREATE FUNCTION biha.add_node(id int, host text, port int, biha_port int, mode text DEFAULT 'regular')
 RETURNS bool LANGUAGE sql SECURITY DEFINER AS
 'INSERT INTO biha.member VALUES (id, host, port, biha_port, mode, false); SELECT true';

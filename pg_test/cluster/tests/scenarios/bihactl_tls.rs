@@ -109,6 +109,8 @@ fn check_modes(laptop: &Laptop<'_>, node: &Node) -> Result<()> {
         ("", "sslmode=require sslrootcert=stranger.crt", "certificate was rejected"),
         ("", &format!("{misnamed} sslmode=verify-ca sslrootcert=root.crt"), ""),
         ("", &format!("{misnamed} sslmode=verify-full sslrootcert=root.crt"), "does not match host name"),
+        ("", "user=encrypted sslrootcert=stranger.crt", "certificate was rejected"),
+        ("", "sslrootcert=stranger.crt", ""),
         ("", "channel_binding=require", ""),
         ("PGCHANNELBINDING=require", "user=unencrypted", "channel binding"),
         ("", "user=holder sslmode=require", "requires a valid client certificate"),
@@ -117,8 +119,8 @@ fn check_modes(laptop: &Laptop<'_>, node: &Node) -> Result<()> {
     ] {
         laptop.expect(variables, &format!("{} user=either {parameters}", at(node)), refusal)?;
     }
-    // Unlike psql, bihactl does not let files that are meant for other servers prevent a login while TLS is optional.
-    let foreign = "PGSSLCERT=stranger.crt PGSSLKEY=stranger.key PGSSLROOTCERT=stranger.crt PGUSER=encrypted";
+    // Unlike psql, bihactl does not let a client certificate that is meant for other servers prevent a login while TLS is optional.
+    let foreign = "PGSSLCERT=stranger.crt PGSSLKEY=stranger.key PGUSER=encrypted";
     let shown = laptop.bihactl(foreign, &["cluster", "show-config", "-d", &at(node)])?;
     ensure!(shown.status.success(), "{}", both_streams(&shown));
     Ok(())

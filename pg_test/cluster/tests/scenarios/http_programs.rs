@@ -268,7 +268,10 @@ fn the_status_page_follows_a_failover() {
         })?;
         wait_until("the page to miss the old leader", LONG_ENOUGH, || {
             let members = text(&browser, "#members")?;
-            ensure!(members.contains("offline"), "{members}");
+            ensure!(
+                members.contains("offline") && text(&browser, "#problems")?.contains("member_offline"),
+                "{members}"
+            );
             Ok(())
         })?;
         browser.screenshot(1200, true, &pictures.join("failover-dark.png"))?;
@@ -277,7 +280,9 @@ fn the_status_page_follows_a_failover() {
         ensure!(wide == Value::Bool(false), "the page is wider than a phone");
         ensure!(browser.run("return window.untouched")? == Value::Bool(true), "the page was loaded again");
         // Whatever users could have typed is text.
-        let hostile = "show({ node: 1, term: 2, events: [], change: null, members: [{ id: 1, state: 'FOLLOWER', port: 1,
+        let hostile = "show({ node: 1, term: 2, events: [], change: null, name: '<img src=x>',
+            problems: [{ code: 'slot_unused', severity: 'warning', detail: '<img src=x>', remedy: '<img src=x>' }],
+            members: [{ id: 1, state: 'FOLLOWER', port: 1,
             host: '<img src=x onerror=document.title=1>', timeline: 1, lag: 0, silence_ms: null }] });
             return [document.querySelectorAll('img').length, document.querySelector('#members').textContent]";
         let shown = browser.run(hostile)?;

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::http::{self, with_http};
+use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::problems::Output;
@@ -88,7 +89,8 @@ fn scenario(
 ) {
     let builder =
         builder.network(Network::Namespaces).setting("biha.http_listen", http::LISTEN).small_segments();
-    run(name, builder, &fault_lines(), |cluster, _| {
+    let lines = [fault_lines(), vec![expect(" XX001 *page", "one scenario corrupts a page")]].concat();
+    run(name, builder, &lines, |cluster, _| {
         let last = cluster.servers().last().context("no members")?;
         body(&Operator { cluster, node: cluster.node(2) }, make_leader(cluster, 1)?, last)
     });
@@ -172,6 +174,13 @@ fn faults_in_databases() {
         let open = || Session::open(&leader.address, "shop", LONG_ENOUGH);
         let sessions: Vec<Session> = (0..34).map(|_| open()).collect::<Result<_>>()?;
         operator.sees(Code::ConnectionsLow, "warning")?;
+        leader.query("ALTER DATABASE shop CONNECTION LIMIT 35")?;
+        leader.wait_biha_value(
+            "the database's limit",
+            "SELECT code FROM biha.problems() WHERE subject = 'shop'",
+            "connections_low",
+            LONG_ENOUGH,
+        )?;
         drop(sessions);
         operator.has_none(&[Code::ConnectionsLow])?;
 

@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http::{self, with_http};
 use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 
@@ -169,10 +170,12 @@ fn a_restore_has_the_parameters_of_the_time_that_it_reaches() {
             &["restore", "--yes", "--from-backup", &restore, "--restore-command", &fetch, "-p", &port],
             0,
         )?;
-        let values =
-            restored.value("SELECT current_setting('work_mem') || ' ' || current_setting('timezone')");
         restored.stop(StopMode::Fast)?;
-        ensure!(values? == "4MB Asia/Tokyo");
+        for (name, value) in [("work_mem", "4096"), ("timezone", "Asia/Tokyo")] {
+            let found =
+                run_program(restored.program("postgres").args(["-C", name, "-D"]).arg(&restored.data))?;
+            ensure!(found.trim() == value, "{name} is {found}");
+        }
         Ok(())
     });
 }

@@ -64,9 +64,7 @@ fn expect_doctor(cluster: &Cluster, node: &Node, check: &str, verdict: &str, tex
     let found: Vec<&Value> =
         all.as_array().into_iter().flatten().filter(|finding| finding["check"] == check).collect();
     ensure!(
-        found
-            .iter()
-            .any(|finding| finding["verdict"] == verdict && finding["value"].to_string().contains(text)),
+        found.iter().any(|finding| finding["verdict"] == verdict && finding.to_string().contains(text)),
         "{found:?}"
     );
     Ok(())
@@ -177,7 +175,7 @@ fn an_outdated_page_is_found_on_a_follower_and_on_the_leader() {
              INSERT INTO orders {ROWS}; CREATE TABLE intact AS {ROWS}"
         ))?;
         lose_write(cluster, stale, "my shop", PARTITION)?;
-        expect_doctor(cluster, leader, "verification", "ok", "not been compared")?;
+        expect_doctor(cluster, leader, "verification", "not_checked", "not been compared")?;
 
         leader.set("biha.verify_interval", "1")?;
         wait_metric(third, "biha_verification_result{result=\"different\"}")?;
@@ -283,14 +281,14 @@ fn status_doctor_and_metrics_show_a_pending_repair() {
         wait_metric(old, "biha_repair_verification_state{state=\"pending\"}")?;
         wait_until("the node to follow", LONG_ENOUGH, || {
             let (code, said) = bihactl(cluster, new, "status", &["--wait=0"])?;
-            let warning = format!("node {}: the verification of its repair is pending", old.id);
+            let warning = format!("the last repair of node {} is not verified yet", old.id);
             ensure!(
-                code == Some(1) && said.contains(&warning) && said.contains("not verified yet"),
+                code == Some(1) && said.contains(&warning) && said.contains("repair_unverified"),
                 "{code:?}: {said}"
             );
             Ok(())
         })?;
-        expect_doctor(cluster, new, "repair_verification", "warning", "pending")?;
+        expect_doctor(cluster, new, "repair_verification", "warning", "not verified yet")?;
 
         std::fs::remove_file(hold)?;
         let (code, said) = bihactl(cluster, new, "status", &["--wait"])?;
