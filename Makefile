@@ -175,7 +175,7 @@ test: deps-tests
 NEWEST    := $(if $(shell command -v micromamba),18,sid)
 DIFFER     = $(or $(shell scripts/version-scenarios),$(error could not list the scenarios that depend on the version)) \
              kill9_postmaster:: hint_bits_of_a_lost_commit files_of_a_lost_transaction logical_slots:: a_follower_whose_wal_is_removed \
-             a_rewind_takes_wal_from_the_archive planned_changes_leave_no_commit_in_doubt wal_boundaries::
+             a_rewind_takes_wal_from_the_archive planned_changes_leave_no_commit_in_doubt wal_boundaries:: the_script_restores_every
 # The PostgreSQL of conda-forge is built without systemd, and so is the one with assertions.
 NO_SYSTEMD = --skip systemd_hears_of_no_stop_in_a_demotion
 ON_NEWEST  = DEPS=deps-servers scripts/with-pg $(NEWEST)

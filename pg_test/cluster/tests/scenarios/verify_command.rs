@@ -192,7 +192,10 @@ fn an_outdated_page_is_found_on_a_follower_and_on_the_leader() {
 
         for (command, options) in [("status", &[][..]), ("switchover", &["--to", &stale.id.to_string()])] {
             let (_, said) = bihactl(cluster, leader, command, options)?;
-            ensure!(said.contains("the last verification found different data"), "{command}: {said}");
+            ensure!(
+                said.contains("data_differs") || said.contains("the last verification found different data"),
+                "{command}: {said}"
+            );
         }
         cluster.settle()?;
         let said = verify(cluster, third, &["--table=orders"], DIFFERENT)?;

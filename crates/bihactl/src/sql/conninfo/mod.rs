@@ -88,6 +88,13 @@ impl Parameters {
     pub fn parse(conninfo: &str) -> Result<Parameters> {
         let mut parameters = Parameters::default();
         for (keyword, value) in syntax::parse(conninfo).context("invalid connection string")? {
+            if keyword == "requiressl" {
+                parameters.0.insert(
+                    "sslmode".to_owned(),
+                    if value.starts_with('1') { "require" } else { "prefer" }.to_owned(),
+                );
+                continue;
+            }
             if !is_keyword(&keyword) {
                 bail!("invalid connection string: unknown option \"{keyword}\"");
             }
@@ -206,6 +213,7 @@ mod tests {
         assert_eq!(values("host=string", Variables::All), "string 2 variable - require");
         assert_eq!(values("user='' sslmode=allow", Variables::All), "service 2 - - allow");
         assert_eq!(values("", Variables::Protection), "- - - - require");
+        assert_eq!(values("requiressl=0", Variables::Protection), "- - - - prefer");
         assert_eq!(values("", Variables::Ignored), "- - - - -");
         assert_eq!(values("service=s", Variables::Ignored), "service 2 - - -");
     }

@@ -1,4 +1,4 @@
-//! `bihactl report`: one archive for a bug report. Every text passes through [`Filter`] before it is written.
+//! `bihactl report`: one archive for a bug report. Every text passes through a filter before it is written.
 
 mod collect;
 mod filter;

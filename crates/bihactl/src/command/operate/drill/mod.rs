@@ -49,7 +49,7 @@ pub fn run(args: &Drill) -> Result<()> {
         // A login that works with only some members would end the drill half-way.
         login.at(&node.host, node.port).connect()?;
     }
-    let ids: Vec<String> = route.iter().map(|node| node.id.to_string()).collect();
+    let ids: Vec<String> = route[1..].iter().map(|node| node.id.to_string()).collect();
     ui::say(&format!(
         "the drill switches over to node {}; each switchover ends the old leader's sessions",
         ids.join(", then to node ")

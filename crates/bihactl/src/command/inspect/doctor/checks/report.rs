@@ -193,7 +193,7 @@ skipped: clock, slots of node 2: it does not answer
         assert_eq!((&list[0]["node"], &list[0]["advice"]), (&Value::Null, &Value::Null));
         for object in list.as_array().expect("a list") {
             let names: Vec<&String> = object.as_object().expect("an object").keys().collect();
-            assert_eq!(names, ["advice", "check", "node", "value", "verdict"]);
+            assert_eq!(names, ["advice", "check", "code", "node", "since", "value", "verdict"]);
         }
     }
 }
