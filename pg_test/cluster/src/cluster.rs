@@ -194,15 +194,10 @@ impl Builder {
 
     /// Prepares the directory, the network and the programs, and makes no node yet.
     pub fn prepare(self) -> Result<Cluster> {
-        static MADE: AtomicU32 = AtomicU32::new(0);
         adopt_orphans()?;
         disk::remove_stale()?;
         let keep = self.directory.is_some() || env::var_os("BIHA_KEEP").is_some();
-        let number = MADE.fetch_add(1, Ordering::Relaxed);
-        let directory = self
-            .directory
-            .clone()
-            .unwrap_or_else(|| base_directory().join(format!("biha-test-{}-{number}", id())));
+        let directory = self.directory.clone().unwrap_or_else(|| unused_directory(&base_directory()));
         make_directory(&directory)?;
         if self.separate_inodes {
             disk::spread_subdirectories(&directory)?;
@@ -241,6 +236,17 @@ impl Builder {
             clock_library,
             keep,
         })
+    }
+}
+
+/// A name for a cluster's directory. Process IDs are reused, and an earlier process may have kept its files.
+fn unused_directory(parent: &Path) -> PathBuf {
+    static MADE: AtomicU32 = AtomicU32::new(0);
+    loop {
+        let path = parent.join(format!("biha-test-{}-{}", id(), MADE.fetch_add(1, Ordering::Relaxed)));
+        if !path.exists() {
+            return path;
+        }
     }
 }
 
@@ -589,7 +595,11 @@ impl Cluster {
     /// Kills all servers, frozen ones as well.
     pub fn kill_servers(&self) -> Result<()> {
         self.thaw_disks();
-        self.servers().try_for_each(Node::kill_all)
+        self.servers().try_for_each(Node::kill_all)?;
+        // A scenario may have taken a running node off the list.
+        (1..=self.last_id)
+            .filter(|id| self.servers().all(|node| node.id != *id))
+            .try_for_each(|id| kill_all(&self.data_directory(id)))
     }
 }
 
@@ -646,5 +656,13 @@ mod tests {
     fn two_clusters_get_different_ports() {
         let [one, two] = [(); 2].map(|()| PortBlock::reserve().unwrap());
         assert_ne!(one.first, two.first);
+    }
+
+    #[test]
+    fn the_files_of_an_earlier_process_are_not_reused() {
+        let parent = env::temp_dir().join(format!("biha-reuse-test-{}", id()));
+        fs::create_dir_all(parent.join(format!("biha-test-{}-0", id()))).unwrap();
+        assert!(!unused_directory(&parent).exists());
+        fs::remove_dir_all(&parent).unwrap();
     }
 }
