@@ -10,6 +10,7 @@ use super::{RESERVE, wait};
 use crate::files::free_bytes;
 use crate::pg::block::{self, Place};
 use crate::pg::live_pages::block_count;
+use crate::pg::postmaster::version_directory;
 use crate::pg::recovery;
 use crate::pg::wal_effects::Decoded;
 
@@ -32,7 +33,8 @@ pub fn await_space(record: &Decoded<'_>) {
         if ample_at.get(&place.tablespace).is_some_and(|at| now < *at + CHECK_INTERVAL) {
             continue;
         }
-        // PostgreSQL deals with a missing directory.
+        await_volume(&place);
+        // PostgreSQL creates the directory of a database.
         if free_bytes(&directory(&place)).is_ok_and(|free| free < AMPLE) {
             wait::while_missing(HINT, || missing_space(&place));
         } else {
@@ -44,6 +46,7 @@ pub fn await_space(record: &Decoded<'_>) {
 
 /// Returns when the file of a new relation can be created.
 pub fn await_inode(place: &Place) {
+    await_volume(place);
     let directory = directory(place);
     wait::while_missing(HINT, || {
         // A file system without a fixed number of inodes reports a total of 0.
@@ -51,6 +54,18 @@ pub fn await_inode(place: &Place) {
         (status.f_favail < RESERVED_INODES && recovery::accepts_sessions())
             .then(|| format!("the file system of \"{}\" has too few free inodes", directory.display()))
     });
+}
+
+/// In an empty mount point PostgreSQL would create the relation again, with only the pages that it replays from now on.
+fn await_volume(place: &Place) {
+    if super::missing_volume(Path::new("."), place.tablespace, true).is_some() {
+        let hint = format!(
+            "Mount the volume; replay then resumes automatically. If its files are lost, re-clone this node. If the tablespace has been \
+             dropped, create the empty directory \"{}\" there.",
+            version_directory()
+        );
+        wait::while_missing(&hint, || super::missing_volume(Path::new("."), place.tablespace, true));
+    }
 }
 
 fn directory(place: &Place) -> PathBuf {

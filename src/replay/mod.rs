@@ -131,14 +131,23 @@ fn place(data: &Path, tablespace: u32) -> PathBuf {
     }
 }
 
-/// Why this server could not copy so many bytes into a tablespace. One that is not in `data` at all is left to PostgreSQL:
-/// it may have been dropped later in the WAL. So may one without its files, unless this standby is `consistent`.
-fn missing_disk_space(data: &Path, tablespace: u32, bytes: u64, consistent: bool) -> Option<String> {
+/// Why a tablespace is not where its link points. A tablespace that is not in `data` at all is left to PostgreSQL, because it may have
+/// been dropped later in the WAL. Unless `needs_files` is set, an empty directory suffices.
+fn missing_volume(data: &Path, tablespace: u32, needs_files: bool) -> Option<String> {
     let place = place(data, tablespace);
-    if place.is_symlink() && !(place.is_dir() && (!consistent || place.join(version_directory()).is_dir())) {
-        let target = fs::read_link(&place).unwrap_or_default();
-        return Some(format!("the files of a tablespace are not in \"{}\"", target.display()));
+    let target = fs::read_link(&place).ok()?;
+    let needed =
+        if needs_files && tablespace != DEFAULT_TABLESPACE { place.join(version_directory()) } else { place };
+    (!needed.is_dir()).then(|| format!("the files of a tablespace are not in \"{}\"", target.display()))
+}
+
+/// Why this server could not copy so many bytes into a tablespace. Until this standby is `consistent`, a later DROP TABLESPACE may
+/// have removed the files already.
+fn missing_disk_space(data: &Path, tablespace: u32, bytes: u64, consistent: bool) -> Option<String> {
+    if let Some(missing) = missing_volume(data, tablespace, consistent) {
+        return Some(missing);
     }
+    let place = place(data, tablespace);
     let free = files::free_bytes(&place).ok()?;
     (free < bytes).then(|| {
         let shown = fs::read_link(&place).unwrap_or(place);

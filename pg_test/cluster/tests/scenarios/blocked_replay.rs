@@ -10,7 +10,8 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 
 use crate::common::{
-    IN_PLACE, LONG_ENOUGH, failover_lines, has_disks, make_leader, move_tablespace, wait_received,
+    IN_PLACE, LONG_ENOUGH, failover_lines, fault_lines, has_disks, make_leader, move_tablespace, shell,
+    wait_received,
 };
 
 #[test]
@@ -230,5 +231,28 @@ fn a_follower_starts_although_its_history_file_was_deleted() {
         old.start()?;
         old.wait_log(0, "restored file", LONG_ENOUGH)?;
         cluster.settle().map(drop)
+    });
+}
+
+#[test]
+fn replay_waits_for_a_volume_that_is_not_mounted() {
+    let builder = Cluster::builder().setting("allow_in_place_tablespaces", "on");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let (leader, follower) = (cluster.node(1), cluster.node(2));
+        leader.query("CREATE TABLESPACE volume LOCATION ''")?;
+        leader
+            .query("CREATE TABLE t TABLESPACE volume AS SELECT generate_series(1, 5000) AS n; CHECKPOINT")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        follower.stop(StopMode::Fast)?;
+        shell(
+            follower,
+            "set -e; link=$(echo pg_tblspc/*); mv $link ../volume; mkdir -m 700 ../mount; ln -s $PWD/../mount $link",
+        )?;
+        follower.start()?;
+        leader.query("INSERT INTO t VALUES (0)")?;
+        let waits = "SELECT current_setting('biha.replay_waits_for') LIKE '%mount%'";
+        follower.wait_value("replay to wait", waits, "t", LONG_ENOUGH)?;
+        shell(follower, "mv -T ../volume ../mount")?;
+        follower.wait_value("all rows", "SELECT count(*) FROM t", "5001", LONG_ENOUGH)
     });
 }
