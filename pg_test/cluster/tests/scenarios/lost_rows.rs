@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use biha_cluster_tests::client::Session;
+use biha_cluster_tests::client::{self, Session};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
@@ -172,16 +172,79 @@ fn the_script_neither_destroys_nor_skips_rows() {
         ensure!(apply(new, &output).is_err(), "the script has deleted a row that is newer than the script");
         new.query("DELETE FROM child WHERE id = 9")?;
         apply(new, &output)?;
-        for (table, rows) in [
-            ("parent", "(2,b)(3.00,)(5,a)"),
-            ("child", "(1,5,users)(2,2,)"),
-            ("nullable", "(1,2)"),
-            ("users", "(2,m)"),
-            ("keyless", "(3)"),
-        ] {
-            let found = new.value(&format!("SELECT string_agg(t::text, '' ORDER BY t) FROM {table} t"))?;
-            ensure!(found == rows, "{table} has {found}");
-        }
-        Ok(())
+        expect_rows(
+            new,
+            &[
+                ("parent", "(2,b)(3.00,)(5,a)"),
+                ("child", "(1,5,users)(2,2,)"),
+                ("nullable", "(1,2)"),
+                ("users", "(2,m)"),
+                ("keyless", "(3)"),
+            ],
+        )
     });
+}
+
+#[test]
+fn the_script_runs_on_unusual_schemas() {
+    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+        let old = cluster.settle()?;
+        let in_ascii = |sql| client::query(&old.address, "ascii", sql, LONG_ENOUGH);
+        old.query(
+            "CREATE DATABASE ascii TEMPLATE template0 ENCODING SQL_ASCII LOCALE 'C' STRATEGY file_copy",
+        )?;
+        in_ascii("CREATE TABLE latin (t text)")?;
+        old.query(
+            "CREATE EXTENSION citext; CREATE SEQUENCE unowned;
+             CREATE TABLE tree (id int PRIMARY KEY DEFAULT nextval('unowned'), up int REFERENCES tree, list int[]);
+             CREATE TABLE a (id int PRIMARY KEY, b int); CREATE TABLE b (id int PRIMARY KEY, a int REFERENCES a);
+             ALTER TABLE a ADD FOREIGN KEY (b) REFERENCES b;
+             CREATE TABLE mail (address citext PRIMARY KEY);
+             CREATE TABLE parent (id int PRIMARY KEY, name text UNIQUE); INSERT INTO parent VALUES (1, 'a');
+             CREATE TABLE child (parent int REFERENCES parent ON UPDATE CASCADE);
+             CREATE TABLE twice AS VALUES (1), (1);
+             CREATE TABLE narrowed (x numeric);
+             ALTER DATABASE postgres SET array_nulls = off")?;
+        cluster.settle()?.freeze_walsenders()?;
+        in_ascii(r"INSERT INTO latin VALUES (E'caf\xe9')")?;
+        old.query(
+            "INSERT INTO tree (up) VALUES (NULL), (1); UPDATE tree SET list = ARRAY[NULL::int] WHERE id = 1;
+             INSERT INTO a VALUES (1); INSERT INTO b VALUES (1, 1); UPDATE a SET b = 1;
+             INSERT INTO mail VALUES ('A@x'); DELETE FROM parent; INSERT INTO parent VALUES (2, 'a');
+             DELETE FROM twice; INSERT INTO narrowed VALUES (1.55)",
+        )?;
+        old.kill_all()?;
+        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        new.query(
+            "INSERT INTO mail VALUES ('a@X'); INSERT INTO child VALUES (1); DELETE FROM twice WHERE ctid = '(0,1)';
+             ALTER TABLE narrowed ALTER x TYPE int")?;
+        let output = lost(cluster, old, "lost", &[], 4)?;
+        let summary: Value = serde_json::from_slice(&fs::read(output.join("summary.json"))?)?;
+        ensure!(
+            ["latin", "narrowed"].iter().all(|table| summary["not_recovered"].to_string().contains(table)),
+            "{summary:#}"
+        );
+        apply(new, &output)?;
+        new.query("INSERT INTO tree DEFAULT VALUES")?;
+        expect_rows(
+            new,
+            &[
+                ("tree", "(1,,{NULL})(2,1,)(3,,)"),
+                ("a", "(1,1)"),
+                ("mail", "(a@X)"),
+                ("child", "(1)"),
+                ("twice", ""),
+                ("narrowed", ""),
+            ],
+        )
+    });
+}
+
+fn expect_rows(node: &Node, tables: &[(&str, &str)]) -> Result<()> {
+    for (table, rows) in tables {
+        let found =
+            node.value(&format!("SELECT concat(string_agg(t::text, '' ORDER BY t)) FROM {table} t"))?;
+        ensure!(found == *rows, "{table} has {found}");
+    }
+    Ok(())
 }

@@ -21,6 +21,8 @@ SET TimeZone = 'UTC';
 SET extra_float_digits = 1;
 SET bytea_output = hex;
 SET lc_monetary = 'C';
+SET array_nulls = on;
+SET xmloption = content;
 ";
 
 /// `old` is null for an inserted row, and `new` for a deleted row. The role keeps event triggers from firing.
@@ -199,9 +201,10 @@ fn difference(client: &mut Client, table: &Table, saved: Option<String>, rows: &
              WHERE NOT EXISTS (SELECT FROM {other} b WHERE (a.file, a.place, a.xid) = (b.file, b.place, b.xid))"
         )
     };
+    // The conversion fails for a value that the output could not hold, so that only this table is missing from it.
     let insert = format!(
         "INSERT INTO changes (relation, root, old, new) SELECT $1, $2, o.content, n.content FROM ({}) o FULL JOIN ({}) n USING (key, copy) \
-         WHERE o.content IS DISTINCT FROM n.content ORDER BY n.xid, n.place, o.place DESC",
+         WHERE o.content IS DISTINCT FROM n.content AND convert_to(concat(o.content, n.content), 'UTF8') <> '' ORDER BY n.xid, n.place, o.place DESC",
         only_in("at_fork", "at_end"),
         only_in("at_end", "at_fork")
     );

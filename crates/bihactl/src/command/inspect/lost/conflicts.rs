@@ -21,7 +21,7 @@ pub fn mark(
         Ok(client.batch_execute("SET default_transaction_read_only = on").map(|()| client)?)
     });
     private.batch_execute(
-        "ANALYZE changes; CREATE TEMP TABLE referred (id bigint, referrer bigint, count bigint)",
+        "ANALYZE changes; CREATE TEMP TABLE referred (id bigint, referrer bigint, count bigint); CREATE TEMP TABLE copies (id bigint, count bigint)",
     )?;
     for table in tables.iter_mut() {
         let marked = cluster
@@ -41,6 +41,7 @@ pub fn mark(
 }
 
 fn mark_table(private: &mut Client, cluster: &mut Client, table: &mut Table) -> Result<()> {
+    table.require_same_types(cluster)?;
     table.read_referrers(cluster)?;
     // An inserted row that has a unique value of a deleted row is that row after an update. The cluster's index decides what is equal.
     let merge = format!(
@@ -65,10 +66,17 @@ fn mark_table(private: &mut Client, cluster: &mut Client, table: &mut Table) -> 
         &conflict(table),
         &format!("UPDATE changes SET conflict = value FROM {FOUND} WHERE changes.id = found.id"),
     )?;
+    if table.key().is_none() {
+        mark_missing_copies(private, cluster, table)?;
+    }
     for (number, referrer) in table.referrers.iter().enumerate() {
+        // A changed key would cascade, and a changed identity column needs a deletion.
+        let fixed = table.columns.iter().filter(|column| column.is_fixed).map(|column| column.name.clone());
+        let identifying: Vec<String> = fixed.chain(referrer.referenced.clone()).collect();
+        let [old, new] = ["c.old", "c.new"].map(|row| fields(row, &identifying));
         let count = format!(
-            "SELECT nullif(count(*), 0) {} AND c.new IS NULL",
-            referrer.rows(|name| table.typed("c.old", name))
+            "SELECT nullif(count(*), 0) {} AND {old} <> {new}",
+            referrer.rows(table, |name| table.typed("c.old", name))
         );
         evaluate(
             private,
@@ -79,6 +87,28 @@ fn mark_table(private: &mut Client, cluster: &mut Client, table: &mut Table) -> 
         )?;
     }
     Ok(())
+}
+
+/// A table without a key can have equal rows, and each lost deletion needs a row of its own.
+fn mark_missing_copies(private: &mut Client, cluster: &mut Client, table: &Table) -> Result<()> {
+    let (name, object) = (table.sql(), table.object());
+    // One scan serves the whole batch.
+    let copies = format!(
+        "(SELECT jsonb_object_agg(content, copies) FROM (SELECT {object}::text AS content, count(*) AS copies FROM ONLY {name} t \
+          WHERE {object} IN (SELECT value -> 'old' FROM jsonb_array_elements($1::text::jsonb)) GROUP BY 1) present) ->> c.old::text"
+    );
+    evaluate(
+        private,
+        cluster,
+        table,
+        &copies,
+        &format!("INSERT INTO copies SELECT id, value::bigint FROM {FOUND}"),
+    )?;
+    let update = "UPDATE changes SET conflict = 'the row has been changed or deleted' WHERE id IN (
+                      SELECT id FROM (SELECT id, row_number() OVER (PARTITION BY old ORDER BY id) AS needed FROM changes
+                                      WHERE relation = $1 AND old IS NOT NULL) lost LEFT JOIN copies USING (id)
+                      WHERE needed > coalesce(count, 0))";
+    Ok(private.execute(update, &[&table.oid]).map(drop)?)
 }
 
 /// Evaluates an expression on the cluster for each change `c`. The statement `store` gets the values that are not null, in [`FOUND`].
@@ -111,13 +141,18 @@ fn equal_rows(table: &Table, object: &str, columns: &[String]) -> String {
     format!(
         "FROM ONLY {} t WHERE {}",
         table.sql(),
-        list(columns, " AND ", |name| format!("t.{} = {}", identifier(name), table.typed(object, name)))
+        list(columns, " AND ", |name| format!(
+            "t.{} {} {}",
+            identifier(name),
+            table.equality(name),
+            table.typed(object, name)
+        ))
     )
 }
 
 /// The expression for the conflict of the change `c`.
 fn conflict(table: &Table) -> String {
-    let (name, object) = (table.sql(), table.object());
+    let object = table.object();
     let exists = |row: &str, columns: &[String], condition: &str| {
         format!("EXISTS (SELECT {} AND {condition})", equal_rows(table, &format!("c.{row}"), columns))
     };
@@ -130,14 +165,8 @@ fn conflict(table: &Table) -> String {
             ),
             (exists("old", key, &format!("{object} <> c.old")), "the row has been changed".to_owned()),
         ],
-        // One scan serves the whole batch.
-        None => vec![(
-            format!(
-                "c.old IS NOT NULL AND c.old NOT IN (SELECT {object} FROM ONLY {name} t \
-                 WHERE {object} IN (SELECT value -> 'old' FROM jsonb_array_elements($1::text::jsonb)))"
-            ),
-            "the row has been changed or deleted".to_owned(),
-        )],
+        None if table.unique.is_empty() => return "NULL".to_owned(),
+        None => Vec::new(),
     };
     for columns in &table.unique {
         let is_other = format!("{object} IS DISTINCT FROM c.old");

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use super::branch::Branch;
 use super::compare::{Change, TEXT_SETTINGS, for_each_batch};
 use super::quote::{csv_line, file_name, identifier, literal};
-use super::statement::{statements, value};
-use super::table::{Table, list};
+use super::statement::{insert_into, statements, value, values};
+use super::table::{Table, cycle_at_start, list};
 use crate::command::inspect::show_config::aligned;
 use crate::sql::Client;
 
@@ -106,8 +106,8 @@ impl Summary {
                 ..counts
             });
             advance_sequences(client, table, &mut script)?;
-            write_statements(client, table, &mut script, |change| change.new.is_some())?;
         }
+        write_new_rows(client, tables, &mut script)?;
         tables.iter().rev().try_for_each(|table| {
             write_statements(client, table, &mut script, |change| change.new.is_none())
         })?;
@@ -188,6 +188,48 @@ fn advance_sequences(client: &mut Client, table: &Table, script: &mut impl Write
         }
     }
     Ok(())
+}
+
+/// Writes the insertions and the updates.
+fn write_new_rows(client: &mut Client, mut tables: &[Table], script: &mut impl Write) -> Result<()> {
+    while let Some(first) = tables.first() {
+        let cycle = cycle_at_start(tables);
+        match cycle {
+            Some(cycle) => write_cycle(client, cycle, script)?,
+            None => write_statements(client, first, script, |change| change.new.is_some())?,
+        }
+        tables = &tables[cycle.map_or(1, <[Table]>::len)..];
+    }
+    Ok(())
+}
+
+/// Rows that may refer to each other are inserted by one statement, at whose end PostgreSQL checks the foreign keys.
+fn write_cycle(client: &mut Client, tables: &[Table], script: &mut impl Write) -> Result<()> {
+    let mut is_open = false;
+    for table in tables {
+        let mut prefix =
+            format!("{} t{} AS ({}", if is_open { "\n)," } else { "WITH" }, table.oid, insert_into(table));
+        for_each_batch(client, table, |_, batch| {
+            for change in batch {
+                if let Change { old: None, new: Some(new), conflict: None, .. } = change {
+                    write!(
+                        script,
+                        "{}\n  {}",
+                        std::mem::replace(&mut prefix, ",".to_owned()),
+                        values(table, new)
+                    )?;
+                    is_open = true;
+                }
+            }
+            Ok(())
+        })?;
+    }
+    if is_open {
+        writeln!(script, "\n) SELECT;")?;
+    }
+    let is_left =
+        |change: &Change| change.new.is_some() && (change.old.is_some() || change.conflict.is_some());
+    tables.iter().try_for_each(|table| write_statements(client, table, script, is_left))
 }
 
 fn write_statements(

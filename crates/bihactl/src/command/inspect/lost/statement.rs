@@ -47,12 +47,24 @@ pub fn statements(table: &Table, change: &Change) -> Vec<String> {
 }
 
 fn insert(table: &Table, new: &Row) -> String {
-    let names = list(stored(table), ", ", |column| identifier(&column.name));
-    let values = list(stored(table), ", ", |column| constant(new, &column.name));
-    match names.is_empty() {
-        true => format!("INSERT INTO {} DEFAULT VALUES;", table.sql()),
-        false => format!("INSERT INTO {} ({names}) OVERRIDING SYSTEM VALUE VALUES ({values});", table.sql()),
+    match stored(table).next() {
+        None => format!("INSERT INTO {} DEFAULT VALUES;", table.sql()),
+        Some(_) => format!("{} {};", insert_into(table), values(table, new)),
     }
+}
+
+/// An INSERT up to its rows.
+pub fn insert_into(table: &Table) -> String {
+    format!(
+        "INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE VALUES",
+        table.sql(),
+        list(stored(table), ", ", |column| identifier(&column.name))
+    )
+}
+
+/// One row of an INSERT.
+pub fn values(table: &Table, new: &Row) -> String {
+    format!("({})", list(stored(table), ", ", |column| constant(new, &column.name)))
 }
 
 /// The lost changes of the referencing rows come first, so a cascade could only reach rows that must stay.
@@ -62,7 +74,7 @@ fn delete(table: &Table, old: &Row) -> String {
         condition = format!("ctid = (SELECT ctid FROM ONLY {name} WHERE {condition} LIMIT 1)");
     }
     let guards = list(&table.referrers, "", |referrer| {
-        format!(" AND NOT EXISTS (SELECT {})", referrer.rows(|column| constant(old, column)))
+        format!(" AND NOT EXISTS (SELECT {})", referrer.rows(table, |column| constant(old, column)))
     });
     format!("DELETE FROM ONLY {name} WHERE {condition}{guards} {ONE_ROW}")
 }
@@ -87,7 +99,7 @@ fn equals(table: &Table, column: &Column, row: &Row) -> String {
             format!("{name} = {}::{}", literal(text), column.type_name)
         }
         Some(text) if table.key().is_some_and(|key| key.contains(&column.name)) => {
-            format!("{name} = {}", literal(text))
+            format!("{name} {} {}", table.equality(&column.name), literal(text))
         }
         Some("") => format!("{} = ''", text_of(&name)),
         Some(text) => format!("concat({name}) = {}", literal(text)),

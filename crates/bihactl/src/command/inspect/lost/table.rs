@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde::Deserialize;
 
 use super::quote::{identifier, literal};
@@ -20,11 +20,15 @@ fn names(table: &str, numbers: &str) -> String {
 pub struct Column {
     pub name: String,
     pub type_name: String,
+    /// The type with its length or precision.
+    pub declared_type: String,
+    /// The equality operator. That of an extension's type, such as citext, is not in the search path.
+    pub equality: String,
     pub is_generated: bool,
     /// It is GENERATED ALWAYS AS IDENTITY, so no UPDATE can set it.
     pub is_fixed: bool,
     pub is_required: bool,
-    /// The schema and the name of the ascending sequence that belongs to it.
+    /// The schema and the name of the ascending sequence that supplies its values.
     pub sequence: Option<[String; 2]>,
 }
 
@@ -48,9 +52,9 @@ pub struct Referrer {
 
 impl Referrer {
     /// The FROM and WHERE clauses for the rows that refer to a row, whose values `value_of` gives in SQL.
-    pub fn rows(&self, value_of: impl Fn(&str) -> String) -> String {
+    pub fn rows(&self, parent: &Table, value_of: impl Fn(&str) -> String) -> String {
         let equal = list(self.columns.iter().zip(&self.referenced), " AND ", |(column, referenced)| {
-            format!("r.{} = {}", identifier(column), value_of(referenced))
+            format!("r.{} {} {}", identifier(column), parent.equality(referenced), value_of(referenced))
         });
         format!("FROM {} r WHERE {equal}", list(&self.name, ".", |part| identifier(part)))
     }
@@ -88,10 +92,20 @@ impl Table {
                     nspname AS schema, relname AS name,
                     ARRAY(SELECT json_build_object(
                               'name', attname, 'type_name', format_type(coalesce(nullif(typbasetype, 0), t.oid), -1),
-                              'is_generated', attgenerated <> '', 'is_fixed', attidentity = 'a', 'is_required', attnotnull,
+                              'declared_type', format_type(atttypid, atttypmod),
+                                'equality', coalesce((SELECT format('OPERATOR(%s.=)', oprnamespace::regnamespace)
+                                                      FROM pg_type b JOIN pg_operator ON oprnamespace = b.typnamespace
+                                                      WHERE b.oid = coalesce(nullif(t.typbasetype, 0), t.oid) AND b.typtype = 'b'
+                                                        AND (oprname, oprleft, oprright) = ('=', b.oid, b.oid)
+                                                        AND pg_operator.oid IN (SELECT amopopr FROM pg_amop)), '='),
+                                'is_generated', attgenerated <> '', 'is_fixed', attidentity = 'a', 'is_required', attnotnull,
                               'sequence', (SELECT parse_ident(seqrelid::regclass::text) FROM pg_sequence
-                                           WHERE seqincrement > 0 AND seqrelid = pg_get_serial_sequence(
-                                               coalesce(pg_partition_root(c.oid), c.oid)::text, attname)::regclass))
+                                           WHERE seqincrement > 0 AND seqrelid = ANY (ARRAY(
+                                                 SELECT pg_get_serial_sequence(coalesce(pg_partition_root(c.oid), c.oid)::text, attname)::regclass::oid
+                                                 UNION SELECT refobjid FROM pg_attrdef d JOIN pg_depend ON (classid, objid) = (d.tableoid, d.oid)
+                                                 WHERE (adrelid, adnum) = (c.oid, attnum)
+                                                   AND pg_get_expr(adbin, adrelid) = format('nextval(%L::regclass)', refobjid::regclass)))
+                                             LIMIT 1))
                           FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
                           WHERE attrelid = c.oid AND attnum > 0 AND attgenerated <> 'v' ORDER BY attnum) AS columns,
                     ARRAY(SELECT to_json({indexed}) FROM pg_index
@@ -123,6 +137,26 @@ impl Table {
     pub fn typed(&self, object: &str, name: &str) -> String {
         let column = self.columns.iter().find(|column| column.name == name);
         format!("({object} ->> {})::{}", literal(name), column.map_or("text", |column| &column.type_name))
+    }
+
+    /// The equality operator for a column.
+    pub fn equality(&self, name: &str) -> &str {
+        self.columns
+            .iter()
+            .find(|column| column.name == name && !column.equality.contains("pg_catalog."))
+            .map_or("=", |column| &column.equality)
+    }
+
+    /// Fails if a column has another type in the cluster, which could round or truncate the lost values.
+    pub fn require_same_types(&self, cluster: &mut Client) -> Result<()> {
+        let query = "SELECT attname::text, format_type(atttypid, atttypmod) FROM pg_attribute WHERE attrelid = $1::text::regclass";
+        for row in cluster.query(query, &[&self.sql()])? {
+            let (name, present): (&str, &str) = (row.try_get(0)?, row.try_get(1)?);
+            let differs =
+                self.columns.iter().any(|column| column.name == name && column.declared_type != present);
+            ensure!(!differs, "column {} has the type {present} in the cluster", identifier(name));
+        }
+        Ok(())
     }
 
     /// Its qualified name in SQL.
@@ -173,4 +207,16 @@ pub fn sort_parents_first(tables: &mut Vec<Table>) {
         let ready: Vec<Table> = remaining.extract_if(.., is_ready).collect();
         tables.extend(if ready.is_empty() { vec![remaining.remove(0)] } else { ready });
     }
+}
+
+/// The first of these sorted tables, and the further tables that form a cycle of foreign keys with it. `None` if it is in no cycle.
+pub fn cycle_at_start(tables: &[Table]) -> Option<&[Table]> {
+    let last_parent = |table: &Table| {
+        tables.iter().rposition(|other| table.foreign_keys.iter().any(|key| key.parent == other.root))
+    };
+    let mut end = last_parent(tables.first()?)?;
+    while let Some(further) = tables[..=end].iter().filter_map(last_parent).max().filter(|last| *last > end) {
+        end = further;
+    }
+    Some(&tables[..=end])
 }
