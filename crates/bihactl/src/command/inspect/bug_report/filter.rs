@@ -71,12 +71,17 @@ impl Filter {
     fn line(&self, line: &str) -> String {
         let line = self.secrets.iter().fold(line.to_owned(), |line, secret| line.replace(secret, HIDDEN));
         let mut kept = Vec::new();
+        // PostgreSQL does not escape the quotes within a quoted value, so such a value may last until the line's last quote.
+        let (mut later_quotes, mut is_in_value) = (line.matches('"').count(), false);
         for token in line.split(' ') {
             if begins_value(token) {
                 kept.push(HIDDEN);
                 break;
             }
-            kept.push(if self.is_harmless(token) { token } else { HIDDEN });
+            let is_hidden = is_in_value || !self.is_harmless(token);
+            later_quotes -= token.matches('"').count();
+            is_in_value = later_quotes > 0 && (is_in_value || is_hidden && token.contains('"'));
+            kept.push(if is_hidden { HIDDEN } else { token });
         }
         kept.join(" ")
     }
@@ -141,5 +146,11 @@ mod tests {
         ] {
             assert_eq!(filter.text(text), expected.unwrap_or(text));
         }
+    }
+
+    #[test]
+    fn a_quote_within_a_value_does_not_end_it() {
+        let filter = Filter::new([].into_iter(), &["at".to_owned()], [].iter());
+        assert_eq!(filter.text(r#"1 "a" 55443322 "b" at 2"#), "1 [hidden] [hidden] [hidden] at 2");
     }
 }
