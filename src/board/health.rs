@@ -1,9 +1,11 @@
 //! The parts from which `health::problems` builds the list of problems, and the requests to acknowledge a problem.
 
+use std::sync::atomic::AtomicU32;
+
 use biha_core::{Millis, WallTime};
 use biha_health::Problem;
 use biha_health::checks::Results;
-use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
+use pgrx::{PgAtomic, PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
 
 use super::blob::Blob;
@@ -42,6 +44,14 @@ static HTTP: PgLwLock<Blob<2048>> = unsafe { PgLwLock::new(c"biha HTTP problem")
 static ACKNOWLEDGED: PgLwLock<Blob<8192>> = unsafe { PgLwLock::new(c"biha acknowledgment") };
 // SAFETY: as above.
 static ROLLBACK: PgLwLock<Blob<32>> = unsafe { PgLwLock::new(c"biha rollback") };
+// SAFETY: as above.
+static WEB_SILENCE: PgAtomic<AtomicU32> = unsafe { PgAtomic::new(c"biha web silence") };
+
+/// How often the controller has published its status since the web worker last ran. Unlike a time, this number does not grow while the
+/// whole machine is suspended.
+pub fn web_silence() -> &'static AtomicU32 {
+    WEB_SILENCE.get()
+}
 
 /// Publishes what the controller has observed or received. The last problems are omitted if there is no space for them.
 pub fn set_observed(mut problems: &[Problem]) {
@@ -97,10 +107,17 @@ pub fn request_rollback(request: Rollback) {
     }
 }
 
+/// Makes a request that supersedes all known requests.
+pub fn request_next_rollback(replaces: WallTime, version: i32) {
+    let number = rollback().map_or(0, |last| last.number).saturating_add(1);
+    request_rollback(Rollback { number, replaces, version });
+}
+
 pub(super) fn register() {
     pg_shmem_init!(OBSERVED);
     pg_shmem_init!(CHECKS);
     pg_shmem_init!(HTTP);
     pg_shmem_init!(ACKNOWLEDGED);
     pg_shmem_init!(ROLLBACK);
+    pg_shmem_init!(WEB_SILENCE);
 }

@@ -14,6 +14,7 @@ use crate::board::health::Checks;
 use crate::board::{self, Status};
 use crate::health::{self, durability, view};
 use crate::pg::clock;
+use crate::settings::guc;
 
 /// An unchanged report is repeated after so many ms, and forgotten after three times as many.
 const REPORT_INTERVAL: Millis = 3000;
@@ -21,6 +22,8 @@ const REPORT_INTERVAL: Millis = 3000;
 const MAX_REPORT: usize = 48 << 10;
 /// The checks are reported as incomplete if they have not all run for so many ms.
 const CHECKS_TIMEOUT: Millis = 120_000;
+/// The web worker hangs if it has not run during so many publications of the status, which take about 15 s.
+const MAX_WEB_SILENCE: u32 = 30;
 
 /// The content of [`Message::Health`], as JSON.
 #[derive(Default, Serialize, Deserialize)]
@@ -154,6 +157,19 @@ impl Controller {
                 CHECKS_TIMEOUT / 1000
             ))
         });
-        [disk, tablespace, only_copy, board::health::http_problem(), outdated].into_iter().flatten().collect()
+        let web_hangs = guc::http_listen().is_some()
+            && board::health::web_silence().fetch_add(1, SeqCst) > MAX_WEB_SILENCE;
+        let http = web_hangs.then(|| {
+            Problem::new(
+                Code::HttpFailing,
+                Severity::Error,
+                "the process \"biha web\" hangs or is not running",
+                "Load balancers send no clients to this node. Restart its server.",
+            )
+        });
+        [disk, tablespace, only_copy, http.or_else(board::health::http_problem), outdated]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 }

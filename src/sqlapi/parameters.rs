@@ -13,7 +13,6 @@ use crate::agent::parameters::refusal::Refusal;
 use crate::agent::parameters::value_trial::{self, Failure};
 use crate::agent::parameters::{rule_trial, table, try_start};
 use crate::board;
-use crate::board::health::Rollback;
 use crate::files::probation::Probation;
 use crate::files::{cluster_rules, rule_lines};
 use crate::health::service_test;
@@ -196,8 +195,7 @@ fn rollback_parameters(version: Option<i32>) -> spi::Result<bool> {
     let Some(replaces) = table::changed_at()?.filter(|_| present.parameters != earlier.parameters) else {
         return Ok(false);
     };
-    let number = board::health::rollback().map_or(0, |last| last.number).saturating_add(1);
-    board::health::request_rollback(Rollback { number, replaces, version });
+    board::health::request_next_rollback(replaces, version);
     Ok(true)
 }
 

@@ -49,8 +49,8 @@ use crate::files::paths;
 use crate::pg::{process, settings, worker};
 use crate::settings::guc;
 
-/// Longest wait, in ms. The worker is woken when there is something to do.
-const LONG: Millis = 3_600_000;
+/// How often the worker shows the controller that it is alive, in ms. It is woken when there is something to do.
+const ALIVE_INTERVAL: Millis = 3000;
 
 /// Registers the worker and its shared memory. Called in `_PG_init`, and only on a configured node.
 pub fn register() {
@@ -103,7 +103,8 @@ fn files() -> Files {
 /// Copies shared memory whenever the controller has published something new or a request needs it.
 fn run(shared: &Shared, finder: &Finder, is_stopping: fn() -> bool) {
     loop {
-        let woken = worker::wait(shared.bell(), LONG);
+        board::health::web_silence().store(0, SeqCst);
+        let woken = worker::wait(shared.bell(), ALIVE_INTERVAL);
         if woken.postmaster_died {
             return;
         }

@@ -103,6 +103,9 @@ fn apply(version: &Version) -> Result<Outcome, Refusal> {
         try_start(parameters).map_err(refusal)?;
         match value_trial::adopt(&lock, &text) {
             Ok(()) => install_version(version.number, parameters, &text).map_err(refusal)?,
+            Err(Failure::Harmful(reason)) if undo_everywhere(version.number, &reason) => {
+                return Ok(Outcome::Uncommitted);
+            }
             Err(Failure::Harmful(reason)) => {
                 return Err(Refusal { harmful, ..refusal(format!("with these parameters {reason}")) });
             }
@@ -122,6 +125,25 @@ fn apply(version: &Version) -> Result<Outcome, Refusal> {
         }
         None => Ok(outcome),
     }
+}
+
+/// Some values harm only a leader, so the followers have accepted them, and the next leader would use them. Returns whether this node
+/// leads, and has requested the previous version for the whole cluster.
+fn undo_everywhere(number: i32, reason: &str) -> bool {
+    let previous = guc::PARAMETERS_VERSION.get();
+    if recovery::in_progress() || previous >= number {
+        return false;
+    }
+    let stored_at = || {
+        let time = table::changed_at().ok()?;
+        time.filter(|_| table::newest().is_ok_and(|newest| newest.number == number))
+    };
+    let Some(replaces) = BackgroundWorker::transaction(stored_at) else { return false };
+    pgrx::warning!(
+        "version {number} of the cluster parameters is rolled back on all nodes, because with it {reason}"
+    );
+    crate::board::health::request_next_rollback(replaces, previous);
+    true
 }
 
 /// The text of this node's file. It keeps the previous values in place of values that have failed after a restart.

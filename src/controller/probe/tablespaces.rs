@@ -57,7 +57,7 @@ pub fn run(shared: &Shared, version: &str) {
             .into_iter()
             .flatten()
             .flatten()
-            .filter(|entry| entry.file_name().to_str().is_some_and(|name| name.parse::<u32>().is_ok()))
+            .filter(has_oid_as_name)
             .map(|entry| entry.path().join(version))
             .collect();
         let failed = shared.tablespace.lock().as_ref().map(|attempt| attempt.directory.clone());
@@ -86,9 +86,21 @@ pub fn run(shared: &Shared, version: &str) {
     }
 }
 
+fn has_oid_as_name(entry: &fs::DirEntry) -> bool {
+    entry.file_name().to_str().is_some_and(|name| name.parse::<u32>().is_ok())
+}
+
 /// The file has no name, so it hinders neither DROP TABLESPACE nor a backup.
 fn check(directory: &Path, devices: &mut BTreeSet<u64>) -> io::Result<()> {
     rustix::fs::access(directory, rustix::fs::Access::WRITE_OK)?;
+    for database in fs::read_dir(directory)?.flatten().filter(has_oid_as_name) {
+        match rustix::fs::access(database.path(), rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK)
+        {
+            // The database has just been dropped.
+            Err(rustix::io::Errno::NOENT) => {}
+            result => result?,
+        }
+    }
     if !devices.insert(fs::metadata(directory)?.dev()) {
         return Ok(());
     }

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use super::server::{Answer, Subject};
-use crate::Severity::{Critical, Error, Notice, Warning};
+use crate::Severity::{self, Critical, Error, Notice, Warning};
 use crate::text::{bytes, period};
 use crate::{Code, Problem};
 
@@ -188,7 +188,12 @@ pub fn disk_space(subject: &mut Subject<'_>) -> Answer<String> {
         let detail =
             format!("only {} of {} are free for \"{directory}\"", bytes(free_bytes), bytes(total_bytes));
         let remedy = "Enlarge that disk, or drop data. Equal disks fill at the same time, so a failover would not help.";
-        subject.add(Problem::new(Code::DiskSpaceLow, Warning, detail, remedy).about(directory));
+        let severity = match free_bytes {
+            ..MB => Severity::of_fault(subject.cluster.leads()),
+            MB..MIN_FREE_BYTES => Error,
+            _ => Warning,
+        };
+        subject.add(Problem::new(Code::DiskSpaceLow, severity, detail, remedy).about(directory));
     }
     Ok(format!("{} free for WAL, {} for data", bytes(space.wal), bytes(space.data)))
 }

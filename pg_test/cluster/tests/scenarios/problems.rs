@@ -364,6 +364,14 @@ fn faults_of_disks() {
         leader.query("CREATE TABLESPACE slow LOCATION ''")?;
         let volume = move_tablespace(operator.cluster, leader)?;
         operator.cluster.settle()?;
+        volume.fill(0)?;
+        let full =
+            "SELECT count(*) FROM biha.problems() WHERE code = 'disk_space_low' AND severity = 'critical'";
+        operator.node.wait_biha_value("a full tablespace", full, "1", LONG_ENOUGH)?;
+        volume.empty()?;
+        shell(other, "for version in pg_tblspc/*/PG_*; do mkdir -m 0 $version/5; done")?;
+        operator
+            .solves(Code::TablespaceFailing, "error", |_| shell(other, "chmod 700 pg_tblspc/*/PG_*/5"))?;
         volume.hang()?;
         let replaced = operator
             .sees(Code::TablespaceFailing, "critical")
@@ -395,6 +403,10 @@ fn processes_that_hang() {
             }
             operator.wait(&[Output::Status], Code::LeaderUnreachable, true)?;
             operator.solves(Code::ProbeFailing, "critical", |_| leader.signal(Signal::CONT))?;
+
+            let web = wait_process(leader, "biha web", LONG_ENOUGH)?.pid;
+            process::stop(web)?;
+            operator.solves(Code::HttpFailing, "error", |_| process::signal(web, Signal::CONT))?;
 
             process::stop(wait_process(operator.node, "biha controller", LONG_ENOUGH)?.pid)?;
             operator.wait(&[Output::Sql, Output::Page], Code::ControllerUnresponsive, true)?;

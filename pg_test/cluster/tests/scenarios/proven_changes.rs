@@ -179,3 +179,24 @@ fn a_restore_has_the_parameters_of_the_time_that_it_reaches() {
         Ok(())
     });
 }
+
+#[test]
+fn a_value_that_harms_only_a_leader_is_undone_on_all_nodes() {
+    run(test_name!(), Cluster::builder().sync_standbys(1), &fault_lines(), |cluster, _| {
+        let leader = cluster.settle()?;
+        // No reply can arrive within the timeout.
+        cluster.network()?.put_far(leader.id, 5)?;
+        let said = expect_exit(
+            cluster,
+            leader,
+            &["settings", "set", "--timeout", "120", "wal_sender_timeout=1"],
+            1,
+        )?;
+        ensure!(said.contains("rolled back"), "{said}");
+        for node in cluster.nodes() {
+            node.wait_value("the stored rollback", "SHOW biha.parameters_version", "2", LONG_ENOUGH)?;
+            ensure!(node.value("SHOW wal_sender_timeout")? == "1min");
+        }
+        Ok(())
+    });
+}

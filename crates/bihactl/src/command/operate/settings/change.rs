@@ -50,6 +50,15 @@ pub fn run(args: &Changing, make: impl FnOnce(&mut Client, Version) -> Result<Pa
     report::set("version", version);
     report::set("changes", show::changes_json(&changes));
     report::set("nodes", reports.iter().map(Report::json).collect::<Value>());
+    let is_superseded = is_stored && reports.iter().any(|report| report.version > Some(version));
+    if is_superseded
+        && parameters::numbered(&mut cluster.leader, version + 1)
+            .is_ok_and(|next| next.parameters == current.parameters)
+    {
+        return Err(refused(format!(
+            "version {version} has been rolled back\nHINT:  If the leader has failed the service test with it, the leader's log gives the reason."
+        )));
+    }
     show::print_changes(&changes);
     reports.iter().flat_map(Report::deviations).for_each(|line| ui::warn(&line, ""));
     if reports.iter().any(|report| report.has_lowered_limit) {

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Report {
     id: i32,
     /// The version that it has loaded; `None` if it did not answer.
-    version: Option<i32>,
+    pub version: Option<i32>,
     /// Why it does not have the current version.
     error: Option<String>,
     /// The parameters that it overrides, each with the place of its own value.
