@@ -7,13 +7,15 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use biha_core::parameters::{RULE_MARKERS, rule_block};
+
 use crate::files;
 use crate::pg::postmaster;
 use crate::settings::client_rules::{MEMBER_ROLE, RuleFile};
 use crate::settings::parameters::Parameters;
 
-const BEGIN: &str = "# BEGIN cluster rules";
-const END: &str = "# END cluster rules";
+const BEGIN: &str = RULE_MARKERS[0];
+const END: &str = RULE_MARKERS[1];
 /// The last line of the members' rules, from `bihactl`.
 const MEMBERS_END: &str = "# END biha";
 
@@ -145,9 +147,7 @@ fn with_block(text: &[u8], file: RuleFile, rules: &[String]) -> Result<Vec<u8>, 
     if text.last().is_some_and(|byte| *byte != b'\n') {
         text.push(b'\n');
     }
-    text.extend(
-        format!("{BEGIN} (written by biha; use \"bihactl settings\")\n{}\n{END}\n", rules.join("\n")).bytes(),
-    );
+    text.extend(rule_block(rules).bytes());
     text.extend(lines[place..].concat());
     Ok(text)
 }

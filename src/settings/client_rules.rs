@@ -1,11 +1,11 @@
 //! What the cluster's lines for pg_hba.conf and pg_ident.conf may contain. PostgreSQL checks their syntax in a trial start.
 
+use biha_core::parameters::CONNECTION_TYPES;
+
 use super::Invalid;
 
 /// The role with which the members log in to each other.
 pub const MEMBER_ROLE: &str = biha_io::passfile::MEMBER_ROLE;
-/// Without `local`, no change can lock an administrator out of a node's Unix-domain socket.
-const CONNECTION_TYPES: [&str; 5] = ["host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc"];
 
 /// A file with rules for clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

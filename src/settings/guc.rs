@@ -4,6 +4,7 @@
 //! Each setting has a variable and a call that defines it, as in an extension written in C. A table would hide PostgreSQL's arguments,
 //! which differ by type.
 
+use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::time::Duration;
 
@@ -85,6 +86,8 @@ pub static WATCHDOG_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(5);
 static HTTP_LISTEN: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
 /// `biha.cluster_name`: how monitoring names the cluster.
 static CLUSTER_NAME: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
+/// `biha.tags`: labels by which health checks select followers.
+static TAGS: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
 /// `biha.http_ssl`: whether that is HTTPS.
 pub static HTTP_SSL: GucSetting<bool> = GucSetting::<bool>::new(false);
 /// `biha.http_admin`: whether HTTP requests may change the cluster.
@@ -162,6 +165,14 @@ pub fn register() {
         &FENCE_COMMAND,
         Sighup,
         GucFlags::SUPERUSER_ONLY,
+    );
+    GucRegistry::define_string_guc(
+        c"biha.tags",
+        c"Labels of this node for health checks.",
+        c"NAME=VALUE, separated by commas. The tag noloadbalance excludes a follower from load balancing.",
+        &TAGS,
+        Sighup,
+        none,
     );
     GucRegistry::define_string_guc(
         c"biha.cluster_name",
@@ -395,6 +406,16 @@ pub fn node_id() -> NodeId {
 /// `biha.http_listen`, if it is set.
 pub fn http_listen() -> Option<String> {
     text(&HTTP_LISTEN)
+}
+
+/// The values in `biha.tags` by name. A name without a value stands for `true`.
+pub fn tags() -> BTreeMap<String, String> {
+    let list = text(&TAGS).unwrap_or_default();
+    let pairs = list
+        .split(',')
+        .filter(|tag| !tag.trim().is_empty())
+        .map(|tag| tag.split_once('=').unwrap_or((tag, "true")));
+    pairs.map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned())).collect()
 }
 
 /// `biha.cluster_name`, if it is set.

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::client_rules::RuleFile;
 use super::{Invalid, cluster};
 
-/// The most bytes of JSON. A follower with biha 0.4.0 reads them in hexadecimal from the leader, through a pipe of 64 kB.
-pub const MAX_SIZE: usize = 30_000;
+pub use biha_core::parameters::MAX_SIZE;
+
 /// Two identifiers and a dot.
 const MAX_NAME_LENGTH: usize = 127;
 /// What `bihactl init` sets at least. With fewer WAL senders or slots, members could not stream or be re-cloned.

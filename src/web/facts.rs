@@ -19,6 +19,8 @@ pub struct Facts {
     pub cluster: Option<ClusterId>,
     /// `biha.cluster_name`.
     pub name: Option<String>,
+    /// `biha.tags`.
+    pub tags: BTreeMap<String, String>,
     /// The running server's version, as in `server_version_num`.
     pub version: u32,
     /// Settings whose value in the configuration files needs a restart.
@@ -71,6 +73,7 @@ impl Finder {
         Facts {
             cluster: self.cluster,
             name: guc::cluster_name(),
+            tags: guc::tags(),
             version: compat::server_version(),
             pending: self.pending(),
             archives: settings::get(c"archive_mode").is_some_and(|mode| mode != "off"),

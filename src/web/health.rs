@@ -81,8 +81,8 @@ pub struct Conditions {
     received: bool,
     /// `replication_state=streaming`.
     state: Option<String>,
-    /// `tag_…=…`: a tag, which biha's nodes do not have.
-    tagged: bool,
+    /// `tag_…=…`: the values that `biha.tags` must have.
+    tags: Vec<(String, String)>,
 }
 
 impl Conditions {
@@ -105,7 +105,10 @@ impl Conditions {
             lag: lag.transpose()?,
             received: found.get("mode").is_some_and(|mode| mode == "write"),
             state: found.get("replication_state").map(|state| state.trim().to_ascii_lowercase()),
-            tagged: found.keys().any(|name| name.starts_with("tag_")),
+            tags: found
+                .iter()
+                .filter_map(|(name, value)| Some((name.strip_prefix("tag_")?.to_owned(), value.to_string())))
+                .collect(),
         })
     }
 }
@@ -127,11 +130,13 @@ pub fn judge(check: Check, conditions: &Conditions, seen: &Snapshot, is_open: bo
         Check::Primary => Err(not_primary(seen)),
         Check::StandbyLeader => Err("biha has no standby clusters".to_owned()),
         Check::Replica => replica(conditions, seen, is_open),
-        Check::ReadOnly if is_open => untagged(conditions),
+        Check::ReadOnly if is_open => has_tags(conditions, seen),
         // A leader that has lost its quorum can still be read.
-        Check::ReadOnly if !seen.server.in_recovery && seen.server.accepts_sessions => untagged(conditions),
+        Check::ReadOnly if !seen.server.in_recovery && seen.server.accepts_sessions => {
+            has_tags(conditions, seen)
+        }
         Check::ReadOnly => replica(conditions, seen, is_open),
-        Check::ReadOnlySynchronous | Check::ReadOnlyQuorum if is_open => untagged(conditions),
+        Check::ReadOnlySynchronous | Check::ReadOnlyQuorum if is_open => has_tags(conditions, seen),
         Check::Synchronous | Check::ReadOnlySynchronous => {
             counted(Standby::Synchronous, conditions, seen, is_open)
         }
@@ -158,8 +163,9 @@ fn not_primary(seen: &Snapshot) -> String {
     }
 }
 
-fn untagged(conditions: &Conditions) -> Result<(), String> {
-    if conditions.tagged { Err("biha's nodes have no tags".to_owned()) } else { Ok(()) }
+fn has_tags(conditions: &Conditions, seen: &Snapshot) -> Result<(), String> {
+    let missing = conditions.tags.iter().find(|(name, value)| seen.facts.tags.get(name) != Some(value));
+    missing.map_or(Ok(()), |(name, value)| Err(format!("this node does not have the tag {name}={value}")))
 }
 
 fn accepts(seen: &Snapshot) -> Result<(), String> {
@@ -172,6 +178,11 @@ fn accepts(seen: &Snapshot) -> Result<(), String> {
 /// Does this node follow, and does it let clients read?
 fn replica(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(), String> {
     follower(conditions, seen, is_open)?;
+    let is_false =
+        |value: &String| ["false", "off", "no", "0"].contains(&value.to_ascii_lowercase().as_str());
+    if !seen.facts.tags.get("noloadbalance").is_none_or(is_false) {
+        return Err("this node has the tag noloadbalance".to_owned());
+    }
     match seen.refuses_readers {
         true => Err("this node refuses clients while it is a follower: biha.flw_ro is off".to_owned()),
         false => Ok(()),
@@ -205,7 +216,7 @@ fn follower(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(
     if seen.is_unverified {
         return Err("the last repair of this node is not verified yet".to_owned());
     }
-    untagged(conditions)?;
+    has_tags(conditions, seen)?;
     within(conditions.lag, conditions, seen)?;
     match &conditions.state {
         Some(wanted) if wanted != replication_state(seen) => {
@@ -278,8 +289,12 @@ mod tests {
         let conditions =
             Conditions::parse("check=1&lag=1kB&lag=2kB&mode=write&tag_zone=a&replication_state=streaming")
                 .unwrap();
-        let expected =
-            Conditions { lag: Some(1024), received: true, state: state("streaming"), tagged: true };
+        let expected = Conditions {
+            lag: Some(1024),
+            received: true,
+            state: state("streaming"),
+            tags: vec![("zone".into(), "a".into())],
+        };
         assert_eq!(conditions, expected);
         for query in [
             "lag=10%20MB&replication_state=in%20archive%20recovery",

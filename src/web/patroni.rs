@@ -61,6 +61,9 @@ pub fn node(seen: &Snapshot, is_open: bool) -> Value {
     if seen.status.as_ref().is_none_or(|status| status.leader.is_none()) {
         node["cluster_unlocked"] = json!(true);
     }
+    for (name, value) in &seen.facts.tags {
+        node["tags"][name] = value.parse().map_or_else(|_| json!(value), Value::Bool);
+    }
     if !seen.facts.pending.is_empty() {
         let reason = |pending: &Pending| {
             (pending.name.clone(), json!({ "old_value": pending.old, "new_value": pending.new }))

@@ -1,4 +1,4 @@
-//! The PostgreSQL parameters that cannot have one value for the whole cluster. The extension and bihactl share this list.
+//! What cluster parameters and cluster rules may contain. The extension and bihactl share these definitions.
 
 /// Why a name cannot be a cluster parameter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +47,7 @@ pub fn exclusion(name: &str) -> Option<Exclusion> {
         | "biha.node_priority"
         | "biha.port"
         | "biha.site"
+        | "biha.tags"
         | "cluster_name"
         | "config_file"
         | "data_directory"
@@ -77,3 +78,19 @@ pub fn exclusion(name: &str) -> Option<Exclusion> {
         _ => return None,
     })
 }
+
+/// How the lines begin that enclose the cluster's rules in pg_hba.conf and pg_ident.conf.
+pub const RULE_MARKERS: [&str; 2] = ["# BEGIN cluster rules", "# END cluster rules"];
+
+/// The cluster's rules between their markers.
+pub fn rule_block(rules: &[String]) -> String {
+    let [begin, end] = RULE_MARKERS;
+    format!("{begin} (written by biha; use \"bihactl settings\")\n{}\n{end}\n", rules.join("\n"))
+}
+
+/// The first words of the pg_hba.conf lines that can be cluster rules. Without `local`, no change can lock an administrator out of a
+/// node's Unix-domain socket.
+pub const CONNECTION_TYPES: [&str; 5] = ["host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc"];
+
+/// The most bytes of JSON. A follower with biha 0.4.0 reads them in hexadecimal from the leader, through a pipe of 64 kB.
+pub const MAX_SIZE: usize = 30_000;

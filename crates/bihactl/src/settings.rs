@@ -141,6 +141,7 @@ pub fn first_node(now: &ServerSettings, checksums: bool, wanted: &Wanted<'_>) ->
 /// this node's own server had, where it had any.
 pub fn further_node(leader: &BihaConf, libraries: Option<&str>, wanted: &Wanted<'_>) -> BihaConf {
     let mut conf = leader.clone();
+    conf.unset("biha.tags");
     conf.set_identity(wanted.id, wanted.host, wanted.port, wanted.biha_port, wanted.listen_addresses);
     set_http_listen(&mut conf, leader, wanted);
     set_site(&mut conf, wanted);
