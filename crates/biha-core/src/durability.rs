@@ -202,7 +202,7 @@ impl ClusterConfig {
         };
         let settings = &self.settings;
         let why = match in_force {
-            Level::Site => "no acknowledged commit is lost with any one site".to_owned(),
+            Level::Site => "acknowledged commits survive the loss of any one site".to_owned(),
             _ if level == Level::Site && self.two_leaders_possible() => why,
             _ if level == Level::Site && !has_sites => {
                 "the cluster has nodes at fewer than two sites".to_owned()
@@ -214,7 +214,7 @@ impl ClusterConfig {
                 "commits continue without a copy at another site".to_owned()
             }
             _ if level == Level::Site => "the other site has not received all earlier commits yet".to_owned(),
-            Level::Node => "no acknowledged commit is lost with any one node".to_owned(),
+            Level::Node => "acknowledged commits survive the loss of any one node".to_owned(),
             Level::Async if settings.max_loss.is_some() => why,
             Level::Async if level == Level::Async => "a failover can lose the last commits".to_owned(),
             Level::Async if self.max_full_sync_standbys() == 0 => {

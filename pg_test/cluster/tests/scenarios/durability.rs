@@ -13,7 +13,7 @@ use biha_cluster_tests::scenario::{judge, run};
 use crate::common::{LONG_ENOUGH, failover_lines};
 use crate::sites::bihactl;
 
-const IN_FORCE: &str = "durability node: no acknowledged commit is lost with any one node";
+const IN_FORCE: &str = "durability node: acknowledged commits survive the loss of any one node";
 
 fn expected_lines() -> Vec<Expected> {
     let mut lines = failover_lines();
