@@ -226,7 +226,7 @@ check-extended: deps-tests
 # Takes hours. On 16 without the crates' tests: they copy PostgreSQL's programs, and those of conda-forge look for their files
 # where they were installed.
 .PHONY: check-all
-check-all: check check-extended check-assert test-upgrade test-rpm test-containers test-kubernetes test-backups test-ansible test-drivers test-poolers test-major-upgrade
+check-all: check check-extended check-assert test-upgrade test-rpm test-containers test-kubernetes test-backups test-ansible test-drivers test-poolers test-patroni test-major-upgrade
 	scripts/with-pg 16 make test-server releases test-cluster
 	set -e; for suite in trixie sid; do scripts/with-pg $$suite make test releases test-cluster; done
 
@@ -330,7 +330,7 @@ SERVERDIR = $(if $(SUDO),$(TESTDIR),$(TESTDIR:/dev/shm=/dev/shm/biha))
 SERVERS  = BIHA_TEST_DIR=$(SERVERDIR) BIHA_RELEASES=$(RELEASES) $(CARGO) test $(CRATES) --test servers
 RUNNER   = --config 'target."cfg(all())".runner = [$(patsubst %,"%"$(comma),$(1))]'
 comma    = ,
-ORDINARY = --skip chaos:: --skip ansible:: --skip backup_tools:: --skip drivers:: --skip major_upgrade:: --skip poolers::
+ORDINARY = --skip chaos:: --skip ansible:: --skip backup_tools:: --skip drivers:: --skip patroni:: --skip poolers::
 .PHONY: test-cluster
 test-cluster: install-for-tests
 	$(if $(if $(REPEAT),,$(SCENARIO)),$(SERVERS) $(call RUNNER,$(CURDIR)/scripts/isolated) -- --test-threads=1 --nocapture $(SCENARIO),JOBS=$(JOBS) $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/test-servers) -- $(or $(SCENARIO),$(FILTER),$(ORDINARY) $(addprefix --skip ,$(OMIT))))
@@ -405,6 +405,13 @@ test-poolers: deps-tests
 	@PG_CONFIG=$(PG_CONFIG) scripts/deps poolers
 	scripts/pooler-tools $(BIHA_POOLER_TOOLS)
 	$(MAKE) test-cluster FILTER=poolers::
+
+# Types docs/patroni-migration.md with Patroni, of PyPI, etcd and HAProxy. With BIHA_LONG=1 a minute passes between two commands.
+.PHONY: test-patroni
+test-patroni: export BIHA_PATRONI := $(or $(BIHA_CACHE),/var/cache/biha-test)/patroni
+test-patroni:
+	@PG_CONFIG=$(PG_CONFIG) scripts/deps patroni
+	$(MAKE) test-cluster FILTER=patroni::
 
 # Types docs/major-upgrade.md, from PostgreSQL 16 to 18, both of conda-forge.
 .PHONY: test-major-upgrade

@@ -10,6 +10,7 @@ use pgrx::prelude::*;
 
 use super::command::submit;
 use super::{error_with_detail, published_status, require};
+use crate::files::paths;
 use crate::members::logins;
 use crate::members::psql::{Psql, PsqlError};
 use crate::pg::wait;
@@ -69,14 +70,40 @@ fn turn_on(before: Encryption) {
 fn turn_off() {
     change(Encryption::Offer);
     // A node that still requires TLS could not finish an interrupted re-clone, during which it learns of no change.
-    match no_evicted_node().and_then(|()| await_everywhere(Encryption::Offer)) {
-        Ok(()) => change(Encryption::Off),
+    match no_evicted_node().and_then(|()| await_everywhere(Encryption::Offer)).and_then(|()| rules_that_need_tls()) {
+        Ok(rules) if rules.is_empty() => change(Encryption::Off),
+        Ok(rules) => ErrorReport::new(PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST, "encryption is no longer required, but the servers still offer TLS because client rules need it", "biha")
+            .set_detail(format!("These rules would stop matching. {}", rules.join(" ")))
+            .set_hint("Change these rules, or give the servers their own certificates and turn \"ssl\" on. Then repeat this.")
+            .report(PgLogLevel::WARNING),
         Err((id, why)) => warn(
             format!("encryption is no longer required, but the servers still offer it for node {id}"),
             &why,
             "Repeat this when that node is back.",
         ),
     }
+}
+
+/// A sentence for each node whose `hostssl` rules match only because biha supplies the certificate.
+fn rules_that_need_tls() -> Result<Vec<String>, Obstacle> {
+    let query = format!(
+        "SELECT string_agg(rule, '; ') FROM biha.client_rules() WHERE rule LIKE 'hostssl %' AND current_setting('ssl_cert_file') = '{}'",
+        paths::TLS_FILES[0].to_string_lossy()
+    );
+    let mut found = Vec::new();
+    for_each_member(|id, mode| {
+        if mode == Mode::Regular {
+            let rules = answer(Psql::start(id, "biha_set_encryption", &[&query]))?;
+            found.extend(
+                String::from_utf8_lossy(&rules)
+                    .lines()
+                    .filter(|line| !line.is_empty())
+                    .map(|line| format!("Node {id}: {line}.")),
+            );
+        }
+        Ok(())
+    })?;
+    Ok(found)
 }
 
 /// Changes the setting, and waits until this node's connection strings follow it.
@@ -96,7 +123,7 @@ fn await_everywhere(encryption: Encryption) -> Result<(), Obstacle> {
 }
 
 /// Includes this node. A referee without WAL neither makes nor accepts the members' connections.
-fn for_each_member(step: impl Fn(NodeId, Mode) -> Result<(), String>) -> Result<(), Obstacle> {
+fn for_each_member(mut step: impl FnMut(NodeId, Mode) -> Result<(), String>) -> Result<(), Obstacle> {
     let mut members =
         published_status().config.members.into_iter().filter(|(_, member)| member.mode != Mode::Referee);
     members.try_for_each(|(id, member)| step(id, member.mode).map_err(|why| (id, why)))

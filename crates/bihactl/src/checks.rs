@@ -309,11 +309,14 @@ pub fn convert(findings: &mut Findings, now: &ServerSettings, control: &Control,
              being rewound until they are written again.",
         );
     }
+}
+
+/// Warns if a conversion without a durability level ends synchronous replication.
+pub fn standby_names(findings: &mut Findings, now: &ServerSettings) {
     if !now.get("synchronous_standby_names").is_empty() {
         findings.warn(
             format!("synchronous_standby_names is \"{}\"", now.get("synchronous_standby_names")),
-            "biha sets it from now on: use --sync-standbys. Commits do not wait for the standbys until \
-             they are members.",
+            "Replication becomes asynchronous. When a standby has been converted: SELECT biha.set_durability('node').",
         );
     }
 }

@@ -102,6 +102,11 @@ pub fn adopt_orphans() -> Result<()> {
     set_child_subreaper(Some(getpid())).context("could not become the reaper of the servers' orphans")
 }
 
+/// Reaps the adopted server processes that have ended.
+pub fn reap_servers() {
+    living(|_| false);
+}
+
 /// Reaps the process if it is a server process that has ended, and a child of this process.
 fn reaped(process: &Process) -> bool {
     let ours = process.parent == getpid().as_raw_nonzero().get() && process.command == "postgres";

@@ -161,6 +161,10 @@ pub fn last_command_line(pgdata: &Path) -> Vec<(String, String)> {
             "-c" => words.next().map(str::to_owned),
             "-p" => words.next().map(|port| format!("port={port}")),
             "-h" => words.next().map(|addresses| format!("listen_addresses={addresses}")),
+            "-k" => words.next().map(|directories| format!("unix_socket_directories={directories}")),
+            "-B" => words.next().map(|size| format!("shared_buffers={size}")),
+            "-N" => words.next().map(|count| format!("max_connections={count}")),
+            "-l" => Some("ssl=on".to_owned()),
             word => word.strip_prefix("--").or(word.strip_prefix("-c")).map(str::to_owned),
         };
         if let Some((name, value)) = setting.as_deref().and_then(|setting| setting.split_once('=')) {

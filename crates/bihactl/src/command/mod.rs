@@ -6,6 +6,7 @@ pub mod inspect;
 pub mod integrate;
 mod node_files;
 pub mod operate;
+mod plain_server;
 mod prompt;
 pub mod run;
 pub mod setup;

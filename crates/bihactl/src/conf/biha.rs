@@ -42,6 +42,11 @@ impl BihaConf {
         conf
     }
 
+    /// Makes the server read the cluster parameters from its first start on.
+    pub fn include_cluster_parameters(&mut self) {
+        self.includes_cluster_file = true;
+    }
+
     /// Sets one setting, in its place if it is there, at the end if not.
     pub fn set(&mut self, name: &str, value: &str) {
         match self.settings.iter_mut().find(|(n, _)| n == name) {

@@ -23,7 +23,7 @@ pub use kept::{copy_setting, forget_setting, keep_setting, replace_setting};
 pub use libraries::{items, lists_biha, with_biha_first, without_biha};
 pub use parameters::{Change, Parameters, RULE_FILES, Role};
 pub use per_node::is_per_node;
-pub use sources::{Source, sources};
+pub use sources::{Source, hba_rules, rule_lines, sources};
 
 /// The limits that a standby needs at least as high as its primary: each name in pg_waldump and pg_controldata, and the setting.
 pub const STANDBY_LIMITS: [(&str, &str); 5] = [
@@ -98,6 +98,12 @@ pub fn setting_line(name: &str, value: &str) -> String {
 /// A value between quotes, as guc-file.l reads it back.
 fn quoted(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
+}
+
+/// PostgreSQL accepts any unambiguous prefix of a Boolean value.
+pub fn is_true(value: &str) -> bool {
+    let value = value.to_ascii_lowercase();
+    value == "on" || !value.is_empty() && ["true", "yes", "1"].iter().any(|word| word.starts_with(&value))
 }
 
 #[cfg(test)]

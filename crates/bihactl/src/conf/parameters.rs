@@ -93,7 +93,13 @@ impl Parameters {
         self.values.remove(&(role, name.to_ascii_lowercase()));
     }
 
-    fn of(&self, role: Role) -> impl Iterator<Item = (&String, &String)> {
+    /// Removes the values for which `keep` is false, and returns their names.
+    pub fn retain(&mut self, keep: impl Fn(&str, &str) -> bool) -> BTreeSet<String> {
+        self.values.extract_if(.., |(_, name), value| !keep(name, value)).map(|((_, name), _)| name).collect()
+    }
+
+    /// The names and values of one section.
+    pub fn of(&self, role: Role) -> impl Iterator<Item = (&String, &String)> {
         self.values.iter().filter(move |((own, _), _)| *own == role).map(|((_, name), value)| (name, value))
     }
 

@@ -46,6 +46,36 @@ fn read(file: &Path, depth: u32, found: &mut Vec<Source>) {
     }
 }
 
+/// The lines of a pg_hba.conf and of the files that it includes, without blank lines and comments.
+pub fn hba_rules(file: &Path) -> Vec<String> {
+    read_rules(file, 0)
+}
+
+fn read_rules(file: &Path, depth: u32) -> Vec<String> {
+    let text = fs::read(file).ok().filter(|_| depth <= DEPTH).unwrap_or_default();
+    let expand = |rule: String| {
+        let (keyword, rest) = rule.split_once(char::is_whitespace).unwrap_or_default();
+        let path = file.with_file_name(rest.split('#').next().unwrap_or_default().trim().trim_matches('"'));
+        match keyword {
+            "include" | "include_if_exists" => read_rules(&path, depth + 1),
+            "include_dir" => {
+                config_files(&path).iter().flat_map(|file| read_rules(file, depth + 1)).collect()
+            }
+            _ => vec![rule],
+        }
+    };
+    rule_lines(&String::from_utf8_lossy(&text)).into_iter().flat_map(expand).collect()
+}
+
+/// The lines of a text without blank lines and comments.
+pub fn rule_lines(text: &str) -> Vec<String> {
+    text.lines()
+        .map(str::trim)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'))
+        .map(str::to_owned)
+        .collect()
+}
+
 fn config_files(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut files: Vec<PathBuf> = entries

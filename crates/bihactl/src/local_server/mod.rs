@@ -5,11 +5,14 @@ pub mod debian;
 pub mod service;
 mod user_objects;
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
 use self::debian::DebianCluster;
+use crate::conf::{self, Source};
 use crate::datadir::{Content, DataDir};
 use crate::tools::{Show, Tools, run};
 
@@ -33,13 +36,15 @@ impl LocalServer {
             Some(given) => std::path::absolute(given).unwrap_or_else(|_| given.to_owned()),
             None => debian::config_file(&dir.path),
         };
-        let tools = Tools::find(bindir, version).or_else(|error| match last_bindir(dir) {
-            Some(last) if bindir.is_none() => Tools::find(Some(&last), version)
-                .ok()
-                .filter(|tools| Some(tools.version) == version)
-                .ok_or(error),
-            _ => Err(error),
-        })?;
+        let last_used = || {
+            let last = last_bindir(dir).filter(|_| bindir.is_none())?;
+            Tools::find(Some(&last), version).ok().filter(|tools| Some(tools.version) == version)
+        };
+        // A restart must not move a running server to another installation of the same version.
+        let tools = match dir.running.as_ref().and_then(|_| last_used()) {
+            Some(tools) => tools,
+            None => Tools::find(bindir, version).or_else(|error| last_used().ok_or(error))?,
+        };
         Ok(LocalServer { tools, pgdata: dir.path.clone(), config_file })
     }
 
@@ -68,6 +73,19 @@ impl LocalServer {
         } else {
             file.to_owned()
         }
+    }
+
+    /// The lines of its configuration files, in the order in which PostgreSQL reads them.
+    pub fn sources(&self) -> Vec<Source> {
+        conf::sources(&self.config_file, &self.pgdata)
+    }
+
+    /// Fails if PostgreSQL on this machine does not accept the value. Otherwise returns the value of the setting `shown`.
+    pub fn try_value(&self, name: &str, value: &[u8], shown: &str) -> Result<String> {
+        let mut command = self.tools.command("postgres");
+        command.arg("-D").arg(&self.pgdata).args(self.options());
+        command.arg("-c").arg(OsStr::from_bytes(&[name.as_bytes(), b"=", value].concat()));
+        run(command.args(["-C", shown]), Show::Failure)
     }
 
     /// A setting as the server would read it from its files at its next start.

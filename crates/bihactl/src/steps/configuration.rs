@@ -2,9 +2,7 @@
 //! configuration files outside of its data directory.
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
 use std::fs::File;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -13,7 +11,6 @@ use super::Work;
 use super::filesteps::SECRET;
 use crate::conf::{BIHA_CONF_FILE, CLUSTER_CONF_FILE, copy_setting, is_per_node, remove_hba, sources};
 use crate::sql::ServerFiles;
-use crate::tools::{Show, run};
 use crate::{files, interrupt, ui};
 
 /// The files whose settings a new node gets in any case.
@@ -79,12 +76,9 @@ impl Work {
         if let Some(file) = set_in.filter(|file| **file != self.server.config_file) {
             return Ok(Some(format!("this node has its own in \"{}\"", file.display())));
         }
-        let mut command = self.server.tools.command("postgres");
-        command.arg("-D").arg(&self.server.pgdata).args(self.server.options());
         // PostgreSQL checks the value against this machine, which may lack a locale or a time zone.
-        command.arg("-c").arg(OsStr::from_bytes(&[name.as_bytes(), b"=", value].concat()));
         let shown = if name == "ssl" { name } else { "port" };
-        let shown = match run(command.args(["-C", shown]), Show::Failure) {
+        let shown = match self.server.try_value(name, value, shown) {
             Ok(shown) => shown,
             Err(error) => return Ok(Some(format!("this machine does not accept it: {error:#}"))),
         };

@@ -30,7 +30,7 @@ use crate::undo::Undo;
 pub use filesteps::wipe;
 pub use progress::ProgressMonitor;
 pub use server::{PrivateServer, Recovery, local_login, start_server, stop, warn_of_unlogged_tables};
-pub use start_check::{next_settings, start_errors, try_start};
+pub use start_check::{next_settings, start_errors, start_errors_with, try_start};
 
 /// What all members share, and keep secret.
 #[derive(Clone)]
@@ -59,6 +59,37 @@ pub struct CommandLine {
     pub kept: Vec<String>,
 }
 
+impl CommandLine {
+    /// The options for these settings.
+    pub fn new(given: &[(String, String)], kept: &[(String, String)]) -> CommandLine {
+        let options = |settings: &[(String, String)]| {
+            settings.iter().flat_map(|(name, value)| ["-c".to_owned(), format!("{name}={value}")]).collect()
+        };
+        CommandLine { given: options(given), kept: options(kept) }
+    }
+}
+
+/// A step that only a server with a particular past needs, such as a former member of Patroni.
+pub struct Addition {
+    /// The step that it precedes; `None` is the end of the plan.
+    before: Option<Step>,
+    description: String,
+    action: Action,
+}
+
+type Action = Box<dyn FnOnce(&mut Work) -> Result<()>>;
+
+impl Addition {
+    /// An empty description is not printed.
+    pub fn new(
+        before: Option<Step>,
+        description: impl Into<String>,
+        action: impl FnOnce(&mut Work) -> Result<()> + 'static,
+    ) -> Addition {
+        Addition { before, description: description.into(), action: Box::new(action) }
+    }
+}
+
 /// What the steps need.
 pub struct Work {
     pub server: LocalServer,
@@ -85,6 +116,7 @@ pub struct Work {
     pub undo: Undo,
     /// Command line of a running server that is converted.
     pub command_line: CommandLine,
+    pub additions: Vec<Addition>,
     pub private: Rc<RefCell<Option<PrivateServer>>>,
 }
 
@@ -102,8 +134,15 @@ impl Work {
     pub fn show(&self, steps: &[Step]) {
         let names = self.names();
         ui::result("would be done:");
-        for text in steps.iter().map(|step| step.describe(&names)).filter(|text| !text.is_empty()) {
-            ui::result(&format!("  {text}"));
+        for step in steps.iter().map(Some).chain([None]) {
+            let added = self
+                .additions
+                .iter()
+                .filter(|addition| addition.before.as_ref() == step)
+                .map(|addition| addition.description.clone());
+            for text in added.chain(step.map(|step| step.describe(&names))).filter(|text| !text.is_empty()) {
+                ui::result(&format!("  {text}"));
+            }
         }
     }
 
@@ -111,18 +150,32 @@ impl Work {
     /// as a value, because the node is complete by then, and only has not got its role in time.
     pub fn run(mut self, steps: &[Step]) -> Result<Option<Error>> {
         let mut kept = false;
-        for step in steps {
-            let text = step.describe(&self.names());
-            if !text.is_empty() {
-                ui::say(&text);
-            }
-            match interrupt::check().and_then(|()| self.step(step)) {
-                Ok(()) => kept |= *step == Step::Commit,
+        for step in steps.iter().map(Some).chain([None]) {
+            match self.step_with_additions(step) {
+                Ok(()) => kept |= step == Some(&Step::Commit),
                 Err(error) if kept => return Ok(Some(error)),
                 Err(error) => return Err(error),
             }
         }
         Ok(None)
+    }
+
+    fn step_with_additions(&mut self, step: Option<&Step>) -> Result<()> {
+        let begin = |text: &str| {
+            if !text.is_empty() {
+                ui::say(text);
+            }
+            interrupt::check()
+        };
+        let due: Vec<_> =
+            self.additions.extract_if(.., |addition| addition.before.as_ref() == step).collect();
+        for Addition { description, action, .. } in due {
+            begin(&description)?;
+            action(self)?;
+        }
+        let Some(step) = step else { return Ok(()) };
+        begin(&step.describe(&self.names()))?;
+        self.step(step)
     }
 
     fn step(&mut self, step: &Step) -> Result<()> {

@@ -12,12 +12,15 @@ use tempfile::TempDir;
 
 use super::progress::{ProgressMonitor, await_end, await_ready};
 use super::{CommandLine, Work};
-use crate::conf::without_biha;
+use crate::conf::{Parameters, without_biha};
 use crate::datadir::{self, PRIVATE_PREFIX};
 use crate::local_server::debian::DebianCluster;
 use crate::local_server::{LocalServer, service};
 use crate::outcome::refused;
-use crate::sql::{Created, Login, Objects, create_objects, drop_objects, find_leader, os_user, read_cluster};
+use crate::sql::{
+    Created, Login, Objects, create_objects, drop_objects, find_leader, os_user, read_cluster,
+    superuser_session,
+};
 use crate::tools::{Failed, run_through};
 use crate::undo::Undo;
 use crate::{files, interrupt, pid_file, ui};
@@ -285,6 +288,28 @@ impl Work {
     pub(super) fn stop_private(&mut self) -> Result<()> {
         let server = self.private.borrow_mut().take();
         server.map_or(Ok(()), PrivateServer::stop)
+    }
+
+    /// The superuser's login to a database of the server that is being converted.
+    pub fn superuser_login(&self, database: &str) -> Result<Login> {
+        Ok(Login { dbname: database.to_owned(), ..superuser_login(&self.private, &self.superuser)? })
+    }
+
+    /// Adds a version of the cluster parameters on a server that does not run biha yet.
+    pub fn store_parameters(&mut self, parameters: &Parameters) -> Result<()> {
+        let mut session = superuser_session(&self.superuser_login("biha_db")?)?;
+        session.batch_execute(biha_core::HIDE_PARAMETERS)?;
+        let insert = "INSERT INTO biha.parameter_versions (version, parameters) \
+                  SELECT coalesce(max(version), 0) + 1, $1::text::jsonb FROM biha.parameter_versions RETURNING version";
+        let version: i32 = session.query_one(insert, &[&parameters.json().to_string()])?.get(0);
+        let (private, superuser) = (self.private.clone(), self.superuser.clone());
+        self.undo.push(format!("delete version {version} of the cluster parameters"), move || {
+            let login = Login { dbname: "biha_db".to_owned(), ..superuser_login(&private, &superuser)? };
+            superuser_session(&login)?
+                .execute("DELETE FROM biha.parameter_versions WHERE version = $1", &[&version])?;
+            Ok(())
+        });
+        Ok(())
     }
 
     pub(super) fn create_objects(&mut self) -> Result<()> {

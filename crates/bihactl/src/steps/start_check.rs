@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use anyhow::{Error, Result};
 
 use crate::checks::configuration::{BYTE_ORDER_MARK, has_byte_order_mark, place};
-use crate::conf::{self, BihaConf, Source};
+use crate::conf::{BihaConf, Source};
 use crate::local_server::LocalServer;
 use crate::outcome::refused;
 use crate::settings::{NAMES, ServerSettings};
@@ -20,7 +20,7 @@ const TRIAL_START: &str = "BIHA_TRIAL_START";
 /// The settings with which the server would start now. If it would not start, the error has PostgreSQL's own
 /// messages and names the lines to correct.
 pub fn next_settings(server: &LocalServer) -> Result<ServerSettings> {
-    let sources = conf::sources(&server.config_file, &server.pgdata);
+    let sources = server.sources();
     let mut values = BTreeMap::new();
     for name in NAMES {
         let value = server.setting(name).map_err(|error| {
@@ -37,11 +37,16 @@ pub fn next_settings(server: &LocalServer) -> Result<ServerSettings> {
 /// PostgreSQL's messages about what keeps a stopped member from starting, with file and line where they are known. `None` if a trial
 /// start succeeds.
 pub fn start_errors(server: &LocalServer) -> Option<String> {
-    let sources = conf::sources(&server.config_file, &server.pgdata);
+    start_errors_with(server, &[])
+}
+
+/// [`start_errors`] with further settings, each as `name=value`.
+pub fn start_errors_with(server: &LocalServer, overrides: &[String]) -> Option<String> {
+    let sources = server.sources();
     let trial = || {
         let values = NAMES.iter().map(|name| Ok(((*name).to_owned(), server.setting(name)?)));
         let settings = ServerSettings { values: values.collect::<Result<_>>()?, sources: Vec::new() };
-        load_libraries(server, &settings, &server.setting("shared_preload_libraries")?)
+        load_libraries(server, &settings, &server.setting("shared_preload_libraries")?, overrides)
     };
     let error = trial().err()?;
     Some(mistakes(&format!("{:#}", error.root_cause()), &sources)).filter(|text| !text.is_empty())
@@ -85,7 +90,7 @@ fn possible_names(message: &str) -> impl Iterator<Item = &str> {
 /// are read until then. biha itself checks what comes later: pg_hba.conf, addresses and memory.
 pub fn try_start(server: &LocalServer, now: &ServerSettings, conf: &BihaConf) -> Result<()> {
     let libraries = conf.get("shared_preload_libraries").unwrap_or_default();
-    load_libraries(server, now, libraries).map_err(|error| {
+    load_libraries(server, now, libraries, &[]).map_err(|error| {
         if !error.is::<Failed>() {
             return error;
         }
@@ -95,7 +100,12 @@ pub fn try_start(server: &LocalServer, now: &ServerSettings, conf: &BihaConf) ->
     })
 }
 
-fn load_libraries(server: &LocalServer, now: &ServerSettings, libraries: &str) -> Result<()> {
+fn load_libraries(
+    server: &LocalServer,
+    now: &ServerSettings,
+    libraries: &str,
+    overrides: &[String],
+) -> Result<()> {
     let stage = tempfile::Builder::new().prefix("bihactl-trial-").tempdir()?;
     fs::set_permissions(stage.path(), Permissions::from_mode(0o700))?;
     fs::create_dir(stage.path().join("global"))?;
@@ -123,7 +133,7 @@ fn load_libraries(server: &LocalServer, now: &ServerSettings, libraries: &str) -
     }
     let mut command = server.tools.command("postgres");
     command.arg("-D").arg(stage.path());
-    command.args(settings.iter().flat_map(|setting| ["-c", setting]));
+    command.args(settings.iter().chain(overrides).flat_map(|setting| ["-c", setting]));
     // This setting is computed only after the libraries were loaded.
     command.args(["-C", "shared_memory_size"]);
     // The server whose memory and port are free for the next one.

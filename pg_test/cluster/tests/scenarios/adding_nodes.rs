@@ -8,8 +8,8 @@ use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::network::Network;
-use biha_cluster_tests::node::Node;
-use biha_cluster_tests::provision::add_command;
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::provision::{self, add_command};
 use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
@@ -157,5 +157,26 @@ fn a_node_that_is_not_reached_is_refused_before_the_copy() {
         node.address.host = own;
         cluster.join(node)?;
         cluster.wait_healthy(LONG_ENOUGH).map(drop)
+    });
+}
+
+#[test]
+fn a_converted_standby_loses_the_options_that_override_biha() {
+    run(test_name!(), Cluster::builder().nodes(0), &failover_lines(), |cluster, _| {
+        let (primary, standby) = (cluster.next_node()?, cluster.next_node()?);
+        provision::plain_primary(cluster, &primary)?;
+        provision::plain_standby(&primary, &standby)?;
+        standby.stop(StopMode::Fast)?;
+        standby.start_with_setting("max_replication_slots=4 -c work_mem=7MB")?;
+        for (node, action, option) in
+            [(primary, "init", "--convert"), (standby.clone(), "add", "--convert-standby")]
+        {
+            run_program(provision::bihactl(cluster, action, &node).arg(option))?;
+            cluster.adopt(node)?;
+        }
+        ensure!(
+            standby.value("SHOW max_replication_slots")? == "11" && standby.value("SHOW work_mem")? == "7MB"
+        );
+        Ok(())
     });
 }

@@ -1,107 +1,114 @@
-//! The commands of docs/major-upgrade.md for pg_upgrade lead to a cluster of the new version. `make test-major-upgrade` runs this.
+//! The commands of docs/major-upgrade.md for pg_upgrade lead to a cluster with the old cluster's settings.
 
 use std::env;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::http;
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::Node;
-use biha_cluster_tests::run::run as run_program;
-use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::run::{make_directory, pg_bindir, run as run_program};
+use biha_cluster_tests::scenario::{Figures, run};
+use biha_cluster_tests::wait::wait_for;
 
-use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
+use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader};
+use crate::manual;
 
 const PAGE: &str = include_str!("../../../../docs/major-upgrade.md");
 
-/// The commands for pg_upgrade, each with the number of the node on whose machine it is typed.
-fn commands() -> impl Iterator<Item = (u32, &'static str)> {
-    let lines = PAGE.lines().skip_while(|line| *line != "## With pg_upgrade").skip(1);
-    lines.take_while(|line| !line.starts_with("## ")).filter_map(|line| {
-        let (node, command) = line.trim().strip_prefix("db")?.split_once("$ ")?;
-        Some((node.parse().ok()?, command))
-    })
+/// `make test-major-upgrade` names a later version. Otherwise pg_upgrade stays with the installed version.
+fn upgraded(old: &Node) -> Result<Node> {
+    let bindir = env::var_os("BIHA_NEW_BINDIR").map(PathBuf::from).map_or_else(pg_bindir, Ok)?;
+    Ok(Node { data: old.data.with_extension("new"), bindir, ..old.clone() })
 }
 
-/// The page's command with this machine's names. The nodes share one machine, so each has its own port.
-fn typed(command: &str, cluster: &Cluster, old: &Node, new: &Node) -> String {
-    let (bindir, port) = (new.bindir.display(), new.address.port);
-    let command = match command.strip_prefix("bihactl ") {
-        Some(arguments) => format!(
-            "{} {arguments} -p {port} --bindir {bindir} --log {}",
-            cluster.bihactl.display(),
-            new.log.display()
-        ),
-        None => command.to_owned(),
-    };
-    command
-        .replace("OLD", &old.bindir.to_string_lossy())
-        .replace("NEW", &bindir.to_string())
-        .replace("/data/pg", &old.data.to_string_lossy())
-        .replace("/data/new", &new.data.to_string_lossy())
-        .replace(&format!("--host db{}", old.id), &format!("--host {}", old.address.host))
+fn type_page(cluster: &Cluster, figures: &mut Figures) -> Result<()> {
+    let mut stopped = None;
+    for (id, command) in manual::commands(PAGE, "## With pg_upgrade") {
+        let (old, new) = (cluster.node(id), upgraded(cluster.node(id))?);
+        let command = command
+            .replace("OLD", &old.bindir.to_string_lossy())
+            .replace("NEW", &new.bindir.to_string_lossy())
+            .replace("/data/new", &new.data.to_string_lossy())
+            .replace("/archive/", &format!("{}/", cluster.directory.display()))
+            .replace("--start", &format!("--start -p {} --log {}", new.address.port, new.log.display()));
+        let said = run_program(&mut manual::shell(cluster, old, &command))?;
+        if command.contains("initdb") {
+            // "Copy your settings."
+            let sockets = cluster.directory.join("sockets");
+            new.append(
+                "postgresql.conf",
+                &format!(
+                    "unix_socket_directories = '{}'\nlog_line_prefix = '%m [%p] %b %e '\n",
+                    sockets.display()
+                ),
+            )?;
+            new.prepend("pg_hba.conf", "host all postgres samenet trust\n")?;
+        } else if command.ends_with(" stop") {
+            stopped = Some(Instant::now());
+        } else if command.starts_with("bihactl init") {
+            new.query("INSERT INTO t VALUES (0)")?;
+            figures.time("nobody could write for", stopped.context("the leader was not stopped")?.elapsed());
+            ensure!(
+                ["durability level", "archive_command", "removed_since"]
+                    .iter()
+                    .all(|lost| said.contains(lost)),
+                "{said}"
+            );
+            ensure!(new.value("SHOW archive_mode")? == "on" && new.value("SHOW archive_command")?.is_empty());
+            ensure!(cluster.node(2).start().is_err(), "an old follower runs");
+        }
+    }
+    Ok(())
 }
 
 #[test]
 fn pg_upgrade_makes_a_cluster_of_the_new_version() {
-    let bindir = PathBuf::from(env::var_os("BIHA_NEW_BINDIR").expect("use make test-major-upgrade"));
     run(
         test_name!(),
-        Cluster::builder().network(Network::Namespaces),
-        &failover_lines(),
+        Cluster::builder().network(Network::Namespaces).sync_standbys(1),
+        &fault_lines(),
         |cluster, figures| {
             let leader = make_leader(cluster, 1)?;
+            let [old_archive, new_archive] = ["old", "new"].map(|name| cluster.directory.join(name));
+            make_directory(&old_archive)?;
+            make_directory(&new_archive)?;
             leader.query("CREATE TABLE t AS SELECT generate_series(1, 100000) AS n")?;
-            let version = "SELECT current_setting('server_version_num')::int / 10000";
-            let old_version: u32 = leader.value(version)?.parse()?;
-            let upgraded = |old: &Node| Node {
-                data: old.data.with_extension("new"),
-                bindir: bindir.clone(),
-                ..old.clone()
-            };
-            let mut stopped = None;
-            for (id, command) in commands() {
-                let (old, new) = (cluster.node(id), upgraded(cluster.node(id)));
-                if command.starts_with("bihactl init") {
-                    // "Take your settings over".
-                    let sockets = cluster.directory.join("sockets");
-                    let settings = format!(
-                        "listen_addresses = '*'\nunix_socket_directories = '{}'\nlog_line_prefix = '%m [%p] %b %e '\n",
-                        sockets.display()
-                    );
-                    new.append("postgresql.conf", &settings)?;
-                    new.prepend("pg_hba.conf", "host all postgres samenet trust\n")?;
-                }
-                let mut shell = old.runner.command("sh");
-                shell.current_dir(&cluster.directory).env("PGHOST", &old.address.host);
-                shell.env("PGPORT", old.address.port.to_string());
-                if command.contains("pg_upgrade") {
-                    shell.env_remove("PGHOST");
-                }
-                run_program(shell.args(["-c", &typed(command, cluster, old, &new)]))?;
-                if id == 1 && command.ends_with(" stop") {
-                    stopped = Some(Instant::now());
-                } else if command.starts_with("bihactl init") {
-                    new.query("INSERT INTO t VALUES (0)")?;
-                    figures.time(
-                        "nobody could write for",
-                        stopped.context("the leader was not stopped")?.elapsed(),
-                    );
-                }
-            }
+            expect_exit(
+                cluster,
+                leader,
+                &[
+                    "settings",
+                    "set",
+                    "archive_mode=on",
+                    &format!("archive_command=cp %p {}/%f", old_archive.display()),
+                ],
+                0,
+            )?;
+            leader.biha(r#"UPDATE biha.parameter_versions SET parameters = jsonb_set(parameters, '{all,removed_since}', '"1"')"#)?;
+
+            let typed = type_page(cluster, figures);
             for id in 1..=3 {
                 let old = cluster.forget(id)?;
-                cluster.adopt(upgraded(&old))?;
+                cluster.adopt(upgraded(&old)?)?;
             }
-            let leader = cluster.wait_healthy(LONG_ENOUGH)?;
-            cluster.wait_caught_up(LONG_ENOUGH)?;
-            let joining = "SELECT count(*) FROM biha.config() WHERE joining";
-            leader.wait_biha_value("all to vote", joining, "0", LONG_ENOUGH)?;
+            typed?;
+            let leader = cluster.settle()?;
+            ensure!(leader.biha_value("SELECT level FROM biha.durability()")? == "node");
             leader.kill_all()?;
             let next = cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?;
-            ensure!(next.value(version)?.parse::<u32>()? > old_version, "it has the old version");
             ensure!(next.value("SELECT count(*) FROM t")? == "100001", "rows are missing");
+            wait_for("the health check", LONG_ENOUGH, || {
+                http::status(next, "/primary").is_ok_and(|status| status == 200)
+            })?;
+            let history = new_archive.join(format!("{:08X}.history", next.timeline()?));
+            wait_for("the new timeline in the new archive", LONG_ENOUGH, || history.exists())?;
+            ensure!(
+                !old_archive.join("00000002.history").exists(),
+                "the new cluster has written into the old archive"
+            );
             Ok(())
         },
     );

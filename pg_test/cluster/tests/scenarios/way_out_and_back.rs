@@ -7,11 +7,12 @@ use anyhow::{Result, bail, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::node::{Node, StopMode};
-use biha_cluster_tests::run::{both_streams, output};
+use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, failover_lines, fault_lines};
+use crate::manual;
 
 fn lines() -> Vec<Expected> {
     let mut lines = failover_lines();
@@ -143,5 +144,49 @@ fn the_other_server_is_kept_down() {
         done(cluster, leader, &["on", "--yes"])?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == leader.id, "another node leads");
         expect_rows(cluster, "1")
+    });
+}
+
+/// The application needs TLS, and the configuration still names a synchronous standby from before the conversion.
+#[test]
+fn applications_commit_after_every_exit() {
+    run(test_name!(), Cluster::builder().encrypted().sync_standbys(1), &fault_lines(), |cluster, _| {
+        let leader = cluster.node(1);
+        leader.query("CREATE ROLE app LOGIN; CREATE TABLE kept (n int); GRANT ALL ON kept TO app")?;
+        leader.prepend("pg_hba.conf", "hostssl postgres app all trust\nhost all app all reject\n")?;
+        leader.prepend("postgresql.conf", "synchronous_standby_names = 'former'\n")?;
+        leader.set("ssl", "off")?;
+        let insert = format!(
+            "timeout 60 psql -h {} -U app -c 'INSERT INTO kept VALUES (1)' postgres",
+            leader.address.host
+        );
+        let application_commits = || run_program(&mut manual::shell(cluster, leader, &insert));
+
+        let said = done(cluster, leader, &["off", "--dry-run"])?;
+        ensure!(said.contains("will stop matching: hostssl postgres app all"), "{said}");
+        leader.query("ALTER SYSTEM RESET ssl")?;
+
+        let said = done(cluster, leader, &["encryption", "off"])?;
+        ensure!(
+            said.contains("hostssl postgres app") && leader.value("SHOW biha.encryption")? == "offer",
+            "{said}"
+        );
+        application_commits()?;
+
+        ensure!(done(cluster, leader, &["off", "--yes"])?.contains("accepts writes"));
+        application_commits()?;
+        done(cluster, leader, &["on", "--yes"])?;
+        cluster.settle()?;
+        ensure!(!leader.data.join("server.biha.key").exists(), "a copy of the key is left");
+
+        let page = include_str!("../../../../docs/leaving.md");
+        for (id, command) in manual::commands(page, "## Permanent removal") {
+            run_program(&mut manual::shell(cluster, cluster.node(id), &command))?;
+        }
+        page.lines()
+            .filter(|line| line.starts_with("DROP "))
+            .try_for_each(|line| leader.query(line).map(drop))?;
+        expect_plain(leader)?;
+        application_commits().map(drop)
     });
 }

@@ -1,5 +1,6 @@
 //! `bihactl encryption`.
 
+use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -40,6 +41,13 @@ pub fn run(args: &Encryption) -> Result<()> {
     let mut client = login.connect().map_err(|e| connect::explain(&args.connect, e))?;
     client.set_timeout(CHANGE_TIMEOUT)?;
     let before = state(&mut client)?;
+    let (sender, warnings) = mpsc::channel();
+    client.on_notice(move |notice| drop(sender.send(notice.clone())))?;
+    if args.state == OnOff::Off && before != State::Off.name() {
+        ui::note(
+            "where a server's own \"ssl\" is off, clients that require TLS (sslmode=require) depend on this encryption",
+        );
+    }
     let called = client.execute("SELECT biha.set_encryption($1)", &[&(args.state == OnOff::On)]);
     // A call that has failed may have made its first step.
     let after = state(&mut client);
@@ -59,6 +67,13 @@ pub fn run(args: &Encryption) -> Result<()> {
     }
     let after = after?;
     report::set("encryption", after.as_str());
+    if let Some(kept) =
+        warnings.try_iter().find(|warning| *warning.code() == SqlState::DEPENDENT_OBJECTS_STILL_EXIST)
+    {
+        ui::warn(kept.detail().unwrap_or_default(), kept.hint().unwrap_or_default());
+        ui::result(kept.message());
+        return Ok(());
+    }
     if after == State::Offer.name() {
         return Err(refused(
             "encryption is no longer required, but the servers still offer it for a node that could not be queried\nHINT:  Repeat \

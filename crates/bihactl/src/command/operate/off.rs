@@ -15,6 +15,7 @@ use crate::checks::configuration::last_command_line;
 use crate::checks::{self, Findings};
 use crate::command::connect::{self, Connect};
 use crate::command::node_files::NodeFiles;
+use crate::command::plain_server::{self, STANDBY_NAMES, Tls};
 use crate::command::prompt;
 use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, items, setting_line, without_biha};
 use crate::datadir::{self, Content, DataDir, control};
@@ -257,11 +258,17 @@ impl<'a> Place<'a> {
     }
 
     /// Replaces postgresql.biha.conf, and keeps it for `on`.
-    fn write_off(&self, alone: bool, undo: &mut Undo) -> Result<()> {
+    fn write_off(&self, alone: bool, tls: &Tls, undo: &mut Undo) -> Result<()> {
         let file = self.dir.file(BIHA_CONF_FILE);
         let before = files::read(&file)?.context("postgresql.biha.conf is missing")?;
         let parameters = files::read_text(&self.dir.file(CLUSTER_CONF_FILE))?.unwrap_or_default();
-        let conf = BihaConf::parse(&String::from_utf8_lossy(&before)).with_cluster_parameters(&parameters);
+        let mut conf =
+            BihaConf::parse(&String::from_utf8_lossy(&before)).with_cluster_parameters(&parameters);
+        tls.copy_certificate(&self.dir.path, undo)?;
+        tls.settings()
+            .into_iter()
+            .chain([(STANDBY_NAMES, "")])
+            .for_each(|(name, value)| conf.set(name, value));
         files::edit(&self.dir.file(KEPT), &before, 0o600, undo)?;
         files::edit(&file, off_text(&conf, alone).as_bytes(), 0o600, undo)?;
         if alone && items(&self.server.setting("shared_preload_libraries")?).contains(&"biha") {
@@ -324,6 +331,10 @@ pub fn off(args: &OffOn) -> Result<()> {
         None => {
             let others = place.others()?;
             let leads = leads(&place, &others)?;
+            let tls = Tls::decide(&place.server);
+            if leads {
+                tls.announce(&place.server);
+            }
             if !place.confirm(&plan(&place, leads, &others))? {
                 return Ok(());
             }
@@ -331,7 +342,7 @@ pub fn off(args: &OffOn) -> Result<()> {
             if leads && others.iter().any(|(_, seen)| matches!(seen, Seen::Member(_))) {
                 begin_service_mode(&place, &mut undo)?;
             }
-            place.write_off(leads, &mut undo)?;
+            place.write_off(leads, &tls, &mut undo)?;
             undo.disarm();
             report::record_change();
             leads
@@ -343,6 +354,9 @@ pub fn off(args: &OffOn) -> Result<()> {
         ui::result("the server is down, and does not start before \"bihactl on\"");
         return Ok(());
     }
+    let mut undo = Undo::default();
+    plain_server::impose(&place.server, STANDBY_NAMES, "", &mut undo)?;
+    undo.disarm();
     let signal = place.dir.file("standby.signal");
     // biha keeps this file for as long as its server runs. If something else has started the server since, it is a standby.
     if place.runs_biha()? || signal.exists() {
@@ -355,11 +369,27 @@ pub fn off(args: &OffOn) -> Result<()> {
         }
     }
     place.start()?;
-    let standby = place.login()?.connect()?.query_one("SELECT pg_is_in_recovery()", &[])?.get(0);
-    if standby {
+    check_result(&place)
+}
+
+/// Tests the running server, and reports whether applications can use it.
+fn check_result(place: &Place<'_>) -> Result<()> {
+    let mut client = place.login()?.connect()?;
+    if client.query_one("SELECT pg_is_in_recovery()", &[])?.get(0) {
         bail!("something else has started the server meanwhile, as a standby\nHINT:  Repeat this command.");
     }
-    ui::result("the server accepts writes as plain PostgreSQL. To turn biha on again: bihactl on");
+    client
+        .batch_execute("SELECT pg_current_xact_id()")
+        .context("the server runs without biha, but a test transaction did not commit")?;
+    let obstacles = plain_server::obstacles(&place.server, |name| {
+        Ok(client.query_one("SELECT current_setting($1)", &[&name])?.get(0))
+    })?;
+    let state = match obstacles.is_empty() {
+        true => "accepts writes as plain PostgreSQL".to_owned(),
+        false => format!("runs as plain PostgreSQL, BUT {}", obstacles.join("; ")),
+    };
+    report::set("obstacles", obstacles);
+    ui::result(&format!("the server {state}. To turn biha on again: bihactl on"));
     Ok(())
 }
 
@@ -468,6 +498,7 @@ pub fn on(args: &OffOn) -> Result<()> {
         let ended = client.execute("SELECT biha.service_mode(false)", &[]);
         ended.map_err(|error| refused(format!("{}\nHINT:  Repeat this command.", describe(&error))))?;
     }
+    plain_server::remove_certificate(&place.server)?;
     for file in [SERVICE_MODE, KEPT] {
         let path = place.dir.file(file);
         if path.exists() {

@@ -7,7 +7,7 @@ use biha_core::Encryption;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::conf::Source;
+use crate::conf::{Source, is_true};
 use crate::local_server::LocalServer;
 use crate::sql::supports_channel_binding;
 use crate::ui;
@@ -50,12 +50,6 @@ fn obstacle(pgdata: &Path, settings: &[Source], rules: &str) -> Option<String> {
     let mut kinds = rules.lines().filter_map(|line| line.split_whitespace().next());
     let kind = kinds.find(|kind| ["hostssl", "hostnossl"].contains(kind))?;
     Some(format!("TLS would change which clients the {kind} lines of pg_hba.conf match"))
-}
-
-/// PostgreSQL accepts any unambiguous prefix of a Boolean value.
-fn is_true(value: &str) -> bool {
-    let value = value.to_ascii_lowercase();
-    value == "on" || !value.is_empty() && ["true", "yes", "1"].iter().any(|word| word.starts_with(&value))
 }
 
 #[cfg(test)]

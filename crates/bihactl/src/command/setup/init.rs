@@ -14,10 +14,11 @@ use clap::Args;
 
 use super::existing_node::ExistingNode;
 use super::options::{NodeOptions, Recovery};
+use super::patroni::{self, Patroni};
 use super::restore::{Place, Purpose};
 use super::without_effect::InitWithoutEffect;
-use super::{default_encryption, shared};
-use crate::checks::configuration::{self, Starter};
+use super::{default_encryption, shared, upgraded};
+use crate::checks::configuration::{self};
 use crate::checks::{self, Findings};
 use crate::conf::{self, Source};
 use crate::datadir::{Control, DataDir, Running, control};
@@ -28,7 +29,7 @@ use crate::plan::{self, Finish, NodeSpec, Step};
 use crate::settings::{ServerSettings, Wanted, first_node};
 use crate::sql::{Login, hba_mistakes, os_user, running_server, superuser_session};
 use crate::steps::restore_mark::Mark;
-use crate::steps::{self, CommandLine, Secrets, Work};
+use crate::steps::{self, Addition, CommandLine, Secrets, Work};
 use crate::undo::Undo;
 use crate::{certs, parse, random, ui};
 
@@ -61,6 +62,9 @@ pub struct Init {
     /// Convert the existing server in the data directory into the first node.
     #[arg(long, conflicts_with_all = ["options", "from_backup"])]
     pub convert: bool,
+    /// With --convert: take the running primary over from a paused Patroni that runs with this file or directory.
+    #[arg(long, value_name = "FILE", requires = "convert", conflicts_with_all = ["no_restart", "username", "durability", "sync_standbys", "sync_standbys_min"])]
+    pub from_patroni: Option<PathBuf>,
     /// If the data directory already is this node, succeed and only output the magic string again.
     #[arg(long)]
     pub if_not_exists: bool,
@@ -134,6 +138,7 @@ impl Init {
             node,
             biha_node_id: DEFAULT_NODE_ID,
             convert: true,
+            from_patroni: None,
             if_not_exists: false,
             recovery: Recovery::default(),
             force: false,
@@ -161,7 +166,9 @@ pub fn run(args: &Init) -> Result<()> {
         .iter()
         .chain(&args.without_effect.notes())
         .for_each(|note| ui::note(note));
-    if args.if_not_exists
+    let is_resumed =
+        args.from_patroni.as_ref().map_or(Ok(false), |path| patroni::resume(path, &args.node))?;
+    if (args.if_not_exists || is_resumed)
         && let Some(node) = ExistingNode::find(&args.node, NodeId(args.biha_node_id), Mode::Regular)?
     {
         node.confirm(None)?;
@@ -174,6 +181,16 @@ pub fn run(args: &Init) -> Result<()> {
     let mut findings = Findings::default();
     checks::user(&mut findings, &args.node.pgdata);
     findings.report()?;
+    let args = &mut args.clone();
+    let patroni = args
+        .from_patroni
+        .as_ref()
+        .map(|path| Patroni::inspect(path, &mut args.node, args.conninfo.as_deref()))
+        .transpose()?;
+    if patroni.as_ref().is_some_and(|patroni| patroni.is_synchronous()) {
+        // Only members can confirm commits. The conversion of a standby makes the level strict.
+        args.durability = Some((Level::Node, WhenUnavailable::Continue));
+    }
     let (dir, server) = shared::probe(&args.node)?;
     checks::host(&mut findings, &args.node.host);
     checks::tools(&mut findings, &server.tools, &server.tools.missing_files());
@@ -186,7 +203,7 @@ pub fn run(args: &Init) -> Result<()> {
         findings.report()?;
         init_from_backup(args)
     } else if args.convert {
-        init_existing(args, &dir, server, findings)
+        init_existing(args, &dir, server, findings, patroni.as_ref())
     } else {
         init_new(args, &dir, server, findings)
     }
@@ -300,7 +317,7 @@ fn init_new(args: &Init, dir: &DataDir, server: LocalServer, mut findings: Findi
         checks::new_directory(&mut findings, dir);
     }
     checks::ports(&mut findings, node.port, node.biha_port, false);
-    checks::http_listen(&mut findings, args.node.http_listen.as_ref(), &node);
+    checks::http_listen(&mut findings, args.node.new_http_listen(), &node);
     findings.report()?;
     let options = shared::words(args.options.as_deref())?;
     let user = superuser_name(&options).or(args.username.clone()).unwrap_or_else(os_user);
@@ -345,6 +362,7 @@ fn init_new(args: &Init, dir: &DataDir, server: LocalServer, mut findings: Findi
             superuser,
             keep_copies: false,
             command_line: CommandLine::default(),
+            additions: Vec::new(),
         },
         &steps,
         None,
@@ -380,7 +398,7 @@ fn init_from_backup(args: &Init) -> Result<()> {
     let args = &with_former_durability(args, &former, &mut findings);
     let external_config = server.has_external_config().then(|| server.config_file.clone());
     former.inherited.tell(node.successor(), &[]);
-    init_existing(args, &dir, server, findings).inspect_err(|_| place.note_copy())?;
+    init_existing(args, &dir, server, findings, None).inspect_err(|_| place.note_copy())?;
     if let Some(file) = external_config {
         ui::warn(
             &format!(
@@ -458,16 +476,29 @@ fn superuser_name(options: &[String]) -> Option<String> {
     None
 }
 
-fn init_existing(args: &Init, dir: &DataDir, server: LocalServer, mut findings: Findings) -> Result<()> {
+fn init_existing(
+    args: &Init,
+    dir: &DataDir,
+    server: LocalServer,
+    mut findings: Findings,
+    patroni: Option<&Rc<Patroni>>,
+) -> Result<()> {
     checks::existing_directory(&mut findings, dir, &server.tools);
     findings.report()?;
     let facts = match &dir.running {
-        Some(running) => running_facts(args, dir, running, server)?,
+        Some(running) => running_facts(
+            patroni.map_or_else(|| superuser(args, running), |patroni| Ok(patroni.login.clone()))?,
+            dir,
+            server,
+        )?,
         None => stopped_facts(args, dir, server)?,
     };
     let mut findings = Findings::default();
     let hba_file = dir.file(facts.settings.get("hba_file"));
     checks::convert(&mut findings, &facts.settings, &facts.control, facts.standby);
+    if args.durability.is_none() && args.sync_standbys == 0 {
+        checks::standby_names(&mut findings, &facts.settings);
+    }
     configuration::recovery_targets(&mut findings, &facts.settings);
     configuration::hba(&mut findings, &hba_file, &facts.hba_mistakes);
     let edited = [&facts.server.config_file, &hba_file, &dir.file("postgresql.auto.conf")];
@@ -475,21 +506,25 @@ fn init_existing(args: &Init, dir: &DataDir, server: LocalServer, mut findings: 
     let node = node_spec(args, args.node.server_port(Some(facts.port))?)?;
     let now = dir.running.as_ref().map(|server| server.port);
     checks::ports(&mut findings, node.port, node.biha_port, now == Some(node.port));
-    checks::http_listen(&mut findings, args.node.http_listen.as_ref(), &node);
+    checks::http_listen(&mut findings, args.node.new_http_listen(), &node);
     if let Some(now) = now.filter(|now| *now != node.port) {
         findings
             .warn(format!("the server's port will be {} after the restart, and is {now} now", node.port), "");
     }
-    let conf = first_node(&facts.settings, facts.control.checksums, &wanted(args, &node));
-    let (finish, by_hand) = shared::finish_existing(dir, args.node.start, args.no_restart);
-    let starter = match finish {
-        // pg_ctlcluster takes the options from the cluster's own files, so bihactl decides on them only where pg_ctl
-        // restarts the server.
-        Finish::Restart if facts.server.debian().is_none() => Starter::Bihactl,
-        _ if dir.running.is_some() => Starter::Others,
-        _ => Starter::Unknown,
+    let mut conf = first_node(&facts.settings, facts.control.checksums, &wanted(args, &node));
+    let (finish, by_hand) = match patroni {
+        Some(_) => (Finish::Restart, None),
+        None => shared::finish_existing(dir, args.node.start, args.no_restart),
     };
-    let kept = configuration::command_line(&mut findings, &facts.command_line, &conf, starter);
+    let command_line = match patroni {
+        Some(_) => CommandLine::new(&facts.command_line, &[]),
+        None => shared::command_line(
+            &mut findings,
+            &facts.command_line,
+            &conf,
+            shared::starter(dir, &facts.server, finish),
+        ),
+    };
     findings.report()?;
     steps::try_start(&facts.server, &facts.settings, &conf)?;
     if let Some(advice) = facts.settings.worker_advice() {
@@ -498,9 +533,9 @@ fn init_existing(args: &Init, dir: &DataDir, server: LocalServer, mut findings: 
     if args.node.dry_run && dir.running.is_some() {
         steps::warn_of_unlogged_tables(&facts.login)?;
     }
-    let command_line = match starter {
-        Starter::Unknown => CommandLine::default(),
-        _ => CommandLine { given: options(&facts.command_line), kept: options(&kept) },
+    let additions = match patroni {
+        Some(patroni) => patroni.plan_primary(&args.node, facts.server.tools.version, &mut conf)?,
+        None => upgraded::additions(args),
     };
     let steps = plan::convert(dir.running.is_some(), finish);
     carry_out(
@@ -513,16 +548,12 @@ fn init_existing(args: &Init, dir: &DataDir, server: LocalServer, mut findings: 
             conf,
             superuser: facts.login,
             keep_copies: true,
+            additions,
             command_line,
         },
         &steps,
         by_hand,
     )
-}
-
-/// Settings as options of the server's command line.
-fn options(settings: &[(String, String)]) -> Vec<String> {
-    settings.iter().flat_map(|(name, value)| ["-c".to_owned(), format!("{name}={value}")]).collect()
 }
 
 /// What is known of a server to be converted.
@@ -539,15 +570,12 @@ struct ServerToConvert {
     standby: bool,
 }
 
-fn running_facts(
-    args: &Init,
-    dir: &DataDir,
-    running: &Running,
-    server: LocalServer,
-) -> Result<ServerToConvert> {
+fn superuser(args: &Init, running: &Running) -> Result<Login> {
     let local = steps::local_login(running, args.username.as_deref());
-    let login =
-        args.conninfo.as_ref().map_or(Ok(local.clone()), |conninfo| Login::parse(conninfo, &local))?;
+    args.conninfo.as_ref().map_or(Ok(local.clone()), |conninfo| Login::parse(conninfo, &local))
+}
+
+fn running_facts(login: Login, dir: &DataDir, server: LocalServer) -> Result<ServerToConvert> {
     let mut session = superuser_session(&login)?;
     let running = running_server(&mut session)?;
     if !running.superuser {
@@ -615,11 +643,13 @@ struct Target {
     superuser: Login,
     keep_copies: bool,
     command_line: CommandLine,
+    additions: Vec<Addition>,
 }
 
 fn carry_out(args: &Init, target: Target, steps: &[Step], by_hand: Option<String>) -> Result<()> {
     let secrets = new_secrets()?;
-    let Target { server, settings, hba_file, node, conf, superuser, keep_copies, command_line } = target;
+    let Target { server, settings, hba_file, node, conf, superuser, keep_copies, command_line, additions } =
+        target;
     let encryption = match args.no_encryption {
         true => Encryption::Off,
         false => default_encryption::choose(&server, &settings, hba_file.as_deref()),
@@ -650,6 +680,7 @@ fn carry_out(args: &Init, target: Target, steps: &[Step], by_hand: Option<String
         superuser,
         keep_copies,
         by_run: args.node.by_run,
+        additions,
         log,
         command_line,
     };

@@ -79,9 +79,17 @@ pub struct NodeOptions {
     /// The node is created by "bihactl run", which continues automatically, so no next steps are printed.
     #[arg(skip)]
     pub by_run: bool,
+    /// A port on which Patroni listens until the conversion stops it.
+    #[arg(skip)]
+    pub inherited_http_port: Option<u16>,
 }
 
 impl NodeOptions {
+    /// The address for HTTP, if it must be free now.
+    pub fn new_http_listen(&self) -> Option<&ListenAddress> {
+        self.http_listen.as_ref().filter(|address| Some(address.port) != self.inherited_http_port)
+    }
+
     /// The node as the successor of a restored or cloned one.
     pub fn successor(&self) -> Successor {
         Successor::FirstNode { has_site: self.site.is_some(), has_http_listen: self.http_listen.is_some() }

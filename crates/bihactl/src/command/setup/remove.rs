@@ -10,9 +10,10 @@ use clap::Args;
 use crate::checks::{self, Findings, configuration};
 use crate::command::connect::{self, Connect, NO_DEFAULT};
 use crate::command::node_files::NodeFiles;
+use crate::command::plain_server::{self, STANDBY_NAMES, Tls};
 use crate::conf::{
-    BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, HBA_COPY_FILE, Source, items, keep_setting, remove_hba,
-    remove_include, sources,
+    BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, HBA_COPY_FILE, items, keep_setting, remove_hba,
+    remove_include,
 };
 use crate::datadir::{Content, Control, DataDir, control};
 use crate::local_server::{LocalServer, debian};
@@ -222,11 +223,19 @@ fn take_out(args: &Remove, leaving: &Leaving) -> Result<()> {
     ui::say(&format!("removing biha from \"{}\"", server.config_file.display()));
     ui::say(&format!("removing biha from \"{}\"", hba_file.display()));
     ui::say(&format!("keeping its files in \"{}\"", aside.display()));
+    let tls = Tls::decide(server);
+    tls.announce(server);
     if args.dry_run {
         return Ok(());
     }
     let mut undo = Undo::default();
+    tls.copy_certificate(&dir.path, &mut undo)?;
     leaving.edit(&aside, &mut undo)?;
+    for (name, value) in tls.settings().into_iter().chain([(STANDBY_NAMES, "")]) {
+        plain_server::impose(server, name, value, &mut undo)?;
+    }
+    let mut obstacles = plain_server::obstacles(server, |name| server.setting(name))?;
+    obstacles.extend(steps::start_errors(server).map(|errors| format!("a trial start has failed: {errors}")));
     let signal = dir.file("standby.signal");
     if *writable && dir.standby {
         fs::remove_file(&signal).with_context(|| format!("could not remove \"{}\"", signal.display()))?;
@@ -236,7 +245,7 @@ fn take_out(args: &Remove, leaving: &Leaving) -> Result<()> {
     interrupt::check()?;
     undo.disarm();
     report::record_change();
-    tell(dir, *writable || !dir.standby);
+    tell(dir, *writable || !dir.standby, obstacles);
     Ok(())
 }
 
@@ -319,7 +328,7 @@ impl Leaving {
         let conf = conf.with_cluster_parameters(
             &files::read_text(&self.dir.file(CLUSTER_CONF_FILE))?.unwrap_or_default(),
         );
-        let sources = self.sources();
+        let sources = self.server.sources();
         let kept = conf.without_biha().into_iter().map(|(name, value)| {
             // These two are taken as they are written. At times biha empties restore_command in another file, and
             // biha itself was one of the libraries.
@@ -333,14 +342,10 @@ impl Leaving {
         Ok(kept.collect())
     }
 
-    fn sources(&self) -> Vec<Source> {
-        sources(&self.server.config_file, &self.server.pgdata)
-    }
-
     /// The value with which the server would start now. The settings of a library are known only from the files.
     fn setting(&self, name: &str) -> Option<String> {
         self.server.setting(name).ok().or_else(|| {
-            self.sources().into_iter().rfind(|source| source.name == name).map(|source| source.value)
+            self.server.sources().into_iter().rfind(|source| source.name == name).map(|source| source.value)
         })
     }
 }
@@ -371,16 +376,23 @@ fn put_aside(dir: &DataDir, aside: &Path, undo: &mut Undo) -> Result<()> {
     Ok(files::sync_directory(&dir.file("pg_replslot"))?)
 }
 
-fn tell(dir: &DataDir, writable: bool) {
+fn tell(dir: &DataDir, writable: bool, obstacles: Vec<String>) {
     if !writable {
         ui::say(&format!(
             "the server starts as a standby without a primary: set primary_conninfo, or remove \"{}\" \
              to make it a standalone server",
             dir.file("standby.signal").display()
         ));
-    } else {
+    } else if obstacles.is_empty() {
         ui::say("the server starts as plain PostgreSQL, and accepts writes immediately");
     }
+    if !obstacles.is_empty() {
+        ui::warn(
+            &format!("biha is removed, BUT {}", obstacles.join("; ")),
+            "Correct the configuration before you start the server.",
+        );
+    }
+    report::set("obstacles", obstacles);
     ui::say(
         "database biha_db and the roles of biha remain. When no member needs them any more, as superuser: DROP DATABASE biha_db; \
          DROP OWNED BY \"BIHA_REPLICATION_ROLE\", \"BIHA_CLUSTER_MANAGEMENT_ROLE\", biha_monitoring, biha_callbacks_user, \

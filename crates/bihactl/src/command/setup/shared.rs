@@ -6,11 +6,14 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 
 use super::options::NodeOptions;
+use crate::checks::configuration::{self, Starter};
 use crate::checks::{self, Findings};
+use crate::conf::BihaConf;
 use crate::datadir::{Content, DataDir, Running};
 use crate::local_server::debian::DebianCluster;
 use crate::local_server::{LocalServer, service};
 use crate::plan::Finish;
+use crate::steps::CommandLine;
 use crate::{files, report, steps, ui};
 
 /// Inspects the data directory and finds the programs of its version. A server that a killed bihactl left is stopped.
@@ -106,6 +109,27 @@ pub fn finish_existing(dir: &DataDir, start: bool, no_restart: bool) -> (Finish,
         Some(unit) => (Finish::Nothing, Some(format!("sudo systemctl restart {unit}"))),
         None => (Finish::Restart, None),
     }
+}
+
+/// Who decides on the next command line of an existing server.
+pub fn starter(dir: &DataDir, server: &LocalServer, finish: Finish) -> Starter {
+    match finish {
+        // pg_ctlcluster takes the options from the cluster's own files.
+        Finish::Restart if server.debian().is_none() => Starter::Bihactl,
+        _ if dir.running.is_some() => Starter::Others,
+        _ => Starter::Unknown,
+    }
+}
+
+/// Checks the settings on an existing server's command line.
+pub fn command_line(
+    findings: &mut Findings,
+    given: &[(String, String)],
+    conf: &BihaConf,
+    starter: Starter,
+) -> CommandLine {
+    let kept = configuration::command_line(findings, given, conf, starter);
+    if starter == Starter::Unknown { CommandLine::default() } else { CommandLine::new(given, &kept) }
 }
 
 /// The command that starts the node's server.

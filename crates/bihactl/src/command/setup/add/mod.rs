@@ -10,7 +10,7 @@ mod source;
 mod turn;
 
 use std::cell::RefCell;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use anyhow::{Context, Result, bail};
@@ -20,9 +20,11 @@ use clap::Args;
 
 use super::existing_node::ExistingNode;
 use super::options::{Backup, NodeOptions};
+use super::patroni::{self, Patroni};
 use super::shared;
 use super::without_effect::AddWithoutEffect;
 use crate::certs::Certificate;
+use crate::checks::configuration::{Starter, last_command_line};
 use crate::checks::{self, Findings};
 use crate::conf::BihaConf;
 use crate::datadir::DataDir;
@@ -31,7 +33,7 @@ use crate::plan::{self, CopyOf, Finish, Follower, NodeSpec, Step};
 use crate::reachability::NewNode;
 use crate::settings::{Wanted, further_node, referee_node};
 use crate::sql::{Client, ClusterView, Login, ServerFiles, mode_name};
-use crate::steps::{CommandLine, Leader, Secrets, Work};
+use crate::steps::{Addition, CommandLine, Leader, Secrets, Work, next_settings, try_start};
 use crate::ui;
 use crate::undo::Undo;
 
@@ -69,6 +71,9 @@ pub struct Add {
     /// Use the existing standby in the data directory.
     #[arg(short = 'c', long, conflicts_with = "from_backup")]
     pub convert_standby: bool,
+    /// With --convert-standby: take the running standby over from a paused Patroni that runs with this file or directory.
+    #[arg(long, value_name = "FILE", requires = "convert_standby", conflicts_with = "no_restart")]
+    pub from_patroni: Option<PathBuf>,
     /// ID of the member to clone [default: a follower, otherwise the leader].
     #[arg(long, value_name = "N", conflicts_with = "convert_standby")]
     pub from: Option<u32>,
@@ -117,7 +122,9 @@ pub fn run(args: &Add) -> Result<()> {
              program's options"
         );
     }
-    if args.if_not_exists
+    let is_resumed =
+        args.from_patroni.as_ref().map_or(Ok(false), |path| patroni::resume(path, &args.node))?;
+    if (args.if_not_exists || is_resumed)
         && let Some(node) = ExistingNode::find(&args.node, NodeId(args.biha_node_id), args.mode)?
     {
         return node.confirm(Some(magic::read(&args.source)?.cluster));
@@ -134,6 +141,9 @@ fn add(args: &Add) -> Result<()> {
     let mut findings = Findings::default();
     checks::user(&mut findings, &args.node.pgdata);
     findings.report()?;
+    let args = &mut args.clone();
+    let patroni =
+        args.from_patroni.as_ref().map(|path| Patroni::inspect(path, &mut args.node, None)).transpose()?;
     let (dir, server) = shared::probe(&args.node)?;
     checks::host(&mut findings, &args.node.host);
     checks::tools(&mut findings, &server.tools, &server.tools.missing_files());
@@ -162,13 +172,13 @@ fn add(args: &Add) -> Result<()> {
     };
     let keeps_port = dir.running.is_some() && old_port == Some(port);
     checks::ports(&mut findings, port, biha_port, keeps_port);
-    checks::http_listen(&mut findings, args.node.http_listen.as_ref(), &node);
+    checks::http_listen(&mut findings, args.node.new_http_listen(), &node);
     findings.report()?;
     let magic = magic::read(&args.source)?;
     let login = magic::login(&magic, args.convert_standby.then_some(&server));
     let (mut client, view) = turn::wait_for_turn(args, &login).map_err(|e| magic::explain(e, &magic))?;
     magic::check_authority(&mut client, &magic)?;
-    let local = LocalNode { dir, server, node, keeps_port };
+    let local = LocalNode { dir, server, node, keeps_port, patroni };
     join(args, local, magic, JoinedCluster::new(client, view, &login)?)
 }
 
@@ -179,6 +189,7 @@ struct LocalNode {
     node: NodeSpec,
     /// Does its server run, and keep its port?
     keeps_port: bool,
+    patroni: Option<Rc<Patroni>>,
 }
 
 /// The cluster that is joined.
@@ -235,7 +246,7 @@ fn join(args: &Add, local: LocalNode, magic: Magic, cluster: JoinedCluster) -> R
     if args.backup.from_backup.is_some() {
         return Ok(());
     }
-    let LocalNode { dir, server, node, keeps_port } = local;
+    let LocalNode { dir, server, node, keeps_port, patroni } = local;
     let authority = Certificate { certificate: magic.ca_certificate, key: magic.ca_key };
     let wanted = Wanted {
         id: node.id,
@@ -252,13 +263,23 @@ fn join(args: &Add, local: LocalNode, magic: Magic, cluster: JoinedCluster) -> R
         true => Some(server.setting("shared_preload_libraries")?),
         false => None,
     };
-    let conf = match node.mode {
+    let mut conf = match node.mode {
         Mode::Referee | Mode::RefereeWithWal => {
             referee_node(&leader_conf, facts.use_ssl, node.mode == Mode::RefereeWithWal, &wanted)
         }
         Mode::Regular => further_node(&leader_conf, libraries.as_deref(), &wanted),
     };
     let (mut steps, by_hand) = steps(args, &dir, &cluster, node.id)?;
+    let (command_line, additions) = match &patroni {
+        Some(patroni) => {
+            try_start(&server, &next_settings(&server)?, &conf)?;
+            (
+                CommandLine::new(&patroni.server.command_line, &[]),
+                patroni.plan_standby(&args.node, &cluster.leader, &mut conf)?,
+            )
+        }
+        None => (standby_command_line(args, &dir, &server, &conf)?, Vec::new()),
+    };
     if origin == FilesOrigin::Leader {
         steps = plan::with_leaders_configuration(steps);
     }
@@ -272,7 +293,35 @@ fn join(args: &Add, local: LocalNode, magic: Magic, cluster: JoinedCluster) -> R
         findings.report()?;
     }
     let secrets = Secrets { cluster: magic.cluster, authority, password: magic.password };
-    carry_out(args, Prepared { server, node, conf, secrets, leader: cluster.leader, origin }, &steps, by_hand)
+    carry_out(
+        args,
+        Prepared { server, node, conf, secrets, leader: cluster.leader, origin, command_line, additions },
+        &steps,
+        by_hand,
+    )
+}
+
+/// Options that would override biha's settings are omitted if bihactl restarts the standby, and cause a warning otherwise.
+fn standby_command_line(
+    args: &Add,
+    dir: &DataDir,
+    server: &LocalServer,
+    conf: &BihaConf,
+) -> Result<CommandLine> {
+    if !args.convert_standby || args.is_restored {
+        return Ok(CommandLine::default());
+    }
+    let starter = match shared::starter(
+        dir,
+        server,
+        shared::finish_existing(dir, args.node.start, args.no_restart).0,
+    ) {
+        Starter::Others => Starter::Unknown,
+        starter => starter,
+    };
+    let mut findings = Findings::default();
+    let command_line = shared::command_line(&mut findings, &last_command_line(&dir.path), conf, starter);
+    findings.report().map(|()| command_line)
 }
 
 /// Where the node's postgresql.conf, pg_hba.conf and pg_ident.conf come from.
@@ -305,6 +354,9 @@ fn steps(
     cluster: &JoinedCluster,
     id: NodeId,
 ) -> Result<(Vec<Step>, Option<String>)> {
+    if args.from_patroni.is_some() {
+        return Ok((plan::convert_standby(Finish::Restart), None));
+    }
     if args.convert_standby {
         let (finish, by_hand) = shared::finish_existing(dir, args.node.start, args.no_restart);
         return Ok((plan::convert_standby(finish), by_hand));
@@ -405,12 +457,14 @@ struct Prepared {
     secrets: Secrets,
     leader: Leader,
     origin: FilesOrigin,
+    command_line: CommandLine,
+    additions: Vec<Addition>,
 }
 
 fn carry_out(args: &Add, prepared: Prepared, steps: &[Step], by_hand: Option<String>) -> Result<()> {
-    let Prepared { server, node, conf, secrets, leader, origin } = prepared;
+    let Prepared { server, node, conf, secrets, leader, origin, command_line, additions } = prepared;
     let cluster = secrets.cluster;
-    let old_slot = match args.convert_standby {
+    let old_slot = match args.convert_standby && args.from_patroni.is_none() {
         true => server.setting("primary_slot_name")?,
         false => String::new(),
     };
@@ -427,7 +481,8 @@ fn carry_out(args: &Add, prepared: Prepared, steps: &[Step], by_hand: Option<Str
         leader: Some(leader),
         keep_copies: args.convert_standby,
         by_run: args.node.by_run,
-        command_line: CommandLine::default(),
+        command_line,
+        additions,
         timeout: shared::timeout(&args.node),
         undo: Undo::default(),
         private: Rc::new(RefCell::new(None)),

@@ -1,0 +1,229 @@
+//! `--from-patroni`: takes a running server over from a paused Patroni.
+//!
+//! Patroni answers the load balancer's checks until all checks and all slow steps are done. Then it is stopped, and one restart later
+//! biha answers on the same port. A load balancer does not notice a gap that is shorter than its limit of failed checks.
+
+mod config;
+mod daemon;
+mod primary;
+mod resumption;
+mod slots;
+mod standby;
+mod takeover;
+mod translation;
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use anyhow::{Context, Result, anyhow};
+
+use self::config::{Config, is_on, text};
+use self::daemon::Daemon;
+pub use self::resumption::resume;
+use self::slots::Slot;
+use super::options::NodeOptions;
+use crate::checks::{self, Findings, configuration};
+use crate::conf::{BihaConf, RULE_FILES, remove_hba};
+use crate::datadir::{DataDir, Running};
+use crate::outcome::refused;
+use crate::sql::{Client, Login, RunningServer, hba_mistakes, running_server, superuser_session};
+use crate::{files, report, steps, ui};
+
+/// A member of a Patroni cluster on this machine.
+pub struct Patroni {
+    config: Config,
+    /// `None` if Patroni has been stopped already.
+    daemon: Option<Daemon>,
+    /// The superuser's login.
+    pub login: Login,
+    pub server: RunningServer,
+    name: String,
+    slots: Vec<Slot>,
+    /// The settings in the postgresql.conf that Patroni has written.
+    written: BihaConf,
+    /// The paths of [`RULE_FILES`].
+    rule_files: Vec<(&'static str, PathBuf)>,
+}
+
+impl Patroni {
+    /// Reads and checks everything, and completes the options with Patroni's values. `conninfo` overrides parts of Patroni's login.
+    pub fn inspect(path: &Path, node: &mut NodeOptions, conninfo: Option<&str>) -> Result<Rc<Patroni>> {
+        let mut findings = Findings::default();
+        checks::user(&mut findings, &node.pgdata);
+        findings.report()?;
+        let dir = DataDir::probe(&node.pgdata)?;
+        let Some(running) = &dir.running else {
+            return Err(refused(format!(
+                "no server runs in \"{}\"\nHINT:  Give Patroni's data_dir with -D, and let Patroni start the server.",
+                dir.path.display()
+            )));
+        };
+        let daemon = Daemon::find(path);
+        let config = Config::read(
+            path,
+            daemon.as_ref().map_or(&BTreeMap::new(), |daemon| &daemon.environment),
+            &dir.path,
+        )?;
+        check_directory(&config, daemon.as_ref(), &dir)?;
+        let login = superuser(&config, running, conninfo)?;
+        let mut session = superuser_session(&login).context("could not log in as Patroni's superuser")?;
+        let server = running_server(&mut session)?;
+        if fs::canonicalize(&server.data_directory).ok() != fs::canonicalize(&dir.path).ok() {
+            return Err(refused(format!(
+                "\"{}\" is not a superuser of the server in \"{}\"",
+                login.user,
+                dir.path.display()
+            )));
+        }
+        let paths =
+            session.query_one("SELECT current_setting('hba_file'), current_setting('ident_file')", &[])?;
+        let patroni = Patroni {
+            name: text(&config.local["name"]).context("Patroni's configuration has no name")?,
+            slots: slots::managed(&mut session, &config)?,
+            written: BihaConf::parse(&files::read_text(&server.config_file)?.unwrap_or_default()),
+            rule_files: RULE_FILES
+                .into_iter()
+                .zip(0..)
+                .map(|(file, column): (_, usize)| (file, paths.get::<_, &str>(column).into()))
+                .collect(),
+            config,
+            daemon,
+            login,
+            server,
+        };
+        patroni.check(&mut findings, &mut session, node.dry_run)?;
+        findings.report()?;
+        patroni.complete(node)?;
+        Ok(Rc::new(patroni))
+    }
+
+    fn check(&self, findings: &mut Findings, session: &mut Client, is_dry_run: bool) -> Result<()> {
+        let Config { local, dynamic, first_file } = &self.config;
+        if !is_on(&dynamic["pause"]) {
+            let note = if is_dry_run { Findings::warn } else { Findings::error };
+            note(
+                findings,
+                "Patroni is not paused, and would take the conversion for a failure",
+                "Run: patronictl pause --wait",
+            );
+        }
+        for (key, value) in [("standby_cluster", &dynamic["standby_cluster"]), ("citus", &local["citus"])] {
+            if config::entries(value).next().is_some() {
+                findings.error(
+                    format!("Patroni's {key} has no equivalent, so this cluster cannot be converted"),
+                    "",
+                );
+            }
+        }
+        let sessions =
+            "SELECT FROM pg_stat_activity WHERE application_name IN ('Patroni', 'Patroni heartbeat') LIMIT 1";
+        match &self.daemon {
+            Some(daemon) => daemon.check(findings),
+            None if session.query_opt(sessions, &[])?.is_some() => findings.error(
+                "Patroni manages this server, but no Patroni process of this user runs with that configuration",
+                "Give --from-patroni the file or directory on Patroni's command line.",
+            ),
+            None => {}
+        }
+        let hba_file = &self.rule_files[0].1;
+        configuration::can_be_edited(findings, &[first_file, &self.server.config_file, hba_file]);
+        configuration::hba(findings, hba_file, &hba_mistakes(session)?);
+        Ok(())
+    }
+
+    fn complete(&self, node: &mut NodeOptions) -> Result<()> {
+        let listen = text(&self.config.local["restapi"]["listen"])
+            .context("Patroni's configuration has no restapi.listen")?;
+        let listen = match listen.rsplit_once(':') {
+            Some(("", port)) => format!("*:{port}"),
+            Some((host, port)) if host.contains(':') && !host.starts_with('[') => format!("[{host}]:{port}"),
+            _ => listen,
+        };
+        let address: biha_io::ListenAddress =
+            listen.parse().map_err(|why| anyhow!("Patroni's restapi.listen {why}"))?;
+        node.inherited_http_port = self.daemon.as_ref().map(|_| address.port);
+        node.http_listen.get_or_insert(address);
+        if let Some(addresses) = self.written.get("listen_addresses").filter(|_| node.listen_addresses == "*")
+        {
+            node.listen_addresses = addresses.to_owned();
+        }
+        if !self.server.config_file.starts_with(&self.server.data_directory) {
+            node.config_file = Some(self.server.config_file.clone());
+        }
+        node.priority = node.priority.or(self.config.election_delay());
+        Ok(())
+    }
+
+    /// Prints what is carried over, beginning with `carried`, and what is not.
+    fn announce(&self, mut carried: Vec<String>, node: &NodeOptions, conf: &BihaConf) {
+        let settings = ["biha.http_listen", "biha.http_ssl", "listen_addresses", "biha.tags"];
+        carried.extend(settings.iter().filter_map(|name| Some(format!("{name} = '{}'", conf.get(name)?))));
+        carried.extend(
+            node.priority
+                .map(|delay| format!("priority {delay} (a delay in ms, so the lowest value is preferred)")),
+        );
+        let own = Vec::from_iter(self.own_parameters().into_keys());
+        carried.extend((!own.is_empty()).then(|| format!("this node's parameters: {}", own.join(", "))));
+        let lost = self.config.without_equivalent();
+        // The standard output of a real conversion is reserved for the magic string.
+        let print = if node.dry_run { ui::result } else { ui::say };
+        for (heading, field, lines) in [
+            ("carried over from Patroni", "carried_over", carried),
+            ("without an equivalent", "without_equivalent", lost),
+        ] {
+            if !lines.is_empty() {
+                print(&format!("{heading}:\n  {}", lines.join("\n  ")));
+            }
+            report::set(field, lines);
+        }
+    }
+
+    /// The parameters that the node's own file sets. Patroni ignores such values for the options of its command line.
+    fn own_parameters(&self) -> BTreeMap<String, String> {
+        let names = translation::parameters_in(&self.config.local).into_keys();
+        let names = names.filter(|name| {
+            name != "wal_keep_size" && self.server.command_line.iter().all(|(option, _)| option != name)
+        });
+        names.filter_map(|name| Some((name.clone(), self.written.get(&name)?.to_owned()))).collect()
+    }
+}
+
+/// The file of another Patroni on this machine must not get that process stopped.
+fn check_directory(config: &Config, daemon: Option<&Daemon>, dir: &DataDir) -> Result<()> {
+    let named = text(&config.local["postgresql"]["data_dir"]).unwrap_or_default();
+    let path = daemon.map_or(Path::new(""), |daemon| &daemon.working_directory).join(&named);
+    match fs::canonicalize(path).ok() == fs::canonicalize(&dir.path).ok() {
+        true => Ok(()),
+        false => Err(refused(format!(
+            "Patroni's postgresql.data_dir is \"{named}\", not \"{}\"\nHINT:  Correct -D or --from-patroni.",
+            dir.path.display()
+        ))),
+    }
+}
+
+/// Patroni connects over TCP by default, so pg_hba.conf may have no rule for the socket.
+fn superuser(config: &Config, running: &Running, conninfo: Option<&str>) -> Result<Login> {
+    let credentials = &config.local["postgresql"]["authentication"]["superuser"];
+    let mut login = steps::local_login(running, text(&credentials["username"]).as_deref());
+    login.password = text(&credentials["password"]);
+    login.hosts.extend([
+        Running { socket_dir: String::new(), ..running.clone() }.address(),
+        ("localhost".to_owned(), running.port),
+    ]);
+    login.hosts.dedup();
+    let login = Login::parse(conninfo.unwrap_or_default(), &login)?;
+    // Each later session would log the same refusals again.
+    let admitted = login
+        .hosts
+        .iter()
+        .map(|(host, port)| login.at(host, *port))
+        .find(|login| superuser_session(login).is_ok());
+    Ok(admitted.unwrap_or(login))
+}
+
+/// The content of a file with rules, without the members' rules that an interrupted conversion may have added.
+fn rules_in(file: &Path) -> Result<String> {
+    Ok(String::from_utf8_lossy(&remove_hba(&files::read(file)?.unwrap_or_default())).into_owned())
+}

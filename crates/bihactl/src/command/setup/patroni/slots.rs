@@ -1,0 +1,93 @@
+//! Patroni's replication slots. Patroni drops every slot that is not permanent, ignored or a member's.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use postgres::error::SqlState;
+use serde_json::Value;
+
+use super::config::{Config, entries, is_on, text};
+use crate::interrupt;
+use crate::sql::Client;
+
+/// How long the WAL sender of a standby that has restarted may keep its slot.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub struct Slot {
+    pub name: String,
+    pub is_logical: bool,
+    pub is_active: bool,
+    pub is_permanent: bool,
+}
+
+/// The slots of a server that Patroni manages.
+pub fn managed(session: &mut Client, config: &Config) -> Result<Vec<Slot>> {
+    if config.dynamic["postgresql"].get("use_slots").is_some_and(|value| !is_on(value)) {
+        return Ok(Vec::new());
+    }
+    // PostgreSQL 17 manages synchronized slots itself.
+    let query = "SELECT slot_name::text AS name, slot_type AS type, database::text, plugin::text, active FROM pg_replication_slots s \
+                 WHERE NOT temporary AND to_jsonb(s) ->> 'synced' IS DISTINCT FROM 'true' ORDER BY 1";
+    let mut slots = Vec::new();
+    for row in session.query(query, &[])? {
+        let matches = |pattern: &Value| {
+            entries(pattern).all(|(key, value)| {
+                value.is_null()
+                    || row
+                        .try_get::<_, Option<String>>(key.as_str())
+                        .ok()
+                        .is_none_or(|found| found == text(value))
+            })
+        };
+        if !config.dynamic["ignore_slots"].as_array().is_some_and(|patterns| patterns.iter().any(matches)) {
+            let name: String = row.get("name");
+            let is_permanent = config.dynamic["slots"].get(&name).is_some();
+            slots.push(Slot {
+                name,
+                is_logical: row.get::<_, &str>("type") == "logical",
+                is_active: row.get("active"),
+                is_permanent,
+            });
+        }
+    }
+    Ok(slots)
+}
+
+/// The name of a member's slot.
+pub fn of_member(member: &str) -> String {
+    let spell = |character: char| match character {
+        'a'..='z' | '0'..='9' => character.to_string(),
+        '_' | '-' | '.' => "_".to_owned(),
+        other => format!("u{:04}", u32::from(other)),
+    };
+    format!("{:.63}", member.to_lowercase().chars().map(spell).collect::<String>())
+}
+
+/// Drops a slot if it exists.
+pub fn drop_slot(session: &mut Client, name: &str) -> Result<()> {
+    let start = Instant::now();
+    loop {
+        match session.execute(
+            "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1",
+            &[&name],
+        ) {
+            Err(error)
+                if error.code() == Some(&SqlState::OBJECT_IN_USE) && start.elapsed() < RELEASE_TIMEOUT =>
+            {
+                interrupt::pause(Duration::from_millis(100))?
+            }
+            // biha may have dropped its copy at the same time.
+            Err(error) if error.code() != Some(&SqlState::UNDEFINED_OBJECT) => return Err(error.into()),
+            _ => return Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_members_slot_is_named_as_by_patroni() {
+        assert_eq!(super::of_member("DB-1.east:ä"), "db_1_eastu0058u0228");
+        assert_eq!(super::of_member(&"a".repeat(70)).len(), 63);
+    }
+}

@@ -1,0 +1,225 @@
+//! What Patroni's keys mean in biha. These functions change nothing.
+
+use std::collections::BTreeMap;
+
+use biha_core::parameters::{CONNECTION_TYPES, exclusion};
+use serde_json::Value;
+
+use super::config::{Config, entries, integer, is_on, text};
+use crate::conf::{BihaConf, Parameters, Role, rule_lines};
+
+/// The election delay in ms for `failover_priority: 1`, Patroni's default. Higher priorities get a fraction of it.
+pub const DEFAULT_DELAY: i32 = 1000;
+
+/// The keys that are carried over, or that concern only Patroni itself. A key covers those below it.
+const HANDLED: &str = "name scope namespace bootstrap log ctl etcd etcd3 consul zookeeper exhibitor raft kubernetes thread_pool_size thread_stack_size \
+    pause failsafe_mode max_timelines_history member_slots_ttl slots ignore_slots synchronous_mode synchronous_mode_strict synchronous_node_count \
+    restapi.listen restapi.connect_address restapi.keyfile postgresql.listen postgresql.connect_address postgresql.data_dir postgresql.config_dir \
+    postgresql.bin_dir postgresql.pgpass postgresql.authentication postgresql.custom_conf postgresql.parameters postgresql.pg_hba postgresql.pg_ident \
+    postgresql.recovery_conf postgresql.use_slots postgresql.use_unix_socket postgresql.use_unix_socket_repl postgresql.use_pg_rewind \
+    postgresql.remove_data_directory_on_rewind_failure postgresql.remove_data_directory_on_diverged_timelines tags.nofailover tags.failover_priority";
+
+/// What to use in place of a key that is not carried over.
+fn advice(key: &str) -> Option<&'static str> {
+    Some(match key {
+        "ttl" | "loop_wait" | "retry_timeout" => {
+            "the election timeout is 2 s; see biha.set_heartbeat_max_lost()"
+        }
+        "maximum_lag_on_failover" => {
+            "the most advanced node is elected; biha.set_max_loss() bounds the loss by making commits wait"
+        }
+        "postgresql.callbacks" | "postgresql.before_stop" => {
+            "THE SCRIPTS NO LONGER RUN; see biha.event_command"
+        }
+        "postgresql.pre_promote" => "THE SCRIPT NO LONGER RUNS; see biha.fence_command",
+        "postgresql.create_replica_methods" => "see \"bihactl add --from-backup\"",
+        "watchdog" => "biha fences a leader without a device",
+        "restapi.authentication" | "restapi.allowlist" => {
+            "administrative requests are refused unless you turn biha.http_admin on"
+        }
+        "restapi.certfile" => "HTTPS uses the certificate in ssl_cert_file, or else biha's own",
+        "restapi.verify_client" => "status and metrics are served without a client certificate",
+        "tags.nosync" | "tags.sync_priority" => {
+            "any follower with a vote may confirm commits; see biha.set_can_vote()"
+        }
+        "tags.replicatefrom" | "tags.nostream" => "biha chooses each node's WAL source; see --site",
+        "tags.clonefrom" => "biha clones a follower whenever it can",
+        _ => return None,
+    })
+}
+
+/// Synchronous replication.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Synchronous {
+    pub standbys: i32,
+    pub is_strict: bool,
+}
+
+impl Config {
+    /// A line for each key that is set and not carried over. Values are omitted, because they may be secret.
+    pub fn without_equivalent(&self) -> Vec<String> {
+        let mut keys = BTreeMap::new();
+        for (key, value) in entries(&self.dynamic).chain(entries(&self.local)) {
+            match key.as_str() {
+                "postgresql" | "restapi" | "tags" => {
+                    keys.extend(entries(value).map(|(inner, value)| (format!("{key}.{inner}"), value)))
+                }
+                _ => drop(keys.insert(key.clone(), value)),
+            }
+        }
+        for (name, _) in self.labels() {
+            keys.remove(&format!("tags.{name}"));
+        }
+        keys.retain(|key, value| {
+            !value.is_null() && **value != false && !HANDLED.split_whitespace().any(|handled| handled == key)
+        });
+        keys.into_keys()
+            .map(|key| advice(&key).map_or_else(|| key.clone(), |advice| format!("{key}: {advice}")))
+            .collect()
+    }
+
+    /// The tags for `biha.tags`.
+    pub fn labels(&self) -> Vec<(&str, String)> {
+        let is_label = |name: &str| {
+            !["nofailover", "failover_priority"].contains(&name) && advice(&format!("tags.{name}")).is_none()
+        };
+        let tags =
+            entries(&self.local["tags"]).filter_map(|(name, value)| Some((name.as_str(), text(value)?)));
+        tags.filter(|(name, value)| is_label(name) && !name.contains([',', '=']) && !value.contains(','))
+            .collect()
+    }
+
+    pub fn can_lead(&self) -> bool {
+        match self.tag("nofailover") {
+            Value::Null => integer(self.tag("failover_priority")).is_none_or(|priority| priority > 0),
+            value => !is_on(value),
+        }
+    }
+
+    /// The node's priority in biha, if Patroni prefers it to nodes without a tag.
+    pub fn election_delay(&self) -> Option<i32> {
+        integer(self.tag("failover_priority"))
+            .filter(|priority| *priority > 1)
+            .map(|priority| DEFAULT_DELAY / priority)
+    }
+
+    pub fn synchronous(&self) -> Option<Synchronous> {
+        let mode = &self.dynamic["synchronous_mode"];
+        if is_on(mode) || text(mode).is_some_and(|mode| mode.eq_ignore_ascii_case("quorum")) {
+            let standbys = integer(&self.dynamic["synchronous_node_count"]).unwrap_or(1).max(1);
+            return Some(Synchronous {
+                standbys,
+                is_strict: is_on(&self.dynamic["synchronous_mode_strict"]),
+            });
+        }
+        // Without synchronous mode, Patroni leaves the parameter to the administrator.
+        let names = [&self.local, &self.dynamic]
+            .into_iter()
+            .find_map(|section| parameters_in(section).remove("synchronous_standby_names"))?;
+        let count =
+            names.split_once('(').and_then(|(head, _)| head.split_whitespace().next_back()?.parse().ok());
+        (!names.trim().is_empty()).then(|| Synchronous { standbys: count.unwrap_or(1), is_strict: true })
+    }
+
+    /// The dynamic parameters as cluster parameters. `written` are the values that Patroni has validated and put into postgresql.conf,
+    /// and `own` those of them that come from the node's file.
+    pub fn cluster_parameters(
+        &self,
+        written: &BihaConf,
+        own: &BTreeMap<String, String>,
+        node: &BihaConf,
+    ) -> Parameters {
+        let mut parameters = Parameters::default();
+        for (name, dynamic) in parameters_in(&self.dynamic) {
+            let value =
+                written.get(&name).map(|value| if own.contains_key(&name) { &dynamic } else { value });
+            if let Some(value) =
+                value.filter(|value| exclusion(&name).is_none() && !value.contains(['\n', '\r']))
+            {
+                parameters.set(Role::All, &name, &node.reconcile(&name, value));
+            }
+        }
+        if let Some(scope) = text(&self.local["scope"]) {
+            parameters.set(Role::All, "biha.cluster_name", &scope);
+        }
+        parameters
+    }
+
+    /// Does this content of `pg_hba` or `pg_ident` come from the dynamic configuration?
+    pub fn has_dynamic_rules(&self, file: &str, content: &str) -> bool {
+        let lines: Vec<String> =
+            self.dynamic["postgresql"][file].as_array().into_iter().flatten().filter_map(text).collect();
+        split_rules(file, &lines.join("\n")) == split_rules(file, content)
+    }
+}
+
+/// The scalar values under `postgresql.parameters`, by name in lower case.
+pub fn parameters_in(section: &Value) -> BTreeMap<String, String> {
+    entries(&section["postgresql"]["parameters"])
+        .filter_map(|(name, value)| Some((name.to_ascii_lowercase(), text(value)?)))
+        .collect()
+}
+
+/// Splits a file into cluster rules and `local` rules, which match disjoint connections. `None` if it has any other line.
+pub fn split_rules(file: &str, content: &str) -> Option<(Vec<String>, Vec<String>)> {
+    let first = |rule: &String| rule.split_whitespace().next().unwrap_or_default().to_owned();
+    let (local, shared): (Vec<_>, Vec<_>) =
+        rule_lines(content).into_iter().partition(|rule| file == "pg_hba" && first(rule) == "local");
+    let fits = |rule: &String| match file {
+        "pg_hba" => {
+            CONNECTION_TYPES.contains(&first(rule).as_str()) && !rule.contains(biha_io::passfile::MEMBER_ROLE)
+        }
+        _ => !first(rule).starts_with("include"),
+    };
+    (shared.iter().all(fits) && !content.lines().any(|line| line.ends_with('\\'))).then_some((shared, local))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn every_form_of_synchronous_replication_is_recognized() {
+        let names = |names: &str| json!({"postgresql": {"parameters": {"Synchronous_Standby_Names": names}}});
+        for (dynamic, expected) in [
+            (json!({"synchronous_mode": "off", "synchronous_mode_strict": true}), None),
+            (json!({"synchronous_mode": true}), Some((1, false))),
+            (
+                json!({"synchronous_mode": "quorum", "synchronous_node_count": "2", "synchronous_mode_strict": "on"}),
+                Some((2, true)),
+            ),
+            (names("ANY 2 (a, b, c)"), Some((2, true))),
+            (names("*"), Some((1, true))),
+            (names(""), None),
+        ] {
+            let found = Config { dynamic, ..Config::default() }.synchronous();
+            assert_eq!(found.map(|mode| (mode.standbys, mode.is_strict)), expected);
+        }
+    }
+
+    #[test]
+    fn no_key_is_dropped_silently() {
+        let local = json!({"name": "a", "future": 1, "tags": {"zone": "x", "list": "a,b", "nosync": true, "clonefrom": false}});
+        let config = Config {
+            local,
+            dynamic: json!({"postgresql": {"callbacks": {"on_stop": "secret"}}}),
+            ..Config::default()
+        };
+        let lines = config.without_equivalent();
+        let keys: Vec<_> = lines.iter().filter_map(|line| line.split(':').next()).collect();
+        assert_eq!(keys, ["future", "postgresql.callbacks", "tags.list", "tags.nosync"]);
+        assert_eq!(config.labels(), [("zone", "x".to_owned())]);
+    }
+
+    #[test]
+    fn rules_are_moved_only_if_their_order_is_kept() {
+        assert_eq!(
+            split_rules("pg_hba", "# a\nlocal a\nhost b\n"),
+            Some((vec!["host b".into()], vec!["local a".into()]))
+        );
+        assert_eq!(split_rules("pg_hba", "include a\nhost b\n"), None);
+        assert_eq!(split_rules("pg_hba", "local \\\nhost all peer\n"), None);
+    }
+}

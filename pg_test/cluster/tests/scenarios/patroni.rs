@@ -1,0 +1,227 @@
+//! The commands of docs/patroni-migration.md, with a real Patroni. `make test-patroni` runs these scenarios.
+
+mod deployment;
+
+use std::fs;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use biha_cluster_tests::cluster::{Builder, Cluster, Replication};
+use biha_cluster_tests::entry_points::{HAPROXY, local};
+use biha_cluster_tests::http;
+use biha_cluster_tests::network::Network;
+use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
+use biha_cluster_tests::run::{both_streams, output};
+use biha_cluster_tests::scenario::{Figures, run};
+use biha_cluster_tests::tools::Running;
+use biha_cluster_tests::wait::{judges_times, wait_for, wait_until};
+
+use self::deployment::{Deployment, file_of, wait_check};
+use crate::common::{LONG_ENOUGH, fault_lines, make_leader};
+use crate::manual;
+
+const PAGE: &str = include_str!("../../../../docs/patroni-migration.md");
+const STRICT: &str = "synchronous_mode: true, synchronous_mode_strict: true";
+/// How long an operator takes for a command where times are judged. Patroni's leader key expires meanwhile.
+const TYPING: Duration = Duration::from_secs(60);
+
+fn hosts() -> Builder {
+    Cluster::builder().network(Network::Namespaces).nodes(0)
+}
+
+/// Writes through HAProxy during the work, requires every acknowledged row on every node, and returns the longest pause.
+fn under_load(cluster: &Cluster, work: impl FnOnce(&Oracle) -> Result<()>) -> Result<Duration> {
+    let oracle =
+        Oracle::start(cluster, Load { hosts: vec![local(HAPROXY)], rate: Some(20), ..Load::default() })?;
+    let start = Instant::now();
+    work(&oracle)?;
+    oracle.wait_acks(5, LONG_ENOUGH)?;
+    let record = oracle.stop()?;
+    cluster.wait_caught_up(LONG_ENOUGH)?;
+    cluster.nodes().iter().try_for_each(|node| record.judge(&rows_of(node)?).expect_nothing_lost())?;
+    Ok(record.outage(start))
+}
+
+/// Acts as the consumers of the permanent slots until all copies are usable.
+fn consume_slots(cluster: &Cluster) -> Result<()> {
+    let advance = "CHECKPOINT; SELECT pg_replication_slot_advance(name, pg_current_wal_lsn()) FROM unnest('{backup,events}'::name[]) name";
+    wait_until("usable copies of the slots", LONG_ENOUGH, || {
+        cluster.node(1).query(advance)?;
+        let ready = "SELECT count(*) FROM biha.kept_slots() WHERE ready";
+        cluster
+            .nodes()
+            .iter()
+            .try_for_each(|node| node.wait_biha_value("the copies", ready, "2", Duration::from_secs(2)))
+    })
+}
+
+fn migrate(cluster: &mut Cluster, patroni: &mut Deployment, figures: &mut Figures) -> Result<()> {
+    let pause = under_load(cluster, |oracle| {
+        for (id, command) in manual::commands(PAGE, "## Converting the cluster") {
+            if command.starts_with("bihactl status") {
+                consume_slots(cluster)?;
+            }
+            let said = patroni.type_command(cluster, id, &command)?;
+            ensure!(!said.contains("never-printed"), "a password is printed");
+            if command.contains("--dry-run") {
+                ensure!(
+                    said.contains("postgresql.callbacks") && !cluster.node(1).data.join("pg_biha").exists()
+                );
+            } else if judges_times() && command.contains("patroni") {
+                sleep(TYPING);
+            }
+            oracle.wait_acks(5, LONG_ENOUGH)?;
+        }
+        Ok(())
+    })?;
+    figures.time("longest pause", pause);
+    ensure!(pause <= Duration::from_secs(3) || !judges_times(), "writes have paused for {pause:?}");
+    expect_converted(cluster, patroni)
+}
+
+fn expect_converted(cluster: &mut Cluster, patroni: &mut Deployment) -> Result<()> {
+    cluster.builder.replication = Replication::Biha;
+    consume_slots(cluster)?;
+    let leader = cluster.settle()?;
+    let slots = "SELECT string_agg(slot_name, ' ' ORDER BY slot_name) FROM pg_replication_slots WHERE slot_name !~ '^biha_node_'";
+    for (node, work_mem) in cluster.nodes().iter().zip(["5MB", "5MB", "9MB"]) {
+        node.wait_value("the cluster parameters", "SHOW biha.cluster_name", "shop", LONG_ENOUGH)?;
+        node.wait_value("only the permanent slots", slots, "backup events", LONG_ENOUGH)?;
+        for (query, wanted) in [
+            ("SHOW work_mem", work_mem),
+            ("SHOW max_connections", "120"),
+            ("SHOW shared_preload_libraries", "biha, pg_stat_statements"),
+            ("SELECT count(*) FROM pg_settings WHERE source = 'command line' OR pending_restart", "0"),
+            ("SELECT count(*) FROM pg_hba_file_rules WHERE user_name = '{replicator}'", "1"),
+        ] {
+            ensure!(node.value(query)? == wanted, "node {}: {query}: {}", node.id, node.value(query)?);
+        }
+    }
+    let members = leader.biha_value("SELECT string_agg(CASE WHEN can_be_leader THEN priority::text ELSE 'never' END, ' ' ORDER BY id) FROM biha.config()")?;
+    ensure!(members == "1000 500 never", "{members}");
+    wait_check(cluster.node(2), "/replica?tag_zone=east")?;
+    ensure!(
+        http::status(cluster.node(2), "/replica?tag_zone=west")? == 503
+            && http::status(cluster.node(3), "/replica")? == 503
+    );
+
+    let before = fs::read(leader.data.join("postgresql.conf"))?;
+    patroni.start_patroni(cluster, leader)?;
+    wait_for("every Patroni to have exited", LONG_ENOUGH, || {
+        patroni.patronis.values_mut().all(|process| matches!(process.0.try_wait(), Ok(Some(_))))
+    })?;
+    ensure!(
+        fs::read(leader.data.join("postgresql.conf"))? == before,
+        "Patroni has changed a member's configuration"
+    );
+    Ok(())
+}
+
+fn expect_standbys(cluster: &Cluster, wanted: &str) -> Result<()> {
+    let found = cluster.leader()?.value(
+        "SELECT current_setting('biha.sync_standbys') || ' ' || current_setting('biha.sync_standbys_min')",
+    )?;
+    ensure!(found == wanted, "sync_standbys and sync_standbys_min are {found}");
+    Ok(())
+}
+
+#[test]
+fn an_asynchronous_cluster_is_converted_and_fails_over() {
+    run(test_name!(), hosts(), &fault_lines(), |cluster, figures| {
+        let mut patroni = Deployment::start(cluster, "")?;
+        migrate(cluster, &mut patroni, figures)?;
+        expect_standbys(cluster, "0 -1")?;
+        let oracle =
+            Oracle::start(cluster, Load { hosts: vec![local(HAPROXY)], rate: Some(20), ..Load::default() })?;
+        cluster.node(1).kill_all()?;
+        let next = cluster.wait_leader_other_than(1, LONG_ENOUGH)?;
+        oracle.wait_acks(20, LONG_ENOUGH)?;
+        ensure!(
+            next.id == 2
+                && next.value("SELECT count(*) > 0 FROM pg_logical_slot_peek_changes('events', NULL, 1)")?
+                    == "t"
+        );
+        oracle.stop()?.judge(&rows_of(next)?).expect_replicated_kept()
+    });
+}
+
+#[test]
+fn a_synchronous_cluster_is_converted_and_returns_to_patroni() {
+    run(test_name!(), hosts(), &fault_lines(), |cluster, figures| {
+        let mut patroni = Deployment::start(cluster, STRICT)?;
+        migrate(cluster, &mut patroni, figures)?;
+        expect_standbys(cluster, "1 -1")?;
+        make_leader(cluster, 2)?;
+        make_leader(cluster, 1)?;
+
+        let mut commands = manual::commands(PAGE, "## Returning to Patroni");
+        let of_third = |(id, command): &(u32, String)| *id == 3 || command.ends_with("--id 3");
+        let repeated: Vec<_> = commands
+            .iter()
+            .filter(|line| of_third(line))
+            .map(|(id, command)| ((*id).min(2), command.replace("--id 3", "--id 2")))
+            .collect();
+        let end = commands.iter().rposition(of_third).context("no commands for db3")? + 1;
+        commands.splice(end..end, repeated);
+        cluster.builder.replication = Replication::Plain;
+        let pause = under_load(cluster, |oracle| {
+            commands.iter().try_for_each(|(id, command)| {
+                patroni.type_command(cluster, *id, command).and_then(|_| oracle.wait_acks(5, LONG_ENOUGH))
+            })
+        })?;
+        figures.time("on the way back", pause);
+        wait_check(cluster.node(2), "/sync")?;
+        patroni.type_command(
+            cluster,
+            1,
+            "patronictl -c /etc/patroni.yml switchover --candidate db2 --force",
+        )?;
+        wait_check(cluster.node(2), "/primary")
+    });
+}
+
+#[test]
+fn a_refused_conversion_changes_nothing_and_a_killed_conversion_is_finished() {
+    run(test_name!(), hosts(), &fault_lines(), |cluster, _| {
+        let mut patroni = Deployment::start(cluster, "synchronous_mode: quorum, synchronous_node_count: 2")?;
+        let commands = manual::commands(PAGE, "## Converting the cluster");
+        let (pause, conversions) = (&commands[1].1, &commands[2..5]);
+        let (own, copy) = (file_of(cluster.node(1)), cluster.directory.join("copy.yml"));
+        fs::copy(&own, &copy)?;
+        for (file, reason) in
+            [(&own, "not paused"), (&copy, "no Patroni process"), (&file_of(cluster.node(2)), "data_dir")]
+        {
+            let result = output(&mut patroni.shell(
+                cluster,
+                1,
+                &conversions[0].1.replace("/etc/patroni.yml", &file.to_string_lossy()),
+            ))?;
+            ensure!(
+                result.status.code() == Some(1) && both_streams(&result).contains(reason),
+                "{}",
+                both_streams(&result)
+            );
+        }
+        ensure!(fs::read(&own)? == fs::read(&copy)? && http::status(cluster.node(1), "/primary")? == 200);
+        patroni.type_command(cluster, 1, pause)?;
+        under_load(cluster, |_| {
+            for ((id, command), moment) in
+                conversions.iter().zip(["/pg_biha\"", "checking the configuration", "waiting until node"])
+            {
+                let log = cluster.directory.join(format!("killed{id}.out"));
+                let killed =
+                    Running::start(&mut patroni.shell(cluster, *id, &format!("exec {command}")), &log)?;
+                wait_for(moment, LONG_ENOUGH, || {
+                    fs::read_to_string(&log).is_ok_and(|said| said.contains(moment))
+                })?;
+                drop(killed);
+                // The first command may have finished before the signal arrived.
+                patroni.type_command(cluster, *id, &format!("{command} --if-not-exists"))?;
+            }
+            Ok(())
+        })?;
+        expect_converted(cluster, &mut patroni)?;
+        expect_standbys(cluster, "2 0")
+    });
+}
