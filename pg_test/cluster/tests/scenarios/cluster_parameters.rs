@@ -265,6 +265,10 @@ fn client_rules_reach_all_nodes_and_lock_nobody_out() {
         let leader = cluster.leader()?;
         let follower = cluster.others(leader.id)[0];
         leader.query("CREATE ROLE admin LOGIN SUPERUSER")?;
+        // After its crash below, the follower accepts logins as of its last restartpoint.
+        leader.query("CHECKPOINT")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        follower.query("CHECKPOINT")?;
         let read =
             |node: &Node| ["pg_hba.conf", "pg_ident.conf"].map(|name| fs::read(node.data.join(name)).ok());
         let before = read(follower);
