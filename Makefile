@@ -327,7 +327,8 @@ install-library:
 JOBS    ?= $(shell expr 2 '*' $$(nproc))
 # Under root each scenario has a /dev/shm of its own, into which only a subdirectory can be mounted (scripts/isolated).
 SERVERDIR = $(if $(SUDO),$(TESTDIR),$(TESTDIR:/dev/shm=/dev/shm/biha))
-SERVERS  = BIHA_TEST_DIR=$(SERVERDIR) BIHA_RELEASES=$(RELEASES) $(CARGO) test $(CRATES) --test servers
+UPGRADE_BINDIR ?= $(or $(BIHA_CACHE),/var/cache/biha-test)/postgresql-18/bin
+SERVERS  = BIHA_TEST_DIR=$(SERVERDIR) BIHA_RELEASES=$(RELEASES) BIHA_UPGRADE_BINDIR=$(UPGRADE_BINDIR) $(CARGO) test $(CRATES) --test servers
 RUNNER   = --config 'target."cfg(all())".runner = [$(patsubst %,"%"$(comma),$(1))]'
 comma    = ,
 ORDINARY = --skip chaos:: --skip ansible:: --skip backup_tools:: --skip drivers:: --skip patroni:: --skip poolers::
@@ -359,7 +360,7 @@ test-upgrade: releases
 # Tests Debian's clusters under systemd, in a container. Where that is not possible, it says so.
 .PHONY: test-debian
 test-debian: install-for-tests
-	PG_CONFIG=$(PG_CONFIG) scripts/test-debian $(TARGET)/debug/bihactl
+	PG_CONFIG=$(PG_CONFIG) BIHA_UPGRADE_BINDIR=$(UPGRADE_BINDIR) scripts/test-debian $(TARGET)/debug/bihactl
 
 # Builds the Dockerfile, starts three containers with examples/compose.yaml, and stops, kills and loses them. Where that is not possible,
 # it says so. With PACKAGE=FILE.deb the image gets that package, and nothing is compiled.
@@ -413,12 +414,17 @@ test-patroni:
 	@PG_CONFIG=$(PG_CONFIG) scripts/deps patroni
 	$(MAKE) test-cluster FILTER=patroni::
 
-# Types docs/major-upgrade.md, from PostgreSQL 16 to 18, both of conda-forge.
+# Types docs/manual-major-upgrade.md, from PostgreSQL 16 to 18, both of conda-forge.
 .PHONY: test-major-upgrade
 test-major-upgrade:
 	DEPS=deps-servers scripts/with-pg 18 make install-library
 	BIHA_NEW_BINDIR=$(or $(BIHA_CACHE),/var/cache/biha-test)/postgresql-18/bin DEPS=deps-servers \
 	    scripts/with-pg 16 make test-cluster SCENARIO=major_upgrade::
+
+# Measures the pause of `bihactl upgrade` on a disk, with GIGABYTES (1) of data on each node. Nothing else should run beside it.
+.PHONY: bench-upgrade
+bench-upgrade: install-newest
+	$(MAKE) test-cluster BIHA_TEST_DIR=$(or $(TMPDIR),/tmp) SCENARIO="--ignored in_place_upgrade::"
 
 # Causes random faults of every kind on real servers. SEED= repeats a run, FAULTS= is their number, and PLANNED= is the number
 # of planned operations under lag.

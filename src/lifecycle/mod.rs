@@ -120,6 +120,13 @@ pub fn init() {
     };
     if !image.only_shows_a_setting() {
         server_lock::take();
+        if std::path::Path::new(biha_io::UPGRADE_LOCK).exists() {
+            return report(
+                PgLogLevel::FATAL,
+                "a major upgrade has stopped this node".into(),
+                Some("Repeat \"bihactl upgrade\" on this host, or add --rollback or --finish."),
+            );
+        }
         if resume::is_needed() {
             return resume::run(&image);
         }

@@ -24,4 +24,4 @@ pub use history::{History, HistoryFile};
 pub use listen::ListenAddress;
 pub use magic::{Magic, MagicError};
 pub use net::*;
-pub use statefiles::{Identity, LoadError, StateFiles};
+pub use statefiles::{Identity, LoadError, StateFiles, UPGRADE_LOCK};

@@ -10,6 +10,9 @@ use biha_core::{ClusterConfig, ClusterId, HardState, KnownWal, NodeId, WalMarks}
 
 use crate::durable_write;
 
+/// While this file exists in the data directory, a major upgrade keeps the server from starting.
+pub const UPGRADE_LOCK: &str = "pg_biha/upgrade.lock";
+
 /// No state file is larger than this, in bytes.
 const MAX_FILE: u64 = MAX_IMAGE_BODY as u64 + 1024;
 

@@ -11,8 +11,8 @@ use crate::command::operate::{
     acknowledge, drill, encryption, off, reclone, reload, repair, restart, rotate, service_mode, settings,
     switchover,
 };
-use crate::command::run;
 use crate::command::setup::{add, clone, init, rejoin, remove, restore};
+use crate::command::{run, upgrade};
 use crate::datadir::DataDir;
 use crate::local_server::service::service_of;
 use crate::outcome::exit_status;
@@ -64,6 +64,8 @@ pub enum Command {
     ServiceMode(service_mode::ServiceMode),
     /// Perform a rolling restart of the cluster.
     Restart(restart::Restart),
+    /// Upgrade all nodes to a later major version of PostgreSQL, in place.
+    Upgrade(upgrade::Upgrade),
     /// Reload the configuration files of all nodes.
     Reload(reload::Reload),
     /// Replace a follower's database with a new copy.
@@ -144,6 +146,7 @@ impl Command {
             Command::Drill(args) => args.format,
             Command::ServiceMode(args) => args.format,
             Command::Restart(args) => args.format,
+            Command::Upgrade(args) => args.format,
             Command::Rotate(args) => args.format,
             Command::Encryption(args) => args.format,
             Command::Reload(args) => args.format,
@@ -176,6 +179,7 @@ pub fn run(cli: &Cli) -> Result<()> {
         Command::Leads(args) => return vip::leads::run(args),
         Command::CheckBalancer(args) => return balancer_check::run(args),
         Command::Run(args) => return run::run(args),
+        Command::Upgrade(args) => return upgrade::run(args),
         Command::Off(args) => return off::off(args),
         Command::On(args) => return off::on(args),
         Command::Status(args) | Command::Cluster(ClusterCommand::Status(args)) => {

@@ -57,7 +57,7 @@ const POSTGRES_VARIABLES: [&str; 30] = [
 const POSTGRES_PREFIXES: [&str; 4] = ["PGGSS", "PGOAUTH", "PGREQUIRE", "PGSSL"];
 
 /// The programs of one installation.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Tools {
     pub bindir: PathBuf,
     /// Their major version.

@@ -28,6 +28,11 @@ impl PausePoint {
         Ok(PausePoint { reached: file.with_file_name(format!("paused.{name}")) })
     }
 
+    /// Whether a process has arrived at the point.
+    pub fn is_reached(&self) -> bool {
+        self.reached.exists()
+    }
+
     /// Waits until a process has stopped at the point, and returns its ID. SIGCONT resumes the process.
     pub fn reached(self) -> Result<i32> {
         let pid = wait_until(&format!("a process in {}", self.reached.display()), LONG_ENOUGH, || {

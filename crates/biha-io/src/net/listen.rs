@@ -9,7 +9,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 const UNPRIVILEGED: u16 = 1024;
 
 /// Listens on all addresses, by IPv6 and IPv4, or by IPv4 alone on a host without IPv6.
-pub(super) fn listen(port: u16) -> io::Result<TcpListener> {
+pub fn listen(port: u16) -> io::Result<TcpListener> {
     let bind = |domain, addr: SocketAddr| {
         let socket = Socket::new(domain, Type::STREAM.nonblocking(), Some(Protocol::TCP))?;
         // After a restart, the port can be used although the kernel still remembers old connections.

@@ -38,6 +38,7 @@ use std::net::SocketAddr;
 use biha_core::{ClusterId, Disconnect, Envelope, Incarnation, Millis, NodeId};
 
 pub use error::LinkError;
+pub use listen::listen as listen_on_all_addresses;
 pub use listen::selinux_command;
 pub use network::{ConnectionMark, Network};
 pub use peer::TaggedIncarnation;

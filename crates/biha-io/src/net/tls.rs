@@ -152,15 +152,13 @@ impl TlsConfig {
         end_of(&self.own)
     }
 
-    pub(super) fn accept(&self) -> Result<rustls::Connection, rustls::Error> {
+    /// Begins a connection that admits any member.
+    pub fn accept(&self) -> Result<rustls::Connection, rustls::Error> {
         Ok(ServerConnection::new(Arc::clone(&self.server))?.into())
     }
 
-    pub(super) fn connect(
-        &self,
-        cluster: ClusterId,
-        node: NodeId,
-    ) -> Result<rustls::Connection, rustls::Error> {
+    /// Begins a connection to this member.
+    pub fn connect(&self, cluster: ClusterId, node: NodeId) -> Result<rustls::Connection, rustls::Error> {
         let name = ServerName::try_from(certificate_name(cluster, node))
             .map_err(|e| rustls::Error::General(e.to_string()))?;
         Ok(ClientConnection::new(Arc::clone(&self.client), name)?.into())

@@ -10,3 +10,4 @@ mod plain_server;
 mod prompt;
 pub mod run;
 pub mod setup;
+pub mod upgrade;

@@ -34,6 +34,16 @@ pub const STANDBY_LIMITS: [(&str, &str); 5] = [
     ("max_locks_per_xact", "max_locks_per_transaction"),
 ];
 
+/// The settings that read or write the WAL archive. An upgraded cluster must not keep them, because its history files would mislead
+/// the recovery of earlier backups.
+pub const ARCHIVE_ACCESS: [&str; 5] = [
+    "archive_command",
+    "archive_library",
+    "restore_command",
+    "archive_cleanup_command",
+    "recovery_end_command",
+];
+
 /// Settings that biha alone writes, at run time: no other file may set them.
 pub const MANAGED: [&str; 4] =
     ["primary_conninfo", "primary_slot_name", "synchronous_standby_names", "synchronized_standby_slots"];

@@ -30,7 +30,7 @@ use crate::undo::Undo;
 pub use filesteps::wipe;
 pub use progress::ProgressMonitor;
 pub use server::{PrivateServer, Recovery, local_login, start_server, stop, warn_of_unlogged_tables};
-pub use start_check::{next_settings, start_errors, start_errors_with, try_start};
+pub use start_check::{next_settings, start_errors, start_errors_on, start_errors_with, try_start};
 
 /// What all members share, and keep secret.
 #[derive(Clone)]

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 use anyhow::{Error, Result};
 
@@ -42,11 +43,16 @@ pub fn start_errors(server: &LocalServer) -> Option<String> {
 
 /// [`start_errors`] with further settings, each as `name=value`.
 pub fn start_errors_with(server: &LocalServer, overrides: &[String]) -> Option<String> {
+    start_errors_on(server, &server.pgdata, overrides)
+}
+
+/// [`start_errors_with`] for the database in another directory, which has the version of the server's programs.
+pub fn start_errors_on(server: &LocalServer, database: &Path, overrides: &[String]) -> Option<String> {
     let sources = server.sources();
     let trial = || {
         let values = NAMES.iter().map(|name| Ok(((*name).to_owned(), server.setting(name)?)));
         let settings = ServerSettings { values: values.collect::<Result<_>>()?, sources: Vec::new() };
-        load_libraries(server, &settings, &server.setting("shared_preload_libraries")?, overrides)
+        load_libraries(server, database, &settings, &server.setting("shared_preload_libraries")?, overrides)
     };
     let error = trial().err()?;
     Some(mistakes(&format!("{:#}", error.root_cause()), &sources)).filter(|text| !text.is_empty())
@@ -90,7 +96,7 @@ fn possible_names(message: &str) -> impl Iterator<Item = &str> {
 /// are read until then. biha itself checks what comes later: pg_hba.conf, addresses and memory.
 pub fn try_start(server: &LocalServer, now: &ServerSettings, conf: &BihaConf) -> Result<()> {
     let libraries = conf.get("shared_preload_libraries").unwrap_or_default();
-    load_libraries(server, now, libraries, &[]).map_err(|error| {
+    load_libraries(server, &server.pgdata, now, libraries, &[]).map_err(|error| {
         if !error.is::<Failed>() {
             return error;
         }
@@ -102,6 +108,7 @@ pub fn try_start(server: &LocalServer, now: &ServerSettings, conf: &BihaConf) ->
 
 fn load_libraries(
     server: &LocalServer,
+    database: &Path,
     now: &ServerSettings,
     libraries: &str,
     overrides: &[String],
@@ -109,8 +116,10 @@ fn load_libraries(
     let stage = tempfile::Builder::new().prefix("bihactl-trial-").tempdir()?;
     fs::set_permissions(stage.path(), Permissions::from_mode(0o700))?;
     fs::create_dir(stage.path().join("global"))?;
-    for file in ["PG_VERSION", "global/pg_control", "postgresql.auto.conf"] {
-        if let Some(content) = files::read(&server.pgdata.join(file))? {
+    for (source, file) in
+        [(database, "PG_VERSION"), (database, "global/pg_control"), (&server.pgdata, "postgresql.auto.conf")]
+    {
+        if let Some(content) = files::read(&source.join(file))? {
             fs::write(stage.path().join(file), content)?;
         }
     }

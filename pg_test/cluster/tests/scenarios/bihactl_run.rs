@@ -21,6 +21,7 @@ use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 
 use crate::common::{LONG_ENOUGH, expect_little_lost, failover_lines};
+use crate::in_place_upgrade::commands::{Commands, allow_earlier_release, expect_version, has_later_version};
 use crate::under_lag;
 use biha_cluster_tests::scenario::judge;
 
@@ -374,4 +375,37 @@ fn containers_get_a_durability_level_and_lose_nothing_at_sigterm_under_lag() {
         cluster.heal()?;
         running.iter_mut().try_for_each(Running::end)
     });
+}
+
+#[test]
+fn containers_outlast_a_major_upgrade() {
+    if !has_later_version(test_name!()) {
+        return;
+    }
+    run(
+        test_name!(),
+        Cluster::builder().nodes(0).network(Network::Loopback),
+        &crate::common::fault_lines(),
+        |cluster, _| {
+            let cluster = prepare(cluster)?;
+            let mut running =
+                cluster.nodes().iter().map(|node| start(cluster, node, &[])).collect::<Result<Vec<_>>>()?;
+            allow_earlier_release(cluster.settle_within(COPIES)?)?;
+            Commands::everywhere(cluster, &[])?.expect(0, "runs PostgreSQL")?;
+            expect_version(cluster, true)?;
+            let insert = "INSERT INTO made VALUES (current_setting('work_mem')) RETURNING setting";
+            ensure!(
+                client::single(client::query(
+                    &to_the_leader(cluster.node(3)),
+                    "postgres",
+                    insert,
+                    LONG_ENOUGH
+                )?)? == "5MB"
+            );
+            running[0].end()?;
+            ensure!(cluster.node(1).postmaster().is_none(), "the new server is not supervised");
+            running[0] = start(cluster, cluster.node(1), &[])?;
+            expect_version(cluster, true).map(drop)
+        },
+    );
 }

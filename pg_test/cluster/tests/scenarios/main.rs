@@ -63,6 +63,7 @@ mod http_admin;
 mod http_checks;
 mod http_limits;
 mod http_programs;
+mod in_place_upgrade;
 mod incomplete_record;
 mod keepalived;
 mod kept_slots;

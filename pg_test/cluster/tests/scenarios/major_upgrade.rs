@@ -1,4 +1,4 @@
-//! The commands of docs/major-upgrade.md for pg_upgrade lead to a cluster with the old cluster's settings.
+//! The commands of docs/manual-major-upgrade.md for pg_upgrade lead to a cluster with the old cluster's settings.
 
 use std::env;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use biha_cluster_tests::wait::wait_for;
 use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader};
 use crate::manual;
 
-const PAGE: &str = include_str!("../../../../docs/major-upgrade.md");
+const PAGE: &str = include_str!("../../../../docs/manual-major-upgrade.md");
 
 /// `make test-major-upgrade` names a later version. Otherwise pg_upgrade stays with the installed version.
 fn upgraded(old: &Node) -> Result<Node> {

@@ -321,6 +321,7 @@ fn off_text(conf: &BihaConf, alone: bool) -> String {
 
 /// `bihactl off`: the server that leads continues as plain PostgreSQL; any other one is kept down.
 pub fn off(args: &OffOn) -> Result<()> {
+    crate::command::upgrade::refuse_if_blocked(&args.pgdata)?;
     let place = Place::find(args)?;
     let alone = match place.off()? {
         Some(_) if args.dry_run => {

@@ -32,7 +32,7 @@ pub fn question(words: &[String]) -> Option<&String> {
 
 impl Arguments {
     /// Reads the words, and refuses options with which the server would not be this node.
-    pub fn read(words: &[String], environment: &Environment) -> Result<Arguments> {
+    pub(super) fn read(words: &[String], environment: &Environment) -> Result<Arguments> {
         let mut arguments = Arguments::parse(words)?;
         arguments.check_identity(&environment.pgdata, environment.own().port)?;
         // Single-user mode would record this level in the control file, and the server could never start as a standby again.
@@ -56,7 +56,8 @@ impl Arguments {
         Ok(arguments)
     }
 
-    fn parse(words: &[String]) -> Result<Arguments> {
+    /// Reads the words as `postgres` does.
+    pub fn parse(words: &[String]) -> Result<Arguments> {
         let mut arguments = Arguments::default();
         let mut words = words.iter().filter(|word| *word != "--");
         while let Some(word) = words.next() {
@@ -142,6 +143,14 @@ impl Arguments {
         self.0.iter().rev().find_map(|argument| match argument {
             Argument::Setting { name, value } if name == wanted => Some(value.as_str()),
             _ => None,
+        })
+    }
+
+    /// The names and values of all settings.
+    pub fn settings(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().filter_map(|argument| match argument {
+            Argument::Setting { name, value } => Some((name.as_str(), value.as_str())),
+            Argument::Other { .. } => None,
         })
     }
 

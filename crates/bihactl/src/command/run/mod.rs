@@ -26,11 +26,14 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use clap::Args;
 
-use self::arguments::Arguments;
+pub use self::arguments::Arguments;
 use self::environment::Environment;
+pub use self::layout::is_mount_point;
 use self::server::Server;
+pub use self::server::own_server;
 use self::volume::Found;
 use crate::checks::{self, Findings};
+use crate::command::upgrade;
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::tools::Tools;
@@ -79,6 +82,9 @@ pub fn run(args: &Run) -> Result<()> {
     findings.report()?;
     let routing_socket = forward::start(&environment)?;
     let mut lock = volume::claim(&environment)?;
+    if !server::await_upgrade(pgdata) {
+        return Ok(());
+    }
     if volume::inspect(&environment)? == Found::Node {
         volume::check_owner(&environment)?;
         lock = volume::rejoin(&mut environment, lock)?;
@@ -86,10 +92,17 @@ pub fn run(args: &Run) -> Result<()> {
     if volume::inspect(&environment)? == Found::Nothing {
         join::join(&environment, &arguments, &Tools::find(None, None)?)?;
     }
-    let server = LocalServer::probe(&DataDir::probe(&environment.pgdata)?, None, None)?;
-    let result = Server::new(&server, &environment, &arguments).reporting_at(routing_socket).run();
-    drop(lock);
-    result
+    loop {
+        let server = LocalServer::probe(&DataDir::probe(&environment.pgdata)?, None, None)?;
+        let result =
+            Server::new(&server, &environment, &arguments).reporting_at(routing_socket.clone()).run();
+        let is_upgrading = upgrade::blocks_start(&server.pgdata)
+            || result.is_ok() && upgrade::is_in_progress(&server.pgdata);
+        if !is_upgrading || !server::await_upgrade(&server.pgdata) {
+            drop(lock);
+            return result;
+        }
+    }
 }
 
 /// Replaces this process by another program.

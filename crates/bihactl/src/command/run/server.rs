@@ -25,6 +25,7 @@ use super::environment::Environment;
 use super::volume;
 use crate::command::connect::{self, Connect};
 use crate::command::operate::switchover;
+use crate::command::upgrade;
 use crate::local_server::LocalServer;
 use crate::sql::read_view;
 use crate::{datadir, files, interrupt, ui};
@@ -283,6 +284,18 @@ impl Running {
         let limit = Timespec::try_from(POLL_INTERVAL).ok();
         let _ = poll(&mut [PollFd::from_borrowed_fd(self.pidfd.as_fd(), PollFlags::IN)], limit.as_ref());
     }
+}
+
+/// Keeps the container alive while `bihactl upgrade` keeps the server stopped. Returns false if a stop is requested.
+pub fn await_upgrade(pgdata: &Path) -> bool {
+    if upgrade::blocks_start(pgdata) {
+        ui::say("waiting for \"bihactl upgrade\"; if that command has ended, repeat it in this container");
+    }
+    while upgrade::blocks_start(pgdata) && interrupt::pause(POLL_INTERVAL / 5).is_ok() {
+        // The temporary servers become children of a container's first process.
+        while reap(None).is_some() {}
+    }
+    !interrupt::requested()
 }
 
 /// The options that lead to the server of this data directory.

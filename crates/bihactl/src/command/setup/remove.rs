@@ -63,7 +63,9 @@ pub struct Remove {
 pub fn run(args: &Remove) -> Result<()> {
     match (args.id, &args.connect.pgdata) {
         (Some(id), _) => member(args, id),
-        (None, Some(pgdata)) => leave(args, pgdata),
+        (None, Some(pgdata)) => {
+            crate::command::upgrade::refuse_if_blocked(pgdata).and_then(|()| leave(args, pgdata))
+        }
         (None, None) => bail!("specify a member with --id, or remove biha from a stopped server with -D"),
     }
 }

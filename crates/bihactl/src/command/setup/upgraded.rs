@@ -5,20 +5,11 @@
 use anyhow::Result;
 
 use super::init::Init;
-use crate::conf::{CLUSTER_CONF_FILE, Parameters, Role, setting_line};
+use crate::conf::{ARCHIVE_ACCESS, CLUSTER_CONF_FILE, Parameters, Role, setting_line};
 use crate::plan::Step;
 use crate::sql::{READING, parameters, superuser_session};
 use crate::steps::{self, Addition, Work};
 use crate::{files, interrupt, report, ui};
-
-/// The new cluster begins again with timeline 1. Its history files would mislead the recovery of the old cluster's backups.
-const ARCHIVE_ACCESS: [&str; 5] = [
-    "archive_command",
-    "archive_library",
-    "restore_command",
-    "archive_cleanup_command",
-    "recovery_end_command",
-];
 
 /// The steps, which do nothing on any other server.
 pub fn additions(args: &Init) -> Vec<Addition> {

@@ -66,7 +66,7 @@ fn all(client: &mut Client, query: &str) -> Result<Vec<Row>> {
 }
 
 /// The databases that allow connections.
-pub(super) fn databases(client: &mut Client) -> Result<Vec<String>> {
+pub fn databases(client: &mut Client) -> Result<Vec<String>> {
     let query =
         "SELECT datname::text FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER BY oid";
     // A name that is not valid UTF-8 cannot be read, and is left out.

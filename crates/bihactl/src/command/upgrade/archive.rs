@@ -1,0 +1,105 @@
+//! The change to a new WAL archive. The new version begins again with timeline 1, so its files would break the recovery of earlier
+//! backups from the old archive.
+//!
+//! The cluster parameters are a table, which cannot change before the commit point. Therefore each node starts with empty commands
+//! in postgresql.auto.conf, and removes them when the new cluster parameters have arrived.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+
+use super::Upgrade;
+use super::host::{Host, entries};
+use crate::checks::Findings;
+use crate::conf::{self, ARCHIVE_ACCESS, CLUSTER_CONF_FILE, Parameters, Role, clean_auto_conf, setting_line};
+use crate::files;
+use crate::local_server::LocalServer;
+use crate::sql::parameters;
+
+/// Values of the parameters that access the archive.
+pub type Commands = BTreeMap<String, String>;
+
+/// The parameters that are set on this node in either role.
+pub fn in_use(server: &LocalServer, cluster: &Parameters) -> Commands {
+    let lines = server.sources().into_iter().filter(|line| !line.file.ends_with("pg_biha/server.conf"));
+    let mut commands: Commands = lines.map(|line| (line.name, line.value)).collect();
+    commands.retain(|_, value| !value.is_empty());
+    for (name, value) in [Role::Leader, Role::Follower].into_iter().flat_map(|role| cluster.of(role)) {
+        commands.entry(name.clone()).or_insert_with(|| value.clone());
+    }
+    commands.retain(|name, value| ARCHIVE_ACCESS.contains(&name.as_str()) && !value.is_empty());
+    commands
+}
+
+/// The values that replace `old`.
+pub fn replacement(findings: &mut Findings, old: &Commands, args: &Upgrade) -> Commands {
+    let mut new: Commands = old.keys().map(|name| (name.clone(), String::new())).collect();
+    for (name, given) in
+        [("archive_command", &args.archive_command), ("restore_command", &args.restore_command)]
+    {
+        let is_used =
+            old.contains_key(name) || name == "archive_command" && old.contains_key("archive_library");
+        match given {
+            None if is_used => findings.error(
+                format!("the new version needs its own WAL archive, and therefore another {name}"),
+                format!("Specify --{} on the leader's host. In the old archive, the new files would break the restore of earlier backups.", name.replace('_', "-")),
+            ),
+            Some(value) if value.chars().any(char::is_control) => {
+                findings.error(format!("the new {name} contains a control character"), "Write the command on one line.");
+            }
+            Some(value) if old.get(name) == Some(value) => findings.warn(
+                format!("{name} is the same for both versions"),
+                "That is safe only with a tool that separates the versions, such as pgBackRest after stanza-upgrade.",
+            ),
+            _ => {}
+        }
+        new.extend(given.clone().map(|value| (name.to_owned(), value)));
+    }
+    new
+}
+
+/// Whether the stopped leader has WAL that it should have archived. The upgrade would delete that WAL.
+pub fn is_incomplete(host: &Host) -> Result<bool> {
+    let archives = ["archive_command", "archive_library"].iter().any(|name| host.archive.contains_key(*name));
+    let statuses = entries(&host.pgdata.join("pg_wal/archive_status"))?;
+    Ok(archives && statuses.iter().any(|path| path.extension().is_some_and(|ending| ending == "ready")))
+}
+
+fn replace_in_auto_conf(host: &Host, new: &Commands, lines: &str) -> Result<()> {
+    let file = host.pgdata.join("postgresql.auto.conf");
+    let names: Vec<&str> = new.keys().map(String::as_str).collect();
+    let (kept, _) = clean_auto_conf(&files::read(&file)?.unwrap_or_default(), &names);
+    files::replace(&file, &[lines.as_bytes(), &kept].concat(), 0o600)
+}
+
+/// Keeps the new version away from the old archive. WAL accumulates meanwhile.
+pub fn suspend(host: &Host, new: &Commands) -> Result<()> {
+    replace_in_auto_conf(host, new, &new.keys().map(|name| setting_line(name, "")).collect::<String>())
+}
+
+/// Ends the suspension if the new values have arrived, and otherwise stores them if this node leads. Returns whether it has ended.
+pub fn resume(host: &Host, new: &Commands) -> Result<bool> {
+    let text = files::read_text(&host.pgdata.join(CLUSTER_CONF_FILE))?.unwrap_or_default();
+    let present: Commands = text.lines().filter_map(conf::setting).collect();
+    // The operator may have changed a value again before a node that was held back is upgraded.
+    let has_arrived = |(name, wanted)| {
+        present.get(name).is_some_and(|value| {
+            value == wanted || !value.is_empty() && Some(value) != host.archive.get(name)
+        })
+    };
+    let mut session = host.superuser_session("biha_db")?;
+    if new.iter().all(has_arrived) {
+        replace_in_auto_conf(host, new, "")?;
+        session.batch_execute("SELECT pg_reload_conf()")?;
+        return Ok(true);
+    }
+    if session.query_one("SELECT NOT pg_is_in_recovery()", &[])?.get(0) {
+        session.batch_execute("SET synchronous_commit = on")?;
+        let mut values = parameters::begin(&mut session)?.parameters;
+        values.retain(|name, _| !new.contains_key(name));
+        new.iter().for_each(|(name, value)| values.set(Role::All, name, value));
+        parameters::apply(&mut session, &values)?;
+        parameters::commit(&mut session)?;
+    }
+    Ok(false)
+}

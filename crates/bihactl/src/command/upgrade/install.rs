@@ -1,0 +1,171 @@
+//! Replaces the old database's files after the commit point. The data directory itself stays, with its configuration, certificates
+//! and logs, so it may be a mount point. Each function can be repeated after an interruption.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use biha_core::{HardState, Mode, Position, image};
+
+use super::control_file::ControlFile;
+use super::host::{Host, entries};
+use super::journal::pause_point;
+use crate::checks::Findings;
+use crate::command::run::is_mount_point;
+use crate::files;
+
+/// The directories that are renamed. pg_wal and pg_stat_tmp may be on other file systems, and pg_tblspc is valid for both versions.
+const REPLACED: [&str; 14] = [
+    "global",
+    "base",
+    "pg_commit_ts",
+    "pg_dynshmem",
+    "pg_logical",
+    "pg_multixact",
+    "pg_notify",
+    "pg_replslot",
+    "pg_serial",
+    "pg_snapshots",
+    "pg_stat",
+    "pg_subtrans",
+    "pg_twophase",
+    "pg_xact",
+];
+/// The old WAL waits here, because its removal would prolong the pause.
+const OLD_WAL: &str = "pg_wal/pgsql_tmp.upgrade";
+
+/// The files in pg_biha that describe the old WAL or the old replication slots.
+const OUTDATED: [&str; 14] = [
+    "archive.progress",
+    "archived.history",
+    "biha.flushed",
+    "biha.stop",
+    "has_led",
+    "last_verification.json",
+    "local_slots",
+    "logical_slots",
+    "removed_wal.json",
+    "replay_failure",
+    "rewind.result",
+    "slots",
+    "timeline",
+    "wal",
+];
+
+/// Refuses a layout in which the files could not be linked or renamed.
+pub fn check(findings: &mut Findings, host: &Host) -> Result<()> {
+    let pgdata = fs::canonicalize(&host.pgdata)?;
+    let device = fs::metadata(&pgdata)?.dev();
+    let directories = REPLACED.iter().chain(&["pg_biha"]).map(|name| pgdata.join(name));
+    for path in directories.chain(entries(&pgdata.join("base"))?) {
+        let metadata = path.symlink_metadata()?;
+        if metadata.is_symlink() || metadata.is_dir() && metadata.dev() != device || is_mount_point(&path) {
+            findings.error(
+                format!("\"{}\" is a symbolic link or a mount point", path.display()),
+                "Only pg_wal, pg_stat_tmp and tablespaces may be outside of the data directory's file system.",
+            );
+        }
+    }
+    for link in host.tablespaces()? {
+        let new = link.join(&host.new_tablespace_directory);
+        if !link.is_symlink() {
+            findings.error(
+                format!("\"{}\" is an in-place tablespace", link.display()),
+                "Move its contents to another tablespace, and drop it.",
+            );
+        } else if new.exists() {
+            findings.error(
+                format!("\"{}\" already exists", new.display()),
+                "Remove that directory if no server uses it.",
+            );
+        }
+    }
+    Ok(())
+}
+
+fn move_into(path: &Path, directory: &Path) -> Result<()> {
+    let target = directory.join(path.file_name().unwrap_or_default());
+    match fs::rename(path, &target) {
+        Err(_) if path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound) => Ok(()),
+        result => result
+            .with_context(|| format!("could not rename \"{}\" to \"{}\"", path.display(), target.display())),
+    }
+}
+
+/// Moves the old database aside.
+pub fn clear(host: &Host) -> Result<()> {
+    let (aside, wal_aside) = (host.work("old"), host.pgdata.join(OLD_WAL));
+    host.create_directory(&aside)?;
+    host.create_directory(&wal_aside)?;
+    let outdated = OUTDATED.iter().map(|name| Path::new("pg_biha").join(name));
+    for name in REPLACED.iter().map(PathBuf::from).chain(outdated) {
+        move_into(&host.pgdata.join(name), &aside)?;
+        pause_point(&host.pgdata, "clearing");
+    }
+    for path in entries(&host.pgdata.join("pg_wal"))?.iter().filter(|path| is_wal(path)) {
+        move_into(path, &wal_aside)?;
+    }
+    host.sync()
+}
+
+/// A separate volume for WAL may hold other files too.
+fn is_wal(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let number = name.split('.').next().unwrap_or_default();
+    ["archive_status", "summaries"].contains(&&*name)
+        || [8, 24].contains(&number.len()) && number.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+/// Moves the new database into the data directory. Its WAL begins at `start`.
+pub fn fill(host: &Host, start: Position) -> Result<()> {
+    let staged = host.staged().pgdata;
+    for path in entries(&staged.join("pg_wal"))? {
+        let target = host.pgdata.join(path.strip_prefix(&staged)?);
+        if path.is_dir() {
+            host.create_directory(&target)?;
+        } else {
+            fs::copy(&path, &target).with_context(|| format!("could not write \"{}\"", target.display()))?;
+        }
+    }
+    // The control file comes last, so that no server starts with a part of the files.
+    for name in REPLACED.iter().chain(&["PG_VERSION"]).rev() {
+        move_into(&staged.join(name), &host.pgdata)?;
+        pause_point(&host.pgdata, "filling");
+    }
+    if host.mode == Mode::RefereeWithWal {
+        let directory = host.pgdata.join("pg_biha/wal");
+        host.create_directory(&directory)?;
+        files::replace(
+            &directory.join("start"),
+            format!("{} {}\n", start.timeline, start.lsn).as_bytes(),
+            0o600,
+        )?;
+    }
+    rewrite_state(host)?;
+    host.sync()
+}
+
+/// The other members would take a node that has forgotten its votes for an old copy. Promises to the old leader no longer matter.
+fn rewrite_state(host: &Host) -> Result<()> {
+    let file = host.pgdata.join("pg_biha/biha.state");
+    let HardState { cluster, node, incarnation, term, voted_for, peer_memories, .. } =
+        image::decode_state(&fs::read(&file)?)?;
+    let identifier = ControlFile::read(&host.new, &host.pgdata)?.checkpoint()?.system_identifier;
+    let state = HardState {
+        incarnation,
+        term,
+        voted_for,
+        peer_memories,
+        ..HardState::new(cluster, identifier, node)
+    };
+    Ok(biha_io::durable_write(&file, &image::encode_state(&state)?)?)
+}
+
+/// The old database is unusable once the new version has written to the linked files.
+pub fn remove_old(host: &Host) -> Result<()> {
+    host.remove_from_tablespaces(&host.old_tablespace_directory)?;
+    files::empty(&host.pgdata.join(OLD_WAL), true)?;
+    host.remove_work()
+}

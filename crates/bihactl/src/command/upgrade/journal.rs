@@ -1,0 +1,114 @@
+//! A host's durable record of the upgrade. The hosts coordinate by reading each other's journals.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use biha_core::{NodeId, Position};
+use rustix::process::{Signal, getpid, kill_process};
+use serde::{Deserialize, Serialize};
+
+use super::archive::Commands;
+use super::decision::Stage;
+use super::host::Host;
+use crate::files;
+
+/// The file remains after the upgrade, because a host that was absent reads the decision there.
+pub const FILE: &str = "pg_biha/upgrade.json";
+
+/// A random number that distinguishes one attempt from the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attempt(pub u64);
+
+/// The leader's proposal, of which every host keeps a copy.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Plan {
+    pub attempt: Attempt,
+    pub leader: NodeId,
+    pub held_back: Option<NodeId>,
+    /// The operator had enabled service mode, so the upgrade leaves that mode enabled.
+    pub keeps_service_mode: bool,
+    pub archive: Commands,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    pub system_identifier: u64,
+    pub position: Position,
+}
+
+/// The leader's description of the file with the new catalogs.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Bundle {
+    pub bytes: u64,
+    pub sha256: Vec<u8>,
+    /// The checkpoint with which the new database begins.
+    pub start: Position,
+}
+
+/// A member's host, PostgreSQL port and control port.
+pub type Address = (String, u16, u16);
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Journal {
+    pub stage: Stage,
+    pub biha_version: String,
+    pub host: Host,
+    pub members: BTreeMap<NodeId, Address>,
+    pub plan: Option<Plan>,
+    /// The last attempt that this host has aborted.
+    pub aborted: Option<Attempt>,
+    /// Why this host has withdrawn or aborted.
+    pub failure: Option<String>,
+    /// The old leader's shutdown checkpoint.
+    pub checkpoint: Option<Checkpoint>,
+    pub bundle: Option<Bundle>,
+    /// This node was held back, and all other nodes have been abandoned.
+    pub is_sole_survivor: bool,
+    /// What remains for the operator to do after the upgrade.
+    pub tasks: Vec<String>,
+    /// The data directory's path when the upgrade began.
+    pub first_pgdata: PathBuf,
+}
+
+impl Journal {
+    pub fn read(pgdata: &Path) -> Result<Option<Journal>> {
+        let path = pgdata.join(FILE);
+        let parsed = files::read(&path)?.map(|bytes| serde_json::from_slice(&bytes)).transpose();
+        parsed.with_context(|| format!("could not read \"{}\"", path.display()))
+    }
+
+    pub fn write(&self) -> Result<()> {
+        let path = self.host.pgdata.join(FILE);
+        biha_io::durable_write(&path, &serde_json::to_vec_pretty(self)?)
+            .with_context(|| format!("could not write \"{}\"", path.display()))
+    }
+
+    pub fn plan(&self) -> Result<&Plan> {
+        self.plan.as_ref().context("the journal has no plan")
+    }
+
+    /// Whether a repeated command continues this journal instead of beginning another attempt.
+    pub fn is_open(&self) -> bool {
+        !matches!(self.stage, Stage::Checked | Stage::RolledBack | Stage::Done)
+    }
+
+    /// `None` if the host has not taken part in that attempt.
+    pub fn stage_in(&self, attempt: Attempt) -> Option<Stage> {
+        let is_current = self.plan.as_ref().is_some_and(|plan| plan.attempt == attempt);
+        is_current.then_some(self.stage).or((self.aborted == Some(attempt)).then_some(Stage::RolledBack))
+    }
+}
+
+/// In a debug build, stops this process if a test has armed the point, as the extension's `files/pause_point.rs` does.
+pub fn pause_point(pgdata: &Path, name: &str) {
+    let file = |prefix: &str| pgdata.join(format!("pg_biha/{prefix}.upgrade_{name}"));
+    if cfg!(debug_assertions)
+        && fs::remove_file(file("pause")).is_ok()
+        && fs::write(file("paused"), std::process::id().to_string()).is_ok()
+    {
+        // The test fails if the process does not stop.
+        let _ = kill_process(getpid(), Signal::STOP);
+    }
+}

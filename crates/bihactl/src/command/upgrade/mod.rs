@@ -1,0 +1,202 @@
+//! `bihactl upgrade`: upgrades all nodes to a later major version of PostgreSQL, in place.
+//!
+//! The command runs on every host. [`decision`] has the protocol, and [`session`] executes it.
+
+mod archive;
+mod bundle;
+mod conclude;
+mod control_file;
+mod databases;
+mod debian;
+mod decision;
+mod host;
+mod install;
+mod journal;
+mod peers;
+mod pg_upgrade;
+mod preflight;
+mod prepare;
+mod session;
+
+use std::fs::{File, TryLockError};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use clap::Args;
+
+use self::decision::Stage;
+use self::journal::Journal;
+use self::session::Session;
+use crate::checks::{self, Findings};
+use crate::datadir::{Content, DataDir};
+use crate::local_server::debian::usual_pgdata;
+use crate::outcome::refused;
+use crate::report::{self, Format};
+use crate::tools::Tools;
+use crate::ui;
+
+const BIHA_VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Upgrade all nodes to a later major version of PostgreSQL, in place.
+///
+/// Run the same command on every host, in any order; the commands wait for each other. The leader runs pg_upgrade --link, and
+/// each follower links its own files to the new catalogs. Writes pause meanwhile.
+///
+/// A failure before the commit point returns all nodes to the old version without loss. If a command is killed, repeat it.
+#[derive(Debug, Args)]
+pub struct Upgrade {
+    /// Data directory of the local node [default on Debian and Ubuntu: the default cluster].
+    #[arg(short = 'D', long, env = "PGDATA", value_name = "DIR", default_value = usual_pgdata(), hide_default_value = true, required = usual_pgdata().is_none())]
+    pub pgdata: PathBuf,
+    /// Directory of the new version's programs.
+    #[arg(long, value_name = "DIR", required_unless_present_any = ["rollback", "finish"])]
+    pub to_bindir: Option<PathBuf>,
+    /// Only check this host. On the leader, also rehearse on the schema and forecast the pause.
+    #[arg(short = 'n', long, conflicts_with_all = ["rollback", "finish"])]
+    pub dry_run: bool,
+    /// The new version's archive_command, which must lead to another archive.
+    #[arg(long, value_name = "COMMAND")]
+    pub archive_command: Option<String>,
+    /// The new version's restore_command.
+    #[arg(long, value_name = "COMMAND")]
+    pub restore_command: Option<String>,
+    /// Upgrade although the versions of collations change. Their indexes must be rebuilt afterwards.
+    #[arg(long)]
+    pub accept_collation_changes: bool,
+    /// Keep this follower stopped with the old version's data, for a rollback after the commit point.
+    #[arg(long, value_name = "ID")]
+    pub hold_back: Option<u32>,
+    /// Start the new version read-only on this host, and ask before the commit point. Writes remain paused meanwhile.
+    #[arg(long)]
+    pub confirm: bool,
+    /// Upgrade the node that was held back.
+    #[arg(long, conflicts_with = "rollback")]
+    pub finish: bool,
+    /// Return to the old version instead of resuming.
+    #[arg(long)]
+    pub rollback: bool,
+    /// After the commit point: return to the node that was held back, and discard all writes of the new version.
+    #[arg(long, requires = "rollback")]
+    pub accept_loss: bool,
+    /// How long to wait for the other hosts' checks, while the cluster serves.
+    #[arg(long, value_name = "SECONDS", default_value_t = 3600)]
+    pub wait: u32,
+    /// How long another host may be silent before the upgrade is rolled back.
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(5..))]
+    pub timeout: u32,
+    /// Log of the restarted server [default: its present log file, or server.log in the data directory].
+    #[arg(long, value_name = "FILE")]
+    pub log: Option<PathBuf>,
+    #[command(flatten)]
+    pub format: Format,
+}
+
+/// Begins, resumes or ends the upgrade of the local node.
+pub fn run(args: &Upgrade) -> Result<()> {
+    let pgdata = std::path::absolute(&args.pgdata)?;
+    let dir = DataDir::probe(&debian::moved(&pgdata).unwrap_or(pgdata))?;
+    let new = args
+        .to_bindir
+        .as_ref()
+        .map(|bindir| Tools::find(Some(&std::path::absolute(bindir)?), None))
+        .transpose()?;
+    let mut findings = Findings::default();
+    checks::user(&mut findings, &dir.path);
+    new.iter().for_each(|tools| checks::tools(&mut findings, tools, &tools.missing_files()));
+    if !dir.file("pg_biha/biha.state").exists() {
+        findings.error(
+            format!("\"{}\" is not the data directory of a biha node", dir.path.display()),
+            "Specify the directory with -D.",
+        );
+    }
+    findings.report()?;
+    let _lock = try_lock(&dir.path)?
+        .ok_or_else(|| refused("another \"bihactl upgrade\" is running for this node"))?;
+
+    let is_wanted =
+        |journal: &Journal| journal.is_open() || args.rollback && journal.stage != Stage::RolledBack;
+    if let Some(journal) = Journal::read(&dir.path)?.filter(is_wanted) {
+        return resume(args, journal, dir.path, new);
+    }
+    let Content::Cluster(version) = dir.content else {
+        return Err(refused(
+            "the data directory is incomplete\nHINT:  Wait until the node's repair has ended.",
+        ));
+    };
+    let Some(new) = new.filter(|new| new.version != version && !args.rollback && !args.finish) else {
+        ui::result(&format!("this node has PostgreSQL {version}, and no upgrade is in progress"));
+        return Ok(());
+    };
+    if new.version < version {
+        return Err(refused(format!(
+            "PostgreSQL {} is older than this node's version {version}",
+            new.version
+        )));
+    }
+    let (journal, leads) = preflight::run(args, &dir, new)?;
+    if args.dry_run {
+        ui::result(&format!("node {} has passed its checks", journal.host.id));
+        match leads {
+            true => list_tasks(&journal),
+            false => ui::note("the rehearsal and the check of the archive run only on the leader's host"),
+        }
+        return Ok(());
+    }
+    let mut session = Session::new(args, journal, leads)?;
+    session.advance(Stage::Checked)?;
+    session.run()
+}
+
+fn resume(args: &Upgrade, mut journal: Journal, pgdata: PathBuf, new: Option<Tools>) -> Result<()> {
+    let (version, stage) = (journal.host.new.version, journal.stage.name());
+    let is_other_plan =
+        |id| journal.plan.as_ref().is_some_and(|plan| plan.held_back != Some(biha_core::NodeId(id)));
+    let is_misplaced_finish =
+        args.finish && !(journal.stage.is_committed() && journal.plan()?.held_back == Some(journal.host.id));
+    if args.dry_run
+        || is_misplaced_finish
+        || args.hold_back.is_some_and(is_other_plan)
+        || new.is_some_and(|new| new.version != version)
+    {
+        return Err(refused(format!(
+            "an upgrade to PostgreSQL {version} is in progress, at stage \"{stage}\"\nHINT:  Repeat its command unchanged, or add --rollback."
+        )));
+    }
+    ui::say(&format!("the upgrade to PostgreSQL {version} is at stage \"{stage}\""));
+    journal.host.pgdata = pgdata;
+    let leads = journal.plan.as_ref().is_some_and(|plan| plan.leader == journal.host.id);
+    Session::new(args, journal, leads)?.run()
+}
+
+/// `None` if another command holds the lock.
+fn try_lock(pgdata: &Path) -> Result<Option<File>> {
+    let directory = File::open(pgdata.join("pg_biha")).context("could not open directory pg_biha")?;
+    // Some network file systems cannot lock a directory.
+    Ok((!matches!(directory.try_lock(), Err(TryLockError::WouldBlock))).then_some(directory))
+}
+
+fn list_tasks(journal: &Journal) {
+    let tasks = [journal.tasks.as_slice(), &["take a new base backup".to_owned()]].concat();
+    ui::result(&format!("after the upgrade:\n  {}", tasks.join("\n  ")));
+    report::set("tasks", tasks);
+}
+
+/// Whether an upgrade has begun on this node and has not ended.
+pub fn is_in_progress(pgdata: &Path) -> bool {
+    Journal::read(pgdata).is_ok_and(|journal| journal.is_some_and(|journal| journal.is_open()))
+}
+
+/// Whether an upgrade keeps this node's server stopped.
+pub fn blocks_start(pgdata: &Path) -> bool {
+    pgdata.join(biha_io::UPGRADE_LOCK).exists()
+}
+
+/// Refuses a command that would make a server of a partly upgraded directory.
+pub fn refuse_if_blocked(pgdata: &Path) -> Result<()> {
+    match blocks_start(pgdata) {
+        true => Err(refused(
+            "a major upgrade has stopped this node\nHINT:  Repeat \"bihactl upgrade\", or add --rollback or --finish.",
+        )),
+        false => Ok(()),
+    }
+}

@@ -1,0 +1,140 @@
+//! Runs pg_upgrade, and rehearses its work on the schema.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, anyhow};
+use tempfile::TempDir;
+
+use super::host::{Host, Temporary, entries};
+use crate::command::connect::quoted;
+use crate::command::run::Arguments;
+use crate::conf::{include_line, setting_line};
+use crate::datadir::PRIVATE_PREFIX;
+use crate::files;
+use crate::sql::{self, Login};
+use crate::tools::{Show, run_supervised};
+
+/// pg_upgrade's default. Its servers listen only in a private directory, so the port cannot be in use.
+const PORT: u16 = 50432;
+const MAX_JOBS: usize = 8;
+/// How many lines of each of pg_upgrade's files an error shows.
+const SHOWN_LINES: usize = 12;
+
+/// The old server must neither archive nor remove WAL, and without biha it has no certificate.
+const OLD_SETTINGS: &str = "-c archive_command= -c archive_library= -c ssl=off -c synchronous_standby_names= \
+    -c external_pid_file= -c default_transaction_read_only=off -c logging_collector=off";
+
+/// A client program of the new version that uses this login.
+pub fn client(host: &Host, program: &str, login: &Login) -> Command {
+    let mut command = host.new.command(program);
+    for (address, port) in login.hosts.iter().take(1) {
+        command.env("PGHOST", address).env("PGPORT", port.to_string());
+    }
+    for name in ["PGPASSWORD", "PGPASSFILE"] {
+        command.envs(std::env::var_os(name).map(|value| (name, value)));
+    }
+    // As an argument, a name with an equals sign would be read as a connection string.
+    command.env("PGUSER", &login.user).env("PGDATABASE", &login.dbname);
+    command
+}
+
+/// Runs `pg_upgrade --check` while the old server is running.
+pub fn check(host: &Host) -> Result<()> {
+    let login = host.superuser_login()?;
+    let port = login.hosts.first().context("the server has no address")?.1;
+    let mut command = client(host, "pg_upgrade", &login);
+    command.env_remove("PGHOST").arg("--check");
+    run(host, command, port)
+}
+
+pub fn link(host: &Host) -> Result<()> {
+    // With this file the old server would start as a standby, which pg_upgrade refuses.
+    files::remove(&host.pgdata.join("standby.signal"))?;
+    let jobs = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(MAX_JOBS));
+    let mut command = host.new.command("pg_upgrade");
+    command.args(["--no-sync", "--jobs", &jobs.to_string()]);
+    run(host, command, PORT)
+}
+
+fn run(host: &Host, mut command: Command, old_port: u16) -> Result<()> {
+    let private = tempfile::Builder::new().prefix(PRIVATE_PREFIX).tempdir()?;
+    let new = host.staged().pgdata;
+    command.arg("--link").arg("-b").arg(&host.old.bindir).arg("-B").arg(&host.new.bindir);
+    command.arg("-d").arg(&host.pgdata).arg("-D").arg(&new).args(["-U", &host.superuser]);
+    command.args(["-p", &old_port.to_string(), "-P", &(old_port ^ 1).to_string()]);
+    command.arg("-o").arg(old_options(host, &private)?).current_dir(private.path());
+    command.env("PGOPTIONS", "-c statement_timeout=0 -c idle_session_timeout=0");
+    run_supervised(&mut command, Show::Failure).map(drop).map_err(|error| {
+        let text = format!("{error:#}");
+        let failures: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
+        anyhow!(
+            "pg_upgrade has failed:\n{}{}",
+            last_lines(&failures),
+            named_files(&new.join("pg_upgrade_output.d"), &text)
+        )
+    })
+}
+
+fn last_lines(lines: &[&str]) -> String {
+    lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n")
+}
+
+/// pg_upgrade passes options through two shells without quoting, so the operator's values go into a file.
+fn old_options(host: &Host, private: &TempDir) -> Result<String> {
+    let mut settings = include_line(&host.config_file.to_string_lossy());
+    settings
+        .extend(Arguments::parse(&host.options)?.settings().map(|(name, value)| setting_line(name, value)));
+    let mut options = OLD_SETTINGS.to_owned();
+    for (name, text) in
+        [("config_file", settings.as_str()), ("hba_file", "local all all trust\n"), ("ident_file", "")]
+    {
+        let file = private.path().join(name);
+        fs::write(&file, text)?;
+        options += &format!(" -c {name}={}", quoted(&file.to_string_lossy()));
+    }
+    Ok(options)
+}
+
+/// The ends of the files to which pg_upgrade's output refers. A rollback removes those files.
+fn named_files(directory: &Path, output: &str) -> String {
+    let show = |path: &Path| {
+        if path.is_dir() {
+            return named_files(path, output);
+        }
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let text = files::read_text(path).ok().flatten().filter(|_| output.contains(&*name));
+        text.map(|text| format!("\n{name}:\n{}", last_lines(&Vec::from_iter(text.trim_end().lines()))))
+            .unwrap_or_default()
+    };
+    entries(directory).unwrap_or_default().iter().map(|path| show(path)).collect()
+}
+
+/// Restores the running server's schema as pg_upgrade will. `target` runs in binary upgrade mode, and is unusable afterwards.
+pub fn rehearse(host: &Host, target: &Temporary) -> Result<()> {
+    const DUMP: [&str; 5] =
+        ["--no-password", "--binary-upgrade", "--quote-all-identifiers", "--no-tablespaces", "--no-sync"];
+    let (old, new, file) = (host.superuser_login()?, target.login(host)?, host.work("schema"));
+    let at = |login: &Login, dbname: &str| Login { dbname: dbname.to_owned(), ..login.clone() };
+    let execute = |command: &mut Command| {
+        let options = "-c default_tablespace= -c default_transaction_read_only=off -c statement_timeout=0";
+        run_supervised(command.arg(&file).env("PGOPTIONS", options), Show::Failure)
+    };
+    execute(client(host, "pg_dumpall", &old).args(DUMP).args(["--globals-only", "-f"]))?;
+    execute(client(host, "psql", &new).args(["-X", "-q", "-v", "ON_ERROR_STOP=1", "-f"]))?;
+    for database in sql::databases(&mut host.superuser_session("biha_db")?)? {
+        let mut restore = client(host, "pg_restore", &new);
+        restore.args(["--create", "--exit-on-error", "--no-tablespaces"]);
+        restore.args(["template1", "postgres"].contains(&database.as_str()).then_some("--clean"));
+        restore.args(["-d", if database == "template1" { "postgres" } else { "template1" }]);
+        execute(client(host, "pg_dump", &at(&old, &database)).args(DUMP).args([
+            "--schema-only",
+            "-Fc",
+            "-f",
+        ]))
+        .and_then(|_| execute(&mut restore))
+        .with_context(|| format!("the rehearsal has failed in database \"{database}\""))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,414 @@
+//! The checks of one host while the cluster serves. They write only into the working directory.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use biha_core::{ClusterConfig, Mode, NodeId};
+use biha_health::Severity;
+
+use super::control_file::ControlFile;
+use super::debian::Relocation;
+use super::decision::Stage;
+use super::host::{Host, Temporary};
+use super::journal::{Address, Journal};
+use super::{BIHA_VERSION, Upgrade, archive, databases, install, peers, pg_upgrade};
+use crate::checks::configuration::place;
+use crate::checks::{self, Findings};
+use crate::command::connect;
+use crate::command::inspect::status::settle;
+use crate::command::node_files::NodeFiles;
+use crate::command::run::{Arguments, own_server};
+use crate::conf::{ARCHIVE_ACCESS, CLUSTER_CONF_FILE, Parameters, Role, without_biha};
+use crate::datadir::DataDir;
+use crate::local_server::{LocalServer, service};
+use crate::outcome::refused;
+use crate::sql::{self, Client, ClusterView, health, parameters, require_leader, superuser_session};
+use crate::tools::Tools;
+use crate::{files, interrupt, report, steps, ui};
+
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The part of the pause that the rehearsal does not include: the stops, the transfer and the election.
+const FIXED_PAUSE: Duration = Duration::from_secs(3);
+/// An empty database of the new version, the rehearsal's database, and their WAL.
+const FIXED_SPACE: u64 = 256 << 20;
+
+const CATALOG_BYTES: &str = "\
+SELECT sum(pg_total_relation_size(oid))::bigint FROM pg_class WHERE oid < 16384 AND relkind = 'r' AND relname <> 'pg_largeobject'";
+
+/// Queries that return a refusal and its hint.
+const OBSTACLES: &str = "\
+SELECT format('logical replication slot \"%s\" would be lost', slot_name),
+       'Let its consumer catch up, drop the slot, and create it again after the upgrade.'
+FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary
+UNION ALL
+SELECT format('subscription \"%s\" is enabled', subname), 'Disable it first, and see \"Upgrade\" under \"Logical Replication\" in the manual of PostgreSQL.'
+FROM pg_subscription WHERE subenabled
+UNION ALL
+SELECT format('transaction \"%s\" is prepared', gid), 'Commit it or roll it back.' FROM pg_prepared_xacts
+UNION ALL
+SELECT 'replay is delayed or paused on this node', 'Set recovery_min_apply_delay to 0 for the upgrade, and call pg_wal_replay_resume().'
+WHERE CASE WHEN pg_is_in_recovery() THEN current_setting('recovery_min_apply_delay') <> '0' OR pg_is_wal_replay_paused() END";
+
+const LOSSES: &str = "\
+SELECT format('create physical replication slot \"%s\" again', slot_name) FROM pg_replication_slots
+WHERE slot_type = 'physical' AND NOT temporary AND slot_name !~ '^biha_node_'";
+
+pub fn addresses(config: &ClusterConfig) -> BTreeMap<NodeId, Address> {
+    config
+        .members
+        .iter()
+        .map(|(id, member)| (*id, (member.host.clone(), member.port, member.biha_port)))
+        .collect()
+}
+
+/// Runs all checks. Returns the first journal, and whether this node leads.
+pub fn run(args: &Upgrade, dir: &DataDir, new: Tools) -> Result<(Journal, bool)> {
+    let mut host = describe(args, dir, new)?;
+    host.remove_work()?;
+    let checked = check(args, &mut host);
+    if checked.is_err() || args.dry_run {
+        host.remove_work()?;
+    }
+    let (tasks, leads) = checked?;
+    let journal = Journal {
+        stage: Stage::Checked,
+        biha_version: BIHA_VERSION.to_owned(),
+        members: addresses(&host.node_files()?.config),
+        plan: None,
+        aborted: Journal::read(&dir.path)?.and_then(|last| last.aborted),
+        failure: None,
+        checkpoint: None,
+        bundle: None,
+        is_sole_survivor: false,
+        tasks,
+        first_pgdata: dir.path.clone(),
+        host,
+    };
+    Ok((journal, leads))
+}
+
+fn describe(args: &Upgrade, dir: &DataDir, new: Tools) -> Result<Host> {
+    let node = NodeFiles::read(&dir.path).context("could not read the node's files in pg_biha")?;
+    let member = node
+        .config
+        .members
+        .get(&node.id)
+        .ok_or_else(|| refused("this node is not a member of its cluster"))?;
+    let running = dir
+        .running
+        .as_ref()
+        .ok_or_else(|| refused("the server is not running\nHINT:  Start it with the old version first."))?;
+    let process = PathBuf::from(format!("/proc/{}", running.pid));
+    let words = String::from_utf8(fs::read(process.join("cmdline"))?)
+        .context("the server's command line is not valid UTF-8")?;
+    let mut arguments =
+        Arguments::parse(&Vec::from_iter(words.split_terminator('\0').skip(1).map(str::to_owned)))?;
+    arguments.take("data_directory");
+    arguments.take("config_file");
+
+    let mut client = connect::login(&own_server(&dir.path))?.connect()?;
+    let query = "SELECT rolname::text, extversion FROM pg_roles, pg_extension WHERE pg_roles.oid = 10 AND extname = 'biha'";
+    let row = client.query_one(query, &[])?;
+    let (superuser, extension): (String, String) = (row.get(0), row.get(1));
+    if member.mode == Mode::Regular && (extension != BIHA_VERSION || !health::is_supported(&mut client)?) {
+        return Err(refused(format!(
+            "this node does not run biha {BIHA_VERSION}\nHINT:  Update biha and its extension first."
+        )));
+    }
+    let mut session = superuser_session(&steps::local_login(running, Some(&superuser))).map_err(|error| {
+        refused(format!("{error:#}\nHINT:  The upgrade needs a local login as \"{superuser}\". Allow it in pg_hba.conf, or set PGPASSWORD."))
+    })?;
+    let mut setting = |name: &str| {
+        Ok::<String, anyhow::Error>(session.query_one("SELECT current_setting($1)", &[&name])?.get(0))
+    };
+    let server = LocalServer::probe(dir, Some(setting("config_file")?.as_ref()), None)?;
+    let library_settings = vec![
+        ("shared_preload_libraries".to_owned(), without_biha(&setting("shared_preload_libraries")?)),
+        ("dynamic_library_path".to_owned(), setting("dynamic_library_path")?),
+    ];
+    let present_log = fs::read_link(process.join("fd/2"))
+        .ok()
+        .filter(|path| path.is_absolute() && path.is_file() && files::why_not_writable(path).is_none());
+    let log = server.debian().map(|cluster| cluster.log()).or(args.log.clone()).or(present_log);
+    Ok(Host {
+        id: node.id,
+        mode: member.mode,
+        log: std::path::absolute(log.unwrap_or_else(|| dir.file("server.log")))?,
+        superuser,
+        options: arguments.words(),
+        library_settings,
+        archive: archive::Commands::new(),
+        is_supervised: service::is_child_of_bihactl_run(running.pid),
+        relocation: None,
+        old_tablespace_directory: ControlFile::read(&server.tools, &dir.path)?
+            .tablespace_directory(server.tools.version)?,
+        new_tablespace_directory: String::new(),
+        pgdata: server.pgdata,
+        config_file: server.config_file,
+        old: server.tools,
+        new,
+    })
+}
+
+/// Completes `host` as well.
+fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<String>, bool)> {
+    ui::say(&format!(
+        "checking node {} for the upgrade from PostgreSQL {} to {}",
+        host.id, host.old.version, host.new.version
+    ));
+    let mut findings = Findings::default();
+    let (_, view) = check_cluster(&mut findings, host, args.hold_back.map(NodeId))?;
+    let leads = view.leader().is_some_and(|leader| leader.node_id() == host.id);
+    check_host(&mut findings, host)?;
+    let has_data = host.mode == Mode::Regular;
+    let (mut tasks, mut cluster) = (Vec::new(), Parameters::default());
+    if has_data {
+        let mut session = host.superuser_session("biha_db")?;
+        check_obstacles(&mut findings, &mut session)?;
+        tasks.extend(session.query(LOSSES, &[])?.iter().map(|row| row.get::<_, String>(0)));
+        cluster = parameters::current(&mut session)?.parameters;
+        host.archive = archive::in_use(&host.server(&host.old), &cluster);
+    }
+    if leads {
+        let replacement = archive::replacement(&mut findings, &host.archive, args);
+        let cleared =
+            replacement.iter().filter(|(name, value)| value.is_empty() && host.archive.contains_key(*name));
+        tasks.extend(
+            cleared.map(|(name, _)| format!("set {name} for the new archive with \"bihactl settings set\"")),
+        );
+        steps::warn_of_unlogged_tables(&host.superuser_login()?)?;
+    }
+
+    let scratch = host.rehearsal();
+    host.initdb(&scratch)?;
+    host.new_tablespace_directory =
+        ControlFile::read(&host.new, &scratch.pgdata)?.tablespace_directory(host.new.version)?;
+    install::check(&mut findings, host)?;
+    check_settings(&mut findings, host, &cluster)?;
+    // Binary upgrade mode is that of pg_upgrade, and starts no background workers.
+    let started = Temporary::start(&scratch, &["-b", "-F"].map(str::to_owned));
+    let private = started.map_err(|error| findings.report().err().unwrap_or(error))?;
+    if has_data {
+        let mut new = superuser_session(&private.login(host)?)?;
+        tasks.extend(databases::check(&mut findings, host, &mut new, args.accept_collation_changes)?);
+    }
+    findings.report()?;
+
+    if leads || !has_data {
+        host.initdb(&host.staged())?;
+    }
+    if leads {
+        ui::say("rehearsing on a copy of the schema");
+        let begin = Instant::now();
+        let rehearsed = pg_upgrade::check(host).and_then(|()| pg_upgrade::rehearse(host, &private));
+        interrupt::check()?;
+        rehearsed.map_err(|error| {
+            refused(format!(
+                "{error:#}\nHINT:  Nothing was changed. Correct the cause, and repeat the command."
+            ))
+        })?;
+        let seconds = (begin.elapsed() + FIXED_PAUSE).as_secs() + 1;
+        report::set("forecast_seconds", seconds);
+        ui::result(&format!("writes will pause for about {seconds} s"));
+    } else if !has_data {
+        host.build_referee()?;
+    }
+    drop(private);
+    files::empty(&scratch.pgdata, true)?;
+    Ok((tasks, leads))
+}
+
+pub fn check_obstacles(findings: &mut Findings, session: &mut Client) -> Result<()> {
+    for name in sql::Configuration::read(session).pending_restart().map_err(anyhow::Error::msg)? {
+        findings.error(
+            format!("parameter \"{name}\" waits for a restart"),
+            "Apply it first: bihactl restart --rolling",
+        );
+    }
+    session
+        .query(OBSTACLES, &[])?
+        .iter()
+        .for_each(|row| findings.error(row.get::<_, &str>(0), row.get::<_, &str>(1)));
+    Ok(())
+}
+
+/// Requires that all members are present and current. Returns a session on the leader, and the leader's view.
+pub fn check_cluster(
+    findings: &mut Findings,
+    host: &Host,
+    held_back: Option<NodeId>,
+) -> Result<(Client, ClusterView)> {
+    let login = host.member_login()?;
+    for condition in settle::wait(&login, SETTLE_TIMEOUT)? {
+        findings.error(condition, "All members must be running and current. Remove a member that is lost.");
+    }
+    let (mut leader, view) = require_leader(&login)?;
+    for problem in health::listed(&mut leader, &view)? {
+        // The rows of lost commits cannot be recovered with the new version.
+        if problem.severity == Severity::Critical || problem.code == "lost_commits" {
+            findings.error(problem.detail, problem.remedy);
+        }
+    }
+    if view.rotation.is_some() {
+        findings.error("a rotation of secrets is in progress", "Wait until it has ended.");
+    }
+    if !leader.query("SELECT FROM biha.scheduled()", &[])?.is_empty() {
+        findings.error(
+            "a switchover or a restart is scheduled",
+            "Cancel it with the option --cancel of its command.",
+        );
+    }
+    for id in &view.evicted {
+        findings.error(
+            format!("node {id} is evicted, and would return with the old version"),
+            format!("Bring it back, or run: bihactl remove --id {id}"),
+        );
+    }
+    if let Some(id) = held_back {
+        let is_follower =
+            view.member(id).is_some_and(|node| !node.is_referee() && Some(node.id) != view.leader);
+        let query = "SELECT FROM biha.resilience() WHERE lost_id = $1::bigint AND takes_writes";
+        if !is_follower || leader.query_opt(query, &[&i64::from(id.0)])?.is_none() {
+            findings.error(
+                format!("node {id} cannot be held back"),
+                "Name a follower with data, without which the cluster accepts writes.",
+            );
+        }
+    }
+    Ok((leader, view))
+}
+
+fn check_host(findings: &mut Findings, host: &mut Host) -> Result<()> {
+    if let Err(error) = peers::credentials(host) {
+        findings.error(
+            format!("the node's certificate in pg_biha cannot be used: {error:#}"),
+            "Run: bihactl rotate certificates",
+        );
+    }
+    for path in [&host.pgdata, &host.old.bindir, &host.new.bindir, &std::env::temp_dir()] {
+        if path.to_str().is_none_or(|text| text.contains(['"', '$', '`', '\\', '\n'])) {
+            let text = format!(
+                "pg_upgrade would pass \"{}\" to a shell without quoting its special characters",
+                path.display()
+            );
+            return Err(refused(format!("{text}\nHINT:  Rename that directory.")));
+        }
+    }
+    checks::log(findings, &host.log);
+    checks::writable(findings, &host.pgdata.join("postgresql.auto.conf"));
+    let unit = crate::datadir::running(&host.pgdata)?.and_then(|server| service::service_of(server.pid));
+    match (host.server(&host.old).debian(), unit) {
+        (Some(cluster), _) => host.relocation = Some(Relocation::plan(findings, host, &cluster)?),
+        (None, Some(unit)) => findings.warn(
+            format!("unit {unit} runs the old programs, so the upgraded server will run outside of systemd"),
+            "Afterwards, change the unit to the new programs, and restart the nodes with it one at a time.",
+        ),
+        (None, None) => {}
+    }
+    check_space(host)
+}
+
+/// Fails at once, because the further checks would fill the running server's disk.
+fn check_space(host: &Host) -> Result<()> {
+    let mut copied = 0;
+    for database in sql::databases(&mut host.superuser_session("biha_db")?)? {
+        copied +=
+            host.superuser_session(&database)?.query_one(CATALOG_BYTES, &[])?.get::<_, i64>(0).unsigned_abs();
+    }
+    for name in ["pg_xact", "pg_multixact/members", "pg_multixact/offsets"] {
+        copied += super::host::entries(&host.pgdata.join(name))?
+            .iter()
+            .flat_map(fs::metadata)
+            .map(|file| file.len())
+            .sum::<u64>();
+    }
+    let segment: u64 = ControlFile::read(&host.old, &host.pgdata)?.field("Bytes per WAL segment")?;
+    // The catalogs are written once as files, and once more as WAL or as the bundle.
+    for (directory, needed) in [
+        (host.pgdata.clone(), FIXED_SPACE + 2 * copied + 4 * segment),
+        (host.pgdata.join("pg_wal"), 4 * segment),
+    ] {
+        let status = rustix::fs::statvfs(&directory)?;
+        let free = status.f_bavail.saturating_mul(status.f_frsize);
+        if free < needed {
+            let (shown, needed, free) = (directory.display(), needed >> 20, free >> 20);
+            return Err(refused(format!(
+                "the upgrade needs {needed} MB in \"{shown}\", but only {free} MB are free\nHINT:  Free disk space first."
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// The upgraded server reads the same files as the old server.
+fn check_settings(findings: &mut Findings, host: &Host, cluster: &Parameters) -> Result<()> {
+    let (server, scratch, arguments) =
+        (host.server(&host.new), host.rehearsal(), Arguments::parse(&host.options)?);
+    let before = findings.errors.len();
+    let mut values: Vec<(String, String, String)> = Vec::new();
+    let is_generated =
+        |file: &Path| file.ends_with(CLUSTER_CONF_FILE) || file.ends_with("pg_biha/server.conf");
+    let lines: BTreeMap<_, _> = server
+        .sources()
+        .into_iter()
+        .filter(|line| !is_generated(&line.file))
+        .map(|line| (line.name.clone(), line))
+        .collect();
+    values.extend(
+        lines
+            .into_values()
+            .map(|line| (format!("Remove or correct it ({}).", place(&line)), line.name, line.value)),
+    );
+    for (name, value) in
+        [Role::All, Role::Leader, Role::Follower].into_iter().flat_map(|role| cluster.of(role))
+    {
+        values.push((format!("Remove it: bihactl settings reset {name}"), name.clone(), value.clone()));
+        if !ARCHIVE_ACCESS.contains(&name.as_str())
+            && host.relocation.as_ref().is_some_and(|relocation| relocation.affects(value))
+        {
+            findings.error(
+                format!("cluster parameter \"{name}\" names a directory that the upgrade moves"),
+                "Use a path without the version.",
+            );
+        }
+    }
+    for (name, value) in arguments.settings() {
+        values.push((
+            "Remove it from the server's command line.".to_owned(),
+            name.to_owned(),
+            value.to_owned(),
+        ));
+        if ARCHIVE_ACCESS.contains(&name) {
+            findings.error(
+                format!("{name} is on the server's command line, where the upgrade cannot change it"),
+                "Make it a cluster parameter with \"bihactl settings set\".",
+            );
+        }
+    }
+    for (hint, name, value) in values.into_iter().filter(|(_, name, _)| name != "data_directory") {
+        if scratch.try_value(&name, value.as_bytes(), "port").is_err() {
+            interrupt::check()?;
+            findings.error(
+                format!("PostgreSQL {} does not accept parameter \"{name}\" or its value", host.new.version),
+                hint,
+            );
+        }
+    }
+    let overrides: Vec<String> =
+        arguments.settings().map(|(name, value)| format!("{name}={value}")).collect();
+    if findings.errors.len() == before
+        && let Some(errors) = steps::start_errors_on(&server, &scratch.pgdata, &overrides)
+    {
+        findings.error(
+            format!(
+                "PostgreSQL {} would not start with this node's configuration:\n{errors}",
+                host.new.version
+            ),
+            "Install or remove what the error names.",
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,273 @@
+//! The steps before a host's vote. They leave the old database usable, and any failure leads to a rollback.
+
+use std::io::stdin;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use biha_core::{Mode, NodeId};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use super::control_file::ControlFile;
+use super::decision::{Stage, may_accept};
+use super::journal::{Attempt, Checkpoint, Journal, Plan, pause_point};
+use super::session::{Session, named};
+use super::{archive, bundle, pg_upgrade, preflight};
+use crate::checks::Findings;
+use crate::command::connect::quoted;
+use crate::sql::describe;
+use crate::{random, report, ui};
+
+impl Session<'_> {
+    /// Sleeps while the cluster still serves, and says for which hosts.
+    fn await_hosts(&self, ids: &[NodeId], begin: Instant, said: &mut String) -> Result<()> {
+        let text = named(ids);
+        ensure!(
+            begin.elapsed() < Duration::from_secs(self.args.wait.into()),
+            "the command was not ready on {text} within {} s",
+            self.args.wait
+        );
+        if *said != text {
+            ui::say(&format!("waiting for the command on {text}; the cluster still accepts writes"));
+            *said = text;
+        }
+        self.poll()
+    }
+
+    /// The leader waits until all hosts have passed their checks.
+    pub fn propose(&mut self) -> Result<Stage> {
+        let (begin, mut said) = (Instant::now(), String::new());
+        let journals: Vec<Journal> = loop {
+            let peers = self.peers.all();
+            let is_ready = |journal: &Option<Journal>| {
+                journal.as_ref().is_some_and(|journal| journal.stage == Stage::Checked)
+            };
+            let missing: Vec<NodeId> =
+                peers.iter().filter(|(_, peer)| !is_ready(&peer.journal)).map(|(id, _)| *id).collect();
+            if missing.is_empty() {
+                break peers.into_values().filter_map(|peer| peer.journal).collect();
+            }
+            self.await_hosts(&missing, begin, &mut said)?;
+        };
+        let mut findings = Findings::default();
+        let old =
+            journals.iter().chain([&self.journal]).flat_map(|journal| journal.host.archive.clone()).collect();
+        self.journal.plan = Some(Plan {
+            attempt: Attempt(random::number()?),
+            leader: self.host().id,
+            held_back: self.args.hold_back.map(NodeId),
+            keeps_service_mode: self.host().node_files()?.config.settings.service_mode,
+            archive: archive::replacement(&mut findings, &old, self.args),
+        });
+        findings.warnings.clear();
+        findings.report()?;
+        Ok(Stage::Joined)
+    }
+
+    /// A follower waits for the leader's plan.
+    pub fn join(&mut self) -> Result<Stage> {
+        let (begin, mut said) = (Instant::now(), String::new());
+        let leader = self.host().node_files()?.config.version.leader;
+        let proposes = |journal: &Journal| {
+            let is_new =
+                |plan: &Plan| plan.leader == journal.host.id && Some(plan.attempt) != self.journal.aborted;
+            journal.stage == Stage::Joined && journal.plan.as_ref().is_some_and(is_new)
+        };
+        let proposal = loop {
+            match self.peers.all().into_values().filter_map(|peer| peer.journal).find(proposes) {
+                Some(journal) => break journal,
+                None => self.await_hosts(&[leader], begin, &mut said)?,
+            }
+        };
+        self.journal.plan.clone_from(&proposal.plan);
+        let versions = |journal: &Journal| {
+            format!("PostgreSQL {} with biha {}", journal.host.new.version, journal.biha_version)
+        };
+        let (own, leaders) = (versions(&self.journal), versions(&proposal));
+        ensure!(own == leaders, "this host would upgrade to {own}, but the leader to {leaders}");
+        ensure!(self.journal.members == proposal.members, "the members have changed since the checks");
+        let (plan, args) = (proposal.plan()?, self.args);
+        let agrees =
+            |name: &str, given: &Option<String>| given.is_none() || given.as_ref() == plan.archive.get(name);
+        ensure!(
+            args.hold_back.is_none_or(|id| plan.held_back == Some(NodeId(id)))
+                && agrees("archive_command", &args.archive_command)
+                && agrees("restore_command", &args.restore_command),
+            "--hold-back, --archive-command or --restore-command differs from the command on the leader's host"
+        );
+        Ok(Stage::Joined)
+    }
+
+    /// Repeats the checks whose results may have changed, and suspends elections.
+    fn freeze(&self) -> Result<()> {
+        let (host, begin) = (self.host(), Instant::now());
+        while let Some(id) = self.lacking(|stage| stage == Stage::Joined).first() {
+            self.expect_alive(*id, begin)?;
+            self.poll()?;
+        }
+        host.checkpoint()?;
+        let mut findings = Findings::default();
+        let (mut client, view) =
+            preflight::check_cluster(&mut findings, host, self.journal.plan()?.held_back)?;
+        preflight::check_obstacles(&mut findings, &mut host.superuser_session("biha_db")?)?;
+        findings.report()?;
+        ensure!(
+            view.leader().is_some_and(|leader| leader.node_id() == host.id),
+            "this node is no longer the leader"
+        );
+        client.batch_execute("SELECT biha.service_mode(true)").map_err(|error| anyhow!(describe(&error)))?;
+        pause_point(&host.pgdata, "frozen");
+        host.checkpoint()?;
+        host.sync()?;
+        self.poll()
+    }
+
+    pub fn stop_leader(&mut self) -> Result<Stage> {
+        if !self.host().is_locked() {
+            self.freeze()?;
+            ui::say("stopping the leader; writes pause from now on");
+            self.paused_at = Some(Instant::now());
+        }
+        self.peers.serve()?;
+        let host = self.host();
+        host.lock_and_stop()?;
+        pause_point(&host.pgdata, "locked");
+        // pg_upgrade starts the old server, and thereby advances the checkpoint.
+        let checkpoint = ControlFile::read(&host.old, &host.pgdata)?.shutdown_checkpoint()?;
+        ensure!(
+            preflight::addresses(&host.node_files()?.config) == self.journal.members,
+            "the members have changed since the checks"
+        );
+        ensure!(
+            !archive::is_incomplete(host)?,
+            "the old version's last WAL was not archived; see the server's log"
+        );
+        self.journal.checkpoint = Some(checkpoint);
+        Ok(Stage::Stopped)
+    }
+
+    pub fn upgrade_leader(&mut self) -> Result<Stage> {
+        let host = self.host();
+        if !self.is_fresh {
+            host.lock_and_stop()?;
+            host.discard_staged()?;
+            host.initdb(&host.staged())?;
+        }
+        ui::say("running pg_upgrade");
+        let begin = Instant::now();
+        pg_upgrade::link(host)?;
+        report::set("pg_upgrade_seconds", begin.elapsed().as_secs_f64());
+        pause_point(&host.pgdata, "linked");
+        let bundle = bundle::pack(host)?;
+        host.sync()?;
+        report::set("bundle_bytes", bundle.bytes);
+        self.journal.bundle = Some(bundle);
+        Ok(Stage::Bundled)
+    }
+
+    pub fn await_followers(&mut self) -> Result<Stage> {
+        self.verify()?;
+        let begin = Instant::now();
+        while !may_accept(Stage::Bundled, &self.others()) {
+            self.lacking(|stage| stage == Stage::Prepared)
+                .into_iter()
+                .try_for_each(|id| self.expect_alive(id, begin))?;
+            self.poll()?;
+        }
+        Ok(Stage::Accepted)
+    }
+
+    /// Waits until the leader has reached a stage, and returns the leader's journal.
+    fn await_leader(&self, wanted: Stage) -> Result<Journal> {
+        let (plan, begin) = (self.journal.plan()?, Instant::now());
+        loop {
+            let leader = self.peers.get(plan.leader);
+            match leader.stage_in(plan.attempt) {
+                Some(stage) if (wanted..=Stage::Bundled).contains(&stage) => {
+                    return leader.journal.context("the leader has no journal");
+                }
+                // While the leader's server runs, its checkpoint may take long, and nothing is lost by waiting.
+                Some(Stage::Joined) if begin.elapsed().as_secs() < self.args.wait.into() => {
+                    self.expect_alive(plan.leader, leader.server_seen.map_or(begin, |seen| seen.max(begin)))?;
+                }
+                _ => self.expect_alive(plan.leader, begin)?,
+            }
+            self.poll()?;
+        }
+    }
+
+    /// Does the slow part of the shutdown while pg_upgrade runs on the leader.
+    fn replay_to(&self, checkpoint: Checkpoint) -> Result<()> {
+        let query = format!("SELECT pg_last_wal_replay_lsn() > '{}'", checkpoint.position.lsn);
+        self.retry("the replay of the leader's last checkpoint", || {
+            Ok(!self.host().is_running()?
+                || self.host().member_login()?.connect()?.query_one(&query, &[])?.get(0))
+        })?;
+        if self.host().is_running()? { self.host().checkpoint() } else { Ok(()) }
+    }
+
+    pub fn prepare_follower(&mut self) -> Result<Stage> {
+        let has_data = self.host().mode == Mode::Regular;
+        let checkpoint =
+            self.await_leader(Stage::Stopped)?.checkpoint.context("the leader has no checkpoint")?;
+        ui::say("the leader has stopped, and runs pg_upgrade");
+        if has_data && !self.host().is_locked() {
+            self.replay_to(checkpoint)?;
+        } else if !has_data && !self.is_fresh {
+            self.host().remove_work()?;
+            self.host().initdb(&self.host().staged())?;
+            self.host().build_referee()?;
+        }
+        let bundle = self.await_leader(Stage::Bundled)?.bundle.context("the leader has no bundle")?;
+        self.peers.serve()?;
+        let (host, leader) = (self.host(), self.journal.plan()?.leader);
+        host.lock_and_stop()?;
+        pause_point(&host.pgdata, "locked");
+        if has_data {
+            ui::say("linking this node's files to the new catalogs");
+            ControlFile::read(&host.old, &host.pgdata)?.expect_stopped_at(checkpoint)?;
+            host.discard_staged()?;
+            host.create_directory(&host.staged().pgdata)?;
+            let file = host.work(bundle::FILE);
+            self.retry("the new catalogs", || {
+                Ok(self.poll().is_err()
+                    || self.peers.fetch_bundle(leader, bundle.bytes, &file).map(|()| true)?)
+            })?;
+            self.poll()?;
+            bundle::unpack(host, &bundle)?;
+        }
+        pause_point(&host.pgdata, "linked");
+        self.verify()?;
+        self.journal.bundle = Some(bundle);
+        Ok(Stage::Prepared)
+    }
+
+    fn verify(&self) -> Result<()> {
+        if self.args.confirm {
+            self.confirm()?;
+        }
+        self.host().verify_staged().context("the new version has failed its trial start")
+    }
+
+    fn confirm(&self) -> Result<()> {
+        let private = self.host().start_staged()?;
+        let login = private.login(self.host())?;
+        for (directory, port) in &login.hosts {
+            ui::say(&format!(
+                "the new version runs read-only: psql -h {} -p {port} -U {}",
+                quoted(directory),
+                quoted(&login.user)
+            ));
+        }
+        ui::say("commit the upgrade? (yes/no)");
+        while !matches!(poll(&mut [PollFd::new(&stdin(), PollFlags::IN)], Some(&Timespec::default())), Ok(1))
+        {
+            self.poll()?;
+        }
+        let mut answer = String::new();
+        stdin().read_line(&mut answer)?;
+        if !["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
+            bail!("the operator has not confirmed the upgrade");
+        }
+        private.stop()
+    }
+}
