@@ -131,3 +131,24 @@ GRANT EXECUTE ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repa
     biha.try_parameters() TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 GRANT EXECUTE ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repair_verification(), biha.problems(), biha.run_checks(integer)
     TO biha_monitoring;
+
+CREATE OR REPLACE FUNCTION biha.configuration_errors()
+RETURNS TABLE (file text, line integer, error text)
+LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+AS $$
+    -- pg_file_settings also calls it an error if a setting only waits for a restart. Reading that view marks these settings
+    -- in pg_settings, and the subquery runs later.
+    SELECT f.sourcefile, f.sourceline, concat_ws(': ', f.name, f.error)
+    FROM pg_file_settings f
+    WHERE f.error NOT LIKE 'parameter "%" cannot be changed without restarting the server'
+      AND NOT coalesce((SELECT s.pending_restart FROM pg_settings s WHERE lower(s.name) = lower(f.name)), false)
+    UNION ALL
+    -- The message would quote the rest of a password that contains an unquoted space.
+    SELECT current_setting('hba_file'), h.line_number,
+           CASE WHEN encode(pg_read_binary_file(coalesce(to_jsonb(h) ->> 'file_name', current_setting('hba_file'))), 'escape')
+                     ~* 'ldapbindpasswd|radiussecret'
+                THEN 'invalid rule; only pg_hba_file_rules shows why, because the file contains a password'
+                ELSE h.error END
+    FROM pg_hba_file_rules h
+    WHERE h.error IS NOT NULL
+$$;

@@ -937,7 +937,12 @@ AS $$
     WHERE f.error NOT LIKE 'parameter "%" cannot be changed without restarting the server'
       AND NOT coalesce((SELECT s.pending_restart FROM pg_settings s WHERE lower(s.name) = lower(f.name)), false)
     UNION ALL
-    SELECT current_setting('hba_file'), h.line_number, h.error
+    -- The message would quote the rest of a password that contains an unquoted space.
+    SELECT current_setting('hba_file'), h.line_number,
+           CASE WHEN encode(pg_read_binary_file(coalesce(to_jsonb(h) ->> 'file_name', current_setting('hba_file'))), 'escape')
+                     ~* 'ldapbindpasswd|radiussecret'
+                THEN 'invalid rule; only pg_hba_file_rules shows why, because the file contains a password'
+                ELSE h.error END
     FROM pg_hba_file_rules h
     WHERE h.error IS NOT NULL
 $$;

@@ -82,3 +82,21 @@ fn the_archive_has_no_secret() {
         Ok(())
     });
 }
+
+#[test]
+fn an_invalid_rule_does_not_reveal_its_password() {
+    run(test_name!(), Cluster::builder().nodes(1), &fault_lines(), |cluster, _| {
+        let node = cluster.settle()?;
+        node.append(
+            "pg_hba.conf",
+            "host x x 192.0.2.1/32 ldap ldapserver=192.0.2.2 ldapbasedn=x ldapbindpasswd=two hunter\n",
+        )?;
+        ensure!(node.value("SELECT max(error) FROM pg_hba_file_rules")?.contains("hunter"));
+        for said in
+            [expect_exit(cluster, node, &["doctor"], 1)?, node.biha_value("SELECT biha.check_start()")?]
+        {
+            ensure!(said.contains("pg_hba.conf") && !said.contains("hunter"), "{said}");
+        }
+        Ok(())
+    });
+}

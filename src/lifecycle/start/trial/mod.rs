@@ -16,6 +16,7 @@ use pgrx::prelude::*;
 use rustix::fs::{Access, access};
 
 use crate::files::certificates::CertificateFiles;
+use crate::files::rule_lines;
 use crate::pg::{client_rules, clock, postmaster, process, settings};
 use crate::settings::guc;
 
@@ -77,7 +78,7 @@ pub fn examine() {
     if let Some(text) = refusal(running) {
         ereport!(FATAL, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text);
     }
-    let unusable = if !client_rules::load() {
+    let unusable = if !load_rules() {
         postmaster::hba_file()
     } else if env::var_os(CHECKS_MAPS).is_some() && !client_rules::load_maps() {
         postmaster::ident_file()
@@ -86,6 +87,18 @@ pub fn examine() {
     };
     let text = format!("could not load \"{}\"", unusable.display());
     ereport!(FATAL, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text);
+}
+
+/// PostgreSQL's messages would quote the rest of a password that contains an unquoted space, so a file with passwords is read silently.
+fn load_rules() -> bool {
+    let lines = rule_lines::read(&postmaster::hba_file()).unwrap_or_default();
+    let mut texts = lines.iter().map(|line| String::from_utf8_lossy(&line.text).to_lowercase());
+    if texts.any(|text| text.contains("ldapbindpasswd") || text.contains("radiussecret")) {
+        settings::set_at_start(LOG_LEVEL, "fatal");
+    }
+    let is_valid = client_rules::load();
+    settings::set_at_start(LOG_LEVEL, "warning");
+    is_valid
 }
 
 /// Whether this process is a trial start. Valid after [`examine`].
