@@ -31,6 +31,7 @@ help:
 	@echo 'make bench      the figures, beside their targets'
 	@echo 'make docs       the manual as a site with search, in $(TARGET)/book'
 	@echo 'make deb | rpm  a package for the PostgreSQL of $(PG_CONFIG), in $(TARGET)/deb or $(TARGET)/rpm'
+	@echo 'make release    repositories for apt, in $(TARGET)/repository'
 	@echo 'make install    build for that PostgreSQL and install there; bihactl to $(PREFIX)/bin'
 	@echo 'make uninstall  remove both'
 	@echo 'make chaos      faults of every kind and planned operations under lag, on real servers'
@@ -113,6 +114,16 @@ deb-built rpm-built: %-built:
 	@$(MAKE) --no-print-directory install-built SUDO= DESTDIR=$(abspath $(TARGET))/$*/root PREFIX="$$(dirname "$$($(PG_CONFIG) --bindir)")"
 	PG_CONFIG=$(PG_CONFIG) scripts/$* $(TARGET)/$*/root $(TARGET)/$*
 	rm -r $(TARGET)/$*/root
+
+# Makes a repository for apt for each of these suites of Debian, which have PostgreSQL 15, 17 and 18.
+SUITES ?= bookworm trixie sid
+.PHONY: release test-release
+release:
+	@PG_CONFIG=$(PG_CONFIG) scripts/deps release
+	PROFILE=$(PROFILE) scripts/release $(TARGET)/repository $(SUITES)
+
+test-release: release
+	scripts/test-release $(TARGET)/repository $(SUITES)
 
 # Installs the packages in a container, fails over, upgrades them and removes them.
 .PHONY: test-package test-deb test-rpm

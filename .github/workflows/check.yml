@@ -19,6 +19,10 @@ jobs:
         with:
           # The upgrade tests build earlier releases.
           fetch-depth: 0
+      # The tests of major upgrades install a second PostgreSQL with micromamba.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: git config --global --add safe.directory "$PWD" && rustup component add clippy rustfmt
       - run: .ci/run
       - if: github.event_name == 'schedule'
