@@ -9,6 +9,7 @@ use crate::chaos::fault::ManualRepair;
 use crate::chaos::plan::Step;
 use crate::chaos::timing::{LEASE_MAX, LONG_TIMEOUT};
 use crate::cluster::Cluster;
+use crate::comparison::repairs_since;
 use crate::wait::wait_until;
 
 /// Two election timeouts: one until the loss is noticed, and one for an election that has to be repeated.
@@ -37,6 +38,8 @@ const ELECTABLE: [&str; 5] = ["CSTATE_FORMING", "FOLLOWER", "CANDIDATE", "LEADER
 /// lead, and when a node first said that it takes writes.
 pub fn wait_leader(cluster: &Cluster) -> Result<(Duration, Instant)> {
     let mut alive: Option<Instant> = None;
+    let marks: Vec<u64> = cluster.nodes().iter().map(|node| node.log_mark()).collect();
+    let (mut repairing, mut last_asked) = (Duration::ZERO, Instant::now());
     let waited = wait_until("a leader that takes writes", LONG_TIMEOUT, || {
         // The time is taken before the nodes are asked, because their answers may take long.
         let asked = Instant::now();
@@ -51,11 +54,21 @@ pub fn wait_leader(cluster: &Cluster) -> Result<(Duration, Instant)> {
         }
         if is_majority(&states) {
             alive.get_or_insert(asked);
+        } else if alive.is_some()
+            && cluster
+                .nodes()
+                .iter()
+                .zip(&marks)
+                .any(|(node, mark)| repairs_since(node, *mark).is_ok_and(|count| count > 0))
+        {
+            // After two failovers, the voters that have elected the leader may all stop for a rewind.
+            repairing += asked - last_asked;
         }
+        last_asked = asked;
         let now = leader_since.unwrap_or_else(Instant::now);
         let leaderless = alive.map_or(Duration::ZERO, |alive| now - alive);
         if leader_since.is_some() {
-            return Ok(Ok((leaderless, now)));
+            return Ok(Ok((leaderless.saturating_sub(repairing), now)));
         }
         if leaderless > LEADERLESS_EVER {
             return Ok(Err(anyhow!("nobody takes writes {leaderless:?} after a majority lived: {states:?}")));
