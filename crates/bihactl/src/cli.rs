@@ -207,6 +207,7 @@ pub fn run(cli: &Cli) -> Result<()> {
         Command::Rejoin(args) => (rejoin::run(args), &args.connect),
         Command::Config(args) => (config::run(args), args.program.connect()),
     };
+    connect.pgdata.as_deref().into_iter().for_each(upgrade::warn_if_in_progress);
     result.map_err(|error| explain(error, connect))
 }
 

@@ -12,6 +12,7 @@ use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::provision;
 use biha_cluster_tests::run::{make_directory, pg_bindir, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
@@ -92,8 +93,8 @@ fn the_documented_commands_keep_data_settings_and_backups() {
     const SCHEMA: &str = "CREATE TABLE marks (mark text); CREATE UNLOGGED TABLE scratch (n int PRIMARY KEY); CREATE SEQUENCE counter START 42;
         CREATE TABLE far (n int PRIMARY KEY, body text) TABLESPACE space;
         INSERT INTO far SELECT n, repeat(md5(n::text), n) FROM generate_series(1, 1000) n;
-        SELECT lo_from_bytea(7, 'large'), nextval('counter')";
-    const CONTENTS: &str = "SELECT concat(md5(string_agg(body, '' ORDER BY n)), lo_get(7), current_setting('work_mem'), current_setting('lock_timeout')) FROM far";
+        ALTER ROLE ALL SET search_path = public, other; SELECT lo_from_bytea(7, 'large'), nextval('counter')";
+    const CONTENTS: &str = "SELECT concat(md5(string_agg(body, '' ORDER BY n)), lo_get(7), current_setting('search_path'), current_setting('work_mem'), current_setting('lock_timeout')) FROM far";
     const CONFIG: &str = "SELECT jsonb_agg(c ORDER BY id) FROM biha.config() c";
     if !has_later_version(test_name!()) {
         return;
@@ -190,7 +191,8 @@ fn a_dry_run_names_the_obstacles() {
         let pid = node.postmaster().context("the server runs")?;
         node.query("SELECT pg_create_logical_replication_slot('feed', 'pgoutput')")?;
         node.query(
-            "CREATE EXTENSION old_snapshot; CREATE COLLATION aged (provider = icu, locale = 'de', version = '1.0');
+            "CREATE ROLE app; ALTER ROLE app SET session_preload_libraries = adminpack;
+             CREATE EXTENSION old_snapshot; CREATE COLLATION aged (provider = icu, locale = 'de', version = '1.0');
              CREATE TABLE words (word text COLLATE aged PRIMARY KEY)",
         )?;
         let dry_run = |more: &[&str], code| {
@@ -206,6 +208,7 @@ fn a_dry_run_names_the_obstacles() {
             "slot \"feed\"",
             "$libdir/old_snapshot",
             "words_pkey",
+            "adminpack",
             "db_user_namespace",
             "--archive-command",
             "cannot be held back",
@@ -214,7 +217,7 @@ fn a_dry_run_names_the_obstacles() {
         }
         node.edit("postgresql.conf", |text| text.replace("db_user_namespace = 'off'", ""))?;
         // pg_upgrade --check does not notice that this column no longer exists.
-        node.query("SELECT pg_drop_replication_slot('feed'); DROP EXTENSION old_snapshot; CREATE VIEW old AS SELECT buffers_backend FROM pg_stat_bgwriter")?;
+        node.query("SELECT pg_drop_replication_slot('feed'); DROP EXTENSION old_snapshot; DROP ROLE app; CREATE VIEW old AS SELECT buffers_backend FROM pg_stat_bgwriter")?;
         allow_earlier_release(node)?;
         let options = ["--accept-collation-changes", "--archive-command", ""];
         let said = dry_run(&options, 1)?;
@@ -247,6 +250,16 @@ fn a_held_back_node_joins_later() {
         let oracle = start_clients(cluster)?;
         hold_back(cluster)?;
         expect_exit(cluster, cluster.node(1), &["switchover"], 0)?;
+        cluster.node(2).biha("SELECT biha.rotate('password')")?;
+        cluster.node(2).wait_biha_value(
+            "the new password",
+            "SELECT stage || waiting_for::text FROM biha.rotation()",
+            "change_password{3}",
+            LONG_ENOUGH,
+        )?;
+        ensure!(
+            typed(cluster, cluster.node(3), "! bihactl status -D /data/pg")?.contains("upgrade --finish")
+        );
         expect_exit(cluster, cluster.node(3), &["upgrade", "--finish"], 0)?;
         cluster.node(3).wait_value(
             "the new archive",
@@ -271,6 +284,15 @@ fn a_held_back_node_returns_only_after_the_others_are_disabled() {
     }
     run(test_name!(), synchronous(), &fault_lines(), |cluster, _| {
         hold_back(cluster)?;
+        let added = Node { bindir: new_bindir(), ..cluster.next_node()? };
+        run_program(provision::bihactl(cluster, "add", &added).args([
+            "--mode",
+            "referee",
+            "--no-network-check",
+        ]))?;
+        let said = expect_exit(cluster, cluster.node(1), &["upgrade", "--rollback", "--accept-loss"], 1)?;
+        ensure!(said.contains("node 4 was added"), "{said}");
+        cluster.node(1).biha("SELECT biha.remove_node(4)")?;
         let survivor = cluster.node(3);
         expect_exit(cluster, survivor, &["upgrade", "--rollback"], 1)?;
         expect_exit(cluster, survivor, &["upgrade", "--rollback", "--accept-loss", "--timeout", "5"], 2)?;

@@ -11,7 +11,7 @@ use super::session::{Session, named};
 use super::{archive, install, pg_upgrade};
 use crate::command::connect::quoted;
 use crate::outcome::refused;
-use crate::sql::{describe, find_leader};
+use crate::sql::{NoAnswer, Refusal, describe, find_leader};
 use crate::tools::{Show, Tools, run_supervised};
 use crate::{interrupt, report, ui};
 
@@ -54,6 +54,7 @@ impl Session<'_> {
             let login = self.host().member_login()?;
             if !self.leads
                 && is_silent
+                && !self.args.finish
                 && !plan.keeps_service_mode
                 && self.host().mode == Mode::Regular
                 && find_leader(&login)?.is_none()
@@ -101,6 +102,12 @@ impl Session<'_> {
         let text = format!("node {} remains on PostgreSQL {}", self.host().id, self.host().old.version);
         if self.args.rollback {
             ui::result(&text);
+            if self.journal.is_sole_survivor {
+                ui::warn(
+                    "this node is now the only member; with a durability level, COMMITS WAIT until it has a follower",
+                    "Add the other nodes again, or run: SELECT biha.set_durability('async'). Then run: bihactl acknowledge",
+                );
+            }
             return Ok(());
         }
         let failure = self.journal.failure.as_deref().unwrap_or("the upgrade was rolled back");
@@ -194,10 +201,14 @@ impl Session<'_> {
     /// The only copy of the old database is given up only for a working cluster.
     pub fn release(&mut self) -> Result<Stage> {
         let others = self.host().node_files()?.others().context("the cluster has no other member")?;
-        ensure!(
-            find_leader(&others)?.is_some_and(|(_, view)| view.writable()),
-            "the upgraded cluster does not accept writes"
-        );
+        match find_leader(&others) {
+            // The password was rotated, which only a working cluster does. The node receives the new password after its start.
+            Err(error) if NoAnswer::refusals(&error).contains(&Refusal::NotAllowed) => {}
+            found => ensure!(
+                found?.is_some_and(|(_, view)| view.writable()),
+                "the upgraded cluster does not accept writes"
+            ),
+        }
         Ok(Stage::Committed)
     }
 
@@ -207,7 +218,7 @@ impl Session<'_> {
         let is_held_back = self.journal.stage == Stage::HeldBack;
         let Some(survivor) = plan.held_back.filter(|id| is_held_back || *id != host.id) else {
             return Err(refused(
-                "the upgrade is committed, and no node is held back\nHINT:  Only a backup returns to the old version. To complete the upgrade, repeat the command without --rollback.",
+                "the upgrade is committed, and no node is held back\nHINT:  Only a backup returns to the old version. If the upgrade is unfinished on a host, repeat the command there without --rollback.",
             ));
         };
         if !self.args.accept_loss {
@@ -218,6 +229,13 @@ impl Session<'_> {
         let survivors_stage = |session: &Session| session.peers.get(survivor).stage_in(plan.attempt);
         if !is_held_back {
             if self.journal.stage != Stage::Abandoned {
+                if let Some(id) =
+                    host.node_files()?.config.members.keys().find(|id| !self.journal.members.contains_key(id))
+                {
+                    return Err(refused(format!(
+                        "node {id} was added after the upgrade, and would keep running\nHINT:  Remove it first: bihactl remove --id {id}"
+                    )));
+                }
                 self.retry(
                     &format!("the command on node {survivor}, which must still be held back"),
                     || Ok(survivors_stage(self) == Some(Stage::HeldBack)),

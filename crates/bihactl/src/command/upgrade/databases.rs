@@ -52,12 +52,10 @@ pub fn check(
         let mut old = host.superuser_session(&database)?;
         for library in old.query(LIBRARIES, &[])?.iter().map(|row| row.get::<_, String>(0)) {
             if loaded.insert(library.clone())
-                && let Err(error) = new.batch_execute(&format!("LOAD {}", escape_literal(&library)))
+                && let Err(error) = load(new, &library)
             {
-                findings.error(
-                    format!("database \"{database}\" needs library \"{library}\": {}", describe(&error)),
-                    &install,
-                );
+                findings
+                    .error(format!("database \"{database}\" needs library \"{library}\": {error}"), &install);
             }
         }
         for row in
@@ -99,6 +97,12 @@ pub fn check(
         }
     }
     Ok(tasks)
+}
+
+pub fn load(client: &mut Client, library: &str) -> Result<()> {
+    client
+        .batch_execute(&format!("LOAD {}", escape_literal(library)))
+        .map_err(|error| anyhow::anyhow!(describe(&error)))
 }
 
 /// `None` if the server has no such locale.

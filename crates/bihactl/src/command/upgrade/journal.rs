@@ -61,6 +61,8 @@ pub struct Journal {
     pub aborted: Option<Attempt>,
     /// Why this host has withdrawn or aborted.
     pub failure: Option<String>,
+    /// The leader's values of ALTER ROLE ALL SET.
+    pub global_defaults: Option<Vec<String>>,
     /// The old leader's shutdown checkpoint.
     pub checkpoint: Option<Checkpoint>,
     pub bundle: Option<Bundle>,

@@ -1,6 +1,6 @@
 //! `bihactl upgrade`: upgrades all nodes to a later major version of PostgreSQL, in place.
 //!
-//! The command runs on every host. [`decision`] has the protocol, and [`session`] executes it.
+//! The command runs on every host. `decision.rs` has the protocol, and `session.rs` executes it.
 
 mod archive;
 mod bundle;
@@ -17,6 +17,7 @@ mod pg_upgrade;
 mod preflight;
 mod prepare;
 mod session;
+mod settings;
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -176,7 +177,12 @@ fn try_lock(pgdata: &Path) -> Result<Option<File>> {
 }
 
 fn list_tasks(journal: &Journal) {
-    let tasks = [journal.tasks.as_slice(), &["take a new base backup".to_owned()]].concat();
+    let mut tasks = [journal.tasks.as_slice(), &["take a new base backup".to_owned()]].concat();
+    let held_back = journal.plan.as_ref().and_then(|plan| plan.held_back);
+    tasks.extend(
+        held_back
+            .map(|id| format!("node {id} is offline until you run on its host: bihactl upgrade --finish")),
+    );
     ui::result(&format!("after the upgrade:\n  {}", tasks.join("\n  ")));
     report::set("tasks", tasks);
 }
@@ -184,6 +190,22 @@ fn list_tasks(journal: &Journal) {
 /// Whether an upgrade has begun on this node and has not ended.
 pub fn is_in_progress(pgdata: &Path) -> bool {
     Journal::read(pgdata).is_ok_and(|journal| journal.is_some_and(|journal| journal.is_open()))
+}
+
+/// The usual remedies, such as a start or a switchover, do not apply during an upgrade.
+pub fn warn_if_in_progress(pgdata: &Path) {
+    let Some(journal) = Journal::read(pgdata).ok().flatten().filter(Journal::is_open) else { return };
+    let hint = match journal.stage {
+        Stage::HeldBack => "This node is stopped on purpose. To upgrade it: bihactl upgrade --finish",
+        Stage::Abandoned => "Empty this data directory, and add the node again.",
+        _ => {
+            "Do not start servers or switch over. If \"bihactl upgrade\" no longer runs on a host, repeat it there, or add --rollback."
+        }
+    };
+    ui::warn(
+        &format!("a major upgrade of this node is unfinished, at stage \"{}\"", journal.stage.name()),
+        hint,
+    );
 }
 
 /// Whether an upgrade keeps this node's server stopped.

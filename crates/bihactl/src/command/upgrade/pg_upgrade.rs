@@ -58,6 +58,21 @@ pub fn link(host: &Host) -> Result<()> {
     run(host, command, PORT)
 }
 
+/// The values of ALTER ROLE ALL SET, which pg_upgrade does not keep.
+pub fn global_defaults(host: &Host) -> Result<Option<Vec<String>>> {
+    let query = "SELECT setconfig FROM pg_db_role_setting WHERE setdatabase = 0 AND setrole = 0";
+    Ok(host.superuser_session("biha_db")?.query_opt(query, &[])?.map(|row| row.get(0)))
+}
+
+/// The row is copied, because ALTER ROLE would quote a list again. In binary upgrade mode no worker writes to the linked files.
+pub fn restore_global_defaults(host: &Host, defaults: &[String]) -> Result<()> {
+    let private = Temporary::start(&host.staged(), &["-b".to_owned()])?;
+    let login = Login { dbname: "biha_db".to_owned(), ..private.login(host)? };
+    let insert = "INSERT INTO pg_db_role_setting SELECT 0, 0, $1 WHERE NOT EXISTS (SELECT FROM pg_db_role_setting WHERE setdatabase = 0 AND setrole = 0)";
+    sql::superuser_session(&login)?.execute(insert, &[&defaults])?;
+    private.stop()
+}
+
 fn run(host: &Host, mut command: Command, old_port: u16) -> Result<()> {
     let private = tempfile::Builder::new().prefix(PRIVATE_PREFIX).tempdir()?;
     let new = host.staged().pgdata;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -14,14 +14,13 @@ use super::debian::Relocation;
 use super::decision::Stage;
 use super::host::{Host, Temporary};
 use super::journal::{Address, Journal};
-use super::{BIHA_VERSION, Upgrade, archive, databases, install, peers, pg_upgrade};
-use crate::checks::configuration::place;
+use super::{BIHA_VERSION, Upgrade, archive, databases, install, peers, pg_upgrade, settings};
 use crate::checks::{self, Findings};
 use crate::command::connect;
 use crate::command::inspect::status::settle;
 use crate::command::node_files::NodeFiles;
 use crate::command::run::{Arguments, own_server};
-use crate::conf::{ARCHIVE_ACCESS, CLUSTER_CONF_FILE, Parameters, Role, without_biha};
+use crate::conf::{Parameters, without_biha};
 use crate::datadir::DataDir;
 use crate::local_server::{LocalServer, service};
 use crate::outcome::refused;
@@ -49,12 +48,20 @@ FROM pg_subscription WHERE subenabled
 UNION ALL
 SELECT format('transaction \"%s\" is prepared', gid), 'Commit it or roll it back.' FROM pg_prepared_xacts
 UNION ALL
+SELECT 'archiving is failing, so the old archive would remain incomplete', 'See the log of the server.' FROM pg_stat_archiver
+WHERE last_failed_wal || '.ready' IN (SELECT name FROM pg_ls_archive_statusdir()) AND NOT pg_is_in_recovery()
+UNION ALL
 SELECT 'replay is delayed or paused on this node', 'Set recovery_min_apply_delay to 0 for the upgrade, and call pg_wal_replay_resume().'
 WHERE CASE WHEN pg_is_in_recovery() THEN current_setting('recovery_min_apply_delay') <> '0' OR pg_is_wal_replay_paused() END";
 
 const LOSSES: &str = "\
 SELECT format('create physical replication slot \"%s\" again', slot_name) FROM pg_replication_slots
-WHERE slot_type = 'physical' AND NOT temporary AND slot_name !~ '^biha_node_'";
+WHERE slot_type = 'physical' AND NOT temporary AND slot_name !~ '^biha_node_'
+UNION ALL
+SELECT format('create replication origin \"%s\" again, before its client resumes', roname) FROM pg_replication_origin WHERE roname !~ '^pg_'
+UNION ALL
+SELECT format('subscription \"%s\" loses its position and the states of its tables; refresh it before it resumes', subname)
+FROM pg_subscription WHERE current_setting('server_version_num')::int < 170000";
 
 pub fn addresses(config: &ClusterConfig) -> BTreeMap<NodeId, Address> {
     config
@@ -82,6 +89,7 @@ pub fn run(args: &Upgrade, dir: &DataDir, new: Tools) -> Result<(Journal, bool)>
         failure: None,
         checkpoint: None,
         bundle: None,
+        global_defaults: None,
         is_sole_survivor: false,
         tasks,
         first_pgdata: dir.path.clone(),
@@ -187,10 +195,16 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<String>, bool)> {
     host.new_tablespace_directory =
         ControlFile::read(&host.new, &scratch.pgdata)?.tablespace_directory(host.new.version)?;
     install::check(&mut findings, host)?;
-    check_settings(&mut findings, host, &cluster)?;
+    let settings = settings::configured(&mut findings, host, &cluster)?;
+    settings::check(&mut findings, host, &settings)?;
     // Binary upgrade mode is that of pg_upgrade, and starts no background workers.
     let started = Temporary::start(&scratch, &["-b", "-F"].map(str::to_owned));
     let private = started.map_err(|error| findings.report().err().unwrap_or(error))?;
+    settings::check_session_libraries(
+        &mut findings,
+        &mut superuser_session(&private.login(host)?)?,
+        &settings,
+    );
     if has_data {
         let mut new = superuser_session(&private.login(host)?)?;
         tasks.extend(databases::check(&mut findings, host, &mut new, args.accept_collation_changes)?);
@@ -248,8 +262,10 @@ pub fn check_cluster(
     let (mut leader, view) = require_leader(&login)?;
     for problem in health::listed(&mut leader, &view)? {
         // The rows of lost commits cannot be recovered with the new version.
-        if problem.severity == Severity::Critical || problem.code == "lost_commits" {
+        if problem.code == "lost_commits" {
             findings.error(problem.detail, problem.remedy);
+        } else if problem.severity == Severity::Critical {
+            findings.warn(problem.detail, problem.remedy);
         }
     }
     if view.rotation.is_some() {
@@ -339,76 +355,6 @@ fn check_space(host: &Host) -> Result<()> {
                 "the upgrade needs {needed} MB in \"{shown}\", but only {free} MB are free\nHINT:  Free disk space first."
             )));
         }
-    }
-    Ok(())
-}
-
-/// The upgraded server reads the same files as the old server.
-fn check_settings(findings: &mut Findings, host: &Host, cluster: &Parameters) -> Result<()> {
-    let (server, scratch, arguments) =
-        (host.server(&host.new), host.rehearsal(), Arguments::parse(&host.options)?);
-    let before = findings.errors.len();
-    let mut values: Vec<(String, String, String)> = Vec::new();
-    let is_generated =
-        |file: &Path| file.ends_with(CLUSTER_CONF_FILE) || file.ends_with("pg_biha/server.conf");
-    let lines: BTreeMap<_, _> = server
-        .sources()
-        .into_iter()
-        .filter(|line| !is_generated(&line.file))
-        .map(|line| (line.name.clone(), line))
-        .collect();
-    values.extend(
-        lines
-            .into_values()
-            .map(|line| (format!("Remove or correct it ({}).", place(&line)), line.name, line.value)),
-    );
-    for (name, value) in
-        [Role::All, Role::Leader, Role::Follower].into_iter().flat_map(|role| cluster.of(role))
-    {
-        values.push((format!("Remove it: bihactl settings reset {name}"), name.clone(), value.clone()));
-        if !ARCHIVE_ACCESS.contains(&name.as_str())
-            && host.relocation.as_ref().is_some_and(|relocation| relocation.affects(value))
-        {
-            findings.error(
-                format!("cluster parameter \"{name}\" names a directory that the upgrade moves"),
-                "Use a path without the version.",
-            );
-        }
-    }
-    for (name, value) in arguments.settings() {
-        values.push((
-            "Remove it from the server's command line.".to_owned(),
-            name.to_owned(),
-            value.to_owned(),
-        ));
-        if ARCHIVE_ACCESS.contains(&name) {
-            findings.error(
-                format!("{name} is on the server's command line, where the upgrade cannot change it"),
-                "Make it a cluster parameter with \"bihactl settings set\".",
-            );
-        }
-    }
-    for (hint, name, value) in values.into_iter().filter(|(_, name, _)| name != "data_directory") {
-        if scratch.try_value(&name, value.as_bytes(), "port").is_err() {
-            interrupt::check()?;
-            findings.error(
-                format!("PostgreSQL {} does not accept parameter \"{name}\" or its value", host.new.version),
-                hint,
-            );
-        }
-    }
-    let overrides: Vec<String> =
-        arguments.settings().map(|(name, value)| format!("{name}={value}")).collect();
-    if findings.errors.len() == before
-        && let Some(errors) = steps::start_errors_on(&server, &scratch.pgdata, &overrides)
-    {
-        findings.error(
-            format!(
-                "PostgreSQL {} would not start with this node's configuration:\n{errors}",
-                host.new.version
-            ),
-            "Install or remove what the error names.",
-        );
     }
     Ok(())
 }

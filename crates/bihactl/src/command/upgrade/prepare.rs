@@ -124,6 +124,8 @@ impl Session<'_> {
     pub fn stop_leader(&mut self) -> Result<Stage> {
         if !self.host().is_locked() {
             self.freeze()?;
+            self.journal.global_defaults = pg_upgrade::global_defaults(self.host())?;
+            self.journal.write()?;
             ui::say("stopping the leader; writes pause from now on");
             self.paused_at = Some(Instant::now());
         }
@@ -156,6 +158,9 @@ impl Session<'_> {
         let begin = Instant::now();
         pg_upgrade::link(host)?;
         report::set("pg_upgrade_seconds", begin.elapsed().as_secs_f64());
+        if let Some(defaults) = &self.journal.global_defaults {
+            pg_upgrade::restore_global_defaults(host, defaults)?;
+        }
         pause_point(&host.pgdata, "linked");
         let bundle = bundle::pack(host)?;
         host.sync()?;
