@@ -15,8 +15,8 @@ use crate::sql::{NoAnswer, Refusal, describe, find_leader};
 use crate::tools::{Show, Tools, run_supervised};
 use crate::{interrupt, report, ui};
 
-/// After a rollback, another node is elected if the old leader's host has been silent for this time.
-const LEADER_SILENCE: Duration = Duration::from_secs(3);
+/// Another node is elected if the old leader's host has been silent for this time.
+const LEADER_SILENCE: Duration = Duration::from_secs(10);
 
 impl Session<'_> {
     fn start(&mut self, tools: &Tools) -> Result<()> {
