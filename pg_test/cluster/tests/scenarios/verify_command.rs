@@ -220,6 +220,7 @@ fn the_comparison_is_throttled_canceled_and_refused() {
         expect("ERROR:  permission denied for function verify", "a role without rights"),
         expect("ERROR:  canceling statement due to user request", "Ctrl-C"),
         expect("FATAL:  connection to client lost", "the same"),
+        expect("ERROR:  the verification was canceled", "the client can exit before its request arrives"),
     ];
     run(test_name!(), Cluster::builder().nodes(2).referee(), &lines, |cluster, _| {
         let leader = cluster.leader()?;
