@@ -2,7 +2,7 @@
 
 # Looked up when first needed: `make deps` may have to install PostgreSQL first.
 PG_CONFIG ?= $(shell scripts/pg-config)
-CARGO     ?= cargo
+CARGO     ?= $(if $(filter pg19,$(PG)),scripts/cargo-pg19,cargo)
 PREFIX    ?= /usr/local
 PROFILE   ?= release
 
@@ -27,7 +27,7 @@ help:
 	@echo 'make check      lints and tests on this PostgreSQL, and some scenarios on the newest one'
 	@echo 'make check-extended  the slow scenarios and proofs that make check omits'
 	@echo 'make check-assert  the scenarios on a PostgreSQL that is built with assertions'
-	@echo 'make check-all  everything on PostgreSQL 15 to 18, older releases, RPM, containers, Kubernetes, backup tools, drivers'
+	@echo 'make check-all  everything on PostgreSQL 15 to 19, older releases, RPM, containers, Kubernetes, backup tools, drivers'
 	@echo 'make bench      the figures, beside their targets'
 	@echo 'make docs       the manual as a site with search, in $(TARGET)/book'
 	@echo 'make deb | rpm  a package for the PostgreSQL of $(PG_CONFIG), in $(TARGET)/deb or $(TARGET)/rpm'
@@ -112,11 +112,11 @@ deb rpm: build
 deb-built rpm-built: %-built:
 	rm -rf $(TARGET)/$*
 	@$(MAKE) --no-print-directory install-built SUDO= DESTDIR=$(abspath $(TARGET))/$*/root PREFIX="$$(dirname "$$($(PG_CONFIG) --bindir)")"
-	PG_CONFIG=$(PG_CONFIG) scripts/$* $(TARGET)/$*/root $(TARGET)/$*
+	CARGO=$(CARGO) PG_CONFIG=$(PG_CONFIG) scripts/$* $(TARGET)/$*/root $(TARGET)/$*
 	rm -r $(TARGET)/$*/root
 
-# Makes a repository for apt for each of these suites of Debian, which have PostgreSQL 15, 17 and 18.
-SUITES ?= bookworm trixie sid
+# Makes a repository for apt for each of these suites of Debian, which have PostgreSQL 15, 17, 18 and 19.
+SUITES ?= bookworm trixie sid experimental
 .PHONY: release test-release
 release:
 	@PG_CONFIG=$(PG_CONFIG) scripts/deps release
@@ -202,7 +202,7 @@ install-newest:
 scenarios-newest:
 	@if $(ON_NEWEST) true; then \
 	    DEPS=deps-servers JOBS=$(JOBS) LOGS=scenarios-newest $(SERVERS) $(call RUNNER,$(CURDIR)/scripts/with-pg $(NEWEST) scripts/test-servers) -- \
-	        $(or $(FILTER),$(DIFFER) $(if $(filter sid,$(NEWEST)),,$(NO_SYSTEMD))); \
+	        $(or $(FILTER),$(DIFFER) $(if $(filter sid experimental,$(NEWEST)),,$(NO_SYSTEMD))); \
 	else \
 	    scripts/not-run 'the tests on the newest PostgreSQL' 'it could not be installed'; fi
 
@@ -240,6 +240,7 @@ check-extended: deps-tests
 check-all: check check-extended check-assert test-upgrade test-rpm test-containers test-kubernetes test-backups test-ansible test-drivers test-poolers test-patroni test-major-upgrade
 	scripts/with-pg 16 make test-server releases test-cluster
 	set -e; for suite in trixie sid; do scripts/with-pg $$suite make test releases test-cluster; done
+	$(MAKE) test-newest NEWEST=experimental
 
 # Runs the crates' tests, except the proofs, the scenarios that need a cluster, and the libraries' unit tests, which test-server runs.
 CRATE_TESTS = architecture links image properties scenarios wire hostile intruders network real_server configurations joining

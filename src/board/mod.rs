@@ -7,6 +7,10 @@
 //! Single words are atomics, each struct with its reason. Everything longer is a [`blob::Blob`] behind an LWLock.
 //! Values are encoded before the lock is taken and decoded after it is released: while it is held bytes are copied and
 //! nothing else is done, so that no ERROR can be raised there.
+#![cfg_attr(
+    feature = "pg19",
+    allow(unused_imports, reason = "only the older pgrx needs imports for `pg_shmem_init`")
+)]
 
 mod agent;
 mod blob;

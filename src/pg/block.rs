@@ -234,16 +234,14 @@ pub struct Locked(pg_sys::Buffer);
 pub fn find_buffer(place: &Place) -> Option<Locked> {
     let found = compat::find_buffer(place);
     // SAFETY: the buffer has just been pinned.
-    found
-        .inspect(|buffer| unsafe { pg_sys::LockBuffer(*buffer, pg_sys::BUFFER_LOCK_EXCLUSIVE as i32) })
-        .map(Locked)
+    found.inspect(|buffer| unsafe { compat::lock_buffer(*buffer, compat::BufferLock::Exclusive) }).map(Locked)
 }
 
 /// The buffer that has this block. If none has it, the page is read from the file, which raises an ERROR if it is damaged.
 pub fn read_buffer(place: &Place) -> Locked {
     let buffer = compat::read_buffer(place, pg_sys::ReadBufferMode::RBM_NORMAL);
     // SAFETY: the buffer has just been pinned.
-    unsafe { pg_sys::LockBuffer(buffer, pg_sys::BUFFER_LOCK_EXCLUSIVE as i32) };
+    unsafe { compat::lock_buffer(buffer, compat::BufferLock::Exclusive) };
     Locked(buffer)
 }
 

@@ -3,11 +3,12 @@
 use pgrx::{FromDatum, pg_sys};
 
 use super::block::{Page, SIZE};
-use super::compat;
+use super::compat::{self, BM_DIRTY, BM_PERMANENT, BM_VALID, BufferState};
 use super::place::{Fork, Place};
 
 /// The highest usage count of a buffer (`BM_MAX_USAGE_COUNT`). Each access raises the count, and the clock sweep lowers it.
 pub const MAX_USAGE: u32 = 5;
+const USAGE_MASK: u8 = 0x0f;
 
 /// The number of shared buffers.
 pub fn size() -> usize {
@@ -20,11 +21,11 @@ pub fn size() -> usize {
 /// No buffer header is locked, so that no session waits. The result is therefore only a hint: a buffer that is being replaced may yield
 /// a page that does not exist.
 pub fn pages() -> impl Iterator<Item = (Place, u32)> {
-    const FLAGS: u32 = pg_sys::BM_VALID | pg_sys::BM_PERMANENT;
+    const FLAGS: BufferState = BM_VALID | BM_PERMANENT;
     headers(1).filter_map(|(state, tag)| {
         let [tablespace, database, file] = compat::files_in_tag(&tag);
         let fork = Fork::from_number(tag.forkNum)?;
-        let usage = (state & pg_sys::BUF_USAGECOUNT_MASK) >> pg_sys::BUF_USAGECOUNT_SHIFT;
+        let usage = u32::from((state >> pg_sys::BUF_USAGECOUNT_SHIFT) as u8 & USAGE_MASK);
         (state & FLAGS == FLAGS).then_some((
             Place { tablespace, database, file, fork, block: tag.blockNum },
             usage.min(MAX_USAGE),
@@ -36,15 +37,15 @@ pub fn pages() -> impl Iterator<Item = (Place, u32)> {
 pub fn estimate_dirty() -> usize {
     const SAMPLE: usize = 8192;
     let step = size().div_ceil(SAMPLE);
-    step * headers(step).filter(|(state, _)| state & pg_sys::BM_DIRTY != 0).count()
+    step * headers(step).filter(|(state, _)| state & BM_DIRTY != 0).count()
 }
 
 /// The state and the tag of every `step`-th buffer, read without a lock.
-fn headers(step: usize) -> impl Iterator<Item = (u32, pg_sys::BufferTag)> {
+fn headers(step: usize) -> impl Iterator<Item = (BufferState, pg_sys::BufferTag)> {
     (0..size()).step_by(step).map(header)
 }
 
-fn header(index: usize) -> (u32, pg_sys::BufferTag) {
+fn header(index: usize) -> (BufferState, pg_sys::BufferTag) {
     assert!(index < size());
     // SAFETY: the array has this descriptor and is never unmapped. Other processes change these integers at any time, so they are read as
     // volatile.
@@ -70,12 +71,12 @@ pub fn copy_if_dirty(place: &Place, page: &mut Page) -> bool {
         pg_sys::LWLockAcquire(lock, pg_sys::LWLockMode::LW_SHARED);
         let index = pg_sys::BufTableLookup(&raw mut tag, hash);
         pg_sys::LWLockRelease(lock);
-        let is_dirty = usize::try_from(index).is_ok_and(|index| header(index).0 & pg_sys::BM_DIRTY != 0);
+        let is_dirty = usize::try_from(index).is_ok_and(|index| header(index).0 & BM_DIRTY != 0);
         let buffer = index + 1;
         if !is_dirty || !compat::pin_if_unchanged(place, buffer) {
             return false;
         }
-        pg_sys::LockBuffer(buffer, pg_sys::BUFFER_LOCK_SHARE as i32);
+        compat::lock_buffer(buffer, compat::BufferLock::Shared);
         *page.bytes_mut() = pg_sys::BufferGetPage(buffer).cast::<[u8; SIZE]>().read();
         pg_sys::UnlockReleaseBuffer(buffer);
         true

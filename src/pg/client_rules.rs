@@ -3,7 +3,7 @@
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 
 unsafe extern "C-unwind" {
-    /// The same in PostgreSQL 15 to 18 (libpq/hba.h).
+    /// The same in PostgreSQL 15 to 19 (libpq/hba.h).
     fn load_hba() -> bool;
     fn load_ident() -> bool;
 }

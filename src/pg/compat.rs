@@ -1,4 +1,4 @@
-//! Every difference between PostgreSQL 15, 16, 17 and 18 that biha meets.
+//! Every difference between PostgreSQL 15 to 19 that biha meets.
 //!
 //! Each difference names all versions that it is known for, and has no default. So a build for another version fails, and the
 //! compiler lists what must be decided for that version.
@@ -12,13 +12,13 @@ use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 
 use super::place::Place;
 
-#[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18")))]
+#[cfg(not(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19")))]
 compile_error!(
-    "biha supports PostgreSQL 15 to 18: build it with one of the features pg15, pg16, pg17 and pg18"
+    "biha supports PostgreSQL 15 to 19: build it with make, or with one of the features pg15, pg16, pg17 and pg18"
 );
 
 /// The supported major versions.
-const MAJOR_VERSIONS: [u32; 4] = [15, 16, 17, 18];
+const MAJOR_VERSIONS: [u32; 5] = [15, 16, 17, 18, 19];
 
 /// Of one value for each of [`MAJOR_VERSIONS`], the value for the headers that biha is built with. For use in constants, where
 /// headers of another version are a compile error.
@@ -36,25 +36,28 @@ const fn by_version<T: Copy>(values: [T; MAJOR_VERSIONS.len()]) -> T {
 /// The function with which the startup process handles its signals.
 pub const STARTUP_INTERRUPTS: &CStr = {
     let (old, new) = (c"HandleStartupProcInterrupts", c"ProcessStartupProcInterrupts");
-    by_version([old, old, old, new])
+    by_version([old, old, old, new, new])
 };
 
-/// Installs a signal handler as PostgreSQL does it in its own processes.
-///
-/// # Safety
-/// The handler may only do what is async-signal-safe.
-pub unsafe fn handle_signal(signo: i32, handler: unsafe extern "C-unwind" fn(i32)) {
+/// Makes SIGTERM end this process at its next check for interrupts, as in a session.
+pub fn end_session_on_sigterm() {
+    unsafe extern "C-unwind" {
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+        fn die(signo: i32);
+        #[cfg(feature = "pg19")]
+        fn die(signo: i32, info: *const pg_sys::pg_signal_info);
+    }
     #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
     let install = pg_sys::pqsignal;
-    #[cfg(feature = "pg18")]
+    #[cfg(any(feature = "pg18", feature = "pg19"))]
     let install = pg_sys::pqsignal_be;
-    // SAFETY: by this function's own condition.
-    unsafe { install(signo, Some(handler)) };
+    // SAFETY: this is PostgreSQL's own handler (postgres.c).
+    unsafe { install(libc::SIGTERM, Some(die)) };
 }
 
 /// PostgreSQL's `PMSIGNAL_BACKGROUND_WORKER_CHANGE`: the number with which a process tells the postmaster that there may be
 /// background workers to start.
-pub const WORKERS_TO_START: i32 = by_version([5, 5, 5, 6]);
+pub const WORKERS_TO_START: i32 = by_version([5, 5, 5, 6, 7]);
 
 /// PostgreSQL's record of the setting with this name; null if there is none.
 #[cfg(feature = "pg15")]
@@ -71,18 +74,199 @@ pub fn find_setting(name: &CStr) -> *mut pg_sys::config_generic {
 }
 
 /// PostgreSQL's record of the setting with this name; null if there is none.
-#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
 pub fn find_setting(name: &CStr) -> *mut pg_sys::config_generic {
     // SAFETY: the name is NUL-terminated. With these arguments the call creates nothing and raises no ERROR.
     unsafe { pg_sys::find_option(name.as_ptr(), false, true, pg_sys::DEBUG5 as i32) }
 }
 
-/// The class of waits for a buffer pin.
-#[cfg(any(feature = "pg15", feature = "pg16"))]
-pub const PG_WAIT_BUFFER_PIN: u32 = pg_sys::PG_WAIT_BUFFER_PIN;
-/// The class of waits for a buffer pin.
-#[cfg(any(feature = "pg17", feature = "pg18"))]
-pub const PG_WAIT_BUFFER_PIN: u32 = pg_sys::PG_WAIT_BUFFERPIN;
+/// The part of a Boolean setting's record that is specific to its type.
+pub fn boolean_part(setting: *mut pg_sys::config_generic) -> *mut pg_sys::config_bool {
+    setting.wrapping_byte_add(TYPED_PART).cast()
+}
+
+/// The part of a string setting's record that is specific to its type.
+pub fn string_part(setting: *mut pg_sys::config_generic) -> *mut pg_sys::config_string {
+    setting.wrapping_byte_add(TYPED_PART).cast()
+}
+
+/// Before version 19 the typed record begins with the generic record. Since then the generic record contains the typed record.
+#[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+const TYPED_PART: usize = 0;
+#[cfg(feature = "pg19")]
+const TYPED_PART: usize = std::mem::offset_of!(pg_sys::config_generic, __bindgen_anon_1);
+
+/// The wait for a buffer pin, which is the first event of its class. Since version 19 the other events of that class are waits for a buffer's
+/// lock, which was a lightweight lock before.
+pub const BUFFER_PIN_WAIT: u32 = by_version([0x0400_0000; 5]);
+
+/// Whether a server with `wal_level = replica` begins logical decoding as soon as a slot needs that.
+pub const DECODES_ON_DEMAND: bool = by_version([false, false, false, false, true]);
+
+/// A physical slot that PostgreSQL maintains for subscriptions.
+pub const RESERVED_SLOT: Option<&str> = by_version([None, None, None, None, Some("pg_conflict_detection")]);
+
+#[cfg(feature = "pg19")]
+pub use pg_sys::CHECKPOINT_FAST;
+#[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+pub use pg_sys::CHECKPOINT_IMMEDIATE as CHECKPOINT_FAST;
+
+/// The flags and counters of a shared buffer.
+#[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+pub type BufferState = u32;
+/// The flags and counters of a shared buffer.
+#[cfg(feature = "pg19")]
+pub type BufferState = u64;
+
+/// Flags of a buffer (buf_internals.h). The bindings for version 19 lack them.
+pub const BM_DIRTY: BufferState = by_version([1 << 23; 5]);
+pub const BM_VALID: BufferState = by_version([1 << 24; 5]);
+pub const BM_PERMANENT: BufferState = by_version([1 << 31; 5]);
+
+/// The state of the WAL receiver. A connecting receiver counts as streaming, as it did before version 19.
+pub fn receiver_state(state: pg_sys::WalRcvState::Type) -> pg_sys::WalRcvState::Type {
+    #[cfg(feature = "pg19")]
+    if state == pg_sys::WalRcvState::WALRCV_CONNECTING {
+        return pg_sys::WalRcvState::WALRCV_STREAMING;
+    }
+    state
+}
+
+/// The process ID of a slot's user; 0 if there is none.
+///
+/// # Safety
+/// This process holds the slot's spinlock.
+pub unsafe fn slot_user(slot: *const pg_sys::ReplicationSlot) -> i32 {
+    // SAFETY: as the caller promises. A process releases its slot before its PGPROC.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+        return (*slot).active_pid;
+        #[cfg(feature = "pg19")]
+        return usize::try_from((*slot).active_proc)
+            .map_or(0, |number| (*(*pg_sys::ProcGlobal).allProcs.add(number)).pid);
+    }
+}
+
+/// `log_min_messages` for this kind of process.
+pub fn log_level() -> i32 {
+    // SAFETY: these are plain variables of this process. The array has an entry for each kind of process.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+        return pg_sys::log_min_messages;
+        #[cfg(feature = "pg19")]
+        return (&raw const pg_sys::log_min_messages)
+            .cast::<i32>()
+            .add(pg_sys::MyBackendType as usize)
+            .read();
+    }
+}
+
+/// Tells all sessions of a standby that their snapshots conflict with recovery.
+pub fn signal_recovery_conflict() {
+    // SAFETY: the function signals the sessions under ProcArrayLock. Sessions outside of a transaction ignore the signal.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+        pg_sys::CancelDBBackends(
+            pg_sys::InvalidOid,
+            pg_sys::ProcSignalReason::PROCSIG_RECOVERY_CONFLICT_SNAPSHOT,
+            true,
+        );
+        #[cfg(feature = "pg19")]
+        pg_sys::SignalRecoveryConflictWithDatabase(
+            pg_sys::InvalidOid,
+            pg_sys::RecoveryConflictReason::RECOVERY_CONFLICT_SNAPSHOT,
+        );
+    }
+}
+
+/// Whether the statement is CLUSTER or REPACK of all tables, which commits after each table.
+///
+/// # Safety
+/// `node` is a utility statement.
+pub unsafe fn rewrites_all_tables(node: *const pg_sys::Node) -> bool {
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+    use pg_sys::{ClusterStmt as Statement, NodeTag::T_ClusterStmt as TAG};
+    #[cfg(feature = "pg19")]
+    use pg_sys::{NodeTag::T_RepackStmt as TAG, RepackStmt as Statement};
+    // SAFETY: the caller promises a valid node, and its tag says which struct it is.
+    unsafe { (*node).type_ == TAG && (*node.cast::<Statement>()).relation.is_null() }
+}
+
+/// The entry of a prepared transaction among the processes. Raises an ERROR if the transaction is not prepared.
+pub fn prepared_process(xid: u32) -> *mut pg_sys::PGPROC {
+    unsafe extern "C-unwind" {
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+        fn TwoPhaseGetDummyProc(xid: u32, lock_held: bool) -> *mut pg_sys::PGPROC;
+        #[cfg(feature = "pg19")]
+        fn TwoPhaseGetDummyProc(xid: pg_sys::FullTransactionId, lock_held: bool) -> *mut pg_sys::PGPROC;
+    }
+    #[cfg(feature = "pg19")]
+    let xid = {
+        let next = super::xact::next_full_id();
+        pg_sys::FullTransactionId { value: next.wrapping_sub((next as u32).wrapping_sub(xid).into()) }
+    };
+    // SAFETY: the function takes its own lock, and the boundary turns an ERROR into a panic.
+    unsafe { pg_guard_ffi_boundary(|| TwoPhaseGetDummyProc(xid, false)) }
+}
+
+/// The last argument of `post_parse_analyze_hook`.
+#[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+pub type Jumble = *mut pg_sys::JumbleState;
+/// The last argument of `post_parse_analyze_hook`.
+#[cfg(feature = "pg19")]
+pub type Jumble = *const pg_sys::JumbleState;
+
+/// Positions a reader at the first record from `start` on, and returns the start of that record; 0 if there is none.
+///
+/// # Safety
+/// The reader is valid.
+pub unsafe fn find_next_record(reader: *mut pg_sys::XLogReaderState, start: u64) -> u64 {
+    // SAFETY: as the caller promises. The error message belongs to the reader.
+    unsafe {
+        pg_sys::XLogFindNextRecord(
+            reader,
+            start,
+            #[cfg(feature = "pg19")]
+            &mut std::ptr::null_mut(),
+        )
+    }
+}
+
+/// The entries of a plan's range table that the plan modifies, counted from 1.
+pub fn result_relations(plan: &pg_sys::PlannedStmt) -> Vec<i32> {
+    // SAFETY: the planner has made this list or set of integers.
+    unsafe {
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+        return pgrx::PgList::<i32>::from_pg(plan.resultRelations).iter_int().collect();
+        #[cfg(feature = "pg19")]
+        {
+            let after = |last: &i32| {
+                Some(pg_sys::bms_next_member(plan.resultRelationRelids, *last)).filter(|next| *next >= 0)
+            };
+            std::iter::successors(after(&-1), after).collect()
+        }
+    }
+}
+
+/// Locks the contents of a buffer.
+///
+/// # Safety
+/// This process has pinned the buffer, and has not locked it.
+pub unsafe fn lock_buffer(buffer: pg_sys::Buffer, mode: BufferLock) {
+    #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+    let (shared, exclusive) = (pg_sys::BUFFER_LOCK_SHARE as i32, pg_sys::BUFFER_LOCK_EXCLUSIVE as i32);
+    #[cfg(feature = "pg19")]
+    let (shared, exclusive) =
+        (pg_sys::BufferLockMode::BUFFER_LOCK_SHARE, pg_sys::BufferLockMode::BUFFER_LOCK_EXCLUSIVE);
+    // SAFETY: as the caller promises.
+    unsafe { pg_sys::LockBuffer(buffer, if mode == BufferLock::Shared { shared } else { exclusive }) };
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum BufferLock {
+    Shared,
+    Exclusive,
+}
 
 /// Has WAL been removed that this slot should have kept?
 #[cfg(feature = "pg15")]
@@ -91,14 +275,14 @@ pub fn slot_is_lost(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
 }
 
 /// Has WAL been removed that this slot should have kept?
-#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
 pub fn slot_is_lost(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
     data.invalidated != pg_sys::ReplicationSlotInvalidationCause::RS_INVAL_NONE
 }
 
 /// Whether a physical slot that has lost WAL stays useless. Version 15 uses it again as soon as its standby
 /// streams through it. 16 and 17 let the standby stream, but keep no WAL for it, and 18 refuses the stream.
-pub const LOST_SLOTS_STAY_LOST: bool = by_version([false, true, true, true]);
+pub const LOST_SLOTS_STAY_LOST: bool = by_version([false, true, true, true, true]);
 
 /// Whether this logical slot of a standby dates from a time when the server was a primary, and does harm now. Version 15
 /// cannot decode on a standby, so every slot is such a one. It keeps them as if all rows that they need were still there.
@@ -117,9 +301,9 @@ pub fn slot_is_of_a_primary(_data: &pg_sys::ReplicationSlotPersistentData) -> bo
 /// Whether this logical slot of a standby dates from a time when the server was a primary, and does harm now. Since
 /// version 17 a standby keeps copies of the primary's failover slots. A failover slot of its own that is no such copy
 /// prevents the copy of the primary's slot with the same name (slotsync.c). All other slots are as in 16.
-#[cfg(any(feature = "pg17", feature = "pg18"))]
+#[cfg(any(feature = "pg17", feature = "pg18", feature = "pg19"))]
 pub fn slot_is_of_a_primary(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
-    data.failover && data.synced == 0
+    data.failover && i32::from(data.synced) == 0
 }
 
 /// Whether PostgreSQL copies this logical slot to the standbys. Failover slots exist since version 17.
@@ -129,21 +313,21 @@ pub fn is_failover_slot(_data: &pg_sys::ReplicationSlotPersistentData) -> bool {
 }
 
 /// Whether PostgreSQL copies this logical slot to the standbys.
-#[cfg(any(feature = "pg17", feature = "pg18"))]
+#[cfg(any(feature = "pg17", feature = "pg18", feature = "pg19"))]
 pub fn is_failover_slot(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
     data.failover
 }
 
 /// Whether a standby can decode. Then somebody may have made a logical slot there, and the replay invalidates each one as soon as it removes
 /// rows that the slot needs.
-pub const STANDBYS_DECODE: bool = by_version([false, true, true, true]);
+pub const STANDBYS_DECODE: bool = by_version([false, true, true, true, true]);
 
 /// Whether recovery forgets a transaction that was prepared after the checkpoint where recovery starts, if pg_twophase
 /// has a file of it. Since version 17 PostgreSQL looks for that file under a wrong name.
-pub const FORGETS_PREPARED_TRANSACTIONS: bool = by_version([false, false, true, true]);
+pub const FORGETS_PREPARED_TRANSACTIONS: bool = by_version([false, false, true, true, true]);
 
 /// Whether pg_rewind detects that a server was on a timeline on which it has made no checkpoint.
-pub const PG_REWIND_FINDS_NEWEST_TIMELINE: bool = by_version([false, true, true, true]);
+pub const PG_REWIND_FINDS_NEWEST_TIMELINE: bool = by_version([false, true, true, true, true]);
 
 /// Whether the checkpointer has found synchronous standbys in the settings. `status` is what it has stored about
 /// that in shared memory: a boolean before 15.13, 16.9 and 17.5, and since then bits (`SYNC_STANDBY_DEFINED`,
@@ -161,11 +345,11 @@ fn has_standby_bits(version: u32) -> bool {
 
 /// Can a standby keep copies of the leader's logical slots, and logical replication wait for standbys
 /// (`synchronized_standby_slots`)?
-pub const HAS_FAILOVER_SLOTS: bool = by_version([false, false, true, true]);
+pub const HAS_FAILOVER_SLOTS: bool = by_version([false, false, true, true, true]);
 
 /// Forgets that `transaction_timeout`, a setting that exists since version 17, has expired, because the
 /// transaction that it was for is over.
-#[cfg(any(feature = "pg17", feature = "pg18"))]
+#[cfg(any(feature = "pg17", feature = "pg18", feature = "pg19"))]
 pub fn forget_transaction_timeout() {
     // SAFETY: a variable of this process, which only its main thread and a signal handler write.
     unsafe { (&raw mut pg_sys::TransactionTimeoutPending).write_volatile(0) };
@@ -181,14 +365,14 @@ pub fn forget_transaction_timeout() {}
 pub const PASSWORD_IS_SECRET: &str = "";
 /// The connection option that forbids libpq to send its password in clear text to whatever server answers at a member's
 /// address.
-#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
 pub const PASSWORD_IS_SECRET: &str = " require_auth='!password'";
 
 /// Lets this session, which is being started, into the connections that are reserved for superusers.
 pub fn use_reserved_connections() {
     #[cfg(feature = "pg15")]
     let reserves = [&raw mut pg_sys::ReservedBackends];
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
     let reserves = [&raw mut pg_sys::SuperuserReservedConnections, &raw mut pg_sys::ReservedConnections];
     // SAFETY: these are plain variables of this process.
     let configured = reserves.map(|reserve| unsafe { reserve.replace(0) });
@@ -204,11 +388,11 @@ pub fn use_reserved_connections() {
 pub fn checkpointer() -> i32 {
     // SAFETY: the structures are never unmapped. The checkpointer announces its PGPROC when it starts.
     let latch = unsafe {
-        #[cfg(not(feature = "pg18"))]
+        #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
         {
             (*pg_sys::ProcGlobal).checkpointerLatch as usize
         }
-        #[cfg(feature = "pg18")]
+        #[cfg(any(feature = "pg18", feature = "pg19"))]
         usize::try_from((*pg_sys::ProcGlobal).checkpointerProc)
             .map_or(0, |number| &raw const (*(*pg_sys::ProcGlobal).allProcs.add(number)).procLatch as usize)
     };
@@ -231,7 +415,7 @@ pub fn has_free_connections(count: std::ffi::c_int) -> bool {
         {
             pg_sys::HaveNFreeProcs(count)
         }
-        #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+        #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
         {
             let mut free = 0;
             pg_sys::HaveNFreeProcs(count, &mut free)
@@ -280,7 +464,7 @@ pub unsafe fn authenticated_name(port: *const pg_sys::Port) -> *const c_char {
 ///
 /// # Safety
 /// The argument must be the connection of this process, or null.
-#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
 pub unsafe fn authenticated_name(_port: *const pg_sys::Port) -> *const c_char {
     // SAFETY: a plain value of this process.
     unsafe { MyClientConnectionInfo.authn_id }
@@ -304,7 +488,7 @@ pub unsafe fn client_names() -> (CString, CString) {
 ///
 /// # Safety
 /// This process must have a client.
-#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
 pub unsafe fn client_names() -> (CString, CString) {
     // The bindings do not have `struct Port`, and it differs between versions. So PostgreSQL itself is asked, with the
     // placeholders of log_line_prefix.
@@ -323,13 +507,13 @@ pub unsafe fn client_names() -> (CString, CString) {
 }
 
 /// How `ClientConnectionInfo` begins (libpq-be.h), which the bindings do not have.
-#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
 #[repr(C)]
 struct ClientConnectionInfo {
     authn_id: *const c_char,
 }
 
-#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
 unsafe extern "C-unwind" {
     static MyClientConnectionInfo: ClientConnectionInfo;
 }
@@ -344,7 +528,7 @@ unsafe extern "C-unwind" {
         transactional: bool,
     ) -> pg_sys::XLogRecPtr;
     /// Since version 17 it can also flush the message.
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(any(feature = "pg17", feature = "pg18", feature = "pg19"))]
     fn LogLogicalMessage(
         prefix: *const c_char,
         message: *const c_char,
@@ -366,7 +550,7 @@ pub fn write_message(prefix: &CStr) -> Lsn {
                 c"".as_ptr(),
                 0,
                 true,
-                #[cfg(any(feature = "pg17", feature = "pg18"))]
+                #[cfg(any(feature = "pg17", feature = "pg18", feature = "pg19"))]
                 false,
             )
         })
@@ -383,6 +567,9 @@ pub unsafe fn create_physical_slot(name: &CStr) {
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         let create = |name| pg_sys::ReplicationSlotCreate(name, false, persistency, false);
+        #[cfg(feature = "pg19")]
+        let create =
+            |name| pg_sys::ReplicationSlotCreate(name, false, persistency, false, false, false, false);
         #[cfg(any(feature = "pg17", feature = "pg18"))]
         let create = |name| pg_sys::ReplicationSlotCreate(name, false, persistency, false, false, false);
         create(name.as_ptr());
@@ -398,7 +585,7 @@ pub unsafe fn acquire_slot(name: &CStr) {
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17"))]
         let acquire = |name| pg_sys::ReplicationSlotAcquire(name, true);
-        #[cfg(feature = "pg18")]
+        #[cfg(any(feature = "pg18", feature = "pg19"))]
         let acquire = |name| pg_sys::ReplicationSlotAcquire(name, true, true);
         acquire(name.as_ptr());
     }
@@ -407,7 +594,7 @@ pub unsafe fn acquire_slot(name: &CStr) {
 unsafe extern "C-unwind" {
     #[cfg(any(feature = "pg15", feature = "pg16"))]
     fn BackendIdGetProc(backend: std::ffi::c_int) -> *mut pg_sys::PGPROC;
-    #[cfg(any(feature = "pg17", feature = "pg18"))]
+    #[cfg(any(feature = "pg17", feature = "pg18", feature = "pg19"))]
     fn ProcNumberGetProc(number: std::ffi::c_int) -> *mut pg_sys::PGPROC;
 }
 
@@ -419,7 +606,7 @@ pub fn backends() -> impl Iterator<Item = *mut pg_sys::PGPROC> {
         .map(|number| unsafe {
             #[cfg(any(feature = "pg15", feature = "pg16"))]
             let found = pg_guard_ffi_boundary(|| BackendIdGetProc(number + 1));
-            #[cfg(any(feature = "pg17", feature = "pg18"))]
+            #[cfg(any(feature = "pg17", feature = "pg18", feature = "pg19"))]
             let found = pg_guard_ffi_boundary(|| ProcNumberGetProc(number));
             found
         })
@@ -430,7 +617,7 @@ pub fn backends() -> impl Iterator<Item = *mut pg_sys::PGPROC> {
 pub fn backend_status(index: std::ffi::c_int) -> *const pg_sys::LocalPgBackendStatus {
     #[cfg(feature = "pg15")]
     let fetch = pg_sys::pgstat_fetch_stat_local_beentry;
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
     let fetch = pg_sys::pgstat_get_local_beentry_by_index;
     // SAFETY: the function checks the index, and needs no database.
     unsafe { fetch(index) }
@@ -447,7 +634,7 @@ fn files_of(place: &Place) -> pg_sys::RelFileNode {
 }
 
 /// The numbers that PostgreSQL's functions know a relation's files by.
-#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
 fn files_of(place: &Place) -> pg_sys::RelFileLocator {
     pg_sys::RelFileLocator {
         spcOid: place.tablespace.into(),
@@ -461,7 +648,7 @@ fn numbers_of(files: pg_sys::RelFileNode) -> [u32; 3] {
     [files.spcNode, files.dbNode, files.relNode].map(pg_sys::Oid::to_u32)
 }
 
-#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+#[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
 fn numbers_of(files: pg_sys::RelFileLocator) -> [u32; 3] {
     [files.spcOid, files.dbOid, files.relNumber].map(pg_sys::Oid::to_u32)
 }
@@ -470,7 +657,7 @@ fn numbers_of(files: pg_sys::RelFileLocator) -> [u32; 3] {
 pub fn files_of_block(block: &pg_sys::DecodedBkpBlock) -> [u32; 3] {
     #[cfg(feature = "pg15")]
     let files = block.rnode;
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
     let files = block.rlocator;
     numbers_of(files)
 }
@@ -480,7 +667,7 @@ macro_rules! removed_files {
     ($parsed:expr) => {{
         #[cfg(feature = "pg15")]
         let files = $parsed.xnodes;
-        #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+        #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
         let files = $parsed.xlocators;
         files
     }};
@@ -491,7 +678,7 @@ pub(super) use removed_files;
 pub fn files(relation: &pg_sys::RelationData) -> [u32; 3] {
     #[cfg(feature = "pg15")]
     let files = relation.rd_node;
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
     let files = relation.rd_locator;
     numbers_of(files)
 }
@@ -500,7 +687,7 @@ pub fn files(relation: &pg_sys::RelationData) -> [u32; 3] {
 pub fn files_in_tag(tag: &pg_sys::BufferTag) -> [u32; 3] {
     #[cfg(feature = "pg15")]
     let numbers = [tag.rnode.spcNode, tag.rnode.dbNode, tag.rnode.relNode];
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
     let numbers = [tag.spcOid, tag.dbOid, tag.relNumber];
     numbers.map(pg_sys::Oid::to_u32)
 }
@@ -530,7 +717,7 @@ pub(super) fn buffer_tag(place: &Place) -> pg_sys::BufferTag {
     let (files, fork, block) = (files_of(place), place.fork.number(), place.block);
     #[cfg(feature = "pg15")]
     return pg_sys::BufferTag { rnode: files, forkNum: fork, blockNum: block };
-    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18"))]
+    #[cfg(any(feature = "pg16", feature = "pg17", feature = "pg18", feature = "pg19"))]
     return pg_sys::BufferTag {
         spcOid: files.spcOid,
         dbOid: files.dbOid,
@@ -541,7 +728,7 @@ pub(super) fn buffer_tag(place: &Place) -> pg_sys::BufferTag {
 }
 
 /// The index of `XactTruncationLock` in `MainLWLockArray` (lwlocknames.h).
-pub const XACT_TRUNCATION_LOCK: usize = by_version([44, 44, 44, 44]);
+pub const XACT_TRUNCATION_LOCK: usize = by_version([44, 44, 44, 44, 44]);
 
 /// The oldest transaction that has an entry in pg_xact.
 pub fn oldest_xact_entry() -> u32 {
@@ -549,7 +736,7 @@ pub fn oldest_xact_entry() -> u32 {
     unsafe {
         #[cfg(any(feature = "pg15", feature = "pg16"))]
         let variables = pg_sys::ShmemVariableCache;
-        #[cfg(any(feature = "pg17", feature = "pg18"))]
+        #[cfg(any(feature = "pg17", feature = "pg18", feature = "pg19"))]
         let variables = pg_sys::TransamVariables;
         (&raw const (*variables).oldestClogXid).read_volatile().into_inner()
     }

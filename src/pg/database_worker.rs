@@ -74,11 +74,9 @@ pub(super) fn prepare_session(is_short: bool) {
         // biha's own short queries need not be interrupted when the server stops.
         BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGTERM);
     } else {
-        // SAFETY: the handler only sets variables and the latch. PostgreSQL has signals blocked until now.
-        unsafe {
-            compat::handle_signal(libc::SIGTERM, end_session);
-            pg_sys::BackgroundWorkerUnblockSignals();
-        }
+        compat::end_session_on_sigterm();
+        // SAFETY: the handlers are installed. PostgreSQL has signals blocked until now.
+        unsafe { pg_sys::BackgroundWorkerUnblockSignals() };
     }
 }
 
@@ -94,15 +92,5 @@ fn prepare(is_short: bool, limit: Duration) {
     };
     if let Err(error) = worker::spawn_without_signals("biha limit", Box::new(cancel)) {
         pgrx::error!("could not start a thread: {error}");
-    }
-}
-
-/// Ends this process at the next place where PostgreSQL checks for interrupts, as its own `die` does (postgres.c).
-unsafe extern "C-unwind" fn end_session(_signo: i32) {
-    // SAFETY: only signal handlers and this process's main thread use these variables.
-    unsafe {
-        (&raw mut pg_sys::ProcDiePending).write_volatile(1);
-        (&raw mut pg_sys::InterruptPending).write_volatile(1);
-        pg_sys::SetLatch(pg_sys::MyLatch);
     }
 }

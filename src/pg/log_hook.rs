@@ -39,8 +39,7 @@ pub fn install(seen: Seen) {
 
 /// Whether this process writes warnings to the log. PostgreSQL calls the hook only for messages that it logs.
 pub fn sees_warnings() -> bool {
-    // SAFETY: this is a plain variable of this process.
-    let level = unsafe { pg_sys::log_min_messages };
+    let level = super::compat::log_level();
     // For the server log, LOG ranks above ERROR (`is_log_level_output`, elog.c).
     level <= pg_sys::WARNING as i32 && level != pg_sys::LOG as i32
 }

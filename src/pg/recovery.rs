@@ -16,8 +16,7 @@ use pgrx::pg_sys::WaitEventTimeout::{
     WAIT_EVENT_RECOVERY_APPLY_DELAY, WAIT_EVENT_RECOVERY_RETRIEVE_RETRY_INTERVAL,
 };
 
-use super::compat::PG_WAIT_BUFFER_PIN;
-use super::{control, postmaster};
+use super::{compat, control, postmaster};
 
 unsafe extern "C-unwind" {
     /// Declared here to be called without pgrx's error boundary: it raises no ERROR, and every statement calls it.
@@ -158,7 +157,8 @@ fn auxiliary_process(waits_for: impl Fn(u32) -> bool) -> Option<i32> {
 /// Whether a process that waits for this event is held up by a query. Of the auxiliary processes, only the startup
 /// process waits for heavyweight locks and buffer pins.
 fn is_conflict(event: u32) -> bool {
-    matches!(event & 0xff00_0000, pg_sys::PG_WAIT_LOCK | PG_WAIT_BUFFER_PIN)
+    event & 0xff00_0000 == pg_sys::PG_WAIT_LOCK
+        || event == compat::BUFFER_PIN_WAIT
         || matches!(event, WAIT_EVENT_RECOVERY_CONFLICT_SNAPSHOT | WAIT_EVENT_RECOVERY_CONFLICT_TABLESPACE)
 }
 
@@ -167,14 +167,7 @@ fn is_conflict(event: u32) -> bool {
 ///
 /// The startup process sleeps for up to a second before it checks whether they are gone. The signal ends that sleep.
 pub fn cancel_conflicting(startup: i32) {
-    // SAFETY: the function signals the sessions under ProcArrayLock; those outside of a transaction ignore it. The
-    // startup process lives as long as recovery, and on SIGHUP it only reads its settings again.
-    unsafe {
-        pg_sys::CancelDBBackends(
-            pg_sys::InvalidOid,
-            pg_sys::ProcSignalReason::PROCSIG_RECOVERY_CONFLICT_SNAPSHOT,
-            true,
-        );
-        libc::kill(startup, libc::SIGHUP);
-    }
+    compat::signal_recovery_conflict();
+    // SAFETY: the startup process lives as long as recovery, and on SIGHUP it only reads its settings again.
+    unsafe { libc::kill(startup, libc::SIGHUP) };
 }

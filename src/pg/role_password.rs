@@ -26,7 +26,7 @@ pub fn overwrite(role: &str, old: &str, new: &str) -> bool {
         pg_sys::ReleaseSysCache(cached);
         let table = pg_sys::table_open(pg_sys::AuthIdRelationId, lock);
         let buffer = pg_sys::ReadBuffer(table, block);
-        pg_sys::LockBuffer(buffer, pg_sys::BUFFER_LOCK_EXCLUSIVE as i32);
+        super::compat::lock_buffer(buffer, super::compat::BufferLock::Exclusive);
         let page = pg_sys::BufferGetPage(buffer);
         let item = pg_sys::PageGetItemId(page, offset);
         let row = slice::from_raw_parts_mut(

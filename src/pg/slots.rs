@@ -48,6 +48,11 @@ pub fn keeping_rows() -> Vec<Slot> {
     all(|data| data.database == pg_sys::InvalidOid && (keeps(data.xmin) || keeps(data.catalog_xmin)))
 }
 
+/// Whether `wal_level` permits logical slots.
+pub fn can_decode() -> bool {
+    compat::DECODES_ON_DEMAND || super::settings::get(c"wal_level").as_deref() == Some("logical")
+}
+
 pub fn logical() -> Vec<Slot> {
     all(|data| data.database != pg_sys::InvalidOid)
 }
@@ -151,11 +156,11 @@ fn each<T>(look: impl Fn(&pg_sys::ReplicationSlotPersistentData, i32) -> Option<
         pg_sys::LWLockAcquire(lock, pg_sys::LWLockMode::LW_SHARED);
         for i in 0..usize::try_from(pg_sys::max_replication_slots).unwrap_or(0) {
             let slot = all.add(i);
-            if !(*slot).in_use {
+            if !(*slot).in_use || compat::RESERVED_SLOT.is_some_and(|name| name == text(&(*slot).data.name)) {
                 continue;
             }
             pg_sys::SpinLockAcquire(&raw mut (*slot).mutex);
-            let (data, user) = ((*slot).data, (*slot).active_pid);
+            let (data, user) = ((*slot).data, compat::slot_user(slot));
             pg_sys::SpinLockRelease(&raw mut (*slot).mutex);
             found.extend(look(&data, user));
         }

@@ -4,7 +4,7 @@
 use biha_core::{Lsn, Position, ServerStatus};
 use pgrx::pg_sys;
 
-use crate::pg::{control, recovery, walreceiver, xlog};
+use crate::pg::{compat, control, recovery, settings, walreceiver, xlog};
 
 /// PostgreSQL's system identifier, which all nodes of a cluster have in common.
 pub fn system_identifier() -> u64 {
@@ -16,13 +16,14 @@ pub fn system_identifier() -> u64 {
 /// last: data that was consistent stays so, and so does the checkpoint, and the control file need not be read again.
 pub fn read(last: &ServerStatus) -> ServerStatus {
     // SAFETY: this is a plain variable, which does not change while the server runs.
-    let decodes = unsafe { pg_sys::wal_level } >= pg_sys::WalLevel::WAL_LEVEL_LOGICAL as i32;
+    let decodes = unsafe { pg_sys::wal_level } >= pg_sys::WalLevel::WAL_LEVEL_LOGICAL as i32
+        || compat::DECODES_ON_DEMAND && settings::get(c"sync_replication_slots").as_deref() == Some("on");
     if recovery::in_progress() {
         let consistent = last.consistent || recovery::is_consistent();
         // SAFETY: WalRcv lives as long as shared memory, and this only reads single words of it.
         let (streaming, start, asked) = unsafe {
             let receiver = pg_sys::WalRcv;
-            let state = (*receiver).walRcvState;
+            let state = compat::receiver_state((*receiver).walRcvState);
             // A receiver is in state "streaming" as soon as it has started. It is ready to be displayed in
             // pg_stat_wal_receiver only once it has a connection.
             let streaming = state == pg_sys::WalRcvState::WALRCV_STREAMING && (*receiver).ready_to_display;

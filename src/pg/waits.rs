@@ -2,6 +2,7 @@
 
 use pgrx::pg_sys;
 
+use super::compat::BUFFER_PIN_WAIT;
 use super::{postmaster, process};
 
 /// The bits of `wait_event_info` that hold the class of the event (wait_event.c).
@@ -39,6 +40,7 @@ pub fn of_all_processes() -> Vec<Process> {
         let wait = match event & CLASS_MASK {
             pg_sys::PG_WAIT_LOCK => Wait::Lock,
             pg_sys::PG_WAIT_LWLOCK => Wait::LightweightLock,
+            BUFFER_PIN_WAIT if event != BUFFER_PIN_WAIT => Wait::LightweightLock,
             _ => Wait::Other,
         };
         Process { pid, has_xid: xid != pg_sys::InvalidTransactionId, wait }

@@ -301,7 +301,7 @@ impl WalReader {
     pub fn seek_first(&mut self, position: Lsn) -> bool {
         // SAFETY: only this reader uses the state, and the position is not 0, which would be invalid. The call returns
         // 0 if it finds no record.
-        unsafe { pg_sys::XLogFindNextRecord(self.state, position.0.max(self.segment_size.bytes())) != 0 }
+        unsafe { super::compat::find_next_record(self.state, position.0.max(self.segment_size.bytes())) != 0 }
     }
 
     /// Finds the record that ends at `position` and returns it. [`WalReader::next`] then returns the record that
@@ -363,7 +363,7 @@ impl WalReader {
         // Position 0 is invalid for PostgreSQL's reader.
         let start = start.0.max(self.segment_size.bytes());
         // SAFETY: only this reader uses the state. The call returns 0 if it finds no record.
-        if unsafe { pg_sys::XLogFindNextRecord(self.state, start) } == 0 {
+        if unsafe { super::compat::find_next_record(self.state, start) } == 0 {
             return None;
         }
         loop {

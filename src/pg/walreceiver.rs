@@ -12,9 +12,11 @@ use pgrx::pg_sys::WalRcvState::{
     WALRCV_RESTARTING, WALRCV_STARTING, WALRCV_STOPPED, WALRCV_STOPPING, WALRCV_STREAMING, WALRCV_WAITING,
 };
 
+use super::compat::receiver_state;
+
 /// What the WAL receiver is doing now.
 pub fn state() -> State {
-    with_lock(|shared| match shared.walRcvState {
+    with_lock(|shared| match receiver_state(shared.walRcvState) {
         WALRCV_STOPPED => State::Stopped,
         WALRCV_STREAMING => State::Streaming { pid: shared.pid, timeline: shared.receiveStartTLI },
         // At the end of a timeline PostgreSQL forgets which one was requested, but not which one was received.
@@ -81,7 +83,7 @@ pub fn allow_new_segments() {
 /// acknowledges nothing more. This does not wait for its end, which [`state`] shows.
 pub fn terminate() {
     let pid = with_lock(|shared| {
-        match shared.walRcvState {
+        match receiver_state(shared.walRcvState) {
             // The process does not exist yet. The first thing that it does is to check this state, and then it ends.
             WALRCV_STARTING => shared.walRcvState = WALRCV_STOPPED,
             WALRCV_STREAMING | WALRCV_WAITING | WALRCV_RESTARTING => shared.walRcvState = WALRCV_STOPPING,

@@ -22,7 +22,7 @@ unsafe extern "C-unwind" {
     fn get_timeout_finish_time(id: c_int) -> pg_sys::TimestampTz;
 }
 
-/// Numbers of PostgreSQL's timeouts (src/include/utils/timeout.h), the same in versions 15 to 18.
+/// Numbers of PostgreSQL's timeouts (src/include/utils/timeout.h), the same in versions 15 to 19.
 const LOCK_TIMEOUT: c_int = 2;
 const STATEMENT_TIMEOUT: c_int = 3;
 /// Before version 17 this is the number of `idle_session_timeout`, which is never active during a statement.

@@ -5,7 +5,6 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 
-use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 use pgrx::{PgSqlErrorCode, PgTryBuilder, pg_sys};
 
 use super::block::{Page, SIZE};
@@ -22,7 +21,6 @@ pub const FIRST_NORMAL: u32 = 3;
 
 unsafe extern "C-unwind" {
     static max_prepared_xacts: c_int;
-    fn TwoPhaseGetDummyProc(xid: u32, lock_held: bool) -> *mut pg_sys::PGPROC;
 }
 
 /// An entry of pg_xact. A transaction that a crash has ended stays in progress.
@@ -124,7 +122,7 @@ pub fn is_prepared(xid: u32) -> bool {
     // unknown transaction, so nothing needs to be cleaned up (`TwoPhaseGetGXact` in twophase.c).
     unsafe {
         max_prepared_xacts > 0
-            && PgTryBuilder::new(|| !pg_guard_ffi_boundary(|| TwoPhaseGetDummyProc(xid, false)).is_null())
+            && PgTryBuilder::new(|| !compat::prepared_process(xid).is_null())
                 .catch_when(PgSqlErrorCode::ERRCODE_INTERNAL_ERROR, |_| false)
                 .execute()
     }

@@ -47,7 +47,7 @@ pub fn timeline_in_production() -> Option<Timeline> {
 /// Tells the checkpointer to make a checkpoint as fast as it can, even if nothing was written since the last one. Does
 /// not wait for it.
 pub fn begin_checkpoint() {
-    let flags = (pg_sys::CHECKPOINT_IMMEDIATE | pg_sys::CHECKPOINT_FORCE) as i32;
+    let flags = (super::compat::CHECKPOINT_FAST | pg_sys::CHECKPOINT_FORCE) as i32;
     // SAFETY: the function sets flags in shared memory and wakes the checkpointer. If it raises an ERROR, the boundary
     // turns that into a panic.
     unsafe { pg_guard_ffi_boundary(|| RequestCheckpoint(flags)) };

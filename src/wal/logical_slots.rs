@@ -25,7 +25,7 @@ pub type Good = BTreeMap<String, Timeline>;
 pub fn are_kept() -> bool {
     let is = |name, value| settings::get(name).as_deref() == Some(value);
     !compat::HAS_FAILOVER_SLOTS
-        && is(c"wal_level", "logical")
+        && slots::can_decode()
         && is(c"hot_standby_feedback", "on")
         && !is(c"wal_receiver_status_interval", "0")
 }
@@ -34,7 +34,7 @@ pub fn are_kept() -> bool {
 fn are_synchronized() -> bool {
     let is = |name, value| settings::get(name).as_deref() == Some(value);
     compat::HAS_FAILOVER_SLOTS
-        && is(c"wal_level", "logical")
+        && slots::can_decode()
         && is(c"hot_standby_feedback", "on")
         && is(c"sync_replication_slots", "on")
 }

@@ -17,7 +17,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, t
 use crate::{interrupt, ui};
 
 /// The oldest and the newest major version of PostgreSQL that biha knows.
-pub const VERSIONS: std::ops::RangeInclusive<u32> = 15..=18;
+pub const VERSIONS: std::ops::RangeInclusive<u32> = 15..=19;
 
 /// The environment variables of libpq and of PostgreSQL's programs, except for those with [`POSTGRES_PREFIXES`]. Other programs
 /// have variables that begin with PG, too. The server must inherit those for its `restore_command` and `archive_command`.

@@ -144,7 +144,12 @@ pub fn pg_bindir() -> Result<PathBuf> {
 
 /// Major version of that PostgreSQL.
 pub fn pg_major() -> Result<u32> {
-    let version = run(Command::new(pg_bindir()?.join("postgres")).arg("--version"))?;
+    major_in(&pg_bindir()?)
+}
+
+/// The major version of the PostgreSQL whose programs are in this directory.
+pub fn major_in(bindir: &Path) -> Result<u32> {
+    let version = run(Command::new(bindir.join("postgres")).arg("--version"))?;
     let number =
         version.split_whitespace().nth(2).and_then(|number| number.split(['.', 'd', 'b', 'r']).next());
     number.and_then(|number| number.parse().ok()).with_context(|| format!("no version: {version}"))

@@ -4,13 +4,13 @@
 use std::io;
 
 use crate::files::{slot_directory, state_files};
-use crate::pg::{control, settings};
+use crate::pg::{control, slots};
 use crate::settings::guc;
 use crate::wal::logical_slots;
 
 /// Removes this node's copies of logical slots if it cannot decode. Returns their names. Slots from the time when it led stay.
 pub fn clear() -> io::Result<Vec<String>> {
-    if settings::get(c"wal_level").as_deref() == Some("logical") {
+    if slots::can_decode() {
         return Ok(Vec::new());
     }
     let mut removed = Vec::new();

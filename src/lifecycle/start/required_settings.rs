@@ -16,7 +16,7 @@ use crate::pg::{control, settings};
 use crate::settings::guc;
 
 /// Names, and the values that a member needs. The first five ask for a recovery to a point in time.
-const REQUIRED: [(&CStr, &str); 8] = [
+const REQUIRED: [(&CStr, &str); 9] = [
     (c"recovery_target", ""),
     (c"recovery_target_lsn", ""),
     (c"recovery_target_name", ""),
@@ -29,8 +29,11 @@ const REQUIRED: [(&CStr, &str); 8] = [
     // With "minimal" a server does not start as a standby that has replication slots, and followers could not replay what it
     // writes as a leader.
     (c"wal_level", "replica"),
+    // Since version 19. A timeout would keep the last commits of a leader that stops from reaching its successor.
+    SHUTDOWN_TIMEOUT,
 ];
 
+const SHUTDOWN_TIMEOUT: (&CStr, &str) = (c"wal_sender_shutdown_timeout", "-1");
 const MAX_SLOTS: &CStr = c"max_replication_slots";
 const ADDRESSES: &CStr = c"listen_addresses";
 
@@ -82,6 +85,10 @@ fn is_restored_copy() -> bool {
 pub fn put_in_force() {
     let mut ignored: Vec<_> = differing().collect();
     ignored.iter().for_each(|(name, required)| settings::set_at_start(name, required));
+    // Unlike the other settings, this one could also be changed by a reload.
+    if settings::get(SHUTDOWN_TIMEOUT.0).is_some() {
+        settings::set_at_start(SHUTDOWN_TIMEOUT.0, SHUTDOWN_TIMEOUT.1);
+    }
     let slots = number_of_slots();
     let limit = settings::get(MAX_SLOTS).and_then(|value| value.parse().ok());
     if limit.is_some_and(|limit: usize| limit < slots) {

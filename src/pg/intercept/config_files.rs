@@ -112,7 +112,7 @@ static FIRST_FILE: OnceCell<&'static FirstFile> = OnceCell::new();
 /// PostgreSQL has no hook in a reload, but each process takes the path from its variable `ConfigFileName`. That pointer leads into
 /// shared memory from now on. The parameter `config_file` gets a variable of its own, and so keeps its value.
 pub fn allow_substitution() -> io::Result<()> {
-    let setting = compat::find_setting(c"config_file").cast::<pg_sys::config_string>();
+    let setting = compat::find_setting(c"config_file");
     let first = *FIRST_FILE.get_or_try_init(sharedpage::map::<FirstFile>)?;
     if setting.is_null() || !substitute(None) {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -120,7 +120,7 @@ pub fn allow_substitution() -> io::Result<()> {
     // SAFETY: this process has one thread, and `config_file` is a string parameter that never changes after the start. Neither
     // the new variable nor the shared memory is ever freed, and PostgreSQL only reads through `ConfigFileName` from now on.
     unsafe {
-        (*setting).variable = Box::into_raw(Box::new(pg_sys::ConfigFileName));
+        (*compat::string_part(setting)).variable = Box::into_raw(Box::new(pg_sys::ConfigFileName));
         pg_sys::ConfigFileName = first.0.as_ptr().cast::<c_char>().cast_mut();
     }
     Ok(())

@@ -10,7 +10,6 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicPtr};
 
 use once_cell::sync::OnceCell;
-use pgrx::pg_sys;
 
 use crate::pg::sharedpage::{self, Shareable};
 use crate::pg::{compat, settings};
@@ -60,7 +59,7 @@ pub fn install(certificate: &'static CStr, key: &'static CStr, is_wanted: bool) 
     // SAFETY: this process has one thread. In every version these parameters have these types, and neither an assign hook nor a show
     // hook (guc_tables.c). No variable is ever freed.
     let parameters = unsafe {
-        let ssl = &mut *compat::find_setting(c"ssl").cast::<pg_sys::config_bool>();
+        let ssl = &mut *compat::boolean_part(compat::find_setting(c"ssl"));
         let ssl_in_force = AtomicBool::from_ptr(ssl.variable);
         let ssl_configured: &AtomicBool = Box::leak(Box::new(AtomicBool::new(*ssl.variable)));
         ssl.variable = ssl_configured.as_ptr();
@@ -85,7 +84,7 @@ pub fn install(certificate: &'static CStr, key: &'static CStr, is_wanted: bool) 
 unsafe fn take_over<const FILE: usize>(name: &CStr, substitute: &'static CStr) -> FileParameter {
     // SAFETY: the caller guarantees it.
     unsafe {
-        let setting = &mut *compat::find_setting(name).cast::<pg_sys::config_string>();
+        let setting = &mut *compat::string_part(compat::find_setting(name));
         let in_force = AtomicPtr::from_ptr(setting.variable);
         let configured: &AtomicPtr<c_char> = Box::leak(Box::new(AtomicPtr::new(*setting.variable)));
         setting.variable = configured.as_ptr();

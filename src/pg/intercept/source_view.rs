@@ -103,7 +103,7 @@ pub fn install() {
 unsafe extern "C-unwind" fn analyzed(
     state: *mut pg_sys::ParseState,
     query: *mut pg_sys::Query,
-    jumble: *mut pg_sys::JumbleState,
+    jumble: crate::pg::compat::Jumble,
 ) {
     match settings::get(c"application_name").as_deref() {
         Some(APPLICATION_NAME) => {

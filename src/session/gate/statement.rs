@@ -7,14 +7,14 @@ use std::sync::atomic::Ordering::SeqCst;
 use biha_core::Millis;
 use once_cell::sync::OnceCell;
 use pgrx::pg_sys::{CmdType, ExecutorStart_hook_type, NodeTag, TransactionStmtKind};
-use pgrx::{PgList, pg_guard, pg_sys};
+use pgrx::{pg_guard, pg_sys};
 
 use super::hold::{self, Statement};
 use super::{
     GateState, confirm, drain, gate_state, readers, report, synchronous, wait_to_pass, wait_until_open,
 };
 use crate::board;
-use crate::pg::{recovery, xact};
+use crate::pg::{compat, recovery, xact};
 
 /// The hook of a library that was loaded earlier, which biha's hook calls in its turn.
 static PREVIOUS: OnceCell<ExecutorStart_hook_type> = OnceCell::new();
@@ -123,15 +123,13 @@ fn plan_name(plan: &pg_sys::PlannedStmt) -> String {
 
 /// Whether all tables that the plan modifies are temporary.
 fn modifies_only_temporary(plan: &pg_sys::PlannedStmt) -> bool {
-    // SAFETY: the planner has made this list of integers, which number the entries of the range table from 1.
-    let targets = unsafe { PgList::<i32>::from_pg(plan.resultRelations) };
     let temporary = |number: i32| {
         // SAFETY: the number is one of the range table, whose entries have this type.
         let relation =
             unsafe { (*pg_sys::list_nth(plan.rtable, number - 1).cast::<pg_sys::RangeTblEntry>()).relid };
         is_temporary(relation)
     };
-    targets.iter_int().all(temporary)
+    compat::result_relations(plan).into_iter().all(temporary)
 }
 
 fn is_temporary(relation: pg_sys::Oid) -> bool {
@@ -243,7 +241,7 @@ unsafe fn need(node: *mut pg_sys::Node) -> Need {
             | T_ReindexStmt => Need::Lease,
             T_IndexStmt if (*node.cast::<pg_sys::IndexStmt>()).concurrent => Need::Lease,
             T_DropStmt if (*node.cast::<pg_sys::DropStmt>()).concurrent => Need::Lease,
-            T_ClusterStmt if (*node.cast::<pg_sys::ClusterStmt>()).relation.is_null() => Need::Lease,
+            _ if compat::rewrites_all_tables(node) => Need::Lease,
             // It changes a file of this server, and nothing that is replicated.
             T_AlterSystemStmt => Need::Nothing,
             T_CopyStmt if (*node.cast::<pg_sys::CopyStmt>()).is_from => Need::Open,

@@ -71,6 +71,12 @@ fn a_logical_slot_ends_with_the_next_leader() {
 /// stay down.
 #[test]
 fn a_switchover_that_a_logical_slot_would_end_badly_is_refused() {
+    if decodes_on_demand() {
+        return eprintln!(
+            "{}: NOT APPLICABLE, every wal_level of a member permits logical slots",
+            test_name!()
+        );
+    }
     let mut expected = failover_lines();
     expected.push(expect("ERROR:  the switchover was aborted: * wal_level", "what this is about"));
     expected.push(expect("WARNING:  dropped logical replication slot", "once it may be done"));
@@ -116,12 +122,18 @@ fn a_switchover_respects_slots_that_were_just_created_or_dropped() {
     });
 }
 
+fn decodes_on_demand() -> bool {
+    pg_major().expect("PostgreSQL is installed") >= 19
+}
+
 /// Lets the only node decode, and adds two more.
 fn make_logical(cluster: &mut Cluster) -> Result<()> {
     let first = cluster.leader()?;
-    // Further nodes get the value in this file, too.
-    first.append("postgresql.biha.conf", "wal_level = logical\n")?;
-    first.restart(StopMode::Fast)?;
+    if !decodes_on_demand() {
+        // Further nodes get the value in this file, too.
+        first.append("postgresql.biha.conf", "wal_level = logical\n")?;
+        first.restart(StopMode::Fast)?;
+    }
     cluster.wait_leader(LONG_ENOUGH)?;
     cluster.add_node()?;
     cluster.add_node()?;

@@ -128,3 +128,18 @@ fn a_callback_with_a_latin1_name_is_called_although_its_table_was_locked() {
         leader.wait_value("the call", "SELECT count(*) FROM calls", "1", LONG_ENOUGH)
     });
 }
+
+#[test]
+fn a_reload_cannot_limit_the_wal_that_a_stopping_leader_sends() {
+    if !has_version(test_name!(), 19) {
+        return;
+    }
+    run(test_name!(), Cluster::builder().nodes(1), &[], |cluster, _| {
+        let leader = cluster.leader()?;
+        leader.append("postgresql.conf", "wal_sender_shutdown_timeout = 0\n")?;
+        leader.set("work_mem", "5MB")?;
+        leader.wait_value("the reload", "SHOW work_mem", "5MB", LONG_ENOUGH)?;
+        ensure!(leader.value("SHOW wal_sender_shutdown_timeout")? == "-1", "the timeout is in force");
+        Ok(())
+    });
+}

@@ -17,7 +17,7 @@ use rustix::fs::{Access, access};
 
 use crate::files::certificates::CertificateFiles;
 use crate::files::rule_lines;
-use crate::pg::{client_rules, clock, postmaster, process, settings};
+use crate::pg::{client_rules, clock, postmaster, process, settings, slots};
 use crate::settings::guc;
 
 /// Environment variable that makes a start a trial, and tells it of the [`Running`] server.
@@ -116,7 +116,7 @@ fn number(name: &CStr) -> u64 {
 
 /// What is wrong with the settings.
 fn refusal(running: &Running) -> Option<String> {
-    if let Some(slot) = running.logical_slot.as_ref().filter(|_| text(c"wal_level") != "logical") {
+    if let Some(slot) = running.logical_slot.as_ref().filter(|_| !slots::can_decode()) {
         let level = text(c"wal_level");
         return Some(format!(
             "wal_level is {level}, and there is the logical replication slot \"{slot}\"; set it to logical, or drop the slot"

@@ -12,6 +12,7 @@ use biha_cluster_tests::client;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::Oracle;
+use biha_cluster_tests::run::major_in;
 use biha_cluster_tests::run::{pg_major, run};
 use biha_cluster_tests::scenario::judge;
 use biha_cluster_tests::skip::not_run;
@@ -20,6 +21,7 @@ use biha_cluster_tests::wait::wait_until;
 use crate::common::{LONG_ENOUGH, expect_exit};
 
 pub const UPGRADE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The version that `make install-newest` installs. Older versions must find a later version to upgrade to.
 const NEWEST: u32 = 18;
 
 pub fn new_bindir() -> PathBuf {
@@ -27,7 +29,8 @@ pub fn new_bindir() -> PathBuf {
 }
 
 pub fn has_later_version(name: &str) -> bool {
-    if pg_major().expect("PostgreSQL is installed") >= NEWEST {
+    let own = pg_major().expect("PostgreSQL is installed");
+    if own >= NEWEST && !major_in(&new_bindir()).is_ok_and(|new| new > own) {
         eprintln!("{name}: NOT APPLICABLE, there is no later version");
         return false;
     }
