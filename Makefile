@@ -82,7 +82,7 @@ install: build
 install-built: install-extension
 	$(SUDO) install -D -m 755 $(BUILT)/bihactl $(DESTDIR)$(PREFIX)/bin/bihactl
 	rm -rf $(TARGET)/share
-	$(BUILT)/examples/manual $(TARGET)/share
+	$(EMULATOR) $(BUILT)/examples/manual $(TARGET)/share
 	cd $(TARGET)/share && find . -type f -exec $(SUDO) install -D -m 644 {} $(abspath $(DESTDIR)$(PREFIX))/share/{} \;
 
 # A server may start at any moment, so the library is replaced in one step (mv), and files that are as they should be are
@@ -124,6 +124,11 @@ release:
 
 test-release: release
 	scripts/test-release $(TARGET)/repository $(SUITES)
+
+# Cross-compiles the packages for Debian 12 on arm64, in a separate system.
+.PHONY: deb-arm64
+deb-arm64:
+	DEPS=deps scripts/with-pg bookworm env $(foreach name,DEBFULLNAME DEBEMAIL,"$(name)=$$$(name)") scripts/cross-arm64 $(PROFILE)
 
 # Installs the packages in a container, fails over, upgrades them and removes them.
 .PHONY: test-package test-deb test-rpm
