@@ -12,6 +12,7 @@
 pub mod bench;
 pub mod browser;
 pub mod chaos;
+pub mod checkpointer;
 pub mod client;
 pub mod cluster;
 pub mod comparison;

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use biha_cluster_tests::checkpointer::stop_before_promotion;
 use biha_cluster_tests::client::{Session, server_message};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http;
@@ -12,9 +13,7 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{judges_times, wait_until};
 use rustix::process::Signal;
 
-use crate::common::{
-    LONG_ENOUGH, diverge, failover_lines, keeps_little_wal, left_behind_lines, wait_process,
-};
+use crate::common::{LONG_ENOUGH, diverge, failover_lines, keeps_little_wal, left_behind_lines};
 use crate::sites::place;
 
 /// The new leader makes no checkpoint, without which nobody can be rewound.
@@ -31,9 +30,8 @@ fn a_node_of_a_site_refuses_readers_until_it_is_rewound() {
         cluster.wait_caught_up(LONG_ENOUGH)?;
         let mut checkpointers = Vec::new();
         for node in cluster.others(old.id) {
-            checkpointers.push(wait_process(node, "checkpointer", LONG_ENOUGH)?.pid);
+            checkpointers.push(stop_before_promotion(node)?);
         }
-        checkpointers.iter().try_for_each(|pid| signal(*pid, Signal::STOP))?;
         diverge(old, 10)?;
         old.kill_all()?;
         cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;

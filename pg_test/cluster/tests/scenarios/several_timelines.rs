@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use biha_cluster_tests::checkpointer::stop_before_promotion;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
@@ -120,7 +121,7 @@ fn a_leader_killed_before_its_first_checkpoint_is_rewound() {
     run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, figures| {
         let first = cluster.leader()?;
         let brief = cluster.others(first.id)[0];
-        signal(wait_process(brief, "checkpointer", LONG_ENOUGH)?.pid, Signal::STOP)?;
+        stop_before_promotion(brief)?;
         cluster.set_leader(first, brief.id)?;
         cluster.wait_leader_other_than(first.id, LONG_ENOUGH)?;
         brief.query("CREATE TABLE common AS SELECT 1 AS n")?;

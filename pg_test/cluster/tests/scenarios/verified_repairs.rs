@@ -7,18 +7,19 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
+use biha_cluster_tests::checkpointer::stop_before_promotion;
 use biha_cluster_tests::client::{Session, single};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::pause_point::PausePoint;
-use biha_cluster_tests::process::{has_pending, signal, stop};
+use biha_cluster_tests::process::{has_pending, signal};
 use biha_cluster_tests::run::give_to_server_user;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, failover_lines, freeze_other_walsenders, make_leader, wait_process};
+use crate::common::{LONG_ENOUGH, failover_lines, freeze_other_walsenders, make_leader};
 use crate::lost_acknowledged_wal::{WAL_LOST, marks};
 use crate::wal_trimming::{
     EVICT, UPDATE, checkpointed_leader, crash_after, create_tables, expect_leaders_data, expect_rewound,
@@ -90,7 +91,7 @@ fn crash_before_first_checkpoint(cluster: &Cluster) -> Result<&Node> {
     cluster.wait_caught_up(LONG_ENOUGH)?;
     let second = cluster.others(first.id)[0];
     second.query("CHECKPOINT")?;
-    stop(wait_process(second, "checkpointer", LONG_ENOUGH)?.pid)?;
+    stop_before_promotion(second)?;
     make_leader(cluster, second.id)?;
     stop_replication(cluster, second)?;
     second.query(&format!("BEGIN; UPDATE t SET n = n + 1; COMMIT; {EVICT}"))?;

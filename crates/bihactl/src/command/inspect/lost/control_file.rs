@@ -12,6 +12,7 @@ use crate::tools::{self, Show};
 /// Offsets in `ControlFileData` (pg_control.h) on 64-bit machines.
 const STATE: usize = 16;
 const MIN_RECOVERY_POINT: usize = 136;
+const MIN_RECOVERY_POINT_SINCE_19: usize = 144;
 const DB_IN_ARCHIVE_RECOVERY: u32 = 5;
 
 /// The output of pg_controldata.
@@ -34,15 +35,16 @@ impl ControlData {
 /// pg_controldata checks the result.
 pub fn set_consistent_at(server: &LocalServer, position: Position) -> Result<()> {
     const UNKNOWN: &str = "the control file has an unknown layout; use --from-backup";
+    let point = if server.tools.version < 19 { MIN_RECOVERY_POINT } else { MIN_RECOVERY_POINT_SINCE_19 };
     let path = server.pgdata.join("global/pg_control");
     let mut bytes = fs::read(&path)?;
     let is_checksum = |at: &usize| {
         bytes.get(*at..at + 4).is_some_and(|stored| stored == crc32c::crc32c(&bytes[..*at]).to_ne_bytes())
     };
-    let end = (MIN_RECOVERY_POINT + 12..512).find(is_checksum).context(UNKNOWN)?;
+    let end = (point + 12..512).find(is_checksum).context(UNKNOWN)?;
     bytes[STATE..][..4].copy_from_slice(&DB_IN_ARCHIVE_RECOVERY.to_ne_bytes());
-    bytes[MIN_RECOVERY_POINT..][..8].copy_from_slice(&position.lsn.0.to_ne_bytes());
-    bytes[MIN_RECOVERY_POINT + 8..][..4].copy_from_slice(&position.timeline.to_ne_bytes());
+    bytes[point..][..8].copy_from_slice(&position.lsn.0.to_ne_bytes());
+    bytes[point + 8..][..4].copy_from_slice(&position.timeline.to_ne_bytes());
     let checksum = crc32c::crc32c(&bytes[..end]);
     bytes[end..][..4].copy_from_slice(&checksum.to_ne_bytes());
     fs::write(path, bytes)?;
