@@ -73,7 +73,7 @@ fn turn_off() {
     match no_evicted_node().and_then(|()| await_everywhere(Encryption::Offer)).and_then(|()| rules_that_need_tls()) {
         Ok(rules) if rules.is_empty() => change(Encryption::Off),
         Ok(rules) => ErrorReport::new(PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST, "encryption is no longer required, but the servers still offer TLS because client rules need it", "biha")
-            .set_detail(format!("These rules would stop matching. {}", rules.join(" ")))
+            .set_detail(format!("These rules require TLS. {}", rules.join(" ")))
             .set_hint("Change these rules, or give the servers their own certificates and turn \"ssl\" on. Then repeat this.")
             .report(PgLogLevel::WARNING),
         Err((id, why)) => warn(
@@ -84,10 +84,10 @@ fn turn_off() {
     }
 }
 
-/// A sentence for each node whose `hostssl` rules match only because biha supplies the certificate.
+/// A sentence for each node whose rules require TLS, which the node offers only because biha supplies the certificate.
 fn rules_that_need_tls() -> Result<Vec<String>, Obstacle> {
     let query = format!(
-        "SELECT string_agg(rule, '; ') FROM biha.client_rules() WHERE rule LIKE 'hostssl %' AND current_setting('ssl_cert_file') = '{}'",
+        "SELECT string_agg(rule, '; ') FROM biha.client_rules() WHERE rule ~ '^hostssl |^hostnossl .* reject( |$)' AND current_setting('ssl_cert_file') = '{}'",
         paths::TLS_FILES[0].to_string_lossy()
     );
     let mut found = Vec::new();

@@ -72,7 +72,7 @@ impl Tls {
             Tls::Lost(reason) => {
                 let rules: String = tls_rules(server)
                     .iter()
-                    .map(|rule| format!("\nThis rule will stop matching: {rule}"))
+                    .map(|rule| format!("\nThis rule requires TLS: {rule}"))
                     .collect();
                 ui::warn(
                     &format!("without biha the server offers no TLS: {reason}{rules}"),
@@ -104,7 +104,10 @@ fn tls_rules(server: &LocalServer) -> Vec<String> {
     let rules = server.setting("hba_file").map(|file| hba_rules(file.as_ref())).unwrap_or_default();
     // The later words may include a password for LDAP or RADIUS.
     let beginning = |rule: &String| rule.split_whitespace().take(4).collect::<Vec<_>>().join(" ");
-    rules.iter().map(beginning).filter(|rule| rule.starts_with("hostssl ")).collect()
+    let requires_tls = |rule: &&String| {
+        matches!(Vec::from_iter(rule.split_whitespace())[..], ["hostssl", ..] | ["hostnossl", .., "reject"])
+    };
+    rules.iter().filter(requires_tls).map(beginning).collect()
 }
 
 /// Gives a setting this value in the file that determines it. A file that cannot be written is left to [`obstacles`].
@@ -137,9 +140,7 @@ pub fn obstacles(
     }
     if setting("ssl")? == "off" {
         found.extend(
-            tls_rules(server)
-                .iter()
-                .map(|rule| format!("the rule \"{rule}\" does not match, because ssl is off")),
+            tls_rules(server).iter().map(|rule| format!("the rule \"{rule}\" requires TLS, but ssl is off")),
         );
     }
     Ok(found)

@@ -153,7 +153,7 @@ fn applications_commit_after_every_exit() {
     run(test_name!(), Cluster::builder().encrypted().sync_standbys(1), &fault_lines(), |cluster, _| {
         let leader = cluster.node(1);
         leader.query("CREATE ROLE app LOGIN; CREATE TABLE kept (n int); GRANT ALL ON kept TO app")?;
-        leader.prepend("pg_hba.conf", "hostssl postgres app all trust\nhost all app all reject\n")?;
+        leader.prepend("pg_hba.conf", "hostssl postgres app all trust\nhostnossl all app all reject\n")?;
         leader.prepend("postgresql.conf", "synchronous_standby_names = 'former'\n")?;
         leader.set("ssl", "off")?;
         let insert = format!(
@@ -163,12 +163,18 @@ fn applications_commit_after_every_exit() {
         let application_commits = || run_program(&mut manual::shell(cluster, leader, &insert));
 
         let said = done(cluster, leader, &["off", "--dry-run"])?;
-        ensure!(said.contains("will stop matching: hostssl postgres app all"), "{said}");
+        ensure!(
+            said.contains("requires TLS: hostssl postgres app all")
+                && said.contains("requires TLS: hostnossl all app all"),
+            "{said}"
+        );
         leader.query("ALTER SYSTEM RESET ssl")?;
 
         let said = done(cluster, leader, &["encryption", "off"])?;
         ensure!(
-            said.contains("hostssl postgres app") && leader.value("SHOW biha.encryption")? == "offer",
+            said.contains("hostssl postgres app")
+                && said.contains("hostnossl all app")
+                && leader.value("SHOW biha.encryption")? == "offer",
             "{said}"
         );
         application_commits()?;
