@@ -181,6 +181,19 @@ fn a_synchronous_cluster_is_converted_and_returns_to_patroni() {
     });
 }
 
+/// The cluster's rules would admit a user whom the second node rejects.
+fn expect_own_rules_refused(cluster: &Cluster, patroni: &Deployment, conversion: &str) -> Result<()> {
+    const RULE: &str = "host all app all reject";
+    let (node, file) = (cluster.node(2), file_of(cluster.node(2)));
+    let original = fs::read_to_string(&file)?;
+    fs::write(&file, original.replace("\npostgresql:\n", &format!("\npostgresql:\n  pg_hba: [{RULE}]\n")))?;
+    node.append("pg_hba.conf", &format!("{RULE}\n"))?;
+    let said = both_streams(&output(&mut patroni.shell(cluster, 2, conversion))?);
+    ensure!(said.contains("has its own postgresql.pg_hba"), "{said}");
+    fs::write(file, original)?;
+    node.edit("pg_hba.conf", |rules| rules.replace(RULE, ""))
+}
+
 #[test]
 fn a_refused_conversion_changes_nothing_and_a_killed_conversion_is_finished() {
     run(test_name!(), hosts(), &fault_lines(), |cluster, _| {
@@ -204,11 +217,25 @@ fn a_refused_conversion_changes_nothing_and_a_killed_conversion_is_finished() {
             );
         }
         ensure!(fs::read(&own)? == fs::read(&copy)? && http::status(cluster.node(1), "/primary")? == 200);
+        for (limit, is_refused) in [(130, true), (120, false)] {
+            patroni.type_command(
+                cluster,
+                1,
+                &format!("patronictl -c /etc/patroni.yml edit-config --force -q -p max_connections={limit}"),
+            )?;
+            wait_for("the plan to follow the pending restart", LONG_ENOUGH, || {
+                output(&mut patroni.shell(cluster, 1, &commands[0].1))
+                    .is_ok_and(|plan| both_streams(&plan).contains("130 waits for a restart") == is_refused)
+            })?;
+        }
         patroni.type_command(cluster, 1, pause)?;
         under_load(cluster, |_| {
             for ((id, command), moment) in
                 conversions.iter().zip(["/pg_biha\"", "checking the configuration", "waiting until node"])
             {
+                if *id == 2 {
+                    expect_own_rules_refused(cluster, &patroni, command)?;
+                }
                 let log = cluster.directory.join(format!("killed{id}.out"));
                 let killed =
                     Running::start(&mut patroni.shell(cluster, *id, &format!("exec {command}")), &log)?;

@@ -56,7 +56,8 @@ impl Patroni {
         let dir = DataDir::probe(&node.pgdata)?;
         let Some(running) = &dir.running else {
             return Err(refused(format!(
-                "no server runs in \"{}\"\nHINT:  Give Patroni's data_dir with -D, and let Patroni start the server.",
+                "no server runs in \"{}\"\nHINT:  Give Patroni's data_dir with -D, and let Patroni start the server. After an interrupted \
+                 conversion, start it with \"pg_ctl start\" instead.",
                 dir.path.display()
             )));
         };
@@ -167,6 +168,13 @@ impl Patroni {
         let own = Vec::from_iter(self.own_parameters().into_keys());
         carried.extend((!own.is_empty()).then(|| format!("this node's parameters: {}", own.join(", "))));
         let lost = self.config.without_equivalent();
+        if let Some(limit) =
+            conf.get("max_slot_wal_keep_size").filter(|_| self.slots.iter().any(|slot| slot.is_permanent))
+        {
+            carried.push(format!(
+                "a permanent slot is lost if it retains more WAL than max_slot_wal_keep_size = '{limit}'"
+            ));
+        }
         // The standard output of a real conversion is reserved for the magic string.
         let print = if node.dry_run { ui::result } else { ui::say };
         for (heading, field, lines) in [

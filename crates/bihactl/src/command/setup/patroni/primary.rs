@@ -5,7 +5,7 @@ use std::rc::Rc;
 use anyhow::Result;
 use biha_core::parameters::MAX_SIZE;
 
-use super::translation::split_rules;
+use super::translation::{parameters_in, split_rules};
 use super::{Patroni, rules_in};
 use crate::checks::Findings;
 use crate::command::setup::options::NodeOptions;
@@ -108,6 +108,8 @@ impl Patroni {
                 "commits are asynchronous until the first standby is converted",
                 "Convert a standby right after this command.",
             );
+            findings.warn("any follower may confirm a commit, so /sync and /async fail on all nodes unless commits wait for every follower",
+"If a load balancer checks one of these paths, change it to /replica first.");
         }
         for (name, running) in self
             .server
@@ -115,8 +117,13 @@ impl Patroni {
             .iter()
             .filter(|(name, _)| STANDBY_LIMITS.iter().any(|(_, limit)| limit == name))
         {
-            let next = conf.get(name).or(self.written.get(name)).unwrap_or(running);
-            if next.parse::<u32>().ok() > running.parse().ok() {
+            let is_higher = |value: &&str| value.parse::<u32>().ok() > running.parse().ok();
+            if let Some(pending) =
+                parameters_in(&self.config.dynamic).get(name).map(String::as_str).filter(is_higher)
+            {
+                findings.error(format!("{name} = {pending} waits for a restart, after which the standbys would pause their replay"),
+ "Restart the standbys and then the primary with \"patronictl restart\", or undo the change.");
+            } else if let Some(next) = conf.get(name).or(self.written.get(name)).filter(is_higher) {
                 findings.warn(format!("{name} rises to {next}, so a standby with a lower value pauses its replay until it is converted"), "");
             }
         }

@@ -9,6 +9,7 @@ use super::translation::{DEFAULT_DELAY, Synchronous, split_rules};
 use super::{Patroni, rules_in};
 use crate::command::setup::options::NodeOptions;
 use crate::conf::BihaConf;
+use crate::outcome::refused;
 use crate::plan::Step;
 use crate::sql::{Login, parameters, require_leader, superuser_session};
 use crate::steps::{Addition, Leader};
@@ -25,6 +26,14 @@ impl Patroni {
         let shared = parameters::current(&mut leader.client.borrow_mut())?.parameters;
         for (file, path) in self.rule_files.iter().filter(|(file, _)| !shared.rules(file).is_empty()) {
             if split_rules(file, &rules_in(path)?).is_none_or(|(rules, _)| rules != shared.rules(file)) {
+                if !self.config.local["postgresql"][file].is_null() {
+                    return Err(refused(format!(
+                        "this node has its own postgresql.{file}, which the cluster's rules would override\nHINT:  Compare \"{}\" with \"bihactl settings \
+                         show\". To accept the cluster's rules, remove that key from Patroni's file. To keep different rules, move the cluster's rules \
+                         into each node's file.",
+                        path.display()
+                    )));
+                }
                 ui::warn(
                     &format!(
                         "\"{}\" differs from the cluster's rules, which will precede its lines",
