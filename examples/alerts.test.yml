@@ -187,6 +187,8 @@ tests:
         values: "1x40"
       - series: 'biha_problem{instance="db2", cluster="shop", code="lost_commits", severity="warning", local="false"}'
         values: "1x40"
+      - series: 'biha_problem{instance="db1", cluster="shop", code="slow_failover", severity="warning", local="true"}'
+        values: "1x40"
       - series: 'biha_problem{instance="db1", cluster="shop", code="of_a_later_release", severity="error", local="true"}'
         values: "1x40"
       - series: 'biha_problem{instance="db2", cluster="shop", code="of_a_later_release", severity="error", local="false"}'
@@ -205,3 +207,4 @@ tests:
           - { labels: '{alertname="BihaCriticalProblem", severity="critical"}', value: 1 }
           - { labels: '{alertname="BihaLostCommits", severity="warning"}', value: 1 }
           - { labels: '{alertname="BihaProblem", severity="warning"}', value: 1 }
+          - { labels: '{alertname="BihaSlowFailover", severity="warning"}', value: 1 }

@@ -52,11 +52,21 @@ groups:
           description: >-
             See docs/after-a-failover.md. "bihactl acknowledge" ends this alert.
 
+      - alert: BihaSlowFailover
+        expr: max by (cluster) (biha_problem{code="slow_failover"})
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A failover would take too long in cluster {{ $labels.cluster }}."
+          description: >-
+            The next leader would first have to replay much WAL. See docs/replay-lag.md.
+
       # All problems that have no alert of their own.
       - alert: BihaProblem
         expr: >-
           max by (cluster, code, member, subject) (biha_problem{severity=~"error|warning",
-          code!~"lost_commits|loss_unknown|no_redundancy|service_mode|replay_lag|slot_near_limit|slot_lost|archive_behind",
+          code!~"lost_commits|loss_unknown|no_redundancy|service_mode|replay_lag|slow_failover|slot_near_limit|slot_lost|archive_behind",
           code!~"certificate_expiring|node_error|data_differs|repair_unverified|disk_space_low|disk_failing|tablespace_failing"})
         for: 2m
         labels:

@@ -116,6 +116,24 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'schedule_switchover_from_wrapper';
 
+CREATE FUNCTION "failover_estimate"() RETURNS TABLE (
+    "id" INT,
+    "replay_ms" bigint,
+    "after_crash_ms" bigint,
+    "after_timeout_ms" bigint,
+    "write_limit" bigint
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'failover_estimate_wrapper';
+
+CREATE FUNCTION "set_max_replay_lag"(
+    "bound" TEXT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_max_replay_lag_wrapper';
+
 CREATE FUNCTION "try_parameters"() RETURNS TEXT
 STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
@@ -124,13 +142,13 @@ AS 'MODULE_PATHNAME', 'try_parameters_wrapper';
 REVOKE ALL ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repair_verification(), biha.verify_step(text),
     biha.verify(text[], text[], bigint, interval, boolean), biha.acknowledge_lost_commits(), biha.check_service(), biha.problems(),
     biha.rollback_parameters(integer), biha.run_checks(integer), biha.schedule_switchover_from(integer, timestamptz, integer),
-    biha.try_parameters() FROM PUBLIC;
+    biha.try_parameters(), biha.failover_estimate(), biha.set_max_replay_lag(text) FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repair_verification(), biha.verify_step(text),
     biha.verify(text[], text[], bigint, interval, boolean), biha.acknowledge_lost_commits(), biha.check_service(), biha.problems(),
     biha.rollback_parameters(integer), biha.run_checks(integer), biha.schedule_switchover_from(integer, timestamptz, integer),
-    biha.try_parameters() TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
-GRANT EXECUTE ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repair_verification(), biha.problems(), biha.run_checks(integer)
-    TO biha_monitoring;
+    biha.try_parameters(), biha.failover_estimate(), biha.set_max_replay_lag(text) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+GRANT EXECUTE ON FUNCTION biha.disk_usage(), biha.last_verification(), biha.repair_verification(), biha.problems(), biha.run_checks(integer),
+    biha.failover_estimate() TO biha_monitoring;
 
 CREATE OR REPLACE FUNCTION biha.configuration_errors()
 RETURNS TABLE (file text, line integer, error text)

@@ -187,6 +187,17 @@ STRICT STABLE PARALLEL SAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'explain_failover_wrapper';
 
+CREATE FUNCTION "failover_estimate"() RETURNS TABLE (
+    "id" INT,
+    "replay_ms" bigint,
+    "after_crash_ms" bigint,
+    "after_timeout_ms" bigint,
+    "write_limit" bigint
+)
+STRICT VOLATILE PARALLEL SAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'failover_estimate_wrapper';
+
 CREATE FUNCTION "force_quorum"(
     "nodes" INT[],
     "reason" TEXT
@@ -645,6 +656,13 @@ CREATE FUNCTION "set_max_loss"(
 VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'set_max_loss_wrapper';
+
+CREATE FUNCTION "set_max_replay_lag"(
+    "bound" TEXT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'set_max_replay_lag_wrapper';
 
 CREATE FUNCTION "set_minnodes"(
     "minnodes" INT
@@ -1143,7 +1161,7 @@ BEGIN
                             'disk_usage', 'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
                             'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled',
                             'open_transactions', 'max_loss', 'heartbeat_gaps', 'last_verification', 'repair_verification',
-                            'problems', 'run_checks')
+                            'problems', 'run_checks', 'failover_estimate')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

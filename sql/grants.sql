@@ -41,7 +41,7 @@ BEGIN
                             'disk_usage', 'free_space', 'kept_slots', 'site_resilience', 'missing_wal', 'durability',
                             'read_only_default', 'probe_failures', 'topology', 'check_database', 'rotation', 'scheduled',
                             'open_transactions', 'max_loss', 'heartbeat_gaps', 'last_verification', 'repair_verification',
-                            'problems', 'run_checks')
+                            'problems', 'run_checks', 'failover_estimate')
     LOOP
         EXECUTE pg_catalog.format('GRANT EXECUTE ON FUNCTION %s TO biha_monitoring', reading);
     END LOOP;

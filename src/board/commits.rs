@@ -32,6 +32,10 @@ pub struct Commits {
     pub replicated_end: AtomicU64,
     /// How often a commit has waited because of `max_loss`.
     pub loss_waits: AtomicU64,
+    /// The end of the last [`biha_core::Turn`] that a session has taken.
+    pub last_turn: AtomicU64,
+    /// How long all sessions together have waited for their turns, in ms.
+    pub throttled_ms: AtomicU64,
     /// When the oldest commit that waits long began to wait, and when that wait was last observed (CLOCK_BOOTTIME ms).
     long_wait: [AtomicU64; 2],
 }

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use biha_core::{
-    Ancestry, ClusterConfig, HistoryEntry, Incarnation, Lsn, Millis, MissingWal, NodeError, NodeId,
-    NodeState, Position, ProbeFailure, SyncRule, Term, ancestry,
+    Ancestry, ClusterConfig, FailoverEstimate, HistoryEntry, Incarnation, Lsn, Millis, MissingWal, NodeError,
+    NodeId, NodeState, Position, ProbeFailure, ReplayOutlook, SyncRule, Term, ancestry,
 };
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
@@ -76,6 +76,8 @@ pub struct Status {
     pub sync: SyncRule,
     /// On a leader that enforces `max_loss`: how near it is to that bound.
     pub exposure: Option<Exposure>,
+    /// See [`biha_core::Node::replay_outlook`].
+    pub replay: ReplayOutlook,
     /// The WAL that keeps this node from being elected.
     pub awaited_wal: Option<MissingWal>,
     /// This node leads, and was elected without this WAL.
@@ -114,6 +116,18 @@ impl Status {
             Ancestry::Diverged(lsn) if lsn > Lsn(0) => Some(Position { lsn, ..end }),
             Ancestry::Diverged(_) | Ancestry::Contained => None,
         }
+    }
+
+    /// Whether this member would leave an election to a follower that replays faster.
+    pub fn is_slow(&self, id: NodeId) -> bool {
+        self.unverified.is_empty() && self.replay.is_slow(id, &self.config.settings)
+    }
+
+    /// How long a failover would take now; `None` if no follower is known that would take over.
+    pub fn failover_estimate(&self) -> Option<FailoverEstimate> {
+        self.replay
+            .estimate(&self.config.settings, |id| self.is_slow(id))
+            .filter(|_| !self.config.settings.service_mode)
     }
 
     /// Does `max_loss` hold for all acknowledged commits?

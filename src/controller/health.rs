@@ -100,6 +100,7 @@ impl Controller {
         let (cluster, checks, now) = (view::of(status), board::health::checks(), status.published);
         let mut own = cluster.own_problems();
         own.extend(self.server_problems(status, &checks).into_iter().map(|problem| problem.on(status.node)));
+        own.extend(self.replay.problem(status));
         let mut observed = cluster.observed_problems();
         observed.extend(self.incidents.shared().ledger.problems());
         for problems in [&mut own, &mut observed] {

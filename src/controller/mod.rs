@@ -19,6 +19,7 @@ mod peers;
 mod probe;
 mod publish;
 mod rejections;
+mod replay_lag;
 mod secrets;
 mod server;
 mod shutdown;
@@ -41,6 +42,7 @@ use self::peers::Dialled;
 use self::probe::Probe;
 use self::publish::Essentials;
 use self::rejections::Rejections;
+use self::replay_lag::ReplayWatch;
 use self::secrets::Secrets;
 use self::wal_marks::MarksWriter;
 use crate::board::{self, counts};
@@ -93,6 +95,7 @@ struct Controller {
     /// What commits wait for, as the sessions were told last.
     commit_rule: CommitRule,
     rejections: Rejections,
+    replay: ReplayWatch,
     certificates: Certificates,
     secrets: Secrets,
     health: Health,
@@ -166,6 +169,7 @@ impl Controller {
             repair_check: RepairCheck::default(),
             commit_rule: CommitRule::default(),
             rejections: Rejections::default(),
+            replay: ReplayWatch::default(),
             certificates,
             dialled: Dialled::new(),
             last_told: LastTold::default(),
@@ -204,6 +208,7 @@ impl Controller {
             self.take_certificates();
             self.observe_repair_check();
             self.observe_server();
+            self.observe_replay();
             self.network.set_passive(self.node.is_refused_copy());
             if let Err(error) = self.network.poll(clock::boottime(), &mut events) {
                 warning!("biha's control channel failed: {error}");

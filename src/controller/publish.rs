@@ -74,6 +74,7 @@ impl Controller {
         self.publish_others();
         let now = clock::boottime();
         let status = self.status(now);
+        super::replay_lag::limit_writers(&status);
         let essentials = Essentials::of(&status);
         if essentials == self.published && now < self.published_at + PUBLISH_PERIOD {
             return;
@@ -152,6 +153,7 @@ impl Controller {
             commits_need_stream: self.node.commits_need_stream(),
             leaders_oldest_wal: self.node.leaders_oldest_wal(),
             sync: view.sync,
+            replay: self.node.replay_outlook(),
             exposure: max_loss.map(|rule| board::max_loss::exposure(rule.bound)),
             awaited_wal: view.awaited_wal,
             discarded_wal: view.discarded_wal,

@@ -66,6 +66,7 @@ fn indispensable(status: &Status) -> Vec<(NodeId, String)> {
         id,
         state,
         position,
+        is_slow: status.is_slow(id),
         is_unverified: status.unverified.contains(&id),
     };
     let losses = status.config.losses(&status.members.iter().map(heard).collect::<Vec<_>>());

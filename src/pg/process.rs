@@ -99,6 +99,12 @@ pub fn is_maintenance_worker() -> bool {
     }
 }
 
+/// Whether this process serves a connection.
+pub fn has_client() -> bool {
+    // SAFETY: the variable is set at the start of the process.
+    !unsafe { pg_sys::MyProcPort }.is_null()
+}
+
 /// Makes a process run for a moment if it waits for any latch. It finds the latch unset, and continues to wait (latch.c).
 pub fn interrupt_latch_wait(pid: i32) {
     // SAFETY: PostgreSQL uses this signal for nothing else, and other programs ignore it by default.

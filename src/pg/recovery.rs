@@ -129,6 +129,12 @@ pub fn in_apply_delay() -> Option<i32> {
     auxiliary_process(|event| event == WAIT_EVENT_RECOVERY_APPLY_DELAY)
 }
 
+/// Whether `recovery_min_apply_delay` is set.
+pub fn has_apply_delay() -> bool {
+    // SAFETY: this is a plain variable of this process.
+    unsafe { pg_sys::recovery_min_apply_delay > 0 }
+}
+
 /// What the startup process is doing.
 pub fn activity() -> Replay {
     // SAFETY: the function reads shared memory under its spinlock.

@@ -19,6 +19,7 @@ unsafe extern "C-unwind" {
     /// Declared here for the same reason (src/include/utils/timeout.h).
     fn get_timeout_indicator(id: c_int, reset: bool) -> bool;
     fn get_timeout_active(id: c_int) -> bool;
+    fn get_timeout_start_time(id: c_int) -> pg_sys::TimestampTz;
     fn get_timeout_finish_time(id: c_int) -> pg_sys::TimestampTz;
 }
 
@@ -116,6 +117,19 @@ pub fn last_record_end() -> Lsn {
     Lsn(unsafe { pg_sys::XactLastRecEnd })
 }
 
+/// The bytes of WAL that this process and its parallel workers have written.
+#[inline]
+pub fn wal_bytes() -> u64 {
+    // SAFETY: this is a plain variable of this process.
+    unsafe { pg_sys::pgWalUsage.wal_bytes }
+}
+
+/// Whether this transaction has locked a table against readers.
+pub fn blocks_readers() -> bool {
+    // SAFETY: this is a plain variable of this process.
+    unsafe { pg_sys::MyXactFlags.cast_unsigned() & pg_sys::XACT_FLAGS_ACQUIREDACCESSEXCLUSIVELOCK != 0 }
+}
+
 /// End of the commit record of the transaction that is ending.
 pub fn commit_end() -> Lsn {
     // SAFETY: this is a plain variable of this process.
@@ -142,11 +156,22 @@ pub fn end_session_unacknowledged() {
 
 /// The time in ms until `statement_timeout` or `transaction_timeout` ends this statement; `None` if neither is active.
 pub fn time_until_timeout() -> Option<Millis> {
+    time_until(|_, end| end)
+}
+
+/// The time in ms until half of such a timeout has passed.
+pub fn time_until_half_timeout() -> Option<Millis> {
+    time_until(i64::midpoint)
+}
+
+/// `moment` gets the start and the end of a timeout.
+fn time_until(moment: fn(i64, i64) -> i64) -> Option<Millis> {
     // SAFETY: the functions only read this process's memory and the clock.
     let micros = unsafe {
         let active =
             [STATEMENT_TIMEOUT, TRANSACTION_TIMEOUT].into_iter().filter(|id| get_timeout_active(*id));
-        active.map(|id| get_timeout_finish_time(id)).min()? - pg_sys::GetCurrentTimestamp()
+        active.map(|id| moment(get_timeout_start_time(id), get_timeout_finish_time(id))).min()?
+            - pg_sys::GetCurrentTimestamp()
     };
     Some(Millis::try_from(micros / 1000).unwrap_or(0))
 }

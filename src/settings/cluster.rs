@@ -91,6 +91,9 @@ settings_of_the_cluster! {
     c"biha.max_loss" Text |config| config.settings.max_loss_text(),
         c"Shows how much of the acknowledged commits an asynchronous failover may lose.",
         c"biha.set_max_loss() changes it on all nodes. biha.max_loss() shows whether it is in force.";
+    c"biha.max_replay_lag" Text |config| config.settings.max_replay_lag_text(),
+        c"Shows within how much time a follower shall be able to finish its replay.",
+        c"biha.set_max_replay_lag() changes it on all nodes. biha.failover_estimate() shows the present time.";
     c"biha.sync_standbys" Number |config| config.settings.sync_standbys,
         c"Shows how many standbys a commit waits for now.",
         c"biha.set_sync_standbys() changes it on all nodes. With biha.sync_standbys_min it is lower while standbys are missing.";

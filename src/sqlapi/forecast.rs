@@ -21,6 +21,7 @@ pub(super) fn heard(status: &Status) -> Vec<Heard> {
         id: m.id,
         state: state_now(status, m),
         position: m.position,
+        is_slow: status.is_slow(m.id),
         is_unverified: status.unverified.contains(&m.id),
     };
     status.members.iter().map(member).collect()
@@ -53,7 +54,8 @@ fn explain_failover() -> TableIterator<
     let status = published_status();
     let promotion = promotion();
     let rows = status.config.successors(&heard(&status)).into_iter().map(|chance| {
-        let forecast = chance.place.map(|place| status.config.failover_time(place, promotion));
+        let replay = status.replay.0.get(&chance.id).map_or(0, |report| report.time());
+        let forecast = chance.place.map(|place| status.config.failover_time(place, promotion).max(replay));
         (
             sql_id(chance.id),
             chance.place.and_then(|place| i32::try_from(place).ok()),

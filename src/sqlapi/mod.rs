@@ -32,6 +32,7 @@ mod read;
 mod reclone;
 mod reload;
 mod repair_block;
+mod replay_lag;
 mod restart;
 mod rotation;
 mod schedule;

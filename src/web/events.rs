@@ -89,6 +89,10 @@ fn cluster(seen: &Snapshot) -> Value {
         "name": seen.facts.cluster_name(),
         "problems": problems(seen),
         "durability": seen.details.durability.as_ref().map(|verdict| &verdict.text),
+        "failover_estimate": status.failover_estimate().map(|estimate| {
+            let limit = status.replay.write_rate(&status.config.settings).map(u64::from);
+            biha_health::text::failover_estimate(estimate.after_crash, estimate.after_timeout, limit)
+        }),
         "archive": archive(seen),
         "verification": last_verification::get().map(|last| json!({ "result": Verdict::of(&last).name(), "at": last.finished_at * 1_000_000 })),
         "node": status.node,

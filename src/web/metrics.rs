@@ -122,6 +122,7 @@ pub fn text(seen: &Snapshot, now: Now) -> String {
     members(&mut page, seen);
     replication(&mut page, seen);
     max_loss(&mut page, seen);
+    failover_time(&mut page, seen);
     heartbeats(&mut page, seen);
     changes(&mut page, seen);
     verification(&mut page, seen);
@@ -404,6 +405,32 @@ fn replication(page: &mut Page, seen: &Snapshot) {
         archive
             .and_then(|archive| u64::try_from(seen.at - archive.last_success.unwrap_or(server.started)).ok())
             .map(seconds),
+    );
+}
+
+fn failover_time(page: &mut Page, seen: &Snapshot) {
+    let Some(status) = &seen.status else { return };
+    let (settings, estimate) = (&status.config.settings, status.failover_estimate());
+    page.gauge(
+        "failover_estimate_seconds",
+        "The downtime if the leader's host failed now.",
+        estimate.map(|estimate| of_ms(estimate.after_timeout)),
+    );
+    page.gauge(
+        "failover_replay_seconds",
+        "The time that the next leader would need for its replay.",
+        estimate.map(|estimate| of_ms(estimate.replay)),
+    );
+    page.gauge(
+        "max_replay_lag_seconds",
+        "The bound on the replay of the next leader.",
+        settings.max_replay_lag.map(of_ms),
+    );
+    page.single(
+        "throttled_seconds_total",
+        "counter",
+        "The time that sessions have waited because of max_replay_lag.",
+        settings.max_replay_lag.map(|_| of_ms(seen.details.throttled_ms)),
     );
 }
 

@@ -211,6 +211,7 @@ pub fn config(seen: &Snapshot) -> Option<Value> {
     let mut own = json!(settings);
     own["sync_standbys"] = json!(settings.full_sync_standbys());
     own["max_loss"] = json!(settings.max_loss_text());
+    own["max_replay_lag"] = json!(settings.max_replay_lag_text());
     own.as_object_mut()?.remove("sync_standbys_lowered_from");
     own.as_object_mut()?.remove("schedule");
     let mut config = json!({

@@ -68,6 +68,8 @@ pub struct Details {
     pub repair_check: RepairCheck,
     pub problems: Vec<Problem>,
     pub durability: Option<Verdict>,
+    /// How long sessions have waited because of `max_replay_lag`.
+    pub throttled_ms: Millis,
 }
 
 /// How far the archive is.
@@ -106,6 +108,7 @@ impl Details {
             archive: Archive::look(),
             repair_check: board::verification::repair_check(),
             problems: health::problems(),
+            throttled_ms: board::commits().throttled_ms.load(Ordering::Relaxed),
             durability: board::status().as_ref().map(health::durability::verdict),
         }
     }

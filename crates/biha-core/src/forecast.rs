@@ -20,6 +20,8 @@ pub struct Heard {
     pub position: Option<Position>,
     /// Its last repair is not verified.
     pub is_unverified: bool,
+    /// It would leave the election to a follower that replays faster.
+    pub is_slow: bool,
 }
 
 /// The chances of a member to lead next.
@@ -82,6 +84,7 @@ impl ClusterConfig {
             (
                 self.obstacle(member, led).is_some(),
                 member.is_unverified,
+                member.is_slow,
                 self.rank(member.id, member.position),
             )
         });
@@ -142,6 +145,8 @@ impl ClusterConfig {
         let priority = |heard: &Heard| self.rank(heard.id, heard.position).2;
         if member.is_unverified && !before.is_unverified {
             "its last repair is not verified".to_owned()
+        } else if member.is_slow && !before.is_slow {
+            "its replay would exceed max_replay_lag".to_owned()
         } else if before.position != member.position {
             format!("it has less WAL than node {}", before.id)
         } else if self.is_far(before.id) != self.is_far(member.id) {
@@ -365,6 +370,7 @@ mod tests {
             id: NodeId(id),
             state,
             is_unverified: false,
+            is_slow: false,
             position: Some(Position { timeline: 1, lsn: Lsn(lsn) }),
         }
     }

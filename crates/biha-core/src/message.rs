@@ -14,7 +14,7 @@ use crate::leader_wal::LeaderWal;
 use crate::wal::history::HistoryEntry;
 use crate::{
     ClusterId, Incarnation, KnownWal, Lsn, Millis, NodeId, Position, ProbeReport, ProbeSummary,
-    ReplicatedWal, Term, Timeline,
+    ReplayOutlook, ReplayReport, ReplicatedWal, Term, Timeline,
 };
 
 /// A message with its addresses and the memory of its sender.
@@ -251,6 +251,9 @@ pub struct Heartbeat {
     /// The members whose last repair is not verified, which may include the leader.
     #[serde(skip)]
     pub unverified: BTreeSet<NodeId>,
+    /// The replay of the followers that could lead next.
+    #[serde(skip)]
+    pub replay: ReplayOutlook,
     /// The WAL that every later leader must have.
     #[serde(skip)]
     pub replicated: Option<ReplicatedWal>,
@@ -279,6 +282,9 @@ pub struct HeartbeatAck {
     /// The result of the sender's probe; `None` if it has no probe.
     #[serde(skip)]
     pub probe: Option<ProbeReport>,
+    /// The sender's replay; `None` from a referee or an earlier release.
+    #[serde(skip)]
+    pub replay: Option<ReplayReport>,
     /// The sender's last repair is not verified.
     #[serde(skip)]
     pub is_unverified: bool,

@@ -50,6 +50,8 @@ pub struct Settings {
     pub encryption: Encryption,
     /// How much a failover may lose. With a bound, `sync_standbys` is the number of standbys that must be within it.
     pub max_loss: Option<MaxLoss>,
+    /// Writers are slowed so that a follower could finish its replay within this time.
+    pub max_replay_lag: Option<Millis>,
     /// The settings of later releases by their field numbers. This node keeps them and passes them on.
     pub unknown: BTreeMap<u16, Vec<u8>>,
 }
@@ -76,6 +78,7 @@ impl Default for Settings {
             switchover_from: None,
             encryption: Encryption::default(),
             max_loss: None,
+            max_replay_lag: None,
             unknown: BTreeMap::new(),
         }
     }
@@ -113,6 +116,8 @@ pub enum Setting {
     Encryption(Encryption),
     /// See [`Settings::choose_max_loss`]. Between nodes it is sent as a numbered field.
     MaxLoss(Option<MaxLoss>, WhenUnavailable),
+    /// See [`Settings::max_replay_lag`]. Between nodes it is sent as a numbered field.
+    MaxReplayLag(Option<Millis>),
 }
 
 impl Settings {
@@ -131,6 +136,7 @@ impl Settings {
             Setting::Durability(level, when) => self.choose_durability(level, when),
             Setting::Encryption(encryption) => self.encryption = encryption,
             Setting::MaxLoss(max_loss, when) => self.choose_max_loss(max_loss, when),
+            Setting::MaxReplayLag(bound) => self.max_replay_lag = bound,
             Setting::SyncStandbysMin(min) => self.sync_standbys_min = min,
             Setting::Lossless(lossless) => self.lossless = lossless,
             Setting::ServiceMode(on) => self.service_mode = on,

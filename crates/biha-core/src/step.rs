@@ -38,6 +38,8 @@ pub enum Input {
         /// When a commit last completed on this server; 0 if none has.
         last_commit_at: Millis,
     },
+    /// What this standby has measured of its replay.
+    Replay(crate::ReplayReport),
     /// The verification of the last repair has reached this state.
     RepairCheck(RepairCheck),
     /// The result of an order.

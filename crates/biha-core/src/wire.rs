@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::formats::codec::{MAX_BODY, PROTOCOL_VERSION, WireError, pack, unpack};
 use crate::formats::{self, EnvelopeV1, EnvelopeV2, EnvelopeV3, EnvelopeV4, Fields};
-use crate::{ClusterId, Command, Envelope, Incarnation, Message, NodeId, Revision, ScheduleEdit};
+use crate::{ClusterId, Command, Envelope, Incarnation, Message, NodeId, Revision, ScheduleEdit, Setting};
 
 /// What this release reads.
 pub const REVISION: Revision = 5;
@@ -114,6 +114,11 @@ pub fn can_read(reader: Revision, message: &Message) -> bool {
         Message::Health(_) => reader >= 5,
         Message::Forward { command: Command::Schedule(edit, _), .. }
             if matches!(**edit, ScheduleEdit::AddSwitchoverFrom(..)) =>
+        {
+            reader >= 5
+        }
+        Message::Forward { command: Command::Set(changes), .. }
+            if changes.iter().any(|change| matches!(change, Setting::MaxReplayLag(_))) =>
         {
             reader >= 5
         }

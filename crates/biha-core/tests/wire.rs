@@ -360,3 +360,30 @@ fn a_repair_event_is_not_sent_to_releases_that_lack_its_kind() {
     let bytes = wire::encode_for(&envelope, 3).unwrap();
     assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
 }
+
+#[test]
+fn the_replay_lag_travels_in_numbered_fields() {
+    let mut numbers = Numbers::counting();
+    let report = ReplayReport { backlog: 1 << 30, rate: WalRate::new(1 << 20), is_held: true };
+    let settings = Settings { max_replay_lag: Some(2000), ..Settings::default() };
+    let mut all = Vec::new();
+    for (message, first_reader) in [
+        (
+            Message::Heartbeat(Box::new(Heartbeat {
+                replay: ReplayOutlook([(NodeId(2), report)].into()),
+                ..numbers.heartbeat()
+            })),
+            1,
+        ),
+        (Message::HeartbeatAck(HeartbeatAck { replay: Some(report), ..numbers.ack() }), 1),
+        (Message::Config(Box::new(ClusterConfig { settings, ..ClusterConfig::default() })), 4),
+        (Message::Forward { request: 1, command: Command::Set(vec![Setting::MaxReplayLag(None)]) }, 5),
+    ] {
+        assert_eq!((1..=wire::REVISION).find(|reader| wire::can_read(*reader, &message)), Some(first_reader));
+        let envelope = numbers.envelope(message);
+        let bytes = wire::encode(&envelope).unwrap();
+        assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
+        all.extend(bytes);
+    }
+    support::golden("wire-v4-replay-lag", &all);
+}

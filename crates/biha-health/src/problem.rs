@@ -87,6 +87,7 @@ codes! {
     ReplayBlocked "replay_blocked" "replication",
     ReceiveLag "receive_lag" "replication",
     ReplayLag "replay_lag" "replication",
+    SlowFailover "slow_failover" "replication",
     DataDiffers "data_differs" "verification",
     VerificationIncomplete "verification_incomplete" "verification",
     RepairUnverified "repair_unverified" "repair_verification",

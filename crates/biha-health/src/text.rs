@@ -63,6 +63,16 @@ pub fn utc(at: biha_core::WallTime) -> String {
     format!("{}T{hour:02}:{minute:02}:{second:02}.{millisecond:03}Z", at.date())
 }
 
+/// How long a failover would take, from both times in ms and the limit on writers in bytes per second.
+pub fn failover_estimate(after_crash: u64, after_timeout: u64, write_limit: Option<u64>) -> String {
+    let seconds = |ms| format!("{:.1} s", ms as f64 / 1000.0);
+    let other = (after_timeout > after_crash)
+        .then(|| format!(" after a crash, or {} after the loss of the host", seconds(after_timeout)));
+    let limit =
+        write_limit.map(|rate| format!("; max_replay_lag limits writers to {}/s", bytes(rate.cast_signed())));
+    format!("about {}{}{}", seconds(after_crash), other.unwrap_or_default(), limit.unwrap_or_default())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use biha_core::NodeState;
 use biha_health::cluster::durability_remedy;
-pub use biha_health::text::{bytes, lost_in, numbers, period, time};
+pub use biha_health::text::{bytes, failover_estimate, lost_in, numbers, period, time};
 use serde_json::{Value, json};
 
 use crate::sql::{ClusterView, Durability, KeptSlot, LossBound, MissingWal, NodeView, Scheduled};
@@ -131,6 +131,12 @@ fn summary(view: &ClusterView) -> String {
     let relaxed = view.relaxed().filter(|_| view.lossless != Some(false));
     let relaxed = relaxed.map_or(String::new(), |text| format!("; {text}"));
     let sites = view.awaited_sites().map_or(String::new(), |text| format!("; {text}"));
+    let failover = view.failover_time.map_or(String::new(), |time| {
+        format!(
+            "\na failover would take {}",
+            failover_estimate(time.after_crash_ms, time.after_timeout_ms, time.write_limit)
+        )
+    });
     let discarded = view.missing_wal.as_ref().filter(|wal| wal.is_discarded());
     let missing = discarded.map_or(String::new(), |wal| format!("\n{}", missing_wal(wal)));
     let scheduled = view.scheduled.iter().map(|job| {
@@ -138,7 +144,7 @@ fn summary(view: &ClusterView) -> String {
     });
     let scheduled: String = scheduled.collect();
     format!(
-        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{at_risk}{relaxed}{sites}{missing}{scheduled}",
+        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{at_risk}{relaxed}{sites}{failover}{missing}{scheduled}",
         view.term, view.nquorum, view.minnodes
     )
 }
@@ -248,6 +254,7 @@ pub fn json(view: &ClusterView) -> Value {
             "at_risk_bytes": max_loss.at_risk_bytes,
             "at_risk_ms": max_loss.at_risk_ms,
         })),
+        "failover_estimate": view.failover_time,
         "missing_wal": view.missing_wal.as_ref().map(|wal| json!({
             "state": wal.state,
             "node_id": wal.node,

@@ -107,6 +107,11 @@ pub fn after_transaction() {
     }
 }
 
+/// Whether this is a session of a member, or a session in biha's database.
+pub(super) fn is_administrative() -> bool {
+    OWN.get().map_or_else(process::has_client, |own| own.is_administrative)
+}
+
 /// Keeps switchovers from waiting for the current transaction.
 pub fn exempt_transaction() {
     if let Some(own) = OWN.get() {

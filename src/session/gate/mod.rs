@@ -16,8 +16,8 @@
 //! misses than their instructions do.
 //!
 //! **Architecture invariant:** while the gate is open no commit blocks, waits for a lock or makes a system call here. The
-//! exceptions are commits that wait for other nodes or renew the allowance of [`max_loss`], and the moment before the gate is shut in
-//! good order ([`drain`]).
+//! exceptions are commits that wait for other nodes, renew the allowance of [`max_loss`] or are slowed ([`throttle`]), and the moment before
+//! the gate is shut in good order ([`drain`]).
 
 pub mod drain;
 pub mod hold;
@@ -31,6 +31,7 @@ mod sites;
 mod statement;
 mod subscription;
 mod synchronous;
+mod throttle;
 
 use std::ffi::c_void;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
@@ -131,6 +132,9 @@ unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_v
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) {
         hold::after_transaction();
         subscription::intercept_feedback();
+    }
+    if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && xact::wrote() {
+        throttle::pace();
     }
     if !is_done_at_once(event) {
         // SAFETY: the arguments are passed on as they came.

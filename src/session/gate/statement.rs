@@ -11,7 +11,8 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::hold::{self, Statement};
 use super::{
-    GateState, confirm, drain, gate_state, readers, report, synchronous, wait_to_pass, wait_until_open,
+    GateState, confirm, drain, gate_state, readers, report, synchronous, throttle, wait_to_pass,
+    wait_until_open,
 };
 use crate::board;
 use crate::pg::{compat, recovery, xact};
@@ -60,6 +61,9 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
         // Where the gate is open the node leads. Recovery is tested first, because pgrx checks the thread whenever a setting is read.
         if recovery::in_progress() && readers::are_unwanted() && !board::gate().seems_open() {
             before_reading();
+        }
+        if writes {
+            throttle::pace();
         }
         if writes && !board::gate().seems_open() {
             before_execution(query);
@@ -168,6 +172,9 @@ pub unsafe fn admit_utility_statement(statement: *mut pg_sys::PlannedStmt) -> bo
     let node = unsafe { (*statement).utilityStmt };
     // SAFETY: a planned utility statement holds a valid node.
     let need = unsafe { need(node) };
+    if matches!(need, Need::Open | Need::Lease) {
+        throttle::pace();
+    }
     // Half of the lease, which is 9/10 of the election timeout.
     let reserve = || Millis::from(board::gate().election_timeout.load(SeqCst)) * 9 / 20;
     // SAFETY: a planned utility statement holds a valid node.

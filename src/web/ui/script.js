@@ -128,7 +128,7 @@ function archiving(archive) {
 }
 
 // The page judges nothing: each verdict and color comes from the list of problems, in which the most severe is first.
-function verdicts({ problems, leader, durability, archive, verification, name }) {
+function verdicts({ problems, leader, durability, failover_estimate, archive, verification, name }) {
   const fact = (id, isRelated, otherwise) => {
     const worst = problems.find(isRelated);
     set(byId(id), worst?.detail ?? otherwise, COLORS[worst?.severity]);
@@ -136,6 +136,7 @@ function verdicts({ problems, leader, durability, archive, verification, name })
   const isCritical = (item) => item.severity === "critical";
   fact("durability", (item) => item.code === "durability_degraded", durability?.replace(/^durability /, "") ?? "unknown");
   fact("commits", isCritical, "none waiting");
+  fact("failover-time", (item) => item.code === "slow_failover", failover_estimate ?? "unknown");
   fact("archive", (item) => item.code.startsWith("archive_"), archiving(archive));
   fact("verification", (item) => item.code === "data_differs", verification ? `${verification.result}, ${time(verification.at)}` : "none");
 

@@ -62,6 +62,14 @@ const REPLICATED: u16 = 22;
 const HEALTH: u16 = 23;
 /// Field of [`Settings::switchover_from`].
 const SWITCHOVER_FROM: u16 = 24;
+/// Field of [`Settings::max_replay_lag`].
+const MAX_REPLAY_LAG: u16 = 25;
+/// Field of [`Setting::MaxReplayLag`] in a forwarded command.
+const SET_MAX_REPLAY_LAG: u16 = 26;
+/// Field of [`HeartbeatAck::replay`](crate::HeartbeatAck::replay).
+const REPLAY_REPORT: u16 = 27;
+/// Field of [`Heartbeat::replay`](crate::Heartbeat::replay).
+const REPLAY_OUTLOOK: u16 = 28;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -89,6 +97,7 @@ impl Fields {
             .with(SCHEDULE, &settings.schedule)?
             .with(ENCRYPTION, &settings.encryption)?
             .with(SWITCHOVER_FROM, &settings.switchover_from)?
+            .with(MAX_REPLAY_LAG, &settings.max_replay_lag)?
             .with(MAX_LOSS, &settings.max_loss)
     }
 
@@ -98,6 +107,7 @@ impl Fields {
         settings.encryption = self.take(ENCRYPTION)?;
         settings.max_loss = self.take(MAX_LOSS)?;
         settings.switchover_from = self.take(SWITCHOVER_FROM)?;
+        settings.max_replay_lag = self.take(MAX_REPLAY_LAG)?;
         settings.unknown = self.0;
         Ok(())
     }
@@ -117,11 +127,13 @@ impl Fields {
                 .with(REPLICATED, &reply.replicated),
             Message::Heartbeat(heartbeat) => none
                 .with(PROBE_SUMMARY, &heartbeat.probes)?
+                .with(REPLAY_OUTLOOK, &heartbeat.replay)?
                 .with(SEALED_AT, &heartbeat.sealed_at)?
                 .with(UNVERIFIED, &heartbeat.unverified)?
                 .with(REPLICATED, &heartbeat.replicated),
             Message::HeartbeatAck(ack) => none
                 .with(LACKS_SLOTS, &ack.lacks_slots)?
+                .with(REPLAY_REPORT, &ack.replay)?
                 .with(PROBE_REPORT, &ack.probe)?
                 .with(IS_UNVERIFIED, &ack.is_unverified),
             Message::Forward { command: Command::Set(settings), .. } => {
@@ -129,6 +141,7 @@ impl Fields {
                     Setting::Durability(level, when) => fields.with(SET_DURABILITY, &Some((level, when))),
                     Setting::Encryption(encryption) => fields.with(SET_ENCRYPTION, &Some(encryption)),
                     Setting::MaxLoss(max_loss, when) => fields.with(SET_MAX_LOSS, &Some((max_loss, when))),
+                    Setting::MaxReplayLag(bound) => fields.with(SET_MAX_REPLAY_LAG, &Some(bound)),
                     _ => Ok(fields),
                 })
             }
@@ -160,12 +173,14 @@ impl Fields {
             }
             Message::Heartbeat(heartbeat) => {
                 heartbeat.probes = self.take(PROBE_SUMMARY)?;
+                heartbeat.replay = self.take(REPLAY_OUTLOOK)?;
                 heartbeat.sealed_at = self.take(SEALED_AT)?;
                 heartbeat.unverified = self.take(UNVERIFIED)?;
                 heartbeat.replicated = self.take(REPLICATED)?;
             }
             Message::HeartbeatAck(ack) => {
                 ack.lacks_slots = self.take(LACKS_SLOTS)?;
+                ack.replay = self.take(REPLAY_REPORT)?;
                 ack.probe = self.take(PROBE_REPORT)?;
                 ack.is_unverified = self.take(IS_UNVERIFIED)?;
             }
@@ -183,6 +198,7 @@ impl Fields {
                 let durability: Option<_> = self.take(SET_DURABILITY)?;
                 settings.extend(durability.map(|(level, when)| Setting::Durability(level, when)));
                 settings.extend(self.take::<Option<_>>(SET_ENCRYPTION)?.map(Setting::Encryption));
+                settings.extend(self.take::<Option<_>>(SET_MAX_REPLAY_LAG)?.map(Setting::MaxReplayLag));
                 let max_loss: Option<_> = self.take(SET_MAX_LOSS)?;
                 settings.extend(max_loss.map(|(max_loss, when)| Setting::MaxLoss(max_loss, when)));
             }

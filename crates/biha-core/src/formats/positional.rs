@@ -42,7 +42,10 @@ pub(super) fn version_for_setting(setting: &Setting) -> u16 {
         | Setting::Lossless(_) => 1,
         Setting::ServiceMode(_) => 2,
         Setting::VotingSite(_) | Setting::SyncSites(_) => 3,
-        Setting::Durability(..) | Setting::Encryption(_) | Setting::MaxLoss(..) => 4,
+        Setting::Durability(..)
+        | Setting::Encryption(_)
+        | Setting::MaxLoss(..)
+        | Setting::MaxReplayLag(_) => 4,
     }
 }
 
@@ -175,6 +178,7 @@ impl From<&Settings> for SettingsV1 {
             switchover_from: _,
             encryption: _,
             max_loss: _,
+            max_replay_lag: _,
             unknown: _,
         } = *settings;
         let full = sync_standbys_lowered_from.and_then(|full| i32::try_from(full).ok()).unwrap_or(0);

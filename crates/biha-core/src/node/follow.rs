@@ -124,6 +124,7 @@ impl Node {
 
     /// Takes over what the leader reports about the other members.
     fn record_peer_views(&mut self, heartbeat: &Heartbeat) {
+        self.replay.announced.clone_from(&heartbeat.replay);
         for view in &heartbeat.peers {
             if view.id == self.hard.node {
                 continue;
@@ -186,6 +187,7 @@ impl Node {
             streaming,
             lacks_slots: self.server.lacks_slots,
             probe: self.own_probe_report(),
+            replay: self.replay.own,
             is_unverified: self.is_unverified(self.hard.node),
         };
         self.send(to, Message::HeartbeatAck(ack));

@@ -98,6 +98,7 @@ pub(super) struct Ack {
     pub handover: u32,
     pub streaming: bool,
     pub lacks_slots: bool,
+    pub replay: Option<crate::ReplayReport>,
     pub backlog: Backlog,
     pub version: ConfigVersion,
 }
@@ -356,6 +357,7 @@ impl Node {
         let (now, checkpointed) = (self.now, self.server.checkpointed);
         let config = self.config.version;
         let oldest_wal = self.server.oldest_wal;
+        self.replay.announced = self.replay_outlook();
         let replicated = self.wal_marks().replicated;
         let Role::Leader(leader) = &mut self.role else { return };
         leader.seq += 1;
@@ -383,6 +385,7 @@ impl Node {
             peers,
             probes,
             unverified,
+            replay: self.replay.announced.clone(),
             replicated,
             sealed_at: self.server.sealed_at.map(|lsn| Position { timeline: leader.term.0, lsn }),
         };
@@ -429,6 +432,7 @@ impl Node {
         let new = Ack {
             backlog: backlog.updated(now, ack.position, end),
             lacks_slots: ack.lacks_slots,
+            replay: ack.replay,
             round_trip: leader.acks.get(&from).map_or(took, |old| old.round_trip.min(took)),
             sent: round.sent,
             promise: round.promise,

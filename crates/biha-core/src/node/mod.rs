@@ -23,6 +23,7 @@ mod lead;
 mod membership;
 mod peers;
 mod repair;
+mod replay_lag;
 mod requests;
 mod service_mode;
 mod sites;
@@ -123,6 +124,7 @@ pub struct Node {
     /// It was recorded that this node must be rewound, and that service mode puts that off.
     rewind_put_off: bool,
     repair_check: RepairCheck,
+    replay: replay_lag::Reports,
     /// The reasons for a postponed verification that the history has already.
     recorded_postponements: BTreeSet<String>,
     rng: u64,
@@ -265,6 +267,7 @@ impl Node {
             addresses: Addresses::default(),
             rewind_put_off: false,
             repair_check: RepairCheck::NotNeeded,
+            replay: replay_lag::Reports::default(),
             recorded_postponements: BTreeSet::new(),
             rng: if seed as u32 == 0 { 0 } else { seed | 1 },
             tag: (seed >> 32) as u32,
@@ -316,6 +319,7 @@ impl Node {
             Input::Disconnected(peer, how) => self.on_disconnected(peer, how),
             Input::Server(status) => self.on_server(status),
             Input::Probe { report, last_commit_at } => self.on_probe(report, last_commit_at),
+            Input::Replay(report) => self.replay.own = Some(report),
             Input::RepairCheck(check) => self.on_repair_check(check),
             Input::Done(id, result) => self.on_done(id, result),
             Input::Command(request, command) => {

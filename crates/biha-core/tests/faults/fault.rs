@@ -41,6 +41,8 @@ pub enum Fault {
     Parameter,
     FilesEdited,
     Verification,
+    /// Each node reports another replay lag.
+    ReplayLag,
     Moved,
     AddressMistyped,
     Member,
@@ -166,6 +168,12 @@ impl Run {
             Verification => {
                 self.cluster.set_repair_check(a, RepairCheck::Passed(String::new()));
                 self.cluster.set_repair_check(b, RepairCheck::Pending);
+            }
+            ReplayLag => {
+                for id in self.cluster.ids() {
+                    let seconds = self.rng.pick(&[0, 1, 5, 60]);
+                    super::replay_lag::report(&mut self.cluster, id, seconds);
+                }
             }
             Moved => return Ok(self.move_node(a)),
             AddressMistyped => return Ok(self.mistype_address(a)),

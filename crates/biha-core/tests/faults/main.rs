@@ -19,6 +19,7 @@ mod operator;
 mod plots;
 mod probe;
 mod recovery;
+mod replay_lag;
 mod run;
 #[path = "../sim/mod.rs"]
 mod sim;

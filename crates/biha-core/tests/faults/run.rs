@@ -142,6 +142,8 @@ impl Run {
         cluster.mutations.clone_from(&plan.mutations);
         cluster.checks.expected.clone_from(&plan.expected);
         let mut config = some_config(&mut rng, plan.lossless);
+        config.settings.max_replay_lag =
+            (plan.more == Some(Fault::ReplayLag)).then_some(super::replay_lag::BOUND);
         if plan.changes {
             config.settings.lossless = Lossless::Require;
         }

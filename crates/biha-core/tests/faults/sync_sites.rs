@@ -176,6 +176,7 @@ fn no_loss_is_forecast_only_when_the_other_site_has_the_earlier_commits() {
                 state: member.state,
                 position: member.position,
                 is_unverified: false,
+                is_slow: false,
             };
             let heard: Vec<Heard> = node.view().members.iter().map(heard).collect();
             node.config().site_losses(&heard)[0].1.text.contains("another site has every acknowledged commit")

@@ -388,6 +388,7 @@ fn heartbeat(args: &mut Args, seq: u64, config: ConfigVersion) -> Parsed<Heartbe
         probes: ProbeSummary::default(),
         sealed_at: None,
         unverified: Default::default(),
+        replay: Default::default(),
         replicated: None,
     })
 }

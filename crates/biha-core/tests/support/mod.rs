@@ -138,6 +138,7 @@ impl Numbers {
             probes: ProbeSummary::default(),
             sealed_at: None,
             unverified: Default::default(),
+            replay: Default::default(),
             replicated: None,
             peers: vec![PeerView {
                 id: NodeId(self.small()),
@@ -162,6 +163,7 @@ impl Numbers {
             lacks_slots: false,
             is_unverified: false,
             probe: None,
+            replay: None,
         }
     }
 

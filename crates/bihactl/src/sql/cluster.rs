@@ -77,6 +77,17 @@ pub struct KeptSlot {
     pub seconds_left: Option<i64>,
 }
 
+/// The row of `biha.failover_estimate()`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct FailoverTime {
+    /// The downtime after a crash of the leader's server.
+    pub after_crash_ms: u64,
+    /// The downtime after the loss of the leader's host or network.
+    pub after_timeout_ms: u64,
+    /// The bytes per second to which writers are limited.
+    pub write_limit: Option<u64>,
+}
+
 /// The bound on what a failover may lose: the row of `biha.max_loss()`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LossBound {
@@ -160,6 +171,8 @@ pub struct ClusterView {
     pub durability: Option<Durability>,
     /// `None` if there is no bound.
     pub max_loss: Option<LossBound>,
+    /// `None` if no follower is known that would take over.
+    pub failover_time: Option<FailoverTime>,
     /// WAL that an election waits for, or that the leader was elected without.
     pub missing_wal: Option<MissingWal>,
     /// What is scheduled; empty unless the caller has read it.
@@ -259,6 +272,7 @@ impl ClusterView {
         (self.lossless, self.lossless_why) = (leaders.lossless, leaders.lossless_why);
         self.durability = leaders.durability.or(self.durability.take());
         self.max_loss = leaders.max_loss;
+        self.failover_time = leaders.failover_time;
     }
 
     /// Is there a leader that accepts writes?
@@ -324,6 +338,7 @@ pub fn read_view(client: &mut Client) -> Result<(ClusterView, bool)> {
     view.missing_wal = read_missing_wal(client)?;
     view.durability = read_durability(client)?;
     view.max_loss = read_max_loss(client)?;
+    view.failover_time = read_failover_time(client)?;
     view.rotation = read_rotation(client)?;
     let standby: bool = client.query_one("SELECT pg_is_in_recovery()", &[])?.get(0);
     if !standby {
@@ -394,6 +409,21 @@ fn read_durability(client: &mut Client) -> Result<Option<Durability>> {
         Some(Durability { level, when_unavailable, in_force, verdict: row.get(3) })
     };
     Ok(parsed())
+}
+
+fn read_failover_time(client: &mut Client) -> Result<Option<FailoverTime>> {
+    if !super::health::is_supported(client)? {
+        return Ok(None);
+    }
+    let row = client.query_opt(
+        "SELECT after_crash_ms, after_timeout_ms, write_limit FROM biha.failover_estimate()",
+        &[],
+    )?;
+    Ok(row.map(|row| FailoverTime {
+        after_crash_ms: i64::unsigned_abs(row.get(0)),
+        after_timeout_ms: i64::unsigned_abs(row.get(1)),
+        write_limit: row.get::<_, Option<i64>>(2).map(i64::unsigned_abs),
+    }))
 }
 
 fn read_max_loss(client: &mut Client) -> Result<Option<LossBound>> {

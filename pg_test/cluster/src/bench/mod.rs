@@ -9,6 +9,7 @@ pub mod max_loss;
 pub mod overhead;
 pub mod prewarm;
 pub mod proxy;
+pub mod replay_lag;
 pub mod sites;
 pub mod steady;
 pub mod verification;

@@ -13,7 +13,7 @@ use biha_cluster_tests::scenario::run;
 use crate::common::LONG_ENOUGH;
 
 /// Functions that only read.
-const READING: [&str; 31] = [
+const READING: [&str; 32] = [
     "check_database",
     "config",
     "config_v1",
@@ -28,6 +28,7 @@ const READING: [&str; 31] = [
     "kept_slots",
     "lost_transactions",
     "max_loss",
+    "failover_estimate",
     "heartbeat_gaps",
     "last_verification",
     "repair_verification",
@@ -233,6 +234,7 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
         "set_max_loss",
         &[("'off'", &["''", "'1'", "'0s'", "'2TB'", "repeat('9', 100000)"]), ("'wait'", &["''", "'on'"])],
     ),
+    ("set_max_replay_lag", &[("'off'", &["''", "'2'", "'999ms'", "'2h'", "'1MB'", "repeat('9', 100000)"])]),
     ("schedule_switchover", &[("'2999-01-01'", NO_FUTURE), ("2", NO_NODE)]),
     ("schedule_restart", &[("'2999-01-01'", NO_FUTURE), ("false", &[]), ("2", NO_NODE)]),
     ("schedule_switchover_from", &[("1", &["0", "-1"]), ("'2999-01-01'", NO_FUTURE), ("2", NO_NODE)]),

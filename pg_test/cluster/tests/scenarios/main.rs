@@ -82,6 +82,7 @@ mod lost_transactions;
 mod major_upgrade;
 mod manual;
 mod max_loss;
+mod max_replay_lag;
 mod membership_under_load;
 mod minnodes_read_only;
 mod older_memory;

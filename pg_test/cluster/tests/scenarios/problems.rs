@@ -111,6 +111,15 @@ fn each_code_has_an_entry_in_the_manual_and_a_test() {
 }
 
 #[test]
+fn a_bound_on_replay_that_cannot_be_held() {
+    scenario(test_name!(), Cluster::builder().nodes(2), |operator, leader, other| {
+        leader.biha("SELECT biha.set_max_replay_lag('1s')")?;
+        other.query("SELECT pg_wal_replay_pause()")?;
+        operator.solves(Code::SlowFailover, "warning", |_| other.query("SELECT pg_wal_replay_resume()"))
+    });
+}
+
+#[test]
 fn missing_members() {
     scenario(test_name!(), Cluster::builder().sync_standbys(2), |operator, leader, other| {
         other.stop(StopMode::Fast)?;

@@ -44,6 +44,7 @@ fn mixed_cluster(name: &str, version: &str) {
         "the older release does not know levels of durability",
     ));
     expected.push(expect("ERROR:  node * which encryption needs", "it runs the older release"));
+    expected.push(expect("ERROR:  node * which max_replay_lag needs", "it runs the older release"));
     expected.push(expect("ERROR:  node * which max_loss needs", "it runs the older release"));
     expected.push(expect("WARNING:  node * has not checked the parameters", "it is down"));
     expected.push(expect("ERROR:  node * without cluster parameters", "it runs the older release"));
@@ -95,7 +96,7 @@ fn mixed_cluster(name: &str, version: &str) {
                 expect_refused(cluster.wait_healthy(LONG_ENOUGH)?, call, state)?;
             }
         }
-        cluster.wait_healthy(LONG_ENOUGH)?;
+        expect_refused(cluster.wait_healthy(LONG_ENOUGH)?, "set_max_replay_lag('2s')", "22023")?;
         cluster.set_leader(cluster.node(back), back)?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back, "another node leads");
         if is_before_0_4_0(version) {

@@ -459,7 +459,7 @@ impl Node {
         if candidate.cause == Cause::Startup && patient && answered < voters {
             return;
         }
-        if self.awaits_wal() || self.awaits_verified_rival() {
+        if self.awaits_wal() || self.awaits_favored_rival() {
             return;
         }
         let Role::Candidate(candidate) = &mut self.role else { return };

@@ -54,7 +54,7 @@ impl Node {
         let has_failed = elected.leader == voter
             && self.last_leader.is_some_and(|(term, _)| term == elected.term)
             && position.is_some_and(|end| end.timeline < elected.term.0);
-        self.stands_by_itself(voter) && !(has_failed && self.may_fetch()) && !self.precedes_unverified(voter)
+        self.stands_by_itself(voter) && !(has_failed && self.may_fetch()) && !self.precedes_disfavored(voter)
     }
 
     /// Where two leaders of one term are possible, they may have written different WAL under the same timeline number. A vote reply

@@ -1,4 +1,5 @@
-//! A node whose last repair is not verified leads only if no verified node can.
+//! A node whose last repair is not verified leads only if no verified node can. A node whose replay exceeds `max_replay_lag` yields to a
+//! faster node by the same rules.
 //!
 //! Such a node votes as usual, and a verified candidate fetches its WAL. It also stands for election, but marks its requests as a last
 //! resort. A verified voter that could lead then stands at once, and says so in its answer. The unverified candidate waits for that voter
@@ -25,21 +26,21 @@ pub(in crate::node) struct RivalWait {
 }
 
 impl Node {
-    /// Is this node unverified, and chosen neither by an operator nor by the last leader?
+    /// Is this node unverified or slow, and chosen neither by an operator nor by the last leader?
     pub(super) fn is_last_resort(&self) -> bool {
         let me = self.hard.node;
         let is_target = self.last_leader.is_some_and(|(_, target)| target == Some(me));
-        self.is_unverified(me) && !is_target && self.election_order.is_none()
+        self.is_disfavored(me) && !is_target && self.election_order.is_none()
     }
 
     /// Does this node come before that member, whatever their positions are? It must be able to fetch the member's WAL.
-    pub(super) fn precedes_unverified(&self, id: NodeId) -> bool {
+    pub(super) fn precedes_disfavored(&self, id: NodeId) -> bool {
         let has_failed = || self.peers.get(&id).is_some_and(|peer| peer.state == NodeState::NodeError);
-        self.is_unverified(id) && self.may_fetch() && (!self.is_last_resort() || has_failed())
+        self.is_disfavored(id) && self.may_fetch() && (!self.is_last_resort() || has_failed())
     }
 
     /// The verified members that are probably running and would stand for election, apart from the lost leader.
-    pub(super) fn verified_rivals(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn favored_rivals(&self) -> impl Iterator<Item = NodeId> {
         let lost = self.known_wal().map(|known| known.leader);
         let running = self
             .peers
@@ -47,7 +48,7 @@ impl Node {
             .filter(|(_, peer)| !peer.disconnected && !peer.ended && peer.state != NodeState::NodeError);
         running
             .map(|(id, _)| *id)
-            .filter(move |id| Some(*id) != lost && !self.is_unverified(*id) && self.stands_by_itself(*id))
+            .filter(move |id| Some(*id) != lost && !self.is_disfavored(*id) && self.stands_by_itself(*id))
     }
 
     /// Does this voter stand for election in the place of the candidate that has sent this request?
@@ -55,7 +56,7 @@ impl Node {
         let me = self.hard.node;
         let can_fetch = || self.may_fetch() && self.candidate().is_none_or(|own| !own.fetch.has_failed());
         request.is_last_resort
-            && !self.is_unverified(me)
+            && !self.is_disfavored(me)
             && self.stands_by_itself(me)
             && self.is_ready_for_election()
             && !self.is_sick()
@@ -76,13 +77,13 @@ impl Node {
     }
 
     /// A quorum would vote. Must this candidate still leave the election to a verified node?
-    pub(super) fn awaits_verified_rival(&mut self) -> bool {
+    pub(super) fn awaits_favored_rival(&mut self) -> bool {
         let Some(candidate) = self.candidate().filter(|_| self.is_last_resort()) else { return false };
         let RivalWait { answers, since, .. } = &candidate.rival_wait;
         let is_connected = |id| self.peers.get(id).is_some_and(|peer| !peer.disconnected);
         let limit = if answers.iter().any(|(id, stands)| *stands && is_connected(id)) {
             STALL_TIMEOUTS * self.election_timeout()
-        } else if self.verified_rivals().any(|id| !answers.contains_key(&id)) {
+        } else if self.favored_rivals().any(|id| !answers.contains_key(&id)) {
             self.voting_round_timeout() / 2
         } else {
             return false;

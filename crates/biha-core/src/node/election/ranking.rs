@@ -37,9 +37,9 @@ impl Node {
         };
         let rivals = self.config.members.iter().filter(|(_, member)| member.is_electable()).map(|(id, _)| id);
         let rivals = rivals.filter(|id| **id != self.hard.node && Some(**id) != gone);
-        let rivals: Vec<&NodeId> = rivals.filter(|id| !self.precedes_unverified(**id)).collect();
+        let rivals: Vec<&NodeId> = rivals.filter(|id| !self.precedes_disfavored(**id)).collect();
         let gives_way = self.server.lacks_slots && rivals.iter().any(|id| self.has_nearly_as_much(**id))
-            || self.is_last_resort() && self.verified_rivals().next().is_some();
+            || self.is_last_resort() && self.favored_rivals().next().is_some();
         let after_all = if gives_way { 1 + rivals.len() as Millis } else { 0 };
         let (nearer, rivals): (Vec<&NodeId>, Vec<&NodeId>) = rivals.into_iter().partition(|id| is_nearer(id));
         let margin = if nearer.is_empty() { 0 } else { MARGIN_OF_NEARER };

@@ -304,7 +304,7 @@ impl Node {
         let able = self.config.members.iter().filter(|(_, member)| member.is_electable()).map(|(id, _)| *id);
         able.filter(|id| *id != self.hard.node && passes(id)).max_by_key(|id| {
             let is_verified = !self.is_unverified(*id);
-            let comes_first = is_verified && self.disk_sick_since.is_none();
+            let comes_first = !self.is_disfavored(*id) && self.disk_sick_since.is_none();
             (comes_first, position(id), is_verified, !self.config.is_far(*id), std::cmp::Reverse(*id))
         })
     }

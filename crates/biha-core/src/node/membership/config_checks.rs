@@ -168,6 +168,9 @@ impl Node {
     /// could not read the configuration any more. That member would not get it, and would continue with an old one.
     pub(in crate::node) fn check_readers(&self, new: &ClusterConfig) -> Result<(), CommandError> {
         let (revision, needs) = match formats::version_for_config(new) {
+            _ if new.settings.max_replay_lag.is_some() && self.config.settings.max_replay_lag.is_none() => {
+                (5, "biha 0.5.0 or later, which max_replay_lag needs")
+            }
             version if version <= formats::version_for_config(&self.config) => return Ok(()),
             4.. if !new.settings.schedule.jobs().is_empty() => {
                 (4, "biha 0.4.0 or later, which a schedule needs")
@@ -207,6 +210,9 @@ pub(in crate::node) fn checked_site(name: String) -> Result<String, CommandError
 pub(in crate::node) fn check_times(settings: &Settings) -> Result<(), CommandError> {
     if !(10..=60_000).contains(&settings.heartbeat_send_period) {
         return Err(invalid("heartbeat_send_period must be between 10 and 60000 ms", ""));
+    }
+    if settings.max_replay_lag.is_some_and(|bound| !crate::REPLAY_LAG_BOUNDS.contains(&bound)) {
+        return Err(invalid("max_replay_lag must be between 1s and 1h", ""));
     }
     if !(2..=1000).contains(&settings.heartbeat_max_lost) {
         return Err(invalid("heartbeat_max_lost must be between 2 and 1000", ""));
