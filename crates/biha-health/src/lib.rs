@@ -9,5 +9,6 @@ pub mod cluster;
 pub mod losses;
 mod problem;
 pub mod text;
+pub mod transfer;
 
 pub use problem::{Code, Problem, Severity, keep_start_times, merge};

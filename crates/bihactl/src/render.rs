@@ -53,6 +53,7 @@ fn cells(view: &ClusterView, node: &NodeView) -> [String; 10] {
     if node.joining {
         notes.push("joining".to_owned());
     }
+    notes.extend(view.transfer_to(node).map(|transfer| transfer.describe()));
     // A referee's state says what it is, unless it has an error or is silent.
     if node.is_referee() && !node.is_in(NodeState::Referee) {
         notes.push(node.mode.clone());
@@ -208,6 +209,7 @@ pub fn json(view: &ClusterView) -> Value {
                 "connection": node.connection,
                 "lag_bytes": node.lag,
                 "replay_lag_bytes": node.replay_lag,
+                "transfer": view.transfer_to(node),
                 "joining": node.joining,
                 "can_be_leader": node.can_be_leader,
                 "can_vote": node.can_vote,
@@ -301,6 +303,7 @@ pub(crate) mod tests {
             waiting_settings: None,
             replay_waits_for: None,
             kept_slots: None,
+            sends: Vec::new(),
         }
     }
 

@@ -47,6 +47,17 @@ impl Cluster {
         self.join(node)
     }
 
+    /// Stops all nodes, runs pg_checksums with this option on each node, and starts them again.
+    pub fn run_pg_checksums(&self, option: &str) -> Result<()> {
+        let leader = self.leader()?;
+        for node in self.others(leader.id).into_iter().chain([leader]) {
+            node.stop(crate::node::StopMode::Fast)?;
+            run(node.program("pg_checksums").arg(option).arg(&node.data))?;
+        }
+        self.nodes().iter().try_for_each(Node::start)?;
+        self.settle().map(drop)
+    }
+
     /// Makes and starts a node for which [`Cluster::next_node`] has prepared a host.
     pub fn join(&mut self, node: Node) -> Result<&Node> {
         match (self.builder.replication, self.nodes.first()) {

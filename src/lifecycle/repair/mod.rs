@@ -17,6 +17,7 @@ pub mod reclone;
 pub mod result;
 pub mod resume;
 pub mod rewind;
+mod rewind_progress;
 pub mod site_turn;
 mod source_follower;
 pub mod source_server;

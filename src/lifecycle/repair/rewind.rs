@@ -21,6 +21,7 @@ use super::keep_lost_wal::{self, Kept};
 use super::pg_rewind_output::{self, Ending, Verdict, verdict};
 use super::pg15_control_file::{self, DryRunTarget};
 use super::program_output::ProgramOutput;
+use super::rewind_progress::RewindProgress;
 use super::source_follower::Follower;
 use super::source_server::{self, Source};
 use super::truncated_indexes::RelationSizes;
@@ -270,7 +271,9 @@ fn run_pg_rewind(data: &DataDirectory, source: &str, session_options: &str) -> i
         Ok(started) => started,
         Err(error) => return Ok(Ending::not_started("start pg_rewind", &error)),
     };
+    let mut progress = RewindProgress::new(source);
     watch(process, &output, |signal, stop| {
+        progress.update(&output);
         Ok(if signal == Some(libc::SIGQUIT) {
             Some("the server was stopped in immediate mode")
         } else if stop && !Ending::changes_begun(&output.text()?) {
@@ -287,7 +290,7 @@ fn run_pg_rewind(data: &DataDirectory, source: &str, session_options: &str) -> i
 fn watch(
     mut process: ChildProcess,
     output: &ProgramOutput,
-    reason_to_kill: impl Fn(Option<i32>, bool) -> io::Result<Option<&'static str>>,
+    mut reason_to_kill: impl FnMut(Option<i32>, bool) -> io::Result<Option<&'static str>>,
 ) -> io::Result<Ending> {
     let mut stop = false;
     loop {

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use biha_core::{RepairFailure, Timeline};
+use biha_health::transfer::Kind;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -301,7 +302,7 @@ impl Source<'_> {
     }
 
     fn conninfo(&self) -> String {
-        conninfo::named(self.conninfo, "biha_reclone")
+        conninfo::named(self.conninfo, &Kind::Reclone.session_name(guc::node_id()))
     }
 }
 

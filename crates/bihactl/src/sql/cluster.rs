@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result};
 use biha_core::{Level, Mode, NodeId, NodeState, WhenUnavailable, commits_wait_for, commits_wait_for_sites};
 use biha_health::cluster::Rotation;
+use biha_health::transfer::{self, Transfer};
 
 use super::optional::can_call;
 
@@ -58,6 +59,8 @@ pub struct NodeView {
     pub replay_waits_for: Option<String>,
     /// The slots that it keeps for backup servers and other consumers; `None` if it was not asked, or does not know.
     pub kept_slots: Option<Vec<KeptSlot>>,
+    /// The copies and rewinds of which it is the source, each with the receiving node.
+    pub sends: Vec<(NodeId, Transfer)>,
 }
 
 /// A replication slot of a consumer that is no member.
@@ -275,6 +278,14 @@ impl ClusterView {
         self.failover_time = leaders.failover_time;
     }
 
+    /// The copy or rewind that this node is receiving.
+    pub fn transfer_to(&self, node: &NodeView) -> Option<&Transfer> {
+        self.nodes
+            .iter()
+            .flat_map(|source| &source.sends)
+            .find_map(|(id, transfer)| (*id == node.node_id()).then_some(transfer))
+    }
+
     /// Is there a leader that accepts writes?
     pub fn writable(&self) -> bool {
         self.leader().is_some_and(|node| node.is_in(NodeState::LeaderRw))
@@ -377,6 +388,7 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
             waiting_settings: None,
             replay_waits_for: None,
             kept_slots: None,
+            sends: Vec::new(),
         });
         view.term = view.term.max(row.get::<_, Option<i64>>(9).unwrap_or(0));
         view.leader = view.leader.or(row.get::<_, Option<i32>>(13).filter(|id| *id > 0));
@@ -541,6 +553,8 @@ fn ask(node: &mut NodeView, login: &Login) -> Result<()> {
         node.replay_lag = Some(lag + client.query_one(sql, &[])?.get::<_, i64>(0));
     }
 
+    node.sends =
+        client.query(transfer::QUERY, &[])?.iter().filter_map(|row| Transfer::parse(row.get(0))).collect();
     // Servers of older versions lack these settings.
     node.replay_waits_for =
         client.query_one("SELECT nullif(current_setting('biha.replay_waits_for', true), '')", &[])?.get(0);

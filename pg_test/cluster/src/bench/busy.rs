@@ -80,6 +80,13 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
                 add(name, VERIFICATION_TARGET, series);
             }
         }
+        let unchecked = name("old leader without checksums follows again");
+        if workload.clients > 0 && wanted(&unchecked) {
+            let cluster = run.cluster(Cluster::builder().encrypted().setting("wal_log_hints", "on"))?;
+            cluster.run_pg_checksums("--disable")?;
+            let [_, rejoin] = crashes(&unchecked, times, &cluster, || run.crash(&cluster))?;
+            add(unchecked, Target::Reference, rejoin);
+        }
         if !wanted(&switchover) && !wanted(&crash) {
             continue;
         }

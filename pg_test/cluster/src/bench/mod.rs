@@ -9,9 +9,11 @@ pub mod max_loss;
 pub mod overhead;
 pub mod prewarm;
 pub mod proxy;
+pub mod rebuild;
 pub mod replay_lag;
 pub mod sites;
 pub mod steady;
+pub mod throughput;
 pub mod verification;
 
 pub use figure::{Figure, Spread, Target, ms, repeat, spread, table};

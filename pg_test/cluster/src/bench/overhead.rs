@@ -41,21 +41,23 @@ enum Setup {
     Biha,
     BihaSynchronous,
     BihaMaxLoss(&'static str),
+    BihaMaxReplayLag,
 }
 
 /// The name of each comparison, its subject and its baseline.
-const COMPARISONS: [(&str, Setup, Setup); 6] = [
+const COMPARISONS: [(&str, Setup, Setup); 7] = [
     ("overhead, control", Setup::Control, Setup::Plain),
     ("overhead, async", Setup::Biha, Setup::Plain),
     ("overhead, sync", Setup::BihaSynchronous, Setup::PlainSynchronous),
     ("overhead, max_loss 1MB", Setup::BihaMaxLoss("1MB"), Setup::Biha),
     ("overhead, max_loss 500ms", Setup::BihaMaxLoss("500ms"), Setup::Biha),
+    ("overhead, max_replay_lag", Setup::BihaMaxReplayLag, Setup::Biha),
     ("overhead, TLS alone", Setup::Plain, Setup::PlainWithoutTls),
 ];
 
 impl Setup {
     fn has_biha(self) -> bool {
-        matches!(self, Setup::Biha | Setup::BihaSynchronous | Setup::BihaMaxLoss(_))
+        matches!(self, Setup::Biha | Setup::BihaSynchronous | Setup::BihaMaxLoss(_) | Setup::BihaMaxReplayLag)
     }
 
     fn name(self) -> &'static str {
@@ -64,7 +66,7 @@ impl Setup {
             Setup::Plain | Setup::PlainSynchronous => "plain",
             Setup::PlainWithoutTls => "plain without TLS",
             Setup::Biha | Setup::BihaSynchronous => "biha",
-            Setup::BihaMaxLoss(_) => "biha with the bound",
+            Setup::BihaMaxLoss(_) | Setup::BihaMaxReplayLag => "biha with the bound",
         }
     }
 
@@ -81,6 +83,9 @@ impl Setup {
         pgbench::initialize(&cluster, SCALE)?;
         if let Setup::BihaMaxLoss(bound) = self {
             cluster.leader()?.biha(&format!("SELECT biha.set_max_loss('{bound}')"))?;
+        }
+        if self == Setup::BihaMaxReplayLag {
+            cluster.leader()?.biha("SELECT biha.set_max_replay_lag('2s')")?;
         }
         let streams = cluster.settle()?.value(&format!(
             "SELECT count(*) FROM pg_stat_replication JOIN pg_stat_ssl USING (pid) WHERE ssl = {} AND (sync_state = 'quorum') = {}",

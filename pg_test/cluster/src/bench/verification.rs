@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 
 use super::figure::{Figure, Target, median, ms, repeat};
-use crate::cluster::Cluster;
+use crate::cluster::{Builder, Cluster};
 use crate::node::{Node, StopMode};
 use crate::pgbench;
 use crate::run::run;
 use crate::wait::LONG_ENOUGH;
 
-const GIGABYTES: [u32; 2] = [1, 10];
+pub(super) const GIGABYTES: [u32; 2] = [1, 10];
 /// At this scale, pgbench's tables and indexes take 1 GB.
 const SCALE_OF_GIGABYTE: u32 = 68;
 /// The verification may take this many times as long as pg_checksums.
@@ -30,7 +30,8 @@ pub fn measure(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure
         if !wanted(&time) {
             continue;
         }
-        let cluster = cluster_of(gigabytes)?;
+        // All nodes share a disk, whose stalls during the load must not cause an election.
+        let cluster = cluster_of(Cluster::builder().heartbeat(1000, 60), gigabytes)?;
         let verifications = repeat(&time, times, &cluster, || verify(&cluster))?;
         let peak = peak_memory(&cluster)?;
         // The leader stops last, so that no follower is promoted.
@@ -52,9 +53,8 @@ pub fn measure(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure
     Ok(figures)
 }
 
-fn cluster_of(gigabytes: u32) -> Result<Cluster> {
-    // All nodes share a disk, whose stalls during the load must not cause an election.
-    let cluster = Cluster::builder().encrypted().heartbeat(1000, 60).setting("autovacuum", "off").start()?;
+pub(super) fn cluster_of(builder: Builder, gigabytes: u32) -> Result<Cluster> {
+    let cluster = builder.encrypted().setting("autovacuum", "off").start()?;
     pgbench::initialize(&cluster, SCALE_OF_GIGABYTE)?;
     for copy in 1..gigabytes {
         let sql = format!("CREATE DATABASE copy{copy} TEMPLATE postgres STRATEGY file_copy");

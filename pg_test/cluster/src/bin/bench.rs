@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use biha_cluster_tests::bench::{
-    Figure, Target, busy, entry_points, faults, max_loss, overhead, prewarm, proxy, repeat, replay_lag,
-    sites, steady, table, verification,
+    Figure, Target, busy, entry_points, faults, max_loss, overhead, prewarm, proxy, rebuild, repeat,
+    replay_lag, sites, steady, table, throughput, verification,
 };
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::network::Network;
@@ -139,6 +139,8 @@ fn measure() -> Result<String> {
     figures.extend(prewarm::measure(options.times, options.seconds, wanted)?);
     figures.extend(max_loss::measure(options.times, wanted)?);
     figures.extend(replay_lag::measure(options.times, wanted)?);
+    figures.extend(throughput::measure(options.times, options.seconds, wanted)?);
+    figures.extend(rebuild::measure(options.times, options.seconds, wanted)?);
     figures.extend(overhead::measure(options.times, options.seconds, wanted)?);
     figures.extend(verification::measure(options.times, wanted)?);
     measure_steady(&options, &mut figures)?;

@@ -26,6 +26,17 @@ pub fn choose(server: &LocalServer, settings: &[Source], hba_file: Option<&Path>
     Encryption::Off
 }
 
+/// Tells the operator of an existing server without TLS that its applications will begin to use TLS.
+pub fn announce_cost(settings: &[Source]) {
+    if !settings.iter().rfind(|line| line.name == "ssl").is_some_and(|line| is_true(&line.value)) {
+        ui::note(
+            "encrypting replication also offers TLS to applications, and most drivers then use it, which can cost a quarter of the throughput of \
+             short queries. To avoid that, give the applications sslmode=disable. On a trusted network, --no-encryption or \"bihactl encryption \
+             off\" turns TLS off for replication too",
+        );
+    }
+}
+
 /// Such a build has the ciphers "none" (guc_tables.c). The question needs no data directory.
 fn lacks_tls(server: &LocalServer) -> bool {
     let described = server.tools.command("postgres").arg("--describe-config").output();

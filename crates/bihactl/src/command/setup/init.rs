@@ -654,6 +654,9 @@ fn carry_out(args: &Init, target: Target, steps: &[Step], by_hand: Option<String
         true => Encryption::Off,
         false => default_encryption::choose(&server, &settings, hba_file.as_deref()),
     };
+    if args.convert && encryption.is_offered() {
+        default_encryption::announce_cost(&settings);
+    }
     let log = shared::log_file(&args.node, &server.pgdata);
     let start_command = shared::start_command(&server, &log);
     let magic = Magic {

@@ -388,9 +388,9 @@ fn copy(args: &Add, dir: &DataDir, cluster: &JoinedCluster, id: NodeId) -> Resul
         host: node.host.clone(),
         port: node.port,
         named: args.from.is_some(),
-        args: backup_args(&dir.path, &login.at(&node.host, node.port), None, more.clone()),
+        args: backup_args(&dir.path, &login.at(&node.host, node.port), id, false, more.clone()),
     });
-    Ok(CopyOf { follower, leader: backup_args(&dir.path, login, Some(id), more) })
+    Ok(CopyOf { follower, leader: backup_args(&dir.path, login, id, true, more) })
 }
 
 /// Keeps a firewall from forgetting the connection while it is idle, and notices a dead one.
@@ -401,17 +401,18 @@ const NO_CREDENTIALS: &str =
 
 /// Arguments of pg_basebackup. It gets the password in its environment. It uses the slot of this node, or else a temporary one: on a
 /// follower the node's slot may be lost with the copy's own restartpoint.
-fn backup_args(pgdata: &Path, server: &Login, slot_of: Option<NodeId>, more: Vec<String>) -> Vec<String> {
+fn backup_args(pgdata: &Path, server: &Login, id: NodeId, is_leader: bool, more: Vec<String>) -> Vec<String> {
     let (host, port) = server.hosts.first().cloned().unwrap_or_default();
     let mut conninfo = format!(
-        "host={} port={port} user={} application_name=bihactl {KEEPALIVES}",
+        "host={} port={port} user={} application_name={} {KEEPALIVES}",
         quote_conninfo_value(&host),
-        server.user
+        server.user,
+        biha_health::transfer::Kind::Add.session_name(id)
     );
     if server.requires_encryption() {
         conninfo = format!("{conninfo} {ENCRYPTED_CONNINFO} {NO_CREDENTIALS}");
     }
-    let slot = slot_of.into_iter().flat_map(|id| ["-S".to_owned(), id.server_name()]);
+    let slot = ["-S".to_owned(), id.server_name()].into_iter().filter(|_| is_leader);
     let pgdata = pgdata.display().to_string();
     let args = ["-D", &pgdata, "-d", &conninfo, "-X", "stream", "-c", "fast", "-P", "-w"];
     args.iter().map(|arg| (*arg).to_owned()).chain(slot).chain(more).collect()
@@ -565,7 +566,7 @@ mod tests {
     #[test]
     fn the_backup_uses_the_nodes_slot() {
         let leader = Login { hosts: vec![("a'b".into(), 1)], user: "u".into(), ..Login::default() };
-        let args = backup_args(Path::new("/d"), &leader, Some(NodeId(4)), vec!["-r".into(), "1M".into()]);
+        let args = backup_args(Path::new("/d"), &leader, NodeId(4), true, vec!["-r".into(), "1M".into()]);
         let text = args.join(" ");
         assert!(text.contains("-S biha_node_4") && text.contains("-X stream"), "{text}");
         assert!(text.contains("host='a\\'b' port=1") && text.ends_with("-r 1M"), "{text}");

@@ -254,6 +254,10 @@ fn judge_crash_safety(settings: &Settings) -> Judged {
             "After a failover this node cannot be rewound, and must be re-cloned. Set wal_log_hints = \
              on in postgresql.biha.conf, and restart the server.",
         );
+    } else if off("data_checksums") {
+        judged.warn("data checksums are off",
+            "Corrupt pages are mostly not detected, and so not repaired. After a crash as the leader, this node usually needs crash recovery \
+             and a rewind, which take several times as long as trimming its WAL. docs/checksums.md enables checksums with one switchover.");
     }
     judged
 }

@@ -1,0 +1,130 @@
+//! The time until a node follows after `bihactl add`, a re-clone and a rewind, beside PostgreSQL's own programs, at two sizes.
+
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use anyhow::Result;
+
+use super::figure::{Figure, Target, median, ms, repeat};
+use super::verification::{GIGABYTES, cluster_of};
+use crate::cluster::Cluster;
+use crate::node::{Node, StopMode};
+use crate::run::run;
+use crate::wait::poll_servers;
+use crate::{pgbench, provision};
+
+const TIMEOUT: Duration = Duration::from_secs(1800);
+
+fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<f64> {
+    // The writeback of the preparations must not count.
+    rustix::fs::sync();
+    let start = Instant::now();
+    work().map(|_| ms(start.elapsed()))
+}
+
+/// Loads the primary from a checkpoint on, and kills it with WAL that only a rewind can undo.
+fn crash(cluster: &Cluster, old: &Node, load: Duration) -> Result<()> {
+    old.query("CHECKPOINT")?;
+    let _clients = pgbench::start(cluster, old, 8)?;
+    thread::sleep(load);
+    old.freeze_walsenders()?;
+    old.query("CREATE TABLE only_here (n int)")?;
+    old.kill_all()
+}
+
+/// Times pg_basebackup and pg_rewind, each until the standby streams.
+fn plain(cluster: &Cluster, load: Duration) -> Result<[f64; 2]> {
+    let (first, second) = (cluster.node(1), cluster.node(2));
+    let (old, new) = if first.in_recovery()? { (second, first) } else { (first, second) };
+    let streams = |node: &Node| {
+        node.wait_value("the stream", "SELECT status FROM pg_stat_wal_receiver", "streaming", TIMEOUT)
+    };
+    new.stop(StopMode::Fast)?;
+    fs::remove_dir_all(&new.data)?;
+    poll_servers("a free slot", TIMEOUT, || {
+        old.query("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
+    })?;
+    let copy = timed(|| provision::plain_standby(old, new).and_then(|()| streams(new)))?;
+    crash(cluster, old, load)?;
+    new.promote()?;
+    new.query("CHECKPOINT")?;
+    let rewind = timed(|| {
+        let source =
+            format!("host={} port={} user=postgres sslcert=/nonexistent", new.address.host, new.address.port);
+        run(old.program("pg_rewind").args(["-R", "--source-server", &source, "-D"]).arg(&old.data))?;
+        old.append("postgresql.conf", &format!("port = {}\n", old.address.port))?;
+        old.append("postgresql.auto.conf", "primary_slot_name = ''\n")?;
+        old.start().and_then(|()| streams(old))
+    })?;
+    Ok([copy, rewind])
+}
+
+fn add(cluster: &Cluster) -> Result<f64> {
+    let leader = cluster.settle_within(TIMEOUT)?;
+    let node = cluster.others(leader.id)[0];
+    node.stop(StopMode::Fast)?;
+    leader.biha(&format!("SELECT biha.remove_node({})", node.id))?;
+    fs::remove_dir_all(&node.data)?;
+    provision::write_magic(cluster)?;
+    timed(|| provision::add(cluster, node))
+}
+
+fn reclone(cluster: &Cluster) -> Result<f64> {
+    let node = cluster.others(cluster.settle_within(TIMEOUT)?.id)[0];
+    let mark = node.log_mark();
+    timed(|| {
+        run(node
+            .runner
+            .command(&cluster.bihactl)
+            .args(["reclone", "--yes", "--id", &node.id.to_string(), "-D"])
+            .arg(&node.data))?;
+        node.wait_log(mark, "the data directory was replaced", TIMEOUT)?;
+        cluster.wait_healthy(TIMEOUT)
+    })
+}
+
+/// The time ends when the repair is verified, which restores full redundancy.
+fn rewind(cluster: &Cluster, load: Duration) -> Result<f64> {
+    let old = cluster.settle_within(TIMEOUT)?;
+    crash(cluster, old, load)?;
+    cluster.wait_leader_other_than(old.id, TIMEOUT)?.query("CHECKPOINT")?;
+    timed(|| {
+        old.start_unawaited()?;
+        old.wait_biha_value(
+            "the verification",
+            "SELECT state FROM biha.repair_verification()",
+            "verified",
+            TIMEOUT,
+        )
+    })
+}
+
+/// Measures the wanted sizes. pgbench runs for `seconds` between the last checkpoint and the crash. This needs up to 40 GB of disk space.
+pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure>> {
+    let (mut figures, load) = (Vec::new(), Duration::from_secs(seconds.into()));
+    for gigabytes in GIGABYTES.into_iter().filter(|gigabytes| wanted(&format!("rebuild {gigabytes} GB"))) {
+        let name = |what| format!("rebuild {gigabytes} GB: {what}");
+        let builder =
+            Cluster::builder().nodes(2).setting("max_wal_size", "4GB").setting("wal_keep_size", "1GB");
+        let cluster = cluster_of(builder.clone().plain(), gigabytes)?;
+        let references = (0..times).map(|_| plain(&cluster, load)).collect::<Result<Vec<_>>>()?;
+        drop(cluster);
+        let mut reference = |what, column: usize| -> Result<Target> {
+            let series: Vec<f64> = references.iter().map(|run| run[column]).collect();
+            let target = Target::AtMost(1.2 * median(&series)? + 3000.0);
+            figures.push(Figure { name: name(what), unit: "ms", target: Target::Reference, series });
+            Ok(target)
+        };
+        let (copy_target, rewind_target) = (reference("pg_basebackup", 0)?, reference("pg_rewind", 1)?);
+
+        let cluster = cluster_of(builder.referee().setting("biha.watchdog_timeout", "0"), gigabytes)?;
+        let mut figure = |what, target, once: &dyn Fn(&Cluster) -> Result<f64>| {
+            repeat(&name(what), times, &cluster, || once(&cluster))
+                .map(|series| figures.push(Figure { name: name(what), unit: "ms", target, series }))
+        };
+        figure("add", copy_target, &add)?;
+        figure("re-clone", copy_target, &reclone)?;
+        figure("rewind", rewind_target, &|cluster| rewind(cluster, load))?;
+    }
+    Ok(figures)
+}
