@@ -241,7 +241,7 @@ pub fn copy_logical(leaders: &LogicalSlot, is_new: bool) -> Result<(), String> {
             data.database = leaders.database.into();
             data.plugin = pg_sys::NameData::default();
             for (to, from) in data.plugin.data.iter_mut().zip(plugin.as_bytes()) {
-                *to = from.cast_signed();
+                *to = std::ffi::c_char::from_ne_bytes(from.to_ne_bytes());
             }
             data.two_phase = leaders.two_phase;
             data.two_phase_at = leaders.two_phase_at.0;

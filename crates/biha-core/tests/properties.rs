@@ -336,6 +336,7 @@ impl Gate {
         let newest = self.sent.keys().next_back().copied().unwrap_or(0);
         let Some(seq) = newest.checked_sub(back).filter(|seq| self.sent.contains_key(seq)) else { return };
         let message = Message::HeartbeatAck(HeartbeatAck {
+            replay: None,
             seq,
             leader_incarnation: self.scene.node.hard().incarnation,
             handover: 0,

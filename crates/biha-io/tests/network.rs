@@ -349,6 +349,7 @@ fn a_peer_that_does_not_read_gets_the_newest_heartbeat_when_it_does() {
             position: None,
             streaming: false,
             lacks_slots: false,
+            replay: None,
             is_unverified: false,
             probe: None,
         })

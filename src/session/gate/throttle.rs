@@ -53,7 +53,8 @@ extern "C-unwind" fn take_turns() {
         return;
     }
     let (commits, start) = (board::commits(), clock::boottime());
-    let deadline = start + allowed_wait();
+    let allowed = allowed_wait();
+    let deadline = start + allowed;
     while let Some(bytes) = owed_turn().filter(|_| clock::boottime() < deadline) {
         let now = clock::boottime();
         let next = |end| Turn { end }.next(now).end;
@@ -68,6 +69,10 @@ extern "C-unwind" fn take_turns() {
             pgrx::check_for_interrupts!();
         }
         commits.throttled_ms.fetch_add(clock::boottime() - now, Relaxed);
+    }
+    // Otherwise each statement after a huge statement would wait as long again.
+    if allowed == MAX_WAIT && owed_turn().is_some() {
+        ACCOUNTED.store(xact::wal_bytes(), Relaxed);
     }
     // The latch was reset here. Whoever set it may have meant PostgreSQL's own code.
     process::set_latch(process::my_latch());

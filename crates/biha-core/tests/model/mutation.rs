@@ -185,6 +185,7 @@ impl Turn<'_> {
                     position: None,
                     streaming: false,
                     lacks_slots: false,
+                    replay: None,
                     is_unverified: false,
                     probe: None,
                 };

@@ -188,6 +188,7 @@ impl Scene {
             position: Some(at),
             streaming: true,
             lacks_slots: false,
+            replay: None,
             is_unverified: false,
             probe: None,
         };
@@ -282,6 +283,7 @@ impl Scene {
                 position: args.position("at")?,
                 streaming: args.switch("streaming", true)?,
                 lacks_slots: false,
+                replay: None,
                 is_unverified: false,
                 probe: probe(args)?,
             }),

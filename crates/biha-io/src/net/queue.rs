@@ -118,6 +118,7 @@ mod tests {
             position: None,
             streaming: false,
             lacks_slots: false,
+            replay: None,
             is_unverified: false,
             probe: None,
         })

@@ -41,7 +41,7 @@ fn writers_are_slowed_only_while_that_helps() {
             // The full wait for this WAL would exceed the timeout.
             let session = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
             session.query("SET statement_timeout = '10s'")?;
-            session.query("INSERT INTO bulk SELECT n, 'filler' FROM generate_series(1, 300000) n").map(drop)
+            session.query("BEGIN; INSERT INTO bulk SELECT n, 'filler' FROM generate_series(1, 300000) n; INSERT INTO small VALUES (1); ROLLBACK").map(drop)
         };
         with_slow_replay(&followers, 50, || with_bulk_load(leader, is_limited))?;
 
