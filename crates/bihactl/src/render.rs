@@ -435,7 +435,7 @@ leader 1, term 7, nquorum 2, minnodes 2; not lossless: asynchronous";
         let mut names: Vec<_> = value["nodes"][0].as_object().expect("object").keys().cloned().collect();
         names.sort();
         let expected = "biha_port can_be_leader can_vote connection host id joining kept_slots lag_bytes last_known_state leader mode \
-                        online port replay_lag_bytes round_trip_ms since_last_hb_ms site state term waiting_settings wal_source";
+                        online port replay_lag_bytes round_trip_ms since_last_hb_ms site state term transfer waiting_settings wal_source";
         assert_eq!(names.join(" "), expected);
     }
 

@@ -139,7 +139,11 @@ fn the_other_server_is_kept_down() {
         write(leader, 1)?;
         refused(cluster, other, &["on", "--yes"], "is running without biha")?;
         // The leader needs the other node, which may start now.
-        refused(cluster, leader, &["on", "--yes", "--timeout", "1"], "on the other machines")?;
+        let on_briefly = ["on", "--yes", "--timeout", "1"];
+        // On a busy machine, the timeout can already expire during the server's start.
+        ensure!(bihactl(cluster, leader, &on_briefly)?.status.code() == Some(1), "a node leads alone");
+        leader.wait_answers(LONG_ENOUGH)?;
+        refused(cluster, leader, &on_briefly, "on the other machines")?;
         done(cluster, other, &["on", "--yes"])?;
         done(cluster, leader, &["on", "--yes"])?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == leader.id, "another node leads");

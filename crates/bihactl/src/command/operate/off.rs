@@ -244,7 +244,15 @@ impl<'a> Place<'a> {
         let mut command = self.server.tools.command("pg_ctl");
         command.args(["start", "-w", "-t", &limit.as_secs().to_string(), "-D"]).arg(&self.dir.path);
         command.arg("-l").arg(self.log()).arg("-o").arg(options.join(" "));
-        run_through(&mut command).map(drop).with_context(|| {
+        let started = run_through(&mut command);
+        if started.is_err() && self.runs()? {
+            return Err(refused(format!(
+                "the server is still starting after {} s\nHINT:  Repeat this command when the log \"{}\" shows that it is ready.",
+                limit.as_secs(),
+                self.log().display()
+            )));
+        }
+        started.map(drop).with_context(|| {
             format!("the server did not start; its log \"{}\" shows why", self.log().display())
         })
     }
