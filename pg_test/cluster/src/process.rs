@@ -41,6 +41,15 @@ pub struct Process {
 impl Process {
     /// Its memory in kB; what it shares with others is counted in part (PSS).
     pub fn memory(&self) -> Result<u64> {
+        self.kilobytes("Pss:")
+    }
+
+    /// Its anonymous memory in kB, which omits the shared buffers.
+    pub fn private_memory(&self) -> Result<u64> {
+        self.kilobytes("Pss_Anon:")
+    }
+
+    fn kilobytes(&self, key: &str) -> Result<u64> {
         let rollup = match fs::read_to_string(format!("/proc/{}/smaps_rollup", self.pid)) {
             // It has ended meanwhile.
             Err(error)
@@ -51,8 +60,12 @@ impl Process {
             }
             rollup => rollup?,
         };
-        let line = rollup.lines().find_map(|line| line.strip_prefix("Pss:"));
-        Ok(line.context("no Pss in smaps_rollup")?.trim().trim_end_matches(" kB").parse()?)
+        let line = rollup.lines().find_map(|line| line.strip_prefix(key));
+        Ok(line
+            .with_context(|| format!("no {key} in smaps_rollup"))?
+            .trim()
+            .trim_end_matches(" kB")
+            .parse()?)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The time until a node follows after `bihactl add`, a re-clone and a rewind, beside PostgreSQL's own programs, at two sizes.
 
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -11,15 +12,38 @@ use crate::cluster::Cluster;
 use crate::node::{Node, StopMode};
 use crate::run::run;
 use crate::wait::poll_servers;
-use crate::{pgbench, provision};
+use crate::{pgbench, process, provision};
 
 const TIMEOUT: Duration = Duration::from_secs(1800);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
-fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<f64> {
+/// What an operation has cost.
+#[derive(Clone, Copy)]
+struct Cost {
+    time: Duration,
+    /// The most private memory of all servers and programs together.
+    kilobytes: u64,
+}
+
+fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<Cost> {
     // The writeback of the preparations must not count.
     rustix::fs::sync();
+    // The main thread adopts the servers, and this thread starts the programs.
+    let parents = [rustix::process::getpid(), rustix::thread::gettid()].map(|id| id.as_raw_pid());
+    let (is_running, ended) = mpsc::channel::<()>();
+    let sampler = thread::spawn(move || {
+        let mut peak = 0;
+        while ended.recv_timeout(SAMPLE_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
+            let processes = parents.into_iter().flat_map(process::descendants);
+            peak = peak.max(processes.map(|process| process.private_memory()).sum::<Result<u64>>()?);
+        }
+        anyhow::Ok(peak)
+    });
     let start = Instant::now();
-    work().map(|_| ms(start.elapsed()))
+    work()?;
+    let time = start.elapsed();
+    drop(is_running);
+    Ok(Cost { time, kilobytes: sampler.join().expect("the sampler does not panic")? })
 }
 
 /// Loads the primary from a checkpoint on, and kills it with WAL that only a rewind can undo.
@@ -33,7 +57,7 @@ fn crash(cluster: &Cluster, old: &Node, load: Duration) -> Result<()> {
 }
 
 /// Times pg_basebackup and pg_rewind, each until the standby streams.
-fn plain(cluster: &Cluster, load: Duration) -> Result<[f64; 2]> {
+fn plain(cluster: &Cluster, load: Duration) -> Result<[Cost; 2]> {
     let (first, second) = (cluster.node(1), cluster.node(2));
     let (old, new) = if first.in_recovery()? { (second, first) } else { (first, second) };
     let streams = |node: &Node| {
@@ -59,7 +83,7 @@ fn plain(cluster: &Cluster, load: Duration) -> Result<[f64; 2]> {
     Ok([copy, rewind])
 }
 
-fn add(cluster: &Cluster) -> Result<f64> {
+fn add(cluster: &Cluster) -> Result<Cost> {
     let leader = cluster.settle_within(TIMEOUT)?;
     let node = cluster.others(leader.id)[0];
     node.stop(StopMode::Fast)?;
@@ -69,7 +93,7 @@ fn add(cluster: &Cluster) -> Result<f64> {
     timed(|| provision::add(cluster, node))
 }
 
-fn reclone(cluster: &Cluster) -> Result<f64> {
+fn reclone(cluster: &Cluster) -> Result<Cost> {
     let node = cluster.others(cluster.settle_within(TIMEOUT)?.id)[0];
     let mark = node.log_mark();
     timed(|| {
@@ -84,7 +108,7 @@ fn reclone(cluster: &Cluster) -> Result<f64> {
 }
 
 /// The time ends when the repair is verified, which restores full redundancy.
-fn rewind(cluster: &Cluster, load: Duration) -> Result<f64> {
+fn rewind(cluster: &Cluster, load: Duration) -> Result<Cost> {
     let old = cluster.settle_within(TIMEOUT)?;
     crash(cluster, old, load)?;
     cluster.wait_leader_other_than(old.id, TIMEOUT)?.query("CHECKPOINT")?;
@@ -110,7 +134,7 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
         let references = (0..times).map(|_| plain(&cluster, load)).collect::<Result<Vec<_>>>()?;
         drop(cluster);
         let mut reference = |what, column: usize| -> Result<Target> {
-            let series: Vec<f64> = references.iter().map(|run| run[column]).collect();
+            let series: Vec<f64> = references.iter().map(|run| ms(run[column].time)).collect();
             let target = Target::AtMost(1.2 * median(&series)? + 3000.0);
             figures.push(Figure { name: name(what), unit: "ms", target: Target::Reference, series });
             Ok(target)
@@ -118,9 +142,21 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
         let (copy_target, rewind_target) = (reference("pg_basebackup", 0)?, reference("pg_rewind", 1)?);
 
         let cluster = cluster_of(builder.referee().setting("biha.watchdog_timeout", "0"), gigabytes)?;
-        let mut figure = |what, target, once: &dyn Fn(&Cluster) -> Result<f64>| {
-            repeat(&name(what), times, &cluster, || once(&cluster))
-                .map(|series| figures.push(Figure { name: name(what), unit: "ms", target, series }))
+        let mut figure = |what, target, once: &dyn Fn(&Cluster) -> Result<Cost>| {
+            let mut megabytes = Vec::new();
+            let series = repeat(&name(what), times, &cluster, || {
+                let cost = once(&cluster)?;
+                megabytes.push(cost.kilobytes as f64 / 1024.0);
+                Ok(ms(cost.time))
+            })?;
+            figures.push(Figure { name: name(what), unit: "ms", target, series });
+            figures.push(Figure {
+                name: format!("{}, memory", name(what)),
+                unit: "MB",
+                target: Target::Reference,
+                series: megabytes,
+            });
+            anyhow::Ok(())
         };
         figure("add", copy_target, &add)?;
         figure("re-clone", copy_target, &reclone)?;

@@ -141,7 +141,7 @@ fn the_other_server_is_kept_down() {
         // The leader needs the other node, which may start now.
         let on_briefly = ["on", "--yes", "--timeout", "1"];
         // On a busy machine, the timeout can already expire during the server's start.
-        ensure!(bihactl(cluster, leader, &on_briefly)?.status.code() == Some(1), "a node leads alone");
+        ensure!(!bihactl(cluster, leader, &on_briefly)?.status.success(), "a node leads alone");
         leader.wait_answers(LONG_ENOUGH)?;
         refused(cluster, leader, &on_briefly, "on the other machines")?;
         done(cluster, other, &["on", "--yes"])?;

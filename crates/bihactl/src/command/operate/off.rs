@@ -246,11 +246,11 @@ impl<'a> Place<'a> {
         command.arg("-l").arg(self.log()).arg("-o").arg(options.join(" "));
         let started = run_through(&mut command);
         if started.is_err() && self.runs()? {
-            return Err(refused(format!(
+            bail!(
                 "the server is still starting after {} s\nHINT:  Repeat this command when the log \"{}\" shows that it is ready.",
                 limit.as_secs(),
                 self.log().display()
-            )));
+            );
         }
         started.map(drop).with_context(|| {
             format!("the server did not start; its log \"{}\" shows why", self.log().display())
