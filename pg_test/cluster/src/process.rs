@@ -7,7 +7,8 @@
 
 use std::fs;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::thread::{sleep, yield_now};
 use std::time::{Duration, Instant};
 
@@ -81,7 +82,14 @@ pub fn remaining_in(dir: &Path) -> Vec<Process> {
 
 /// Does this process exist, with `dir` as its working directory?
 pub fn works_in(pid: i32, dir: &Path) -> bool {
-    fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|cwd| is_same(&cwd, dir))
+    let link = PathBuf::from(format!("/proc/{pid}/cwd"));
+    let inode = |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
+    // In a chroot, the path of a process in another mount namespace begins outside of the chroot.
+    let is_alias = |cwd: &Path| {
+        dir.strip_prefix("/").is_ok_and(|tail| cwd.ends_with(tail))
+            && inode(dir).is_some_and(|own| inode(&link) == Some(own))
+    };
+    fs::read_link(&link).is_ok_and(|cwd| is_same(&cwd, dir) || is_alias(&cwd))
 }
 
 fn living(wanted: impl Fn(&Process) -> bool) -> Vec<Process> {
