@@ -172,7 +172,7 @@ impl Node {
         self.hard.rewind = RewindState::Recloning;
         self.record_event(
             EventKind::Reclone,
-            &format!("re-cloning from node {leader}: {reason}"),
+            &format!("re-cloning from node {leader} or a follower: {reason}"),
             Vec::new(),
         );
         self.persist();

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::{judge, run};
@@ -46,6 +47,23 @@ fn enable(name: &str, next: u32) {
         ensure!(!said.contains(WARNING), "{said}");
         judge(cluster, &oracle.stop()?)?.expect_nothing_lost()?;
         cluster.run_pg_checksums("--check")
+    });
+}
+
+#[test]
+fn a_reclone_has_the_checksums_of_the_leader() {
+    run(test_name!(), Cluster::builder().setting("wal_log_hints", "on"), &fault_lines(), |cluster, _| {
+        let (leader, without, cloned) = (make_leader(cluster, 1)?, cluster.node(2), cluster.node(3));
+        without.stop(StopMode::Fast)?;
+        run_program(without.program("pg_checksums").arg("--disable").arg(&without.data))?;
+        without.start()?;
+        cluster.settle()?.query("CHECKPOINT")?;
+        let mark = cloned.log_mark();
+        expect_exit(cluster, leader, &["reclone", "--yes", "--id", "3"], 0)?;
+        cloned.wait_log(mark, "the data directory was replaced", LONG_ENOUGH)?;
+        cluster.settle()?;
+        ensure!(cloned.value("SHOW data_checksums")? == "on", "the copy has no checksums");
+        Ok(())
     });
 }
 
