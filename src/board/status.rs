@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use biha_core::{
-    Ancestry, ClusterConfig, FailoverEstimate, HistoryEntry, Incarnation, Lsn, Millis, MissingWal, NodeError,
-    NodeId, NodeState, Position, ProbeFailure, ReplayOutlook, SyncRule, Term, ancestry,
+    Ancestry, ClusterConfig, FailoverEstimate, Heard, HistoryEntry, Incarnation, Lsn, Millis, MissingWal,
+    NodeError, NodeId, NodeState, Position, ProbeFailure, ReplayOutlook, SyncRule, Term, ancestry,
 };
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
@@ -123,8 +123,26 @@ impl Status {
         self.unverified.is_empty() && self.replay.is_slow(id, &self.config.settings)
     }
 
-    /// How long a failover would take now; `None` if no follower is known that would take over.
+    /// The members whose loss would stop writes, each with the reason.
+    pub fn indispensable(&self) -> Vec<(NodeId, String)> {
+        let heard = |&MemberStatus { id, state, position, .. }: &MemberStatus| Heard {
+            id,
+            state,
+            position,
+            is_slow: self.is_slow(id),
+            is_unverified: self.unverified.contains(&id),
+        };
+        let losses = self.config.losses(&self.members.iter().map(heard).collect::<Vec<_>>());
+        losses.into_iter().filter(|(_, loss)| !loss.writes).map(|(id, loss)| (id, loss.text)).collect()
+    }
+
+    /// How long a failover would take now; `None` if no follower would take over and accept writes.
     pub fn failover_estimate(&self) -> Option<FailoverEstimate> {
+        self.replay_estimate().filter(|_| self.indispensable().iter().all(|(id, _)| Some(*id) != self.leader))
+    }
+
+    /// As [`Self::failover_estimate`], but this assumes that enough members would remain.
+    pub fn replay_estimate(&self) -> Option<FailoverEstimate> {
         self.replay
             .estimate(&self.config.settings, |id| self.is_slow(id))
             .filter(|_| !self.config.settings.service_mode)

@@ -65,12 +65,12 @@ fn slow_failover(status: &Status) -> Option<Problem> {
     let broken = || format!("max_replay_lag {} cannot be held", settings.max_replay_lag_text());
     if settings.max_replay_lag.is_some() && status.replay.fastest().is_none() {
         return problem(
-            format!("{}: no follower that could lead is replaying", broken()),
+            format!("{}: every follower that could lead is absent, paused, delayed or blocked", broken()),
             "Writers are not slowed meanwhile. Start a follower, or end the pause, the delay or the query that holds its replay.",
         );
     }
     let estimate = status
-        .failover_estimate()
+        .replay_estimate()
         .filter(|estimate| estimate.replay > settings.max_replay_lag.unwrap_or(DEFAULT_LIMIT))?;
     let detail = format!(
         "node {} would have to replay for {} before it could lead",
@@ -80,7 +80,7 @@ fn slow_failover(status: &Status) -> Option<Problem> {
     match settings.max_replay_lag {
         Some(_) => problem(
             format!("{}: {detail}", broken()),
-            "A single statement cannot be slowed, so split large statements. Otherwise look for a slow disk on that node.",
+            "Look for large statements and other work that cannot be slowed (docs/replay-lag.md), or for a slow disk on that node.",
         ),
         None => problem(
             detail,

@@ -1,6 +1,6 @@
 //! The controller's status in the form that the rules take.
 
-use biha_core::{Heard, Mode, NodeId, NodeState};
+use biha_core::{Mode, NodeState};
 use biha_health::cluster::{Awaited, AwaitedWal, Cluster, Member, OwnError, Rotation};
 use biha_io::secrets::Stage;
 
@@ -31,7 +31,7 @@ pub fn of(status: &Status) -> Cluster {
             needs_operator: wal.needs_operator(),
         }),
         rotation: rotation(),
-        indispensable: if status.leader == Some(status.node) { indispensable(status) } else { Vec::new() },
+        indispensable: if status.leader == Some(status.node) { status.indispensable() } else { Vec::new() },
     }
 }
 
@@ -59,16 +59,4 @@ fn member(status: &Status, seen: &MemberStatus) -> Option<Member> {
         is_unverified: status.unverified.contains(&id),
         probe_failure: status.probe_failures.get(&id).copied().zip(status.describe_probe_failure(id)),
     })
-}
-
-fn indispensable(status: &Status) -> Vec<(NodeId, String)> {
-    let heard = |&MemberStatus { id, state, position, .. }: &MemberStatus| Heard {
-        id,
-        state,
-        position,
-        is_slow: status.is_slow(id),
-        is_unverified: status.unverified.contains(&id),
-    };
-    let losses = status.config.losses(&status.members.iter().map(heard).collect::<Vec<_>>());
-    losses.into_iter().filter(|(_, loss)| !loss.writes).map(|(id, loss)| (id, loss.text)).collect()
 }

@@ -1,5 +1,6 @@
 //! The transaction of this session.
 
+use std::cell::Cell;
 use std::ffi::{CStr, c_int, c_void};
 
 use biha_core::{Lsn, Millis};
@@ -124,10 +125,28 @@ pub fn wal_bytes() -> u64 {
     unsafe { pg_sys::pgWalUsage.wal_bytes }
 }
 
-/// Whether this transaction has locked a table against readers.
+/// Whether this transaction has locked a relation against readers. Temporary relations have no other readers.
 pub fn blocks_readers() -> bool {
-    // SAFETY: this is a plain variable of this process.
-    unsafe { pg_sys::MyXactFlags.cast_unsigned() & pg_sys::XACT_FLAGS_ACQUIREDACCESSEXCLUSIVELOCK != 0 }
+    // The last transaction that did, so that its further statements need not search the lock table.
+    thread_local!(static KNOWN: Cell<Option<pg_sys::TransactionId>> = const { Cell::new(None) });
+    // SAFETY: the catalog is read only in a transaction that has not failed. PostgreSQL always allocates the array, with `count` entries.
+    unsafe {
+        if pg_sys::MyXactFlags.cast_unsigned() & pg_sys::XACT_FLAGS_ACQUIREDACCESSEXCLUSIVELOCK == 0 {
+            return false;
+        }
+        let (xid, mut count) = (GetTopTransactionIdIfAny(), 0);
+        if KNOWN.get() == Some(xid) || !pg_sys::IsTransactionState() {
+            return true;
+        }
+        let locks = pg_sys::GetRunningTransactionLocks(&raw mut count);
+        let blocks =
+            std::slice::from_raw_parts(locks, usize::try_from(count).unwrap_or(0)).iter().any(|lock| {
+                lock.xid == xid && !pg_sys::isTempOrTempToastNamespace(pg_sys::get_rel_namespace(lock.relOid))
+            });
+        pg_sys::pfree(locks.cast());
+        KNOWN.set(blocks.then_some(xid));
+        blocks
+    }
 }
 
 /// End of the commit record of the transaction that is ending.

@@ -254,7 +254,7 @@ impl Cluster {
         let id = member.id;
         let offline = (!member.is_online).then(|| {
             let remedy = "Start its server, or restore the network connection. If the server does not start, run \"bihactl doctor\" \
-                          on its machine.";
+                          on its machine. During a rewind or a re-clone, wait instead.";
             Problem::new(Code::MemberOffline, Error, format!("node {id} is offline"), remedy)
         });
         let error = (member.is_in(NodeState::NodeError) && id != self.own).then(|| {

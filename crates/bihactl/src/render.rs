@@ -68,6 +68,7 @@ fn cells(view: &ClusterView, node: &NodeView) -> [String; 10] {
     }
     if node.is_in(NodeState::Unknown)
         && let Some(last) = &node.last_known_state
+        && node.last_known_state != node.state
     {
         notes.push(format!("was {last}"));
     }

@@ -46,15 +46,14 @@ fn owed_turn() -> Option<u64> {
 extern "C-unwind" fn take_turns() {
     // A transaction that blocks readers leaves its wait to the session's next transaction.
     if owed_turn().is_none()
-        || xact::blocks_readers()
         || process::is_maintenance_worker()
         || hold::is_administrative()
+        || xact::blocks_readers()
     {
         return;
     }
     let (commits, start) = (board::commits(), clock::boottime());
-    let allowed = allowed_wait();
-    let deadline = start + allowed;
+    let deadline = start + allowed_wait();
     while let Some(bytes) = owed_turn().filter(|_| clock::boottime() < deadline) {
         let now = clock::boottime();
         let next = |end| Turn { end }.next(now).end;
@@ -70,8 +69,8 @@ extern "C-unwind" fn take_turns() {
         }
         commits.throttled_ms.fetch_add(clock::boottime() - now, Relaxed);
     }
-    // Otherwise each statement after a huge statement would wait as long again.
-    if allowed == MAX_WAIT && owed_turn().is_some() {
+    // Otherwise each statement after a huge statement would wait as long again, and so would its commit, which holds locks.
+    if owed_turn().is_some() {
         ACCOUNTED.store(xact::wal_bytes(), Relaxed);
     }
     // The latch was reset here. Whoever set it may have meant PostgreSQL's own code.

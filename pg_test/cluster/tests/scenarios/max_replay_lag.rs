@@ -1,11 +1,11 @@
 //! `biha.set_max_replay_lag()` slows writers without ever stopping them, and elects a follower that is within the bound.
 
 use anyhow::{Result, ensure};
-use biha_cluster_tests::bench::replay_lag::{TABLES, with_bulk_load, with_slow_replay};
+use biha_cluster_tests::bench::replay_lag::{BATCH, TABLES, with_bulk_load, with_slow_replay};
 use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http::{metric, with_http};
-use biha_cluster_tests::node::Node;
+use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::wait::{wait_for, wait_until};
@@ -54,6 +54,64 @@ fn writers_are_slowed_only_while_that_helps() {
         let next = make_leader(cluster, followers[0].id)?;
         ensure!(next.value("SHOW biha.max_replay_lag")? == "2s", "the next leader has no bound");
         Ok(())
+    });
+}
+
+/// Runs `work` with a session of a leader whose writers stay limited, and a function that returns the total of all waits in seconds.
+fn while_limited(name: &str, work: fn(&Session, &dyn Fn() -> Result<f64>) -> Result<()>) {
+    run(name, with_http(), &failover_lines(), |cluster, _| {
+        let leader = cluster.leader()?;
+        leader.query(TABLES)?;
+        leader.biha("SELECT biha.set_max_replay_lag('1s')")?;
+        with_slow_replay(&cluster.others(leader.id), 200, || {
+            // This transaction does not wait, and its replay outlasts the test.
+            leader.query("CREATE TABLE backlog AS SELECT generate_series(1, 2000000)")?;
+            await_estimate(leader, "write_limit > 0")?;
+            work(&Session::open(&leader.address, "postgres", LONG_ENOUGH)?, &|| {
+                metric(leader, "biha_throttled_seconds_total")
+            })
+        })
+    });
+}
+
+#[test]
+fn only_a_lock_on_a_shared_table_exempts_a_transaction() {
+    while_limited(test_name!(), |session, waited| {
+        let waits_after = |statement| {
+            session.query(&format!("BEGIN; {statement}"))?;
+            let before = waited()?;
+            session.query(&format!("{BATCH}; {BATCH}; {BATCH}; COMMIT"))?;
+            anyhow::Ok(waited()? > before)
+        };
+        ensure!(
+            waits_after("CREATE TEMP TABLE own (id serial PRIMARY KEY, t text) ON COMMIT DROP")?,
+            "a temporary table exempts"
+        );
+        ensure!(!waits_after("LOCK small")?, "a transaction waits while it blocks readers");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_commit_does_not_wait_for_an_earlier_transaction() {
+    while_limited(test_name!(), |session, waited| {
+        session.query("CREATE TABLE earlier AS SELECT generate_series(1, 500000)")?;
+        session.query("SET statement_timeout = '6s'")?;
+        let before = waited()?;
+        session.query("INSERT INTO small VALUES (1)")?;
+        let seconds = waited()? - before;
+        ensure!(seconds > 0.0 && seconds < 6.0, "the session has waited for {seconds} s");
+        Ok(())
+    });
+}
+
+#[test]
+fn an_impossible_failover_has_no_estimate() {
+    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
+        let running = [make_leader(cluster, 1)?, cluster.node(2)];
+        running.iter().try_for_each(|node| await_estimate(node, "count(*) = 1"))?;
+        cluster.node(3).stop(StopMode::Fast)?;
+        running.iter().try_for_each(|node| await_estimate(node, "count(*) = 0"))
     });
 }
 
