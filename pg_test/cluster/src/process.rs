@@ -82,14 +82,16 @@ pub fn remaining_in(dir: &Path) -> Vec<Process> {
 
 /// Does this process exist, with `dir` as its working directory?
 pub fn works_in(pid: i32, dir: &Path) -> bool {
-    let link = PathBuf::from(format!("/proc/{pid}/cwd"));
-    let inode = |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
-    // In a chroot, the path of a process in another mount namespace begins outside of the chroot.
-    let is_alias = |cwd: &Path| {
-        dir.strip_prefix("/").is_ok_and(|tail| cwd.ends_with(tail))
-            && inode(dir).is_some_and(|own| inode(&link) == Some(own))
-    };
-    fs::read_link(&link).is_ok_and(|cwd| is_same(&cwd, dir) || is_alias(&cwd))
+    working_directory(pid).is_ok_and(|cwd| is_same(&cwd, dir))
+}
+
+/// In a chroot, the kernel's path for a process of another mount namespace begins outside of the chroot. This removes that prefix.
+fn working_directory(pid: i32) -> std::io::Result<PathBuf> {
+    let (cwd, root) = (fs::read_link(format!("/proc/{pid}/cwd"))?, format!("/proc/{pid}/root"));
+    let inode = |path: &str| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
+    let prefix =
+        fs::read_link(&root).ok().filter(|prefix| prefix.parent().is_some() && inode(&root) == inode("/"));
+    Ok(prefix.and_then(|prefix| Some(Path::new("/").join(cwd.strip_prefix(prefix).ok()?))).unwrap_or(cwd))
 }
 
 fn living(wanted: impl Fn(&Process) -> bool) -> Vec<Process> {
@@ -187,7 +189,7 @@ fn is_same(cwd: &Path, dir: &Path) -> bool {
 /// A process that exits loses its working directory a moment before it becomes a zombie that can be reaped. In that
 /// moment every server process counts, because it may have worked in the directory.
 fn may_have_worked(process: &Process, there: impl Fn(&Path) -> bool) -> bool {
-    match fs::read_link(format!("/proc/{}/cwd", process.pid)) {
+    match working_directory(process.pid) {
         Ok(cwd) => there(&cwd),
         Err(error) => error.kind() == ErrorKind::NotFound && process.command == "postgres",
     }
