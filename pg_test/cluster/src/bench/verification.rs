@@ -58,7 +58,7 @@ pub(super) fn cluster_of(builder: Builder, gigabytes: u32) -> Result<Cluster> {
     pgbench::initialize(&cluster, SCALE_OF_GIGABYTE)?;
     for copy in 1..gigabytes {
         let sql = format!("CREATE DATABASE copy{copy} TEMPLATE postgres STRATEGY file_copy");
-        cluster.leader()?.biha(&sql)?;
+        crate::client::query(&cluster.leader()?.address, "template1", &sql, LONG_ENOUGH)?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
     }
     rustix::fs::sync();
