@@ -85,6 +85,7 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
     let mut options =
         vec![WITHOUT_JIT.to_owned(), source_view::wal_from(wal.first_copied, xlog::segment_size())];
     options.extend(guc::rewind_max_rate().filter(|_| source == leader).map(source_view::max_rate));
+    let is_inconsistent = control::read().is_some_and(|file| file.in_backup);
     let moved = data.move_out(|name| wal.is_older(name));
     let work = data.at(Stage::Rewinding);
     let sizes = moved.and_then(|()| wal.keep(&work, data.path())).and_then(|()| RelationSizes::read(&work));
@@ -119,7 +120,13 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
             (data.finish_rewind(result::REWOUND), None)
         }
         Verdict::NotNeeded => (undo(&data, kept.as_ref()), Some(Ok(Repaired::Rewound))),
-        Verdict::Failed(why) => (undo(&data, kept.as_ref()), Some(Err(why))),
+        Verdict::Failed(mut why) => {
+            // The data files may have pages whose WAL only the previous source had, which pg_rewind reports like corrupt WAL.
+            if is_inconsistent && !why.transient {
+                why.text.push_str(" (the node had not reached a consistent state after its previous repair)");
+            }
+            (undo(&data, kept.as_ref()), Some(Err(why)))
+        }
         Verdict::Stopped => (undo(&data, kept.as_ref()), None),
     };
     match moved_back {

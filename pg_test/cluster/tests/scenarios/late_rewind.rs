@@ -8,7 +8,8 @@ use biha_cluster_tests::client::{Session, server_message};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http;
 use biha_cluster_tests::logs::expect;
-use biha_cluster_tests::process::signal;
+use biha_cluster_tests::pause_point::PausePoint;
+use biha_cluster_tests::process::{signal, stop};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{judges_times, wait_until};
 use rustix::process::Signal;
@@ -127,4 +128,48 @@ fn a_node_is_copied_if_the_leader_has_no_wal_from_the_fork() {
             Ok(())
         },
     );
+}
+
+/// A rewind copies pages whose WAL the node receives only afterwards. Without that WAL, no second rewind can undo those pages.
+#[test]
+fn a_node_is_recloned_if_its_source_fails_before_consistency() {
+    let mut expected = failover_lines();
+    expected.push(expect("pg_hba.conf rejects replication connection", "the source must not send its WAL"));
+    let builder = Cluster::builder().nodes(5).setting("biha.autoreclone", "off");
+    run(test_name!(), builder, &expected, |cluster, _| {
+        let old = cluster.leader()?;
+        diverge(old, 10)?;
+        old.kill_all()?;
+        let source = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        let (before_rewind, mark) = (PausePoint::arm(old, "rewind-run")?, old.log_mark());
+        old.start_unawaited()?;
+        let pg_rewind = before_rewind.reached()?;
+        source.wait_value(
+            "three streams",
+            "SELECT count(flush_lsn) FROM pg_stat_replication",
+            "3",
+            LONG_ENOUGH,
+        )?;
+        source.prepend("pg_hba.conf", "host replication all all reject\n")?;
+        source.query("SELECT pg_reload_conf()")?;
+        diverge(source, 10)?;
+        // The node needs WAL up to the source's insert position, and this record is in no file.
+        let wal_writer = source.processes_titled("walwriter").first().context("no WAL writer runs")?.pid;
+        stop(wal_writer)?;
+        source.query("SELECT pg_logical_emit_message(false, 'test', 'not flushed')")?;
+        signal(pg_rewind, Signal::CONT)?;
+        old.wait_log(mark, "pg_hba.conf rejects replication connection", LONG_ENOUGH)?;
+        source.kill_all()?;
+
+        cluster.wait_leader_other_than(source.id, LONG_ENOUGH)?;
+        old.wait_log(mark, "had not reached a consistent state after its previous repair", LONG_ENOUGH)?;
+        ensure!(old.query("SELECT 1").is_err(), "the inconsistent node accepts connections");
+        old.append("postgresql.conf", "biha.autoreclone = on\n")?;
+        old.signal(Signal::HUP)?;
+        source.edit("pg_hba.conf", |rules| rules.replace("host replication all all reject\n", ""))?;
+        source.start_unawaited()?;
+        cluster.wait_healthy(LONG_ENOUGH)?;
+        ensure!(old.value("SELECT to_regclass('only_here') IS NULL")? == "t", "a discarded table remains");
+        Ok(())
+    });
 }

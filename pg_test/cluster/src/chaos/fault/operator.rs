@@ -20,6 +20,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 const PATIENCE_WITH_AUTORECLONE: Duration = Duration::from_secs(30);
 /// The hint of a removal that is refused because a quorum of the others could lack acknowledged commits.
 const RAISE_SYNC_STANDBYS: &str = "Raise biha.set_sync_standbys by one first";
+/// The error of a node whose rewind is incomplete, because the source failed before it had sent the WAL for the copied pages.
+const NEVER_CONSISTENT: &str = "had not reached a consistent state after its previous repair";
 
 /// Runs a command in biha_db of the leader until it answers true, and gives the number of tries. Under faults the command
 /// may be refused, and its leader may be lost.
@@ -184,7 +186,7 @@ pub fn repair_stuck_nodes(
     while started.elapsed() < LONG_TIMEOUT && cluster.wait_healthy(patience).is_err() {
         let mut half_rewound = None;
         for node in cluster.nodes() {
-            if is_half_rewound(node)? {
+            if is_half_rewound(node)? || !autoreclone && node.log_since(0)?.contains(NEVER_CONSISTENT) {
                 half_rewound = Some(node.id);
             } else if sick_disk && node.own_status().is_ok_and(|own| own.state == "NODE_ERROR") {
                 let error = format!("{:?}", node.biha("SELECT biha.error_details()::text")?);
