@@ -85,7 +85,11 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
             let cluster = run.cluster(Cluster::builder().encrypted().setting("wal_log_hints", "on"))?;
             cluster.run_pg_checksums("--disable")?;
             let [_, rejoin] = crashes(&unchecked, times, &cluster, || run.crash(&cluster))?;
+            let rewound = format!("{unchecked}, not trimmed");
             add(unchecked, Target::Reference, rejoin);
+            cluster.nodes().iter().try_for_each(|node| node.set("biha.autowaltrim", "off"))?;
+            let [_, rejoin] = crashes(&rewound, times, &cluster, || run.crash(&cluster))?;
+            add(rewound, Target::Reference, rejoin);
         }
         if !wanted(&switchover) && !wanted(&crash) {
             continue;

@@ -1,12 +1,12 @@
 //! The time until a node follows after `bihactl add`, a re-clone and a rewind, beside PostgreSQL's own programs, at two sizes.
 
-use std::sync::mpsc;
+use std::fs;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use anyhow::Result;
 
 use super::figure::{Figure, Target, median, ms, repeat};
+use super::memory::peak_during;
 use super::verification::{GIGABYTES, cluster_of};
 use crate::cluster::Cluster;
 use crate::node::{Node, StopMode};
@@ -16,13 +16,15 @@ use crate::{pgbench, process, provision};
 
 const TIMEOUT: Duration = Duration::from_secs(1800);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// With the default `max_wal_size`, the next checkpoint would begin after 512 to 528 MB.
+const WAL_BEFORE_CRASH: u64 = 500 << 20;
 
 /// What an operation has cost.
 #[derive(Clone, Copy)]
 struct Cost {
     time: Duration,
     /// The most private memory of all servers and programs together.
-    kilobytes: u64,
+    megabytes: f64,
 }
 
 fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<Cost> {
@@ -30,34 +32,27 @@ fn timed<T>(work: impl FnOnce() -> Result<T>) -> Result<Cost> {
     rustix::fs::sync();
     // The main thread adopts the servers, and this thread starts the programs.
     let parents = [rustix::process::getpid(), rustix::thread::gettid()].map(|id| id.as_raw_pid());
-    let (is_running, ended) = mpsc::channel::<()>();
-    let sampler = thread::spawn(move || {
-        let mut peak = 0;
-        while ended.recv_timeout(SAMPLE_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
-            let processes = parents.into_iter().flat_map(process::descendants);
-            peak = peak.max(processes.map(|process| process.private_memory()).sum::<Result<u64>>()?);
-        }
-        anyhow::Ok(peak)
-    });
+    let kilobytes =
+        || parents.into_iter().flat_map(process::descendants).map(|process| process.private_memory()).sum();
     let start = Instant::now();
-    work()?;
-    let time = start.elapsed();
-    drop(is_running);
-    Ok(Cost { time, kilobytes: sampler.join().expect("the sampler does not panic")? })
+    let (time, megabytes) = peak_during(SAMPLE_INTERVAL, kilobytes, || work().map(|_| start.elapsed()))?;
+    Ok(Cost { time, megabytes })
 }
 
 /// Loads the primary from a checkpoint on, and kills it with WAL that only a rewind can undo.
-fn crash(cluster: &Cluster, old: &Node, load: Duration) -> Result<()> {
+fn crash(cluster: &Cluster, old: &Node) -> Result<()> {
     old.query("CHECKPOINT")?;
-    let _clients = pgbench::start(cluster, old, 8)?;
-    thread::sleep(load);
+    let _clients = pgbench::start_updates(cluster, old, 8)?;
+    let is_late =
+        format!("SELECT pg_current_wal_lsn() - redo_lsn > {WAL_BEFORE_CRASH} FROM pg_control_checkpoint()");
+    old.wait_value("the end of a checkpoint interval", &is_late, "t", TIMEOUT)?;
     old.freeze_walsenders()?;
     old.query("CREATE TABLE only_here (n int)")?;
     old.kill_all()
 }
 
 /// Times pg_basebackup and pg_rewind, each until the standby streams.
-fn plain(cluster: &Cluster, load: Duration) -> Result<[Cost; 2]> {
+fn plain(cluster: &Cluster) -> Result<[Cost; 2]> {
     let (first, second) = (cluster.node(1), cluster.node(2));
     let (old, new) = if first.in_recovery()? { (second, first) } else { (first, second) };
     let streams = |node: &Node| {
@@ -69,7 +64,7 @@ fn plain(cluster: &Cluster, load: Duration) -> Result<[Cost; 2]> {
         old.query("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots")
     })?;
     let copy = timed(|| provision::plain_standby(old, new).and_then(|()| streams(new)))?;
-    crash(cluster, old, load)?;
+    crash(cluster, old)?;
     new.promote()?;
     new.query("CHECKPOINT")?;
     let rewind = timed(|| {
@@ -108,9 +103,9 @@ fn reclone(cluster: &Cluster) -> Result<Cost> {
 }
 
 /// The time ends when the repair is verified, which restores full redundancy.
-fn rewind(cluster: &Cluster, load: Duration) -> Result<Cost> {
+fn rewind(cluster: &Cluster) -> Result<Cost> {
     let old = cluster.settle_within(TIMEOUT)?;
-    crash(cluster, old, load)?;
+    crash(cluster, old)?;
     cluster.wait_leader_other_than(old.id, TIMEOUT)?.query("CHECKPOINT")?;
     timed(|| {
         old.start_unawaited()?;
@@ -123,15 +118,18 @@ fn rewind(cluster: &Cluster, load: Duration) -> Result<Cost> {
     })
 }
 
-/// Measures the wanted sizes. pgbench runs for `seconds` between the last checkpoint and the crash. This needs up to 40 GB of disk space.
-pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure>> {
-    let (mut figures, load) = (Vec::new(), Duration::from_secs(seconds.into()));
+/// Measures the wanted sizes. This needs up to 40 GB of disk space.
+pub fn measure(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure>> {
+    let mut figures = Vec::new();
     for gigabytes in GIGABYTES.into_iter().filter(|gigabytes| wanted(&format!("rebuild {gigabytes} GB"))) {
         let name = |what| format!("rebuild {gigabytes} GB: {what}");
-        let builder =
-            Cluster::builder().nodes(2).setting("max_wal_size", "4GB").setting("wal_keep_size", "1GB");
+        let builder = Cluster::builder()
+            .nodes(2)
+            .setting("max_wal_size", "4GB")
+            .setting("checkpoint_timeout", "1h")
+            .setting("wal_keep_size", "1GB");
         let cluster = cluster_of(builder.clone().plain(), gigabytes)?;
-        let references = (0..times).map(|_| plain(&cluster, load)).collect::<Result<Vec<_>>>()?;
+        let references = (0..times).map(|_| plain(&cluster)).collect::<Result<Vec<_>>>()?;
         drop(cluster);
         let mut reference = |what, column: usize| -> Result<Target> {
             let series: Vec<f64> = references.iter().map(|run| ms(run[column].time)).collect();
@@ -146,7 +144,7 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
             let mut megabytes = Vec::new();
             let series = repeat(&name(what), times, &cluster, || {
                 let cost = once(&cluster)?;
-                megabytes.push(cost.kilobytes as f64 / 1024.0);
+                megabytes.push(cost.megabytes);
                 Ok(ms(cost.time))
             })?;
             figures.push(Figure { name: name(what), unit: "ms", target, series });
@@ -160,7 +158,7 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
         };
         figure("add", copy_target, &add)?;
         figure("re-clone", copy_target, &reclone)?;
-        figure("rewind", rewind_target, &|cluster| rewind(cluster, load))?;
+        figure("rewind", rewind_target, &rewind)?;
     }
     Ok(figures)
 }

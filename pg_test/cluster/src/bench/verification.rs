@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 
 use super::figure::{Figure, Target, median, ms, repeat};
+use super::memory::peak_during;
 use crate::cluster::{Builder, Cluster};
 use crate::node::{Node, StopMode};
 use crate::pgbench;
@@ -88,15 +89,15 @@ fn check_checksums(cluster: &Cluster) -> Result<f64> {
 fn peak_memory(cluster: &Cluster) -> Result<f64> {
     let leader = cluster.leader()?;
     let before: Vec<i32> = leader.processes().iter().map(|process| process.pid).collect();
-    thread::scope(|scope| {
-        let (verification, mut peak) = (scope.spawn(|| verify(cluster)), 0);
-        while !verification.is_finished() {
-            let new = leader.processes().into_iter().filter(|process| !before.contains(&process.pid));
-            peak = peak.max(new.map(|process| process.memory()).sum::<Result<u64>>()?);
-            thread::sleep(SAMPLE_INTERVAL);
-        }
-        verification.join().expect("the verification does not panic")?;
-        ensure!(peak > 0, "no process of the verification was seen");
-        Ok(peak as f64 / 1024.0)
-    })
+    let kilobytes = || {
+        leader
+            .processes()
+            .iter()
+            .filter(|process| !before.contains(&process.pid))
+            .map(|process| process.memory())
+            .sum()
+    };
+    let (_, peak) = peak_during(SAMPLE_INTERVAL, kilobytes, || verify(cluster))?;
+    ensure!(peak > 0.0, "no process of the verification was seen");
+    Ok(peak)
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use biha_cluster_tests::bench::{
     Figure, Target, busy, entry_points, faults, max_loss, overhead, prewarm, proxy, rebuild, repeat,
-    replay_lag, sites, steady, table, throughput, verification,
+    replay_lag, sites, status, steady, table, throughput, verification,
 };
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::network::Network;
@@ -90,6 +90,11 @@ fn plan() -> Vec<(Builder, Vec<Repeated>)> {
                 repeated("crash, one synchronous standby", 250.0, crash),
             ],
         ),
+        (
+            default_cluster().nodes(1),
+            vec![repeated("status, 500 databases", 1000.0, status::with_many_databases)],
+        ),
+        (default_cluster(), vec![repeated("status, hung leader", 3000.0, status::with_hung_leader)]),
     ]
 }
 
@@ -140,7 +145,7 @@ fn measure() -> Result<String> {
     figures.extend(max_loss::measure(options.times, wanted)?);
     figures.extend(replay_lag::measure(options.times, wanted)?);
     figures.extend(throughput::measure(options.times, options.seconds, wanted)?);
-    figures.extend(rebuild::measure(options.times, options.seconds, wanted)?);
+    figures.extend(rebuild::measure(options.times, wanted)?);
     figures.extend(overhead::measure(options.times, options.seconds, wanted)?);
     figures.extend(verification::measure(options.times, wanted)?);
     measure_steady(&options, &mut figures)?;
