@@ -246,6 +246,9 @@ fn a_running_server_is_converted() {
     let output = world.bihactl(&args);
     assert!(output.status.success());
     assert!(text(&output).contains("unlogged"));
+    for cost_or_choice in ["a quarter of the throughput", "sslmode=disable", "--no-encryption"] {
+        assert!(text(&output).contains(cost_or_choice), "{}", text(&output));
+    }
     assert!(requires_encryption(&world, "n1"));
     check_node(&world, "n1", 1);
     let auto = fs::read_to_string(world.path("n1/postgresql.auto.conf")).expect("read");
@@ -290,6 +293,7 @@ fn a_stopped_server_is_converted() {
     let output = world.bihactl(&args);
     assert!(output.status.success());
     assert!(text(&output).contains("bihactl encryption on") && !requires_encryption(&world, "n1"));
+    assert!(!text(&output).contains("sslmode=disable"), "TLS stays off, so it has no cost");
     check_node(&world, "n1", 1);
 }
 

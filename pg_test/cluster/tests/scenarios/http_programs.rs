@@ -244,6 +244,8 @@ fn the_status_page_follows_a_failover() {
         wait_until("the page to show the leader", LONG_ENOUGH, || {
             let summary = text(&browser, "#summary")?;
             ensure!(summary == format!("Node {} is the leader", old.id), "{summary}");
+            let estimate = text(&browser, "#failover-time")?;
+            ensure!(estimate.contains("s after a crash"), "{estimate}");
             Ok(())
         })?;
         // BIHA_SCREENSHOTS names a directory for whoever wants to look.

@@ -36,6 +36,10 @@ fn writers_are_slowed_only_while_that_helps() {
             wait_until("status to show the limit", LONG_ENOUGH, || {
                 let status = expect_exit(cluster, followers[0], &["status"], 0)?;
                 ensure!(status.contains("max_replay_lag limits writers to"), "{status}");
+                ensure!(status.contains("a failover would take about"), "{status}");
+                let replay = metric(leader, "biha_failover_replay_seconds")?;
+                let total = metric(leader, "biha_failover_estimate_seconds")?;
+                ensure!(0.0 < replay && replay < total, "the metrics estimate {replay} s and {total} s");
                 Ok(())
             })?;
             // The full wait for this WAL would exceed the timeout.
