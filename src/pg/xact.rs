@@ -127,7 +127,7 @@ pub fn wal_bytes() -> u64 {
 
 /// Whether this transaction has locked a relation against readers. Temporary relations have no other readers.
 pub fn blocks_readers() -> bool {
-    // The last transaction that did, so that its further statements need not search the lock table.
+    // The last transaction that was found to block readers. Its further statements need not search the lock table.
     thread_local!(static KNOWN: Cell<Option<pg_sys::TransactionId>> = const { Cell::new(None) });
     // SAFETY: the catalog is read only in a transaction that has not failed. PostgreSQL always allocates the array, with `count` entries.
     unsafe {

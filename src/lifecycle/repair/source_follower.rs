@@ -85,9 +85,7 @@ fn why_not(follower: &Source<'_>, leader: &Source<'_>, end: &str) -> Result<Opti
     if follower.tablespaces()? != leader.tablespaces()? {
         return Ok(Some("its tablespace locations differ from the leader's"));
     }
-    let has_checksums =
-        |source: &Source<'_>| source.value::<bool>("current_setting('data_checksums') = 'on'");
-    if has_checksums(leader)? && !has_checksums(follower)? {
+    if leader.has_checksums()? && !follower.has_checksums()? {
         return Ok(Some("unlike the leader, it has no data checksums"));
     }
     let has_replayed = format!("pg_last_wal_replay_lsn() >= '{end}'");

@@ -205,7 +205,7 @@ impl Source<'_> {
         if files.is_empty() { Ok(()) } else { Err(Failure::Failed(unreadable(&files))) }
     }
 
-    fn has_checksums(&self) -> Result<bool, Failure> {
+    pub fn has_checksums(&self) -> Result<bool, Failure> {
         self.value("current_setting('data_checksums')::boolean")
     }
 
