@@ -64,15 +64,24 @@ impl Backup {
         Ok(Backup { consumer })
     }
 
-    /// Starts the consumer again if it has exited, as a backup server does. pg_receivewal exits if a connection breaks before its stream
-    /// has begun (`StreamLog` in pg_receivewal.c).
-    pub fn restart_consumer(&mut self, cluster: &Cluster) -> Result<()> {
-        if let Some(consumer) = &mut self.consumer
-            && consumer.0.try_wait()?.is_some()
-        {
-            *consumer = start_consumer(cluster)?;
-        }
-        Ok(())
+    /// Waits until every node reports that the consumer could resume there. A re-cloned node has no WAL from before its copy, so a
+    /// failover to that node leaves a gap until the consumer has passed that position.
+    pub fn wait_for_consumer(&mut self, cluster: &Cluster) -> Result<()> {
+        let Some(consumer) = &mut self.consumer else {
+            return Ok(());
+        };
+        let ready = format!("SELECT count(*) FROM biha.kept_slots() WHERE name = '{SLOT}' AND ready");
+        poll_servers("the consumer's slot to be ready", LONG_TIMEOUT, || {
+            // pg_receivewal exits if a connection breaks before its stream has begun (`StreamLog` in pg_receivewal.c). A backup
+            // server restarts the program.
+            if consumer.0.try_wait()?.is_some() {
+                *consumer = start_consumer(cluster)?;
+            }
+            for node in cluster.nodes() {
+                ensure!(node.biha_value(&ready)? == "1", "the slot is not ready on node {}", node.id);
+            }
+            Ok(())
+        })
     }
 
     /// Restores the backup, and describes each restore that fails or has other rows than the leader. No client may be

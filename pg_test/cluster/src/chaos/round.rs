@@ -219,7 +219,7 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
         record.steps.push(done);
         record.violations.extend(wrong_reports);
         Reports::of(cluster).expect_healed(&[Output::Page])?;
-        backup.restart_consumer(cluster)?;
+        backup.wait_for_consumer(cluster)?;
         // Page images in later WAL would overwrite a difference before the end of the round.
         if comparison::repairs(cluster)? != repairs {
             comparison::expect_same_data(cluster)

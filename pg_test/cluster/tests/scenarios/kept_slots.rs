@@ -17,7 +17,7 @@ use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
+use crate::common::{LONG_ENOUGH, failover_lines, fault_lines, make_leader};
 use crate::referee::Kind;
 use crate::sites::{bihactl, give_up_north, place};
 
@@ -191,6 +191,35 @@ fn a_backup_server_goes_on_at_each_leader() {
         let fork = history.lines().last().and_then(|line| line.split('\t').nth(1)).context("no fork")?;
         ensure!(fork.ends_with("000000"), "the timeline begins at {fork}");
         wait_received(cluster, fill(third, 1)?)
+    });
+}
+
+#[test]
+fn a_recloned_node_reports_when_a_backup_server_can_resume() {
+    run(test_name!(), builder(), &fault_lines(), |cluster, _| {
+        let (leader, cloned) = (make_leader(cluster, 1)?, cluster.node(2));
+        make_slot(cluster, leader)?;
+        let mut consumer = receive(cluster)?;
+        wait_received(cluster, fill(leader, 1)?)?;
+        consumer.signal(Signal::INT)?;
+        consumer.0.wait()?;
+        fill(leader, 2)?;
+        // A copy begins at the last checkpoint of its source, which may be the other follower.
+        leader.query("CHECKPOINT")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        let mark = cloned.log_mark();
+        cloned.biha("SELECT biha.reclone_follower()")?;
+        cloned.wait_log(mark, "the data directory was replaced", LONG_ENOUGH)?;
+        let ready = "SELECT ready FROM biha.kept_slots() WHERE name = 'w' AND restart_lsn IS NOT NULL";
+        cloned.wait_biha_value("a copy that is not ready", ready, "f", LONG_ENOUGH)?;
+        let reported = "SELECT count(*) FROM biha.problems() WHERE code = 'slot_not_ready'";
+        leader.wait_biha_value("the problem to be reported", reported, "1", LONG_ENOUGH)?;
+
+        let _consumer = receive(cluster)?;
+        wait_received(cluster, fill(leader, 1)?)?;
+        cloned.wait_biha_value("the copy to be ready", ready, "t", LONG_ENOUGH)?;
+        leader.wait_biha_value("the problem to end", reported, "0", LONG_ENOUGH)?;
+        wait_received(cluster, fill(make_leader(cluster, cloned.id)?, 1)?)
     });
 }
 
