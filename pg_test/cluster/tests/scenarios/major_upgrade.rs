@@ -14,6 +14,7 @@ use biha_cluster_tests::scenario::{Figures, run};
 use biha_cluster_tests::wait::wait_for;
 
 use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader};
+use crate::in_place_upgrade::commands::allow_earlier_release;
 use crate::manual;
 
 const PAGE: &str = include_str!("../../../../docs/manual-major-upgrade.md");
@@ -88,6 +89,7 @@ fn pg_upgrade_makes_a_cluster_of_the_new_version() {
                 0,
             )?;
             leader.biha(r#"UPDATE biha.parameter_versions SET parameters = jsonb_set(parameters, '{all,removed_since}', '"1"')"#)?;
+            allow_earlier_release(leader)?;
 
             let typed = type_page(cluster, figures);
             for id in 1..=3 {
