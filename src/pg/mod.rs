@@ -54,6 +54,7 @@ pub mod spgist;
 pub mod status;
 pub mod table_counters;
 pub mod text;
+pub mod timer;
 pub mod unreadable;
 pub mod utility;
 pub mod visibility_map;

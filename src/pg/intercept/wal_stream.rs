@@ -22,10 +22,12 @@ use pgrx::pg_guard;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 
 use super::comm_methods::{self, Methods};
-use crate::pg::{decoding, wait};
+use crate::pg::{decoding, timer, wait};
 
 /// Pause between two checks whether held WAL may go.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Pause until a keepalive is repeated whose position was withheld.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The bytes before the WAL in a message with WAL: its kind, where it begins, where the server's WAL ends, and the time
 /// (XLogData in the chapter on the streaming replication protocol).
@@ -153,6 +155,10 @@ unsafe extern "C-unwind" fn put_message_noblock(kind: c_char, data: *const c_cha
         if let (Some(may_know), Some(end)) = (replaced.policy.may_know, end_in_keepalive(message)) {
             let known = may_know(end);
             WITHHOLDS_POSITION.set(known < end);
+            if known < end {
+                // The followers' progress does not wake this process. `WalSndWaitForWal` repeats the keepalive at each wakeup.
+                timer::wake_after(KEEPALIVE_INTERVAL);
+            }
             let message = keepalive_to(message, known);
             return send(kind, message.as_ptr().cast(), message.len());
         }

@@ -214,6 +214,53 @@ fn a_failover_slot_goes_on_at_the_next_leader() {
     });
 }
 
+/// A cutover waits until the consumer has confirmed the publisher's last position, and no further WAL wakes the WAL sender then.
+#[test]
+fn an_idle_consumer_learns_a_position_that_was_withheld() {
+    // The timers for statistics and authentication would wake the WAL sender even after they were canceled.
+    let builder = Cluster::builder()
+        .nodes(1)
+        .setting("autovacuum", "off")
+        .setting("track_counts", "off")
+        .setting("authentication_timeout", "10min");
+    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+        make_logical(cluster)?;
+        let leader = cluster.settle()?;
+        leader.value("SELECT pg_create_logical_replication_slot('cdc', 'test_decoding')")?;
+        // The background writer periodically logs the running transactions.
+        let writer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'background writer'";
+        let writer = leader.value(writer)?.parse()?;
+        signal(writer, Signal::STOP)?;
+        let senders = leader.freeze_walsenders()?;
+        // This WAL has no changes to decode, so only a keepalive reports its position.
+        leader.query("CHECKPOINT")?;
+        let end = leader.value("SELECT pg_current_wal_flush_lsn()")?;
+
+        let conninfo = format!(
+            "host={} port={} user=postgres dbname=postgres options=-cwal_sender_timeout=1h",
+            leader.address.host, leader.address.port
+        );
+        let mut program = leader.program("pg_recvlogical");
+        program.args(["--start", "--no-loop", "-S", "cdc", "-E", &end, "-d", &conninfo, "-f", "-"]);
+        // Periodic feedback would wake the WAL sender too.
+        program.args(["--status-interval=0", "--fsync-interval=0"]);
+        let mut consumer = Running::start(&mut program, &cluster.directory.join("receive.log"))?;
+        let waiting = format!(
+            "SELECT count(*) FROM pg_stat_replication JOIN pg_stat_activity USING (pid)
+             WHERE sent_lsn >= '{end}' AND wait_event ILIKE 'WalSenderWaitForWal'"
+        );
+        leader.wait_value("the WAL to be decoded", &waiting, "1", LONG_ENOUGH)?;
+        ensure!(consumer.0.try_wait()?.is_none(), "the consumer knows a position that no follower has");
+
+        senders.into_iter().try_for_each(|sender| signal(sender, Signal::CONT))?;
+        let status = wait_until("the consumer to reach the position", LONG_ENOUGH, || {
+            consumer.0.try_wait()?.context("pg_recvlogical is still running")
+        })?;
+        ensure!(status.success(), "pg_recvlogical has failed: {status}");
+        signal(writer, Signal::CONT)
+    });
+}
+
 /// pg_recvlogical through the slot "cdc" of whoever leads.
 fn receive(cluster: &Cluster) -> Result<Running> {
     let addresses = cluster.addresses();
