@@ -96,7 +96,9 @@ fn mixed_cluster(name: &str, version: &str) {
                 expect_refused(cluster.wait_healthy(LONG_ENOUGH)?, call, state)?;
             }
         }
-        expect_refused(cluster.wait_healthy(LONG_ENOUGH)?, "set_max_replay_lag('2s')", "22023")?;
+        if version != "0.5.0" {
+            expect_refused(cluster.wait_healthy(LONG_ENOUGH)?, "set_max_replay_lag('2s')", "22023")?;
+        }
         cluster.set_leader(cluster.node(back), back)?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back, "another node leads");
         if is_before_0_4_0(version) {
@@ -132,6 +134,11 @@ fn nodes_of_0_3_0_and_new_ones_run_in_one_cluster() {
 #[test]
 fn nodes_of_0_4_0_and_new_ones_run_in_one_cluster() {
     mixed_cluster(test_name!(), "0.4.0");
+}
+
+#[test]
+fn nodes_of_0_5_0_and_new_ones_run_in_one_cluster() {
+    mixed_cluster(test_name!(), "0.5.0");
 }
 
 /// A leader of 0.4.0 cannot answer a verification. The rewound node says so, and serves readers meanwhile.
@@ -204,8 +211,13 @@ fn one_command_upgrades_a_cluster_of_0_3_0() {
 }
 
 #[test]
-fn one_command_upgrades_a_cluster() {
+fn one_command_upgrades_a_cluster_of_0_4_0() {
     upgrade_with_one_command(test_name!(), "0.4.0");
+}
+
+#[test]
+fn one_command_upgrades_a_cluster_of_0_5_0() {
+    upgrade_with_one_command(test_name!(), "0.5.0");
 }
 
 /// `bihactl` restarts all nodes with one command: first while the SQL objects are still those of the older
