@@ -1,4 +1,4 @@
-//! Tells the linker to keep the section in which pgrx says what the code declares. `scripts/sql-script` makes SQL of it.
+//! Tells the linker to keep the section in which pgrx says what the code declares. `scripts/build/sql-script` makes SQL of it.
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");

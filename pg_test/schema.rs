@@ -1,5 +1,5 @@
 //! Prints the SQL script that the code declares. pgrx puts what the code declares into a section of the library, which
-//! `scripts/sql-script` passes to this program.
+//! `scripts/build/sql-script` passes to this program.
 
 use std::io::{Read, stdin, stdout};
 

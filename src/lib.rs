@@ -104,6 +104,6 @@ extension_sql_file!("../sql/checks.sql", name = "checks", requires = ["callbacks
 extension_sql_file!("../sql/parameters.sql", name = "parameters", requires = ["checks"]);
 extension_sql_file!("../sql/grants.sql", name = "grants", finalize);
 
-#[cfg(any(test, feature = "pg_test"))]
+#[cfg(feature = "pg_test")]
 #[path = "../pg_test/mod.rs"]
 pub mod pg_test;

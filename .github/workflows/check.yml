@@ -26,4 +26,4 @@ jobs:
       - run: git config --global --add safe.directory "$PWD" && rustup component add clippy rustfmt
       - run: .ci/run
       - if: github.event_name == 'schedule'
-        run: make check-extended deny
+        run: make check-full RESUME=1 && scripts/build/deny advisories

@@ -29,10 +29,10 @@ RUN groupadd --gid 999 postgres \
 # Building on top of the server guarantees that biha is compiled for its version of PostgreSQL and of the C library.
 FROM server AS build
 WORKDIR /biha
-COPY scripts/deps scripts/pg-config scripts/
+COPY scripts/build/deps scripts/build/packages.sh scripts/build/pg-config scripts/build/
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ca-certificates libc6-dev make \
- && scripts/deps
+ && scripts/build/deps
 COPY --from=toolchain /usr/local/rustup /usr/local/rustup
 COPY --from=toolchain /usr/local/cargo /usr/local/cargo
 ENV RUSTUP_HOME=/usr/local/rustup CARGO_HOME=/usr/local/cargo PATH=/usr/local/cargo/bin:$PATH
@@ -42,7 +42,7 @@ ARG PROFILE=release
 # another checkout, so the sources are touched.
 RUN --mount=type=cache,id=biha-crates,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,id=biha-target,target=/cache,sharing=locked \
-    export CARGO_TARGET_DIR="/cache/$(uname -m)-$("$(scripts/pg-config)" --version | cksum | cut -d' ' -f1)" \
+    export CARGO_TARGET_DIR="/cache/$(uname -m)-$("$(scripts/build/pg-config)" --version | cksum | cut -d' ' -f1)" \
  && find . -type f -exec touch {} + \
  && DPKG_DEB_COMPRESSOR_TYPE=gzip make deb PROFILE="$PROFILE" \
  && mkdir /package \

@@ -1,4 +1,4 @@
-# scripts/rpm gives the macros that are not defined here.
+# scripts/package/rpm gives the macros that are not defined here.
 # The files are built already, so there is nothing to debug here, and no sources.
 %global debug_package %{nil}
 %global _build_id_links none

@@ -15,11 +15,12 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::client::Address;
 use crate::cpu_share::CpuShare;
 use crate::disk::{self, Disk};
+use crate::need::{Need, expect_declared, require};
 use crate::network::{CLIENT, Namespaces, Network, address};
 use crate::node::Node;
 use crate::process::{adopt_orphans, kill_all};
 use crate::release::{self, Release};
-use crate::run::{Runner, base_directory, copy_program, find_bihactl, make_directory, pg_bindir};
+use crate::run::{Runner, base_directory, find_bihactl, is_isolated, make_directory, pg_bindir};
 use crate::settle::Settling;
 use crate::wait::{LONG_ENOUGH, poll_servers};
 use crate::wallclock::{self, WallClock};
@@ -81,6 +82,8 @@ pub struct Builder {
     pub cpu_shares: bool,
     /// Are the nodes' inodes kept in different disk blocks? See [`disk::spread_subdirectories`].
     pub separate_inodes: bool,
+    /// The first of the ports on loopback, if the caller has reserved them.
+    pub(crate) first_port: Option<u16>,
 }
 
 impl Builder {
@@ -102,8 +105,11 @@ impl Builder {
         self
     }
 
-    /// What connects the nodes. By default namespaces, if the harness can make them.
+    /// What connects the nodes. By default these are namespaces where they work, but the scenario may not depend on them.
     pub fn network(mut self, network: Network) -> Self {
+        if network == Network::Namespaces {
+            require(Need::Network);
+        }
         self.network = network;
         self
     }
@@ -169,8 +175,9 @@ impl Builder {
     }
 
     /// Gives each node a disk of its own.
-    pub fn disks(mut self, disks: bool) -> Self {
-        self.disks = disks;
+    pub fn disks(mut self) -> Self {
+        require(Need::Disk);
+        self.disks = true;
         self
     }
 
@@ -206,8 +213,8 @@ impl Builder {
         let sockets = directory.join("sockets");
         make_directory(&sockets)?;
         let bihactl = match (self.replication, &self.release) {
-            (Replication::Biha, None) => copy_program(&find_bihactl()?, &directory.join("bin"))?,
-            (Replication::Biha, Some(release)) => copy_program(&release.bihactl(), &directory.join("bin"))?,
+            (Replication::Biha, None) => find_bihactl()?,
+            (Replication::Biha, Some(release)) => release.bihactl(),
             (Replication::Plain, _) => PathBuf::new(),
         };
         let clock_library = match self.clocks {
@@ -218,7 +225,8 @@ impl Builder {
             Network::Loopback => None,
             Network::Namespaces => Some(Namespaces::create()?),
         };
-        let port_block = if namespaces.is_some() { None } else { Some(PortBlock::reserve()?) };
+        let is_reserved = namespaces.is_some() || self.first_port.is_some();
+        let port_block = if is_reserved { None } else { Some(PortBlock::reserve()?) };
         let bindir = pg_bindir()?;
         let (nodes, last_id) = (Vec::new(), 0);
         Ok(Cluster {
@@ -258,7 +266,7 @@ pub struct Cluster {
     pub builder: Builder,
     /// The directory that has all files of the cluster.
     pub directory: PathBuf,
-    /// A copy of bihactl that the servers' user can run.
+    /// The bihactl that the cluster's commands use.
     pub bihactl: PathBuf,
     bindir: PathBuf,
     namespaces: Option<Namespaces>,
@@ -297,6 +305,7 @@ impl Cluster {
             clocks: false,
             cpu_shares: false,
             separate_inodes: false,
+            first_port: None,
         }
     }
 
@@ -310,10 +319,9 @@ impl Cluster {
     pub fn next_node(&mut self) -> Result<Node> {
         self.last_id += 1;
         let id = self.last_id;
-        let first_port = self.port_block.as_ref().map_or(FIRST_PORT, |block| block.first);
         let offset = PORTS_OF_NODE * u16::try_from(id)?;
-        ensure!(offset < PORTS_OF_CLUSTER || self.port_block.is_none(), "no port is left for node {id}");
-        let port = first_port + offset;
+        ensure!(offset < PORTS_OF_CLUSTER || self.namespaces.is_some(), "no port is left for node {id}");
+        let port = self.first_port() + offset;
         let (host, mut runner) = match &mut self.namespaces {
             None => ("127.0.0.1".to_string(), Runner::default()),
             Some(namespaces) => {
@@ -321,12 +329,15 @@ impl Cluster {
                 (address(id), namespaces.runner(id))
             }
         };
-        if let Some(release) = &self.builder.release {
-            runner.covers = release.covers()?;
-        }
+        let bindir = match &self.builder.release {
+            Some(release) => release.copy_postgresql(&self.own_postgresql(id))?,
+            None => self.bindir.clone(),
+        };
+        // Without --bindir, bihactl takes the first PostgreSQL on the path, which must not be the machine's own.
+        runner.environment.push(("PATH".into(), format!("{}:{}", bindir.display(), env::var("PATH")?)));
         if let Some(library) = &self.clock_library {
             let clock = WallClock::create(self.directory.join(format!("clock{id}")))?;
-            runner.environment = clock.environment(library);
+            runner.environment.extend(clock.environment(library));
             self.clocks.insert(id, clock);
         }
         if self.builder.cpu_shares {
@@ -342,9 +353,19 @@ impl Cluster {
             data: self.data_directory(id),
             log: self.directory.join(format!("n{id}.log")),
             runner,
-            bindir: self.bindir.clone(),
+            bindir,
             last_postmaster: Arc::default(),
         })
+    }
+
+    /// The first port of the cluster's block.
+    pub(crate) fn first_port(&self) -> u16 {
+        self.port_block.as_ref().map(|block| block.first).or(self.builder.first_port).unwrap_or(FIRST_PORT)
+    }
+
+    /// A node's copy of PostgreSQL in a cluster that begins with an older release.
+    fn own_postgresql(&self, id: u32) -> PathBuf {
+        self.directory.join(format!("pg{id}"))
     }
 
     /// Where a node's data directory is.
@@ -404,19 +425,15 @@ impl Cluster {
     }
 
     /// Installs this release for a running node that has an older one; it is used from the next start.
-    pub fn install_this_release(&mut self, id: u32) -> Result<()> {
-        let node = self.nodes.iter_mut().find(|node| node.id == id).context("no such node")?;
-        let postmaster = node.postmaster().with_context(|| format!("node {id} does not run"))?;
-        release::uncover(postmaster, &mut node.runner)
+    pub fn install_this_release(&self, id: u32) -> Result<()> {
+        release::install_current(&self.own_postgresql(id))
     }
 
     /// Puts the older release back on a node that is stopped.
-    pub fn install_older_release(&mut self, id: u32) -> Result<()> {
+    pub fn install_older_release(&self, id: u32) -> Result<()> {
         let release = self.builder.release.as_ref().context("the cluster has no older release")?;
-        let node = self.nodes.iter_mut().find(|node| node.id == id).context("no such node")?;
-        ensure!(node.postmaster().is_none(), "node {id} runs");
-        node.runner.covers = release.covers()?;
-        Ok(())
+        ensure!(self.node(id).postmaster().is_none(), "node {id} runs");
+        release.install(&self.own_postgresql(id))
     }
 
     /// The node with this number. Panics if there is none, because the scenario itself is wrong then.
@@ -552,17 +569,16 @@ impl Cluster {
         Ok(())
     }
 
-    /// The namespaces; an error where the network is loopback.
+    /// The namespaces. This fails unless the scenario has declared that it needs them.
     pub fn network(&self) -> Result<&Namespaces> {
-        self.namespaces.as_ref().context("links can be cut only in network namespaces, which need root")
+        expect_declared(&Need::Network)?;
+        self.namespaces.as_ref().context("links can be cut only in network namespaces")
     }
 
     /// Adds a host that has no server to the network. Its number must be above those of the nodes.
     pub fn add_host(&mut self, id: u32) -> Result<()> {
-        self.namespaces
-            .as_mut()
-            .context("a further host needs network namespaces, which need root")?
-            .add_node(id)
+        expect_declared(&Need::Network)?;
+        self.namespaces.as_mut().context("a further host needs network namespaces")?.add_node(id)
     }
 
     /// Silently cuts a node off from everyone, clients included.
@@ -609,6 +625,9 @@ impl Drop for Cluster {
         self.servers().for_each(Node::quit);
         if let Err(error) = self.kill_servers() {
             eprintln!("could not end the cluster in {}: {error:#}", self.directory.display());
+        }
+        if !is_isolated() {
+            self.servers().for_each(Node::remove_shared_memory);
         }
         if self.keep {
             for disk in self.disks.values() {

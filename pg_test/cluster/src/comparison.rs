@@ -5,6 +5,7 @@ use anyhow::{Context, Result, ensure};
 use crate::client::Rows;
 use crate::cluster::Cluster;
 use crate::node::Node;
+use crate::release::has_loaded_current;
 use crate::wait::{LONG_ENOUGH, poll_servers};
 
 /// What a node logs when it is rewound, trimmed or re-cloned. Unlike its history, its log outlives a re-clone.
@@ -59,15 +60,15 @@ fn participants(cluster: &Cluster) -> Result<Option<(&Node, Vec<&Node>)>> {
         return Ok(None);
     }
     let leader = in_state("LEADER_").next().context("no node leads")?.0;
-    let is_older = |node: &Node| !node.runner.covers.is_empty();
+    let is_older = |node: &Node| anyhow::Ok(cluster.builder.release.is_some() && !has_loaded_current(node)?);
     let lacks_function = "SELECT to_regproc('biha.verify') IS NULL";
-    if cluster.builder.release.is_some() && (is_older(leader) || leader.biha_value(lacks_function)? == "t") {
+    if cluster.builder.release.is_some() && (is_older(leader)? || leader.biha_value(lacks_function)? == "t") {
         return Ok(None);
     }
     let members = leader.status()?;
     let mut followers = Vec::new();
     for (node, state) in states {
-        if node.id == leader.id || is_older(node) || members.iter().all(|member| member.id != node.id) {
+        if node.id == leader.id || is_older(node)? || members.iter().all(|member| member.id != node.id) {
             continue;
         }
         let state = state?;

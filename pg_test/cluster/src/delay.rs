@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow};
 use nfq::{Message, Queue, Verdict};
 
+use crate::need::{Need, expect_declared};
 use crate::netns::enter_namespace;
 use crate::random::Random;
 use crate::run::run;
@@ -38,12 +39,6 @@ pub struct Delay {
 }
 
 impl Delay {
-    /// Can this kernel hand packets to a process?
-    pub fn possible() -> bool {
-        let handed = Queue::open().and_then(|mut queue| queue.bind(u16::MAX)).is_ok();
-        handed && Command::new("iptables").arg("--version").output().is_ok_and(|told| told.status.success())
-    }
-
     /// Delays each packet by a random time within `limits`, unless it comes from `spared`.
     pub fn start(
         namespace: &str,
@@ -51,6 +46,7 @@ impl Delay {
         limits: RangeInclusive<Duration>,
         seed: u64,
     ) -> Result<Delay> {
+        expect_declared(&Need::PacketQueue)?;
         static STARTED: AtomicU16 = AtomicU16::new(0);
         let number = STARTED.fetch_add(1, Ordering::Relaxed);
         let name = namespace.to_owned();

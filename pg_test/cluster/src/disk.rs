@@ -17,8 +17,9 @@ use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, IFlags, fallocate, ioctl_getflags, ioctl_setflags, statfs, statvfs};
 
+use crate::need::{Need, expect_declared};
 use crate::process::{alive, kill_below};
-use crate::run::{is_root, make_directory, run};
+use crate::run::{make_directory, run};
 use crate::wait::{LONG_ENOUGH, wait_for, wait_until};
 
 /// Size of a disk. Its file is sparse: it takes only as much room as was written.
@@ -59,16 +60,9 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Can the harness make disks on this machine?
-    pub fn possible() -> bool {
-        let works = |program: &str, argument: &str| {
-            Command::new(program).arg(argument).output().is_ok_and(|output| output.status.success())
-        };
-        is_root() && works("losetup", "--find") && works("mkfs.ext4", "-V")
-    }
-
     /// Makes a disk and mounts it at `mount`.
     pub fn create(mount: &Path) -> Result<Disk> {
+        expect_declared(&Need::Disk)?;
         let image = mount.with_extension("image");
         fs::File::create(&image)?.set_len(SIZE)?;
         let mut make = Command::new("mkfs.ext4");
@@ -251,89 +245,4 @@ pub fn remove_stale() -> Result<()> {
         fs::remove_file(&image).ok();
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io::{Read, Write};
-    use std::process::Stdio;
-
-    use super::*;
-
-    fn made(pid: i32, name: &str) -> (PathBuf, Disk) {
-        let directory = std::env::temp_dir().join(format!("{CLUSTER}{pid}-{name}"));
-        fs::create_dir_all(&directory).unwrap();
-        let directory = directory.canonicalize().unwrap();
-        let disk = Disk::create(&directory.join("disk1")).unwrap();
-        (directory, disk)
-    }
-
-    #[test]
-    fn a_disk_is_full_refuses_hangs_and_forgets() {
-        if !Disk::possible() {
-            return;
-        }
-        let (directory, disk) = made(i32::try_from(std::process::id()).unwrap(), "disk");
-        let path = disk.mount.join("file");
-        let mut file = fs::File::create(&path).unwrap();
-        file.write_all(&[1; 4096]).unwrap();
-        file.sync_all().unwrap();
-        disk.fill(0).unwrap();
-        let full = file.write_all(&[2; 1 << 20]);
-        assert_eq!(full.unwrap_err().kind(), std::io::ErrorKind::StorageFull);
-        disk.empty().unwrap();
-        disk.hang().unwrap();
-        let writer = std::thread::scope(|scope| {
-            let writer = scope.spawn(|| fs::write(disk.mount.join("late"), "x"));
-            sleep(Duration::from_millis(200));
-            let hung = !writer.is_finished();
-            disk.thaw();
-            writer.join().unwrap().unwrap();
-            hung
-        });
-        assert!(writer, "a write to a disk that hung came through");
-        file.set_len(4096).unwrap();
-        file.sync_all().unwrap();
-        fs::write(disk.mount.join("unsynced"), [3; 4096]).unwrap();
-        drop(file);
-        disk.lose_power().unwrap();
-        disk.mend().unwrap();
-        let unsynced = fs::read(disk.mount.join("unsynced")).unwrap_or_default();
-        assert!(unsynced.is_empty(), "what was not synced is lost");
-        let mut bytes = Vec::new();
-        fs::File::open(&path).unwrap().read_to_end(&mut bytes).unwrap();
-        assert_eq!(bytes, [1; 4096], "what was synced is there");
-        disk.refuse_writes().unwrap();
-        assert!(fs::write(&path, "x").is_err());
-        // Scenarios that start at the same time copy the mounts into namespaces of their own.
-        let mut namespace = Command::new("unshare");
-        namespace.args(["--mount", "--propagation", "private", "sh", "-c", "echo; exec cat"]);
-        let mut namespace = namespace.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        namespace.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
-        disk.mend().unwrap();
-        fs::write(&path, "x").unwrap();
-        assert!(namespace.wait().unwrap().success());
-        disk.destroy().unwrap();
-        fs::remove_dir_all(&directory).unwrap();
-    }
-
-    #[test]
-    fn a_disk_that_a_killed_run_left_is_removed() {
-        assert_eq!(owner(Path::new("/tmp/biha-test-12-0/disk1")), Some(12));
-        assert_eq!(owner(Path::new("/tmp/other/disk1")), None);
-        if !Disk::possible() {
-            return;
-        }
-        let mut killed = Command::new("true").spawn().unwrap();
-        killed.wait().unwrap();
-        let (directory, disk) = made(i32::try_from(killed.id()).unwrap(), "left");
-        let mut server = Command::new("sleep").arg("600").current_dir(&disk.mount).spawn().unwrap();
-        disk.hang().unwrap();
-        let mount = disk.mount.clone();
-        std::mem::forget(disk);
-        remove_stale().unwrap();
-        assert!(!is_mounted(&mount));
-        assert!(!server.wait().unwrap().success(), "what ran there was ended");
-        fs::remove_dir_all(&directory).unwrap();
-    }
 }

@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::http;
 use crate::network::{CLIENT, address};
 use crate::node::Node;
-use crate::run::{Runner, both_streams, output};
+use crate::run::{Runner, both_streams, is_root, output};
 use crate::tools::Running;
 use crate::wait::{LONG_ENOUGH, wait_until};
 
@@ -33,9 +33,8 @@ pub const VIP_OPTIONS: [&str; 4] = ["--address", "192.0.2.100/24", "--interface"
 
 /// How long a program may take until it leads to a server.
 const START: Duration = Duration::from_secs(20);
-/// What the file for PgBouncer cannot know here: there are no passwords, and root may not run it.
-const PGBOUNCER_HERE: &str =
-    "auth_type = trust\nadmin_users = postgres\nunix_socket_dir =\nuser = postgres\n";
+/// What the file for PgBouncer cannot know here: there are no passwords.
+const PGBOUNCER_HERE: &str = "auth_type = trust\nadmin_users = postgres\nunix_socket_dir =\n";
 
 /// A port of this machine.
 pub fn local(port: u16) -> Address {
@@ -89,7 +88,12 @@ impl Host<'_> {
     /// Runs HAProxy with the file of `bihactl config haproxy OPTIONS`.
     pub fn haproxy(&self, program: &Path, options: &[&str]) -> Result<Running> {
         let file = self.file("haproxy.cfg");
-        fs::write(&file, config(self.cluster, &[&["haproxy"], options].concat())?)?;
+        // HAProxy's package creates its user, but the tests only unpack the program.
+        let (own, other) =
+            ("    user haproxy\n    group haproxy\n", "    user postgres\n    group postgres\n");
+        let text = config(self.cluster, &[&["haproxy"], options].concat())?;
+        ensure!(text.contains(own), "HAProxy would keep root's privileges:\n{text}");
+        fs::write(&file, text.replace(own, if is_root() { other } else { "" }))?;
         let checked = output(Command::new(program).args(["-c", "-f"]).arg(&file))?;
         ensure!(checked.status.success(), "{}", both_streams(&checked));
         Running::start(self.command(program)?.args(["-db", "-f"]).arg(&file), &self.file("haproxy.log"))
@@ -107,7 +111,9 @@ impl Host<'_> {
     pub fn pgbouncer(&self, program: &Path, options: &[&str]) -> Result<Running> {
         let (users, file) = (self.file("users"), self.file("pgbouncer.ini"));
         fs::write(&users, "\"postgres\" \"\"\n")?;
-        let here = format!("{PGBOUNCER_HERE}auth_file = {}\n", users.display());
+        // PgBouncer refuses to run as root.
+        let user = if is_root() { "user = postgres\n" } else { "" };
+        let here = format!("{PGBOUNCER_HERE}{user}auth_file = {}\n", users.display());
         fs::write(&file, config(self.cluster, &[&["pgbouncer"], options].concat())? + &here)?;
         Running::start(self.command(program)?.arg(file), &self.file("pgbouncer.log"))
     }
@@ -186,7 +192,10 @@ pub fn vip_log(cluster: &Cluster, node: &Node) -> PathBuf {
 pub fn vip_command(cluster: &Cluster, node: &Node, arguments: &[&str]) -> Command {
     let capabilities = "-all,+net_admin,+net_raw";
     let mut command = in_namespace(&node.runner);
-    command.args(["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]);
+    command.arg("setpriv");
+    if is_root() {
+        command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]);
+    }
     for set in ["inh-caps", "ambient-caps", "bounding-set"] {
         command.arg(format!("--{set}={capabilities}"));
     }

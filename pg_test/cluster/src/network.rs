@@ -15,24 +15,27 @@ use parking_lot::Mutex;
 
 use crate::delay::Delay;
 use crate::netns::{PREFIX, enter_namespace, ip, nft, remove_stale};
-use crate::run::{Runner, is_root, run};
+use crate::run::{Runner, run};
 
 /// Stands for the clients where links between nodes are cut: their side of the bridge has this number.
 pub const CLIENT: u32 = 0;
 
+/// The variable that is set where network namespaces work.
+pub const HAS_NAMESPACES: &str = "BIHA_NETWORK";
+
 /// What a cluster's nodes are connected by.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Network {
     /// Ports on 127.0.0.1.
     Loopback,
-    /// One network namespace for each node (needs root).
+    /// One network namespace for each node.
     Namespaces,
 }
 
 impl Network {
-    /// Namespaces if the harness can make them, else loopback.
+    /// Namespaces if the runner has found that they work, and otherwise loopback.
     pub fn best() -> Network {
-        if Namespaces::possible() { Network::Namespaces } else { Network::Loopback }
+        if std::env::var_os(HAS_NAMESPACES).is_some() { Network::Namespaces } else { Network::Loopback }
     }
 }
 
@@ -45,11 +48,6 @@ pub struct Namespaces {
 }
 
 impl Namespaces {
-    /// Can the harness make network namespaces on this machine?
-    pub fn possible() -> bool {
-        is_root() && Command::new("ip").args(["netns", "list"]).output().is_ok_and(|o| o.status.success())
-    }
-
     /// Makes the namespace of the clients, with the bridge, and moves the calling thread into it.
     pub fn create() -> Result<Namespaces> {
         static MADE: AtomicU32 = AtomicU32::new(0);
@@ -250,34 +248,4 @@ pub fn address(node: u32) -> String {
 
 fn port(node: u32) -> String {
     format!("port{node}")
-}
-
-#[cfg(test)]
-mod tests {
-    use std::net::{TcpListener, TcpStream};
-    use std::time::Duration;
-
-    use super::*;
-
-    /// A connection from the client's side to a listener in node 1's namespace; cut and healed.
-    #[test]
-    fn a_cut_is_silent_and_heals() {
-        if !Namespaces::possible() {
-            return;
-        }
-        let test = || -> Result<()> {
-            let mut network = Namespaces::create()?;
-            network.add_node(1)?;
-            let listener = network.inside(1, || Ok(TcpListener::bind((address(1), 7000))?))?;
-            let target = listener.local_addr()?;
-            let dial = || TcpStream::connect_timeout(&target, Duration::from_millis(200));
-            dial().context("before the cut")?;
-            network.cut(1, CLIENT)?;
-            assert_eq!(dial().unwrap_err().kind(), std::io::ErrorKind::TimedOut, "silent, not refused");
-            network.heal()?;
-            dial().context("after the cut")?;
-            Ok(())
-        };
-        std::thread::scope(|scope| scope.spawn(test).join().unwrap()).unwrap();
-    }
 }

@@ -213,6 +213,15 @@ impl Node {
         process::wait_reaped(postmaster, Duration::from_secs(2)).ok();
     }
 
+    /// Removes the System V segment that a killed server has left. The seventh line of its lock file has the key and the ID.
+    pub fn remove_shared_memory(&self) {
+        let lock_file = fs::read_to_string(self.data.join("postmaster.pid")).unwrap_or_default();
+        if let Some(id) = lock_file.lines().nth(6).and_then(|line| line.split_whitespace().nth(1)) {
+            // The segment is gone if the server was started again, or if the lock file is a copy.
+            run(Command::new("ipcrm").args(["-m", id])).ok();
+        }
+    }
+
     /// kill -9 of all processes of the node. Unlike after a power loss, what they have written stays in the page
     /// cache.
     pub fn kill_all(&self) -> Result<()> {

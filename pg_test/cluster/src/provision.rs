@@ -1,28 +1,34 @@
 //! Making nodes: with bihactl, as an operator would; or without biha, to compare with.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 
 use crate::cluster::{Builder, Cluster, Replication};
+use crate::need;
+use crate::network::Network;
 use crate::node::Node;
-use crate::run::run;
+use crate::run::{is_isolated, run};
 use crate::wait::{LONG_ENOUGH, wait_until};
 
 impl Builder {
     /// [`Builder::start`] that makes the nodes with bihactl in any case.
     pub fn start_anew(self) -> Result<Cluster> {
-        let mut cluster = self.prepare()?;
-        for _ in 1..=cluster.builder.nodes {
-            cluster.add_node()?;
-        }
-        cluster.complete()
+        self.prepare()?.create_nodes()
     }
 }
 
 impl Cluster {
+    /// Makes all nodes of a prepared cluster with bihactl, and completes the cluster.
+    pub(crate) fn create_nodes(mut self) -> Result<Cluster> {
+        for _ in 1..=self.builder.nodes {
+            self.add_node()?;
+        }
+        self.complete()
+    }
+
     /// What a builder asks for besides the nodes with data.
     pub(crate) fn complete(mut self) -> Result<Cluster> {
         if let Some(mode) = self.builder.referee {
@@ -116,7 +122,7 @@ pub fn add_referee(cluster: &Cluster, node: &Node, mode: &str) -> Result<()> {
         lines.push_str(&format!("{name} = '{value}'\n"));
     }
     node.append("postgresql.conf", &lines)?;
-    node.prepend("pg_hba.conf", CLIENTS)?;
+    node.prepend("pg_hba.conf", &client_rules(cluster))?;
     node.start()?;
     wait_voter(cluster, node)
 }
@@ -172,7 +178,7 @@ pub fn configure(cluster: &Cluster, node: &Node) -> Result<()> {
         &format!("\n# of the cluster tests\n{common}shared_buffers = '64MB'\n{last}"),
     )?;
     // These lines come first, because initdb's own lines demand a password.
-    node.prepend("pg_hba.conf", CLIENTS)
+    node.prepend("pg_hba.conf", &client_rules(cluster))
 }
 
 /// Lines of postgresql.conf with a test's own settings.
@@ -195,15 +201,27 @@ impl Settings {
     }
 }
 
+/// The addresses of the tests' clients, for pg_hba.conf. On loopback, "samenet" would admit the machine's neighbors.
+pub fn client_addresses(cluster: &Cluster) -> &'static str {
+    match cluster.builder.network {
+        Network::Loopback => "127.0.0.0/8",
+        Network::Namespaces => "samenet",
+    }
+}
+
 /// Lines of pg_hba.conf for the clients of the tests.
-const CLIENTS: &str = "host all postgres 127.0.0.1/32 trust\n\
-                       host all postgres samenet trust\n\
-                       host replication postgres samenet trust\n";
+fn client_rules(cluster: &Cluster) -> String {
+    let addresses = client_addresses(cluster);
+    format!("host all postgres {addresses} trust\nhost replication postgres {addresses} trust\n")
+}
 
 /// What every server of the tests needs, with data or not.
 fn common_settings(cluster: &Cluster) -> String {
+    // A killed server leaves its segments behind, and the /dev/shm of a container has only 64 MB.
+    let is_shared = env::var_os(need::DECLARED).is_some() && !is_isolated();
+    let segments = if is_shared { "dynamic_shared_memory_type = mmap\n" } else { "" };
     format!(
-        "log_line_prefix = '%m [%p] %b %e '\n\
+        "{segments}log_line_prefix = '%m [%p] %b %e '\n\
          log_min_error_statement = panic\n\
          unix_socket_directories = '{}'\n",
         cluster.directory.join("sockets").display()

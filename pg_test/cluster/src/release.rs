@@ -1,18 +1,20 @@
 //! An older release of biha, for clusters that are upgraded while they run.
 //!
-//! All nodes of a cluster share one installation of PostgreSQL. A node with the older release has a mount namespace of its
-//! own, in which that release's files cover the installed ones. To install the new release there, they are
-//! uncovered.
+//! Each node of such a cluster has its own copy of PostgreSQL, whose library and control file are links to the files of one release.
 
-use std::env;
-use std::os::unix::fs::MetadataExt;
+use std::fs;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
-use crate::run::{Runner, run};
-use crate::skip::not_run;
+use crate::need::{Need, require};
+use crate::node::Node;
+use crate::run::{pg_bindir, private_directory, run};
+
+/// The files that differ between releases, each with its directory in a copy of `scripts/test/private-postgresql`.
+const FILES: [(&str, &str); 2] = [("libraries", "biha.so"), ("extensions", "biha.control")];
 
 /// Where the files of a release are.
 #[derive(Clone, Debug)]
@@ -21,14 +23,15 @@ pub struct Release {
 }
 
 impl Release {
-    /// This version, as `scripts/build-release` leaves it in a directory of `$BIHA_RELEASES`. Without it the scenario is not run.
-    pub fn find(scenario: &str, version: &str) -> Option<Release> {
-        let directory = env::var_os("BIHA_RELEASES").map(|releases| Path::new(&releases).join(version));
-        let directory = directory.filter(|directory| directory.join("built").is_file());
-        if directory.is_none() {
-            not_run(scenario, &format!("release {version} (make releases)"));
-        }
-        directory.map(|directory| Release { directory })
+    /// Declares that the scenario needs this version.
+    pub fn require(version: &str) -> Release {
+        require(Need::Release(version.into()));
+        Release { directory: Release::directory(version) }
+    }
+
+    /// Where the runner puts the build of this version.
+    pub fn directory(version: &str) -> PathBuf {
+        private_directory().join("releases").join(version)
     }
 
     /// The release's bihactl.
@@ -36,52 +39,44 @@ impl Release {
         self.directory.join("bihactl")
     }
 
-    /// Its files, each with the installed file that it covers.
-    pub fn covers(&self) -> Result<Vec<(PathBuf, PathBuf)>> {
-        let pairs = vec![
-            (self.directory.join("biha.so"), installed("--pkglibdir")?.join("biha.so")),
-            (self.directory.join("biha.control"), installed("--sharedir")?.join("extension/biha.control")),
-        ];
-        for (own, covered) in &pairs {
-            ensure!(
-                own.is_file() && covered.is_file(),
-                "{} or {} is missing",
-                own.display(),
-                covered.display()
-            );
-        }
-        Ok(pairs)
+    /// Makes a copy of PostgreSQL with this release, and returns the directory of its programs.
+    pub fn copy_postgresql(&self, copy: &Path) -> Result<PathBuf> {
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/test/private-postgresql");
+        let pg_config = pg_bindir()?.join("pg_config");
+        run(Command::new(script).arg(copy).arg(self.directory.join("biha.so")).env("PG_CONFIG", pg_config))?;
+        self.install(copy)?;
+        Ok(copy.join("bin").canonicalize()?)
+    }
+
+    /// Installs this release in a node's copy of PostgreSQL.
+    pub fn install(&self, copy: &Path) -> Result<()> {
+        FILES.iter().try_for_each(|(directory, name)| replace(&copy.join(directory), name, &self.directory))
     }
 }
 
-/// Has the server loaded the library that is installed for this release?
-pub fn has_loaded_installed(postmaster: i32) -> Result<bool> {
-    let library = installed("--pkglibdir")?.join("biha.so");
+/// Installs the release under test in a node's copy of PostgreSQL. As with a package, a running server keeps the old library.
+pub fn install_current(copy: &Path) -> Result<()> {
+    FILES.iter().try_for_each(|(directory, name)| replace(&copy.join(directory), name, &current(directory)))
+}
+
+fn current(directory: &str) -> PathBuf {
+    private_directory().join("current").join(directory)
+}
+
+/// Replaces a file of `directory` in one step, by a link to the file of that name in `source`.
+fn replace(directory: &Path, name: &str, source: &Path) -> Result<()> {
+    let new = directory.join(format!("{name}.new"));
+    symlink(source.join(name), &new)?;
+    fs::rename(&new, directory.join(name)).with_context(|| format!("could not install {name}"))
+}
+
+/// Has the node's server loaded the library of the release under test?
+pub fn has_loaded_current(node: &Node) -> Result<bool> {
+    let library = current("libraries").join("biha.so");
     let inode = library.metadata().with_context(|| format!("{} is missing", library.display()))?.ino();
-    let maps = std::fs::read_to_string(format!("/proc/{postmaster}/maps"))?;
+    let postmaster = node.postmaster().context("the server does not run")?;
+    let maps = fs::read_to_string(format!("/proc/{postmaster}/maps"))?;
     // Address, rights, offset, device, inode, path.
     let loaded = maps.lines().find(|line| line.contains("/biha.so")).context("the server has no biha.so")?;
     Ok(loaded.split_whitespace().nth(4) == Some(&inode.to_string()))
-}
-
-/// A directory of the installed PostgreSQL, by `pg_config`'s option.
-fn installed(option: &str) -> Result<PathBuf> {
-    let pg_config = env::var_os("PG_CONFIG").unwrap_or_else(|| "pg_config".into());
-    Ok(run(Command::new(pg_config).arg(option))?.trim().into())
-}
-
-/// Uncovers the installed files for a running server, as a package does that replaces them: what is loaded stays in use.
-pub fn uncover(postmaster: i32, runner: &mut Runner) -> Result<()> {
-    for (_, covered) in runner.covers.drain(..) {
-        uncover_one(postmaster, &covered)
-            .with_context(|| format!("could not uncover {}", covered.display()))?;
-    }
-    Ok(())
-}
-
-fn uncover_one(postmaster: i32, covered: &Path) -> Result<()> {
-    let target = format!("--target={postmaster}");
-    // Without --root a server that runs in a chroot would be left for the system around it.
-    run(Command::new("nsenter").arg(target).args(["--mount", "--root", "umount", "--lazy"]).arg(covered))
-        .map(drop)
 }

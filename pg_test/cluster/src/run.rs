@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::{Arc, OnceLock};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 
 use crate::cpu_share::CpuShare;
+use crate::need::{Need, require};
 
 /// Covers files with others, in pairs up to "--", and runs the rest of its arguments.
 const COVER: &str =
@@ -25,6 +26,11 @@ pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
+/// Does the harness run below `scripts/test/isolated`?
+pub fn is_isolated() -> bool {
+    env::var_os("BIHA_ISOLATED").is_some()
+}
+
 /// How a node's programs are started.
 #[derive(Clone, Debug, Default)]
 pub struct Runner {
@@ -32,7 +38,7 @@ pub struct Runner {
     pub namespace: Option<String>,
     /// Added to the environment.
     pub environment: Vec<(String, String)>,
-    /// Files of another release, each with the installed file that it covers for this node.
+    /// Directories of this node alone, each with the path at which it is mounted for the node's programs.
     pub covers: Vec<(PathBuf, PathBuf)>,
     /// The node's own share of the processors, if it has one.
     pub cpu_share: Option<Arc<CpuShare>>,
@@ -46,12 +52,16 @@ impl Runner {
             words.extend(["nsenter".into(), format!("--net=/run/netns/{namespace}"), "--".into()]);
         }
         if !self.covers.is_empty() {
+            require(Need::Mounts);
             words.extend(covering(&self.covers));
         }
         if is_root() {
             let user = SERVER_USER;
             words.extend(["setpriv".into(), format!("--reuid={user}"), format!("--regid={user}")]);
             words.extend(["--init-groups".into(), "--".into()]);
+        } else if is_isolated() {
+            // With the capabilities of the user namespace, a server could read and write any of the user's files.
+            words.extend(["setpriv", "--inh-caps=-all", "--ambient-caps=-all", "--"].map(Into::into));
         }
         let mut command = match words.split_first() {
             Some((first, rest)) => {
@@ -72,7 +82,7 @@ impl Runner {
     }
 }
 
-/// The words before a command that finds other files in the place of installed ones.
+/// The words before a command that finds other files in the place of the shared ones.
 fn covering(covers: &[(PathBuf, PathBuf)]) -> Vec<String> {
     let mut words: Vec<String> = ["unshare", "--mount", "sh", "-c", COVER, "sh"].map(Into::into).into();
     words.extend(
@@ -133,13 +143,21 @@ pub fn give_to_server_user(path: &Path) -> Result<()> {
         .with_context(|| format!("could not give {} to {SERVER_USER}", path.display()))
 }
 
-/// Where PostgreSQL's programs are: $BIHA_PG_BINDIR, or else what pg_config says ($PG_CONFIG, or the one on the path).
+/// Where the programs of the private PostgreSQL are.
 pub fn pg_bindir() -> Result<PathBuf> {
-    if let Some(dir) = env::var_os("BIHA_PG_BINDIR") {
-        return Ok(dir.into());
-    }
-    let pg_config = env::var_os("PG_CONFIG").unwrap_or_else(|| "pg_config".into());
-    Ok(run(Command::new(pg_config).arg("--bindir"))?.trim().into())
+    Ok(from_with_biha("BIHA_PG_BINDIR")?.canonicalize()?)
+}
+
+/// A path that `scripts/test/with-biha` has put into the environment.
+fn from_with_biha(variable: &str) -> Result<PathBuf> {
+    env::var_os(variable)
+        .map(PathBuf::from)
+        .with_context(|| format!("{variable} is not set: see \"make help\""))
+}
+
+/// The directory with the private copies of PostgreSQL and the other files that the scenarios of one run share.
+pub fn private_directory() -> PathBuf {
+    base_directory().join("private")
 }
 
 /// Major version of that PostgreSQL.
@@ -155,21 +173,9 @@ pub fn major_in(bindir: &Path) -> Result<u32> {
     number.and_then(|number| number.parse().ok()).with_context(|| format!("no version: {version}"))
 }
 
-/// Where bihactl is: $BIHACTL, else beside this program, else on the path.
+/// Where the bihactl under test is. The servers' user can run it.
 pub fn find_bihactl() -> Result<PathBuf> {
-    if let Some(path) = env::var_os("BIHACTL") {
-        return Ok(path.into());
-    }
-    let own = env::current_exe()?;
-    let beside = own.ancestors().skip(1).take(2).map(|dir| dir.join("bihactl"));
-    let path = env::var_os("PATH").unwrap_or_default();
-    let on_path = env::split_paths(&path).map(|dir| dir.join("bihactl"));
-    for candidate in beside.chain(on_path) {
-        if candidate.is_file() {
-            return Ok(candidate);
-        }
-    }
-    bail!("bihactl was not found: build it (make build) or set BIHACTL")
+    from_with_biha("BIHACTL")
 }
 
 /// Copies a program to where the servers' user can run it: a checkout may lie below a directory that this

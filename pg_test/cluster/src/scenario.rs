@@ -5,15 +5,15 @@ use std::fmt::Write as _;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 
 use crate::cluster::{Builder, Cluster};
 use crate::comparison::{expect_same_data, repairs};
 use crate::logs::{self, Expected, expect};
-use crate::network::{Namespaces, Network};
+use crate::need::end_declarations;
+use crate::network::Namespaces;
 use crate::node::Node;
 use crate::oracle::rows_of;
-use crate::skip::not_run;
 use crate::verdict::{LoadRecord, Verdict};
 use crate::wait::LONG_ENOUGH;
 
@@ -42,9 +42,6 @@ pub fn run(
     expected: &[Expected],
     body: impl FnOnce(&mut Cluster, &mut Figures) -> Result<()> + Send,
 ) {
-    if builder.network == Network::Namespaces && !Namespaces::possible() {
-        return not_run(name, "network namespaces, that is, root");
-    }
     // Autovacuum writes WAL and takes locks at unpredictable times. A scenario that needs it sets one of its parameters.
     if !builder.settings.iter().any(|(name, _)| name.starts_with("autovacuum")) {
         builder = builder.setting("autovacuum", "off");
@@ -52,25 +49,26 @@ pub fn run(
     if env::var_os("BIHA_WAL_CONSISTENCY").is_some() {
         builder = builder.setting("wal_consistency_checking", "all");
     }
-    let started = Instant::now();
-    let work = || -> Result<String> {
+    run_without_cluster(name, |figures| {
+        let started = Instant::now();
         let mut cluster = builder.start()?;
-        let made = started.elapsed();
-        let mut figures = Figures::default();
-        let result = body(&mut cluster, &mut figures)
+        figures.time("created in", started.elapsed());
+        body(&mut cluster, figures)
             .and_then(|()| check_logs(&cluster, expected))
-            .and_then(|()| compare_if_repaired(&cluster, expected, &mut figures));
-        match result {
-            Ok(()) => Ok(format!("{} [made in {:.1} s]", figures.0, made.as_secs_f64())),
-            Err(error) => {
+            .and_then(|()| compare_if_repaired(&cluster, expected, figures))
+            .map_err(|error| {
                 cluster.keep_files();
-                bail!("{error:#}\nfigures: {}\n{}", figures.0, cluster.dump())
-            }
-        }
-    };
-    let result = thread::scope(|scope| scope.spawn(work).join());
-    match result {
-        Ok(Ok(figures)) => eprintln!("{name}: {figures} [{:.1} s]", started.elapsed().as_secs_f64()),
+                anyhow!("{error:#}\nfigures: {}\n{}", figures.0, cluster.dump())
+            })
+    });
+}
+
+/// Runs a scenario that has declared its needs, in a separate thread. The last line of its output has its name and its figures.
+pub fn run_without_cluster(name: &str, body: impl FnOnce(&mut Figures) -> Result<()> + Send) {
+    end_declarations();
+    let mut figures = Figures::default();
+    match thread::scope(|scope| scope.spawn(|| body(&mut figures)).join()) {
+        Ok(Ok(())) => eprintln!("{name}: {}", figures.0),
         Ok(Err(error)) => panic!("{name}: {error:#}"),
         Err(panic) => std::panic::resume_unwind(panic),
     }

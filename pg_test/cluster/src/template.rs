@@ -10,11 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use rustix::fs::{FlockOperation, flock, syncfs};
 
 use crate::cluster::{Builder, Cluster, Replication};
-use crate::network::Network;
 use crate::node::{Node, StopMode};
 use crate::provision;
 use crate::run::run;
@@ -34,14 +33,10 @@ const WHOLE: &str = "whole";
 impl Builder {
     /// Makes and starts all nodes, and waits until the cluster has settled. Node 1 leads.
     pub fn start(self) -> Result<Cluster> {
-        match Template::find(&self)? {
-            None => self.start_anew(),
-            Some(template) => {
-                let mut cluster = self.prepare()?;
-                cluster.copy_nodes(&template)?;
-                cluster.complete()
-            }
-        }
+        let mut cluster = self.prepare()?;
+        let Some(template) = Template::find(&cluster)? else { return cluster.create_nodes() };
+        cluster.copy_nodes(&template)?;
+        cluster.complete()
     }
 }
 
@@ -72,10 +67,10 @@ pub struct Template {
 
 impl Template {
     /// The template for such a cluster. Makes it if no other process has. None if the cluster must be made with bihactl.
-    pub fn find(builder: &Builder) -> Result<Option<Template>> {
+    pub fn find(cluster: &Cluster) -> Result<Option<Template>> {
+        let builder = &cluster.builder;
         let Some(templates) = env::var_os("BIHA_TEMPLATES").map(PathBuf::from) else { return Ok(None) };
         let ordinary = builder.replication == Replication::Biha
-            && builder.network == Network::Namespaces
             && builder.release.is_none()
             && builder.nodes > 0
             && builder.initdb.is_none();
@@ -86,23 +81,35 @@ impl Template {
         let mut hasher = DefaultHasher::new();
         let Builder { nodes, sync_standbys, sync_standbys_min, encrypted, small_segments, .. } = builder;
         (nodes, sync_standbys, sync_standbys_min, encrypted, small_segments).hash(&mut hasher);
+        // The nodes know their addresses, so each block of ports on loopback has its own templates.
+        (builder.network, cluster.first_port()).hash(&mut hasher);
         sizes(builder).for_each(|size| size.hash(&mut hasher));
         let name = format!("{:016x}", hasher.finish());
+        fs::create_dir_all(&templates)?;
         let lock = File::create(templates.join(format!("{name}.lock")))?;
         flock(&lock, FlockOperation::LockExclusive)?;
         let template = Template { directory: templates.join(name) };
         if !template.directory.join(WHOLE).exists() {
-            template.make(builder)?;
+            // The template's cluster moves the thread into another network namespace.
+            thread::scope(|scope| scope.spawn(|| template.make(cluster)).join())
+                .map_err(|_| anyhow!("making a template panicked"))??;
         }
         Ok(Some(template))
     }
 
-    fn make(&self, wanted: &Builder) -> Result<()> {
+    fn make(&self, like: &Cluster) -> Result<()> {
+        let wanted = &like.builder;
+        // An attempt that has failed may have left files.
+        if self.directory.exists() {
+            fs::remove_dir_all(&self.directory)?;
+        }
         let mut builder = Cluster::builder()
             .nodes(wanted.nodes)
             .sync_standbys(wanted.sync_standbys)
             .sync_standbys_min(wanted.sync_standbys_min)
             .directory(&self.directory);
+        builder.network = wanted.network;
+        builder.first_port = Some(like.first_port());
         builder.encrypted = wanted.encrypted;
         builder.small_segments = wanted.small_segments;
         builder.settings = sizes(wanted).cloned().collect();

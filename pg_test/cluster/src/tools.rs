@@ -8,21 +8,24 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result};
 use rustix::process::Signal;
 
+use crate::need::{Need, require};
 use crate::process;
-use crate::skip::not_run;
 
-/// Where Debian puts what is not on an ordinary user's path.
-const SYSTEM: &str = "/usr/sbin";
+/// Declares that the scenario needs this program, and returns its path.
+pub fn program(name: &str) -> PathBuf {
+    require(Need::Program(name.into()));
+    find(name).unwrap_or_else(|| name.into())
+}
 
-/// Finds a program. A scenario that lacks its program is not run, and says so; in CI it fails.
-pub fn find(scenario: &str, name: &str) -> Option<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let places = env::split_paths(&path).chain([SYSTEM.into()]);
-    let found = places.map(|place| place.join(name)).find(|program| program.is_file());
-    if found.is_none() {
-        not_run(scenario, &format!("{name} (make deps-tests)"));
-    }
-    found
+/// Looks for a program on the path.
+pub fn find(name: &str) -> Option<PathBuf> {
+    env::split_paths(&env::var_os("PATH")?).map(|place| place.join(name)).find(|program| program.is_file())
+}
+
+/// Declares that the scenario belongs to an external suite, and returns the directory into which `scripts/test/tools` installs it.
+pub fn external(name: &str) -> PathBuf {
+    require(Need::External(name.into()));
+    Path::new(&env::var_os("BIHA_TOOLS").unwrap_or_default()).join(name)
 }
 
 /// A program that runs until it is dropped.

@@ -143,21 +143,3 @@ fn the_core_has_no_clock_no_files_and_no_hash_maps() {
         }
     }
 }
-
-/// A renamed scenario would return to `make check` unnoticed, and a name that is a prefix of another would remove both from it.
-#[test]
-fn each_extended_scenario_names_exactly_one_scenario() {
-    let directory = root().join("pg_test/cluster");
-    let list = fs::read_to_string(directory.join("extended-scenarios")).expect("the list");
-    for line in list.lines().filter(|line| !line.starts_with('#')) {
-        let (file, name) = line.rsplit_once("::").unwrap_or_else(|| panic!("{line} is not FILE::SCENARIO"));
-        let file = file.replace("::", "/");
-        let code = fs::read_to_string(directory.join(format!("tests/scenarios/{file}.rs"))).expect(line);
-        assert!(code.contains(&format!("#[test]\nfn {name}()")), "there is no scenario {line}");
-        assert_eq!(
-            code.matches(&format!("#[test]\nfn {name}")).count(),
-            1,
-            "{line} is a prefix of another scenario"
-        );
-    }
-}

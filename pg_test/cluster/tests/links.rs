@@ -104,9 +104,9 @@ fn book_pages() -> BTreeSet<PathBuf> {
     links(&read(summary)).iter().filter_map(|(_, link)| resolve(summary, link).ok()).collect()
 }
 
-/// The files and directories that scripts/docs copies into the book.
+/// The files and directories that scripts/build/docs copies into the book.
 fn published() -> Vec<PathBuf> {
-    let script = read(Path::new("scripts/docs"));
+    let script = read(Path::new("scripts/build/docs"));
     let list = script.lines().find_map(|line| line.strip_prefix("published=(")?.strip_suffix(')')).unwrap();
     list.split(' ').map(PathBuf::from).collect()
 }
@@ -120,7 +120,7 @@ fn no_link_is_broken() {
             let reason = match resolve(&page, &link) {
                 Err(reason) => reason,
                 Ok(file) if book.contains(&page) && !published.iter().any(|path| file.starts_with(path)) => {
-                    "scripts/docs does not copy the file into the book"
+                    "scripts/build/docs does not copy the file into the book"
                 }
                 Ok(_) => continue,
             };

@@ -10,6 +10,8 @@ use std::process::{Command, Output};
 
 use tempfile::TempDir;
 
+const STAND_IN_SCRIPT: &str = "installed/extensions/biha--0.1.sql";
+
 /// A directory with an installation of its own, where data directories can be made.
 pub struct World {
     pub dir: TempDir,
@@ -20,11 +22,9 @@ pub struct World {
 impl World {
     pub fn new() -> World {
         let dir = tempfile::tempdir().expect("directory");
-        let source = path_from_pg_config(&pg_config(), "--bindir");
         let user = is_root().then(|| (id_of("-u"), id_of("-g")));
         let mut world = World { dir, bindir: PathBuf::new(), user };
-        world.bindir = world.installed(&source);
-        world.install(&source);
+        world.install();
         fs::set_permissions(world.path(""), fs::Permissions::from_mode(0o755)).expect("mode");
         if let Some((uid, gid)) = world.user {
             chown(world.path(""), Some(uid), Some(gid)).expect("owner");
@@ -36,44 +36,25 @@ impl World {
         self.dir.path().join(name)
     }
 
-    /// Where the installation of this world has a file or directory of the machine's installation.
-    fn installed(&self, path: &Path) -> PathBuf {
-        self.path("installed").join(path.strip_prefix("/").expect("an absolute path"))
-    }
-
-    /// Installs PostgreSQL. Its programs look for their files relative to where they are, so they are copied, and the files
-    /// are linked.
-    fn install(&self, source: &Path) {
-        let config = |option: &str| path_from_pg_config(&source.join("pg_config"), option);
-        let here = |path: &Path| self.installed(path);
-        copy_all(source, &self.bindir, |from, to| fs::copy(from, to).map(drop).expect("copied"));
-        fs::copy(env!("CARGO_BIN_EXE_bihactl"), self.path("bihactl")).expect("copied");
-        let link = |from: &Path, to: &Path| symlink(from, to).expect("linked");
-        let (library, share) = (config("--pkglibdir"), config("--sharedir"));
-        copy_all(&library, &here(&library), link);
-        copy_all(&share, &here(&share), link);
-        let extensions = here(&share).join("extension");
-        fs::remove_file(&extensions).expect("the link");
-        copy_all(&share.join("extension"), &extensions, |from, to| {
-            if !from.file_name().expect("a name").to_string_lossy().starts_with("biha") {
-                link(from, to);
-            }
-        });
+    /// Makes a private copy of PostgreSQL with the stand-in extension, and copies bihactl to where the servers' user can run it.
+    fn install(&mut self) {
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/test/private-postgresql");
+        let output = Command::new(script).arg(self.path("installed")).output().expect("the script runs");
+        assert!(output.status.success(), "{}", text(&output));
+        self.bindir = self.path("installed/bin").canonicalize().expect("the copy has programs");
+        // The test runner has its own copy, because it builds earlier releases in the same directory meanwhile.
+        let bihactl = std::env::var_os("BIHACTL").unwrap_or_else(|| env!("CARGO_BIN_EXE_bihactl").into());
+        fs::copy(bihactl, self.path("bihactl")).expect("copied");
         // PostgreSQL only has to be able to load it, so any library will do.
-        let stand_in = here(&library).join("biha.so");
-        let _ = fs::remove_file(&stand_in);
-        symlink(library.join("auth_delay.so"), stand_in).expect("linked");
+        symlink("auth_delay.so", self.path("installed/libraries/biha.so")).expect("linked");
         let control = "default_version = '0.1'\nrelocatable = false\nschema = 'biha'\n";
-        fs::write(extensions.join("biha.control"), control).expect("written");
-        fs::write(extensions.join("biha--0.1.sql"), stand_in::script()).expect("written");
+        fs::write(self.path("installed/extensions/biha.control"), control).expect("written");
+        fs::write(self.path(STAND_IN_SCRIPT), stand_in::script()).expect("written");
     }
 
     /// Makes the extension fail to be created.
     pub fn break_extension(&self) {
-        let share = self.path("installed");
-        let found = Command::new("find").arg(share).args(["-name", "biha--0.1.sql"]).output().expect("find");
-        let path = String::from_utf8(found.stdout).expect("a path");
-        fs::write(path.trim(), "SELECT broken;").expect("written");
+        fs::write(self.path(STAND_IN_SCRIPT), "SELECT broken;").expect("written");
     }
 
     /// Makes pg_ctl a shell script: `cases` of its arguments, and for others the real one, `$real`.
@@ -178,17 +159,6 @@ pub fn text(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
-/// The pg_config of the PostgreSQL to test with: $PG_CONFIG, or the one on the path.
-fn pg_config() -> PathBuf {
-    std::env::var_os("PG_CONFIG").unwrap_or_else(|| "pg_config".into()).into()
-}
-
-fn path_from_pg_config(program: &Path, option: &str) -> PathBuf {
-    let output = Command::new(program).arg(option).output().expect("pg_config runs");
-    assert!(output.status.success(), "pg_config {option}: {}", text(&output));
-    PathBuf::from(String::from_utf8(output.stdout).expect("a path").trim())
-}
-
 fn is_root() -> bool {
     id(&["-u"]) == 0
 }
@@ -200,12 +170,4 @@ fn id_of(option: &str) -> u32 {
 fn id(args: &[&str]) -> u32 {
     let output = Command::new("id").args(args).output().expect("id runs");
     String::from_utf8(output.stdout).expect("text").trim().parse().expect("a number")
-}
-
-fn copy_all(from: &Path, to: &Path, copy: impl Fn(&Path, &Path)) {
-    fs::create_dir_all(to).expect("made");
-    for entry in fs::read_dir(from).expect("read") {
-        let entry = entry.expect("read");
-        copy(&entry.path(), &to.join(entry.file_name()));
-    }
 }

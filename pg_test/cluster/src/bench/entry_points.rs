@@ -66,7 +66,8 @@ fn with_default_timeout(times: usize, wanted: impl Fn(&str) -> bool) -> Result<V
     if !ENTRIES.iter().any(|(entry, _)| FAULTS.iter().any(|(fault, ..)| wanted(&name(entry, fault)))) {
         return Ok(Vec::new());
     }
-    let find = |program| tools::find("the bench", program).with_context(|| format!("{program} is missing"));
+    let find =
+        |program| tools::find(program).with_context(|| format!("run \"scripts/test/tools {program}\""));
     let cluster = with_http().start()?;
     let _haproxy = start_haproxy(&cluster, &find("haproxy")?)?;
     let _pgbouncer = start_pgbouncer(&cluster, &find("pgbouncer")?)?;

@@ -41,7 +41,7 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
     if ![STATEMENTS, BULK, LATENCY, PROMOTION, CONNECTIONS, MEMORY].into_iter().any(&wanted) {
         return Ok(Vec::new());
     }
-    let program = tools::find("the bench", "haproxy").context("haproxy is missing")?;
+    let program = tools::find("haproxy").context("run \"scripts/test/tools haproxy\"")?;
     let cluster = with_http().start()?;
     let _haproxy = start_haproxy(&cluster, &program)?;
     let proxy = Proxy::start(&cluster, cluster.nodes(), &[])?;

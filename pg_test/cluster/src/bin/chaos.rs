@@ -1,4 +1,4 @@
-//! `make soak-chaos`: rounds of random faults for hours, each from a seed of its own, and then a report. It can also
+//! `make soak SOAK=chaos`: rounds of random faults for hours, each from a seed of its own, and then a report. It can also
 //! repeat a single round.
 
 use std::env;

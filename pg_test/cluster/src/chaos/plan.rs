@@ -201,14 +201,6 @@ const WITH_COMMANDS: [FaultKind; 12] = [
 const COMMANDS: [FaultKind; 4] = [Switchover, Settings, Membership, StopFast];
 
 impl FaultKind {
-    /// Can it be injected only if each node has a disk of its own?
-    pub fn needs_disk(self) -> bool {
-        matches!(
-            self,
-            DiskFull | DiskRefuses | DiskHangs | DiskSlow | PowerLoss | PowerLossAll | PowerLossInRepair
-        )
-    }
-
     /// Is it a planned operation under lag?
     pub fn is_planned(self) -> bool {
         PLANNED.contains(&self)

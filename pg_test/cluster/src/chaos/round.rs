@@ -1,6 +1,5 @@
 //! One round: a cluster under load, the faults of a seed one after the other, and the checks.
 
-use std::env;
 use std::fmt;
 use std::time::Instant;
 
@@ -12,7 +11,7 @@ use crate::chaos::check::{self, Criteria, liveness, losses};
 use crate::chaos::fault::{
     InjectedFault, ManualRepair, Remedy, inject, make_anew, remove, repair_stuck_nodes, undo,
 };
-use crate::chaos::plan::{DIVERGING, FaultKind, KINDS, PLANNED, Step, USELESS, insert, plan};
+use crate::chaos::plan::{DIVERGING, FaultKind, PLANNED, Step, USELESS, insert, plan};
 use crate::chaos::record::{RoundRecord, StepRecord};
 use crate::chaos::report::Report;
 use crate::chaos::shape::Shape;
@@ -21,10 +20,9 @@ use crate::chaos::varied;
 use crate::chaos::workload::Workload;
 use crate::cluster::{Builder, Cluster};
 use crate::comparison;
-use crate::delay::Delay;
-use crate::disk::Disk;
 use crate::http;
 use crate::logs::{Expected, expect};
+use crate::need::{Need, require};
 use crate::network::Network;
 use crate::oracle::{Load, Oracle};
 use crate::problems::Output;
@@ -130,10 +128,11 @@ pub fn builder(round: &Round) -> Builder {
         // Planned operations alone run with the timeouts that users have.
         return builder;
     }
+    require(Need::PacketQueue);
     builder
         .heartbeat(HEARTBEAT.0, HEARTBEAT.1)
         .setting("biha.watchdog_timeout", WATCHDOG_TIMEOUT)
-        .disks(Disk::possible())
+        .disks()
         .clocks()
 }
 
@@ -171,13 +170,6 @@ pub fn expected(round: &Round) -> Vec<Expected> {
 /// Runs a round on a cluster that was made with [`builder`]. An error means that the cluster did not heal, or that the
 /// nodes' data differs. Everything else that is wrong is in the report.
 pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
-    let (disks, delay) = (cluster.builder.disks, Delay::possible());
-    let can = |kind: FaultKind| (disks || !kind.needs_disk()) && (delay || kind != FaultKind::Delay);
-    let left_out: Vec<String> =
-        KINDS.iter().filter(|kind| !can(**kind)).map(|kind| format!("{kind:?}")).collect();
-    if round.faults > 0 {
-        liveness::require_all_faults(&left_out, env::var_os("CI").is_some())?;
-    }
     round.shape.configure(cluster)?;
     if round.lossless && round.shape != Shape::Relaxed {
         let leader = cluster.leader()?;
@@ -193,10 +185,10 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
     let workload = Workload::start(cluster, round.seed)?;
     let oracle = Oracle::start(cluster, load)?;
     let mut record = RoundRecord::default();
-    let mut steps = plan(round.seed, round.faults, |kind| can(kind) && round.allows(kind));
+    let mut steps = plan(round.seed, round.faults, |kind| round.allows(kind));
     insert(&mut steps, &PLANNED, round.seed, round.planned);
     insert(&mut steps, &USELESS, round.seed, round.useless);
-    let diverging: Vec<_> = DIVERGING.into_iter().filter(|kind| can(*kind) && round.allows(*kind)).collect();
+    let diverging: Vec<_> = DIVERGING.into_iter().filter(|kind| round.allows(*kind)).collect();
     if !diverging.is_empty() {
         insert(&mut steps, &diverging, round.seed, round.diverging);
     }
@@ -304,7 +296,7 @@ fn run_step(
         after,
         cut_off: faults.iter().filter(|fault| fault.cuts_clients).map(|fault| fault.node).collect(),
         node_removed: members.iter().any(|id| !now.contains(id)),
-        leaderless,
+        leaderless: leaderless.total,
         leader_since,
         manual_repairs: repairs.len(),
         missed: faults.iter().filter(|fault| fault.missed).count(),
@@ -367,6 +359,7 @@ mod tests {
 
     use super::*;
     use crate::chaos::fault::kills_rewind_while_copying;
+    use crate::chaos::plan::KINDS;
     use crate::chaos::plan::Target;
 
     /// Is this a leader's disk that hangs for two seconds longer than the watchdog waits?

@@ -5,6 +5,7 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
@@ -85,6 +86,7 @@ fn a_cluster_that_has_moved_finds_itself() {
 /// A node whose settings name a wrong address is still reached at the old one, so the mistake must not cut it off.
 #[test]
 fn an_address_at_which_nobody_answers_is_not_taken_over() {
+    require(Need::Network);
     let mut expected = failover_lines();
     expected.push(expect("WARNING:  the cluster expects this node at", "what this is about"));
     expected.push(expect("WARNING:  this node's settings give it the address of node", "what this is about"));

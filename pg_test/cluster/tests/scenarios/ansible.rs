@@ -1,15 +1,17 @@
 //! The playbook in examples/ansible creates and configures a cluster, changes nothing in a second run, and rebuilds a lost first
-//! node as a follower. `make test-ansible` runs this.
+//! node as a follower. `make test EXTRA=ansible` runs this.
 
+use std::fs;
 use std::path::Path;
-use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::process::kill_below;
 use biha_cluster_tests::run::{make_directory, run as run_program};
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::tools;
 
 const PLAYBOOK: &str = include_str!("../../../../examples/ansible/cluster.yml");
 const INVENTORY: &str = include_str!("../../../../examples/ansible/inventory.yml");
@@ -26,7 +28,7 @@ biha_durability: node
 "#;
 
 fn run_playbook(cluster: &Cluster, directory: &Path) -> Result<()> {
-    let ansible = env::var("ANSIBLE_PLAYBOOK").context("Ansible: use make test-ansible")?;
+    let ansible = tools::external("ansible").join("bin/ansible-playbook").display().to_string();
     make_directory(directory)?;
     for (name, content) in [("cluster.yml", PLAYBOOK), ("inventory.yml", INVENTORY), ("local.yml", LOCAL)] {
         fs::write(directory.join(name), content)?;
@@ -78,6 +80,7 @@ fn run_playbook(cluster: &Cluster, directory: &Path) -> Result<()> {
 
 #[test]
 fn the_playbook_creates_a_cluster_and_can_be_repeated() {
+    require(Need::External("ansible".into()));
     // The harness's server is not used. Its network namespace keeps the playbook's ports free.
     let builder = Cluster::builder().nodes(1).network(Network::Namespaces);
     run(test_name!(), builder, &[], |cluster, _| {

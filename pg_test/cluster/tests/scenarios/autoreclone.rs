@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::{Expected, expect};
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process::{self, signal};
@@ -19,8 +20,8 @@ use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
 use crate::common::{
-    IN_PLACE, LONG_ENOUGH, expect_stays_down, has_disks, keeps_little_wal, left_behind, left_behind_lines,
-    step_until, wait_process,
+    IN_PLACE, LONG_ENOUGH, expect_stays_down, keeps_little_wal, left_behind, left_behind_lines, step_until,
+    wait_process,
 };
 use crate::foreign_files::{expect_names, tablespace_elsewhere};
 use crate::rewind_interrupted::{Moment, diverge_without_wal, expect_nothing_left, rewind_until, rewinding};
@@ -306,12 +307,10 @@ const BEYOND_THE_PAUSE: Duration = Duration::from_secs(13);
 #[test]
 fn a_copy_that_has_no_room_waits_for_it() {
     let name = test_name!();
-    if !has_disks(name) {
-        return;
-    }
+    require(Need::Disk);
     let full = expect("WARNING:  a disk is not writable: No space left on device", "the full disk");
     let lines: Vec<_> = lines().into_iter().chain([full]).collect();
-    run(name, builder("on").disks(true), &lines, |cluster, _| {
+    run(name, builder("on").disks(), &lines, |cluster, _| {
         let away = left_behind(cluster)?;
         let disk = cluster.disk(away.id)?;
         disk.fill(TOO_LITTLE_ROOM)?;

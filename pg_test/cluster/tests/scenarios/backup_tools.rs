@@ -1,7 +1,6 @@
 //! Barman and pgBackRest back a cluster up as the documentation says, and what they have is restored to the last row after a change of
-//! leader. `make test-backups` runs these.
+//! leader. `make test EXTRA=backups` runs these.
 
-use std::env;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -11,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::{Expected, expect};
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::provision::bihactl;
@@ -18,6 +18,7 @@ use biha_cluster_tests::run::{
     both_streams, give_to_server_user, make_directory, output, run as run_program,
 };
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::tools;
 use biha_cluster_tests::wait::wait_until;
 
 use crate::archive::{Archive, restore};
@@ -135,8 +136,8 @@ fn barman_lines() -> Vec<Expected> {
 
 /// Makes a table `t` with one row, and Barman's first backup. Clients write from then on.
 fn first_backup(cluster: &Cluster) -> Result<(Barman, Oracle)> {
-    let program = env::var_os("BARMAN").context("Barman: use make test-backups")?;
-    let barman = Barman::set_up(program.into(), cluster)?;
+    let program = tools::external("barman").join("bin/barman");
+    let barman = Barman::set_up(program, cluster)?;
     let leader = cluster.leader()?;
     leader.query("CREATE TABLE t AS SELECT 1 AS id")?;
     // Barman archives a WAL file only when the next one has begun, for which it waits.
@@ -152,6 +153,9 @@ fn first_backup(cluster: &Cluster) -> Result<(Barman, Oracle)> {
 /// The forced change leaves timeline numbers out. Barman goes on, and restores to the latest timeline without bihactl.
 #[test]
 fn barman_restores_over_a_site_that_was_given_up() {
+    require(Need::External("barman".into()));
+    require(Need::Program("rsync".into()));
+    require(Need::Program("pgbackrest".into()));
     let mut expected = barman_lines();
     expected.extend([
         expect("WARNING:  commits that only node * had are lost", "the command says so"),
@@ -182,6 +186,9 @@ fn barman_restores_over_a_site_that_was_given_up() {
 
 #[test]
 fn barman_goes_on_with_the_printed_configuration() {
+    require(Need::External("barman".into()));
+    require(Need::Program("rsync".into()));
+    require(Need::Program("pgbackrest".into()));
     run(test_name!(), Cluster::builder(), &barman_lines(), |cluster, figures| {
         let (begun, old) = (Instant::now(), cluster.leader()?);
         let (barman, load) = first_backup(cluster)?;
@@ -213,6 +220,9 @@ fn barman_goes_on_with_the_printed_configuration() {
 /// The nodes share one repository. The leader is killed after the backup, and the next one is backed up, too. Then all nodes are lost.
 #[test]
 fn pgbackrest_brings_a_cluster_back() {
+    require(Need::External("barman".into()));
+    require(Need::Program("rsync".into()));
+    require(Need::Program("pgbackrest".into()));
     let repository = Archive::make().expect("the repository's directory");
     let place = repository.path().display().to_string();
     let mut expected = failover_lines();

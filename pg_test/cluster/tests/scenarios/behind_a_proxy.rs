@@ -40,9 +40,7 @@ http {
 #[test]
 fn the_status_page_comes_back_behind_nginx() {
     let name = test_name!();
-    let (Some(nginx), Some(driver)) = (tools::find(name, "nginx"), tools::find(name, "chromedriver")) else {
-        return;
-    };
+    let (nginx, driver) = (tools::program("nginx"), tools::program("chromedriver"));
     run(name, with_http().nodes(1), &failover_lines(), |cluster, _| {
         let node = cluster.leader()?;
         let file = cluster.directory.join("nginx.conf");

@@ -11,17 +11,19 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::{self, Address};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process;
+use biha_cluster_tests::provision;
 use biha_cluster_tests::run::{both_streams, make_directory, output};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 
 use crate::common::{LONG_ENOUGH, expect_little_lost, failover_lines};
-use crate::in_place_upgrade::commands::{Commands, allow_earlier_release, expect_version, has_later_version};
+use crate::in_place_upgrade::commands::{Commands, allow_earlier_release, expect_version};
 use crate::under_lag;
 use biha_cluster_tests::scenario::judge;
 
@@ -33,7 +35,7 @@ const COPIES: Duration = Duration::from_secs(180);
 const SCRIPT: &str = r#"
 echo $$ >>"$DIRECTORY/runs"
 while [ -e "$DIRECTORY/hold" ]; do sleep 0.05; done
-echo "host all postgres samenet trust" >"$PGDATA/pg_hba.conf"
+echo "host all postgres $CLIENTS trust" >"$PGDATA/pg_hba.conf"
 echo "local all all trust" >>"$PGDATA/pg_hba.conf"
 echo "lock_timeout = 1h" >"$PGDATA/more.conf"
 cat >>"$PGDATA/postgresql.conf" <<END
@@ -62,7 +64,10 @@ fn container(cluster: &Cluster, node: &Node) -> Command {
     let port = |offset: u16| (node.address.port + offset).to_string();
     let mut command = node.runner.command(&cluster.bihactl);
     command.arg("run").args(["-c", "work_mem=5MB", "-k"]).arg(cluster.directory.join("sockets"));
-    command.env("PGDATA", &node.data).env("DIRECTORY", &cluster.directory);
+    command
+        .env("PGDATA", &node.data)
+        .env("DIRECTORY", &cluster.directory)
+        .env("CLIENTS", provision::client_addresses(cluster));
     command.env("BIHA_NODES", nodes.join(" ")).env("BIHA_NODE_ID", node.id.to_string());
     command
         .env("POSTGRES_PASSWORD", "not for everybody")
@@ -379,9 +384,7 @@ fn containers_get_a_durability_level_and_lose_nothing_at_sigterm_under_lag() {
 
 #[test]
 fn containers_outlast_a_major_upgrade() {
-    if !has_later_version(test_name!()) {
-        return;
-    }
+    require(Need::LaterPostgres);
     run(
         test_name!(),
         Cluster::builder().nodes(0).network(Network::Loopback),

@@ -5,13 +5,13 @@ use std::fs::{self, File};
 use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 
 use crate::common::{
-    IN_PLACE, LONG_ENOUGH, failover_lines, fault_lines, has_disks, make_leader, move_tablespace, shell,
-    wait_received,
+    IN_PLACE, LONG_ENOUGH, failover_lines, fault_lines, make_leader, move_tablespace, shell, wait_received,
 };
 
 #[test]
@@ -46,9 +46,7 @@ fn insert_and_switch(node: &Node) -> Result<()> {
 
 #[test]
 fn a_follower_with_a_full_disk_lets_the_leader_drop_the_table() {
-    if !has_disks(test_name!()) {
-        return;
-    }
+    require(Need::Disk);
     let builder = Cluster::builder().nodes(2).sync_standbys(1).setting("allow_in_place_tablespaces", "on");
     run(
         test_name!(),
@@ -94,11 +92,9 @@ fn a_follower_with_a_full_disk_lets_the_leader_drop_the_table() {
 
 #[test]
 fn the_leader_stays_if_all_disks_are_nearly_full() {
-    if !has_disks(test_name!()) {
-        return;
-    }
+    require(Need::Disk);
     const FULL: &str = "WARNING:  a disk is not writable: No space left on device";
-    run(test_name!(), Cluster::builder().disks(true), &[expect(FULL, "the fault")], |cluster, _| {
+    run(test_name!(), Cluster::builder().disks(), &[expect(FULL, "the fault")], |cluster, _| {
         let leader = cluster.settle()?;
         let term = leader.own_status()?.term;
         for node in cluster.others(leader.id).into_iter().chain([leader]) {
@@ -153,15 +149,13 @@ fn a_follower_whose_replay_panics_twice_is_recloned() {
 
 #[test]
 fn a_follower_without_a_free_byte_still_votes() {
-    if !has_disks(test_name!()) {
-        return;
-    }
+    require(Need::Disk);
     let lines = [
         failover_lines(),
         vec![expect("No space left on device", "the fault"), expect("WARNING:  replay waits", "the fault")],
     ]
     .concat();
-    run(test_name!(), Cluster::builder().disks(true), &lines, |cluster, _| {
+    run(test_name!(), Cluster::builder().disks(), &lines, |cluster, _| {
         let old = cluster.settle()?;
         let (next, full) = (cluster.others(old.id)[0], cluster.others(old.id)[1]);
         wait_for("the reserve", LONG_ENOUGH, || {
@@ -185,9 +179,7 @@ fn a_follower_without_a_free_byte_still_votes() {
 
 #[test]
 fn replay_waits_for_free_inodes() {
-    if !has_disks(test_name!()) {
-        return;
-    }
+    require(Need::Disk);
     const WAITS: &str = "has too few free inodes";
     let builder = Cluster::builder().nodes(2).setting("allow_in_place_tablespaces", "on");
     run(test_name!(), builder, &[IN_PLACE, expect(WAITS, "the fault")], |cluster, _| {

@@ -5,6 +5,7 @@ use std::thread;
 use anyhow::{Result, bail, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process::signal;
@@ -36,6 +37,8 @@ fn called(id: &str, event: &str) -> String {
 
 #[test]
 fn functions_are_called_at_each_event() {
+    // The members connect to the address of a node that does not exist.
+    require(Need::Network);
     let mut expected = failover_lines();
     expected.push(expect("biha callbacks*ERROR:  canceling statement due to user request", "one hangs"));
     expected.push(expect("callbacks were not called for TERM_CHANGED", "the one after it has no time left"));

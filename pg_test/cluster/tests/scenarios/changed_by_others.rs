@@ -7,10 +7,10 @@ use anyhow::{Result, bail, ensure};
 use biha_cluster_tests::client::sqlstate;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::{LEADER_GONE, expect};
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::tools;
 use biha_cluster_tests::wait::wait_for;
 
 use crate::common::{LONG_ENOUGH, diverge, failover_lines, make_anew};
@@ -85,9 +85,7 @@ fn a_new_password_is_applied_as_soon_as_the_leaders_file_has_it() {
 #[test]
 fn members_log_in_whatever_others_change() {
     let name = test_name!();
-    if tools::find(name, "openssl").is_none() {
-        return;
-    }
+    require(Need::Program("openssl".into()));
     let expected = [
         expect("ERROR:  *is needed by the biha cluster", "refused"),
         expect("FATAL:  ", "a follower may log in before the leader has put its role right"),

@@ -25,7 +25,7 @@ fn chaos(name: &str, round: Round) -> Result<()> {
     run(name, round::builder(&round), &round::expected(&round), |cluster, figures| {
         let again = || {
             format!(
-                "to play it again: make test-cluster SCENARIO={name} SEED={seed} SHAPE={shape} FAULTS={faults} PLANNED={planned} DIVERGING={diverging}"
+                "to play it again: make test SCENARIO={name} SEED={seed} SHAPE={shape} FAULTS={faults} PLANNED={planned} DIVERGING={diverging}"
             )
         };
         let report = round::run(cluster, &round).with_context(again)?;

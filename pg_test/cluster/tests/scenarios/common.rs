@@ -14,9 +14,8 @@ use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::Oracle;
 use biha_cluster_tests::process::{self, Process};
 use biha_cluster_tests::provision;
-use biha_cluster_tests::run::{both_streams, output, pg_major, run as run_program};
+use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::{Figures, judge};
-use biha_cluster_tests::skip::not_run;
 use biha_cluster_tests::verdict::Verdict;
 use biha_cluster_tests::wait::{judges_times, wait_until};
 
@@ -240,25 +239,6 @@ pub fn left_behind(cluster: &Cluster) -> Result<&Node> {
         Ok(())
     })?;
     Ok(away)
-}
-
-/// Can nodes have disks of their own on this machine? If not, this prints that the scenario is not run.
-pub fn has_disks(name: &str) -> bool {
-    let possible = Disk::possible();
-    if !possible {
-        not_run(name, "loop devices, that is, root");
-    }
-    possible
-}
-
-/// Is PostgreSQL of this major version, or a later one? `scripts/version-scenarios` finds the calls in the bodies of tests, so
-/// that `make check` runs those on the newest version.
-pub fn has_version(name: &str, least: u32) -> bool {
-    let version = pg_major().expect("PostgreSQL is installed");
-    if version < least {
-        eprintln!("{name}: NOT APPLICABLE, it needs PostgreSQL {least}, and this is {version}");
-    }
-    version >= least
 }
 
 /// Lets a process run in small steps until the moment has come, and leaves it stopped (SIGSTOP).

@@ -22,6 +22,7 @@ const COMMANDS: [&[&str]; 8] = [
         "verify",
         "verify-wal",
         "repair --scan --yes",
+        "upgrade --finish",
     ],
     &["config client --driver jdbc", "config barman", "reload", "service-mode on", "service-mode off"],
     &[

@@ -5,6 +5,7 @@ use std::net::TcpListener;
 
 use anyhow::ensure;
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::run;
@@ -13,6 +14,7 @@ use crate::common::{LONG_ENOUGH, failover_lines};
 
 #[test]
 fn a_copy_with_an_address_of_its_own_is_refused_and_can_be_cloned() {
+    require(Need::Network);
     run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
         let mut copy = cluster.next_node()?;
         let leader = cluster.leader()?;

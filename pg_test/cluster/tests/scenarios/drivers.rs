@@ -1,5 +1,5 @@
 //! Each driver of docs/drivers.md, with the text that `bihactl config client` prints, writes again after every kind of change of
-//! leader and loses no acknowledged row. `make test-drivers` runs this, with the programs in pg_test/drivers.
+//! leader and loses no acknowledged row. `make test EXTRA=drivers` runs this, with the programs in pg_test/drivers.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -11,10 +11,11 @@ use biha_cluster_tests::client::{query, single};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http::with_http;
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::{Figures, run};
-use biha_cluster_tests::tools::Running;
+use biha_cluster_tests::tools::{self, Running};
 use biha_cluster_tests::wait::wait_until;
 
 use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
@@ -64,7 +65,7 @@ impl Application {
         language: Language,
         text: String,
     ) -> Result<Application> {
-        let installed = env::var("BIHA_DRIVERS").context("the drivers: use make test-drivers")?;
+        let installed = tools::external("drivers").display().to_string();
         let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../drivers");
         let source = |name: &str| fs::read_to_string(sources.join(name));
         let write = |name: &str, content: &str| fs::write(directory.join(name), content);
@@ -263,6 +264,7 @@ fn every_driver_writes_again_after_each_fault() {
         ),
         expect("FATAL:  pg_hba.conf rejects connection", "pgx tries a read-only node again without TLS"),
     ]);
+    require(Need::External("drivers".into()));
     run(test_name!(), builder, &expected, |cluster, figures| {
         prepare(cluster)?;
         let applications = build_all(cluster, "default", &[])?;

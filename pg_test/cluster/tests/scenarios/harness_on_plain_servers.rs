@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::LEADER_GONE;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::network::{Namespaces, Network, address};
 use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
-use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::skip::not_run;
+use biha_cluster_tests::scenario::{judge, run, run_without_cluster};
 use biha_cluster_tests::wait::wait_for;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
@@ -55,7 +55,7 @@ fn harness_measures_a_restart_and_a_cut_link() {
 
 #[test]
 fn harness_finds_two_leaders_and_lost_rows() {
-    let builder = Cluster::builder().nodes(2).network(Network::best()).plain();
+    let builder = Cluster::builder().nodes(2).plain();
     run(test_name!(), builder, &failover_lines(), |cluster, figures| {
         let oracle = Oracle::start(cluster, Load { patient: vec![1, 2], ..Load::default() })?;
         let (primary, standby) = (cluster.node(1), cluster.node(2));
@@ -90,11 +90,9 @@ fn harness_finds_two_leaders_and_lost_rows() {
 
 #[test]
 fn harness_delays_and_reorders() {
-    if !Namespaces::possible() {
-        return not_run(test_name!(), "network namespaces, that is, root");
-    }
-    // Making namespaces moves the thread into one, and the next test must not begin there.
-    std::thread::spawn(|| delays_and_reorders().unwrap()).join().unwrap();
+    require(Need::Network);
+    require(Need::PacketQueue);
+    run_without_cluster(test_name!(), |_| delays_and_reorders());
 }
 
 fn delays_and_reorders() -> Result<()> {

@@ -59,7 +59,7 @@ fn a_pause_is_a_gap_and_an_outage_is_not() {
 
 /// For `MINUTES` (60).
 #[test]
-#[ignore = "make soak-timeout"]
+#[ignore = "make soak SOAK=timeout"]
 fn an_hour_of_full_load_causes_no_election() {
     let (period, max_lost) = SINGLE_DATA_CENTER;
     let builder = Cluster::builder().encrypted().heartbeat(period, max_lost).setting("autovacuum", "on");

@@ -6,10 +6,10 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http::{self, with_http};
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::run::output;
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::tools;
 use biha_cluster_tests::wait::{judges_times, wait_until};
 use serde_json::{Value, json};
 
@@ -76,9 +76,7 @@ fn name(node: &Node) -> String {
 
 #[test]
 fn patronis_requests_administer_the_cluster() {
-    if tools::find(test_name!(), "curl").is_none() {
-        return;
-    }
+    require(Need::Program("curl".into()));
     let mut lines = failover_lines();
     lines.extend([
         expect("FATAL:  password authentication failed", "wrong passwords are tried"),

@@ -48,7 +48,7 @@ fn haproxy_configuration(cluster: &Cluster) -> Result<PathBuf> {
 #[test]
 fn haproxy_leads_to_the_leader() {
     let name = test_name!();
-    let Some(haproxy) = tools::find(name, "haproxy") else { return };
+    let haproxy = tools::program("haproxy");
     run(name, with_http(), &failover_lines(), |cluster, figures| {
         let mut command = Command::new(haproxy);
         command.arg("-db").arg("-f").arg(haproxy_configuration(cluster)?);
@@ -92,7 +92,7 @@ fn haproxy_leads_to_the_leader() {
 #[test]
 fn promtool_finds_nothing_to_say() {
     let name = test_name!();
-    let Some(promtool) = tools::find(name, "promtool") else { return };
+    let promtool = tools::program("promtool");
     run_program(Command::new(&promtool).args(["test", "rules"]).arg(example("alerts.test.yml"))).unwrap();
     run_program(Command::new(&promtool).args(["check", "config"]).arg(example("prometheus.yml"))).unwrap();
     let alerts = fs::read_to_string(example("alerts.yml")).unwrap();
@@ -160,9 +160,7 @@ fn promtool_finds_nothing_to_say() {
 #[test]
 fn curl_verifies_the_certificate() {
     let name = test_name!();
-    let (Some(curl), Some(openssl)) = (tools::find(name, "curl"), tools::find(name, "openssl")) else {
-        return;
-    };
+    let (curl, openssl) = (tools::program("curl"), tools::program("openssl"));
     let mut expected = failover_lines();
     expected.push(expect("WARNING:  could not use \"*server.key\" for HTTPS", "what this is about"));
     run(name, with_http().nodes(1), &expected, |cluster, _| {
@@ -234,7 +232,7 @@ fn text(browser: &Browser, selector: &str) -> Result<String> {
 #[test]
 fn the_status_page_follows_a_failover() {
     let name = test_name!();
-    let Some(driver) = tools::find(name, "chromedriver") else { return };
+    let driver = tools::program("chromedriver");
     run(name, with_http(), &failover_lines(), |cluster, figures| {
         let old = cluster.leader()?;
         let watched = cluster.others(old.id)[0];

@@ -9,6 +9,7 @@ use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::{Builder, Cluster};
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
@@ -18,8 +19,7 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 
 use self::commands::{
-    Commands, allow_earlier_release, change_nodes, expect_version, has_later_version, new_bindir,
-    prove_upgraded,
+    Commands, allow_earlier_release, change_nodes, expect_version, new_bindir, prove_upgraded,
 };
 use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader};
 use crate::manual;
@@ -96,9 +96,8 @@ fn the_documented_commands_keep_data_settings_and_backups() {
         ALTER ROLE ALL SET search_path = public, other; SELECT lo_from_bytea(7, 'large'), nextval('counter')";
     const CONTENTS: &str = "SELECT concat(md5(string_agg(body, '' ORDER BY n)), lo_get(7), current_setting('search_path'), current_setting('work_mem'), current_setting('lock_timeout')) FROM far";
     const CONFIG: &str = "SELECT jsonb_agg(c ORDER BY id) FROM biha.config() c";
-    if !has_later_version(test_name!()) {
-        return;
-    }
+    require(Need::LaterPostgres);
+    require(Need::Mounts);
     run(
         test_name!(),
         synchronous().encrypted().setting("archive_mode", "on"),
@@ -178,9 +177,7 @@ fn the_documented_commands_keep_data_settings_and_backups() {
 
 #[test]
 fn a_dry_run_names_the_obstacles() {
-    if !has_later_version(test_name!()) {
-        return;
-    }
+    require(Need::LaterPostgres);
     let builder = Cluster::builder()
         .nodes(1)
         .setting("wal_level", "logical")
@@ -243,9 +240,7 @@ fn hold_back(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn a_held_back_node_joins_later() {
-    if !has_later_version(test_name!()) {
-        return;
-    }
+    require(Need::LaterPostgres);
     run(test_name!(), synchronous(), &fault_lines(), |cluster, _| {
         let oracle = start_clients(cluster)?;
         hold_back(cluster)?;
@@ -279,9 +274,7 @@ fn a_held_back_node_joins_later() {
 
 #[test]
 fn a_held_back_node_returns_only_after_the_others_are_disabled() {
-    if !has_later_version(test_name!()) {
-        return;
-    }
+    require(Need::LaterPostgres);
     run(test_name!(), synchronous(), &fault_lines(), |cluster, _| {
         hold_back(cluster)?;
         let added = Node { bindir: new_bindir(), ..cluster.next_node()? };
@@ -311,11 +304,9 @@ fn a_held_back_node_returns_only_after_the_others_are_disabled() {
 }
 
 #[test]
-#[ignore = "make bench-upgrade runs it"]
+#[ignore = "a benchmark"]
 fn writes_pause_for_pg_upgrade_and_five_seconds() {
-    if !has_later_version(test_name!()) {
-        return;
-    }
+    require(Need::LaterPostgres);
     run(test_name!(), Cluster::builder().sync_standbys(1).encrypted(), &fault_lines(), |cluster, figures| {
         let gigabytes: u64 = env::var("GIGABYTES").map_or(Ok(1), |text| text.parse())?;
         let leader = make_leader(cluster, 1)?;

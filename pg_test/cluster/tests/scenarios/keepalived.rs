@@ -14,7 +14,7 @@ use crate::virtual_ip::Watch;
 #[test]
 fn keepalived_follows_the_leader() {
     let name = test_name!();
-    let Some(keepalived) = tools::find(name, "keepalived") else { return };
+    let keepalived = tools::program("keepalived");
     run(name, with_http(), &failover_lines(), |cluster, figures| {
         let watch = Watch::start(cluster)?;
         let mut services = start_keepalived(cluster, &keepalived)?;

@@ -23,7 +23,7 @@ const WAIT_OF_HAPROXY: Duration = Duration::from_secs(1);
 #[test]
 fn clients_of_haproxy_follow_the_leader() {
     let name = test_name!();
-    let Some(haproxy) = tools::find(name, "haproxy") else { return };
+    let haproxy = tools::program("haproxy");
     run(name, with_http(), &failover_lines(), |cluster, figures| {
         let _haproxy = start_haproxy(cluster, &haproxy)?;
         wait_until("the way to a follower", LONG_ENOUGH, || expect_behind(5001, "t"))?;

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::{Session, sqlstate};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
 use biha_cluster_tests::process::signal;
@@ -19,7 +20,7 @@ use biha_cluster_tests::verdict::Key;
 use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, failover_lines, has_version};
+use crate::common::{LONG_ENOUGH, failover_lines};
 
 const DROPPED: &str = "dropped logical replication slot \"cdc\"";
 
@@ -143,9 +144,7 @@ fn make_logical(cluster: &mut Cluster) -> Result<()> {
 #[test]
 fn a_failover_slot_goes_on_at_the_next_leader() {
     let name = test_name!();
-    if !has_version(name, 17) {
-        return;
-    }
+    require(Need::Postgres(17));
     let builder = Cluster::builder()
         .nodes(1)
         .setting("hot_standby_feedback", "on")

@@ -9,15 +9,14 @@ use anyhow::{Context, Result, bail, ensure};
 use biha_cluster_tests::client::{Session, single, sqlstate};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::{Expected, expect};
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::process;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
-use crate::common::{
-    IN_PLACE, LONG_ENOUGH, failover_lines, has_disks, has_version, slow_tablespace, wait_process,
-};
+use crate::common::{IN_PLACE, LONG_ENOUGH, failover_lines, slow_tablespace, wait_process};
 
 const WAITING: &str = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
 const VISIBLE: &str = "SELECT count(*) FROM t";
@@ -194,9 +193,7 @@ fn lossless_timeouts_fail_no_commit() {
 #[test]
 fn lossless_transaction_timeout_fails_no_commit() {
     let name = test_name!();
-    if !has_version(name, 17) {
-        return;
-    }
+    require(Need::Postgres(17));
     run(name, builder(), &expected(), |cluster, _| {
         let leader = cluster.leader()?;
         leader.query("CREATE TABLE t (n int)")?;
@@ -220,9 +217,7 @@ fn lossless_transaction_timeout_fails_no_commit() {
 #[test]
 fn lossless_change_holds_for_commits_under_way() {
     let name = test_name!();
-    if !has_disks(name) {
-        return;
-    }
+    require(Need::Disk);
     let builder = Cluster::builder().setting("allow_in_place_tablespaces", "on");
     let lines: Vec<_> = expected().into_iter().chain([IN_PLACE]).collect();
     run(name, builder, &lines, |cluster, _| {

@@ -56,6 +56,7 @@ mod force_quorum;
 mod forecast;
 mod foreign_files;
 mod freeze_of_leader;
+mod harness_faults;
 mod harness_on_plain_servers;
 mod heartbeat_gaps;
 mod history_survives_failover;

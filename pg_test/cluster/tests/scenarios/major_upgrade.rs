@@ -1,34 +1,31 @@
 //! The commands of docs/manual-major-upgrade.md for pg_upgrade lead to a cluster with the old cluster's settings.
 
-use std::env;
-use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::Node;
-use biha_cluster_tests::run::{make_directory, pg_bindir, run as run_program};
+use biha_cluster_tests::run::{make_directory, run as run_program};
 use biha_cluster_tests::scenario::{Figures, run};
 use biha_cluster_tests::wait::wait_for;
 
 use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader};
-use crate::in_place_upgrade::commands::allow_earlier_release;
+use crate::in_place_upgrade::commands::{allow_earlier_release, new_bindir};
 use crate::manual;
 
 const PAGE: &str = include_str!("../../../../docs/manual-major-upgrade.md");
 
-/// `make test-major-upgrade` names a later version. Otherwise pg_upgrade stays with the installed version.
-fn upgraded(old: &Node) -> Result<Node> {
-    let bindir = env::var_os("BIHA_NEW_BINDIR").map(PathBuf::from).map_or_else(pg_bindir, Ok)?;
-    Ok(Node { data: old.data.with_extension("new"), bindir, ..old.clone() })
+fn upgraded(old: &Node) -> Node {
+    Node { data: old.data.with_extension("new"), bindir: new_bindir(), ..old.clone() }
 }
 
 fn type_page(cluster: &Cluster, figures: &mut Figures) -> Result<()> {
     let mut stopped = None;
     for (id, command) in manual::commands(PAGE, "## With pg_upgrade") {
-        let (old, new) = (cluster.node(id), upgraded(cluster.node(id))?);
+        let (old, new) = (cluster.node(id), upgraded(cluster.node(id)));
         let command = command
             .replace("OLD", &old.bindir.to_string_lossy())
             .replace("NEW", &new.bindir.to_string_lossy())
@@ -67,6 +64,7 @@ fn type_page(cluster: &Cluster, figures: &mut Figures) -> Result<()> {
 
 #[test]
 fn pg_upgrade_makes_a_cluster_of_the_new_version() {
+    require(Need::LaterPostgres);
     run(
         test_name!(),
         Cluster::builder().network(Network::Namespaces).sync_standbys(1),
@@ -94,7 +92,7 @@ fn pg_upgrade_makes_a_cluster_of_the_new_version() {
             let typed = type_page(cluster, figures);
             for id in 1..=3 {
                 let old = cluster.forget(id)?;
-                cluster.adopt(upgraded(&old)?)?;
+                cluster.adopt(upgraded(&old))?;
             }
             typed?;
             let leader = cluster.settle()?;

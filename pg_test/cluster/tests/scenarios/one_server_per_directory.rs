@@ -6,6 +6,7 @@ use std::process::{Command, Output};
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::{Expected, expect};
+use biha_cluster_tests::need::{Need, expect_declared, require};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::process::signal;
 use biha_cluster_tests::scenario::run;
@@ -16,6 +17,7 @@ use crate::common::{LONG_ENOUGH, failover_lines, wait_process};
 /// Starts a second server on the node's data directory, as another container would: it does not see the first one's
 /// processes, nor its shared memory.
 fn start_second(node: &Node) -> Result<Output> {
+    expect_declared(&Need::Mounts)?;
     let server = node.program("postgres");
     let mut command = Command::new("unshare");
     command
@@ -56,6 +58,7 @@ fn expected() -> Vec<Expected> {
 
 #[test]
 fn a_second_server_is_refused() {
+    require(Need::Mounts);
     run(test_name!(), Cluster::builder().nodes(1), &expected(), |cluster, _| {
         let node = cluster.leader()?;
         expect_refused(node)?;

@@ -8,13 +8,12 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::scenario::{judge, run};
 
-use crate::common::{
-    IN_PLACE, LONG_ENOUGH, expect_lost_within_lease, failover_lines, has_disks, slow_tablespace,
-};
+use crate::common::{IN_PLACE, LONG_ENOUGH, expect_lost_within_lease, failover_lines, slow_tablespace};
 
 /// Breaks the leader's links with `cut`, until another node leads, and restores them.
 pub fn partition(name: &str, cut: impl Fn(&Cluster, u32) -> Result<()> + Sync) {
@@ -89,9 +88,7 @@ fn follower_cut_off_from_leader_does_not_disturb() {
 #[test]
 fn a_leader_that_was_cut_off_while_it_deletes_files_confirms_nothing() {
     let name = test_name!();
-    if !has_disks(name) {
-        return;
-    }
+    require(Need::Disk);
     let builder = Cluster::builder().network(Network::Namespaces).setting("allow_in_place_tablespaces", "on");
     let mut lines = failover_lines();
     lines.push(IN_PLACE);

@@ -1,4 +1,4 @@
-//! The commands of docs/patroni-migration.md, with a real Patroni. `make test-patroni` runs these scenarios.
+//! The commands of docs/patroni-migration.md, with a real Patroni. `make test EXTRA=patroni` runs these scenarios.
 
 mod deployment;
 
@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::{Builder, Cluster, Replication};
 use biha_cluster_tests::entry_points::{HAPROXY, local};
 use biha_cluster_tests::http;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
 use biha_cluster_tests::run::{both_streams, output};
@@ -27,6 +28,9 @@ const STRICT: &str = "synchronous_mode: true, synchronous_mode_strict: true";
 const TYPING: Duration = Duration::from_secs(60);
 
 fn hosts() -> Builder {
+    require(Need::External("patroni".into()));
+    require(Need::Program("etcd".into()));
+    require(Need::Program("haproxy".into()));
     Cluster::builder().network(Network::Namespaces).nodes(0)
 }
 

@@ -78,10 +78,7 @@ fn switch(cluster: &Cluster, written: &AtomicU32) -> Result<()> {
 #[test]
 fn clients_of_pgbouncer_see_no_switchover() {
     let name = test_name!();
-    let (Some(haproxy), Some(pgbouncer)) = (tools::find(name, "haproxy"), tools::find(name, "pgbouncer"))
-    else {
-        return;
-    };
+    let (haproxy, pgbouncer) = (tools::program("haproxy"), tools::program("pgbouncer"));
     run(name, with_http(), &pooler_lines(), |cluster, figures| {
         let leader = cluster.leader()?;
         let _haproxy = start_haproxy(cluster, &haproxy)?;
@@ -189,11 +186,11 @@ fn kill_script(cluster: &Cluster, leader: &Node, script: &str) -> Result<()> {
     let log = Host { cluster, id: CLIENT }.file("pgbouncer.log");
     let resumes = || anyhow::Ok(fs::read_to_string(&log)?.matches(&format!("RESUME '{SHOP}'")).count());
     let before = resumes()?;
-    let timeout = cluster.directory.join("bin/timeout");
+    let timeout = cluster.directory.join("timeout");
     fs::write(&timeout, "#!/bin/sh\nkill -9 $SCRIPT 2>/dev/null\nexec /usr/bin/timeout \"$@\"\n")?;
     fs::set_permissions(&timeout, fs::Permissions::from_mode(0o755))?;
     let line =
-        format!("SCRIPT=$$ PATH={}/bin:$PATH exec {script} handover LEADER_RW", cluster.directory.display());
+        format!("SCRIPT=$$ PATH={}:$PATH exec {script} handover LEADER_RW", cluster.directory.display());
     let status =
         Running::start(&mut shell(leader, &line), &cluster.directory.join("script.log"))?.0.wait()?;
     ensure!(status.code().is_none(), "it was not killed: {status}");
@@ -207,10 +204,7 @@ fn kill_script(cluster: &Cluster, leader: &Node, script: &str) -> Result<()> {
 #[test]
 fn whatever_was_paused_is_resumed() {
     let name = test_name!();
-    let (Some(haproxy), Some(pgbouncer)) = (tools::find(name, "haproxy"), tools::find(name, "pgbouncer"))
-    else {
-        return;
-    };
+    let (haproxy, pgbouncer) = (tools::program("haproxy"), tools::program("pgbouncer"));
     let mut lines = pooler_lines();
     lines.push(expect("biha.event_command failed with exit code 1", "a pooler is unreachable"));
     run(name, with_http(), &lines, |cluster, _| {

@@ -1,4 +1,4 @@
-//! psycopg and asyncpg with their defaults work behind PgBouncer, and see no error at a switchover. `make test-poolers` runs this.
+//! psycopg and asyncpg with their defaults work behind PgBouncer, and see no error at a switchover. `make test EXTRA=poolers` runs this.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,6 +10,7 @@ use biha_cluster_tests::entry_points::{
     Host, PGBOUNCER, expect_behind, pooler_script, set_pooler_script, start_haproxy,
 };
 use biha_cluster_tests::http::with_http;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::network::CLIENT;
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::{Figures, run};
@@ -25,9 +26,9 @@ const CLIENTS: usize = 8;
 /// psycopg prepares a statement when it has run five times.
 const ROWS_UNTIL_PREPARED: usize = 8;
 
-/// A program that scripts/pooler-tools has installed.
-fn tool(path: &str) -> Result<PathBuf> {
-    Ok(Path::new(&env::var_os("BIHA_POOLER_TOOLS").context("use make test-poolers")?).join(path))
+/// A program that `scripts/test/tools` has installed for these scenarios.
+fn tool(path: &str) -> PathBuf {
+    tools::external("poolers").join(path)
 }
 
 /// Runs PgBouncer with the file that bihactl prints for its version.
@@ -48,7 +49,7 @@ struct Clients {
 impl Clients {
     fn start(cluster: &Cluster) -> Result<Clients> {
         cluster.leader()?.query("CREATE TABLE pooled (id bigserial PRIMARY KEY, client text)")?;
-        let mut command = Command::new(tool("python/bin/python")?);
+        let mut command = Command::new(tool("python/bin/python"));
         command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../poolers/clients.py"));
         command.arg(format!("postgresql://postgres@127.0.0.1:{PGBOUNCER}/postgres"));
         let log = cluster.directory.join("clients.log");
@@ -88,7 +89,7 @@ impl Clients {
 fn switch_behind(name: &str, start_balancer: impl FnOnce(&Cluster) -> Result<Running> + Send) {
     run(name, with_http(), &pooler_lines(), |cluster, figures| {
         let _balancer = start_balancer(cluster)?;
-        let _pooler = start_pooler(cluster, &tool("pgbouncer/bin/pgbouncer")?)?;
+        let _pooler = start_pooler(cluster, &tool("pgbouncer/bin/pgbouncer"))?;
         set_pooler_script(cluster, &pooler_script(cluster, &[CLIENT])?)?;
         let mut clients = Clients::start(cluster)?;
         let switchovers = if judges_times() { 100 } else { 4 };
@@ -106,24 +107,24 @@ fn switch_behind(name: &str, start_balancer: impl FnOnce(&Cluster) -> Result<Run
 
 #[test]
 fn default_drivers_see_no_switchover_with_haproxy() {
+    require(Need::External("poolers".into()));
     let name = test_name!();
-    let Some(haproxy) = tools::find(name, "haproxy") else { return };
+    let haproxy = tools::program("haproxy");
     switch_behind(name, |cluster| start_haproxy(cluster, &haproxy));
 }
 
 #[test]
 fn default_drivers_see_no_switchover_with_the_proxy() {
+    require(Need::External("poolers".into()));
     switch_behind(test_name!(), |cluster| Host { cluster, id: CLIENT }.proxy());
 }
 
 /// Debian 12 has 1.18, which gets session pooling.
 #[test]
 fn default_drivers_work_with_the_systems_pgbouncer() {
+    require(Need::External("poolers".into()));
     let name = test_name!();
-    let (Some(haproxy), Some(pgbouncer)) = (tools::find(name, "haproxy"), tools::find(name, "pgbouncer"))
-    else {
-        return;
-    };
+    let (haproxy, pgbouncer) = (tools::program("haproxy"), tools::program("pgbouncer"));
     run(name, with_http().nodes(1), &[], |cluster, figures| {
         let _balancer = start_haproxy(cluster, &haproxy)?;
         let _pooler = start_pooler(cluster, &pgbouncer)?;

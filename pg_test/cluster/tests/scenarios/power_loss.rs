@@ -7,13 +7,11 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
-use biha_cluster_tests::disk::Disk;
 use biha_cluster_tests::logs::{Expected, expect};
-use biha_cluster_tests::network::Namespaces;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::skip::not_run;
 use biha_cluster_tests::wait::wait_until;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
@@ -58,11 +56,8 @@ fn lose_followers(cluster: &Cluster, leader: u32) -> Result<()> {
 #[test]
 fn power_loss_of_followers_after_a_change_of_leader() {
     let name = test_name!();
-    if !Disk::possible() || !Namespaces::possible() {
-        not_run(name, "loop devices, that is, root");
-        return;
-    }
-    run(name, Cluster::builder().sync_standbys(1).disks(true), &expected(), |cluster, figures| {
+    require(Need::Network);
+    run(name, Cluster::builder().sync_standbys(1).disks(), &expected(), |cluster, figures| {
         let oracle = Oracle::start(cluster, Load::default())?;
         let started = Instant::now();
         for _ in 0..TIMES {

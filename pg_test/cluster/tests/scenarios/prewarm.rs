@@ -394,7 +394,7 @@ fn a_load_waits_for_replay_and_ends_without_a_free_worker() {
 
 #[test]
 fn a_target_of_an_older_release_takes_over_cold() {
-    let Some(release) = Release::find(test_name!(), "0.3.0") else { return };
+    let release = Release::require("0.3.0");
     let expected = lines(&[
         expect(
             "invalid configuration parameter name \"biha.",

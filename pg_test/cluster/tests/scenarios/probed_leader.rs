@@ -8,6 +8,7 @@ use biha_cluster_tests::client::{Session, query, single};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::http::{self, with_http};
 use biha_cluster_tests::logs::{Expected, expect};
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::netns::nft;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
@@ -192,6 +193,7 @@ fn a_leader_whose_commits_hang_is_replaced() {
 
 #[test]
 fn a_leader_behind_a_firewall_is_replaced_by_a_node_that_the_others_reach() {
+    require(Need::Network);
     run(test_name!(), builder(), &lines(&[]), |cluster, figures| {
         let close = |node: &Node, packets: &str| {
             let rule = format!("iifname eth0 tcp dport {} {packets} drop", node.address.port);
@@ -276,7 +278,7 @@ const ALARMS: &str = "SELECT code, detail FROM biha.problems() WHERE severity IN
 
 /// With the default timeouts, for `MINUTES` (60).
 #[test]
-#[ignore = "make soak-overload"]
+#[ignore = "make soak SOAK=overload"]
 fn an_hour_of_overload_raises_no_alarm() {
     run(test_name!(), Cluster::builder().sync_standbys(1), &[CONNECTIONS_TAKEN], |cluster, figures| {
         let minutes: u64 = std::env::var("MINUTES").map_or(Ok(60), |text| text.parse())?;

@@ -10,6 +10,7 @@ use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::http::{self, with_http};
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::problems::Output;
@@ -20,8 +21,7 @@ use biha_health::Code;
 use rustix::process::Signal;
 
 use crate::common::{
-    LONG_ENOUGH, diverge, expect_exit, fault_lines, has_disks, make_leader, move_tablespace, shell,
-    wait_process,
+    LONG_ENOUGH, diverge, expect_exit, fault_lines, make_leader, move_tablespace, shell, wait_process,
 };
 use crate::sites::place;
 use crate::verified_repairs::inject;
@@ -351,11 +351,9 @@ fn a_node_that_needs_a_repair() {
 
 #[test]
 fn faults_of_disks() {
-    if !has_disks(test_name!()) {
-        return;
-    }
+    require(Need::Disk);
     let builder = Cluster::builder()
-        .disks(true)
+        .disks()
         .setting("allow_in_place_tablespaces", "on")
         .setting("biha.watchdog_timeout", "3s");
     scenario(test_name!(), builder, |operator, leader, other| {

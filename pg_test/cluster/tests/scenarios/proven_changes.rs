@@ -5,6 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http::{self, with_http};
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
@@ -182,6 +183,8 @@ fn a_restore_has_the_parameters_of_the_time_that_it_reaches() {
 
 #[test]
 fn a_value_that_harms_only_a_leader_is_undone_on_all_nodes() {
+    require(Need::Network);
+    require(Need::PacketQueue);
     run(test_name!(), Cluster::builder().sync_standbys(1), &fault_lines(), |cluster, _| {
         let leader = cluster.settle()?;
         // No reply can arrive within the timeout.

@@ -13,7 +13,7 @@ use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::provision;
 use biha_cluster_tests::release::Release;
-use biha_cluster_tests::run::{both_streams, copy_program, find_bihactl, output, run as run_program};
+use biha_cluster_tests::run::{both_streams, find_bihactl, output, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::verdict::{LoadRecord, Verdict};
 
@@ -468,9 +468,9 @@ fn a_referee_and_a_data_node_are_not_mistaken_for_each_other() {
 #[test]
 fn a_leader_of_the_first_release_takes_no_referee() {
     let name = test_name!();
-    let Some(release) = Release::find(name, "0.1.0") else { return };
+    let release = Release::require("0.1.0");
     run(name, Cluster::builder().nodes(2).release(release), &failover_lines(), |cluster, _| {
-        cluster.bihactl = copy_program(&find_bihactl()?, &cluster.directory.join("new"))?;
+        cluster.bihactl = find_bihactl()?;
         let node = cluster.next_node()?;
         let refused = output(provision::add_command(cluster, &node).args(["--mode", "referee"]))?;
         let text = both_streams(&refused);

@@ -11,6 +11,7 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::disk::Disk;
 use biha_cluster_tests::http;
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
@@ -19,7 +20,7 @@ use biha_cluster_tests::run::{give_to_server_user, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::wait::wait_until;
 
-use crate::common::{LONG_ENOUGH, has_disks, wait_process, wait_received};
+use crate::common::{LONG_ENOUGH, wait_process, wait_received};
 use crate::lost_acknowledged_wal::WAL_LOST;
 use crate::referee::{Kind, follower, wait_receives_all};
 
@@ -231,9 +232,7 @@ fn a_referee_with_an_unfinished_segment_keeps_its_position_and_resumes() {
 
 #[test]
 fn a_referee_logs_a_full_disk_and_frees_space() {
-    if !has_disks(test_name!()) {
-        return;
-    }
+    require(Need::Disk);
     let mut lines = Kind::WithWal.lines();
     lines.push(expect("No space left on device", "the disk is filled"));
     run(test_name!(), Kind::WithWal.cluster(), &lines, |cluster, _| {

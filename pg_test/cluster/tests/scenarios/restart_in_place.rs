@@ -14,13 +14,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::{Expected, expect, unexpected};
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process::{self, Process};
 use biha_cluster_tests::run::{copy_program, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::service::{Service, Start};
-use biha_cluster_tests::skip::not_run;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
@@ -63,20 +63,13 @@ fn wait_message(socket: &UnixDatagram, text: &str) -> Result<String> {
     Ok(all)
 }
 
-fn with_systemd(node: &Node) -> Result<bool> {
-    Ok(run_program(node.program("pg_config").arg("--configure"))?.contains("--with-systemd"))
-}
-
 /// systemd takes a service for stopped after STOPPING=1, so a demotion must not send that.
 #[test]
 fn systemd_hears_of_no_stop_in_a_demotion() {
+    require(Need::Systemd);
     let name = test_name!();
     run(name, Cluster::builder(), &failover_lines(), |cluster, _| {
         let (node, other) = follower_and_leader(cluster)?;
-        if !with_systemd(node)? {
-            not_run(name, "a PostgreSQL that is built with systemd");
-            return Ok(());
-        }
         let path = cluster.directory.join("notify");
         let socket = UnixDatagram::bind(&path)?;
         socket.set_nonblocking(true)?;

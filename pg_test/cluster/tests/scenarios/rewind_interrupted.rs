@@ -10,6 +10,7 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::query;
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::{Expected, expect};
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{CHANGES, Node};
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::pause_point::PausePoint;
@@ -17,7 +18,7 @@ use biha_cluster_tests::process::{said, signal};
 use biha_cluster_tests::scenario::{Figures, judge, run};
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, expect_stays_down, failover_lines, has_disks, step_until};
+use crate::common::{LONG_ENOUGH, expect_stays_down, failover_lines, step_until};
 
 /// Rows of a table that all nodes have, and that only the old leader changes. Some 20 MB have to be copied back.
 const ROWS: u32 = 80_000;
@@ -214,15 +215,13 @@ fn the_source_of_a_rewind_is_killed() {
 #[test]
 fn a_rewind_that_has_no_room_is_tried_again() {
     let name = test_name!();
-    if !has_disks(name) {
-        return;
-    }
+    require(Need::Disk);
     let mut lines = failover_lines();
     lines.extend([
         expect("WARNING:  a disk is not writable: No space left on device", "the full disk"),
         expect("could not * No space left on device", "the full disk"),
     ]);
-    run(name, Cluster::builder().disks(true), &lines, |cluster, figures| {
+    run(name, Cluster::builder().disks(), &lines, |cluster, figures| {
         let (old, oracle) = diverge(cluster)?;
         old.kill_all()?;
         cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;

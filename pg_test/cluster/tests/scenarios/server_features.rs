@@ -4,10 +4,11 @@ use anyhow::{Result, ensure};
 use biha_cluster_tests::client::{Session, sqlstate};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::scenario::run;
 
-use crate::common::{LONG_ENOUGH, failover_lines, has_version, make_leader};
+use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
 use crate::sites::bihactl;
 
 fn succeed(cluster: &Cluster, node: &Node, command: &str, options: &[&str]) -> Result<String> {
@@ -32,9 +33,7 @@ fn reserved_connections_leave_no_restart_pending() {
 
 #[test]
 fn transaction_timeout_does_not_end_bihas_sessions() {
-    if !has_version(test_name!(), 17) {
-        return;
-    }
+    require(Need::Postgres(17));
     run(test_name!(), Cluster::builder().nodes(2), &[], |cluster, _| {
         let leader = cluster.settle()?;
         leader.query("CREATE TABLE t AS SELECT generate_series(1, 30000)")?;
@@ -131,9 +130,7 @@ fn a_callback_with_a_latin1_name_is_called_although_its_table_was_locked() {
 
 #[test]
 fn a_reload_cannot_limit_the_wal_that_a_stopping_leader_sends() {
-    if !has_version(test_name!(), 19) {
-        return;
-    }
+    require(Need::Postgres(19));
     run(test_name!(), Cluster::builder().nodes(1), &[], |cluster, _| {
         let leader = cluster.leader()?;
         leader.append("postgresql.conf", "wal_sender_shutdown_timeout = 0\n")?;

@@ -240,7 +240,7 @@ fn in_service_mode_nothing_is_rewound() {
 #[test]
 fn service_mode_needs_this_release_everywhere() {
     let name = test_name!();
-    let Some(release) = Release::find(name, "0.1.0") else { return };
+    let release = Release::require("0.1.0");
     let mut expected = lines();
     expected.push(expect("invalid configuration parameter name \"biha.", "it does not know all settings"));
     run(name, Cluster::builder().release(release), &expected, |cluster, _| {

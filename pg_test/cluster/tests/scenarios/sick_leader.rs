@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::{Expected, expect};
+use biha_cluster_tests::need::{Need, expect_declared, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process;
@@ -19,7 +20,7 @@ use biha_cluster_tests::wait::judges_times;
 use rustix::process::Signal;
 
 use crate::common::{
-    LONG_ENOUGH, expect_little_lost, failover_lines, has_disks, judge_failover, step_until, wait_process,
+    LONG_ENOUGH, expect_little_lost, failover_lines, judge_failover, step_until, wait_process,
 };
 
 /// A small file system in memory. It is unmounted when this is dropped.
@@ -28,6 +29,7 @@ struct Mounted(PathBuf);
 impl Mounted {
     /// Moves the pg_wal of a stopped node to such a file system.
     fn wal_of(node: &Node) -> Result<Mounted> {
+        expect_declared(&Need::Mounts)?;
         let (wal, away) = (node.data.join("pg_wal"), node.data.with_extension("wal"));
         fs::rename(&wal, &away)?;
         fs::create_dir(&wal)?;
@@ -83,13 +85,12 @@ fn with_disks(
     builder: Builder,
     body: impl FnOnce(&mut Cluster, &mut Figures) -> Result<()> + Send,
 ) {
-    if has_disks(name) {
-        run(name, builder.disks(true).sync_standbys(1), &expected(), body);
-    }
+    run(name, builder.disks().sync_standbys(1), &expected(), body);
 }
 
 #[test]
 fn sick_leader_full_wal_disk() {
+    require(Need::Mounts);
     run(test_name!(), builder(), &expected(), |cluster, figures| {
         let sick = cluster.others(cluster.leader()?.id)[0];
         sick.stop(StopMode::Fast)?;

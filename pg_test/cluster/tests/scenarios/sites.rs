@@ -6,16 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
-use biha_cluster_tests::delay::Delay;
 use biha_cluster_tests::logs::expect;
-use biha_cluster_tests::network::Namespaces;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process::{self, signal};
 use biha_cluster_tests::provision::{add_command, write_magic};
 use biha_cluster_tests::run::{both_streams, output, run as run_command};
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::skip::not_run;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 
 use rustix::process::Signal;
@@ -243,10 +241,8 @@ fn break_line(cluster: &Cluster, far: u32) -> Result<()> {
 #[test]
 fn a_break_of_the_line_costs_neither_a_rewind_nor_a_copy() {
     let name = test_name!();
-    if !Namespaces::possible() || !Delay::possible() {
-        not_run(name, "root and a kernel that hands packets to a program");
-        return;
-    }
+    require(Need::Network);
+    require(Need::PacketQueue);
     run(name, Cluster::builder(), &failover_lines(), |cluster, figures| {
         cluster.set_leader(cluster.leader()?, FAR)?;
         cluster.wait_healthy(LONG_ENOUGH)?;

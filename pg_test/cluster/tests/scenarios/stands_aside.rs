@@ -11,12 +11,13 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::Address;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::run::{both_streams, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 
-use crate::common::{LONG_ENOUGH, failover_lines, has_version};
+use crate::common::{LONG_ENOUGH, failover_lines};
 
 /// All files below a directory, with their content.
 fn contents(directory: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
@@ -196,9 +197,7 @@ fn a_restored_copy_of_any_member_is_a_server_of_its_own() {
 #[test]
 fn an_incremental_backup_builds_on_one_of_the_former_leader() {
     let name = test_name!();
-    if !has_version(name, 17) {
-        return;
-    }
+    require(Need::Postgres(17));
     run(name, Cluster::builder().setting("summarize_wal", "on"), &failover_lines(), |cluster, _| {
         let old = cluster.leader()?;
         old.query("CREATE TABLE kept AS SELECT 40 AS n")?;

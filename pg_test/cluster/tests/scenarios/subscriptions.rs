@@ -4,11 +4,12 @@ use anyhow::{Result, ensure};
 use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::provision::plain_primary;
 use biha_cluster_tests::scenario::run;
 
-use crate::common::{LONG_ENOUGH, failover_lines, freeze_other_walsenders, has_version};
+use crate::common::{LONG_ENOUGH, failover_lines, freeze_other_walsenders};
 use crate::sites::{give_up_north, place};
 
 /// Each table has its own subscription of the same name, so that one worker's wait does not hide another worker's confirmation.
@@ -143,9 +144,7 @@ fn subscribed_rows_survive_the_loss_of_the_site() {
 
 #[test]
 fn rows_of_a_parallel_apply_worker_survive_the_loss_of_the_leader() {
-    if !has_version(test_name!(), 16) {
-        return;
-    }
+    require(Need::Postgres(16));
     with_publisher(test_name!(), "node", |cluster, old, publisher| {
         subscribe(old, publisher, "plain", "streaming = parallel")?;
         // The apply worker starts no parallel worker until its next transaction has shown it that the initial copy is complete.

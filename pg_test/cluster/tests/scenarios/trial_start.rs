@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::Node;
-use biha_cluster_tests::run::{both_streams, copy_program, find_bihactl, output};
+use biha_cluster_tests::run::{both_streams, find_bihactl, output};
 use biha_cluster_tests::scenario::run;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
@@ -95,7 +95,7 @@ fn a_server_that_would_stay_down_goes_on_leading() {
 #[test]
 fn a_server_that_would_stay_down_is_not_converted() {
     run(test_name!(), Cluster::builder().nodes(1).plain(), &[], |cluster, _| {
-        let bihactl = copy_program(&find_bihactl()?, &cluster.directory)?;
+        let bihactl = find_bihactl()?;
         let node = cluster.node(1);
         let postmaster = node.postmaster();
         let (data, port) = (node.data.display().to_string(), node.address.port.to_string());

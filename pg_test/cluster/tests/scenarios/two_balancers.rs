@@ -274,8 +274,7 @@ fn scenario(name: &str, order: Order) {
         (Program::Pgbouncer, "pgbouncer"),
         (Program::Keepalived, "keepalived"),
     ];
-    let paths = programs.into_iter().map(|(program, file)| Some((program, tools::find(name, file)?)));
-    let Some(paths) = paths.collect::<Option<BTreeMap<_, _>>>() else { return };
+    let paths: BTreeMap<_, _> = programs.map(|(program, file)| (program, tools::program(file))).into();
     run(name, with_http(), &pooler_lines(), |cluster, figures| {
         BALANCERS.iter().try_for_each(|id| cluster.add_host(*id))?;
         lose_each_part(Setup { cluster, order, paths: &paths, running: BTreeMap::new() }, figures)

@@ -8,16 +8,12 @@ use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::proxy::Proxy;
-use biha_cluster_tests::release::{Release, has_loaded_installed};
-use biha_cluster_tests::run::{copy_program, find_bihactl, run as run_program};
+use biha_cluster_tests::release::{Release, has_loaded_current};
+use biha_cluster_tests::run::{find_bihactl, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::wait::wait_for;
 
 use crate::common::{LONG_ENOUGH, diverge, failover_lines, make_leader};
-
-fn has_this_release(node: &Node) -> Result<bool> {
-    has_loaded_installed(node.postmaster().context("the server does not run")?)
-}
 
 /// Does this release lack durability levels, cluster parameters, draining and the other features of 0.4.0?
 fn is_before_0_4_0(version: &str) -> bool {
@@ -33,7 +29,7 @@ fn expect_refused(node: &Node, call: &str, state: &str) -> Result<()> {
 /// Node by node, by an operator who stops and starts servers, with a long time between the steps: each kind of leader has
 /// followers of both releases, and both kinds win an election.
 fn mixed_cluster(name: &str, version: &str) {
-    let Some(release) = Release::find(name, version) else { return };
+    let release = Release::require(version);
     let mut expected = failover_lines();
     expected.push(expect(
         "invalid configuration parameter name \"biha.",
@@ -53,7 +49,7 @@ fn mixed_cluster(name: &str, version: &str) {
     run(name, Cluster::builder().release(release), &expected, |cluster, figures| {
         let ids: Vec<u32> = cluster.nodes().iter().map(|node| node.id).collect();
         let oracle = Oracle::start(cluster, Load { patient: ids, ..Load::default() })?;
-        ensure!(!has_this_release(cluster.leader()?)?, "the cluster does not begin with the older release");
+        ensure!(!has_loaded_current(cluster.leader()?)?, "the cluster does not begin with the older release");
         let first = cluster.leader()?.id;
         for id in cluster.others(first).iter().map(|node| node.id).collect::<Vec<_>>() {
             cluster.install_this_release(id)?;
@@ -71,7 +67,7 @@ fn mixed_cluster(name: &str, version: &str) {
         cluster.set_leader(cluster.node(first), cluster.others(first)[0].id)?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         for node in cluster.nodes() {
-            ensure!(has_this_release(node)?, "node {} does not have the new release", node.id);
+            ensure!(has_loaded_current(node)?, "node {} does not have the new release", node.id);
         }
         let leader = cluster.wait_healthy(LONG_ENOUGH)?;
         leader.biha("ALTER EXTENSION biha UPDATE")?;
@@ -96,8 +92,9 @@ fn mixed_cluster(name: &str, version: &str) {
                 expect_refused(cluster.wait_healthy(LONG_ENOUGH)?, call, state)?;
             }
         }
+        let leader = cluster.wait_healthy(LONG_ENOUGH)?;
         if version != "0.5.0" {
-            expect_refused(cluster.wait_healthy(LONG_ENOUGH)?, "set_max_replay_lag('2s')", "22023")?;
+            expect_refused(leader, "set_max_replay_lag('2s')", "22023")?;
         }
         cluster.set_leader(cluster.node(back), back)?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back, "another node leads");
@@ -145,7 +142,7 @@ fn nodes_of_0_5_0_and_new_ones_run_in_one_cluster() {
 #[test]
 fn a_rewind_beside_an_older_leader_is_verified_after_the_upgrade() {
     let name = test_name!();
-    let Some(release) = Release::find(name, "0.4.0") else { return };
+    let release = Release::require("0.4.0");
     let mut expected = failover_lines();
     expected.push(expect("42883 ERROR:  function biha.verify_step", "the extension is not updated yet"));
     run(name, with_http().release(release), &expected, |cluster, _| {
@@ -156,7 +153,7 @@ fn a_rewind_beside_an_older_leader_is_verified_after_the_upgrade() {
         diverge(&node, 1000)?;
         node.kill_all()?;
         let leader = cluster.wait_leader_other_than(id, LONG_ENOUGH)?;
-        ensure!(!has_this_release(leader)?, "the leader has the new release");
+        ensure!(!has_loaded_current(leader)?, "the leader has the new release");
         let (leader, mark) = (leader.id, node.log_mark());
         node.start_unawaited()?;
         node.wait_log(mark, "rewinding before the restart in place", LONG_ENOUGH)?;
@@ -183,7 +180,7 @@ fn a_rewind_beside_an_older_leader_is_verified_after_the_upgrade() {
 #[test]
 fn the_proxy_follows_nodes_of_0_3_0() {
     let name = test_name!();
-    let Some(release) = Release::find(name, "0.3.0") else { return };
+    let release = Release::require("0.3.0");
     run(name, with_http().release(release), &failover_lines(), |cluster, _| {
         let proxy = Proxy::start(cluster, &cluster.nodes()[..1], &[])?;
         proxy.wait_metric("ready_followers", 2)?;
@@ -223,14 +220,14 @@ fn one_command_upgrades_a_cluster_of_0_5_0() {
 /// `bihactl` restarts all nodes with one command: first while the SQL objects are still those of the older
 /// release, then with the new ones.
 fn upgrade_with_one_command(name: &str, version: &str) {
-    let Some(release) = Release::find(name, version) else { return };
+    let release = Release::require(version);
     run(name, Cluster::builder().release(release), &failover_lines(), |cluster, figures| {
         let ids: Vec<u32> = cluster.nodes().iter().map(|node| node.id).collect();
         let oracle = Oracle::start(cluster, Load { patient: ids.clone(), ..Load::default() })?;
         for id in ids {
             cluster.install_this_release(id)?;
         }
-        cluster.bihactl = copy_program(&find_bihactl()?, &cluster.directory.join("new"))?;
+        cluster.bihactl = find_bihactl()?;
         // Servers of the older release can be checked, too, as far as they have what is asked.
         bihactl(cluster, &["status", &format!("--wait={}", LONG_ENOUGH.as_secs())])?;
         let said = bihactl(cluster, &["doctor"])?;
@@ -244,7 +241,7 @@ fn upgrade_with_one_command(name: &str, version: &str) {
         // Only the first release cannot restart a follower.
         ensure!(said.contains("each node leads for a moment") == (version == "0.1.0"), "{said}");
         for node in cluster.nodes() {
-            ensure!(has_this_release(node)?, "node {} does not have the new release", node.id);
+            ensure!(has_loaded_current(node)?, "node {} does not have the new release", node.id);
         }
         let leader = cluster.wait_healthy(LONG_ENOUGH)?;
         // A function that the update makes anew works before, and keeps its grants.

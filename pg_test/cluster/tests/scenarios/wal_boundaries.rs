@@ -80,7 +80,7 @@ fn play_all(end: End) {
 macro_rules! soak {
     ($($name:ident: $end:ident,)*) => {$(
         #[test]
-        #[ignore = "make soak-boundaries"]
+        #[ignore = "make soak SOAK=boundaries"]
         fn $name() {
             play_all(End::$end);
         }

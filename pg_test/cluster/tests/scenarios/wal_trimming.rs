@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::{Session, single};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::pgbench;
@@ -18,7 +19,7 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, failover_lines, has_disks, make_leader, wait_process};
+use crate::common::{LONG_ENOUGH, failover_lines, make_leader, wait_process};
 
 const TRIMMED: &str = "which had not been replayed";
 const REWOUND: &str = "rewinding before the restart in place";
@@ -241,10 +242,8 @@ fn without_checksums_a_page_that_may_be_torn_is_rewound() {
 #[test]
 fn trimming_survives_a_kill_and_a_power_failure_at_each_step() {
     let name = test_name!();
-    if !has_disks(name) {
-        return;
-    }
-    run(name, builder().disks(true), &failover_lines(), |cluster, _| {
+    require(Need::Disk);
+    run(name, builder().disks(), &failover_lines(), |cluster, _| {
         create_tables(cluster)?;
         for step in ["trim-slots", "trim-save", "trim-cut", "trim-result"] {
             for loses_power in [false, true] {

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow};
 
 use crate::chaos::fault::ManualRepair;
 use crate::chaos::plan::Step;
@@ -23,6 +23,8 @@ const BUSY_MACHINE: Duration = Duration::from_millis(1500);
 const AWAY_VOTERS: Duration = LEASE_MAX.saturating_mul(5);
 /// How long there may be no leader that takes writes.
 const LEADERLESS_MAX: Duration = ELECTION.saturating_add(PROMOTION).saturating_add(BUSY_MACHINE);
+/// What rewinds may add: a stop, pg_rewind on the small database of a round, a start, and the replay until consistency.
+const REWIND_MAX: Duration = Duration::from_secs(5);
 /// A standby that commits wait for hears of the new leader, stops its WAL receiver, and connects.
 const STANDBY: Duration = Duration::from_secs(1);
 /// A client gives up a write that nobody answers after 1 s, and then tries up to four hosts that do not take writes.
@@ -34,9 +36,17 @@ const LEADERLESS_EVER: Duration = Duration::from_secs(15);
 /// States in which a node knows where its WAL ends, and can vote or lead.
 const ELECTABLE: [&str; 5] = ["CSTATE_FORMING", "FOLLOWER", "CANDIDATE", "LEADER_RO", "LEADER_RW"];
 
-/// Waits for a leader that takes writes. Gives for how long there was none although a majority of the nodes could vote and
-/// lead, and when a node first said that it takes writes.
-pub fn wait_leader(cluster: &Cluster) -> Result<(Duration, Instant)> {
+/// The time without a leader, from the moment at which a majority of the nodes could first vote and lead.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Leaderless {
+    /// The whole time.
+    pub total: Duration,
+    /// The part of it in which the majority was lost again because nodes were being rewound.
+    pub rewinding: Duration,
+}
+
+/// Waits for a leader that accepts writes. Returns how long there was none, and when a node first said that it accepts writes.
+pub fn wait_leader(cluster: &Cluster) -> Result<(Leaderless, Instant)> {
     let mut alive: Option<Instant> = None;
     let marks: Vec<u64> = cluster.nodes().iter().map(|node| node.log_mark()).collect();
     let (mut repairing, mut last_asked) = (Duration::ZERO, Instant::now());
@@ -68,7 +78,7 @@ pub fn wait_leader(cluster: &Cluster) -> Result<(Duration, Instant)> {
         let now = leader_since.unwrap_or_else(Instant::now);
         let leaderless = alive.map_or(Duration::ZERO, |alive| now - alive);
         if leader_since.is_some() {
-            return Ok(Ok((leaderless.saturating_sub(repairing), now)));
+            return Ok(Ok((Leaderless { total: leaderless, rewinding: repairing }, now)));
         }
         if leaderless > LEADERLESS_EVER {
             return Ok(Err(anyhow!("nobody takes writes {leaderless:?} after a majority lived: {states:?}")));
@@ -84,15 +94,16 @@ fn is_majority(states: &[String]) -> bool {
 }
 
 /// Describes it if there was no leader for too long.
-pub fn leader_too_late(step: &Step, took: Duration) -> Option<String> {
+pub fn leader_too_late(step: &Step, leaderless: Leaderless) -> Option<String> {
+    let (took, rewind) = (leaderless.total, leaderless.rewinding.min(REWIND_MAX));
     let excused = step.faults.iter().any(|fault| fault.kind.slows());
     let away_voters = if step.faults.len() > 1 { AWAY_VOTERS } else { Duration::ZERO };
-    let allowed = LEADERLESS_MAX + away_voters;
+    let allowed = LEADERLESS_MAX + away_voters + rewind;
     (took > allowed && !excused).then(|| {
         format!(
             "L1: {step}: nobody took writes for {took:?} after a majority lived; {allowed:?} are allowed: two election \
              timeouts ({ELECTION:?}), a promotion ({PROMOTION:?}), a machine that is busy ({BUSY_MACHINE:?}), waiting for \
-             voters that are away ({away_voters:?})"
+             voters that are away ({away_voters:?}), rewinds ({rewind:?} of at most {REWIND_MAX:?})"
         )
     })
 }
@@ -119,17 +130,6 @@ pub fn unexpected_repairs(autoreclone: bool, step: &Step, repairs: &[ManualRepai
         .collect()
 }
 
-/// Says which kinds of faults this machine cannot inject. With the environment variable CI, that is an error.
-pub fn require_all_faults(left_out: &[String], ci: bool) -> Result<()> {
-    if left_out.is_empty() {
-        return Ok(());
-    }
-    let text = format!("NOT DONE, for want of loop devices or NFQUEUE: {}", left_out.join(", "));
-    ensure!(!ci, "{text}; CI is set, so nothing may be left out");
-    eprintln!("{text}");
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -142,6 +142,8 @@ mod tests {
 
     #[test]
     fn a_late_leader_is_found_unless_a_disk_or_link_was_slow() {
+        let leader_too_late =
+            |step: &Step, total| leader_too_late(step, Leaderless { total, ..Leaderless::default() });
         let (in_time, too_late) = (LEADERLESS_MAX, LEADERLESS_MAX + Duration::from_millis(1));
         assert_eq!(leader_too_late(&step(&[FaultKind::KillNode]), in_time), None);
         assert!(
@@ -153,6 +155,17 @@ mod tests {
         assert!(leader_too_late(&two_at_once, too_late + AWAY_VOTERS).is_some());
         assert_eq!(leader_too_late(&step(&[FaultKind::KillNode, FaultKind::Loss]), too_late), None);
         assert_eq!(leader_too_late(&step(&[FaultKind::DiskHangs]), too_late), None);
+    }
+
+    #[test]
+    fn a_rewind_extends_the_limit_only_by_its_own_bounded_duration() {
+        let is_late = |rewinding, rest| {
+            leader_too_late(&step(&[FaultKind::KillNode]), Leaderless { total: rewinding + rest, rewinding })
+                .is_some()
+        };
+        let (second, moment) = (Duration::from_secs(1), Duration::from_millis(1));
+        assert!(!is_late(second, LEADERLESS_MAX) && is_late(second, LEADERLESS_MAX + moment));
+        assert!(!is_late(REWIND_MAX, LEADERLESS_MAX) && is_late(REWIND_MAX + moment, LEADERLESS_MAX));
     }
 
     #[test]
@@ -183,12 +196,5 @@ mod tests {
         ];
         assert_eq!(unexpected_repairs(true, &step(&[FaultKind::DiskFull]), &repairs).len(), 2);
         assert!(unexpected_repairs(false, &step(&[FaultKind::DiskFull]), &repairs).is_empty());
-    }
-
-    #[test]
-    fn what_is_left_out_fails_where_ci_is_set() {
-        assert!(require_all_faults(&[], true).is_ok());
-        assert!(require_all_faults(&["DiskFull".into()], false).is_ok());
-        assert!(require_all_faults(&["DiskFull".into()], true).is_err());
     }
 }

@@ -1,7 +1,6 @@
 //! Runs `bihactl upgrade` on all hosts, and checks the result.
 
 use std::collections::BTreeMap;
-use std::env;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command};
@@ -12,33 +11,20 @@ use biha_cluster_tests::client;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::Oracle;
-use biha_cluster_tests::run::major_in;
-use biha_cluster_tests::run::{pg_major, run};
+use biha_cluster_tests::run::{pg_major, private_directory, run};
 use biha_cluster_tests::scenario::judge;
-use biha_cluster_tests::skip::not_run;
 use biha_cluster_tests::wait::wait_until;
 
 use crate::common::{LONG_ENOUGH, expect_exit};
 
 pub const UPGRADE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The version that `make install-newest` installs. Older versions must find a later version to upgrade to.
-const NEWEST: u32 = 18;
 
+/// The programs of the later PostgreSQL.
 pub fn new_bindir() -> PathBuf {
-    env::var_os("BIHA_UPGRADE_BINDIR").unwrap_or_default().into()
-}
-
-pub fn has_later_version(name: &str) -> bool {
-    let own = pg_major().expect("PostgreSQL is installed");
-    if own >= NEWEST && !major_in(&new_bindir()).is_ok_and(|new| new > own) {
-        eprintln!("{name}: NOT APPLICABLE, there is no later version");
-        return false;
-    }
-    let is_installed = new_bindir().join("pg_upgrade").exists();
-    if !is_installed {
-        not_run(name, "a later PostgreSQL with biha (make install-newest)");
-    }
-    is_installed
+    private_directory()
+        .join("newest/bin")
+        .canonicalize()
+        .expect("the scenario has declared Need::LaterPostgres")
 }
 
 /// PostgreSQL 15.20 stores a column option that the earlier release 18.6 does not know. Removing it is acceptable only in tests.

@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process;
@@ -11,7 +12,7 @@ use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
-use super::commands::{Commands, UPGRADE_TIMEOUT, expect_version, has_later_version, prove_upgraded};
+use super::commands::{Commands, UPGRADE_TIMEOUT, expect_version, prove_upgraded};
 use super::{start_clients, synchronous, typed};
 use crate::common::{LONG_ENOUGH, fault_lines};
 
@@ -44,9 +45,7 @@ fn reach(point: PausePoint, commands: &mut Commands) -> Result<i32> {
 
 #[test]
 fn a_command_that_is_killed_at_every_step_resumes() {
-    if !has_later_version(test_name!()) {
-        return;
-    }
+    require(Need::LaterPostgres);
     run(
         test_name!(),
         synchronous().nodes(2).referee_with_wal().setting("wal_log_hints", "on"),
@@ -121,9 +120,7 @@ fn expect_rollback(
 
 #[test]
 fn a_follower_that_has_stopped_too_early_is_not_linked() {
-    if !has_later_version(test_name!()) {
-        return;
-    }
+    require(Need::LaterPostgres);
     run(test_name!(), synchronous(), &fault_lines(), |cluster, _| {
         cluster.leader()?.query("CREATE TABLE t AS SELECT generate_series(1, 100) AS n")?;
         let oracle = start_clients(cluster)?;
@@ -140,9 +137,7 @@ fn a_follower_that_has_stopped_too_early_is_not_linked() {
 
 #[test]
 fn failures_before_the_commit_point_roll_back() {
-    if !has_later_version(test_name!()) {
-        return;
-    }
+    require(Need::LaterPostgres);
     run(test_name!(), synchronous().nodes(2).referee(), &fault_lines(), |cluster, _| {
         let (oracle, leader) = (start_clients(cluster)?, cluster.node(1));
         expect_rollback(cluster, 1, "frozen", "pg_upgrade has failed", |_| {
@@ -164,9 +159,7 @@ fn failures_before_the_commit_point_roll_back() {
 
 #[test]
 fn the_followers_roll_back_without_a_leader_that_has_voted() {
-    if !has_later_version(test_name!()) {
-        return;
-    }
+    require(Need::LaterPostgres);
     run(test_name!(), synchronous(), &fault_lines(), |cluster, _| {
         let (oracle, leader) = (start_clients(cluster)?, cluster.node(1));
         let point = arm(leader, "accepted")?;

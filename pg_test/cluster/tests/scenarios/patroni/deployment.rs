@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::time::Duration;
-use std::{env, fs, thread};
+use std::{fs, thread};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::{Cluster, Replication};
 use biha_cluster_tests::entry_points::{HAPROXY, expect_behind};
 use biha_cluster_tests::network::{CLIENT, address};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::run::{give_to_server_user, run};
-use biha_cluster_tests::tools::Running;
+use biha_cluster_tests::tools::{self, Running};
 use biha_cluster_tests::wait::{LONG_ENOUGH, wait_until};
 use biha_cluster_tests::{http, process};
 
@@ -59,10 +59,9 @@ fn start_reaper() -> Sender<()> {
 impl Deployment {
     /// `mode` has further keys of the dynamic configuration, in flow style. Node 1 is the primary.
     pub fn start(cluster: &mut Cluster, mode: &str) -> Result<Deployment> {
-        let programs =
-            PathBuf::from(env::var_os("BIHA_PATRONI").context("use make test-patroni")?).join("bin");
+        let programs = tools::external("patroni").join("bin");
         let url = format!("http://{}:2379", address(CLIENT));
-        let mut etcd = Command::new("etcd");
+        let mut etcd = Command::new(tools::program("etcd"));
         etcd.args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
             .current_dir(&cluster.directory);
         let services = vec![Running::start(&mut etcd, &cluster.directory.join("etcd.out"))?];
@@ -94,9 +93,10 @@ impl Deployment {
         let file = cluster.directory.join("haproxy.cfg");
         fs::write(&file, haproxy)?;
         let log = cluster.directory.join("haproxy.out");
-        deployment
-            .services
-            .push(Running::start(Command::new("/usr/sbin/haproxy").args(["-db", "-f"]).arg(file), &log)?);
+        deployment.services.push(Running::start(
+            Command::new(tools::program("haproxy")).args(["-db", "-f"]).arg(file),
+            &log,
+        )?);
         // Until its first checks, HAProxy takes turns among all servers.
         wait_until("HAProxy to find the primary", LONG_ENOUGH, || {
             OWN.iter().try_for_each(|_| expect_behind(HAPROXY, "f"))

@@ -1,4 +1,4 @@
-//! The text for each driver. docs/drivers.md shows it, and `make test-drivers` runs it.
+//! The text for each driver. docs/drivers.md shows it, and `make test EXTRA=drivers` runs it.
 
 use biha_core::quote_conninfo_value;
 
