@@ -130,6 +130,7 @@ soak: deps
 
 .PHONY: bench
 bench: build
+	@set -e; for program in haproxy pgbouncer keepalived openssl; do scripts/test/tools $$program; done
 	$(CARGO) build --release -p biha-cluster-tests --bin bench
 	@PG_CONFIG=$(PG_CONFIG) scripts/test/with-biha $(BUILT) env $(if $(SUDO),,BIHA_NETWORK=1) $(TARGET)/release/bench $(BENCH)
 

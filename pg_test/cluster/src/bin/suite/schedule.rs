@@ -11,9 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use biha_cluster_tests::process;
-use biha_cluster_tests::run::base_directory;
 use biha_cluster_tests::wait::{LONG_ENOUGH, wait_for};
 use rustix::process::{Signal, WaitOptions, WaitStatus, wait};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -62,8 +61,9 @@ pub fn run(jobs: Vec<Job>, fixed: Option<usize>, report: &mut Report) -> Result<
     let result = scheduler.run_until(&interrupted);
     kill_descendants()?;
     if interrupted.load(Ordering::Relaxed) {
-        fs::remove_dir_all(base_directory())?;
-        bail!("interrupted; all servers are stopped");
+        eprintln!("interrupted; all servers are stopped");
+        // At this exit status, `scripts/test/with-biha` removes the clusters' files.
+        std::process::exit(128 + SIGINT);
     }
     result
 }
