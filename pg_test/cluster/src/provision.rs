@@ -10,7 +10,7 @@ use crate::cluster::{Builder, Cluster, Replication};
 use crate::need;
 use crate::network::Network;
 use crate::node::Node;
-use crate::run::{is_isolated, run};
+use crate::run::{is_isolated, is_root, run};
 use crate::wait::{LONG_ENOUGH, wait_until};
 
 impl Builder {
@@ -212,7 +212,9 @@ pub fn client_addresses(cluster: &Cluster) -> &'static str {
 /// Lines of pg_hba.conf for the clients of the tests.
 fn client_rules(cluster: &Cluster) -> String {
     let addresses = client_addresses(cluster);
-    format!("host all postgres {addresses} trust\nhost replication postgres {addresses} trust\n")
+    // An ordinary user's name is not that of the superuser, so peer authentication would refuse it.
+    let local = if is_root() { "" } else { "local all postgres trust\n" };
+    format!("{local}host all postgres {addresses} trust\nhost replication postgres {addresses} trust\n")
 }
 
 /// What every server of the tests needs, with data or not.
