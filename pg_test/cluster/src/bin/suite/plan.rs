@@ -36,12 +36,15 @@ pub struct Plan<'a> {
     machine: Machine,
     report: &'a mut Report,
     jobs: Vec<Job>,
+    /// The tests that this machine cannot run, with the reason.
+    skipped: Vec<(Job, String)>,
 }
 
 impl<'a> Plan<'a> {
     pub fn new(mode: &'a Mode, results: &Path, report: &'a mut Report) -> Result<Plan<'a>> {
         let programs = TestProgram::read_all(&results.join("artifacts.json"))?;
-        Ok(Plan { mode, programs, machine: Machine::new(*mode != Mode::Check)?, report, jobs: Vec::new() })
+        let machine = Machine::new(*mode != Mode::Check)?;
+        Ok(Plan { mode, programs, machine, report, jobs: Vec::new(), skipped: Vec::new() })
     }
 
     /// The jobs in the order in which they should start. What cannot run is entered into the report.
@@ -56,9 +59,14 @@ impl<'a> Plan<'a> {
             self.add_lints_and_packages()?;
         }
         if let Some(file) = omit {
-            let omitted = list::read(file, &self.jobs.iter().map(Job::key).collect::<Vec<_>>())?;
+            let all = self.jobs.iter().chain(self.skipped.iter().map(|(job, _)| job));
+            let omitted = list::read(file, &all.map(Job::key).collect::<Vec<_>>())?;
             self.jobs.retain(|job| !omitted.contains(&job.key()));
+            self.skipped.retain(|(job, _)| !omitted.contains(&job.key()));
             self.report.note(format!("Omitted: {} tests of pg_test/cluster/{file}.", omitted.len()));
+        }
+        for (job, lack) in self.skipped {
+            self.report.count(&job, &Outcome::Skipped(lack));
         }
         self.jobs.retain(|job| !self.report.take_earlier_pass(job));
         let needed = self
@@ -218,14 +226,14 @@ impl<'a> Plan<'a> {
             match answer {
                 Answer::Met | Answer::Inapplicable => {}
                 Answer::After(preparation) => job.after.push(preparation),
-                Answer::Unmet(lack) => return self.report.count(&job, &Outcome::Skipped(lack)),
+                Answer::Unmet(lack) => return self.skipped.push((job, lack)),
             }
         }
         self.jobs.push(job);
     }
 }
 
-/// Is the filter the beginning of the scenario's name, with or without the name of its file?
+/// Does the filter have the whole name of the scenario's file or of its function? A part of a name may match by accident.
 fn names_scenario(filter: &str, name: &str) -> bool {
-    name.starts_with(filter) || name.rsplit("::").next().is_some_and(|function| function.starts_with(filter))
+    filter.split("::").any(|word| name.split("::").any(|part| part == word))
 }

@@ -102,8 +102,11 @@ impl Scheduler<'_> {
                 }
             };
             let is_building = self.running.values().any(|running| running.job.builds);
+            // A build with low priority would keep the preparations, and so their scenarios, waiting.
+            let must_prepare = self.waiting.iter().any(|job| job.builds && job.phase == Phase::Preparation);
+            let may_build = |job: &Job| !is_building && (job.phase == Phase::Preparation || !must_prepare);
             let is_ready = |job: &Job| {
-                !(job.builds && is_building) && job.after.iter().all(|name| self.prepared.contains_key(name))
+                (!job.builds || may_build(job)) && job.after.iter().all(|name| self.prepared.contains_key(name))
             };
             let Some(next) = self.waiting.iter().position(|job| allows(job) && is_ready(job)) else {
                 return Ok(());
