@@ -37,7 +37,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Clients cannot write in cluster {{ $labels.cluster }}: {{ $labels.code }}."
+          summary: "Cluster {{ $labels.cluster }} has a critical problem: {{ $labels.code }}."
           description: >-
             "bihactl status" gives the cause and the remedy.
 

@@ -18,7 +18,11 @@ pub fn repair_check() -> RepairCheck {
 
 /// Publishes a new state. The caller wakes the controller.
 pub fn set_repair_check(mut state: RepairCheck) {
-    if let RepairCheck::Postponed(text) | RepairCheck::Passed(text) | RepairCheck::Failed(text) = &mut state {
+    if let RepairCheck::Postponed(text)
+    | RepairCheck::Passed(text)
+    | RepairCheck::Failed(text)
+    | RepairCheck::Undecided(text) = &mut state
+    {
         text.truncate(text.floor_char_boundary(MAX_TEXT));
     }
     Blob::store(&STATE, &state);

@@ -61,8 +61,9 @@ impl Health {
         self.received.iter().flat_map(move |(id, (_, problems))| {
             let leads = leader == Some(*id);
             let relevant = problems.iter().filter(move |problem| leads || problem.node == Some(*id));
+            // A difference in the data concerns the leader too.
             relevant.map(move |problem| Problem {
-                severity: problem.severity.min(Severity::of_fault(leads)),
+                severity: problem.severity.min(Severity::of_fault(leads || problem.is(Code::DataDiffers))),
                 ..problem.clone()
             })
         })

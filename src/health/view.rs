@@ -1,6 +1,6 @@
 //! The controller's status in the form that the rules take.
 
-use biha_core::{Mode, NodeState};
+use biha_core::{Mode, NodeErrorKind, NodeState, RepairCheck};
 use biha_health::cluster::{Awaited, AwaitedWal, Cluster, Member, OwnError, Rotation};
 use biha_io::secrets::Stage;
 
@@ -25,6 +25,7 @@ pub fn of(status: &Status) -> Cluster {
             message: error.text.clone(),
             remedy: error.kind.remedy().to_owned(),
         }),
+        undecided_difference: undecided_difference(status),
         awaited_wal: status.awaited_wal.map(|wal| AwaitedWal {
             node: wal.node,
             detail: wal.awaited(),
@@ -32,6 +33,15 @@ pub fn of(status: &Status) -> Cluster {
         }),
         rotation: rotation(),
         indispensable: if status.leader == Some(status.node) { status.indispensable() } else { Vec::new() },
+    }
+}
+
+/// The error outlasts a restart, but a leader has no error.
+fn undecided_difference(status: &Status) -> Option<String> {
+    let error = status.error.as_ref().filter(|error| error.kind == NodeErrorKind::VerificationUndecided);
+    match board::verification::repair_check() {
+        RepairCheck::Undecided(difference) => Some(difference),
+        _ => error.map(|error| error.text.clone()),
     }
 }
 

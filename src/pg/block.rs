@@ -18,7 +18,7 @@ const CHECKSUM: usize = 8;
 pub(super) const FLAGS: usize = 10;
 pub(super) const LOWER: usize = 12;
 const UPPER: usize = 14;
-const SPECIAL: usize = 16;
+pub(super) const SPECIAL: usize = 16;
 /// `SizeOfPageHeaderData`.
 pub(super) const HEADER_SIZE: u16 = 24;
 /// The flags that PostgreSQL knows (`PD_VALID_FLAG_BITS`).

@@ -1,9 +1,11 @@
 //! The row versions in the copy of a heap page (htup_details.h). The page may be corrupt, so every offset is checked.
 
+use std::collections::HashSet;
+
 use pgrx::pg_sys;
 use twox_hash::XxHash3_64;
 
-use super::block::{FLAGS, HEADER_SIZE, LOWER, Page, SIZE};
+use super::block::{FLAGS, HEADER_SIZE, LOWER, Page, SIZE, SPECIAL};
 use super::visibility_map::{ALL_FROZEN, ALL_VISIBLE};
 use super::xact_log::{FIRST_NORMAL, Status, XactLog};
 
@@ -91,6 +93,11 @@ impl Row {
         })
     }
 
+    fn clear(&self, page: &mut Page, flags: u32) {
+        let kept = page.field(self.start + INFOMASK) & !(flags as u16);
+        page.bytes_mut()[self.start + INFOMASK..][..2].copy_from_slice(&kept.to_ne_bytes());
+    }
+
     /// Whether one of these two hint bits about `xid` contradicts pg_xact.
     fn has_wrong_hint(&self, xid: u32, [committed, invalid]: [u32; 2], log: &mut XactLog) -> bool {
         let contradicts =
@@ -137,9 +144,31 @@ pub fn check_hints(page: &mut Page, map_bits: u8, log: &mut XactLog) -> Result<u
             }
         }
         if row.has(pg_sys::HEAP_COMBOCID) {
-            let flags = (row.flags & !pg_sys::HEAP_COMBOCID) as u16;
-            page.bytes_mut()[row.start + INFOMASK..][..2].copy_from_slice(&flags.to_ne_bytes());
+            row.clear(page, pg_sys::HEAP_COMBOCID);
         }
     }
     Ok(digest)
+}
+
+/// Clears the hint bits that state the outcome of these transactions, and returns whether there were any. The result is a page that
+/// replay alone could have produced. Only a heap page has no special space, so any other page stays as it is.
+pub fn clear_hints(page: &mut Page, transactions: &HashSet<u32>) -> bool {
+    if usize::from(page.field(SPECIAL)) != SIZE {
+        return false;
+    }
+    let mut has_changed = false;
+    for item in 0..item_count(page) {
+        let Some(row) = row(page, item) else { continue };
+        let mut hints = 0;
+        if !row.is_frozen() && transactions.contains(&row.xmin) {
+            hints |= pg_sys::HEAP_XMIN_COMMITTED | pg_sys::HEAP_XMIN_INVALID;
+        }
+        // The members of a multixact cannot be read while the server is down.
+        if row.xmax != 0 && (row.has(pg_sys::HEAP_XMAX_IS_MULTI) || transactions.contains(&row.xmax)) {
+            hints |= pg_sys::HEAP_XMAX_COMMITTED | pg_sys::HEAP_XMAX_INVALID;
+        }
+        has_changed |= row.flags & hints != 0;
+        row.clear(page, hints);
+    }
+    has_changed
 }

@@ -37,6 +37,8 @@ pub struct ChangedPage {
 pub struct Checkpoint {
     /// The number, with the epoch, that the next transaction was to get.
     pub next_transaction: u64,
+    /// No older transaction was open at `redo`. A shutdown checkpoint has none.
+    pub oldest_open: Option<u32>,
     /// A recovery from this checkpoint begins to replay here.
     pub redo: Lsn,
     /// The value of `full_page_writes` at `redo`.
@@ -48,6 +50,8 @@ pub struct Outcome<'a> {
     /// The transaction and subtransactions whose status it sets in pg_xact.
     pub transactions: Vec<u32>,
     pub removed_relations: &'a [Locator],
+    /// It is the rollback of a transaction that was not prepared, which a failover would have aborted too.
+    pub is_plain_rollback: bool,
     /// It also removes a two-phase state file, or advances a replication origin.
     changes_other_files: bool,
 }
@@ -163,6 +167,7 @@ impl<'a> Decoded<'a> {
                 Some(Outcome {
                     transactions: children.iter().chain([&top]).map(|xid| xid.into_inner()).collect(),
                     removed_relations: items(compat::removed_files!(parsed).cast(), parsed.nrels as usize),
+                    is_plain_rollback: self.kind() & pg_sys::XLOG_XACT_OPMASK == pg_sys::XLOG_XACT_ABORT,
                     changes_other_files: is_prepared || parsed.xinfo & pg_sys::XACT_XINFO_HAS_ORIGIN != 0,
                 })
             }};
@@ -203,6 +208,7 @@ impl<'a> Decoded<'a> {
             let data = unsafe { self.data().as_ptr().cast::<pg_sys::CheckPoint>().read_unaligned() };
             Checkpoint {
                 next_transaction: data.nextXid.value,
+                oldest_open: Some(data.oldestActiveXid.into_inner()).filter(|xid| *xid != 0),
                 redo: Lsn(data.redo),
                 full_page_writes: data.fullPageWrites,
             }

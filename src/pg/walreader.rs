@@ -229,7 +229,19 @@ impl WalReader {
 
     /// The last checkpoint before `position`, the end of a record; `None` if the WAL does not reach back so far.
     pub fn checkpoint_before(&mut self, position: Lsn) -> Option<Checkpoint> {
-        let mut start = self.seek(position)?.start;
+        let start = self.seek(position)?.start;
+        self.checkpoint_up_to(start)
+    }
+
+    /// The checkpoint before this one; `None` if the WAL does not reach back so far.
+    pub fn previous_checkpoint(&mut self, checkpoint: &Checkpoint) -> Option<Checkpoint> {
+        self.begin_at(checkpoint.redo);
+        let previous = self.next_decoded()?.1.previous();
+        self.checkpoint_up_to(Some(previous).filter(|previous| previous.0 != 0)?)
+    }
+
+    /// The last checkpoint whose record begins at `start` or earlier.
+    fn checkpoint_up_to(&mut self, mut start: Lsn) -> Option<Checkpoint> {
         loop {
             self.begin_at(start);
             let (_, record) = self.next_decoded()?;

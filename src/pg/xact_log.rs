@@ -107,7 +107,8 @@ impl XactLog {
     }
 }
 
-fn precedes(xid: u32, other: u32) -> bool {
+/// Whether a transaction ID was assigned before another, in spite of wraparound.
+pub fn precedes(xid: u32, other: u32) -> bool {
     xid.wrapping_sub(other).cast_signed() < 0
 }
 

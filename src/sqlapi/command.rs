@@ -3,16 +3,19 @@
 use std::time::{Duration, Instant};
 
 use biha_core::{
-    ClusterConfig, Command, CommandError, CommandResult, Level, Lossless, RequestId, Setting, is_valid_site,
-    not_a_site,
+    ClusterConfig, Command, CommandError, CommandResult, Level, Lossless, NodeErrorKind, RequestId, Setting,
+    is_valid_site, not_a_site,
 };
 use pgrx::prelude::*;
 
 use super::forecast::heard;
 use super::{error_with_hint, non_negative, published_status, require};
 use crate::board;
+use crate::board::verification::{RepairCheck, set_repair_check};
+use crate::files::paths;
 use crate::pg::text::Text;
 use crate::pg::wait;
+use crate::wal::footprint::Footprint;
 
 /// How long a session waits for the controller's answer. The controller answers every command sooner than that, so the
 /// user gets its answer and not this timeout.
@@ -133,6 +136,17 @@ fn hint_without_leader() -> String {
 
 #[pg_extern(volatile, parallel_unsafe)]
 fn reset_node_error() -> bool {
+    if published_status().error.is_some_and(|error| error.kind == NodeErrorKind::VerificationUndecided) {
+        // Otherwise the next start would find the same difference.
+        if let Err(error) = Footprint::remove() {
+            ereport!(
+                ERROR,
+                PgSqlErrorCode::ERRCODE_IO_ERROR,
+                format!("could not remove file \"{}\": {error}", paths::UNVERIFIED)
+            );
+        }
+        set_repair_check(RepairCheck::accepted_by_operator());
+    }
     submit(&Command::ResetNodeError)
 }
 

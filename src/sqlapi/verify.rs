@@ -210,6 +210,6 @@ fn repair_verification() -> TableIterator<'static, (name!(state, &'static str), 
         RepairCheck::Pending => ("pending", None),
         RepairCheck::Postponed(reason) => ("not verified", or_null(reason)),
         RepairCheck::Passed(text) => ("verified", or_null(text)),
-        RepairCheck::Failed(text) => ("failed", or_null(text)),
+        RepairCheck::Failed(text) | RepairCheck::Undecided(text) => ("failed", or_null(text)),
     })
 }

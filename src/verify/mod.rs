@@ -14,6 +14,7 @@ pub mod evidence;
 mod nodes;
 pub mod protocol;
 pub mod repair;
+pub mod repair_verdict;
 pub mod report;
 
 use std::fmt::{self, Display, Formatter};

@@ -11,23 +11,14 @@ use super::connection::Addresses;
 use super::databases::{self, Selection, list_or_report};
 use super::nodes::{Limits, Nodes};
 use super::protocol::{Item, Target};
-use super::report::{Finding, Kind, Verdict};
+use super::repair_verdict::{Outcome, Participants, about};
+use super::report::{Kind, Verdict};
 use super::{Caller, Error};
 use crate::pg::page_digest::Method;
 use crate::wal::footprint::Footprint;
 
 /// The longest wait for the replay of another follower.
 const MAX_LAG_OF_OTHERS: Duration = Duration::from_secs(10);
-
-pub enum Outcome {
-    /// The text says what was compared.
-    Passed(String),
-    /// This node agrees with the majority, from which the leader differs.
-    LeaderDiffers(Vec<Finding>),
-    Failed(Vec<Finding>),
-    /// Not everything could be compared, for this reason.
-    Incomplete(String),
-}
 
 /// A follower compares itself with the leader, and a leader with all followers.
 pub fn verify(
@@ -52,39 +43,16 @@ pub fn verify(
     };
     let with_all = || run(addresses.nodes.keys().copied().collect(), MAX_LAG_OF_OTHERS);
     let (mut findings, overwritten) = if leads { with_all()? } else { run(vec![me], Duration::MAX)? };
-    let about = |findings: &[Finding], verdict, node| -> Vec<Finding> {
-        findings
-            .iter()
-            .filter(|found| found.verdict == verdict && found.node.is_none_or(|id| id == node))
-            .cloned()
-            .collect()
-    };
-    // A re-clone must not replace this node's data by a wrong leader's, so the other nodes break the tie.
-    let is_tie = about(&findings, Verdict::Different, me).iter().map(|found| found.node).max() == Some(None);
-    if is_tie && !leads && addresses.nodes.len() > 2 {
+    let participants =
+        Participants { me, leader: addresses.leader, nodes: addresses.nodes.keys().copied().collect() };
+    if participants.others_could_decide(&findings) {
         let (second, _) = with_all()?;
-        if about(&second, Verdict::NotCompared, me).is_empty()
-            && second.iter().any(|found| found.verdict == Verdict::Different)
-        {
+        if participants.has_decided(&second) {
             findings = second;
         }
     }
-    let own = about(&findings, Verdict::Different, me);
-    if !own.is_empty() {
-        return Ok(Outcome::Failed(own));
-    }
-    // A leader is verified by any follower with which it was compared completely.
-    let witnesses = addresses.nodes.keys().filter(|id| (**id == me) != leads);
-    let gaps: Option<Vec<Finding>> =
-        witnesses.map(|id| about(&findings, Verdict::NotCompared, *id).into_iter().next()).collect();
-    if let Some(gaps) = gaps {
-        return Ok(Outcome::Incomplete(
-            gaps.first().map_or_else(|| "no other node has data".into(), Finding::to_string),
-        ));
-    }
-    let leaders = about(&findings, Verdict::Different, addresses.leader);
-    if !leaders.is_empty() {
-        return Ok(Outcome::LeaderDiffers(leaders));
+    if let Some(outcome) = participants.objection(&findings) {
+        return Ok(outcome);
     }
     let equal = about(&findings, Verdict::Equal, me);
     let [blocks, files, transactions] = [Kind::Block, Kind::File, Kind::Transaction]

@@ -11,6 +11,7 @@ use biha_core::{Lsn, Position};
 use rangemap::RangeInclusiveSet;
 use serde::{Deserialize, Serialize};
 
+use super::lost_outcomes::Discarded;
 use crate::files::{self, paths};
 use crate::pg::control::{self, ControlFile};
 use crate::pg::place::Locator;
@@ -64,19 +65,24 @@ impl Footprint {
         }
     }
 
+    /// Ends the verification.
+    pub fn remove() -> io::Result<()> {
+        files::remove(paths::UNVERIFIED.as_ref())
+    }
+
     fn save(&self) -> io::Result<()> {
         biha_io::durable_write(paths::UNVERIFIED.as_ref(), &serde_json::to_vec(self)?)
     }
 
-    /// Adds the WAL after `fork` to the saved list. The server must be down.
-    pub fn record(fork: Position, maps: Maps) -> io::Result<()> {
+    /// Adds the WAL after `fork` to the saved list. The server must be down. There is no result if that WAL cannot be read, in which case
+    /// all data will be compared.
+    pub fn record(fork: Position, maps: Maps) -> io::Result<Option<Discarded>> {
         let mut footprint = Footprint::load().unwrap_or_default();
         footprint.fork = footprint.fork.max(fork.lsn);
         let control = control::read().ok_or_else(|| "the control file is corrupt".to_owned());
-        if let Err(reason) = control.and_then(|control| footprint.read_wal(&control, fork, maps)) {
-            footprint.unknown = Some(reason);
-        }
-        footprint.save()
+        let discarded = control.and_then(|control| footprint.read_wal(&control, fork, maps));
+        let discarded = discarded.map_err(|reason| footprint.unknown = Some(reason)).ok();
+        footprint.save().map(|()| discarded)
     }
 
     /// Notes that the data files may have changes from unreadable WAL after `end`.
@@ -85,14 +91,16 @@ impl Footprint {
         Footprint { fork: saved.fork.max(end), unknown: Some(reason), ..saved }.save()
     }
 
-    fn read_wal(&mut self, control: &ControlFile, fork: Position, maps: Maps) -> Result<(), String> {
+    fn read_wal(&mut self, control: &ControlFile, fork: Position, maps: Maps) -> Result<Discarded, String> {
         let unreadable = |lsn| format!("the WAL at {lsn} cannot be read");
         let mut reader = super::own_reader(control, control.timeline.max(fork.timeline))?;
-        let (mut end, mut ended) = (fork.lsn, HashSet::new());
+        let (mut end, mut ended, mut revocable) = (fork.lsn, HashSet::new(), HashSet::new());
         reader.seek(end).ok_or_else(|| unreadable(end))?;
         while let Some((record, contents)) = reader.next_decoded() {
             end = record.end;
             ended.extend(self.add_record(&contents, maps));
+            let outcome = contents.outcome().filter(|outcome| !outcome.is_plain_rollback);
+            revocable.extend(outcome.into_iter().flat_map(|outcome| outcome.transactions));
         }
         if end < control.checkpoint.max(control.min_recovery) && !control.in_backup
             || reader.has_pages_after(end)
@@ -115,7 +123,7 @@ impl Footprint {
                 self.add_pages(&contents);
             }
         }
-        Ok(())
+        Ok(Discarded { fork, common, revocable })
     }
 
     /// Returns the transactions that the record ends.

@@ -10,6 +10,7 @@ pub mod kept;
 pub mod kept_slots;
 pub mod logical_slots;
 pub mod lost;
+pub mod lost_outcomes;
 pub mod partial_segment;
 pub mod rate;
 pub mod report;

@@ -544,7 +544,7 @@ fn verification(page: &mut Page, seen: &Snapshot) {
         ("pending", matches!(check, RepairCheck::Pending)),
         ("not verified", matches!(check, RepairCheck::Postponed(_))),
         ("verified", matches!(check, RepairCheck::Passed(_))),
-        ("failed", matches!(check, RepairCheck::Failed(_))),
+        ("failed", check.difference().is_some()),
     ] {
         page.value(name, &[("state", &state)], u8::from(is_current));
     }

@@ -78,6 +78,9 @@ pub enum NodeErrorKind {
     Evicted,
     /// The comparison after a repair has found that this node's data differs. Its WAL is valid, so the node keeps its vote.
     VerificationFailed,
+    /// The comparison after a repair has found a difference, and this node may have the only intact copy. The node stops replaying, so
+    /// that the leader's pages do not replace its own, and waits for an operator. It keeps its vote.
+    VerificationUndecided,
 }
 
 impl NodeErrorKind {
@@ -93,6 +96,7 @@ impl NodeErrorKind {
             NodeErrorKind::MemoryOlder => "MEMORY_OLDER",
             NodeErrorKind::RecloneFailed => "RECLONE_FAILED",
             NodeErrorKind::VerificationFailed => "VERIFICATION_FAILED",
+            NodeErrorKind::VerificationUndecided => "VERIFICATION_UNDECIDED",
         }
     }
 
@@ -126,6 +130,11 @@ impl NodeErrorKind {
                 "Do not rely on this node's data. Re-clone this node with biha.reclone() or biha.autoreclone = on, and keep the \
                  file that the message names for a bug report. If a re-clone has failed, see the file pg_biha/reclone.log."
             }
+            NodeErrorKind::VerificationUndecided => {
+                "Do not delete this node's data. Compare the relations that pg_biha/evidence/findings.json names on this node and on \
+                 the leader, as a superuser. If the leader is intact, call biha.reclone() on this node. If this node is intact, dump \
+                 those relations here, call biha.reset_node_error() here, switch over to this node, and re-clone the former leader."
+            }
             NodeErrorKind::TimelineConflict => {
                 "Save the data that only this node has: it is readable now, but may not all be preserved later. Then re-clone \
                  this node with biha.reclone(). If a re-clone has failed, see the file pg_biha/reclone.log."
@@ -146,9 +155,9 @@ impl NodeErrorKind {
         matches!(self, NodeErrorKind::Removed | NodeErrorKind::Evicted)
     }
 
-    /// Does a node with this error still vote, and supply its WAL to a candidate?
-    pub fn allows_voting(self) -> bool {
-        self == NodeErrorKind::VerificationFailed
+    /// Is the error that the nodes' data files differ? The node's WAL is valid, so it still votes, and supplies that WAL to a candidate.
+    pub fn is_difference(self) -> bool {
+        matches!(self, NodeErrorKind::VerificationFailed | NodeErrorKind::VerificationUndecided)
     }
 
     /// Has this node lost data on which other nodes rely, or does it have WAL that could be taken for another
@@ -179,7 +188,8 @@ impl NodeErrorKind {
     pub fn is_solved_by(self, repaired: Repaired) -> bool {
         self.allows_automatic_reclone()
             || self == NodeErrorKind::Diverged
-            || self == NodeErrorKind::TimelineConflict && repaired == Repaired::Recloned
+            || matches!(self, NodeErrorKind::TimelineConflict | NodeErrorKind::VerificationUndecided)
+                && repaired == Repaired::Recloned
     }
 }
 
@@ -329,7 +339,12 @@ impl HardState {
         let (kind, rank) = (error.kind, error.kind.severity());
         // The first removal decides whether the node rejoins automatically.
         let is_same = |known: NodeErrorKind| known == kind || known.is_removal() && kind.is_removal();
-        let hidden = |known: &NodeError| is_same(known.kind) || known.kind.severity() > rank;
+        let would_destroy = |known| {
+            known == NodeErrorKind::VerificationUndecided && rank == 0 && kind.allows_automatic_reclone()
+        };
+        let hidden = |known: &NodeError| {
+            is_same(known.kind) || known.kind.severity() > rank || would_destroy(known.kind)
+        };
         if self.error.as_ref().is_some_and(hidden) {
             return false;
         }

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::NodeErrorKind;
+
 /// The state of the comparison that follows a rewind or any other cut of the WAL.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RepairCheck {
@@ -16,11 +18,27 @@ pub enum RepairCheck {
     Passed(String),
     /// This node's data differs. The text names the first difference and the file with the evidence.
     Failed(String),
+    /// The copies differ, and no other copy is known to be right. The text is as for [`RepairCheck::Failed`].
+    Undecided(String),
 }
 
 impl RepairCheck {
+    /// The state after an operator has reset [`NodeErrorKind::VerificationUndecided`].
+    pub fn accepted_by_operator() -> RepairCheck {
+        RepairCheck::Passed("the copies differ, and an operator has declared this node intact".to_owned())
+    }
+
     /// Must the node's data be kept from readers and from other nodes?
     pub fn is_unverified(&self) -> bool {
-        matches!(self, RepairCheck::Pending | RepairCheck::Failed(_))
+        *self == RepairCheck::Pending || self.difference().is_some()
+    }
+
+    /// The difference that the comparison has found, and the error that follows from that difference.
+    pub fn difference(&self) -> Option<(NodeErrorKind, &str)> {
+        match self {
+            RepairCheck::Failed(text) => Some((NodeErrorKind::VerificationFailed, text)),
+            RepairCheck::Undecided(text) => Some((NodeErrorKind::VerificationUndecided, text)),
+            _ => None,
+        }
     }
 }

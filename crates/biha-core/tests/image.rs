@@ -58,15 +58,19 @@ fn removal_and_eviction_are_stored_as_released_whatever_their_wording() {
 }
 
 #[test]
-fn a_failed_verification_is_stored_as_a_failed_rewind() {
+fn the_results_of_a_verification_are_stored_as_released_errors() {
     let state = |kind, text: &str| HardState {
         error: Some(NodeError { kind, text: text.to_owned(), position: None, leader: None }),
         ..Numbers::counting().state()
     };
-    let failed = state(NodeErrorKind::VerificationFailed, "block 7");
-    let released = encode_state(&state(NodeErrorKind::RewindFailed, "VERIFICATION_FAILED: block 7")).unwrap();
-    assert_eq!(encode_state(&failed).unwrap(), released);
-    assert_eq!(decode_state(&released), Ok(failed));
+    for (kind, stored, text) in [
+        (NodeErrorKind::VerificationFailed, NodeErrorKind::RewindFailed, "VERIFICATION_FAILED: block 7"),
+        (NodeErrorKind::VerificationUndecided, NodeErrorKind::Diverged, "VERIFICATION_UNDECIDED: block 7"),
+    ] {
+        let (current, released) = (state(kind, "block 7"), encode_state(&state(stored, text)).unwrap());
+        assert_eq!(encode_state(&current).unwrap(), released);
+        assert_eq!(decode_state(&released), Ok(current));
+    }
 }
 
 #[test]

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use biha_core::{
-    Level, NodeId, NodeState, ProbeFailure, WhenUnavailable, commits_wait_for, commits_wait_for_sites,
+    Level, NodeErrorKind, NodeId, NodeState, ProbeFailure, WhenUnavailable, commits_wait_for,
+    commits_wait_for_sites,
 };
 
 use crate::Severity::{Critical, Error, Notice, Warning};
@@ -113,6 +114,8 @@ pub struct Cluster {
     pub max_loss: Option<(String, bool)>,
     pub durability: Option<biha_core::Verdict>,
     pub error: Option<OwnError>,
+    /// A difference between this node and another, of which neither is known to be intact.
+    pub undecided_difference: Option<String>,
     pub awaited_wal: Option<AwaitedWal>,
     pub rotation: Option<Rotation>,
     /// On the leader: the members whose failure would stop writes, each with the reason.
@@ -161,12 +164,20 @@ impl Cluster {
     /// The problems that only this node can judge, and that it reports to the other nodes.
     pub fn own_problems(&self) -> Vec<Problem> {
         let error = self.error.as_ref().map(|OwnError { kind, message, remedy }| {
-            let remedy = format!("The node neither follows a leader nor votes. {remedy}");
+            let remedy = format!("The node follows no leader. {remedy}");
             Problem::new(Code::NodeError, Error, format!("NODE_ERROR, {kind}: {message}"), remedy)
                 .on(self.own)
         });
         let probe = self.member(self.own).and_then(|own| self.probe(own)).map(|problem| problem.on(self.own));
-        let mut problems: Vec<Problem> = error.into_iter().chain(probe).collect();
+        let undecided = self.undecided_difference.as_ref().map(|difference| {
+            let detail = format!("node {} may have the only intact copy of the data: {difference}", self.own);
+            let remedy = match self.leads() {
+                true => "Back up every node, and compare the named relations on each. Make the intact node the leader, and re-clone the others.",
+                false => NodeErrorKind::VerificationUndecided.remedy(),
+            };
+            Problem::new(Code::DataDiffers, Critical, detail, remedy).on(self.own).about("repair")
+        });
+        let mut problems: Vec<Problem> = error.into_iter().chain(probe).chain(undecided).collect();
         if self.leads() && self.is_writable() {
             problems.extend(self.redundancy());
             problems.extend(self.durability().into_iter().flatten());

@@ -19,7 +19,7 @@ pub enum Severity {
     Warning,
     /// Clients can write, but the next failover could fail or do harm.
     Error,
-    /// Clients cannot write.
+    /// Clients cannot write, or may be using wrong data while an intact copy awaits a decision.
     Critical,
 }
 

@@ -8,11 +8,12 @@ use pgrx::{log, warning};
 use super::{Job, own_state};
 use crate::board::verification::{RepairCheck, repair_check, set_repair_check};
 use crate::board::{self, Status};
-use crate::files::{self, fault, paths};
+use crate::files::{fault, paths};
 use crate::pg::{control, recovery};
 use crate::verify::Error;
 use crate::verify::connection::Addresses;
-use crate::verify::repair::{self, Outcome};
+use crate::verify::repair;
+use crate::verify::repair_verdict::Outcome;
 use crate::verify::report::Finding;
 use crate::wal::footprint::Footprint;
 use crate::{lifecycle, wal};
@@ -95,6 +96,14 @@ impl RepairVerifier {
                 warning!("the verification of this node's repair failed: {text}");
                 return publish(RepairCheck::Failed(text));
             }
+            Ok(Outcome::Undecided(findings)) => {
+                failures.retry_at = now + MAX_RETRY;
+                let text = save_evidence(&findings);
+                warning!(
+                    "the verification of this node's repair failed, and no copy is known to be intact: {text}"
+                );
+                return publish(RepairCheck::Undecided(text));
+            }
             Err(error @ Error::Unsupported(_)) => return postpone(error.to_string()),
             Ok(Outcome::Incomplete(reason)) => reason,
             Err(error) => error.to_string(),
@@ -114,7 +123,7 @@ fn publish(state: RepairCheck) {
 
 fn pass(text: String) {
     // If the file survives, the next start repeats the verification.
-    if let Err(error) = files::remove(paths::UNVERIFIED.as_ref()) {
+    if let Err(error) = Footprint::remove() {
         warning!("could not remove file \"{}\": {error}", paths::UNVERIFIED);
     }
     log!("verified this node's repair: {text}");

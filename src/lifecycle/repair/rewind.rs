@@ -36,6 +36,7 @@ use crate::pg::intercept::source_view;
 use crate::pg::{control, exec, postmaster, xlog};
 use crate::settings::guc;
 use crate::wal::footprint::{Footprint, Maps};
+use crate::wal::lost_outcomes::LostOutcomes;
 
 /// A pg_rewind that does nothing for so long is killed.
 const STALLED: Duration = Duration::from_secs(120);
@@ -74,7 +75,7 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
     let prepared = DataDirectory::current()
         .map_err(|e| NotBegun::Failed(disk_error("find the data directory", &e)))
         .and_then(|data| Ok((prepare_either(&data, leader, neighbor)?, data)));
-    let ((source, Prepared { kept, wal, fork }), data) = match prepared {
+    let ((source, Prepared { kept, wal, fork, outcomes }), data) = match prepared {
         Ok(prepared) => prepared,
         Err(NotBegun::Stopped) => return Ok(()),
         Err(NotBegun::Failed(why)) => {
@@ -116,6 +117,9 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
             sizes.and_then(|before| before.reset_truncated_indexes()).map_err(|error| HalfRewound {
                 why: format!("could not reset the metapage of an SP-GiST index: {error}"),
             })?;
+            clear_hints(&outcomes, &work).map_err(|error| HalfRewound {
+                why: format!("could not clear the hint bits of discarded transactions: {error}"),
+            })?;
             // This leaves a note, too.
             (data.finish_rewind(result::REWOUND), None)
         }
@@ -144,6 +148,20 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
     Ok(())
 }
 
+fn clear_hints(outcomes: &LostOutcomes, work: &Path) -> io::Result<()> {
+    if outcomes.needs_full_scan() {
+        log(
+            "reading all tables, because the WAL does not reach back to the beginning of a transaction whose end is discarded",
+            None,
+        );
+    }
+    match outcomes.clear_hints(work)? {
+        0 => {}
+        pages => log(&format!("cleared the hint bits of discarded transactions in {pages} pages"), None),
+    }
+    Ok(())
+}
+
 /// What is known, and done, before pg_rewind is run in earnest.
 #[derive(Default)]
 struct Prepared {
@@ -152,6 +170,7 @@ struct Prepared {
     wal: CommonWal,
     /// The fork from which the footprint was recorded.
     fork: Option<Position>,
+    outcomes: LostOutcomes,
 }
 
 /// Prepares a rewind against the neighbor, or else against the leader. Also returns the connection string of that source.
@@ -198,11 +217,16 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     let first =
         if wal.first_copied > 0 { wal.first_copied } else { xlog::segment_size().containing(fork.lsn) };
     check_wal(source, first).map_err(unless_stopped)?;
-    Footprint::record(fork, Maps::Unaffected)
+    let outcomes = Footprint::record(fork, Maps::Unaffected)
+        .and_then(|discarded| {
+            discarded
+                .zip(control)
+                .map_or(Ok(LostOutcomes::default()), |(wal, file)| LostOutcomes::find(wal, &file))
+        })
         .map_err(|e| disk_error("list what the discarded WAL has changed", &e))?;
     let kept = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
         .map_err(|keep_lost_wal::Stopped| NotBegun::Stopped)?;
-    Ok(Prepared { kept, wal, fork: Some(fork) })
+    Ok(Prepared { kept, wal, fork: Some(fork), outcomes })
 }
 
 /// Fails if the source has removed WAL without which the rewound server would never become consistent. An archive is no help:

@@ -21,6 +21,7 @@ const STEPS = {
 const COLORS = { critical: "bad", error: "bad", warning: "wait", notice: "quiet" };
 const HEADLINES = {
   no_leader: "No node accepts writes", commits_waiting: "Commits wait", controller_unresponsive: "The cluster's state is unknown",
+  data_differs: "The nodes hold different data",
 };
 const byId = (id) => document.getElementById(id);
 

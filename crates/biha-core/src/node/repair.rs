@@ -191,7 +191,7 @@ impl Node {
         }
         self.hard.rewind =
             if why.transient { RewindState::PutOff(term) } else { RewindState::Recloned(term) };
-        match self.hard.error.as_mut().filter(|error| error.kind.is_permanent() || error.kind.allows_voting())
+        match self.hard.error.as_mut().filter(|error| error.kind.is_permanent() || error.kind.is_difference())
         {
             Some(error) => {
                 let found = error.text.split(FAILED).next().unwrap_or_default().trim_end_matches("; ");

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{EventKind, NodeErrorKind, NodeId, RepairCheck};
+use crate::{EventKind, NodeId, RepairCheck};
 
 use super::{Node, Role};
 
@@ -17,7 +17,7 @@ impl Node {
             return self.peers.get(&id).is_some_and(|peer| peer.is_unverified);
         }
         self.repair_check.is_unverified()
-            || self.hard.error.as_ref().is_some_and(|error| error.kind == NodeErrorKind::VerificationFailed)
+            || self.hard.error.as_ref().is_some_and(|error| error.kind.is_difference())
     }
 
     /// The members whose verification is pending or has failed, as far as this node knows.
@@ -40,10 +40,12 @@ impl Node {
             RepairCheck::Passed(scope) => {
                 self.record_verification(&format!("the repair is verified: {scope}"))
             }
-            RepairCheck::Failed(difference) if matches!(self.role, Role::Leader(_)) => {
+            RepairCheck::Failed(difference) | RepairCheck::Undecided(difference)
+                if matches!(self.role, Role::Leader(_)) =>
+            {
                 self.record_verification(&failure(&difference));
             }
-            RepairCheck::Failed(_) => self.enter_verification_error(),
+            RepairCheck::Failed(_) | RepairCheck::Undecided(_) => self.enter_verification_error(),
         }
         // A switchover may be waiting for this result.
         self.acknowledge_again();
@@ -52,7 +54,7 @@ impl Node {
     /// Does this node follow a leader although its data is known to differ? Without a leader an operator may reset the error, because
     /// this node may be the only one left.
     pub(super) fn follows_with_different_data(&self) -> bool {
-        matches!(self.repair_check, RepairCheck::Failed(_)) && self.heard_leader().is_some()
+        self.repair_check.difference().is_some() && self.heard_leader().is_some()
     }
 
     pub(super) fn tick_repair_check(&mut self) {
@@ -63,8 +65,10 @@ impl Node {
 
     /// Any other error stays in place, because it also keeps the node from voting.
     fn enter_verification_error(&mut self) {
-        let (RepairCheck::Failed(difference), None) = (&self.repair_check, &self.hard.error) else { return };
-        self.enter_node_error(NodeErrorKind::VerificationFailed, failure(difference));
+        let (Some((kind, difference)), None) = (self.repair_check.difference(), &self.hard.error) else {
+            return;
+        };
+        self.enter_node_error(kind, failure(difference));
         if matches!(self.role, Role::Candidate(_)) {
             self.become_follower();
         }

@@ -122,6 +122,7 @@ impl Scene {
                     "postponed" => RepairCheck::Postponed(args.word()?),
                     "passed" => RepairCheck::Passed("7 blocks".to_owned()),
                     "failed" => RepairCheck::Failed("block 7 differs".to_owned()),
+                    "undecided" => RepairCheck::Undecided("block 7 differs".to_owned()),
                     other => return Err(format!("no state {other}").into()),
                 };
                 self.cluster.set_repair_check(id, check);

@@ -171,6 +171,7 @@ fn cluster(client: &mut Client, view: &ClusterView) -> Result<Cluster> {
             text: shown.verdict,
         }),
         error: error.map(|row| OwnError { kind: row.get(0), message: row.get(1), remedy: row.get(2) }),
+        undecided_difference: None,
         awaited_wal: view.missing_wal.clone().filter(|wal| !wal.is_discarded()).map(|wal| AwaitedWal {
             node: node_id(wal.node),
             needs_operator: wal.state == "blocked",

@@ -119,7 +119,7 @@ impl Node {
     }
 
     fn has_disabling_error(&self) -> bool {
-        self.hard.error.as_ref().is_some_and(|error| !error.kind.allows_voting())
+        self.hard.error.as_ref().is_some_and(|error| !error.kind.is_difference())
     }
 
     pub(in crate::node) fn on_pre_vote(&mut self, from: NodeId, request: &VoteRequest) {

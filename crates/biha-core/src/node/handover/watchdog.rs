@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::config::{ClusterConfig, Mode};
 use crate::event::EventKind;
 use crate::message::{Goodbye, NodeState};
-use crate::{Millis, NodeId, ProbeFailure, ProbeReport, ProbeSummary, RepairCheck};
+use crate::{Millis, NodeId, ProbeFailure, ProbeReport, ProbeSummary};
 
 use super::{HandoverPhase, OngoingHandover};
 use crate::node::{Node, Role};
@@ -204,7 +204,7 @@ impl Node {
 
     /// A leader whose repair has failed its verification hands over as soon as a verified member is ready, and leads until then.
     fn hand_over_if_data_differs(&mut self) {
-        let may_leave = matches!(self.repair_check, RepairCheck::Failed(_))
+        let may_leave = self.repair_check.difference().is_some()
             && matches!(&self.role, Role::Leader(leader) if leader.is_free_to_change())
             && !self.in_service_mode()
             && self.others_can_take_over();
