@@ -41,6 +41,9 @@ pub extern "C-unwind" fn _PG_init() {
     if !unsafe { pg_sys::process_shared_preload_libraries_in_progress } {
         return;
     }
+    if replay::confinement::install_if_requested() {
+        return;
+    }
     lifecycle::minimum_settings::register();
     settings::guc::register();
     replay::register();

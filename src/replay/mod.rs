@@ -6,6 +6,7 @@
 //!
 //! Replay also needs the file numbers of new relations to be free ([`orphaned_files`]), and space for new pages ([`growth`]).
 
+pub mod confinement;
 mod growth;
 mod orphaned_files;
 mod question;

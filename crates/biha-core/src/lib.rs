@@ -24,6 +24,7 @@
 
 mod command;
 mod config;
+pub mod confinement;
 mod conninfo;
 mod consumers;
 mod drain;

@@ -171,26 +171,8 @@ pub fn check_before_signal(pgdata: &Path) -> Result<()> {
 /// Removes the file from a copy of a data directory if it names a foreign process, because PostgreSQL would refuse to start.
 pub fn remove_from_copy(pgdata: &Path) -> Result<()> {
     match PidFile::read(pgdata)?.owner() {
-        Owner::Nobody | Owner::Server | Owner::Unproven => return Ok(()),
-        Owner::Original(original) => refuse_shared_storage(pgdata, &original)?,
-        Owner::Unrelated => {}
-    }
-    files::remove(&pgdata.join(NAME))
-}
-
-/// A snapshot also copies symbolic links, through which its server would overwrite the original's files.
-fn refuse_shared_storage(copy: &Path, original: &Path) -> Result<()> {
-    let tablespaces = fs::read_dir(copy.join("pg_tblspc")).into_iter().flatten().flatten();
-    let mut links =
-        tablespaces.map(|entry| Path::new("pg_tblspc").join(entry.file_name())).chain(["pg_wal".into()]);
-    match links.find(|link| is_same_file(&copy.join(link), &original.join(link))) {
-        None => Ok(()),
-        Some(link) => Err(refused(format!(
-            "the copy shares \"{}\" with the server that runs on \"{}\"\nHINT:  Copy that directory too, and make the copy's link \
-             point to the new directory.",
-            link.display(),
-            original.display()
-        ))),
+        Owner::Nobody | Owner::Server | Owner::Unproven => Ok(()),
+        Owner::Original(_) | Owner::Unrelated => files::remove(&pgdata.join(NAME)),
     }
 }
 

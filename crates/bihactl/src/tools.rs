@@ -112,15 +112,17 @@ impl Tools {
         command
     }
 
+    /// The directory that this option of pg_config prints. pg_config need not be installed.
+    pub fn directory(&self, option: &str) -> Option<PathBuf> {
+        let output = self.command("pg_config").arg(option).output().ok()?;
+        let text = String::from_utf8(output.stdout).ok()?;
+        output.status.success().then(|| PathBuf::from(text.trim()))
+    }
+
     /// Files that biha's installation must have put in place and that are missing.
     pub fn missing_files(&self) -> Vec<PathBuf> {
-        let asked = |option: &str| {
-            let output = self.command("pg_config").arg(option).output().ok()?;
-            let text = String::from_utf8(output.stdout).ok()?;
-            output.status.success().then(|| PathBuf::from(text.trim()))
-        };
-        let Some(library) = asked("--pkglibdir") else { return Vec::new() };
-        let Some(share) = asked("--sharedir") else { return Vec::new() };
+        let Some(library) = self.directory("--pkglibdir") else { return Vec::new() };
+        let Some(share) = self.directory("--sharedir") else { return Vec::new() };
         let wanted = [library.join("biha.so"), share.join("extension/biha.control")];
         wanted.into_iter().filter(|file| !file.exists()).collect()
     }

@@ -50,6 +50,7 @@ type Redo = Option<RedoFunction>;
 
 /// What is called before each such record.
 static BEFORE: OnceCell<fn(&Record)> = OnceCell::new();
+static RELOCATE: OnceCell<fn(u32, &Path) -> PathBuf> = OnceCell::new();
 static TABLESPACE_REDO: OnceCell<Redo> = OnceCell::new();
 static DATABASE_REDO: OnceCell<Redo> = OnceCell::new();
 static AROUND: OnceCell<[fn(); 2]> = OnceCell::new();
@@ -95,6 +96,14 @@ pub fn install(before: fn(&Record)) {
     }
     replace(pg_sys::RmgrIds::RM_TBLSPC_ID, &TABLESPACE_REDO, Some(inspect_and_replay));
     replace(pg_sys::RmgrIds::RM_DBASE_ID, &DATABASE_REDO, Some(inspect_and_replay));
+}
+
+/// Has each new tablespace created at the location that `relocate` returns for its number and its original location. Called as [`install`]
+/// is, and instead of that function.
+pub fn relocate_tablespaces(relocate: fn(u32, &Path) -> PathBuf) {
+    if RELOCATE.set(relocate).is_ok() {
+        replace(pg_sys::RmgrIds::RM_TBLSPC_ID, &TABLESPACE_REDO, Some(inspect_and_replay));
+    }
 }
 
 /// Has `seen` called in the startup process for each message. It must neither wait nor raise an ERROR. Called as [`install`] is.
@@ -236,11 +245,22 @@ unsafe extern "C-unwind" fn before_storage(record: *mut pg_sys::XLogReaderState)
 unsafe extern "C-unwind" fn before_tablespace(record: *mut pg_sys::XLogReaderState) {
     // SAFETY: the record is decoded. The number of the tablespace is followed by a NUL-terminated path
     // (`xl_tblspc_create_rec`).
-    let location = unsafe {
-        let (kind, data) = kind_and_data(record);
-        (kind == TABLESPACE_CREATE).then(|| path(data.add(size_of::<pg_sys::Oid>())))
+    let (number, location) = unsafe {
+        let (TABLESPACE_CREATE, data) = kind_and_data(record) else { return };
+        (data.cast::<u32>().read_unaligned(), path(data.add(size_of::<u32>())))
     };
-    if let (Some(location), Some(before)) = (location, BEFORE.get()) {
+    if let Some(relocate) = RELOCATE.get() {
+        let bytes =
+            [&number.to_ne_bytes()[..], relocate(number, &location).as_os_str().as_bytes(), &[0]].concat();
+        // SAFETY: the new data has the same layout, is aligned by palloc, and is never freed. The reader accounts for a decoded record by
+        // its field `size`, which does not change.
+        unsafe {
+            let data = pg_sys::MemoryContextAlloc(pg_sys::TopMemoryContext, bytes.len());
+            data.cast::<u8>().copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
+            let decoded = &mut *(*record).record;
+            (decoded.main_data, decoded.main_data_len) = (data.cast(), bytes.len() as u32);
+        }
+    } else if let Some(before) = BEFORE.get() {
         before(&Record::NewTablespace(location));
     }
 }

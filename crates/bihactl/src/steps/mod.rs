@@ -2,6 +2,7 @@
 
 mod cluster;
 mod configuration;
+pub mod confinement;
 mod filesteps;
 pub mod inherited;
 mod progress;

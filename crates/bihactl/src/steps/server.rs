@@ -7,9 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Error, Result, bail};
+use biha_core::confinement::{NewTablespaces, VARIABLE};
 use biha_core::{Mode, NodeId};
 use tempfile::TempDir;
 
+use super::confinement::{self, Links};
 use super::progress::{ProgressMonitor, await_end, await_ready};
 use super::{CommandLine, Work};
 use crate::conf::{Parameters, without_biha};
@@ -36,16 +38,14 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A server that only this process reaches: its socket is in a directory of mode 0700, and it listens on no
-/// address. biha is not loaded.
+/// address. biha is inactive, and [`confinement`] keeps the server away from other servers.
 pub struct PrivateServer {
     directory: TempDir,
     server: LocalServer,
 }
 
-/// Settings of a server that recovers. Until it has ended it must not write into the archive that it reads, and its log must say
-/// why it ends, in English.
-const RECOVERY: [&str; 4] =
-    ["archive_mode=off", "hot_standby=off", "lc_messages=C", "log_min_messages=warning"];
+/// Settings of a server that recovers without readers. Its log must say why it ends, in English.
+const RECOVERY: [&str; 3] = ["hot_standby=off", "lc_messages=C", "log_min_messages=warning"];
 
 /// How a recovery has ended.
 pub enum Recovery {
@@ -58,7 +58,7 @@ pub enum Recovery {
 impl PrivateServer {
     pub fn start(server: &LocalServer, timeout: Duration) -> Result<PrivateServer> {
         let private = PrivateServer::new(server)?;
-        private.launch(timeout, &[])?;
+        private.launch(timeout, None, &[])?;
         private.when_ready(timeout)
     }
 
@@ -71,7 +71,18 @@ impl PrivateServer {
         sockets: &[String],
     ) -> Result<PrivateServer> {
         let private = PrivateServer::new(server)?;
-        private.launch_with(timeout, options, sockets, &[])?;
+        private.launch_with(timeout, options, sockets, &[], None)?;
+        private.when_ready(timeout)
+    }
+
+    /// Starts the recovery of a copy with these settings, and waits until the server accepts readers.
+    pub fn start_recovery(
+        server: &LocalServer,
+        timeout: Duration,
+        settings: &[String],
+    ) -> Result<PrivateServer> {
+        let private = PrivateServer::for_copy(server)?;
+        private.launch(timeout, Some(NewTablespaces::Relocated), settings)?;
         private.when_ready(timeout)
     }
 
@@ -83,13 +94,18 @@ impl PrivateServer {
 
     /// Starts a server that has recovery.signal with these settings, and waits for the end of its recovery, however long that
     /// takes.
-    pub fn recover(server: &LocalServer, timeout: Duration, settings: &[String]) -> Result<Recovery> {
-        let private = PrivateServer::new(server)?;
+    pub fn recover(
+        server: &LocalServer,
+        timeout: Duration,
+        tablespaces: NewTablespaces,
+        settings: &[String],
+    ) -> Result<Recovery> {
+        let private = PrivateServer::for_copy(server)?;
         let mut undo = Undo::default();
         let to_stop = server.clone();
         undo.push_needed("stop the server", move || ensure_stopped(&to_stop, STOP_TIMEOUT));
         let settings = [RECOVERY.map(str::to_owned).as_slice(), settings].concat();
-        let started = private.launch(timeout, &settings);
+        let started = private.launch(timeout, Some(tablespaces), &settings);
         let mut progress = ProgressMonitor::new(&server.pgdata, timeout);
         while !datadir::takes_writes(&server.pgdata)? {
             if datadir::running(&server.pgdata)?.is_none() {
@@ -114,6 +130,14 @@ impl PrivateServer {
         Ok(PrivateServer { directory, server: server.clone() })
     }
 
+    /// The callers check their copies earlier, but a command may be resumed after any change.
+    fn for_copy(server: &LocalServer) -> Result<PrivateServer> {
+        confinement::require_library(server)?;
+        confinement::require_own_directory(server)?;
+        Links::of_copy(&server.pgdata)?.refuse_shared(None)?;
+        PrivateServer::new(server)
+    }
+
     fn log(&self) -> PathBuf {
         self.directory.path().join("log")
     }
@@ -123,14 +147,16 @@ impl PrivateServer {
         tail(&self.log())
     }
 
-    fn launch(&self, timeout: Duration, more: &[String]) -> Result<()> {
-        let libraries = without_biha(&self.server.setting("shared_preload_libraries")?);
-        self.launch_with(
-            timeout,
-            &["-c".to_owned(), format!("shared_preload_libraries={libraries}")],
-            &[],
-            more,
-        )
+    /// `recovery` is given for a copy, and says where its replay creates tablespaces.
+    fn launch(&self, timeout: Duration, recovery: Option<NewTablespaces>, more: &[String]) -> Result<()> {
+        let configured = self.server.setting("shared_preload_libraries")?;
+        let mut libraries = without_biha(&configured);
+        if recovery.is_some() {
+            // Another library may insist on being loaded first.
+            libraries += if libraries.is_empty() { "biha" } else { ", biha" };
+        }
+        let options = ["-c".to_owned(), format!("shared_preload_libraries={libraries}")];
+        self.launch_with(timeout, &options, &[], more, recovery)
     }
 
     /// `options` yield to the settings that make the server private, and these to `more`.
@@ -140,6 +166,7 @@ impl PrivateServer {
         options: &[String],
         sockets: &[String],
         more: &[String],
+        recovery: Option<NewTablespaces>,
     ) -> Result<()> {
         let PrivateServer { directory, server } = self;
         let hba = directory.path().join("hba");
@@ -150,15 +177,13 @@ impl PrivateServer {
             format!("unix_socket_directories={}", sockets.join(",")),
             "unix_socket_permissions=0700".to_owned(),
             format!("hba_file={}", hba.display()),
-            "synchronous_standby_names=".to_owned(),
-            "external_pid_file=".to_owned(),
-            "logging_collector=off".to_owned(),
-            "log_destination=stderr".to_owned(),
         ];
         let mut options = [&server.options(), options].concat();
-        let settings = overrides.into_iter().chain(more.iter().cloned());
+        let confining = confinement::SETTINGS.into_iter().chain(recovery.map(|_| confinement::NO_ARCHIVING));
+        let confining = confining.map(|(name, value)| format!("{name}={value}"));
+        let settings = overrides.into_iter().chain(confining).chain(more.iter().cloned());
         options.extend(settings.flat_map(|setting| ["-c".to_owned(), setting]));
-        pg_ctl_start(server, &self.log(), timeout, &options)
+        pg_ctl_start(server, &self.log(), timeout, &options, recovery)
     }
 
     /// How to connect to it as `user`.
@@ -219,9 +244,16 @@ fn member_files(pgdata: &Path) -> BTreeSet<PathBuf> {
     slots.map(|entry| entry.path()).chain(signal).collect()
 }
 
-fn pg_ctl_start(server: &LocalServer, log: &Path, timeout: Duration, options: &[String]) -> Result<()> {
+fn pg_ctl_start(
+    server: &LocalServer,
+    log: &Path,
+    timeout: Duration,
+    options: &[String],
+    recovery: Option<NewTablespaces>,
+) -> Result<()> {
     let pgdata = &server.pgdata;
     let mut command = server.tools.command("pg_ctl");
+    command.envs(recovery.map(|tablespaces| (VARIABLE, tablespaces.name())));
     command.args(["start", "-w", "-t", &timeout.as_secs().to_string(), "-D"]).arg(pgdata).arg("-l").arg(log);
     command.args(["-o", &quoted(options, &[])?]);
     let result = unless_slow(run_through(&mut command).map(drop), pgdata);
@@ -519,7 +551,7 @@ pub fn start_server(server: &LocalServer, log: &Path, timeout: Duration, more: &
             .with_context(|| format!("the server did not start; its log says:\n{}", tail(log))),
         None => {
             let options = [server.options(), more.to_vec()].concat();
-            pg_ctl_start(server, log, timeout, &options)
+            pg_ctl_start(server, log, timeout, &options, None)
         }
     }
 }

@@ -38,6 +38,7 @@ mod coming_from;
 mod common;
 mod configuration_files;
 mod configuration_tour;
+mod confined_servers;
 mod copies;
 mod damaged_pages;
 mod doctor;

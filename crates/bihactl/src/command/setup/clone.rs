@@ -8,6 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
+use biha_core::confinement::NewTablespaces;
 use biha_core::{Mode, NodeId};
 use clap::Args;
 use serde_json::json;
@@ -23,6 +24,7 @@ use crate::command::node_files::NodeFiles;
 use crate::datadir::{Content, DataDir};
 use crate::local_server::LocalServer;
 use crate::sql::os_user;
+use crate::steps::confinement::{self, Links};
 use crate::steps::inherited::Inherited;
 use crate::steps::{PrivateServer, Recovery};
 use crate::{files, pid_file, report, ui};
@@ -99,6 +101,9 @@ pub fn run(args: &CloneCopy) -> Result<()> {
         return Ok(());
     }
     report::record_change();
+    let links = Links::of_copy(&dir.path)?;
+    links.refuse_shared(None)?;
+    links.hard.iter().try_for_each(|link| links.replace_by_copy(link))?;
     Receipt::remove(&dir.path)?;
     Inherited::read(&dir)?.tell(node.successor(), &DETACHED.map(|(name, _)| name));
     pid_file::remove_from_copy(&dir.path)?;
@@ -138,13 +143,7 @@ fn check(args: &CloneCopy, dir: &DataDir, server: &LocalServer) -> Result<()> {
     let mut port = node.port;
     let mut used = links(dir)?;
     if server.config_file.exists() {
-        let configured = PathBuf::from(server.setting("data_directory")?);
-        if fs::canonicalize(&configured).ok() != Some(fs::canonicalize(&dir.path)?) {
-            findings.error(
-                format!("the copy's configuration names the data directory \"{}\"", configured.display()),
-                format!("Correct data_directory in \"{}\".", server.config_file.display()),
-            );
-        }
+        confinement::require_own_directory(server)?;
         if server.config_file.starts_with(&dir.path) {
             used.extend([server.config_file.clone(), dir.file(&server.setting("hba_file")?)]);
         }
@@ -189,7 +188,7 @@ fn detach(dir: &DataDir, server: &LocalServer, superuser: &str) -> Result<()> {
     remove_settings(dir, &RECOVERY_TARGETS)?;
     if dir.biha {
         ui::say("removing the identity and the secrets of the original cluster from the copy");
-        remove::out_of_copy(dir, server)?;
+        remove::out_of_copy(dir, server, dir.file(&server.setting("hba_file")?))?;
     }
     // Their consumers connect to the original, so the slots would retain WAL for ever.
     files::empty(&dir.file("pg_replslot"), false)
@@ -201,7 +200,12 @@ fn recover(args: &CloneCopy, dir: &DataDir, server: &LocalServer) -> Result<()> 
     set_signal(dir, "recovery.signal")?;
     // PostgreSQL demands a restore_command for such a recovery.
     let settings = ["restore_command=false", "recovery_target_timeline=latest"].map(str::to_owned);
-    match PrivateServer::recover(server, shared::timeout(&args.node), &settings)? {
+    match PrivateServer::recover(
+        server,
+        shared::timeout(&args.node),
+        NewTablespaces::IfUnoccupied,
+        &settings,
+    )? {
         Recovery::Done(private) => private.stop(),
         Recovery::Broken(log) => bail!(
             "the copy could not be recovered; its server's log says:\n{log}\nHINT:  A copy must be an atomic snapshot or a base backup \

@@ -261,8 +261,7 @@ struct Kept {
 }
 
 /// Removes biha from a copy of a member. The copy is not in use yet, so the member's state in it is deleted.
-pub fn out_of_copy(dir: &DataDir, server: &LocalServer) -> Result<()> {
-    let hba_file = dir.file(&server.setting("hba_file")?);
+pub fn out_of_copy(dir: &DataDir, server: &LocalServer, hba_file: PathBuf) -> Result<()> {
     let aside = files::free_name(&dir.file(KEPT_DIRECTORY));
     let leaving = Leaving { dir: dir.clone(), server: server.clone(), hba_file, writable: true };
     let mut undo = Undo::default();

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use biha_core::confinement::NewTablespaces;
 use biha_core::wal::{RecoveryStart, SegmentSize, history};
 use biha_core::{Level, Lsn, Position, Timeline, history_file_name};
 use clap::Args;
@@ -25,6 +26,7 @@ use crate::datadir::{self, Content, DataDir};
 use crate::local_server::{LocalServer, debian};
 use crate::outcome::refused;
 use crate::sql::{Login, describe, mode_name, os_user, parameters, superuser_session};
+use crate::steps::confinement::{self, ChangeTime, Links};
 use crate::steps::inherited::{Inherited, Successor};
 use crate::steps::restore_mark::{FormerMember, Mark};
 use crate::steps::{self, PrivateServer};
@@ -38,6 +40,8 @@ const SECRET: u32 = 0o600;
 /// How long a member of the lost cluster has to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const NEVER: &str = "9999-12-31 00:00:00+00";
+/// Where Barman puts the WAL of a restore without --get-wal.
+const BARMAN_WAL: &str = "barman_wal";
 const AUTO_CONF: &str = "postgresql.auto.conf";
 
 /// Restore a backup into a standalone server, for point-in-time recovery.
@@ -158,16 +162,10 @@ pub fn run(args: &Restore) -> Result<()> {
 /// Settings of a server that must be isolated from the cluster. Its configuration is that of a member, whose files, archive,
 /// clients and publishers are none of its business.
 fn beside(port: u16) -> Vec<(&'static str, String)> {
-    let fixed = [
-        ("listen_addresses", "localhost"),
-        ("archive_mode", "off"),
-        ("max_logical_replication_workers", "0"),
-        ("synchronous_standby_names", ""),
-        ("external_pid_file", ""),
-        ("logging_collector", "off"),
-        ("log_destination", "stderr"),
-    ];
-    let fixed = fixed.into_iter().map(|(name, value)| (name, value.to_owned()));
+    let fixed = [("listen_addresses", "localhost"), confinement::NO_ARCHIVING]
+        .into_iter()
+        .chain(confinement::SETTINGS);
+    let fixed = fixed.map(|(name, value)| (name, value.to_owned()));
     std::iter::once(("port", port.to_string())).chain(fixed).collect()
 }
 
@@ -294,7 +292,7 @@ impl Place<'_> {
         // Links may lead to the tablespaces of another server, so what they lead to is left alone.
         undo.push(format!("empty \"{}\"", path.display()), move || files::empty(&filled, missing));
         DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-        let command = self.shell_command(path);
+        let (command, began) = (self.shell_command(path), ChangeTime::now(path)?);
         ui::say(&format!("restoring the backup: {command}"));
         let mut shell = Command::new("sh");
         tools::run(shell.args(["-c", &command]).stdin(Stdio::null()), Show::All)
@@ -306,6 +304,7 @@ impl Place<'_> {
                 path.display()
             );
         }
+        self.detach(path, began)?;
         pid_file::remove_from_copy(path)?;
         if !matches!(dir.mode, 0o700 | 0o750) {
             fs::set_permissions(path, Permissions::from_mode(0o700))?;
@@ -313,6 +312,31 @@ impl Place<'_> {
         undo.disarm();
         report::record_change();
         Ok(())
+    }
+
+    /// What the backup's command has linked, and not written, belongs to the backup or to another server.
+    fn detach(&self, path: &Path, began: ChangeTime) -> Result<()> {
+        let links = Links::of_copy(path)?;
+        links.refuse_shared(None)?;
+        for link in links.symbolic.iter().filter(|link| began.finds_older_file(link)) {
+            if self.purpose == Purpose::Look {
+                ui::say(&format!("replacing the link \"{}\" by a copy", link.display()));
+                links.replace_by_copy(link)?;
+            } else if link.is_dir() {
+                self.doubt(
+                    &format!(
+                        "the recovery will change the files in \"{}\", which the backup's command has not written",
+                        fs::canonicalize(link)?.display()
+                    ),
+                    "nothing was changed\nHINT:  Let the backup's command copy that directory too, and correct the link.",
+                )?;
+            }
+        }
+        links.hard.iter().try_for_each(|link| links.replace_by_copy(link))
+    }
+
+    fn new_tablespaces(&self) -> NewTablespaces {
+        if self.purpose == Purpose::Look { NewTablespaces::Relocated } else { NewTablespaces::IfUnoccupied }
     }
 
     /// Restores the backup and applies the archive's WAL to it. Leaves a stopped standby without biha. Gives the position that
@@ -334,7 +358,7 @@ impl Place<'_> {
         let mut settings =
             vec![format!("recovery_target_timeline={timeline}"), format!("recovery_target_time={NEVER}")];
         settings.extend(archive.instead());
-        let log = match PrivateServer::recover(&server, self.timeout, &settings)? {
+        let log = match PrivateServer::recover(&server, self.timeout, self.new_tablespaces(), &settings)? {
             steps::Recovery::Broken(log) => log,
             steps::Recovery::Done(private) => {
                 private.stop()?;
@@ -354,6 +378,7 @@ impl Place<'_> {
     fn take_biha_out(&self, mark: &mut Mark) -> Result<(DataDir, LocalServer)> {
         let (dir, server) = self.probe()?;
         make_config_files(&dir, &server, &self.user)?;
+        confinement::require_own_directory(&server)?;
         if dir.biha {
             if let Some(node_files) = NodeFiles::read(&dir.path) {
                 let settings = &node_files.config.settings;
@@ -365,7 +390,10 @@ impl Place<'_> {
             }
             mark.inherited = Inherited::read(&dir)?;
             mark.write(&dir.path)?;
-            remove::out_of_copy(&dir, &server)?;
+            // A file outside the copy may be that of a member on this host.
+            let hba_file = Some(dir.file(&server.setting("hba_file")?))
+                .filter(|file| self.purpose != Purpose::Look || file.starts_with(&dir.path));
+            remove::out_of_copy(&dir, &server, hba_file.unwrap_or_else(|| dir.file("pg_hba.conf")))?;
         }
         Ok((dir, server))
     }
@@ -448,7 +476,7 @@ impl Place<'_> {
             ];
             settings.extend(target.take().map(|time| format!("recovery_target_time={time}")));
             settings.extend(archive.instead());
-            match PrivateServer::recover(server, self.timeout, &settings)? {
+            match PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &settings)? {
                 steps::Recovery::Done(private) => break private,
                 steps::Recovery::Broken(log) => self.doubt(&short_of_target(&log)?, "nothing was changed")?,
             }
@@ -537,10 +565,14 @@ impl Place<'_> {
         Ok(Reached { timeline, fork, segment_size, missing: None })
     }
 
-    /// A tool that sets a recovery_end_command has put WAL beside the data, for this recovery alone.
+    /// A tool that sets a recovery_end_command has put WAL beside the data, for this recovery alone. The command itself is not run,
+    /// because it could also be a member's, which acts on the cluster.
     fn drop_removed_wal(&self, dir: &DataDir, server: &LocalServer) -> Result<()> {
         if server.setting("recovery_end_command")?.is_empty() {
             return Ok(());
+        }
+        if dir.file(BARMAN_WAL).is_dir() && self.purpose != Purpose::Standby {
+            files::empty(&dir.file(BARMAN_WAL), true)?;
         }
         remove_settings(dir, &["recovery_end_command"])?;
         match self.recovery.backup.restore_command {

@@ -1,12 +1,13 @@
 //! The temporary copy of the database, and its private server.
 
 use std::fs::{self, File, Permissions};
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use biha_core::confinement::NewTablespaces;
 use biha_core::wal::{RecoveryStart, history};
 use biha_core::{Lsn, Position, history_file_name};
 use tempfile::TempDir;
@@ -19,6 +20,7 @@ use crate::conf::{self, STANDBY_LIMITS, setting_line, without_biha};
 use crate::local_server::LocalServer;
 use crate::outcome::refused;
 use crate::sql::{Login, NoAnswer, Refusal};
+use crate::steps::confinement::{Links, copy_tree};
 use crate::steps::{self, PrivateServer, Recovery};
 use crate::tools::{self, Show};
 use crate::wal::archive::{Archive, shell};
@@ -45,7 +47,6 @@ const SETTINGS: &str = "\
 allow_in_place_tablespaces = on
 autovacuum = off
 fsync = off
-max_logical_replication_workers = 0
 recovery_target_inclusive = off
 restore_command = 'false'
 ";
@@ -222,42 +223,12 @@ impl<'a> WorkingCopy<'a> {
     fn replace_links(&self, node: &LocalServer) -> Result<()> {
         let pgdata = &self.server.pgdata;
         ensure!(!pgdata.is_symlink(), "the backup's command must copy the backup, and not link to it");
-        let map = pgdata.join("tablespace_map");
-        for (oid, location) in
-            files::read_text(&map)?.unwrap_or_default().lines().filter_map(|line| line.split_once(' '))
-        {
-            let link = pgdata.join("pg_tblspc").join(oid);
-            if link.symlink_metadata().is_err() {
-                std::os::unix::fs::symlink(location, link)?;
-            }
+        let (mut links, own) = (Links::of_copy(pgdata)?, fs::canonicalize(pgdata)?);
+        for found in [&mut links.symbolic, &mut links.hard] {
+            found.retain(|link| !OMITTED.iter().any(|name| link.starts_with(own.join(name))));
         }
-        files::remove(&map)?;
-        let of_node: Vec<PathBuf> =
-            tablespaces(&node.pgdata).into_iter().chain(fs::canonicalize(&node.pgdata)).collect();
-        let mut directories = vec![pgdata.clone()];
-        while let Some(directory) = directories.pop() {
-            for entry in fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()? {
-                let (path, kind) = (entry.path(), entry.file_type()?);
-                if OMITTED.iter().any(|name| path == pgdata.join(name)) {
-                    continue;
-                } else if kind.is_dir() {
-                    directories.push(path);
-                } else if kind.is_symlink() || entry.metadata()?.nlink() > 1 {
-                    if fs::canonicalize(&path)
-                        .is_ok_and(|target| of_node.iter().any(|live| target.starts_with(live)))
-                    {
-                        return Err(refused(format!(
-                            "\"{}\" in the backup leads to this node's own files\nHINT:  Let the backup's command relocate the tablespaces.",
-                            path.strip_prefix(pgdata)?.display()
-                        )));
-                    }
-                    let own = self.directory.path().join("copied");
-                    copy_tree(&path, &own)?;
-                    fs::remove_file(&path).and_then(|()| fs::rename(own, path))?;
-                }
-            }
-        }
-        Ok(())
+        links.refuse_shared(Some(&node.pgdata))?;
+        links.symbolic.iter().chain(&links.hard).try_for_each(|link| links.replace_by_copy(link))
     }
 
     fn file_of(&self, number: u64) -> Result<String> {
@@ -304,8 +275,8 @@ impl<'a> WorkingCopy<'a> {
     /// Starts a standby, and waits until it has paused at the fork.
     pub fn start_at_fork(&mut self, libraries: &str, user: &str) -> Result<Login> {
         self.configure(libraries)?;
-        let target = ["-c".to_owned(), format!("recovery_target_lsn={}", self.branch.fork.lsn)];
-        let private = self.private.insert(PrivateServer::start_with(&self.server, TIMEOUT, &target, &[])?);
+        let target = [format!("recovery_target_lsn={}", self.branch.fork.lsn)];
+        let private = self.private.insert(PrivateServer::start_recovery(&self.server, TIMEOUT, &target)?);
         let login = Login { dbname: "biha_db".to_owned(), ..private.login(user)? };
         let mut progress = steps::ProgressMonitor::new(&self.server.pgdata, TIMEOUT);
         loop {
@@ -359,7 +330,7 @@ impl<'a> WorkingCopy<'a> {
             "recovery_target_action=promote".to_owned(),
             "ignore_system_indexes=off".to_owned(),
         ];
-        match PrivateServer::recover(&self.server, TIMEOUT, &settings)? {
+        match PrivateServer::recover(&self.server, TIMEOUT, NewTablespaces::Relocated, &settings)? {
             Recovery::Done(private) => {
                 Ok(Login { dbname: "biha_db".to_owned(), ..self.private.insert(private).login(user)? })
             }
@@ -375,20 +346,4 @@ pub fn tablespaces(pgdata: &Path) -> Vec<PathBuf> {
     let entries =
         fs::read_dir(pgdata.join("pg_tblspc")).into_iter().flatten().flatten().map(|entry| entry.path());
     entries.filter(|path| path.is_symlink()).flat_map(fs::canonicalize).collect()
-}
-
-/// Follows links. The files of a running server can disappear, and a mount point has a directory that only root can read.
-fn copy_tree(from: &Path, to: &Path) -> Result<()> {
-    interrupt::check()?;
-    if !from.is_dir() {
-        let copied = fs::copy(from, to)
-            .map(drop)
-            .or_else(|error| if from.exists() || from.is_symlink() { Err(error) } else { Ok(()) });
-        return copied.with_context(|| format!("could not copy \"{}\"", from.display()));
-    }
-    fs::create_dir(to)?;
-    fs::read_dir(from)?.try_for_each(|entry| match entry?.file_name() {
-        name if name == "lost+found" => Ok(()),
-        name => copy_tree(&from.join(&name), &to.join(name)),
-    })
 }

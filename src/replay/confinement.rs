@@ -1,0 +1,52 @@
+//! Keeps a temporary server of bihactl out of other servers' tablespaces. Replay of CREATE TABLESPACE links the server to the original
+//! location, whatever that directory holds.
+
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use biha_core::confinement::{NewTablespaces, RELOCATED, VARIABLE};
+use pgrx::prelude::*;
+
+use super::place;
+use crate::pg::intercept::redo;
+use crate::pg::postmaster::{data_directory, version_directory};
+
+/// Installs the hook if bihactl has started this server for a recovery, and returns whether it has. Called in `_PG_init`.
+pub fn install_if_requested() -> bool {
+    env::var_os(VARIABLE).inspect(|_| redo::relocate_tablespaces(location)).is_some()
+}
+
+fn location(tablespace: u32, original: &Path) -> PathBuf {
+    let data = data_directory();
+    let link = place(&data, tablespace);
+    // bihactl has checked the entries of the backup, and a second recovery replays some records again.
+    if link.is_dir() || original.as_os_str().is_empty() {
+        return fs::read_link(link).unwrap_or_default();
+    }
+    if env::var(VARIABLE).is_ok_and(|value| value == NewTablespaces::IfUnoccupied.name()) {
+        refuse_if_occupied(&data, original);
+        return original.to_owned();
+    }
+    let own = data.join(RELOCATED).join(tablespace.to_string());
+    if let Err(error) = fs::create_dir_all(&own) {
+        ereport!(
+            FATAL,
+            PgSqlErrorCode::ERRCODE_IO_ERROR,
+            format!("could not create directory \"{}\": {error}", own.display())
+        );
+    }
+    own
+}
+
+/// The same rule as on a primary, where CREATE TABLESPACE refuses a location that has the subdirectory of this version.
+fn refuse_if_occupied(data: &Path, location: &Path) {
+    let links = fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten();
+    let is_own = links.flat_map(|link| fs::read_link(link.path())).any(|target| target == location);
+    if !is_own && location.join(version_directory()).exists() {
+        let message = format!("directory \"{}\" is already in use as a tablespace", location.display());
+        pg_sys::panic::ErrorReport::new(PgSqlErrorCode::ERRCODE_OBJECT_IN_USE, message, "refuse_if_occupied")
+            .set_detail("The WAL creates a tablespace there, and its replay would overwrite those files.")
+            .set_hint("If no server needs the files, move them away and repeat the command. Otherwise use another host, or a later backup.")
+            .report(PgLogLevel::FATAL);
+    }
+}
