@@ -175,6 +175,7 @@ pub extern "C-unwind" fn biha_block_repair_main(_argument: pg_sys::Datum) {
     let Some((place, request)) = parse(BackgroundWorker::get_extra()) else { return };
     let database = if place.database == 0 { ANY_DATABASE } else { place.database };
     database_worker::connect_by_number(database, REPAIR_TIMEOUT);
+    database_worker::use_own_settings();
     let result = BackgroundWorker::transaction(|| repair_files(&place));
     match result {
         Ok(result) => answer(Answer { request, result }),

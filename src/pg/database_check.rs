@@ -4,7 +4,8 @@
 //! them from the hook for log messages.
 
 use std::ffi::{CStr, CString};
-use std::os::unix::ffi::OsStringExt;
+use std::fs::File;
+use std::io::{ErrorKind, Read};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
@@ -21,6 +22,9 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(1);
 const START_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_MESSAGE_BYTES: usize = 1024;
+/// The only directory from which `local_preload_libraries` may load.
+const PLUGINS: &str = "$libdir/plugins/";
+const ELF_MAGIC: [u8; 4] = *b"\x7FELF";
 
 /// Planning and running this statement reads the catalogs that every statement needs.
 const STATEMENT: &str = "SELECT relname FROM pg_catalog.pg_class WHERE oid = 1259";
@@ -32,7 +36,7 @@ pub enum Outcome {
     Usable,
     /// The session has ended with this error.
     Failed(String),
-    /// A library that this setting names cannot be opened, for this reason.
+    /// A library that this setting names would not load, for this reason.
     LibraryFailed(Preload, String),
     /// The check was inconclusive for this reason.
     Unknown(String),
@@ -179,8 +183,6 @@ pub extern "C-unwind" fn biha_database_check_main(_argument: pg_sys::Datum) {
     settings::set_for_session(c"log_min_messages", c"warning");
     database_worker::connect_by_number(database, START_TIMEOUT);
     database_worker::use_own_settings();
-    // The database's owner may have put operators into its search path.
-    settings::set_for_session(c"search_path", c"pg_catalog");
     if let Err(error) =
         BackgroundWorker::transaction(|| Spi::connect(|spi| spi.select(STATEMENT, None, &[]).map(drop)))
     {
@@ -220,29 +222,33 @@ unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
     }
 }
 
-/// The error of the first library in this setting that cannot be opened. No library is initialized, because it may expect a client and
-/// crash without one.
+/// Why the first unusable library in this setting would not load. The database's owner may have named the file, and loading a library
+/// runs its code, so only the file's first bytes are read.
 fn library_error(setting: Preload) -> Option<String> {
     let names = settings::get(&CString::new(setting.name()).ok()?)?;
     // A name that has a quoted comma is not judged.
     let names =
         names.split(',').map(str::trim).filter(|name| !name.is_empty() && name.matches('"').count() != 1);
     names.map(|name| name.trim_matches('"')).find_map(|name| {
-        // `load_libraries` in miscinit.c does the same.
+        // `load_libraries` in miscinit.c and `check_restricted_library_name` in dfmgr.c do the same.
         let name = match setting == Preload::Local && !name.contains('/') {
-            true => format!("$libdir/plugins/{name}"),
+            true => format!("{PLUGINS}{name}"),
             false => name.to_owned(),
         };
-        let path = CString::new(locate(&name)?.into_os_string().into_vec()).ok()?;
-        // SAFETY: the path is NUL-terminated, and so is the error, which is copied at once. Every client's session opens the same files.
-        unsafe {
-            let handle = libc::dlopen(path.as_ptr(), libc::RTLD_LAZY | libc::RTLD_GLOBAL);
-            handle.is_null().then(|| CStr::from_ptr(libc::dlerror()).to_string_lossy().into_owned())
+        if setting == Preload::Local && name.strip_prefix(PLUGINS).is_none_or(|file| file.contains('/')) {
+            return Some(format!("{name}: PostgreSQL allows only the libraries in {PLUGINS}"));
         }
+        let (path, mut magic) = (locate(&name)?, [0; ELF_MAGIC.len()]);
+        let reason = match File::open(&path).and_then(|mut file| file.read_exact(&mut magic)) {
+            Ok(()) if magic == ELF_MAGIC => return None,
+            Err(error) if error.kind() != ErrorKind::UnexpectedEof => error.to_string(),
+            _ => "it is not a shared library".to_owned(),
+        };
+        Some(format!("{}: {reason}", path.display()))
     })
 }
 
-/// Looks for a library as `expand_dynamic_library_name` in dfmgr.c does. A name that is not found is left to the system's loader.
+/// Looks for a library as `expand_dynamic_library_name` in dfmgr.c does.
 fn locate(name: &str) -> Option<PathBuf> {
     // SAFETY: the postmaster has stored a NUL-terminated path there.
     let libdir = unsafe { CStr::from_ptr((&raw const pg_sys::pkglib_path).cast()) }.to_str().ok()?;

@@ -1,6 +1,7 @@
 //! For background workers that connect to a database and soon end.
 
 use std::ffi::CString;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::time::Duration;
 
 use pgrx::bgworkers::{BackgroundWorker, BgWorkerStartTime, DynamicBackgroundWorker, SignalWakeFlags};
@@ -92,5 +93,21 @@ fn prepare(is_short: bool, limit: Duration) {
     };
     if let Err(error) = worker::spawn_without_signals("biha limit", Box::new(cancel)) {
         pgrx::error!("could not start a thread: {error}");
+    }
+}
+
+/// Runs a transaction with the privileges of a role. As in a SECURITY DEFINER function, no statement can return to the session's role.
+/// Deferred triggers run at the commit, so the role stays in effect until then.
+pub fn transaction_as<T>(role: pg_sys::Oid, body: impl FnOnce() -> T + UnwindSafe + RefUnwindSafe) -> T {
+    let (mut user, mut context) = (pg_sys::InvalidOid, 0);
+    // SAFETY: these functions only read and write two variables of this process. An aborted transaction restores both.
+    unsafe {
+        pg_sys::GetUserIdAndSecContext(&raw mut user, &raw mut context);
+        let result = BackgroundWorker::transaction(move || {
+            pg_sys::SetUserIdAndSecContext(role, context | pg_sys::SECURITY_LOCAL_USERID_CHANGE as i32);
+            body()
+        });
+        pg_sys::SetUserIdAndSecContext(user, context);
+        result
     }
 }

@@ -45,7 +45,15 @@ pub extern "C-unwind" fn biha_callbacks_main(_argument: pg_sys::Datum) {
                 log!("could not redirect the output of callback {}: {error}", callback.id);
             }
             database_worker::connect(&callback.database, Some(USER), Duration::from_millis(limit));
-            let called = BackgroundWorker::transaction(|| call(&callback, &event));
+            let owners = BackgroundWorker::transaction(|| ordinary_owners(&callback.function));
+            let called = match owners.as_deref() {
+                Ok([]) => BackgroundWorker::transaction(|| call(&callback, &event))
+                    .map_err(|error| error.to_string()),
+                Ok([owner]) => database_worker::transaction_as(*owner, || call(&callback, &event))
+                    .map_err(|error| error.to_string()),
+                Ok(_) => Err("several roles own a function or a type of that name".to_owned()),
+                Err(error) => Err(error.to_string()),
+            };
             let (id, name, ms) = (callback.id, event.name(), started.elapsed().as_millis());
             match called {
                 Ok(()) => log!("callback {id} was called for {name}, and took {ms} ms"),
@@ -77,6 +85,26 @@ fn read() -> spi::Result<Vec<Callback>> {
             found.push(Callback { id, event: text(2)?, function: text(3)?, database: text(4)? });
         }
         Ok(found)
+    })
+}
+
+/// The roles without the privileges of [`USER`] whose code this name could call. A call with one argument can also be a cast. The
+/// database's owner chooses the search path, so everything in the query is qualified.
+fn ordinary_owners(function: &str) -> spi::Result<Vec<pg_sys::Oid>> {
+    let query = format!(
+        "SELECT DISTINCT owner
+         FROM pg_catalog.parse_ident($1) parts, pg_catalog.cardinality(parts) length, pg_catalog.pg_namespace n,
+              (SELECT proname, pronamespace, proowner FROM pg_catalog.pg_proc
+               UNION ALL SELECT typname, typnamespace, typowner FROM pg_catalog.pg_type WHERE typtype OPERATOR(pg_catalog.=) 'd'
+              ) named (name, schema, owner)
+         WHERE name OPERATOR(pg_catalog.=) parts[length]::pg_catalog.name AND schema OPERATOR(pg_catalog.=) n.oid
+           AND CASE WHEN length OPERATOR(pg_catalog.=) 1 THEN nspname OPERATOR(pg_catalog.=) ANY (pg_catalog.current_schemas(true))
+                    ELSE nspname OPERATOR(pg_catalog.=) parts[length OPERATOR(pg_catalog.-) 1]::pg_catalog.name END
+           AND NOT pg_catalog.pg_has_role(owner, '{USER}'::pg_catalog.name, 'USAGE'::pg_catalog.text)"
+    );
+    Spi::connect(|client| {
+        let rows = client.select(query.as_str(), None, &[Text(function.to_owned()).into()])?;
+        rows.filter_map(|row| row.get(1).transpose()).collect()
     })
 }
 

@@ -96,6 +96,7 @@ mod one_way_firewall;
 mod only_on_the_leader;
 mod open_subtransactions;
 mod operators_stop_wins;
+mod ordinary_owner;
 mod partition_of_leader;
 mod patroni;
 mod pooler;

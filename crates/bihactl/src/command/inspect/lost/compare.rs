@@ -2,10 +2,12 @@
 //! bihactl's memory does not grow with the number of rows.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
 use super::copy::WorkingCopy;
+use super::privileges::save_rows;
 use super::quote::literal;
 use super::records::{Records, RelationFile};
 use super::table::{Table, fields, list};
@@ -35,12 +37,12 @@ CREATE INDEX ON changes (relation, id);
 CREATE TEMP TABLE at_fork (file oid, place tid, xid bigint, content jsonb);
 CREATE TEMP TABLE at_end (LIKE at_fork)";
 
-/// A transaction that was open at the fork keeps its locks for ever.
+/// A transaction that was open at the fork keeps its locks for ever. Constraint exclusion would evaluate the constraints of users.
 pub fn session(login: &Login) -> Result<Client> {
     let mut client = login.connect()?;
     client.remove_timeouts()?;
     client.batch_execute(&format!(
-        "{TEXT_SETTINGS}SET row_security = off; SET lock_timeout = '2s'; SET enable_tidscan = on"
+        "{TEXT_SETTINGS}SET row_security = off; SET lock_timeout = '2s'; SET enable_tidscan = on; SET constraint_exclusion = off"
     ))?;
     Ok(client)
 }
@@ -107,8 +109,8 @@ fn rows_of(table: &Table, records: &Records, database: u32, is_whole: bool) -> S
 pub struct Before {
     /// The file number of every table, by OID.
     files: BTreeMap<u32, u32>,
-    /// The tables that may have changed, each with the SQL literal of the file that has its rows.
-    saved: BTreeMap<u32, (Table, Result<String, String>)>,
+    /// The tables that may have changed, each with the file that has its rows.
+    saved: BTreeMap<u32, (Table, Result<PathBuf, String>)>,
 }
 
 impl Before {
@@ -121,15 +123,15 @@ impl Before {
             &mut client,
             &format!("{} OR relfilenode = ANY ({})", records.is_unbounded, changed_files(records, database)),
         )? {
-            let path =
-                literal(&copy.directory.path().join(format!("{database}-{}", table.oid)).to_string_lossy());
+            let path = copy.directory.path().join(format!("{database}-{}", table.oid));
             let rows = match !copy.is_exact
                 && records.removed.contains(&RelationFile { database, number: table.file })
             {
                 true => Err("its former file is gone; use --from-backup".to_owned()),
-                false => client
-                    .batch_execute(&format!("COPY ({}) TO {path}", rows_of(&table, records, database, false)))
-                    .map_err(|error| crate::sql::describe(&error)),
+                false => {
+                    save_rows(&mut client, login, &table, &rows_of(&table, records, database, false), &path)
+                        .map_err(|error| format!("{error:#}"))
+                }
             };
             before.saved.insert(table.oid, (table, rows.map(|()| path)));
         }
@@ -140,6 +142,7 @@ impl Before {
     pub fn compare(
         mut self,
         client: &mut Client,
+        login: &Login,
         database: u32,
         copy: &WorkingCopy<'_>,
         gaps: &mut Vec<String>,
@@ -175,7 +178,10 @@ impl Before {
             }
             let rows = rows_of(&table, records, database, self.files.get(&table.oid) != Some(&table.file));
             match saved.transpose().and_then(|saved| {
-                difference(client, &table, saved, &rows).map_err(|error| format!("{error:#}"))
+                let at_end = copy.directory.path().join("at_end");
+                save_rows(client, login, &table, &rows, &at_end)
+                    .and_then(|()| difference(client, &table, saved.as_deref(), &at_end))
+                    .map_err(|error| format!("{error:#}"))
             }) {
                 Ok(0) => {}
                 Ok(_) => changed.push(table),
@@ -189,11 +195,10 @@ impl Before {
 
 /// Pairs the row versions that exist in only one state by their key. Without a key, equal rows are paired, so that an update appears as
 /// a deletion and an insertion. Returns the number of changes.
-fn difference(client: &mut Client, table: &Table, saved: Option<String>, rows: &str) -> Result<u64> {
-    let load = saved.map(|path| format!("COPY at_fork FROM {path};")).unwrap_or_default();
-    client.batch_execute(&format!(
-        "TRUNCATE at_fork, at_end; {load} INSERT INTO at_end {rows}; ANALYZE at_fork, at_end"
-    ))?;
+fn difference(client: &mut Client, table: &Table, at_fork: Option<&Path>, at_end: &Path) -> Result<u64> {
+    let load = |name, path: &Path| format!("COPY {name} FROM {};", literal(&path.to_string_lossy()));
+    let (fork, end) = (at_fork.map(|path| load("at_fork", path)).unwrap_or_default(), load("at_end", at_end));
+    client.batch_execute(&format!("TRUNCATE at_fork, at_end; {fork} {end} ANALYZE at_fork, at_end"))?;
     let key = table.key().map_or("content".to_owned(), |names| fields("content", names));
     let only_in = |own, other| {
         format!(

@@ -4,8 +4,9 @@ use anyhow::{Result, anyhow};
 use serde_json::json;
 
 use super::compare::{self, Change, for_each_batch};
+use super::privileges::query_as_owner;
 use super::quote::{identifier, literal};
-use super::table::{Table, fields, list};
+use super::table::{Referrer, Table, fields, list};
 use crate::sql::{Client, Login};
 
 const FOUND: &str = "unnest($1::bigint[], $2::text[]) found (id, value)";
@@ -57,12 +58,13 @@ fn mark_table(private: &mut Client, cluster: &mut Client, table: &mut Table) -> 
             table.object(),
             equal_rows(table, "c.new", columns)
         );
-        evaluate(private, cluster, table, &holder, &merge)?;
+        evaluate(private, cluster, table, None, &holder, &merge)?;
     }
     evaluate(
         private,
         cluster,
         table,
+        None,
         &conflict(table),
         &format!("UPDATE changes SET conflict = value FROM {FOUND} WHERE changes.id = found.id"),
     )?;
@@ -82,6 +84,7 @@ fn mark_table(private: &mut Client, cluster: &mut Client, table: &mut Table) -> 
             private,
             cluster,
             table,
+            Some(referrer),
             &count,
             &format!("INSERT INTO referred SELECT id, {number}, value::bigint FROM {FOUND}"),
         )?;
@@ -101,6 +104,7 @@ fn mark_missing_copies(private: &mut Client, cluster: &mut Client, table: &Table
         private,
         cluster,
         table,
+        None,
         &copies,
         &format!("INSERT INTO copies SELECT id, value::bigint FROM {FOUND}"),
     )?;
@@ -111,23 +115,25 @@ fn mark_missing_copies(private: &mut Client, cluster: &mut Client, table: &Table
     Ok(private.execute(update, &[&table.oid]).map(drop)?)
 }
 
-/// Evaluates an expression on the cluster for each change `c`. The statement `store` gets the values that are not null, in [`FOUND`].
+/// Evaluates an expression on the cluster for each change `c`. It may read the table or a referrer. The statement `store` gets the values that are not null, in [`FOUND`].
 fn evaluate(
     private: &mut Client,
     cluster: &mut Client,
     table: &Table,
+    referrer: Option<&Referrer>,
     expression: &str,
     store: &str,
 ) -> Result<()> {
     let query = format!(
         "SELECT c.id, ({expression})::text FROM jsonb_to_recordset($1::text::jsonb) c (id bigint, old jsonb, new jsonb)"
     );
+    let relations: Vec<String> = referrer.map(Referrer::sql).into_iter().chain([table.sql()]).collect();
     for_each_batch(private, table, |private, batch| {
         let changes: Vec<_> = batch
             .iter()
             .map(|Change { id, old, new, .. }| json!({ "id": id, "old": old, "new": new }))
             .collect();
-        let rows = cluster.query(&query, &[&json!(changes).to_string()])?;
+        let rows = query_as_owner(cluster, &relations, &query, &json!(changes).to_string())?;
         let (ids, values): (Vec<i64>, Vec<&str>) = rows
             .iter()
             .filter_map(|row| Some((row.get::<_, i64>(0), row.get::<_, Option<&str>>(1)?)))

@@ -4,7 +4,7 @@
 //! states, so PostgreSQL itself decides what is visible and how a value is written. pg_waldump only narrows the comparison to the changed
 //! blocks.
 //!
-//! **Architecture invariant:** nothing here writes outside of the output directory, and sessions on the cluster are read-only.
+//! **Architecture invariant:** nothing here writes outside of the output directory, and no transaction on the cluster commits.
 
 mod branch;
 mod compare;
@@ -12,6 +12,7 @@ mod conflicts;
 mod control_file;
 mod copy;
 mod output;
+mod privileges;
 mod quote;
 mod records;
 mod statement;
@@ -174,8 +175,9 @@ fn recover(args: &Lost, node: &LocalServer, branch: &Branch, output: &Path) -> R
     for (oid, name) in compare::databases(&private, &copy.records)? {
         let mut gaps = Vec::new();
         let compared = before.remove(&oid).unwrap_or_else(|| Ok(Before::default())).and_then(|before| {
-            let mut session = compare::session(&Login { dbname: name.clone(), ..private.clone() })?;
-            Ok((before.compare(&mut session, oid, &copy, &mut gaps)?, session))
+            let login = Login { dbname: name.clone(), ..private.clone() };
+            let mut session = compare::session(&login)?;
+            Ok((before.compare(&mut session, &login, oid, &copy, &mut gaps)?, session))
         });
         match compared {
             Ok((tables, _)) if tables.is_empty() => {}

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::branch::Branch;
 use super::compare::{Change, TEXT_SETTINGS, for_each_batch};
+use super::privileges::script_guard;
 use super::quote::{csv_line, file_name, identifier, literal};
 use super::statement::{insert_into, statements, value, values};
 use super::table::{Table, cycle_at_start, list};
@@ -130,7 +131,7 @@ fn preamble(database: &str, tables: &[Table]) -> String {
              -- The next line disables the triggers, and the checks of foreign keys too.\n-- SET session_replication_role = replica;\n"
         );
     }
-    text + "\nBEGIN;\nSET CONSTRAINTS ALL DEFERRED;\n\n"
+    text + &format!("\nBEGIN;\n{}SET CONSTRAINTS ALL DEFERRED;\n\n", script_guard(tables))
 }
 
 fn write_csv(client: &mut Client, table: &Table, directory: &Path) -> Result<Counts> {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use serde::Deserialize;
 
+use super::privileges::READER;
 use super::quote::{identifier, literal};
 use crate::sql::Client;
 
@@ -56,7 +57,12 @@ impl Referrer {
         let equal = list(self.columns.iter().zip(&self.referenced), " AND ", |(column, referenced)| {
             format!("r.{} {} {}", identifier(column), parent.equality(referenced), value_of(referenced))
         });
-        format!("FROM {} r WHERE {equal}", list(&self.name, ".", |part| identifier(part)))
+        format!("FROM {} r WHERE {equal}", self.sql())
+    }
+
+    /// The qualified name of the referencing table in SQL.
+    pub fn sql(&self) -> String {
+        list(&self.name, ".", |part| identifier(part))
     }
 }
 
@@ -73,6 +79,8 @@ pub struct Table {
     pub unique: Vec<Vec<String>>,
     pub foreign_keys: Vec<ForeignKey>,
     pub has_triggers: bool,
+    /// Its ordinary owner, if the planning of a query could run an ordinary role's code.
+    pub reader: Option<String>,
     /// The foreign keys that refer to it in the cluster.
     #[serde(skip)]
     pub referrers: Vec<Referrer>,
@@ -114,7 +122,7 @@ impl Table {
                     ARRAY(SELECT json_build_object('parent', coalesce(pg_partition_root(confrelid), confrelid)::bigint,
                                                    'columns', {referencing}, 'referenced', {referenced})
                           FROM pg_constraint WHERE conrelid = c.oid AND contype = 'f') AS foreign_keys,
-                    EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal) AS has_triggers
+                    EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND NOT tgisinternal) AS has_triggers, {READER} AS reader
              FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
              WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid >= 16384 AND ({condition})
              ORDER BY nspname, relname) answer"

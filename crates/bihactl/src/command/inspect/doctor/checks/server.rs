@@ -155,8 +155,9 @@ fn judge_collations(own: &[Collation], leader: Option<&[Collation]>, node: i32) 
                 ),
                 format!(
                     "Index scans may miss rows. In that database on the leader, when its tables may be \
-                     locked: REINDEX DATABASE \"{database}\"; ALTER DATABASE \"{database}\" REFRESH \
-                     COLLATION VERSION"
+                     locked: REINDEX DATABASE \"{0}\"; ALTER DATABASE \"{0}\" REFRESH \
+                     COLLATION VERSION",
+                    database.replace('"', "\"\"")
                 ),
             ),
         }

@@ -1,0 +1,136 @@
+//! The code of a role that owns a database runs with that role's privileges only, whatever biha does in that database.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use biha_cluster_tests::client::{Rows, Session, query};
+use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::node::Node;
+use biha_cluster_tests::provision::client_addresses;
+use biha_cluster_tests::run::{both_streams, output};
+use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_until;
+
+use crate::common::{LONG_ENOUGH, expect_exit, fault_lines};
+
+const DATABASE: &str = "shop\"; --";
+const LOST: &str = r#"
+    INSERT INTO public.item VALUES (3, 30, (3, 'b'), NULL, E'a\\\tb\n'); UPDATE public.item SET stock = 9, remark = 'x' WHERE id > 0 AND id < 2;
+    DELETE FROM public.item WHERE id > 1 AND id < 3; INSERT INTO public."odd""; name $$ :x" VALUES (3, 1)"#;
+const CONTENT: &str = r#"SELECT t::text FROM public.item t UNION ALL SELECT t::text FROM public."odd""; name $$ :x" t ORDER BY 1"#;
+
+fn as_tenant(node: &Node, sql: &str) -> Result<Rows> {
+    Session::open_as("tenant", &node.address, DATABASE, LONG_ENOUGH)?.query(sql)
+}
+
+fn create_database(cluster: &Cluster) -> Result<&Node> {
+    let leader = cluster.settle()?;
+    leader.query("CREATE ROLE tenant LOGIN")?;
+    leader.query(r#"CREATE DATABASE "shop""; --" OWNER tenant STRATEGY file_copy"#)?;
+    cluster.settle()?;
+    for node in cluster.nodes() {
+        node.prepend("pg_hba.conf", &format!("host all tenant {} trust\n", client_addresses(cluster)))?;
+        node.query("SELECT pg_reload_conf()")?;
+        wait_until("the new rule", LONG_ENOUGH, || as_tenant(node, "SELECT").map(drop))?;
+    }
+    let own = "CREATE SCHEMA own; GRANT USAGE ON SCHEMA own TO PUBLIC; CREATE TABLE own.total (id int PRIMARY KEY, n int);
+               INSERT INTO own.total VALUES (1, 1); CREATE FUNCTION own.on_new_term(integer) RETURNS void LANGUAGE sql AS ''";
+    query(&leader.address, DATABASE, own, LONG_ENOUGH)?;
+    as_tenant(leader, include_str!("ordinary_owner.sql"))?;
+    cluster.settle()
+}
+
+fn expect_no_escalation(cluster: &Cluster) -> Result<()> {
+    let logs = cluster.nodes().iter().map(|node| node.log_since(0)).collect::<Result<String>>()?;
+    let runs: Vec<&str> = logs.lines().filter(|line| line.contains("LOG:  trap ")).collect();
+    let escalations: Vec<_> = runs.iter().filter(|line| !line.contains(" ran as tenant.")).collect();
+    ensure!(escalations.is_empty(), "{escalations:#?}");
+    Ok(())
+}
+
+/// Runs the script in `results`, and returns whether it has succeeded, with its output.
+fn apply(leader: &Node, results: &Path, options: &[&str]) -> Result<(bool, String)> {
+    let mut psql = leader.program("psql");
+    psql.args(["-X", "-h", &leader.address.host, "-p", &leader.address.port.to_string(), "-d", DATABASE])
+        .args(options);
+    let done = output(psql.arg("-f").arg(results.join("shop%22%3B%20%2D%2D/lost.sql")))?;
+    Ok((done.status.success(), both_streams(&done)))
+}
+
+#[test]
+fn lost_rows_are_compared_and_repeated_as_their_owner() {
+    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+        let old = create_database(cluster)?;
+        old.query("CHECKPOINT")?;
+        cluster.settle()?.freeze_walsenders()?;
+        as_tenant(old, LOST)?;
+        let content = as_tenant(old, CONTENT)?;
+        old.kill_all()?;
+        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        let (results, mark) = (cluster.directory.join("lost"), new.log_mark());
+        expect_exit(cluster, old, &["lost", "-o", &results.to_string_lossy()], 0)?;
+        ensure!(new.log_since(mark)?.contains("trap domain ran as tenant"), "the cluster was not asked");
+
+        let (has_succeeded, said) = apply(new, &results, &["-U", "postgres"])?;
+        ensure!(!has_succeeded && said.contains("Connect as the owner"), "{said}");
+        let (has_succeeded, said) = apply(new, &results, &["-U", "tenant"])?;
+        ensure!(has_succeeded && as_tenant(new, CONTENT)? == content, "{said}");
+        expect_no_escalation(cluster)?;
+
+        // The owner of the database has overloaded what a script for a superuser's table uses.
+        fs::remove_dir_all(&results)?;
+        old.start()?;
+        let old = cluster.settle()?;
+        old.query("CHECKPOINT")?;
+        cluster.settle()?.freeze_walsenders()?;
+        query(&old.address, DATABASE, "SET ROLE NONE; UPDATE own.total SET n = 2", LONG_ENOUGH)?;
+        old.kill_all()?;
+        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        expect_exit(cluster, old, &["lost", "-o", &results.to_string_lossy()], 0)?;
+        let (has_succeeded, said) = apply(new, &results, &["-U", "postgres", "-c", "SET ROLE NONE"])?;
+        let total = query(&new.address, DATABASE, "SET ROLE NONE; SELECT n FROM own.total", LONG_ENOUGH)?;
+        ensure!(has_succeeded && total == [[Some("2".to_owned())]], "{said}");
+        expect_no_escalation(cluster)
+    });
+}
+
+#[test]
+fn commands_and_workers_run_no_code_of_the_owner_with_their_privileges() {
+    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+        let leader = create_database(cluster)?;
+        leader
+            .biha(&format!("SELECT biha.register_callback('TERM_CHANGED', 'on_new_term', '{DATABASE}')"))?;
+        cluster.settle()?;
+        let (report, follower) = (cluster.directory.join("report.tar.gz"), cluster.others(leader.id)[0]);
+        for words in [
+            &["status", "--wait"][..],
+            &["doctor"],
+            &["history"],
+            &["verify"],
+            &["verify", "--database", DATABASE, "--table", "public.item"],
+            &["repair", "--scan", "--yes"],
+            &["report", "-o", &report.to_string_lossy()],
+            &["settings", "set", "work_mem=5MB"],
+            &["reload"],
+            &["rotate", "password"],
+            &["switchover", "--to", &follower.id.to_string()],
+            &["status", "--wait"],
+            &["drill", "--yes"],
+            &["status", "--wait"],
+            &["restart", "--rolling"],
+            &["status", "--wait"],
+        ] {
+            expect_exit(cluster, leader, words, 0)?;
+        }
+        follower.wait_log(0, "trap callback ran as", LONG_ENOUGH)?;
+        expect_no_escalation(cluster)?;
+
+        // PostgreSQL refuses this library, whose constructors a check would run by loading it.
+        let leader = cluster.settle()?;
+        as_tenant(leader, r#"ALTER DATABASE "shop""; --" SET local_preload_libraries = '$libdir/plpgsql'"#)?;
+        let check =
+            format!("SELECT result FROM pg_database, biha.check_database(oid) WHERE datname = '{DATABASE}'");
+        leader.wait_biha_value("the refusal", &check, "local_preload_libraries", LONG_ENOUGH)
+    });
+}
