@@ -106,7 +106,8 @@ impl Scheduler<'_> {
             let must_prepare = self.waiting.iter().any(|job| job.builds && job.phase == Phase::Preparation);
             let may_build = |job: &Job| !is_building && (job.phase == Phase::Preparation || !must_prepare);
             let is_ready = |job: &Job| {
-                (!job.builds || may_build(job)) && job.after.iter().all(|name| self.prepared.contains_key(name))
+                (!job.builds || may_build(job))
+                    && job.after.iter().all(|name| self.prepared.contains_key(name))
             };
             let Some(next) = self.waiting.iter().position(|job| allows(job) && is_ready(job)) else {
                 return Ok(());
