@@ -31,6 +31,7 @@ pub const SETTINGS: [(&str, &str); 9] = [
 ];
 /// A server that recovers a copy must not write into the original's archive either.
 pub const NO_ARCHIVING: (&str, &str) = ("archive_mode", "off");
+const TABLESPACE_MAP: &str = "tablespace_map";
 /// The script of the first version whose library confines replay. Every later version installs it too.
 const FIRST_SCRIPT: &str = "extension/biha--0.6.0.sql";
 
@@ -182,18 +183,21 @@ fn running_servers() -> Vec<PathBuf> {
     directories
 }
 
-/// A link that exists already was made by the backup's command, and takes precedence over the original location.
 fn link_tablespaces(pgdata: &Path) -> Result<()> {
-    let map = pgdata.join("tablespace_map");
-    let Some(text) = files::read(&map)? else { return Ok(()) };
-    for (number, location) in parse_tablespace_map(&text) {
-        let link = pgdata.join("pg_tblspc").join(number.to_string());
-        if link.symlink_metadata().is_err() {
-            symlink(location, link)?;
-        }
+    for (link, location) in mapped_tablespaces(pgdata)? {
+        symlink(location, link)?;
+        files::sync_directory(&pgdata.join("pg_tblspc"))?;
     }
-    files::sync_directory(&pgdata.join("pg_tblspc"))?;
-    files::remove(&map)
+    files::remove(&pgdata.join(TABLESPACE_MAP))
+}
+
+/// The links that a backup's `tablespace_map` asks for, each with its location. A link that exists already was made by the backup's
+/// command, and takes precedence over the original location.
+pub fn mapped_tablespaces(pgdata: &Path) -> Result<Vec<(PathBuf, PathBuf)>> {
+    let listed = parse_tablespace_map(&files::read(&pgdata.join(TABLESPACE_MAP))?.unwrap_or_default());
+    let links =
+        listed.into_iter().map(|(number, location)| (pgdata.join(format!("pg_tblspc/{number}")), location));
+    Ok(links.filter(|(link, _)| link.symlink_metadata().is_err()).collect())
 }
 
 /// A backslash escapes the next byte, which may be the end of a line (`read_tablespace_map` in xlogrecovery.c).

@@ -175,7 +175,8 @@ fn check(args: &CloneCopy, dir: &DataDir, server: &LocalServer) -> Result<()> {
 /// The entries of a data directory that may be symbolic links to data. A copy of a link still leads to the original.
 fn links(dir: &DataDir) -> Result<Vec<PathBuf>> {
     let tablespaces = fs::read_dir(dir.file("pg_tblspc"))?.map(|entry| Ok(entry?.path()));
-    tablespaces.chain([Ok(dir.file("pg_wal"))]).collect()
+    let mapped = confinement::mapped_tablespaces(&dir.path)?.into_iter().map(|(_, location)| Ok(location));
+    tablespaces.chain(mapped).chain([Ok(dir.file("pg_wal"))]).collect()
 }
 
 /// Removes everything with which the copy would act as a part of the original cluster.
