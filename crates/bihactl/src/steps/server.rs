@@ -621,7 +621,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("directory");
         let log = dir.path().join("log");
         let start =
-            |script: &str| pg_ctl_start(&server(dir.path(), script), &log, Duration::from_secs(7), &[]);
+            |script: &str| pg_ctl_start(&server(dir.path(), script), &log, Duration::from_secs(7), &[], None);
         let error = format!("{:#}", start("echo 'FATAL:  no room' >\"$8\"; exit 0").expect_err("none runs"));
         assert!(error.contains("did not start") && error.contains("FATAL:  no room"), "{error}");
         let _server = Occupant::start(dir.path(), "postgres");
