@@ -40,8 +40,7 @@ impl Leader {
     }
 
     fn sql(&self, query: &str) -> String {
-        let args =
-            ["-qAtX", "-h", "127.0.0.1", "-p", &self.ports.0, "-U", "postgres", "biha_db", "-c", query];
+        let args = ["-qAtX", "-h", "127.0.0.1", "-p", &self.ports.0, "biha_db", "-c", query];
         self.world.tool("psql", &args).trim().to_owned()
     }
 
@@ -182,17 +181,15 @@ fn a_standby_that_lets_nobody_in_is_told_from_one_that_is_down() {
     let batch = "DO $$ BEGIN FOR i IN 1..100 LOOP BEGIN CREATE TEMP TABLE t (); DROP TABLE t; EXCEPTION WHEN others THEN NULL; \
                  END; END LOOP; RAISE WARNING 'all are open'; PERFORM pg_sleep(600); END $$";
     let mut psql = leader.world.command("psql".as_ref());
-    psql.args(["-qX", "-h", "127.0.0.1", "-p", &leader.ports.0, "-U", "postgres", "biha_db", "-c", batch]);
+    psql.args(["-qX", "-h", "127.0.0.1", "-p", &leader.ports.0, "biha_db", "-c", batch]);
     let mut batch = psql.stderr(Stdio::piped()).spawn().expect("psql runs");
     read_until(&mut batch, "all are open");
     assert!(leader.added("n2", &[]).status.success());
 
     let data = |name| leader.world.path(name).display().to_string();
     let conf = leader.world.path("n2/postgresql.conf");
-    let follows = format!(
-        "primary_conninfo = 'host=127.0.0.1 port={} user=postgres application_name=biha_node_2'\n",
-        leader.ports.0
-    );
+    let follows =
+        format!("primary_conninfo = 'host=127.0.0.1 port={} application_name=biha_node_2'\n", leader.ports.0);
     fs::write(&conf, fs::read_to_string(&conf).expect("read") + &follows).expect("written");
     // Every server that has biha loaded has this file.
     fs::write(leader.world.path("n2/pg_biha/server.conf"), "").expect("written");

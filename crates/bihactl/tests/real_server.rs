@@ -74,7 +74,7 @@ fn a_cluster_is_made_and_grows() {
     assert!(text(&refused).contains("not a member"));
 
     let query = "SELECT pg_create_physical_replication_slot('biha_node_1', true)";
-    world.tool("psql", &["-qAtX", "-h", "127.0.0.1", "-p", &two.0, "-U", "postgres", "biha_db", "-c", query]);
+    world.tool("psql", &["-qAtX", "-h", "127.0.0.1", "-p", &two.0, "biha_db", "-c", query]);
     world.stop(&world.path("n2").display().to_string());
     let remove = world.bihactl(&["remove", "-D", &data, "--id", "2"]);
     assert!(remove.status.success());
@@ -196,7 +196,7 @@ fn databases_have_the_operators_locale_and_an_encoding() {
         assert!(output.status.success());
         let query =
             "SELECT datcollate, pg_encoding_to_char(encoding) FROM pg_database WHERE datname = 'biha_db'";
-        let args = ["-qAtX", "-h", "127.0.0.1", "-p", &ports.0, "-U", "postgres", "biha_db", "-c", query];
+        let args = ["-qAtX", "-h", "127.0.0.1", "-p", &ports.0, "biha_db", "-c", query];
         assert_eq!(world.tool("psql", &args).trim(), format!("{locale}|UTF8"));
     }
 }
@@ -304,7 +304,7 @@ fn leader_and_standby(world: &World, one: &(String, String), two: &(String, Stri
     assert!(output.status.success() && output.stdout.is_empty());
     assert_eq!(mode(&world.path("magic")), 0o600);
     let standby = world.path("n2").display().to_string();
-    let conninfo = format!("host=127.0.0.1 port={} user=postgres", one.0);
+    let conninfo = format!("host=127.0.0.1 port={}", one.0);
     world.tool("pg_basebackup", &["-D", &standby, "-R", "-d", &conninfo, "-C", "-S", "old", "-c", "fast"]);
     // The copied identity would be in the way: a standby made before the conversion has none.
     world.run("rm", &["-r", &format!("{standby}/pg_biha"), &format!("{standby}/postgresql.biha.conf")]);
@@ -376,7 +376,6 @@ fn a_signal_undoes_everything() {
     let status = text(&world.bihactl(&["status", "-D", &data]));
     assert!(!status.contains(&format!(":{}", two.0)), "the member was removed again");
     let query = "SELECT count(*) FROM pg_replication_slots";
-    let slots =
-        world.tool("psql", &["-qAtX", "-h", "127.0.0.1", "-p", &one.0, "-U", "postgres", "-c", query]);
+    let slots = world.tool("psql", &["-qAtX", "-h", "127.0.0.1", "-p", &one.0, "postgres", "-c", query]);
     assert_eq!(slots.trim(), "0", "its slot is gone");
 }

@@ -28,7 +28,7 @@ impl Lost {
         world.tool("pg_ctl", &["start", "-w", "-D", &data, "-l", &format!("{data}.log")]);
         let lost = Lost { world, ports };
         lost.sql(&lost.ports.0, "CREATE TABLE t AS SELECT 1 AS id, now() AS at");
-        let conninfo = format!("host=127.0.0.1 port={} user=postgres", lost.ports.0);
+        let conninfo = format!("host=127.0.0.1 port={}", lost.ports.0);
         lost.world.tool("pg_basebackup", &["-D", "backup", "-d", &conninfo, "-c", "fast"]);
         for id in [2, 3] {
             lost.sql(&lost.ports.0, &format!("INSERT INTO t SELECT {id}, clock_timestamp()"));
@@ -38,7 +38,7 @@ impl Lost {
     }
 
     fn sql(&self, port: &str, query: &str) -> String {
-        let args = ["-qAtX", "-h", "127.0.0.1", "-p", port, "-U", "postgres", "postgres", "-c", query];
+        let args = ["-qAtX", "-h", "127.0.0.1", "-p", port, "postgres", "-c", query];
         self.world.tool("psql", &args).trim().to_owned()
     }
 

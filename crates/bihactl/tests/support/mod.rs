@@ -42,6 +42,12 @@ impl World {
         let output = Command::new(script).arg(self.path("installed")).output().expect("the script runs");
         assert!(output.status.success(), "{}", text(&output));
         self.bindir = self.path("installed/bin").canonicalize().expect("the copy has programs");
+        // Only the user postgres can write to the default directory of the sockets.
+        let sample = self.path("installed/extensions/../postgresql.conf.sample");
+        let defaults = fs::read_to_string(&sample).expect("read");
+        fs::remove_file(&sample).expect("the link is removed");
+        fs::write(sample, format!("unix_socket_directories = '{}'\n{defaults}", self.dir.path().display()))
+            .expect("written");
         // The test runner has its own copy, because it builds earlier releases in the same directory meanwhile.
         let bihactl = std::env::var_os("BIHACTL").unwrap_or_else(|| env!("CARGO_BIN_EXE_bihactl").into());
         fs::copy(bihactl, self.path("bihactl")).expect("copied");

@@ -209,7 +209,7 @@ fn a_standbys_restart_that_fails_leaves_the_standby_that_it_was() {
     assert!(world.path("n2/standby.signal").exists(), "it was there before");
     assert!(!world.path("n2/pg_biha").exists() && !world.path("n2/pg_replslot/biha_node_9").exists());
     let query = "SELECT pg_is_in_recovery(), current_setting('primary_slot_name')";
-    let args = ["-qAtX", "-h", "127.0.0.1", "-p", &two.0, "-U", "postgres", "-d", "postgres", "-c", query];
+    let args = ["-qAtX", "-h", "127.0.0.1", "-p", &two.0, "-d", "postgres", "-c", query];
     assert_eq!(world.tool("psql", &args).trim(), "t|old");
     let status = text(&world.bihactl(&["status", "--host", "127.0.0.1", "-p", &one.0, "-D", "n1"]));
     assert!(status.contains(&format!(":{}", one.0)) && !status.contains(&format!(":{}", two.0)), "{status}");
