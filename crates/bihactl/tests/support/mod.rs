@@ -56,6 +56,8 @@ impl World {
         let control = "default_version = '0.1'\nrelocatable = false\nschema = 'biha'\n";
         fs::write(self.path("installed/extensions/biha.control"), control).expect("written");
         fs::write(self.path(STAND_IN_SCRIPT), stand_in::script()).expect("written");
+        // A recovery looks for this file. The stand-in confines nothing, and these tests have no tablespaces in their WAL.
+        fs::write(self.path("installed/extensions/biha--0.6.0.sql"), "").expect("written");
     }
 
     /// Makes the extension fail to be created.
