@@ -42,7 +42,12 @@ const COMMANDS: [&[&str]; 8] = [
 /// Returns the output if the command fails.
 fn failure_of(cluster: &Cluster, node: &Node, line: &str) -> Result<Option<String>> {
     let mut command = node.runner.command(&cluster.bihactl);
-    let done = output(command.args(line.split(' ')).arg("-D").arg(&node.data))?;
+    command.args(line.split(' ')).arg("-D").arg(&node.data);
+    // The default superuser has the name of the operating system user.
+    if line.starts_with("settings") && !run::is_root() {
+        command.args(["-U", "postgres"]);
+    }
+    let done = output(&mut command)?;
     Ok((!done.status.success()).then(|| format!("{line}: {}", both_streams(&done))))
 }
 
