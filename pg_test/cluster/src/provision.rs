@@ -123,8 +123,25 @@ pub fn add_referee(cluster: &Cluster, node: &Node, mode: &str) -> Result<()> {
     }
     node.append("postgresql.conf", &lines)?;
     node.prepend("pg_hba.conf", &client_rules(cluster))?;
+    if !is_root() {
+        create_superuser(node)?;
+    }
     node.start()?;
     wait_voter(cluster, node)
+}
+
+/// A referee's superuser has the name of the operating system user, and its server accepts no writes once it runs with biha.
+fn create_superuser(referee: &Node) -> Result<()> {
+    // biha creates the signal file again at the start.
+    let script = r#"rm -f "$1/standby.signal"
+        echo 'CREATE ROLE postgres SUPERUSER LOGIN' | "$0" --single -D "$1" -c default_transaction_read_only=off template1"#;
+    run(referee
+        .runner
+        .command("sh")
+        .args(["-ec", script])
+        .arg(referee.bindir.join("postgres"))
+        .arg(&referee.data))
+    .map(drop)
 }
 
 fn wait_voter(cluster: &Cluster, node: &Node) -> Result<()> {
