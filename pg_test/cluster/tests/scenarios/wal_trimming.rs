@@ -130,10 +130,13 @@ fn wal_is_trimmed_unless_a_page_was_written() {
         expect_trimmed(&rejoin(cluster, old)?)?;
         let lost: u32 = old.biha_value("SELECT count(*) FROM biha.lost_transactions()")?.parse()?;
         ensure!(lost >= 2, "only {lost} lost transactions are listed");
-        ensure!(
-            old.query("SELECT 1 FROM pg_replication_slots WHERE slot_name = 'only_here'")?.is_empty(),
-            "a slot is left"
-        );
+        // If the followers have copied the slot before the crash, the former leader gets a new copy.
+        let has_slot = |node: &Node| {
+            anyhow::Ok(
+                !node.query("SELECT 1 FROM pg_replication_slots WHERE slot_name = 'only_here'")?.is_empty(),
+            )
+        };
+        ensure!(!has_slot(old)? || has_slot(cluster.leader()?)?, "a slot is left");
 
         let old = crash_after(cluster, &[UPDATE, EVICT])?;
         expect_rewound(&rejoin(cluster, old)?, "was written after the fork")
