@@ -230,7 +230,7 @@ pub fn client_addresses(cluster: &Cluster) -> &'static str {
 fn client_rules(cluster: &Cluster) -> String {
     let addresses = client_addresses(cluster);
     // An ordinary user's name is not that of the superuser, so peer authentication would refuse it.
-    let local = if is_root() { "" } else { "local all postgres trust\n" };
+    let local = if is_root() { "" } else { "local all,replication postgres trust\n" };
     format!("{local}host all postgres {addresses} trust\nhost replication postgres {addresses} trust\n")
 }
 

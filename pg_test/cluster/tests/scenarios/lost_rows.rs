@@ -9,7 +9,7 @@ use biha_cluster_tests::client::{self, Session};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
-use biha_cluster_tests::run::run as run_program;
+use biha_cluster_tests::run::{is_root, run as run_program};
 use biha_cluster_tests::scenario::run;
 use serde_json::Value;
 
@@ -46,7 +46,7 @@ pub fn back_up(cluster: &Cluster, node: &Node) -> Result<String> {
     let sockets = node.value("SELECT split_part(current_setting('unix_socket_directories'), ',', 1)")?;
     run_program(
         node.program("pg_basebackup")
-            .args(["-h", &sockets, "-p", &port, "-c", "fast", "-N", "-D"])
+            .args(["-h", &sockets, "-p", &port, "-U", "postgres", "-c", "fast", "-N", "-D"])
             .arg(&backup),
     )?;
     Ok(format!("cp -a {}/. %d", backup.display()))
@@ -55,12 +55,15 @@ pub fn back_up(cluster: &Cluster, node: &Node) -> Result<String> {
 /// Returns the output directory.
 fn lost(cluster: &Cluster, node: &Node, name: &str, options: &[&str], code: i32) -> Result<PathBuf> {
     let output = cluster.directory.join(name);
-    expect_exit(cluster, node, &[&["lost", "-o", &output.to_string_lossy()], options].concat(), code)
+    // The default superuser has the name of the operating system user.
+    let user: &[&str] = if is_root() { &[] } else { &["-U", "postgres"] };
+    expect_exit(cluster, node, &[&["lost", "-o", &output.to_string_lossy()], user, options].concat(), code)
         .map(|_| output.clone())
 }
 
 fn apply(leader: &Node, output: &Path) -> Result<String> {
-    let target = format!("host={} port={} dbname=postgres", leader.address.host, leader.address.port);
+    let target =
+        format!("host={} port={} user=postgres dbname=postgres", leader.address.host, leader.address.port);
     run_program(
         leader.program("psql").args(["-X", "-d", &target, "-f"]).arg(output.join("postgres/lost.sql")),
     )
