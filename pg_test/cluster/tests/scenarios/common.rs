@@ -14,7 +14,7 @@ use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::Oracle;
 use biha_cluster_tests::process::{self, Process};
 use biha_cluster_tests::provision;
-use biha_cluster_tests::run::{both_streams, output, run as run_program};
+use biha_cluster_tests::run::{both_streams, is_root, output, run as run_program};
 use biha_cluster_tests::scenario::{Figures, judge};
 use biha_cluster_tests::verdict::Verdict;
 use biha_cluster_tests::wait::{judges_times, wait_until};
@@ -83,9 +83,20 @@ pub fn shell(node: &Node, script: &str) -> Result<String> {
     run_program(node.runner.command("sh").args(["-ec", &format!("cd \"$0\"; {script}")]).arg(&node.data))
 }
 
+/// bihactl with these words for the node's data directory.
+pub fn bihactl_for(cluster: &Cluster, node: &Node, words: &[&str]) -> Command {
+    let mut command = node.runner.command(&cluster.bihactl);
+    command.args(words).arg("-D").arg(&node.data);
+    // These commands need a superuser, and assume that it has the name of the operating system user.
+    if !is_root() && matches!(words, ["settings" | "lost", ..]) && !words.contains(&"-U") {
+        command.args(["-U", "postgres"]);
+    }
+    command
+}
+
 /// Runs bihactl with these words for the node's data directory, and requires this exit code. Returns the output.
 pub fn expect_exit(cluster: &Cluster, node: &Node, words: &[&str], code: i32) -> Result<String> {
-    let ended = output(node.runner.command(&cluster.bihactl).args(words).arg("-D").arg(&node.data))?;
+    let ended = output(&mut bihactl_for(cluster, node, words))?;
     ensure!(ended.status.code() == Some(code), "{words:?}: {}: {}", ended.status, both_streams(&ended));
     Ok(both_streams(&ended))
 }

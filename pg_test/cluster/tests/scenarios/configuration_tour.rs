@@ -8,7 +8,7 @@ use biha_cluster_tests::provision;
 use biha_cluster_tests::run::{self, both_streams, output};
 use biha_cluster_tests::scenario::run;
 
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, bihactl_for, failover_lines};
 
 /// These run on the first node, in this order. After each group the cluster must settle.
 const COMMANDS: [&[&str]; 8] = [
@@ -41,13 +41,7 @@ const COMMANDS: [&[&str]; 8] = [
 
 /// Returns the output if the command fails.
 fn failure_of(cluster: &Cluster, node: &Node, line: &str) -> Result<Option<String>> {
-    let mut command = node.runner.command(&cluster.bihactl);
-    command.args(line.split(' ')).arg("-D").arg(&node.data);
-    // The default superuser has the name of the operating system user.
-    if line.starts_with("settings") && !run::is_root() {
-        command.args(["-U", "postgres"]);
-    }
-    let done = output(&mut command)?;
+    let done = output(&mut bihactl_for(cluster, node, &line.split(' ').collect::<Vec<_>>()))?;
     Ok((!done.status.success()).then(|| format!("{line}: {}", both_streams(&done))))
 }
 

@@ -9,7 +9,7 @@ use biha_cluster_tests::client::{self, Session};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
-use biha_cluster_tests::run::{is_root, run as run_program};
+use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
 use serde_json::Value;
 
@@ -55,9 +55,7 @@ pub fn back_up(cluster: &Cluster, node: &Node) -> Result<String> {
 /// Returns the output directory.
 fn lost(cluster: &Cluster, node: &Node, name: &str, options: &[&str], code: i32) -> Result<PathBuf> {
     let output = cluster.directory.join(name);
-    // The default superuser has the name of the operating system user.
-    let user: &[&str] = if is_root() { &[] } else { &["-U", "postgres"] };
-    expect_exit(cluster, node, &[&["lost", "-o", &output.to_string_lossy()], user, options].concat(), code)
+    expect_exit(cluster, node, &[&["lost", "-o", &output.to_string_lossy()], options].concat(), code)
         .map(|_| output.clone())
 }
 
