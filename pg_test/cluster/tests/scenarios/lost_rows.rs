@@ -1,7 +1,7 @@
 //! `bihactl lost` recovers exactly what clients were told is committed.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
@@ -126,6 +126,11 @@ fn conflicts_and_ddl_are_named() {
         let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
         new.query("INSERT INTO orders OVERRIDING SYSTEM VALUE VALUES (10, 'newer'); UPDATE orders SET note = 'newer' WHERE id = 2")?;
 
+        // Preallocated segments have no header. There are many, because the order of a directory's entries is arbitrary.
+        for number in 0..50 {
+            File::create(old.data.join(format!("pg_wal/{:08X}{:08X}{number:08X}", 1, 9)))?
+                .set_len(1 << 20)?;
+        }
         let output = lost(cluster, old, "lost", &[], 4)?;
         let summary: Value = serde_json::from_slice(&fs::read(output.join("summary.json"))?)?;
         let conflicts: u64 = summary["tables"]

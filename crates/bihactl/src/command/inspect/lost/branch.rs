@@ -45,7 +45,7 @@ impl Branch {
             let directory = node.pgdata.join("pg_wal");
             let history = read_history(&directory, timeline)?;
             let fork = history::fork(&history, Lsn(u64::MAX), &leaders)
-                .filter(|fork| fork.timeline < timeline || has_record(node, &directory, *fork));
+                .filter(|fork| fork.timeline < timeline || has_record(node, &directory, *fork, segment_size));
             if let Some(fork) = fork {
                 return Ok(Branch {
                     directory,
@@ -99,16 +99,13 @@ fn read_history(directory: &Path, timeline: Timeline) -> Result<Vec<HistoryEntry
 }
 
 /// A node that is merely behind has no record at the fork.
-fn has_record(node: &LocalServer, directory: &Path, at: Position) -> bool {
+fn has_record(node: &LocalServer, directory: &Path, at: Position, size: SegmentSize) -> bool {
     let mut command = node.tools.command("pg_waldump");
-    command.arg("-p").arg(directory).args([
-        "-n",
-        "1",
-        "-t",
-        &at.timeline.to_string(),
-        "-s",
-        &at.lsn.to_string(),
-    ]);
+    command.arg("-p").arg(directory).args(["-n", "1", "-s", &at.lsn.to_string()]);
+    // Without a file's name, pg_waldump reads the segment size from any file, and fails on a preallocated one. The record may continue in
+    // the next segment.
+    let [first, next] = [0, 1].map(|offset| size.file_name(at.timeline, size.containing(at.lsn) + offset));
+    command.arg(first).args(directory.join(&next).exists().then_some(next));
     tools::run(&mut command, Show::Failure).is_ok()
 }
 
