@@ -4,12 +4,17 @@ mod stand_in;
 
 use std::fs;
 use std::net::TcpListener;
+use std::ops::Range;
+use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use tempfile::TempDir;
 
+/// The scenarios use higher ports.
+const PORTS: Range<u16> = 12000..20000;
 const STAND_IN_SCRIPT: &str = "installed/extensions/biha--0.1.sql";
 
 /// A directory with an installation of its own, where data directories can be made.
@@ -156,11 +161,17 @@ impl Drop for World {
     }
 }
 
-/// Two free ports.
+/// Two free ports, which no other test gets while this process lives. They are below the kernel's range for outgoing connections, any
+/// of which could otherwise take a port before its server starts.
 pub fn ports() -> (String, String) {
-    let listeners = [(); 2].map(|()| TcpListener::bind(("0.0.0.0", 0)).expect("bound"));
-    let [a, b] = listeners.map(|l| l.local_addr().expect("address").port().to_string());
-    (a, b)
+    let reserve = |port: &u16| {
+        let name = SocketAddr::from_abstract_name(format!("biha-test-port-{port}")).expect("a short name");
+        UnixDatagram::bind_addr(&name).map(std::mem::forget).is_ok()
+            && TcpListener::bind(("0.0.0.0", *port)).is_ok()
+    };
+    let mut free = (PORTS.start + (std::process::id() % 5000) as u16..PORTS.end).filter(reserve);
+    let mut next = || free.next().expect("a port is free").to_string();
+    (next(), next())
 }
 
 pub fn text(output: &Output) -> String {
