@@ -93,8 +93,6 @@ fn haproxy_leads_to_the_leader() {
 fn promtool_finds_nothing_to_say() {
     let name = test_name!();
     let promtool = tools::program("promtool");
-    run_program(Command::new(&promtool).args(["test", "rules"]).arg(example("alerts.test.yml"))).unwrap();
-    run_program(Command::new(&promtool).args(["check", "config"]).arg(example("prometheus.yml"))).unwrap();
     let alerts = fs::read_to_string(example("alerts.yml")).unwrap();
     let dashboard = fs::read_to_string(example("grafana-dashboard.json")).unwrap();
     run(
@@ -102,6 +100,8 @@ fn promtool_finds_nothing_to_say() {
         with_http().setting("archive_mode", "on").setting("archive_command", "true"),
         &failover_lines(),
         |cluster, figures| {
+            run_program(Command::new(&promtool).args(["test", "rules"]).arg(example("alerts.test.yml")))?;
+            run_program(Command::new(&promtool).args(["check", "config"]).arg(example("prometheus.yml")))?;
             let old = cluster.leader()?;
             cluster.set_leader(old, cluster.others(old.id)[0].id)?;
             let leader = cluster.wait_healthy(LONG_ENOUGH)?;
