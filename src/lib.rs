@@ -36,9 +36,10 @@ use pgrx::prelude::*;
 #[allow(non_snake_case, unsafe_code)]
 #[pg_guard]
 pub extern "C-unwind" fn _PG_init() {
-    // PostgreSQL also loads the library for CREATE EXTENSION and for calls of its functions. There is nothing to set up
-    // then. SAFETY: this is a plain variable of this process.
+    // PostgreSQL also loads the library for CREATE EXTENSION, for calls of its functions, and into the sessions of a major upgrade.
+    // SAFETY: this is a plain variable of this process.
     if !unsafe { pg_sys::process_shared_preload_libraries_in_progress } {
+        pg::owner_privileges::install_if_upgrading();
         return;
     }
     if replay::confinement::install_if_requested() {

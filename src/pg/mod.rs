@@ -30,6 +30,7 @@ pub mod live_pages;
 pub mod log_hook;
 pub mod mutex;
 pub mod overview;
+pub mod owner_privileges;
 pub mod page_digest;
 pub mod page_scan;
 pub mod place;

@@ -22,6 +22,15 @@ const LOST: &str = r#"
     INSERT INTO public.item VALUES (3, 30, (3, 'b'), NULL, E'a\\\tb\n'); UPDATE public.item SET stock = 9, remark = 'x' WHERE id > 0 AND id < 2;
     DELETE FROM public.item WHERE id > 1 AND id < 3; INSERT INTO public."odd""; name $$ :x" VALUES (3, 1)"#;
 const CONTENT: &str = r#"SELECT t::text FROM public.item t UNION ALL SELECT t::text FROM public."odd""; name $$ :x" t ORDER BY 1"#;
+/// pg_restore evaluates each of these expressions. A setting that outlasted its function would make pg_restore's next statement fail.
+const RESTORED: &str = r#"
+    CREATE FUNCTION public.with_role() RETURNS int IMMUTABLE SET role = tenant LANGUAGE sql AS $$SELECT public.folded('role')$$;
+    CREATE FUNCTION public.with_setting() RETURNS int IMMUTABLE SECURITY DEFINER LANGUAGE sql
+        AS $$SELECT pg_catalog.length(pg_catalog.set_config('default_transaction_read_only', 'on', false))$$;
+    CREATE DOMAIN public.noted AS int CHECK (public.note('literal') AND pg_catalog.clock_timestamp() IS NOT NULL)
+        CONSTRAINT built_in CHECK (pg_catalog.set_config('application_name', 'trap', true) IS NOT NULL);
+    CREATE TABLE public.computed (
+        notes public.noted[] DEFAULT '{1}', n int GENERATED ALWAYS AS (public.with_role() + public.with_setting()) STORED)"#;
 
 fn as_tenant(node: &Node, sql: &str) -> Result<Rows> {
     Session::open_as("tenant", &node.address, DATABASE, LONG_ENOUGH)?.query(sql)
@@ -174,18 +183,22 @@ fn commands_that_create_or_convert_a_server_run_no_code_of_the_owner() {
 }
 
 #[test]
-fn a_major_upgrade_runs_no_code_of_the_owner_outside_of_pg_restore() {
+fn a_major_upgrade_runs_no_code_of_the_owner_with_its_privileges() {
     require(Need::LaterPostgres);
     run(test_name!(), Cluster::builder().nodes(1).small_segments(), &fault_lines(), |cluster, _| {
         // The change of the catalog for an earlier release makes stored composite values unreadable.
         let node = create_database(cluster)?;
         as_tenant(node, "ALTER TABLE public.item DROP pair")?;
         let content = as_tenant(node, CONTENT)?;
+        as_tenant(node, RESTORED)?;
         allow_earlier_release(node)?;
         // A superuser could load this library.
         as_tenant(node, "ALTER ROLE tenant SET local_preload_libraries = '$libdir/plpgsql'")?;
         Commands::everywhere(cluster, &["--dry-run"])?.expect(1, "is not allowed")?;
         node.query("ALTER ROLE tenant RESET ALL")?;
+        Commands::everywhere(cluster, &["--dry-run"])?
+            .expect(1, "set_config(text,text,boolean) would run")?;
+        as_tenant(node, "ALTER DOMAIN public.noted DROP CONSTRAINT built_in")?;
         Commands::everywhere(cluster, &[])?.expect(0, "runs PostgreSQL")?;
         ensure!(as_tenant(expect_version(cluster, true)?, CONTENT)? == content, "the rows have changed");
         expect_no_escalation(cluster)

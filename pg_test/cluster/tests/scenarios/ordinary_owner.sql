@@ -7,10 +7,6 @@ BEGIN
         RESET SESSION AUTHORIZATION;
     EXCEPTION WHEN OTHERS THEN
     END;
-    -- pg_upgrade restores the schema as a superuser, with or without biha, and the planner then evaluates immutable functions.
-    IF pg_catalog.current_setting('application_name') OPERATOR(pg_catalog.=) 'pg_restore' THEN
-        RETURN true;
-    END IF;
     RAISE LOG 'trap % ran as %.', what, current_user;
     -- The server that bihactl starts keeps no log.
     IF current_user::pg_catalog.text OPERATOR(pg_catalog.<>) 'tenant' THEN

@@ -26,8 +26,10 @@ const SHOWN_LINES: usize = 12;
 const OLD_SETTINGS: &str = "-c archive_command= -c archive_library= -c ssl=off -c synchronous_standby_names= \
     -c external_pid_file= -c default_transaction_read_only=off -c logging_collector=off";
 
-/// The owner of a database can give its sessions a timeout, or a role without the necessary privileges.
-const SESSION_OPTIONS: &str = "-c role=none -c statement_timeout=0 -c idle_session_timeout=0";
+/// The owner of a database can give its sessions a timeout, or a role without the necessary privileges. In the new server,
+/// biha's library keeps pg_restore from running that owner's code as a superuser.
+const SESSION_OPTIONS: &str =
+    "-c role=none -c statement_timeout=0 -c idle_session_timeout=0 -c session_preload_libraries=biha";
 
 /// A client program of the new version that uses this login.
 pub fn client(host: &Host, program: &str, login: &Login) -> Command {
