@@ -20,7 +20,7 @@ use crate::board::{self, Status};
 use crate::members::block_state::BlockState;
 use crate::members::psql::{self, Psql};
 use crate::pg::block::{self, Page, Place, Stored};
-use crate::pg::{recovery, xlog};
+use crate::pg::{heap_page, recovery, xlog};
 
 /// How long a member may take to replay what the leader has written by now. It is a bit less than [`QUERY_TIMEOUT`].
 const REPLAY: &str = "25 s";
@@ -211,6 +211,12 @@ impl Attempt<'_> {
             .chain(others)
             .reduce(|newest, next| if next.page.is_newer_than(&newest.page) { next } else { newest })
             .filter(|newest| doubtful.as_ref().is_none_or(|own| !own.page.is_newer_than(&newest.page)));
+        if let Some(tie) = newest.as_ref().and_then(|choice| self.tie_with(choice)) {
+            return Err(Refusal::NoCopy {
+                damage: now.damage().unwrap_or("it is readable").to_owned(),
+                others: vec![tie],
+            });
+        }
         // The repair would overwrite the page of an absent member, which may be the only current version.
         if !self.silent.is_empty()
             && newest.as_ref().is_some_and(|choice| Some(choice.page.lsn()) < last_change(now))
@@ -234,6 +240,22 @@ impl Attempt<'_> {
             let without = self.answers.iter().map(|(id, copy)| (*id, without_page(copy.as_ref())));
             Refusal::NoCopy { damage, others: without.chain(self.silent.iter().cloned()).collect() }
         })
+    }
+
+    /// A member whose page of a table is as new as the chosen page, but has other rows. Either page can be the only intact one.
+    fn tie_with(&self, Choice { source, page }: &Choice) -> Option<(NodeId, String)> {
+        let source = source.filter(|_| heap_page::is_heap(page))?;
+        let contradicts = |other: &Page| other.lsn() == page.lsn() && !heap_page::have_same_rows(page, other);
+        let (id, _) = self
+            .answers
+            .iter()
+            .find(|(_, copy)| copy.as_ref().and_then(|copy| copy.page.as_deref()).is_some_and(contradicts))?;
+        Some((
+            *id,
+            format!(
+                "its page is as new as that of node {source}, but has other rows; run \"bihactl verify\""
+            ),
+        ))
     }
 
     /// Whether a page that is empty wherever it can be read may be taken for one that never had content. A disk can zero a page,

@@ -76,6 +76,16 @@ pub fn writers(page: &Page) -> impl Iterator<Item = u32> {
     rows(page).flat_map(move |row| [row.xmin, deleter(row)]).filter(|xid| *xid >= FIRST_NORMAL)
 }
 
+/// Whether two pages have the same columns in the same row versions. Their hints and row locks can differ.
+pub fn have_same_rows(one: &Page, other: &Page) -> bool {
+    rows(one).map(|row| row.data(one)).eq(rows(other).map(|row| row.data(other)))
+}
+
+/// The number of insertions and deletions that the row versions show. No change without a WAL record lowers it.
+pub fn write_count(page: &Page) -> usize {
+    rows(page).map(|row| 1 + usize::from(row.has_deleter())).sum()
+}
+
 /// Whether the page certainly has no row version that this transaction or a later one has inserted or deleted.
 pub fn predates(page: &Page, xid: u32) -> bool {
     writers(page).all(|writer| precedes(writer, xid))
@@ -125,6 +135,11 @@ impl Row {
             return Ok(true);
         }
         Ok(!has_committed(self.deleter(page)?))
+    }
+
+    /// Whether the row becomes live when a prepared transaction commits.
+    pub fn is_prepared(&self, log: &mut XactLog) -> bool {
+        !self.has_deleter() && log.outcome(self.xmin) == Outcome::Prepared
     }
 
     /// The transaction that has updated or deleted the row, whatever its outcome; 0 if there is none.

@@ -189,7 +189,7 @@ struct Sequence {
     increment: i64,
 }
 
-/// The live rows of a catalog. Without a snapshot, a concurrent update can move a row to a page that has been read already. So the
+/// The live rows of a catalog, and those of objects that prepared transactions have created. Without a snapshot, a concurrent update can move a row to a page that has been read already. So the
 /// catalog is read twice.
 fn scan<Row: Columns, Key: Ord>(
     catalog: Option<Locator>,
@@ -213,13 +213,16 @@ fn scan<Row: Columns, Key: Ord>(
             };
             pages.read(&Place { block, ..first }, &mut page).map_err(|why| corrupt(&why))?;
             for version in heap_page::rows(&page) {
-                if !version.is_live(&page, &mut log).map_err(|why| corrupt(&why))? {
+                let is_live = version.is_live(&page, &mut log).map_err(|why| corrupt(&why))?;
+                if !is_live && !version.is_prepared(&mut log) {
                     continue;
                 }
                 let (data, mut row) = (version.data(&page), Row::default());
                 // SAFETY: neither object is overrun, and the bytes are those of the columns.
                 unsafe { data.as_ptr().copy_to((&raw mut row).cast(), data.len().min(size_of::<Row>())) };
-                rows.insert(key(&row), row);
+                if is_live || !rows.contains_key(&key(&row)) {
+                    rows.insert(key(&row), row);
+                }
             }
         }
     }

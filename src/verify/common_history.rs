@@ -106,6 +106,8 @@ struct PageClaim {
     block: u32,
     /// The newest transaction of the common history that has written there.
     writer: Option<u32>,
+    /// A lower bound on the number of insertions and deletions. A transaction with an older ID can write later.
+    writes: usize,
     /// An upper bound on the number of row versions. VACUUM leaves no other trace of a deletion.
     rows: Option<usize>,
 }
@@ -115,24 +117,32 @@ impl PageClaim {
     fn of(page: &Page, place: Place, repair: Repair<'_>, horizon: Lsn) -> Option<PageClaim> {
         let newer = |a, b| if precedes(a, b) { b } else { a };
         let (writers, rows) = (heap_page::writers(page), heap_page::rows(page));
-        let (writer, rows) = match repair {
+        let (common, rows): (Vec<u32>, _) = match repair {
             Repair::Reclone(_) if page.lsn() > horizon => return None,
-            Repair::Reclone(_) => (writers.reduce(newer), Some(rows.count())),
+            Repair::Reclone(_) => (writers.collect(), Some(rows.count())),
             Repair::Rewind(footprint, Discarded { common, pruned, .. }) => {
                 let next = common.next_transaction as u32;
                 let is_common = |xid: &u32| precedes(*xid, next) && !footprint.transactions.contains(xid);
                 let older = rows.filter(|row| row.may_precede(next));
-                (writers.filter(is_common).reduce(newer), (!pruned.contains(&place)).then(|| older.count()))
+                (writers.filter(is_common).collect(), (!pruned.contains(&place)).then(|| older.count()))
             }
         };
-        Some(PageClaim { block: place.block, writer, rows })
+        Some(PageClaim {
+            block: place.block,
+            writes: common.len(),
+            writer: common.into_iter().reduce(newer),
+            rows,
+        })
     }
 
     /// How a page that has not changed since the horizon contradicts the claim.
     fn contradiction(self, page: &Page) -> Option<String> {
-        let PageClaim { block, writer, rows } = self;
+        let PageClaim { block, writer, writes, rows } = self;
         if let Some(xid) = writer.filter(|xid| heap_page::predates(page, *xid)) {
             return Some(format!("block {block} lacks the changes of transaction {xid}"));
+        }
+        if heap_page::write_count(page) < writes {
+            return Some(format!("block {block} lacks insertions or deletions that the other node has"));
         }
         (heap_page::rows(page).count() > rows?)
             .then(|| format!("block {block} has rows that the other node has removed"))

@@ -12,6 +12,16 @@ pub const ROWS: &str = "1000";
 
 /// Runs a statement on the leader, and lets the disk of this follower lose its changes of the table. The table's length must not change.
 pub fn lose(cluster: &Cluster, follower: &Node, table: &str, statement: &str) -> Result<()> {
+    lose_changes(cluster, follower, table, |leader| leader.query(statement).map(drop))
+}
+
+/// Like [`lose`], for changes that a function makes on the leader.
+pub fn lose_changes(
+    cluster: &Cluster,
+    follower: &Node,
+    table: &str,
+    change: impl FnOnce(&Node) -> Result<()>,
+) -> Result<()> {
     let leader = cluster.settle()?;
     // Afterwards neither a hint bit nor the follower's restart replaces a page with a full image.
     let write_pages = || {
@@ -23,7 +33,7 @@ pub fn lose(cluster: &Cluster, follower: &Node, table: &str, statement: &str) ->
     let file = follower.data.join(leader.value(&format!("SELECT pg_relation_filepath('{table}')"))?);
     write_pages()?;
     let outdated = fs::read(&file)?;
-    leader.query(statement)?;
+    change(leader)?;
     write_pages()?;
     follower.stop(StopMode::Fast)?;
     fs::write(&file, outdated)?;

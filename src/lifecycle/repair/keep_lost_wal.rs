@@ -14,7 +14,7 @@ use pgrx::PgLogLevel;
 
 use super::lost_commits;
 use crate::files::{create_private_directory, free_bytes, sync_directory, sync_parent, with_suffix};
-use crate::lifecycle::messages::{log, report};
+use crate::lifecycle::messages::{log, report, warn_could_not};
 use crate::lifecycle::restart::signals::operator_stop_came;
 use crate::pg::xlog;
 use crate::settings::guc;
@@ -45,6 +45,13 @@ pub fn keep_before(
     let kept = if limit() > 0 { keep(what, data, timeline, fork)? } else { None };
     lost_commits::record(timeline, fork, kept.is_some());
     Ok(kept)
+}
+
+/// To be called if the repair has discarded nothing.
+pub fn remove_unneeded(kept: Option<&Kept>) {
+    if let Some(Err(error)) = kept.map(Kept::remove) {
+        warn_could_not("remove the saved WAL", &error);
+    }
 }
 
 fn keep(what: &str, data: &Path, timeline: Timeline, fork: Position) -> Result<Option<Kept>, Stopped> {

@@ -93,7 +93,7 @@ fn replace(old: OldDatabase, source: &Source<'_>) -> Result<(), Failure> {
         Ok(()) => log("the data directory was replaced by a copy of the leader's", None),
         // The old database is still in its place.
         Err(error) if data.has(Stage::Copying) => {
-            remove_kept_wal(kept.as_ref());
+            keep_lost_wal::remove_unneeded(kept.as_ref());
             remove_copy_or_warn();
             return Err(disk_error("complete the copy", &error).into());
         }
@@ -147,7 +147,7 @@ fn copy(data: &DataDirectory, old: OldDatabase, source: &Source<'_>) -> Result<O
         OldDatabase::Whole(end) => keep_wal_missing_in(&new, timeline, data.path(), end)?,
         _ => None,
     };
-    fail_if_stopped().inspect_err(|_| remove_kept_wal(kept.as_ref()))?;
+    fail_if_stopped().inspect_err(|_| keep_lost_wal::remove_unneeded(kept.as_ref()))?;
     Ok(kept)
 }
 
@@ -170,13 +170,6 @@ fn copy_follower(
     }
     remove_copy(data).map_err(|e| disk_error("remove what is left of that copy", &e))?;
     Ok(None)
-}
-
-/// Nothing was discarded, so the kept WAL is not needed.
-fn remove_kept_wal(kept: Option<&Kept>) {
-    if let Some(Err(error)) = kept.map(Kept::remove) {
-        warn_could_not("remove the saved WAL", &error);
-    }
 }
 
 fn fail_if_stopped() -> Result<(), Failure> {

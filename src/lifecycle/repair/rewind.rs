@@ -225,12 +225,14 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
             .check_history_for_rewind(&footprint, wal, file)
             .map_err(unless_stopped)?;
     }
-    let outcomes = footprint
-        .save()
-        .and_then(|()| {
-            discarded.map_or(Ok(LostOutcomes::default()), |(wal, file)| LostOutcomes::find(wal, &file))
-        })
-        .map_err(|e| disk_error("list what the discarded WAL has changed", &e))?;
+    let listing = |error| disk_error("list what the discarded WAL has changed", &error);
+    let outcomes = discarded
+        .map_or(Ok(LostOutcomes::default()), |(wal, file)| LostOutcomes::find(wal, &file))
+        .map_err(listing)?;
+    // These checks can take minutes, in which a comparison may have found a difference.
+    pause_point::reach("rewind-prepared");
+    Source { conninfo: source }.check_may_overwrite().map_err(|why| unless_stopped(why.into()))?;
+    footprint.save().map_err(listing)?;
     let kept = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
         .map_err(|keep_lost_wal::Stopped| NotBegun::Stopped)?;
     Ok(Prepared { kept, wal, fork: Some(fork), outcomes })
@@ -287,9 +289,7 @@ fn find_fork(data: &Path, source: &str) -> io::Result<Result<(Position, Option<P
 
 /// Moves the files back that pg_rewind has not changed. No WAL was discarded, so none need be kept.
 fn undo(data: &DataDirectory, kept: Option<&Kept>) -> io::Result<()> {
-    if let Some(Err(error)) = kept.map(Kept::remove) {
-        warn_could_not("remove the saved WAL", &error);
-    }
+    keep_lost_wal::remove_unneeded(kept);
     data.undo_rewind()
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Every failure is transient, because a rewind that has failed permanently is followed by a re-clone.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Seek, Write};
 
@@ -11,6 +12,7 @@ use serde::de::DeserializeOwned;
 
 use super::source_server::{Failure, Source, Value};
 use crate::files::state_files;
+use crate::lifecycle::messages::log;
 use crate::members::rows;
 use crate::pg::control::{self, ControlFile};
 use crate::settings::guc;
@@ -42,30 +44,37 @@ impl Source<'_> {
     /// not this node's data.
     pub fn check_history_for_reclone(&self, end: Position, timeline: Timeline) -> Result<(), RepairFailure> {
         use NodeErrorKind::{RecloneFailed, RewindFailed, WalRemoved};
-        let applies = |control: &ControlFile| {
-            let error = state_files::load_state(control.system_identifier).ok().and_then(|state| state.error);
-            error.is_some_and(|error| matches!(error.kind, WalRemoved | RewindFailed | RecloneFailed))
-                && !has_unknown_changes(&Footprint::load().unwrap_or_default(), control)
-        };
-        let (Some(control), Ok(own)) = (control::read().filter(applies), history::read(end.timeline)) else {
+        let control = control::read().ok_or_else(|| not_checked("this node's control file is corrupt"))?;
+        let error = state_files::load_state(control.system_identifier).map_err(not_checked)?.error;
+        if !error.is_some_and(|error| matches!(error.kind, WalRemoved | RewindFailed | RecloneFailed))
+            || has_unknown_changes(&Footprint::load().unwrap_or_default(), &control)
+        {
             return Ok(());
-        };
+        }
+        let own = history::read(end.timeline).map_err(not_checked)?;
         let file = format!("pg_read_binary_file('{}')", history::path(timeline));
-        let text: String = self.value(&format!("encode({file}, 'escape')")).map_err(not_checked)?;
+        let text: String =
+            self.value(&format!("encode({file}, 'escape')")).map_err(|why| not_checked(text_of(why)))?;
         let theirs = history::parse(timeline, &text)
-            .ok_or_else(|| not_checked("its timeline history is malformed".to_owned()))?;
+            .ok_or_else(|| not_checked("its timeline history is malformed"))?;
         let fork = history::fork(&own, end.lsn, &theirs).map(|fork| fork.lsn);
         self.dispute(self.objections(Repair::Reclone(fork), &control)?)
     }
 
     fn objections(&self, repair: Repair<'_>, control: &ControlFile) -> Result<Vec<Objection>, RepairFailure> {
         let mut objections = Vec::new();
-        common_history::state(repair, control, |claims| {
-            self.request::<Vec<Objection>>(&Request::CheckHistory(claims))
-                .map(|found| objections.extend(found))
-        })
-        .map_err(|error| not_checked(error.to_string()))?;
-        Ok(objections)
+        let stated = common_history::state(repair, control, |claims| {
+            objections.extend(self.request::<Vec<Objection>>(&Request::CheckHistory(claims))?);
+            // No WAL can explain an objection to a re-clone, so the remaining tables need not be read.
+            match (repair, objections.is_empty()) {
+                (Repair::Reclone(_), false) => Err(io::ErrorKind::Interrupted.into()),
+                _ => Ok(()),
+            }
+        });
+        match (stated, repair) {
+            (Err(_), Repair::Reclone(_)) if !objections.is_empty() => Ok(objections),
+            (stated, _) => stated.map(|()| objections).map_err(not_checked),
+        }
     }
 
     /// Fails if there is an objection.
@@ -85,19 +94,23 @@ impl Source<'_> {
         writeln!(script, "{};", rows::statement(&query))?;
         script.rewind()?;
         let Value::<String> { value } =
-            self.row_of_script(script).map_err(|why| io::Error::other(RepairFailure::from(why).text))?;
+            self.row_of_script(script).map_err(|why| io::Error::other(text_of(why)))?;
         protocol::decode(&value).ok_or_else(|| io::Error::other("the answer is malformed"))
     }
 }
 
-/// Such files can have changes that belong to neither history, so they support no claim.
+/// Such files can have changes that belong to neither history, so they support no claim. The omission is logged.
 fn has_unknown_changes(footprint: &Footprint, control: &ControlFile) -> bool {
-    footprint.unknown.is_some() || control.in_backup
+    let inconsistent = control.in_backup.then_some("this node has not reached a consistent state");
+    let why = footprint.unknown.as_deref().or(inconsistent);
+    why.inspect(|why| log(&format!("the source's data is not checked before this repair: {why}"), None))
+        .is_some()
 }
 
-fn not_checked(why: impl Into<Failure>) -> RepairFailure {
-    RepairFailure {
-        text: format!("could not check the source's data: {}", RepairFailure::from(why.into()).text),
-        transient: true,
-    }
+fn text_of(failure: Failure) -> String {
+    RepairFailure::from(failure).text
+}
+
+fn not_checked(why: impl Display) -> RepairFailure {
+    RepairFailure { text: format!("could not check the source's data: {why}"), transient: true }
 }

@@ -1,12 +1,16 @@
 //! No repair replaces intact data with damage of its source that no comparison has found yet.
 
 use anyhow::{Result, ensure};
+use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::{Expected, expect};
-use biha_cluster_tests::lost_writes::{ROWS, damage, is_intact, lose};
+use biha_cluster_tests::lost_writes::{ROWS, damage, is_intact, lose, lose_changes};
 use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::pause_point::PausePoint;
+use biha_cluster_tests::process::signal;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{wait_for, wait_until};
+use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, diverge, expect_exit, fault_lines, shell};
 use crate::data_in_doubt::wait_standings;
@@ -139,6 +143,23 @@ fn a_table_is_not_truncated_unless_the_operator_prefers_the_leader() {
 }
 
 #[test]
+fn a_page_that_lacks_the_rows_of_an_older_transaction_is_not_copied() {
+    let prepare = |cluster: &Cluster| {
+        let leader = cluster.settle()?;
+        let older = Session::open_as("postgres", &leader.address, "postgres", LONG_ENOUGH)?;
+        older.query("BEGIN; SELECT pg_current_xact_id()")?;
+        leader.query(&format!(
+            "CREATE TABLE invoice AS SELECT generate_series(2, {ROWS}) AS id, true AS is_paid"
+        ))?;
+        lose_changes(cluster, cluster.node(2), "invoice", |_| {
+            older.query("INSERT INTO invoice VALUES (1, true); COMMIT").map(drop)
+        })
+    };
+    let reason = "public.invoice: block 4 lacks insertions or deletions";
+    expect_dispute(test_name!(), prepare, lose_changes_of_all_pages, reason, |_| Ok(()));
+}
+
+#[test]
 fn a_corrupt_page_is_not_copied() {
     let prepare =
         |cluster: &Cluster| damage_files(cluster, "echo garbage | dd of=$table bs=1 seek=8000 conv=notrunc");
@@ -188,6 +209,48 @@ fn a_page_repair_waits_for_the_node_that_may_have_the_current_page() {
         intact.start()?;
         wait_until("the repair", LONG_ENOUGH, repair)?;
         ensure!(is_intact(cluster.settle()?)? && is_intact(intact)?, "the outdated page was used");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_page_repair_decides_no_tie() {
+    let builder = Cluster::builder().small_segments().not_compared("node 2 is damaged");
+    let lines = [fault_lines(), vec![expect(" XX001 ", "a page is corrupt")]].concat();
+    run(test_name!(), builder, &lines, |cluster, _| {
+        let [leader, changed, intact] = [1, 2, 3].map(|id| cluster.node(id));
+        // The first row ends with its boolean column, and three bytes of padding.
+        let change = "printf '\\0' | dd of=$table bs=1 seek=8188 conv=notrunc";
+        let checksums = changed.bindir.join("pg_checksums");
+        damage_files(cluster, &format!("{change}; {0} -d -N . && {0} -e -N .", checksums.display()))?;
+        for id in [2, 3] {
+            cluster.settle()?.biha(&format!("SELECT biha.set_can_be_leader({id}, false)"))?;
+        }
+        let file = cluster.settle()?.value("SELECT pg_relation_filepath('invoice')")?;
+        leader.stop(StopMode::Immediate)?;
+        shell(leader, &format!("echo garbage | dd of={file} bs=1 seek=8000 conv=notrunc"))?;
+        leader.start()?;
+        let refusal = cluster.settle()?.biha(&format!("SELECT biha.repair_block('{file}', 0)")).err();
+        ensure!(refusal.as_ref().is_some_and(|why| format!("{why:#}").contains("other rows")), "{refusal:?}");
+        ensure!(is_intact(intact)? && !is_intact(changed)?, "a page was overwritten");
+        Ok(())
+    });
+}
+
+#[test]
+fn the_table_of_a_prepared_transaction_is_compared() {
+    run(test_name!(), builder().not_compared("node 2 is damaged"), &lines(), |cluster, _| {
+        let (leader, damaged) = (cluster.settle()?, cluster.node(2));
+        let file = leader.value(
+            "BEGIN; CREATE TABLE promised AS SELECT 1 AS n; SELECT pg_relation_filepath('promised'); PREPARE TRANSACTION 'p'",
+        )?;
+        leader.query("CHECKPOINT")?;
+        expect_exit(cluster, cluster.settle()?, &["verify", "--database", "postgres"], 0)?;
+        damaged.stop(StopMode::Fast)?;
+        shell(damaged, &format!("truncate -s 0 {file}"))?;
+        damaged.start()?;
+        let said = expect_exit(cluster, cluster.settle()?, &["verify", "--database", "postgres"], 1)?;
+        ensure!(said.contains("public.promised"), "{said}");
         Ok(())
     });
 }
@@ -257,6 +320,24 @@ fn deleted_rows_do_not_return_and_an_intact_third_node_ends_the_dispute() {
         expect_exit(cluster, cluster.settle()?, &["verify"], 0)?;
         ensure!(is_intact(waiting)? && is_intact(damaged)?, "the deleted rows are back");
         wait_standings(&[third], "{}")
+    });
+}
+
+#[test]
+fn a_doubt_that_arises_while_a_rewind_is_prepared_prevents_the_rewind() {
+    let builder = Cluster::builder().small_segments().not_compared("node 2 is damaged");
+    run(test_name!(), builder, &lines(), |cluster, _| {
+        let [waiting, damaged] = [1, 2].map(|id| cluster.node(id));
+        damage(cluster, damaged)?;
+        cluster.settle()?.biha("SELECT biha.set_can_be_leader(3, false)")?;
+        fail_over(cluster, "CHECKPOINT")?;
+        let point = PausePoint::arm(waiting, "rewind-prepared")?;
+        waiting.start_unawaited()?;
+        let postmaster = point.reached()?;
+        expect_exit(cluster, damaged, &["verify"], 1)?;
+        signal(postmaster, Signal::CONT)?;
+        wait_until("the node's own table", LONG_ENOUGH, || waiting.query("TABLE only_here"))?;
+        wait_standings(&[waiting], r#"{"2":"disputed","3":"disputed"}"#)
     });
 }
 
