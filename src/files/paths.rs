@@ -32,7 +32,7 @@ pub const RULES_LOCK: &str = "pg_biha/rules.lock";
 /// The settings of ALTER SYSTEM.
 pub const AUTO_CONF: &str = "postgresql.auto.conf";
 /// The newest report of a leader on how much WAL is archived.
-pub const ARCHIVE_PROGRESS: &str = "pg_biha/archive.progress";
+pub const ARCHIVE_PROGRESS: &str = biha_io::ARCHIVE_PROGRESS_FILE;
 /// Receives the archive's copy of a file that is being verified, and whatever else `restore_command` puts beside it.
 pub const ARCHIVE_VERIFICATION: &str = "pg_biha/archive.verify";
 /// The same for a segment that this node no longer has.

@@ -6,6 +6,7 @@
 #![warn(missing_docs)]
 
 mod amount;
+mod archive_progress;
 pub mod certs;
 mod durable;
 mod history;
@@ -20,6 +21,7 @@ mod stored_doubts;
 pub mod unverified_tls;
 
 pub use amount::wal_amount;
+pub use archive_progress::{ARCHIVE_PROGRESS_FILE, ArchiveProgress};
 pub use durable::{RESERVE_FILE, durable_write};
 pub use history::{History, HistoryFile};
 pub use listen::ListenAddress;

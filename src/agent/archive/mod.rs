@@ -127,7 +127,7 @@ impl Archive {
 
     /// The report from which the leader of `timeline` starts. It is this leader's own if only the agent was restarted.
     fn progress_before(&self, timeline: Timeline) -> Option<Progress> {
-        let reports = self.progress.get().into_iter().chain(told().as_ref().and_then(Progress::of));
+        let reports = self.progress.get().into_iter().chain(told().as_ref().and_then(progress::reported));
         reports.filter(|progress| progress.term <= timeline).max_by_key(|progress| progress.term)
     }
 
@@ -136,7 +136,7 @@ impl Archive {
         let Some(replayed) = recovery::replayed().filter(|_| archive_status::leader_archives()) else {
             return;
         };
-        if let Some(progress) = told().as_ref().and_then(Progress::of) {
+        if let Some(progress) = told().as_ref().and_then(progress::reported) {
             self.progress.set(Some(progress));
         }
         let waiting = match archive_status::waiting() {
@@ -168,7 +168,7 @@ impl Archive {
     /// On a follower: where the WAL begins that nobody has archived yet. This node must have it if it is to lead next.
     pub fn needs(&mut self, status: &Status) -> Option<Lsn> {
         let progress = match told() {
-            Some(told) => Progress::of(&told)?,
+            Some(told) => progress::reported(&told)?,
             None => self.progress.get().filter(|_| recovery::in_progress())?,
         };
         match status.leader.filter(|leader| *leader != progress.leader) {

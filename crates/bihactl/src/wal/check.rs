@@ -15,6 +15,8 @@ use crate::tools::{Show, Tools, run};
 pub const EVENT: &str = "bihactl verify-wal: ";
 /// The result if there is no fault.
 pub const WHOLE: &str = "a recovery would find all WAL";
+/// The result if there is no fault, and no archive was checked.
+pub const WHOLE_WITHOUT_ARCHIVE: &str = "the node's own WAL is sound; no archive was checked";
 /// So many bytes are read by one pg_waldump. An archive's files need as much disk space in the directory for temporary files.
 const TOGETHER: u64 = 256 << 20;
 /// Length of the header with which a WAL file begins (`SizeOfXLogLongPHD`).

@@ -10,9 +10,10 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::run::{both_streams, output};
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_until;
 
 use crate::archive::Archive;
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, expect_exit, failover_lines};
 use crate::lost_acknowledged_wal::WAL_LOST;
 
 /// Has a leader fill some files with records. Gives the last of them.
@@ -86,4 +87,57 @@ fn missing_and_damaged_wal_is_found_before_a_restore_needs_it() {
             Ok(())
         },
     );
+}
+
+#[test]
+fn an_archive_passes_only_as_far_as_it_was_checked() {
+    let archive = Archive::make().expect("the archive's directory");
+    let builder =
+        archive.that_takes_all(Cluster::builder().nodes(2).small_segments().setting("wal_keep_size", "0"));
+    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+        let (leader, follower) = (cluster.settle()?, cluster.node(2));
+        let archive_more = || {
+            let last = write(leader)?;
+            leader.wait_value(
+                "the archiver",
+                "SELECT last_archived_wal FROM pg_stat_archiver",
+                &last,
+                LONG_ENOUGH,
+            )?;
+            cluster.wait_caught_up(LONG_ENOUGH).map(|()| last)
+        };
+        let (place, aside) = (archive.path(), cluster.directory.join("aside"));
+        let first = archive_more()?;
+        ensure!(expect_exit(cluster, leader, &["verify-wal"], 1)?.contains("no restore_command is set"));
+        expect_exit(cluster, leader, &["verify-wal", "--no-archive"], 0)?;
+
+        fs::rename(place.join(&first), &aside)?;
+        let missing = format!("{first} are missing, although they count as archived");
+        verify(cluster, leader, place, 1, &[&missing])?;
+        wait_until("the leader's report", LONG_ENOUGH, || verify(cluster, follower, place, 1, &[&missing]))?;
+        fs::rename(&aside, place.join(&first))?;
+        verify(cluster, leader, place, 0, &[])?;
+
+        let lost = archive_more()?;
+        wait_until("the removal of the node's WAL", LONG_ENOUGH, || {
+            archive_more()?;
+            leader.query("CHECKPOINT")?;
+            let oldest = leader.value("SELECT min(name) FROM pg_ls_waldir() WHERE length(name) = 24")?;
+            ensure!(oldest > lost, "the node still has {oldest}");
+            Ok(())
+        })?;
+        fs::remove_file(place.join(&lost))?;
+        for _ in 0..2 {
+            verify(cluster, leader, place, 1, &[&format!("{lost} is missing")])?;
+        }
+
+        // The files before the gap expire with their backup.
+        for file in fs::read_dir(place)? {
+            let name = file?.file_name();
+            if name.len() == lost.len() && *name < *lost.as_str() {
+                fs::remove_file(place.join(name))?;
+            }
+        }
+        verify(cluster, leader, place, 0, &[])
+    });
 }

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result, anyhow};
@@ -11,7 +11,7 @@ use biha_core::wal::history;
 use biha_core::{
     Event, EventKind, EventRecord, Incarnation, NodeId, Step, Term, Timeline, history_file_name,
 };
-use biha_io::History;
+use biha_io::{ArchiveProgress, History};
 use clap::Args;
 
 use crate::command::connect::{self, Connect};
@@ -19,29 +19,45 @@ use crate::conf::{BIHA_CONF_FILE, BihaConf, Source, sources};
 use crate::datadir::{self, DataDir};
 use crate::local_server::LocalServer;
 use crate::outcome::refused;
-use crate::sql::describe;
+use crate::sql::{Client, describe};
 use crate::wal::archive::Archive;
-use crate::wal::check::{EVENT, Report, WHOLE, Wal, check};
+use crate::wal::check::{EVENT, Report, WHOLE, WHOLE_WITHOUT_ARCHIVE, Wal, check};
 use crate::{files, ui};
+
+/// Has the system identifier and the number of the segment at which the next check of the archive begins.
+const NEXT_CHECK: &str = "pg_biha/archive.checked";
+const ARCHIVE: &str = "the archive";
+
+/// What a node knows about the copies of its WAL.
+struct Archiving {
+    /// Why the node is known to have an archive.
+    evidence: Option<String>,
+    /// The newest segment that counts as archived.
+    archived: Option<u64>,
+}
 
 /// Verify the WAL of the local node and of the archive.
 ///
 /// Reads every record as recovery would, and reports files that are missing, corrupt or on a wrong timeline. Archived
 /// files are fetched in batches into the temporary directory, with the node's restore_command.
 ///
-/// Exit status 1 if a problem is found, so that a timer can run the command.
+/// Exit status 1 if a problem is found, or if the node has an archive that cannot be checked, so that a timer can run the
+/// command.
 #[derive(Debug, Args)]
 pub struct VerifyWal {
     /// Which node.
     #[command(flatten)]
     pub connect: Connect,
-    /// First archived file to check: use the first WAL file of your oldest backup [default: the node's oldest WAL
-    /// file].
+    /// First archived file to check: use the first WAL file of your oldest backup [default: where the previous check
+    /// ended, or the node's oldest WAL file if that is older].
     #[arg(long, value_name = "FILE")]
     pub from: Option<String>,
     /// Command that fetches a file from the archive, like restore_command [default: the node's restore_command].
     #[arg(long, value_name = "COMMAND")]
     pub restore_command: Option<String>,
+    /// Check only the node's own WAL.
+    #[arg(long, conflicts_with_all = ["from", "restore_command"])]
+    pub no_archive: bool,
     /// Directory of PostgreSQL's programs.
     #[arg(long, value_name = "DIR")]
     pub bindir: Option<PathBuf>,
@@ -52,16 +68,37 @@ pub fn run(args: &VerifyWal) -> Result<()> {
     let pgdata = args.connect.pgdata.as_ref().context("no data directory specified: use -D DIR")?;
     let dir = DataDir::probe(pgdata)?;
     let server = LocalServer::probe(&dir, None, args.bindir.as_deref())?;
-    let wal = wal(args, &dir, &server)?;
+    let connect =
+        |_| connect::login(&args.connect)?.connect().map_err(|e| connect::explain(&args.connect, e));
+    let mut client = dir.running.as_ref().map(connect).transpose()?;
+    let wal = wal(&dir, &server, client.as_mut())?;
+    let archiving = archiving(&dir, &server, &wal, client)?;
+    let command = restore_command(args, &dir, &server).filter(|_| !args.no_archive);
     let begun = Instant::now();
-    let faults = check_all(args, &dir, &server, &wal);
+    let faults = check_own(&dir, &server, &wal).and_then(|(first, mut faults)| {
+        match (&command, &archiving.evidence) {
+            (Some(command), _) => {
+                let archive = Archive::new(command, &dir.path, "")?;
+                faults.extend(check_archive(args, &server, &wal, &archive, first, archiving.archived)?);
+            }
+            (None, Some(why)) if !args.no_archive && faults.is_empty() => {
+                return Err(refused(format!(
+                    "the archive cannot be checked: {why}, but no restore_command is set\nHINT:  Name a command with \
+                     --restore-command, or check only this node's WAL with --no-archive."
+                )));
+            }
+            (None, _) => ui::note("no archive was checked"),
+        }
+        Ok(faults)
+    });
     let result = match &faults {
         Ok(faults) => match faults.as_slice() {
+            [] if command.is_none() => WHOLE_WITHOUT_ARCHIVE.to_owned(),
             [] => WHOLE.to_owned(),
             [one] => one.clone(),
             [first, rest @ ..] => format!("{first}, and {} more", rest.len()),
         },
-        Err(error) => format!("not checked: {error:#}"),
+        Err(error) => format!("not checked: {}", format!("{error:#}").lines().next().unwrap_or_default()),
     };
     if let Err(error) = record(&dir, &wal, &result, begun.elapsed()) {
         ui::note(&format!("could not write the result into the node's history: {error:#}"));
@@ -96,8 +133,8 @@ fn record(dir: &DataDir, wal: &Wal, result: &str, took: Duration) -> Result<()> 
     Ok(History::append_to_shared(&dir.file("pg_biha/biha.commands"), &record)?)
 }
 
-/// Checks the files that the node keeps, and those of the archive if there is one. Returns the faults.
-fn check_all(args: &VerifyWal, dir: &DataDir, server: &LocalServer, wal: &Wal) -> Result<Vec<String>> {
+/// Checks the files that the node keeps. Returns the oldest segment and the faults.
+fn check_own(dir: &DataDir, server: &LocalServer, wal: &Wal) -> Result<(u64, Vec<String>)> {
     let pg_wal = dir.file("pg_wal").canonicalize().context("could not find pg_wal")?;
     let last = wal.last_segment();
     let needed = |name: String| wal.segment(&name).filter(|at| *at <= last && wal.file(*at) == name);
@@ -115,13 +152,7 @@ fn check_all(args: &VerifyWal, dir: &DataDir, server: &LocalServer, wal: &Wal) -
             &format!("{}, the newest file, is missing", wal.file(last)),
         ));
     }
-    match restore_command(args, dir, server) {
-        Some(command) => {
-            faults.extend(archive(args, wal, &Archive::new(&command, &dir.path, "")?, first, server)?);
-        }
-        None => ui::note("no restore_command is set, so no archive was checked"),
-    }
-    Ok(faults)
+    Ok((first, faults))
 }
 
 /// Shows a fault, and returns its text.
@@ -141,36 +172,55 @@ fn tell(place: &str, report: &Report) -> Vec<String> {
     faults
 }
 
-fn archive(
+/// `oldest` is the node's oldest segment, and `archived` the newest segment that the archive must have.
+fn check_archive(
     args: &VerifyWal,
+    server: &LocalServer,
     wal: &Wal,
     archive: &Archive,
-    first: u64,
-    server: &LocalServer,
+    oldest: u64,
+    archived: Option<u64>,
 ) -> Result<Vec<String>> {
-    const PLACE: &str = "the archive";
+    let file = server.pgdata.join(NEXT_CHECK);
     let from = match &args.from {
         Some(name) => wal.segment(name).ok_or_else(|| anyhow!("\"{name}\" is not the name of a WAL file"))?,
-        None => first,
+        None => next_check(&file, wal)?.map_or(oldest, |next| next.min(oldest)),
     };
     // The last file is archived when it is full.
-    let Some(to) = wal.last_segment().checked_sub(1).filter(|to| *to >= from) else { return Ok(Vec::new()) };
+    let Some(to) = wal.last_segment().checked_sub(1).filter(|to| *to >= from) else {
+        return Err(refused(format!(
+            "the archive cannot be checked: this node has completed no WAL file from {} on\nHINT:  Name an older file with --from, or run \
+             SELECT pg_switch_wal() on the leader.",
+            wal.file(from)
+        )));
+    };
     ui::say("fetching the archive's files");
     let report = check(&server.tools, wal, from, to, |name, path| archive.fetch_to(name, path))?;
-    let mut faults = tell(PLACE, &report);
-    let mut add = |text: String| faults.push(fault(PLACE, &text));
-    match (&report.first, &report.last) {
-        (Some(first), _) if args.from.is_some() && *first != wal.file(from) => {
-            add(format!("{} is missing: it begins with {first}", wal.file(from)));
+    let mut faults = tell(ARCHIVE, &report);
+    let mut add = |text: String| faults.push(fault(ARCHIVE, &text));
+    let number = |name: &Option<String>| wal.segment(name.as_ref()?);
+    let found = number(&report.first).zip(number(&report.last));
+    match found {
+        None => add(format!("{} to {} are missing", wal.file(from), wal.file(to))),
+        Some((first, last)) => {
+            // Without --from, the oldest files may have expired with their backup.
+            if args.from.is_some() && first != from {
+                add(format!("{} is missing: it begins with {}", wal.file(from), wal.file(first)));
+            }
+            match archived.map(|archived| archived.min(to)).filter(|archived| *archived > last) {
+                Some(archived) => add(format!(
+                    "{} to {} are missing, although they count as archived",
+                    wal.file(last + 1),
+                    wal.file(archived)
+                )),
+                None if last < to => ui::note(&format!(
+                    "nothing after {} is in the archive yet; this node has WAL up to {}",
+                    wal.file(last),
+                    wal.end
+                )),
+                None => {}
+            }
         }
-        (None, _) => add(format!("{} to {} are missing", wal.file(from), wal.file(to))),
-        (_, Some(last)) if *last != wal.file(to) => {
-            ui::note(&format!(
-                "nothing after {last} is in the archive yet; this node has WAL up to {}",
-                wal.end
-            ));
-        }
-        _ => {}
     }
     // Recovery finds the newest timeline through these files.
     let history = history_file_name(wal.timeline);
@@ -186,11 +236,44 @@ fn archive(
             Some(_) => {}
         }
     }
+    // The next check repeats a file that exists, so that it can tell a gap from the expiry of old files. It also repeats every fault.
+    let next = found.map_or(from, |(first, last)| if faults.is_empty() { last } else { first });
+    if file.parent().is_some_and(Path::exists) {
+        files::replace(&file, format!("{} {next}\n", wal.system_identifier).as_bytes(), 0o600)
+            .unwrap_or_else(|error| {
+                ui::note(&format!("could not record where the next check begins: {error:#}"))
+            });
+    }
     Ok(faults)
 }
 
+fn next_check(file: &Path, wal: &Wal) -> Result<Option<u64>> {
+    let text = files::read_text(file)?.unwrap_or_default();
+    Ok(text
+        .strip_prefix(&format!("{} ", wal.system_identifier))
+        .and_then(|number| number.trim().parse().ok()))
+}
+
+/// A follower marks every received file as archived, so only the leader's report and the archiver's own statistics count.
+fn archiving(dir: &DataDir, server: &LocalServer, wal: &Wal, client: Option<Client>) -> Result<Archiving> {
+    const QUERY: &str = "SELECT last_archived_wal, (SELECT min(slot_name::text) FROM pg_replication_slots \
+        WHERE slot_type = 'physical' AND NOT temporary AND NOT slot_name::text ^@ $1) FROM pg_stat_archiver";
+    let row = client.map(|mut client| client.query_one(QUERY, &[&NodeId::SERVER_NAME_PREFIX])).transpose();
+    let (last, slot): (Option<String>, Option<String>) =
+        row.map_err(|e| refused(describe(&e)))?.map_or((None, None), |row| (row.get(0), row.get(1)));
+    let own = last.and_then(|name| wal.segment(&name).filter(|number| wal.file(*number) == name));
+    // The report of a former leader can name files beyond the end of its timeline.
+    let reported = ArchiveProgress::read(&dir.path).filter(|report| report.term == wal.timeline);
+    let archives = server.setting("archive_mode")? != "off";
+    Ok(Archiving {
+        evidence: (archives.then(|| "archive_mode is on".to_owned()))
+            .or(slot.map(|name| format!("the slot \"{name}\" may be a backup server's"))),
+        archived: own.max(reported.map(|report| report.segment)).filter(|_| archives),
+    })
+}
+
 /// What the node has by now. A server that runs is asked, else the control file tells.
-fn wal(args: &VerifyWal, dir: &DataDir, server: &LocalServer) -> Result<Wal> {
+fn wal(dir: &DataDir, server: &LocalServer, client: Option<&mut Client>) -> Result<Wal> {
     const END: &str = "SELECT greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())::text, \
          coalesce((SELECT received_tli FROM pg_stat_wal_receiver), nullif(min_recovery_end_timeline, 0), \
                   (SELECT timeline_id FROM pg_control_checkpoint())) \
@@ -200,9 +283,7 @@ fn wal(args: &VerifyWal, dir: &DataDir, server: &LocalServer) -> Result<Wal> {
          WHERE NOT pg_is_in_recovery()";
     let control = datadir::wal_end(&server.tools, &dir.path)?;
     let (mut timeline, mut end) = (control.timeline, control.end);
-    if dir.running.is_some() {
-        let login = connect::login(&args.connect)?;
-        let mut client = login.connect().map_err(|e| connect::explain(&args.connect, e))?;
+    if let Some(client) = client {
         let row = client.query_one(END, &[]).map_err(|e| refused(describe(&e)))?;
         end = row.get::<_, String>(0).parse().map_err(|e: String| anyhow!(e))?;
         timeline = Timeline::try_from(row.get::<_, i32>(1))?;

@@ -4,7 +4,7 @@ use biha_core::NodeId;
 
 use super::{Judged, Subject};
 use crate::sql::{Answer, Slot};
-use crate::wal::check::WHOLE;
+use crate::wal::check::{WHOLE, WHOLE_WITHOUT_ARCHIVE};
 
 /// From this version on PostgreSQL itself copies logical slots to the followers, and before it biha does.
 const FAILOVER_SLOTS: i32 = 170_000;
@@ -86,7 +86,7 @@ fn judge_wal_files(check: Option<&(String, String)>) -> Judged {
     };
     let text = format!("{at}: {result}");
     let mut judged = Judged::seen(&text);
-    if result != WHOLE {
+    if result != WHOLE && result != WHOLE_WITHOUT_ARCHIVE {
         judged.fail(
             text,
             "Run bihactl verify-wal on that node again. If it still finds a problem, restores of older \
