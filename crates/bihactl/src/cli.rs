@@ -37,7 +37,7 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create the first node of a new cluster, or convert an existing server.
-    Init(init::Init),
+    Init(Box<init::Init>),
     /// Add a follower or a referee to a cluster.
     Add(add::Add),
     /// Restore a backup into a standalone server, for point-in-time recovery.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, bail};
 use biha_core::{HardState, Incarnation, Mode, image};
 
 use super::restore_mark::Mark;
@@ -19,7 +19,7 @@ use crate::conf::{
 };
 use crate::datadir::{self, UNFINISHED};
 use crate::outcome::refused;
-use crate::sql::{describe, hba_mistakes, superuser_session};
+use crate::sql::superuser_session;
 use crate::tools::{Show, run};
 use crate::{certs, files, report, ui};
 
@@ -236,24 +236,18 @@ impl Work {
     /// Checks pg_hba.conf for mistakes with which the node would not start. A running server was asked before. A
     /// server that was started for bihactl alone has another pg_hba.conf, and is made to read the real one here.
     pub(super) fn check_hba(&mut self) -> Result<()> {
-        let server =
-            self.private.borrow().as_ref().map(|server| server.login(&self.superuser.user)).transpose()?;
-        let (Some(login), Some(file)) = (server, self.hba_file.clone()) else { return Ok(()) };
-        let Some(text) = files::read(&file)? else { return Ok(()) };
+        let private = self.private.borrow();
+        let (Some(server), Some(file)) =
+            (private.as_ref(), self.hba_file.as_ref().filter(|file| file.exists()))
+        else {
+            return Ok(());
+        };
+        let login = server.login(&self.superuser.user)?;
         let mut session = superuser_session(&login).with_context(|| {
             format!("could not log in as \"{}\": name a superuser with --username", login.user)
         })?;
-        let row = session.query_one("SELECT current_setting('hba_file')", &[]);
-        let own: String = row.map_err(|e| anyhow!(describe(&e)))?.try_get(0)?;
-        let own = Path::new(&own);
-        let before = files::read(own)?.unwrap_or_default();
-        fs::write(own, &text)?;
-        let mistakes = hba_mistakes(&mut session);
-        fs::write(own, before)?;
-        // Files that pg_hba.conf names by relative paths are missing beside this copy, which is no mistake.
-        let is_real = |mistake: &(i32, String)| !mistake.1.contains("secondary authentication file");
         let mut findings = Findings::default();
-        hba(&mut findings, &file, &mistakes?.into_iter().filter(is_real).collect::<Vec<_>>());
+        hba(&mut findings, file, &server.hba_mistakes(&mut session)?);
         findings.report()
     }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use biha_core::parameters::{Exclusion, exclusion};
+use serde::{Deserialize, Serialize};
 
 use crate::conf::{
     BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, Parameters, forget_setting, keep_setting, setting,
@@ -25,7 +26,8 @@ pub enum Successor {
 }
 
 /// The names of the settings in biha's files of a copy.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Inherited {
     /// The cluster parameters, which the copy keeps.
     pub parameters: Vec<String>,

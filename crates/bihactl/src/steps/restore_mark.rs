@@ -6,104 +6,88 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use biha_core::{Level, MaxLoss, WhenUnavailable};
-use serde_json::{Value, json};
+use biha_core::{ClusterConfig, Level, Member, Mode, NodeId, Timeline, WhenUnavailable};
+use serde::{Deserialize, Serialize};
 
 use super::inherited::Inherited;
+use crate::sql::mode_name;
+use crate::wal::target::{Point, Target};
 use crate::{files, parse};
 
 const FILE: &str = "bihactl.restore";
 
 /// What a copy was made for. It is no node yet.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     /// The command that has restored it.
     pub command: String,
-    /// The time up to which it shall be recovered.
-    pub target_time: Option<String>,
+    /// Where its recovery shall stop.
+    pub target: Option<Target>,
     /// Was its recovery begun? Then it has ended when recovery.signal is gone.
     pub begun: bool,
-    /// The members of the cluster from which it was made.
-    pub members: Vec<FormerMember>,
-    /// The level of durability that was chosen for that cluster, if it was above async.
-    pub durability: Option<(Level, WhenUnavailable)>,
-    /// Commits of that cluster waited for standbys or sites.
-    pub was_synchronous: bool,
-    /// The bound on what a failover of that cluster could lose.
-    pub max_loss: Option<MaxLoss>,
+    /// The timeline of that recovery.
+    pub timeline: Option<Timeline>,
+    /// The configuration of the cluster from which it was made.
+    pub config: Option<ClusterConfig>,
     /// The settings in biha's files, which are gone once biha is removed from the copy.
+    #[serde(flatten)]
     pub inherited: Inherited,
 }
 
-/// A member of the cluster that was lost.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FormerMember {
-    pub id: u32,
-    pub host: String,
-    pub port: u16,
-    /// As `bihactl add --mode` names it.
-    pub mode: String,
+/// The fields that versions up to 0.5.0 wrote in place of `target` and `config`.
+#[derive(Deserialize)]
+struct EarlierFields {
+    target_time: Option<String>,
+    members: Vec<EarlierMember>,
+    durability: Option<String>,
+    #[serde(default)]
+    was_synchronous: bool,
+    max_loss: Option<String>,
 }
 
-impl FormerMember {
-    /// The command that recreates it in this directory.
-    pub fn add(&self, pgdata: &Path) -> String {
-        let FormerMember { id, host, port, mode } = self;
-        let mode = if mode == "regular" { String::new() } else { format!(" --mode {mode}") };
-        format!(
-            "bihactl add -D \"{}\" -I {id} --host {host} -p {port}{mode} --start --magic-string STRING",
-            pgdata.display()
-        )
-    }
+#[derive(Deserialize)]
+struct EarlierMember {
+    id: NodeId,
+    host: String,
+    port: u16,
+    mode: String,
+}
 
-    fn read(value: &Value) -> Option<FormerMember> {
-        let number = |name: &str| value[name].as_u64();
-        Some(FormerMember {
-            id: number("id")?.try_into().ok()?,
-            host: value["host"].as_str()?.to_owned(),
-            port: number("port")?.try_into().ok()?,
-            mode: value["mode"].as_str()?.to_owned(),
-        })
+impl EarlierFields {
+    fn add_to(self, mark: Mark) -> Mark {
+        let mut config = ClusterConfig::default();
+        for EarlierMember { id, host, port, mode } in self.members {
+            let mode =
+                [Mode::Referee, Mode::RefereeWithWal].into_iter().find(|known| mode_name(*known) == mode);
+            config
+                .members
+                .insert(id, Member::new(host, port, port.saturating_add(1), mode.unwrap_or(Mode::Regular)));
+        }
+        let (level, when) = (self.durability.and_then(|text| parse::durability(&text).ok()))
+            .unwrap_or((Level::Async, WhenUnavailable::Wait));
+        config.settings.choose_durability(level, when);
+        config.settings.sync_standbys = self.was_synchronous.into();
+        config.settings.max_loss = self.max_loss.and_then(|text| text.parse().ok());
+        // Those versions gave every restored cluster the default of a new one.
+        config.settings.encryption = biha_core::Encryption::Require;
+        let target = self.target_time.map(|time| Target { point: Point::Time(time), is_exclusive: false });
+        Mark { target, config: Some(config).filter(|config| !config.members.is_empty()), ..mark }
     }
 }
 
 impl Mark {
     /// Reads it from a data directory, if it is there.
     pub fn read(pgdata: &Path) -> Result<Option<Mark>> {
-        let text = files::read_text(&path(pgdata))?;
-        let value: Option<Value> = text.and_then(|text| serde_json::from_str(&text).ok());
-        let text = |value: &Value| value.as_str().map(str::to_owned);
-        let names = |value: &Value| value.as_array().into_iter().flatten().filter_map(text).collect();
-        Ok(value.and_then(|value| {
-            Some(Mark {
-                command: text(&value["command"])?,
-                target_time: text(&value["target_time"]),
-                begun: value["begun"].as_bool()?,
-                members: value["members"].as_array()?.iter().filter_map(FormerMember::read).collect(),
-                durability: value["durability"].as_str().and_then(|text| parse::durability(text).ok()),
-                was_synchronous: value["was_synchronous"] == true,
-                max_loss: value["max_loss"].as_str().and_then(|text| text.parse().ok()),
-                inherited: Inherited {
-                    parameters: names(&value["parameters"]),
-                    dropped: names(&value["dropped"]),
-                },
-            })
-        }))
+        let text = files::read_text(&path(pgdata))?.unwrap_or_default();
+        let mark = serde_json::from_str::<Mark>(&text).ok();
+        Ok(match serde_json::from_str::<EarlierFields>(&text) {
+            Ok(earlier) => mark.map(|mark| earlier.add_to(mark)),
+            Err(_) => mark,
+        })
     }
 
     pub fn write(&self, pgdata: &Path) -> Result<()> {
-        let Mark { command, target_time, begun, members, durability, was_synchronous, max_loss, inherited } =
-            self;
-        let member = |FormerMember { id, host, port, mode }: &FormerMember| json!({"id": id, "host": host, "port": port, "mode": mode});
-        let members: Vec<Value> = members.iter().map(member).collect();
-        let durability = durability.map(|(level, when)| format!("{},{}", level.name(), when.name()));
-        let value = json!({
-            "command": command, "target_time": target_time, "begun": begun, "members": members,
-            "durability": durability, "was_synchronous": was_synchronous,
-            "max_loss": max_loss.map(|bound| bound.to_string()),
-            "parameters": inherited.parameters, "dropped": inherited.dropped,
-        });
-        files::replace(&path(pgdata), format!("{value}\n").as_bytes(), 0o600)
+        files::replace(&path(pgdata), format!("{}\n", serde_json::to_string(self)?).as_bytes(), 0o600)
     }
 
     /// Removes it: from now on the server is like any other.
@@ -122,20 +106,24 @@ fn path(pgdata: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use biha_core::{Lsn, MaxLoss};
+
     use super::*;
 
     #[test]
     fn is_read_as_it_was_written() {
         let dir = tempfile::tempdir().expect("directory");
         assert_eq!(Mark::read(dir.path()).expect("read"), None);
+        let mut config = ClusterConfig::default();
+        config.members.insert(NodeId(2), Member::new("db2".to_owned(), 5432, 6000, Mode::Referee));
+        config.settings.max_loss = Some(MaxLoss::Time(1500));
+        config.settings.unknown.insert(900, vec![1]);
         let mark = Mark {
             command: "a \"b\"\n%d".into(),
-            target_time: Some("2026-12-23 23:06:14+00".into()),
+            target: Some(Target { point: Point::Lsn(Lsn(7)), is_exclusive: true }),
             begun: true,
-            members: vec![FormerMember { id: 2, host: "db2".into(), port: 5432, mode: "regular".into() }],
-            durability: Some((Level::Site, WhenUnavailable::Continue)),
-            was_synchronous: true,
-            max_loss: Some(MaxLoss::Time(1500)),
+            timeline: Some(4),
+            config: Some(config),
             inherited: Inherited { parameters: vec!["work_mem".into()], dropped: vec!["biha.site".into()] },
         };
         mark.write(dir.path()).expect("written");
@@ -143,5 +131,24 @@ mod tests {
         Mark::remove(dir.path()).expect("removed");
         Mark::remove(dir.path()).expect("nothing to remove");
         assert_eq!(Mark::read(dir.path()).expect("read"), None);
+    }
+
+    #[test]
+    fn the_restore_of_an_earlier_version_can_be_resumed() {
+        let dir = tempfile::tempdir().expect("directory");
+        let text = r#"{"begun":true,"command":"cp %d","durability":"site,continue","max_loss":null,"was_synchronous":true,
+            "members":[{"host":"db2","id":2,"mode":"referee_with_wal","port":5432}],"target_time":"2026-12-23 23:06:14+00"}"#;
+        fs::write(path(dir.path()), text).expect("written");
+        let mark = Mark::read(dir.path()).expect("read").expect("a mark");
+        assert_eq!(
+            mark.target.map(|target| target.point),
+            Some(Point::Time("2026-12-23 23:06:14+00".into()))
+        );
+        let ClusterConfig { members, settings, .. } = mark.config.expect("a configuration");
+        assert_eq!(members[&NodeId(2)], Member::new("db2".to_owned(), 5432, 5433, Mode::RefereeWithWal));
+        assert_eq!(
+            (settings.durability.level, settings.when_unavailable()),
+            (Level::Site, WhenUnavailable::Continue)
+        );
     }
 }

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -20,8 +21,8 @@ use crate::local_server::debian::DebianCluster;
 use crate::local_server::{LocalServer, service};
 use crate::outcome::refused;
 use crate::sql::{
-    Created, Login, Objects, create_objects, drop_objects, find_leader, os_user, read_cluster,
-    superuser_session,
+    Client, Created, Login, Objects, create_objects, drop_objects, find_leader, hba_mistakes, os_user,
+    read_cluster, superuser_session,
 };
 use crate::tools::{Failed, run_through};
 use crate::undo::Undo;
@@ -42,7 +43,13 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 pub struct PrivateServer {
     directory: TempDir,
     server: LocalServer,
+    /// The path of its pg_hba.conf below the link [`RULES_ROOT`].
+    hba_file: PathBuf,
 }
+
+/// The link in the private directory that normally leads to [`OWN_RULES`].
+const RULES_ROOT: &str = "root";
+const OWN_RULES: &str = "rules";
 
 /// Settings of a server that recovers without readers. Its log must say why it ends, in English.
 const RECOVERY: [&str; 3] = ["hot_standby=off", "lc_messages=C", "log_min_messages=warning"];
@@ -60,6 +67,30 @@ impl PrivateServer {
         let private = PrivateServer::new(server)?;
         private.launch(timeout, None, &[])?;
         private.when_ready(timeout)
+    }
+
+    /// Starts it so that [`PrivateServer::hba_mistakes`] can check this file.
+    fn start_checking(server: &LocalServer, timeout: Duration, hba_file: &Path) -> Result<PrivateServer> {
+        let hba_file = fs::canonicalize(hba_file.parent().unwrap_or(hba_file))?
+            .join(hba_file.file_name().unwrap_or_default());
+        let private =
+            PrivateServer { hba_file: hba_file.strip_prefix("/")?.to_owned(), ..PrivateServer::new(server)? };
+        private.launch(timeout, None, &[])?;
+        private.when_ready(timeout)
+    }
+
+    /// The mistakes in the real pg_hba.conf. The server parses the file in its place, because the file can name others by relative paths.
+    pub(super) fn hba_mistakes(&self, session: &mut Client) -> Result<Vec<(i32, String)>> {
+        self.link_rules("/")?;
+        let mistakes = hba_mistakes(session);
+        self.link_rules(OWN_RULES)?;
+        let prefix = self.directory.path().join(RULES_ROOT).display().to_string();
+        Ok(mistakes?.into_iter().map(|(line, text)| (line, text.replace(&prefix, ""))).collect())
+    }
+
+    fn link_rules(&self, target: &str) -> Result<()> {
+        let [staged, link] = ["link", RULES_ROOT].map(|name| self.directory.path().join(name));
+        Ok(symlink(target, &staged).and_then(|()| fs::rename(staged, link))?)
     }
 
     /// Starts it with the operator's options and libraries, and with sockets in further directories, which only this user can use.
@@ -129,7 +160,7 @@ impl PrivateServer {
 
     fn new(server: &LocalServer) -> Result<PrivateServer> {
         let directory = tempfile::Builder::new().prefix(PRIVATE_PREFIX).tempdir()?;
-        Ok(PrivateServer { directory, server: server.clone() })
+        Ok(PrivateServer { directory, server: server.clone(), hba_file: "hba".into() })
     }
 
     /// The callers check their copies earlier, but a command may be resumed after any change.
@@ -170,8 +201,10 @@ impl PrivateServer {
         more: &[String],
         recovery: Option<NewTablespaces>,
     ) -> Result<()> {
-        let PrivateServer { directory, server } = self;
-        let hba = directory.path().join("hba");
+        let PrivateServer { directory, server, hba_file } = self;
+        fs::create_dir_all(directory.path().join(OWN_RULES).join(hba_file.parent().unwrap_or(hba_file)))?;
+        self.link_rules(OWN_RULES)?;
+        let hba = directory.path().join(RULES_ROOT).join(hba_file);
         fs::write(&hba, "local all all trust\n")?;
         let sockets = [&[directory.path().display().to_string()], sockets].concat();
         let overrides = [
@@ -314,7 +347,10 @@ impl Work {
             private.borrow_mut().take();
             ended
         });
-        let server = PrivateServer::start(&self.server, self.timeout)?;
+        let server = match self.hba_file.as_ref().filter(|file| file.exists()) {
+            Some(file) => PrivateServer::start_checking(&self.server, self.timeout, file)?,
+            None => PrivateServer::start(&self.server, self.timeout)?,
+        };
         *self.private.borrow_mut() = Some(server);
         Ok(())
     }

@@ -2,4 +2,6 @@
 
 pub mod archive;
 pub mod check;
+pub mod target;
 pub mod timeline;
+pub mod times;

@@ -209,3 +209,51 @@ fn nobody_takes_a_restore_with_missing_wal_for_a_whole_one() {
     assert!(output.status.success() && text(&output).contains("resuming with the copy"));
     assert_eq!(lost.sql(&ports.0, "SELECT count(*) FROM t"), "3");
 }
+
+/// Each restore that archives its new timeline leaves a branch, which later restores must not follow to a point that the branch lacks.
+#[test]
+fn a_second_restore_reaches_its_target_on_the_original_timeline() {
+    let lost = Lost::new();
+    let sql = |query: &str| lost.sql(&lost.ports.0, query);
+    let (early, later) =
+        (sql("SELECT at FROM t WHERE id = 3"), sql("SELECT now() AT TIME ZONE 'Asia/Tokyo'"));
+    sql("SELECT pg_create_restore_point('it''s a name')");
+    let lsn = sql("SELECT pg_current_wal_insert_lsn()");
+    let xid = sql("INSERT INTO t VALUES (4) RETURNING pg_current_xact_id()");
+    lost.archive();
+    lost.world.stop(&lost.world.path("n1").display().to_string());
+    // Timelines 2 to 4 are missing, as after elections whose winners have failed.
+    fs::write(lost.world.path("archive/00000005.history"), "").expect("written");
+
+    let (command, ports) = (lost.restore_command(), ports());
+    let restore = |name: &str, target: &[&str]| {
+        lost.init(name, &ports, &[&["--restore-command", &command, "--start", "-t", "30"], target].concat())
+    };
+    let rows = |name: &str, target: &[&str]| {
+        let output = restore(name, target);
+        assert!(output.status.success(), "{target:?}: {}", text(&output));
+        let rows = lost.sql(&ports.0, "SELECT string_agg(id::text, ',' ORDER BY id) FROM t");
+        // A clean stop archives the last WAL.
+        lost.world.stop(&lost.world.path(name).display().to_string());
+        rows
+    };
+    assert_eq!(rows("early", &["--target-time", &early]), "1,2");
+    assert!(lost.world.path("archive/00000006.history").exists(), "the new timeline is not the newest");
+    assert_eq!(rows("later", &["--target-time", &format!("{later} Asia/Tokyo")]), "1,2,3");
+
+    let refused = restore("xid", &["--target-xid", &xid, "--target-exclusive"]);
+    assert!(
+        refused.status.code() == Some(1) && text(&refused).contains("several timelines"),
+        "{}",
+        text(&refused)
+    );
+    assert_eq!(rows("xid", &["--target-xid", &xid, "--target-exclusive", "--target-timeline=1"]), "1,2,3");
+    assert_eq!(rows("name", &["--target-name", "it's a name", "--target-timeline=1"]), "1,2,3");
+    assert_eq!(rows("lsn", &["--target-lsn", &lsn, "--target-timeline=1"]), "1,2,3");
+    let short = restore("none", &["--target-name", "none", "--target-timeline=1"]);
+    assert!(
+        short.status.code() == Some(1) && text(&short).contains("does not have the restore point"),
+        "{}",
+        text(&short)
+    );
+}

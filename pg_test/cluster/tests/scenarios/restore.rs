@@ -1,18 +1,19 @@
 //! Nodes come back from a backup and an archive: a new one, or all of a lost cluster.
 
+use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
-use biha_cluster_tests::node::Node;
+use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::provision::{add_command, bihactl};
-use biha_cluster_tests::run::{both_streams, output};
+use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 
 use crate::archive::{Archive, base_backup};
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, expect_exit, failover_lines, fault_lines, recover, shell};
 
 /// The backup is a follower's, and the leader has changed since.
 #[test]
@@ -76,12 +77,82 @@ fn a_restore_warns_that_it_drops_max_loss() {
         let text = restore(cluster, &node, &backup, &archive)?;
         let node = cluster.adopt(node)?;
         ensure!(
-            text.contains("had max_loss 64kB, and the new one has no bound")
-                && text.contains("biha.set_max_loss('64kB')"),
+            text.contains("are not in force yet") && text.contains("biha.set_max_loss('64kB')"),
             "{text}"
         );
         ensure!(node.value("SHOW biha.max_loss")? == "off", "the bound is still set");
         node.query("INSERT INTO t SELECT generate_series(1, 10000)").map(drop)
+    });
+}
+
+/// The application's rule needs TLS, and names its role in a file beside pg_hba.conf.
+#[test]
+fn a_restore_has_the_settings_and_the_tls_of_the_lost_cluster() {
+    let archive = Archive::make().expect("the archive's directory");
+    let builder = archive.that_takes_all(Cluster::builder().encrypted().small_segments());
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let leader = cluster.settle()?;
+        leader.query("CREATE ROLE app LOGIN")?;
+        shell(leader, "echo app >applications")?;
+        leader.prepend("pg_hba.conf", "hostssl all @applications all trust\nhost all app all reject\n")?;
+        for call in [
+            "heartbeat_max_lost(40)",
+            "no_wal_on_follower(90000)",
+            "max_replay_lag('20s')",
+            "lossless('off')",
+            "priority(2, 300)",
+            "can_be_leader(3, false)",
+        ] {
+            cluster.settle()?.biha(&format!("SELECT biha.set_{call}"))?;
+        }
+        let settings = |cluster: &Cluster, node: &Node| {
+            let shown = expect_exit(cluster, node, &["cluster", "show-config"], 0)?;
+            let names = [
+                "heartbeat_",
+                "no_wal_on_follower ",
+                "max_replay_lag ",
+                "biha.lossless ",
+                "encryption ",
+                "durability ",
+            ];
+            let lines = shown.lines().filter(|line| names.iter().any(|name| line.starts_with(name)));
+            anyhow::Ok(Vec::from_iter(lines.map(str::to_owned)))
+        };
+        let before = settings(cluster, cluster.settle()?)?;
+        ensure!(before.len() == 7, "show-config omits settings: {before:?}");
+        let backup = base_backup(cluster, leader)?;
+        leader.query("CREATE TABLE t ()")?;
+        archive.wait_for(&leader.value("SELECT pg_walfile_name(pg_switch_wal())")?)?;
+        lose(cluster)?;
+
+        let node = cluster.next_node()?;
+        let logs_in = |host: &str| {
+            let login =
+                format!("host={host} port={} user=app dbname=postgres sslmode=require", node.address.port);
+            run_program(node.program("psql").env("HOME", &node.data).args(["-X", "-c", "SELECT", &login]))
+        };
+        let fetch = format!("--restore-command={}", archive.restore_command());
+        recover(cluster, &node, &backup, &["restore", "-U", "postgres", &fetch], 0)?;
+        let logged_in = logs_in("localhost");
+        node.stop(StopMode::Fast)?;
+        logged_in?;
+        fs::remove_dir_all(&node.data)?;
+
+        fs::rename(backup.join("applications"), backup.join("renamed"))?;
+        let refusal = restore(cluster, &node, &backup, &archive)
+            .err()
+            .context("a rule without its file is accepted")?;
+        ensure!(refusal.to_string().contains(&format!("{}/applications", node.data.display())), "{refusal}");
+        shell(&node, "mv renamed applications")?;
+        let text = restore(cluster, &node, &backup, &archive)?;
+        logs_in(&node.address.host)?;
+        ensure!(
+            text.contains("--priority 300") && text.contains("biha.set_can_be_leader(3, false)"),
+            "{text}"
+        );
+        let after = settings(cluster, &node)?;
+        ensure!(after == before, "{before:?} became {after:?}");
+        cluster.adopt(node).map(drop)
     });
 }
 

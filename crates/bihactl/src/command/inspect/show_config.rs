@@ -8,9 +8,13 @@ use crate::command::connect::{self, Connect};
 use crate::sql::describe;
 use crate::ui;
 
-/// The columns of `biha.config()` that are about one node. All others are the same in each row.
-const OF_NODES: [&str; 9] =
-    ["id", "host", "port", "biha_port", "mode", "priority", "can_be_leader", "can_vote", "joining"];
+/// The columns that are about one node. All others are the same in each row.
+const OF_NODES: [&str; 10] =
+    ["id", "host", "port", "biha_port", "mode", "priority", "can_be_leader", "can_vote", "joining", "site"];
+/// `biha.config()` never gets further columns, so the later cluster settings are read from pg_settings. These read-only settings are states.
+const STATES: &str =
+    "'biha.data_standings', 'biha.round_trips', 'biha.sites', 'biha.unverified_nodes', 'biha.wal_sources'";
+const NODES: &str = "SELECT *, nullif(current_setting('biha.sites', true), '')::json ->> id::text AS site FROM biha.config() ORDER BY id";
 
 /// Show the cluster settings, both cluster-wide and per node.
 #[derive(Debug, Args)]
@@ -23,13 +27,12 @@ pub struct ShowConfig {
 pub fn run(args: &ShowConfig) -> Result<()> {
     let login = connect::login(&args.connect)?;
     let mut client = login.connect().map_err(|e| connect::explain(&args.connect, e))?;
-    let answer =
-        client.simple_query("SELECT * FROM biha.config() ORDER BY id").map_err(|e| anyhow!(describe(&e)))?;
+    let answer = client.simple_query(NODES).map_err(|e| anyhow!(describe(&e)))?;
     let rows = answer.iter().filter_map(|message| match message {
         SimpleQueryMessage::Row(row) => Some(row),
         _ => None,
     });
-    let rows: Vec<Vec<(String, String)>> = rows
+    let mut rows: Vec<Vec<(String, String)>> = rows
         .map(|row| {
             let value = |at| row.get(at).unwrap_or_default().to_owned();
             row.columns()
@@ -39,6 +42,18 @@ pub fn run(args: &ShowConfig) -> Result<()> {
                 .collect()
         })
         .collect();
+    // The column `lossless` is a verdict, so the setting keeps its prefix.
+    let settings = format!(
+        "SELECT CASE name WHEN 'biha.lossless' THEN name ELSE substr(name, 6) END, setting FROM pg_settings \
+         WHERE name ^@ 'biha.' AND context = 'internal' AND name NOT IN ({STATES}) ORDER BY 1"
+    );
+    if let Some(first) = rows.first_mut() {
+        for row in client.query(&settings, &[]).map_err(|e| anyhow!(describe(&e)))? {
+            if first.iter().all(|(name, _)| name != row.get::<_, &str>(0)) {
+                first.push((row.get(0), row.get(1)));
+            }
+        }
+    }
     ui::result(&text(&rows));
     Ok(())
 }

@@ -15,20 +15,46 @@ use crate::ui;
 /// Decides for a first node with these lines in its configuration, and says why if encryption stays off.
 pub fn choose(server: &LocalServer, settings: &[Source], hba_file: Option<&Path>) -> Encryption {
     let rules = hba_file.and_then(|file| fs::read(file).ok()).unwrap_or_default();
-    let obstacle = match lacks_tls(server) {
-        true => Some("PostgreSQL was built without TLS".to_owned()),
-        false => obstacle(&server.pgdata, settings, &String::from_utf8_lossy(&rules)),
-    };
-    let Some(why) = obstacle else { return Encryption::Require };
+    let obstacle = obstacle(&server.pgdata, settings, &String::from_utf8_lossy(&rules));
+    unless(server, obstacle, Encryption::Require)
+}
+
+/// The encryption of a restored cluster. Its rules and settings were in force with the `former` encryption, so they are no obstacle.
+pub fn restore(server: &LocalServer, settings: &[Source], former: Encryption) -> Encryption {
+    if former.is_offered() {
+        unless(server, unusable_certificate(&server.pgdata, settings), former)
+    } else {
+        former
+    }
+}
+
+fn unless(server: &LocalServer, obstacle: Option<String>, wanted: Encryption) -> Encryption {
+    let lacking = lacks_tls(server).then(|| "PostgreSQL was built without TLS".to_owned());
+    let Some(why) = lacking.or(obstacle) else { return wanted };
     ui::note(&format!(
         "replication will not be encrypted, because {why}. To turn encryption on later: bihactl encryption on"
     ));
     Encryption::Off
 }
 
+fn last_value<'a>(settings: &'a [Source], name: &str) -> Option<&'a str> {
+    settings.iter().rfind(|line| line.name == name).map(|line| line.value.as_str())
+}
+
+fn has_own_tls(settings: &[Source]) -> bool {
+    last_value(settings, "ssl").is_some_and(is_true)
+}
+
+fn unusable_certificate(pgdata: &Path, settings: &[Source]) -> Option<String> {
+    let file = pgdata.join(last_value(settings, "ssl_cert_file").unwrap_or("server.crt"));
+    let is_usable = || CertificateDer::from_pem_file(&file).is_ok_and(|der| supports_channel_binding(&der));
+    (has_own_tls(settings) && !is_usable())
+        .then(|| format!("the certificate \"{}\" does not support channel binding", file.display()))
+}
+
 /// Tells the operator of an existing server without TLS that its applications will begin to use TLS.
 pub fn announce_cost(settings: &[Source]) {
-    if !settings.iter().rfind(|line| line.name == "ssl").is_some_and(|line| is_true(&line.value)) {
+    if !has_own_tls(settings) {
         ui::note(
             "encrypting replication also offers TLS to applications, and most drivers then use it, which can cost a quarter of the throughput of \
              short queries. To avoid that, give the applications sslmode=disable. On a trusted network, --no-encryption or \"bihactl encryption \
@@ -48,12 +74,8 @@ fn lacks_tls(server: &LocalServer) -> bool {
 }
 
 fn obstacle(pgdata: &Path, settings: &[Source], rules: &str) -> Option<String> {
-    let value = |name: &str| settings.iter().rfind(|line| line.name == name).map(|line| line.value.as_str());
-    if value("ssl").is_some_and(is_true) {
-        let file = pgdata.join(value("ssl_cert_file").unwrap_or("server.crt"));
-        let is_usable = CertificateDer::from_pem_file(&file).is_ok_and(|der| supports_channel_binding(&der));
-        return (!is_usable)
-            .then(|| format!("the certificate \"{}\" does not support channel binding", file.display()));
+    if has_own_tls(settings) {
+        return unusable_certificate(pgdata, settings);
     }
     if let Some(line) = settings.iter().rfind(|line| line.name == "ssl" || line.name.starts_with("ssl_")) {
         return Some(format!("ssl is off, and the server's configuration sets {}", line.name));

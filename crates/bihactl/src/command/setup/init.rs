@@ -17,9 +17,10 @@ use super::options::{NodeOptions, Recovery};
 use super::patroni::{self, Patroni};
 use super::restore::{Place, Purpose};
 use super::without_effect::InitWithoutEffect;
-use super::{default_encryption, shared, upgraded};
+use super::{default_encryption, former_config, shared, upgraded};
 use crate::checks::configuration::{self};
 use crate::checks::{self, Findings};
+use crate::command::node_files::NodeFiles;
 use crate::conf::{self, Source};
 use crate::datadir::{Control, DataDir, Running, control};
 use crate::local_server::LocalServer;
@@ -28,7 +29,6 @@ use crate::outcome::refused;
 use crate::plan::{self, Finish, NodeSpec, Step};
 use crate::settings::{ServerSettings, Wanted, first_node};
 use crate::sql::{Login, hba_mistakes, os_user, running_server, superuser_session};
-use crate::steps::restore_mark::Mark;
 use crate::steps::{self, Addition, CommandLine, Secrets, Work};
 use crate::undo::Undo;
 use crate::{certs, parse, random, ui};
@@ -125,6 +125,9 @@ pub struct Init {
     /// Accepted for scripts that were written for BiHA.
     #[command(flatten)]
     pub without_effect: InitWithoutEffect,
+    /// The settings that a restore has found in its backup. The options take precedence.
+    #[arg(skip)]
+    pub former_settings: Option<Settings>,
 }
 
 impl Init {
@@ -154,7 +157,12 @@ impl Init {
             magic_file,
             options: None,
             without_effect: InitWithoutEffect::default(),
+            former_settings: None,
         }
+    }
+
+    fn chooses_durability(&self) -> bool {
+        self.durability.is_some() || self.sync_standbys > 0
     }
 }
 
@@ -261,7 +269,7 @@ fn first_config(args: &Init, node: &NodeSpec, encryption: Encryption) -> Cluster
             sync_standbys: args.sync_standbys,
             sync_standbys_min: args.sync_standbys_min,
             encryption,
-            ..Settings::default()
+            ..args.former_settings.clone().unwrap_or_default()
         },
         ..ClusterConfig::default()
     };
@@ -395,9 +403,13 @@ fn init_from_backup(args: &Init) -> Result<()> {
     let former = place.bring_back()?;
     let (dir, server) = shared::probe(node)?;
     let mut findings = Findings::default();
-    let args = &with_former_durability(args, &former, &mut findings);
+    let keeps_durability = !args.chooses_durability();
+    let args = &match &former.config {
+        Some(config) => with_former_config(args, config, &server, &mut findings)?,
+        None => args.clone(),
+    };
     let external_config = server.has_external_config().then(|| server.config_file.clone());
-    former.inherited.tell(node.successor(), &[]);
+    former.inherited.tell(args.node.successor(), &[]);
     init_existing(args, &dir, server, findings, None).inspect_err(|_| place.note_copy())?;
     if let Some(file) = external_config {
         ui::warn(
@@ -409,42 +421,51 @@ fn init_from_backup(args: &Init) -> Result<()> {
              clients' rules in pg_hba.conf, except for cluster parameters and cluster rules. Then take a new backup.",
         );
     }
-    let others = former.members.iter().filter(|other| other.id != args.biha_node_id).collect::<Vec<_>>();
-    if !others.is_empty() {
-        ui::say(
-            "the lost cluster had other nodes. To recreate each of them, on its machine, in an empty \
-             directory:",
+    if let Some((config, now)) = former.config.as_ref().zip(NodeFiles::read(&dir.path)) {
+        former_config::tell(
+            config,
+            &now.config.settings,
+            NodeId(args.biha_node_id),
+            &dir.path,
+            keeps_durability,
         );
-        others.iter().for_each(|other| ui::say(&format!("  {}", other.add(&dir.path))));
     }
     Ok(())
 }
 
-/// A restore must not lower the durability silently. The new cluster has the level of the lost one, unless the options choose another.
-fn with_former_durability(args: &Init, former: &Mark, findings: &mut Findings) -> Init {
-    let mut args = args.clone();
-    if args.durability.is_some() || args.sync_standbys > 0 {
-        return args;
+/// The new cluster has the configuration of the lost one, except for what the options choose.
+fn with_former_config(
+    args: &Init,
+    former: &ClusterConfig,
+    server: &LocalServer,
+    findings: &mut Findings,
+) -> Result<Init> {
+    let (mut args, mut settings) = (args.clone(), former_config::restored(&former.settings));
+    if let Some(member) =
+        former.members.get(&NodeId(args.biha_node_id)).filter(|member| member.mode == Mode::Regular)
+    {
+        let node = &mut args.node;
+        node.site = node.site.take().or(Some(member.site.clone()).filter(|site| !site.is_empty()));
+        node.priority = node.priority.or(Some(member.priority).filter(|priority| *priority >= 0));
+        if node.host == member.host && node.port.or(server.setting("port")?.parse().ok()) == Some(member.port)
+        {
+            node.biha_port.get_or_insert(member.biha_port);
+        }
     }
-    if let Some((level, _)) = former.durability {
+    (args.nquorum, args.minnodes) = (args.nquorum.or(settings.nquorum), args.minnodes.or(settings.minnodes));
+    let level = settings.durability.level;
+    if !args.chooses_durability() && level > Level::Async {
         ui::note(&format!(
             "the new cluster has durability {}, as the lost one had. --durability chooses another level",
             level.name()
         ));
-        args.durability = former.durability;
+        args.durability = Some((level, settings.when_unavailable()));
         check_durability(findings, &args);
-    } else if let Some(bound) = former.max_loss {
-        findings.warn(
-            format!("the lost cluster had max_loss {bound}, and the new one has no bound"),
-            format!("When the other nodes are added: SELECT biha.set_max_loss('{bound}')."),
-        );
-    } else if former.was_synchronous {
-        findings.warn(
-            "the lost cluster had synchronous replication, and the new one is asynchronous",
-            "When the other nodes are added: SELECT biha.set_durability('node').",
-        );
     }
-    args
+    // `first_config` derives the level's settings from the options.
+    settings.choose_durability(Level::Async, WhenUnavailable::Wait);
+    args.former_settings = Some(settings);
+    Ok(args)
 }
 
 /// Would initdb choose the encoding SQL_ASCII by default? It does so if the environment names no locale, which is
@@ -496,7 +517,7 @@ fn init_existing(
     let mut findings = Findings::default();
     let hba_file = dir.file(facts.settings.get("hba_file"));
     checks::convert(&mut findings, &facts.settings, &facts.control, facts.standby);
-    if args.durability.is_none() && args.sync_standbys == 0 {
+    if !args.chooses_durability() {
         checks::standby_names(&mut findings, &facts.settings);
     }
     configuration::recovery_targets(&mut findings, &facts.settings);
@@ -650,9 +671,10 @@ fn carry_out(args: &Init, target: Target, steps: &[Step], by_hand: Option<String
     let secrets = new_secrets()?;
     let Target { server, settings, hba_file, node, conf, superuser, keep_copies, command_line, additions } =
         target;
-    let encryption = match args.no_encryption {
-        true => Encryption::Off,
-        false => default_encryption::choose(&server, &settings, hba_file.as_deref()),
+    let encryption = match args.former_settings.as_ref().map(|former| former.encryption) {
+        _ if args.no_encryption => Encryption::Off,
+        Some(former) => default_encryption::restore(&server, &settings, former),
+        None => default_encryption::choose(&server, &settings, hba_file.as_deref()),
     };
     if args.convert && encryption.is_offered() {
         default_encryption::announce_cost(&settings);

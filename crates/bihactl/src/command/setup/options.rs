@@ -2,12 +2,15 @@
 
 use std::path::PathBuf;
 
+use biha_core::{Lsn, Timeline};
 use biha_io::ListenAddress;
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 
 use super::without_effect::WithoutEffect;
 use crate::local_server::debian;
 use crate::steps::inherited::Successor;
+use crate::wal::target::{Point, Target};
 use crate::{parse, report};
 
 /// Where this node is and how it is reached.
@@ -122,11 +125,37 @@ pub struct Recovery {
     #[command(flatten)]
     pub backup: Backup,
     /// With --from-backup: recover to this time, such as '2026-12-23 23:06:14+00' [default: the end of the WAL].
-    #[arg(long, value_name = "TIME", requires = "from_backup")]
+    #[arg(long, value_name = "TIME", requires = "from_backup", group = "target")]
     pub target_time: Option<String>,
+    /// With --from-backup: recover to this WAL position.
+    #[arg(long, value_name = "LSN", requires = "from_backup", group = "target")]
+    pub target_lsn: Option<Lsn>,
+    /// With --from-backup: recover to the end of this transaction.
+    #[arg(long, value_name = "XID", requires = "from_backup", group = "target", value_parser = clap::value_parser!(u64).range(3..))]
+    pub target_xid: Option<u64>,
+    /// With --from-backup: recover to this restore point of pg_create_restore_point().
+    #[arg(long, value_name = "NAME", requires = "from_backup", group = "target", value_parser = NonEmptyStringValueParser::new())]
+    pub target_name: Option<String>,
+    /// Stop just before the target time, LSN or transaction, and not just after it.
+    #[arg(long, requires = "target", conflicts_with = "target_name")]
+    pub target_exclusive: bool,
+    /// With --from-backup: follow this timeline [default: the one that was current at the target time, or the newest].
+    #[arg(long, value_name = "N", requires = "from_backup", value_parser = clap::value_parser!(u32).range(1..))]
+    pub target_timeline: Option<Timeline>,
     /// With --from-backup: do not ask for confirmation, even if WAL is missing.
     #[arg(short = 'y', long, requires = "from_backup")]
     pub yes: bool,
+}
+
+impl Recovery {
+    /// `None` stands for the end of the WAL.
+    pub fn target(&self) -> Option<Target> {
+        let point = (self.target_time.clone().map(Point::Time))
+            .or(self.target_lsn.map(Point::Lsn))
+            .or(self.target_xid.map(Point::Xid))
+            .or(self.target_name.clone().map(Point::Name))?;
+        Some(Target { point, is_exclusive: self.target_exclusive })
+    }
 }
 
 /// A backup, whatever tool has made it.

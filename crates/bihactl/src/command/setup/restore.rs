@@ -10,30 +10,32 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail};
 use biha_core::confinement::NewTablespaces;
 use biha_core::wal::{RecoveryStart, SegmentSize, history};
-use biha_core::{Level, Lsn, Position, Timeline, history_file_name};
+use biha_core::{Lsn, Position, Timeline, history_file_name};
 use clap::Args;
 use serde_json::json;
 
 use super::options::Recovery;
 use super::receipt::Receipt;
-use super::{former_doubt, remove, shared};
+use super::{former_doubt, recovery_timeline, remove, shared};
 use crate::checks::configuration::RECOVERY_TARGETS;
 use crate::checks::{self, Findings};
 use crate::command::node_files::NodeFiles;
+use crate::command::plain_server::Tls;
 use crate::command::{connect, prompt};
 use crate::conf::{clean_auto_conf, setting_line};
 use crate::datadir::{self, Content, DataDir};
 use crate::local_server::{LocalServer, debian};
 use crate::outcome::refused;
-use crate::sql::{Login, describe, mode_name, os_user, parameters, superuser_session};
+use crate::sql::{Login, describe, os_user, parameters, superuser_session};
 use crate::steps::confinement::{self, ChangeTime, Links};
 use crate::steps::inherited::{Inherited, Successor};
-use crate::steps::restore_mark::{FormerMember, Mark};
+use crate::steps::restore_mark::Mark;
 use crate::steps::{self, PrivateServer};
-use crate::tools::{self, Show, Tools};
+use crate::tools::{self, Show};
 use crate::undo::Undo;
 use crate::wal::archive::{Archive, shell};
-use crate::wal::timeline::{later_segments, newest};
+use crate::wal::target::{self, Target};
+use crate::wal::timeline::later_segments;
 use crate::{files, interrupt, pid_file, report, ui};
 
 const SECRET: u32 = 0o600;
@@ -117,8 +119,13 @@ pub fn run(args: &Restore) -> Result<()> {
         recovery: &args.recovery,
         purpose: Purpose::Look,
     };
-    let request =
-        json!({"restore": place.command(), "target_time": args.recovery.target_time, "port": args.port});
+    let Recovery { target_time, target_timeline, .. } = &args.recovery;
+    let mut request = json!({"restore": place.command(), "target_time": target_time, "port": args.port});
+    // The receipts of earlier versions have only the keys above.
+    let other_target = args.recovery.target().filter(|target| target_time.is_none() || target.is_exclusive);
+    if other_target.is_some() || target_timeline.is_some() {
+        request["target"] = json!([other_target, target_timeline]);
+    }
     let receipt = Receipt { pgdata: &args.pgdata, request };
     if args.if_not_exists && receipt.exists()? && Mark::read(&args.pgdata)?.is_none() {
         ui::say(&format!("this backup is restored in \"{}\" already", args.pgdata.display()));
@@ -185,7 +192,7 @@ impl Place<'_> {
         let dir = std::path::absolute(self.pgdata)?;
         ui::result("would be done:");
         ui::result(&format!("  restoring the backup: {}", self.shell_command(&dir)));
-        ui::result("  recovering it from the archive, on the newest timeline that descends from it");
+        ui::result("  recovering it from the archive, on a timeline that descends from it");
         ui::result(match self.purpose {
             Purpose::Standby => "  adding it to the cluster as a standby",
             _ => "  turning it into the first node of a new cluster",
@@ -232,12 +239,16 @@ impl Place<'_> {
                 "a server runs in \"{path}\"\nHINT:  Stop it, or name another directory."
             )));
         }
-        if mark.command == self.command() && mark.target_time == self.recovery.target_time {
+        let timelines = mark.timeline.zip(self.recovery.target_timeline);
+        if mark.command == self.command()
+            && mark.target == self.recovery.target()
+            && timelines.is_none_or(|(begun, wanted)| begun == wanted)
+        {
             return Ok(Some(mark));
         }
         if mark.begun && !dir.recovery {
             return Err(refused(format!(
-                "\"{path}\" holds a server that was restored by another command, or up to another time\n\
+                "\"{path}\" holds a server that was restored by another command, or up to another target\n\
                  HINT:  Delete it, or name another directory."
             )));
         }
@@ -262,14 +273,12 @@ impl Place<'_> {
                  --get-wal pg latest %d'",
             ));
         }
-        let target_time = self.recovery.target_time.clone();
-        if let Some(time) = &target_time {
-            check_time(&server.tools, time)?;
-        }
+        let target = self.recovery.target();
+        target.iter().try_for_each(|target| target.check(&server.tools))?;
         let mut undo = Undo::default();
         if Mark::read(&path)?.is_some() {
             ui::say(&format!(
-                "deleting the copy in \"{}\", which an earlier run has restored for another command or time",
+                "deleting the copy in \"{}\", which an earlier run has restored for another command or target",
                 path.display()
             ));
             report::record_change();
@@ -282,7 +291,7 @@ impl Place<'_> {
         }
         self.fill(&path, undo)?;
         Receipt::remove(&path)?;
-        let mark = Mark { command: self.command().to_owned(), target_time, ..Mark::default() };
+        let mark = Mark { command: self.command().to_owned(), target, ..Mark::default() };
         mark.write(&path)?;
         Ok(mark)
     }
@@ -351,7 +360,7 @@ impl Place<'_> {
         let (dir, server) = self.take_biha_out(mark)?;
         let begin = begin(&dir, &server)?;
         let archive = self.archive(&dir, &server, &begin)?;
-        let timeline = newest_timeline(&begin, &archive)?;
+        let timeline = recovery_timeline::search(&begin, &archive)?.newest();
         set_signal(&dir, "recovery.signal")?;
         ui::say(&format!("applying the archive's WAL on timeline {timeline}"));
         remove_settings(&dir, &RECOVERY_TARGETS)?;
@@ -366,7 +375,7 @@ impl Place<'_> {
                 bail!("the server has ended its recovery at a target time that cannot be reached");
             }
         };
-        short_of_target(&log)?;
+        short_of_target(&log, "time")?;
         let reached =
             log.lines().rev().find_map(|line| line.split_once("redo done at ")?.1.split(' ').next());
         let reached = reached.context("the server's log does not show how far recovery got")?;
@@ -383,18 +392,24 @@ impl Place<'_> {
         if dir.biha {
             former_doubt::warn(&dir.path);
             if let Some(node_files) = NodeFiles::read(&dir.path) {
-                let settings = &node_files.config.settings;
-                let level = Some(settings.durability.level).filter(|level| *level > Level::Async);
-                mark.members = self.former_members(&node_files)?;
-                mark.durability = level.map(|level| (level, settings.when_unavailable()));
-                mark.was_synchronous = settings.strict_sync_standbys() > 0 || settings.sync_sites > 0;
-                mark.max_loss = settings.max_loss;
+                self.require_lost(&node_files)?;
+                mark.config = Some(node_files.config);
             }
             mark.inherited = Inherited::read(&dir)?;
             mark.write(&dir.path)?;
             // A file outside the copy may be that of a member on this host.
             let hba_file = Some(dir.file(&server.setting("hba_file")?))
                 .filter(|file| self.purpose != Purpose::Look || file.starts_with(&dir.path));
+            // A new member gets a new certificate. A standalone server needs the old one for the same rules in pg_hba.conf.
+            let tls = if self.purpose == Purpose::Look { Tls::decide(&server) } else { Tls::Unchanged };
+            tls.announce(&server);
+            let mut undo = Undo::default();
+            tls.copy_certificate(&dir.path, &mut undo)?;
+            if tls == Tls::Kept {
+                let settings = tls.settings().into_iter().map(|(name, value)| (name, value.to_owned()));
+                write_settings(&dir, &Vec::from_iter(settings))?;
+            }
+            undo.disarm();
             remove::out_of_copy(&dir, &server, hba_file.unwrap_or_else(|| dir.file("pg_hba.conf")))?;
         }
         Ok((dir, server))
@@ -431,12 +446,11 @@ impl Place<'_> {
         if self.recovery.yes { Ok(()) } else { prompt::confirm(otherwise) }
     }
 
-    /// The members of the cluster that the copy was made from. None of them may run: there would be two clusters with the same
-    /// data, and applications that write into both.
-    fn former_members(&self, node_files: &NodeFiles) -> Result<Vec<FormerMember>> {
-        let mut members = Vec::new();
+    /// No member of the cluster that the copy was made from may run: there would be two clusters with the same data, and applications
+    /// that write into both.
+    fn require_lost(&self, node_files: &NodeFiles) -> Result<()> {
         for (id, member) in &node_files.config.members {
-            let (host, port) = (member.host.clone(), member.port);
+            let (host, port) = (&member.host, member.port);
             if self.purpose == (Purpose::Cluster { force: false })
                 && node_files.login(vec![(host.clone(), port)]).connect_within(QUERY_TIMEOUT).is_ok()
             {
@@ -447,45 +461,46 @@ impl Place<'_> {
                 )));
             }
             interrupt::check()?;
-            let mode = mode_name(member.mode).to_owned();
-            members.push(FormerMember { id: id.0, host, port, mode });
         }
-        Ok(members)
+        Ok(())
     }
 
     /// Has PostgreSQL apply the archive's WAL.
     fn roll_forward(&self, dir: &DataDir, server: &LocalServer, mark: &mut Mark) -> Result<Reached> {
         let begin = begin(dir, server)?;
         let archive = self.archive(dir, server, &begin)?;
-        let timeline = match server.setting("recovery_target_timeline")?.parse::<Timeline>() {
-            // The backup's command was told to.
-            Ok(number) => number,
-            Err(_) => newest_timeline(&begin, &archive)?,
-        };
+        // A recovery that has begun must not change its branch, whatever the archive has received since.
+        let timeline = mark
+            .timeline
+            .map_or_else(|| recovery_timeline::choose(server, self.recovery, &begin, &archive), Ok)?;
         set_signal(dir, "recovery.signal")?;
-        mark.begun = true;
+        (mark.begun, mark.timeline) = (true, Some(timeline));
         mark.write(&dir.path)?;
-        let mut target = mark.target_time.clone();
+        let mut target = mark.target.as_ref();
         if target.is_some() {
             remove_settings(dir, &RECOVERY_TARGETS)?;
         }
-        let mut all = target.is_none() && !has_target(server)?;
+        let noun = target.map_or("target", |target| target.point.noun());
+        let mut wants_all = target.is_none() && !target::is_configured(server)?;
         ui::say(&format!("recovering the server on timeline {timeline}"));
         let private = loop {
             let mut settings = vec![
                 format!("recovery_target_timeline={timeline}"),
                 "recovery_target_action=promote".to_owned(),
             ];
-            settings.extend(target.take().map(|time| format!("recovery_target_time={time}")));
+            settings.extend(target.take().into_iter().flat_map(Target::settings));
             settings.extend(archive.instead());
             match PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &settings)? {
                 steps::Recovery::Done(private) => break private,
-                steps::Recovery::Broken(log) => self.doubt(&short_of_target(&log)?, "nothing was changed")?,
+                steps::Recovery::Broken(log) => {
+                    self.doubt(&short_of_target(&log, noun)?, "nothing was changed")?
+                }
             }
             remove_settings(dir, &RECOVERY_TARGETS)?;
-            all = false;
+            // A gap may be the reason why the target was not reached.
+            wants_all = true;
         };
-        let mut reached = self.recovery_result(dir, &private, mark.target_time.as_deref())?;
+        let mut reached = self.recovery_result(dir, &private, self.recovery.target_time.as_deref())?;
         // A node applies the table itself. The backup may also be that of a server without biha.
         let session = Login { dbname: "biha_db".to_owned(), ..private.login(&self.user)? };
         let version = (self.purpose == Purpose::Look).then(|| parameters::current(&mut session.connect()?));
@@ -493,7 +508,7 @@ impl Place<'_> {
         if let Some(Ok(version)) = version {
             mark.inherited.update(&server.config_file, &version.parameters)?;
         }
-        if all {
+        if wants_all {
             reached.missing = missing(&reached, timeline, &archive)?;
         }
         Ok(reached)
@@ -631,18 +646,12 @@ fn missing(reached: &Reached, wanted: Timeline, archive: &Archive) -> Result<Opt
     Ok(None)
 }
 
-/// The search is announced because it takes a minute with a command that needs a second for each answer.
-fn newest_timeline(begin: &RecoveryStart, archive: &Archive) -> Result<Timeline> {
-    ui::say("searching the archive for the newest timeline");
-    newest(begin, |name| archive.read(name))
-}
-
 /// What PostgreSQL says when the WAL ends before the point that was asked for. Anything else is an error.
-fn short_of_target(log: &str) -> Result<String> {
+fn short_of_target(log: &str, noun: &str) -> Result<String> {
     if log.contains("requested recovery stop point is before consistent recovery point") {
-        return Err(refused(
-            "the backup was not complete yet at the time that you named\nHINT:  Name an older backup in --from-backup.",
-        ));
+        return Err(refused(format!(
+            "the backup was not complete yet at the {noun} that you named\nHINT:  Name an older backup in --from-backup."
+        )));
     }
     if !log.contains("recovery ended before configured recovery target was reached") {
         let lines: Vec<&str> = log.lines().filter(|line| !line.contains("LOG:  ")).collect();
@@ -651,7 +660,10 @@ fn short_of_target(log: &str) -> Result<String> {
     let last =
         log.lines().rev().find_map(|line| line.split_once("last completed transaction was at log time "));
     let last = last.map_or("the end of the backup", |(_, time)| time);
-    Ok(format!("the WAL ends at {last}, before the time that you named"))
+    Ok(match noun {
+        "time" => format!("the WAL ends at {last}, before the time that you named"),
+        _ => format!("the WAL from the backup to {last} does not have the {noun} that you named"),
+    })
 }
 
 fn duration(seconds: f64) -> String {
@@ -662,17 +674,6 @@ fn duration(seconds: f64) -> String {
     }
 }
 
-/// Asks PostgreSQL itself whether it understands a time, before hours are spent on the copy.
-fn check_time(tools: &Tools, time: &str) -> Result<()> {
-    let place = tempfile::tempdir()?;
-    fs::write(place.path().join("postgresql.conf"), "")?;
-    let mut command = tools.command("postgres");
-    command.arg("-D").arg(place.path()).arg("-c").arg(format!("recovery_target_time={time}"));
-    tools::run(command.args(["-C", "recovery_target_time"]), Show::Failure).map(drop).map_err(|_| {
-        refused(format!("\"{time}\" is not a time\nHINT:  Write it as '2026-12-23 23:06:14+00'."))
-    })
-}
-
 /// Where recovery begins, by the copy's own files.
 fn begin(dir: &DataDir, server: &LocalServer) -> Result<RecoveryStart> {
     if let Some(label) = files::read_text(&dir.file("backup_label"))? {
@@ -681,16 +682,6 @@ fn begin(dir: &DataDir, server: &LocalServer) -> Result<RecoveryStart> {
     let mut command = server.tools.command("pg_controldata");
     let text = tools::run(command.arg("-D").arg(&dir.path), Show::Failure)?;
     RecoveryStart::of_control(&text).context("unexpected output of pg_controldata")
-}
-
-/// Does the configuration say where to stop? The backup's command may have written that.
-fn has_target(server: &LocalServer) -> Result<bool> {
-    for name in RECOVERY_TARGETS {
-        if !server.setting(name)?.is_empty() {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 /// Where the configuration was not in the data directory, the copy has none.

@@ -17,7 +17,7 @@ pub fn run(args: &Add) -> Result<()> {
     let mut findings = Findings::default();
     checks::user(&mut findings, &args.node.pgdata);
     findings.report()?;
-    let recovery = Recovery { backup: args.backup.clone(), target_time: None, yes: false };
+    let recovery = Recovery { backup: args.backup.clone(), ..Recovery::default() };
     let place = Place {
         pgdata: &args.node.pgdata,
         config_file: args.node.config_file.as_deref(),

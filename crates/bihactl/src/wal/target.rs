@@ -1,0 +1,85 @@
+//! The point at which a recovery stops.
+
+use std::fs;
+
+use anyhow::Result;
+use biha_core::Lsn;
+use serde::{Deserialize, Serialize};
+
+use crate::checks::configuration::RECOVERY_TARGETS;
+use crate::local_server::LocalServer;
+use crate::outcome::refused;
+use crate::tools::{self, Show, Tools};
+
+/// A recovery target that the operator has named.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Target {
+    pub point: Point,
+    /// The recovery stops before the point, and not after it.
+    pub is_exclusive: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Point {
+    /// In any form that PostgreSQL accepts.
+    Time(String),
+    Lsn(Lsn),
+    Xid(u64),
+    /// A restore point.
+    Name(String),
+}
+
+impl Point {
+    fn setting(&self) -> (&'static str, String) {
+        match self {
+            Point::Time(time) => ("recovery_target_time", time.clone()),
+            Point::Lsn(lsn) => ("recovery_target_lsn", lsn.to_string()),
+            Point::Xid(xid) => ("recovery_target_xid", xid.to_string()),
+            Point::Name(name) => ("recovery_target_name", name.clone()),
+        }
+    }
+
+    /// The kind of the point, for messages.
+    pub fn noun(&self) -> &'static str {
+        match self {
+            Point::Time(_) => "time",
+            Point::Lsn(_) => "LSN",
+            Point::Xid(_) => "transaction",
+            Point::Name(_) => "restore point",
+        }
+    }
+}
+
+impl Target {
+    /// The settings of the recovery, each as `name=value`.
+    pub fn settings(&self) -> Vec<String> {
+        let (name, value) = self.point.setting();
+        let exclusive = self.is_exclusive.then(|| "recovery_target_inclusive=off".to_owned());
+        [format!("{name}={value}")].into_iter().chain(exclusive).collect()
+    }
+
+    /// Asks PostgreSQL itself whether it accepts the value, before hours are spent on the copy.
+    pub fn check(&self, tools: &Tools) -> Result<()> {
+        let (place, (name, value)) = (tempfile::tempdir()?, self.point.setting());
+        fs::write(place.path().join("postgresql.conf"), "")?;
+        let mut command = tools.command("postgres");
+        command.arg("-D").arg(place.path()).args(["-c", &format!("{name}={value}"), "-C", name]);
+        tools::run(&mut command, Show::Failure).map(drop).map_err(|error| match self.point {
+            Point::Time(_) => {
+                refused(format!("\"{value}\" is not a time\nHINT:  Write it as '2026-12-23 23:06:14+00'."))
+            }
+            _ => refused(format!("PostgreSQL does not accept this {}: {error:#}", self.point.noun())),
+        })
+    }
+}
+
+/// Whether the configuration says where to stop. The backup's command may have written that.
+pub fn is_configured(server: &LocalServer) -> Result<bool> {
+    for name in RECOVERY_TARGETS {
+        if !server.setting(name)?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}

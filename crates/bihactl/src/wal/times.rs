@@ -1,0 +1,118 @@
+//! The times in archived WAL, and a recovery target's time in the same form.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::io::{Seek, Write};
+
+use anyhow::{Context, Result};
+use biha_core::Position;
+use biha_core::wal::SegmentSize;
+
+use super::archive::Archive;
+use crate::interrupt;
+use crate::local_server::LocalServer;
+use crate::tools::{Failed, Show, Tools, run};
+
+/// The form of PostgreSQL's times, in which a zero stands for any digit.
+const PATTERN: &[u8] = b"0000-00-00 00:00:00.000000";
+/// The beginnings of the names of the records that end a transaction or begin a promoted server's timeline.
+const RECORDS: [&str; 3] = ["COMMIT", "ABORT", "END_OF_RECOVERY"];
+/// The settings that decide what the text of a time means.
+const TIME_SETTINGS: [&str; 3] = ["TimeZone", "DateStyle", "timezone_abbreviations"];
+
+/// A time in UTC. The text has the form of [`PATTERN`], so its order is that of the times.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UtcTime(String);
+
+impl UtcTime {
+    /// The first time in a text.
+    pub fn find(text: &str) -> Option<UtcTime> {
+        let fits = |(byte, wanted): (&u8, &u8)| byte == wanted || *wanted == b'0' && byte.is_ascii_digit();
+        let found =
+            text.as_bytes().windows(PATTERN.len()).find(|window| window.iter().zip(PATTERN).all(fits));
+        found.map(|bytes| UtcTime(String::from_utf8_lossy(bytes).into_owned()))
+    }
+
+    /// The time that the recovery of `server` will read in this text. That server cannot run yet, so an empty database reads the text.
+    pub fn parse(server: &LocalServer, text: &str) -> Result<UtcTime> {
+        let directory = tempfile::tempdir()?;
+        let mut initdb = server.tools.command("initdb");
+        initdb.args(["--no-sync", "--no-locale", "--auth=reject", "--wal-segsize=1", "-U", "bihactl", "-D"]);
+        run(initdb.arg(directory.path()), Show::Failure)?;
+        let mut postgres = server.tools.command("postgres");
+        postgres
+            .args(["--single", "-F", "-c", &format!("bihactl.target={text}"), "-D"])
+            .arg(directory.path());
+        for name in TIME_SETTINGS {
+            postgres.args(["-c", &format!("{name}={}", server.setting(name)?)]);
+        }
+        let mut query = tempfile::tempfile()?;
+        writeln!(
+            query,
+            "SELECT to_char(least(current_setting('bihactl.target')::timestamptz AT TIME ZONE 'UTC', '9999-01-01'), \
+             'YYYY-MM-DD HH24:MI:SS.US')"
+        )?;
+        query.rewind()?;
+        let answer = run(postgres.arg("postgres").stdin(query), Show::Failure)?;
+        UtcTime::find(&answer).with_context(|| format!("PostgreSQL could not read the time \"{text}\""))
+    }
+}
+
+/// The time of the first of the [`RECORDS`] that the archive has from this position on, in the files of the position's timeline.
+pub fn first_time(
+    tools: &Tools,
+    archive: &Archive,
+    size: SegmentSize,
+    from: Position,
+) -> Result<Option<UtcTime>> {
+    let (directory, mut window) = (tempfile::tempdir()?, VecDeque::new());
+    let path = |segment| directory.path().join(size.file_name(from.timeline, segment));
+    let mut segment = size.containing(from.lsn);
+    while archive.fetch_to(&size.file_name(from.timeline, segment), &path(segment))? {
+        // A record can begin in the previous file.
+        window.push_back(segment);
+        let mut command = tools.command("pg_waldump");
+        command.env("TZ", "UTC").args(["-r", "Transaction", "-r", "XLOG", "-p"]).arg(directory.path());
+        command.args(["-t", &from.timeline.to_string(), "-e", &size.end(segment).to_string()]);
+        command.args(["-s", &size.start(window[0]).max(from.lsn).to_string()]);
+        // pg_waldump fails at the end of a timeline's WAL, after it has listed the records.
+        let listed = run(&mut command, Show::Failure)
+            .or_else(|error| error.downcast::<Failed>().map(|failed| failed.to_string()))?;
+        interrupt::check()?;
+        if let Some(time) = listed.lines().find_map(time_of_record) {
+            return Ok(Some(time));
+        }
+        if window.len() > 1 {
+            window.pop_front().map_or(Ok(()), |oldest| fs::remove_file(path(oldest)))?;
+        }
+        segment += 1;
+    }
+    Ok(None)
+}
+
+fn time_of_record(line: &str) -> Option<UtcTime> {
+    let (_, description) = line.split_once(", desc: ")?;
+    UtcTime::find(description).filter(|_| RECORDS.iter().any(|name| description.starts_with(name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_ends_of_transactions_and_promotions_have_a_time() {
+        let time = "2026-12-23 23:06:14.000120";
+        for (description, has_time) in [
+            (format!("COMMIT {time} UTC; inval msgs: catcache 55"), true),
+            (format!("ABORT_PREPARED 735: {time} UTC"), true),
+            (format!("END_OF_RECOVERY tli 2; prev tli 1; time {time} UTC"), true),
+            (format!("RESTORE_POINT {time}"), false),
+            ("COMMIT 2026-12-23".to_owned(), false),
+        ] {
+            let found = time_of_record(&format!(
+                "rmgr: XLOG len (rec/tot): 42/42, prev 0/3000028, desc: {description}"
+            ));
+            assert_eq!(found, has_time.then(|| UtcTime(time.to_owned())), "{description}");
+        }
+    }
+}
