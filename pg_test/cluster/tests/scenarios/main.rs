@@ -112,6 +112,7 @@ mod promotion_by_hand;
 mod proven_changes;
 mod quick_start;
 mod receiver_stop;
+mod recipes;
 mod referee;
 mod referee_with_wal;
 mod relaxed_mode;

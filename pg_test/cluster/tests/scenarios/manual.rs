@@ -6,15 +6,25 @@ use std::process::Command;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::Node;
 
+fn section<'a>(page: &'a str, heading: &str) -> impl Iterator<Item = &'a str> {
+    page.lines().skip_while(move |line| *line != heading).skip(1).take_while(|line| !line.starts_with("## "))
+}
+
+/// The lines of the first SQL block of a section.
+pub fn statements<'a>(page: &'a str, heading: &str) -> Vec<&'a str> {
+    let block = section(page, heading).skip_while(|line| *line != "```sql").skip(1);
+    let statements: Vec<_> = block.take_while(|line| *line != "```").collect();
+    assert!(!statements.is_empty(), "the section {heading} has no statements");
+    statements
+}
+
 /// The lines `dbN$ COMMAND` of a section, as node and command.
 pub fn commands(page: &str, heading: &str) -> Vec<(u32, String)> {
-    let lines =
-        page.lines().skip_while(|line| *line != heading).skip(1).take_while(|line| !line.starts_with("## "));
     let parse = |line: &str| {
         let (node, command) = line.trim().strip_prefix("db")?.split_once("$ ")?;
         Some((node.parse().ok()?, command.to_owned()))
     };
-    let commands: Vec<_> = lines.filter_map(parse).collect();
+    let commands: Vec<_> = section(page, heading).filter_map(parse).collect();
     assert!(!commands.is_empty(), "the section {heading} has no commands");
     commands
 }
