@@ -111,7 +111,7 @@ fn a_restore_has_the_settings_and_the_tls_of_the_lost_cluster() {
                 "heartbeat_",
                 "no_wal_on_follower ",
                 "max_replay_lag ",
-                "biha.lossless ",
+                "lossless_mode ",
                 "encryption ",
                 "durability ",
             ];

@@ -12,8 +12,8 @@ use crate::ui;
 const OF_NODES: [&str; 10] =
     ["id", "host", "port", "biha_port", "mode", "priority", "can_be_leader", "can_vote", "joining", "site"];
 /// `biha.config()` never gets further columns, so the later cluster settings are read from pg_settings. These read-only settings are states.
-const STATES: &str =
-    "'biha.data_standings', 'biha.round_trips', 'biha.sites', 'biha.unverified_nodes', 'biha.wal_sources'";
+const STATES: &str = "'archive_behind', 'data_standings', 'replay_waits_for', 'round_trips', 'sites', 'sync_sites_behind', \
+    'sync_sites_now', 'unverified_nodes', 'waiting_settings', 'wal_sources'";
 const NODES: &str = "SELECT *, nullif(current_setting('biha.sites', true), '')::json ->> id::text AS site FROM biha.config() ORDER BY id";
 
 /// Show the cluster settings, both cluster-wide and per node.
@@ -42,10 +42,9 @@ pub fn run(args: &ShowConfig) -> Result<()> {
                 .collect()
         })
         .collect();
-    // The column `lossless` is a verdict, so the setting keeps its prefix.
     let settings = format!(
-        "SELECT CASE name WHEN 'biha.lossless' THEN name ELSE substr(name, 6) END, setting FROM pg_settings \
-         WHERE name ^@ 'biha.' AND context = 'internal' AND name NOT IN ({STATES}) ORDER BY 1"
+        "SELECT substr(name, 6), setting FROM pg_settings \
+         WHERE name ^@ 'biha.' AND context = 'internal' AND substr(name, 6) NOT IN ({STATES}) ORDER BY 1"
     );
     if let Some(first) = rows.first_mut() {
         for row in client.query(&settings, &[]).map_err(|e| anyhow!(describe(&e)))? {
