@@ -5,7 +5,7 @@
 //! bypass the function manager's hook, so those that could abuse the privileges are refused where a domain could call them.
 
 use std::cell::Cell;
-use std::mem;
+use std::{mem, ptr};
 
 use pgrx::pg_catalog::pg_proc::{PgProc, ProParallel, ProVolatile};
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
@@ -62,15 +62,19 @@ unsafe extern "C-unwind" fn on_call(
     function: *mut pg_sys::FmgrInfo,
     private: *mut pg_sys::Datum,
 ) {
-    // SAFETY: both pointers are valid during the hook. `private` starts as 0, lives as long as `function`, and is used by only one library
+    // SAFETY: both pointers are valid during the hook. `private` lives as long as `function`, and is used by only one library
     // for each function.
     unsafe {
-        if ordinary_owner((*function).fn_oid).is_none() {
+        let is_start = event == pg_sys::FmgrHookEventType::FHET_START;
+        let is_wrapped =
+            (*function).fn_addr.is_some_and(|address| ptr::fn_addr_eq(address, call_as_owner as Function));
+        // The catalogs must not be read while an ERROR is being handled.
+        if !(is_wrapped || is_start && ordinary_owner((*function).fn_oid).is_some()) {
             if let Some(hook) = PREVIOUS.get().1 {
                 pg_guard_ffi_boundary(|| hook(event, function, private));
             }
-        } else if event == pg_sys::FmgrHookEventType::FHET_START {
-            if (*private).is_null() {
+        } else if is_start {
+            if !is_wrapped {
                 let original = (*function).fn_addr.replace(call_as_owner);
                 *private = original.map_or(0, |address| address as usize).into();
             }
