@@ -20,7 +20,7 @@ const RECORDS: [&str; 3] = ["COMMIT", "ABORT", "END_OF_RECOVERY"];
 /// The settings that decide what the text of a time means.
 const TIME_SETTINGS: [&str; 3] = ["TimeZone", "DateStyle", "timezone_abbreviations"];
 
-/// A time in UTC. The text has the form of [`PATTERN`], so its order is that of the times.
+/// A time in UTC. The text has a fixed form, so its order is that of the times.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UtcTime(String);
 
@@ -58,7 +58,7 @@ impl UtcTime {
     }
 }
 
-/// The time of the first of the [`RECORDS`] that the archive has from this position on, in the files of the position's timeline.
+/// The time of the first commit, rollback or promotion that the archive has from this position on, in the files of the position's timeline.
 pub fn first_time(
     tools: &Tools,
     archive: &Archive,
