@@ -15,7 +15,7 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::run::{Runner, make_directory, run};
 use crate::tools::Running;
-use crate::wait::{poll_servers, wait_for};
+use crate::wait::{poll_servers, wait_for, wait_until};
 
 /// Directories in the cluster's directory.
 const ARCHIVE: &str = "archive";
@@ -85,7 +85,7 @@ impl Backup {
     }
 
     /// Restores the backup, and describes each restore that fails or has other rows than the leader. No client may be
-    /// writing.
+    /// writing. The consumer ends here.
     pub fn violations(self, cluster: &Cluster) -> Result<Vec<String>> {
         let leader = cluster.wait_healthy(LONG_TIMEOUT)?;
         let expected = digest(leader)?;
@@ -106,7 +106,16 @@ impl Backup {
         };
         let failed =
             |source| check(source).err().map(|error| format!("restore from {}: {error:#}", source.0));
-        Ok(sources.iter().filter_map(failed).collect())
+        let violations = sources.iter().filter_map(failed).collect();
+        // A leader that was rewound recreates the slot at its oldest WAL. Without a consumer that advances the slot, the other nodes
+        // would never have a ready copy again.
+        if let Some(consumer) = self.consumer {
+            drop(consumer);
+            wait_until("the removal of the slot", LONG_TIMEOUT, || {
+                leader.query(&format!("SELECT pg_drop_replication_slot('{SLOT}')"))
+            })?;
+        }
+        Ok(violations)
     }
 }
 
