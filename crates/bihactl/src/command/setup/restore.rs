@@ -469,10 +469,7 @@ impl Place<'_> {
     fn roll_forward(&self, dir: &DataDir, server: &LocalServer, mark: &mut Mark) -> Result<Reached> {
         let begin = begin(dir, server)?;
         let archive = self.archive(dir, server, &begin)?;
-        // A recovery that has begun must not change its branch, whatever the archive has received since.
-        let timeline = mark
-            .timeline
-            .map_or_else(|| recovery_timeline::choose(server, self.recovery, &begin, &archive), Ok)?;
+        let timeline = recovery_timeline::choose(server, self.recovery, &begin, &archive)?;
         set_signal(dir, "recovery.signal")?;
         (mark.begun, mark.timeline) = (true, Some(timeline));
         mark.write(&dir.path)?;
