@@ -16,6 +16,7 @@ pub mod parameters;
 pub mod prewarm;
 mod promotion;
 pub mod receive;
+mod replaced_expiry;
 mod schedule;
 mod slots;
 mod space_watch;

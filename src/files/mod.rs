@@ -13,6 +13,7 @@ pub mod paths;
 pub mod pause_point;
 pub mod probation;
 pub mod referee;
+pub mod replaced;
 pub mod rule_lines;
 pub mod secrets;
 pub mod server_conf;

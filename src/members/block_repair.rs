@@ -17,10 +17,12 @@ use biha_core::{Lsn, Mode, NodeId, Position, Standing, Use};
 
 use crate::board::block_repairs::{Refusal, Repair};
 use crate::board::{self, Status};
+use crate::files::replaced;
 use crate::members::block_state::BlockState;
 use crate::members::psql::{self, Psql};
 use crate::pg::block::{self, Page, Place, Stored};
 use crate::pg::{heap_page, recovery, xlog};
+use crate::settings::guc;
 
 /// How long a member may take to replay what the leader has written by now. It is a bit less than [`QUERY_TIMEOUT`].
 const REPLAY: &str = "25 s";
@@ -124,10 +126,35 @@ impl Attempt<'_> {
         if self.damaged_nodes(None).is_empty() {
             return Err(Refusal::NotDamaged(self.silent.clone()));
         }
+        if let Ok(choice) = self.choose(&self.before) {
+            self.keep_replaced(&choice.page);
+        }
         let Some(Choice { source, page }) = self.install()? else { return Ok(None) };
         // The leader's own page may have changed since the members have answered, so theirs are not compared with it.
         let newest = Some(&*page).filter(|_| source.is_some_and(|id| id != self.node));
         Ok(Some(Repair { damaged: self.damaged_nodes(newest), source }))
+    }
+
+    /// Keeps the readable pages that differ from the chosen one. A misdirected write can have a valid checksum and the highest LSN.
+    fn keep_replaced(&self, chosen: &Page) {
+        if guc::keep_replaced_data().is_none() || self.place.fork.is_map() {
+            return;
+        }
+        let others =
+            self.answers.iter().filter_map(|(id, copy)| Some((*id, copy.as_ref()?.page.as_deref()?)));
+        let Place { tablespace, database, file, block, .. } = self.place;
+        for (id, page) in others.chain(self.before.page().map(|own| (self.node, own))) {
+            if page.has_content() && !page.has_same_data(chosen) {
+                let name =
+                    format!("{tablespace}-{database}-{file}.block{block}.node{id}.{:016X}", page.lsn().0);
+                match replaced::keep_page(".".as_ref(), &name, page.bytes()) {
+                    Ok(path) => {
+                        pgrx::log!("keeping the replaced page of node {id} in \"{}\"", path.display())
+                    }
+                    Err(error) => pgrx::warning!("could not keep the replaced page of node {id}: {error}"),
+                }
+            }
+        }
     }
 
     /// The nodes whose page is damaged, or older than `newest`, with the reasons.

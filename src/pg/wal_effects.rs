@@ -35,6 +35,8 @@ pub struct ChangedPage {
 /// What the record of a checkpoint says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
+    /// The start of its record.
+    pub location: Lsn,
     /// The number, with the epoch, that the next transaction was to get.
     pub next_transaction: u64,
     /// No older transaction was open at `redo`. A shutdown checkpoint has none.
@@ -212,6 +214,8 @@ impl<'a> Decoded<'a> {
             // SAFETY: the data of every checkpoint is a CheckPoint.
             let data = unsafe { self.data().as_ptr().cast::<pg_sys::CheckPoint>().read_unaligned() };
             Checkpoint {
+                // SAFETY: the record is valid as long as its reader is borrowed.
+                location: Lsn(unsafe { (*self.record).lsn }),
                 next_transaction: data.nextXid.value,
                 oldest_open: Some(data.oldestActiveXid.into_inner()).filter(|xid| *xid != 0),
                 redo: Lsn(data.redo),

@@ -52,6 +52,8 @@ pub static AUTOREPAIR: GucSetting<bool> = GucSetting::<bool>::new(false);
 pub static FLW_RO: GucSetting<bool> = GucSetting::<bool>::new(true);
 /// `biha.keep_lost_wal`: how many MB of WAL are kept that rewinds discard; 0 keeps none.
 pub static KEEP_LOST_WAL: GucSetting<i32> = GucSetting::<i32>::new(1024);
+/// `biha.keep_replaced_data`: for how many seconds the data is kept that a repair has overwritten; 0 keeps none.
+static KEEP_REPLACED_DATA: GucSetting<i32> = GucSetting::<i32>::new(7 * 24 * 3600);
 /// `biha.reclone_max_rate`: how many kB a second are copied at most when this node copies another one; 0 is no limit.
 static RECLONE_MAX_RATE: GucSetting<i32> = GucSetting::<i32>::new(0);
 /// `biha.rewind_max_rate`: the same for a rewind against the leader.
@@ -262,6 +264,16 @@ pub fn register() {
         GucFlags::UNIT_MB,
     );
     int(
+        c"biha.keep_replaced_data",
+        c"How long the data is kept that a rewind, a re-clone or a page repair has overwritten.",
+        c"0 turns it off. The data is removed earlier if disk space is low.",
+        &KEEP_REPLACED_DATA,
+        0,
+        i32::MAX,
+        Sighup,
+        GucFlags::UNIT_S,
+    );
+    int(
         c"biha.reclone_max_rate",
         c"Maximum amount of data per second that an automatic re-clone copies.",
         c"0 means no limit. PostgreSQL supports limits from 32 kB to 1 GB.",
@@ -460,6 +472,11 @@ pub fn prewarm_interval() -> Option<Duration> {
 /// `biha.verify_interval`, unless it is off.
 pub fn verify_interval() -> Option<Duration> {
     interval(&VERIFY_INTERVAL)
+}
+
+/// `biha.keep_replaced_data`, unless it is off.
+pub fn keep_replaced_data() -> Option<Duration> {
+    interval(&KEEP_REPLACED_DATA)
 }
 
 fn interval(seconds: &GucSetting<i32>) -> Option<Duration> {

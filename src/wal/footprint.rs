@@ -93,7 +93,8 @@ impl Footprint {
 
     fn read_wal(&mut self, control: &ControlFile, fork: Position, maps: Maps) -> Result<Discarded, String> {
         let unreadable = |lsn| format!("the WAL at {lsn} cannot be read");
-        let mut reader = super::own_reader(control, control.timeline.max(fork.timeline))?;
+        let timeline = control.timeline.max(fork.timeline);
+        let mut reader = super::own_reader(control, timeline)?;
         let (mut end, mut ended, mut revocable) = (fork.lsn, HashSet::new(), HashSet::new());
         let mut pruned = HashSet::new();
         reader.seek(end).ok_or_else(|| unreadable(end))?;
@@ -109,6 +110,7 @@ impl Footprint {
         {
             return Err(unreadable(end));
         }
+        let last = Position { timeline, lsn: end };
         // A hint bit about a lost outcome is logged only if its page has not changed since the last checkpoint.
         let common = match control.checkpoint < fork.lsn {
             true => reader.checkpoint_at(control.checkpoint),
@@ -125,7 +127,7 @@ impl Footprint {
                 self.add_pages(&contents);
             }
         }
-        Ok(Discarded { fork, common, revocable, pruned })
+        Ok(Discarded { fork, end: last, common, revocable, pruned })
     }
 
     /// Returns the transactions that the record ends.

@@ -28,6 +28,8 @@ type Blocks = BTreeMap<Locator, RangeInclusiveSet<u32>>;
 /// What the WAL after a fork says about transactions.
 pub struct Discarded {
     pub fork: Position,
+    /// The end of this WAL.
+    pub end: Position,
     /// The last checkpoint before the fork.
     pub common: Checkpoint,
     /// The transactions that it commits, and the prepared transactions that it rolls back.

@@ -14,6 +14,7 @@ mod listen;
 mod magic;
 mod net;
 pub mod passfile;
+pub mod replaced;
 pub mod routing;
 pub mod secrets;
 mod statefiles;

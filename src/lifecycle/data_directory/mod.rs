@@ -18,10 +18,12 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use biha_io::replaced::Kind;
+
 use super::messages::warn_could_not;
 use crate::files::pause_point;
 use crate::files::{
-    create_private_directory, entries, entry_exists, move_over, paths, remove, remove_contents,
+    create_private_directory, entries, entry_exists, move_over, paths, remove, remove_contents, replaced,
     standby_signal, sync_directory, with_path,
 };
 use crate::pg::{directories, exec};
@@ -169,6 +171,42 @@ impl DataDirectory {
         self.move_back()
     }
 
+    /// Makes [`Self::replace_by_copy`] keep the old database, if there is one. Returns the kind of that set.
+    pub fn plan_to_keep_old_database(&self) -> io::Result<Option<Kind>> {
+        let (old, kind) = self.old_database();
+        if entries(&old.join(BASE))?.is_empty() {
+            return Ok(None);
+        }
+        // What needs disk space is created now, while a failure still leaves the database unchanged.
+        let set = replaced::begin(&self.path)?;
+        for name in directories::all().filter(|name| !name.contains('/')) {
+            replaced::create_directories(&set.join(name))?;
+        }
+        fs::copy(self.path.join(VERSION), set.join(VERSION))?;
+        fs::copy(self.control_file(), control_file_in(&set)).map(|_| Some(kind))
+    }
+
+    fn old_database(&self) -> (PathBuf, Kind) {
+        match self.has(Stage::Rewinding) {
+            true => (self.at(Stage::Rewinding), Kind::InterruptedRewind),
+            false => (self.path.clone(), Kind::Reclone),
+        }
+    }
+
+    /// Moves the old database into its set. Can be repeated from any point.
+    fn keep_old_database(&self, set: &Path) -> io::Result<()> {
+        let (old, kind) = self.old_database();
+        move_files(&old.join(BASE), &set.join(BASE))?;
+        pause_point::reach("reclone-keep-old-data");
+        for name in moved_as_a_whole().filter(|name| *name != BASE && entry_exists(&old.join(name))) {
+            move_over(&old.join(name), &set.join(name))?;
+        }
+        move_files(&old.join(GLOBAL), &set.join(GLOBAL))?;
+        wal_and_tablespaces::move_into_set(&old, set)?;
+        self.sync()?;
+        replaced::finish(&self.path, kind).map(drop)
+    }
+
     /// Replaces the database by the complete copy of the leader in [`Stage::Copying`], with a note of the result. After
     /// an error nothing has changed if that stage still exists. Otherwise the next start continues.
     pub fn replace_by_copy(&self, note: &str) -> io::Result<()> {
@@ -201,6 +239,10 @@ impl DataDirectory {
     fn remove_old_database(&self) -> io::Result<()> {
         remove(&self.path.join(NEEDED_TO_START))?;
         pause_point::reach("reclone-remove-old-data");
+        let set = replaced::unfinished(&self.path);
+        if entry_exists(&set) {
+            self.keep_old_database(&set)?;
+        }
         remove_contents(&self.path.join(BASE))?;
         for name in moved_as_a_whole().filter(|name| *name != BASE) {
             remove(&self.path.join(name))?;

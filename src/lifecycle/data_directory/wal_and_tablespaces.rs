@@ -12,8 +12,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use crate::files::{
-    create_private_directory, entries, entry_exists, move_over, remove, sync_directory, sync_parent,
-    with_path,
+    create_private_directory, entries, entry_exists, move_over, remove, replaced, sync_directory,
+    sync_parent, with_path,
 };
 use crate::pg::postmaster::version_directory;
 use crate::wal;
@@ -75,6 +75,14 @@ impl Place {
         remove(link)?;
         sync_parent(link)?;
         remove(&inner)
+    }
+
+    /// Moves the database's files into the directory `part` of a set of replaced data.
+    fn move_into_set(&self, set: &Path, part: &Path) -> io::Result<()> {
+        let home = self.directory.parent().filter(|_| self.directory.ends_with(REWINDING));
+        self.files_in(&self.directory)?.iter().try_for_each(|name| {
+            replaced::move_into(set, part, &self.directory.join(name), home.unwrap_or(&self.directory))
+        })
     }
 
     /// Removes the database's files, and those that were being rewound.
@@ -147,6 +155,16 @@ pub fn move_back(data: &Path, work: &Path) -> io::Result<()> {
             // A tablespace that lies in pg_tblspc itself, or a link that pg_rewind has made.
             None => move_over(&there, &here)?,
         }
+    }
+    Ok(())
+}
+
+/// Moves the WAL and the tablespaces into a set of replaced data. Can be repeated.
+pub fn move_into_set(data: &Path, set: &Path) -> io::Result<()> {
+    Place::of_wal(data)?.move_into_set(set, wal::DIR.as_ref())?;
+    for here in tablespaces(data)?.iter().filter(|here| here.is_dir()) {
+        let part = Path::new(TABLESPACES).join(here.file_name().unwrap_or_default());
+        Place::of_tablespace(here)?.move_into_set(set, &part)?;
     }
     Ok(())
 }

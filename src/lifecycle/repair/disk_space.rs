@@ -11,11 +11,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use biha_core::RepairFailure;
+use biha_io::replaced::Set;
 
 use super::disk_error::disk_error;
-use crate::files::{free_bytes, paths, remove};
+use crate::files::{free_bytes, paths, remove, replaced};
 use crate::lifecycle::data_directory::wal_and_tablespaces;
-use crate::lifecycle::messages::warn_could_not;
+use crate::lifecycle::messages::{log, warn_could_not};
 use crate::pg::xlog;
 use crate::wal;
 
@@ -28,18 +29,59 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 const SEGMENTS: u64 = 2;
 const MARGIN_BYTES: u64 = 16 << 20;
 
-/// Free bytes for a copy of the leader's databases, on all file systems on which they would lie. One that has only the
-/// WAL does not count.
-pub fn free_for_copy(data: &Path) -> Result<u64, String> {
-    let text = |e: io::Error| format!("could not determine the free disk space: {e}");
-    let mut file_systems = BTreeMap::new();
-    for directory in
-        wal_and_tablespaces::tablespace_directories(data).map_err(text)?.into_iter().chain([data.into()])
-    {
-        let device = fs::metadata(&directory).map_err(text)?.dev();
-        file_systems.insert(device, free_bytes(&directory).map_err(text)?);
+/// The space on the file systems on which a copy's databases would lie. One that has only the WAL does not count.
+struct SpaceForCopy {
+    free: u64,
+    /// The sets of replaced data, oldest first, with their bytes.
+    sets: Vec<(Set, u64)>,
+}
+
+impl SpaceForCopy {
+    fn read(data: &Path) -> Result<SpaceForCopy, String> {
+        let read = || {
+            let mut file_systems = BTreeMap::new();
+            for directory in
+                wal_and_tablespaces::tablespace_directories(data)?.into_iter().chain([data.into()])
+            {
+                file_systems.insert(fs::metadata(&directory)?.dev(), directory);
+            }
+            let total = |bytes: &dyn Fn(&Path) -> io::Result<u64>| {
+                file_systems
+                    .values()
+                    .try_fold(0, |sum: u64, path| bytes(path).map(|more| sum.saturating_add(more)))
+            };
+            let measure = |set: Set| total(&|path| replaced::bytes_on(&set, path)).map(|bytes| (set, bytes));
+            let sets = Set::all(data)?.into_iter().map(measure).collect::<io::Result<_>>()?;
+            Ok(SpaceForCopy { free: total(&free_bytes)?, sets })
+        };
+        read().map_err(|error: io::Error| format!("could not determine the free disk space: {error}"))
     }
-    Ok(file_systems.into_values().fold(0, u64::saturating_add))
+}
+
+/// The bytes that are free for a copy, or that [`remove_replaced_data`] can free.
+pub fn available_for_copy(data: &Path) -> Result<u64, String> {
+    let SpaceForCopy { free, sets } = SpaceForCopy::read(data)?;
+    Ok(sets.iter().map(|(_, bytes)| *bytes).fold(free, u64::saturating_add))
+}
+
+/// Removes the oldest sets of replaced data until the free bytes suffice for a copy.
+pub fn remove_replaced_data(data: &Path, suffices: impl Fn(u64) -> bool) -> Result<(), String> {
+    let SpaceForCopy { mut free, sets } = SpaceForCopy::read(data)?;
+    for (set, bytes) in sets {
+        if suffices(free) {
+            break;
+        }
+        replaced::remove_set(&set).map_err(|error| format!("could not remove replaced data: {error}"))?;
+        log(
+            &format!(
+                "removed the replaced data in \"{}\", because the re-clone needs the space",
+                set.path.display()
+            ),
+            None,
+        );
+        free += bytes;
+    }
+    Ok(())
 }
 
 /// Fails if there is too little space for a rewind. A full disk may have some in a while.
@@ -91,7 +133,7 @@ impl MissingSpace {
     /// Is another copy worth an attempt?
     pub fn is_over(&self) -> bool {
         self.since.elapsed() > RETRY_INTERVAL
-            || free_for_copy(".".as_ref()).is_ok_and(|free| free >= self.bytes)
+            || available_for_copy(".".as_ref()).is_ok_and(|free| free >= self.bytes)
     }
 }
 

@@ -98,6 +98,10 @@ pub struct Kept {
 }
 
 impl Kept {
+    pub fn directory(&self) -> &Path {
+        &self.set.path
+    }
+
     /// Describes the set, for the log.
     pub fn text(&self) -> String {
         let (first, last) = &self.segments;

@@ -9,6 +9,7 @@ mod disk_error;
 pub mod disk_space;
 pub mod failed_replay;
 mod keep_lost_wal;
+mod keep_replaced;
 mod lost_commits;
 mod pg15_control_file;
 mod pg_rewind_output;

@@ -15,8 +15,8 @@ use biha_core::{Position, RepairFailure, Timeline, TimelineEntry};
 use super::disk_error::disk_error;
 use super::keep_lost_wal::{self, Kept};
 use super::source_server::{CopySlot, Facts, Failure, Source, Version};
-use super::{disk_space, result, source_follower};
-use crate::files::{disk_usage, remove, remove_contents, state_files};
+use super::{disk_space, keep_replaced, result, source_follower};
+use crate::files::{disk_usage, remove, remove_contents, replaced, state_files};
 use crate::lifecycle::data_directory::{DataDirectory, Stage, version_0_1, wal_and_tablespaces};
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::lifecycle::restart::signals::operator_stop_came;
@@ -76,6 +76,7 @@ pub fn remove_leftovers() {
 /// Removes a copy that has not replaced the database, whole or not.
 fn remove_copy(data: &DataDirectory) -> io::Result<()> {
     data.discard(Stage::Copying)?;
+    replaced::remove_leftovers(data.path())?;
     wal_and_tablespaces::remove_unfinished_copy(data.path())
 }
 
@@ -89,7 +90,7 @@ fn replace(old: OldDatabase, source: &Source<'_>) -> Result<(), Failure> {
     };
     let kept = copy(&data, old, source).inspect_err(|_| remove_copy_or_warn())?;
     log("replacing the database files with the copy", None);
-    match data.replace_by_copy(result::COPIED) {
+    match keep_replaced::before_reclone(&data).and_then(|()| data.replace_by_copy(result::COPIED)) {
         Ok(()) => log("the data directory was replaced by a copy of the leader's", None),
         // The old database is still in its place.
         Err(error) if data.has(Stage::Copying) => {
@@ -111,7 +112,7 @@ fn copy(data: &DataDirectory, old: OldDatabase, source: &Source<'_>) -> Result<O
     if let OldDatabase::HalfRewound = old {
         free_disk_space(data, &leader)?;
     }
-    leader.check_space(disk_space::free_for_copy(data.path())?)?;
+    leader.check_space(disk_space::available_for_copy(data.path())?)?;
     source.prepare_slot()?;
     let wal = wal_and_tablespaces::wal_of_copy(data.path()).map_err(|e| disk_error("find the WAL", &e))?;
     let tablespaces = source.tablespaces()?.into_iter().map(|(oid, theirs)| {
@@ -122,6 +123,7 @@ fn copy(data: &DataDirectory, old: OldDatabase, source: &Source<'_>) -> Result<O
     fail_if_stopped()?;
     let new = data.at(Stage::Copying);
     let make_copy = |source: &Source<'_>, slot| {
+        disk_space::remove_replaced_data(data.path(), |free| leader.check_space(free).is_ok())?;
         source.copy(slot, &new, Some(&wal), &tablespaces)?;
         fail_if_stopped()?;
         // A copy can take hours, in which a comparison may have found a difference.
@@ -177,9 +179,9 @@ fn fail_if_stopped() -> Result<(), Failure> {
 }
 
 /// Removes the half rewound database if the copy needs its space, and only if the copy then fits. It may be all that is
-/// left of this database anywhere. Otherwise it is removed when the copy is whole.
+/// left of this database anywhere. Otherwise it is kept with the replaced data.
 fn free_disk_space(data: &DataDirectory, leader: &Facts) -> Result<(), Failure> {
-    let free = disk_space::free_for_copy(data.path())?;
+    let free = disk_space::available_for_copy(data.path())?;
     if leader.check_space(free).is_ok() {
         return Ok(());
     }

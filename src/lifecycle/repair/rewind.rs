@@ -12,12 +12,14 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use biha_core::{Position, RepairFailure, Repaired};
+use biha_io::replaced::Set;
 use pgrx::PgLogLevel;
 
 use super::child_process::{ChildProcess, Tick};
 use super::common_wal::CommonWal;
 use super::disk_error::disk_error;
 use super::keep_lost_wal::{self, Kept};
+use super::keep_replaced::{self, Overwritten};
 use super::pg_rewind_output::{self, Ending, Verdict, verdict};
 use super::pg15_control_file::{self, DryRunTarget};
 use super::program_output::ProgramOutput;
@@ -76,7 +78,7 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
     let prepared = DataDirectory::current()
         .map_err(|e| NotBegun::Failed(disk_error("find the data directory", &e)))
         .and_then(|data| Ok((prepare_either(&data, leader, neighbor)?, data)));
-    let ((source, Prepared { kept, wal, fork, outcomes }), data) = match prepared {
+    let ((source, Prepared { kept, replaced, wal, fork, outcomes }), data) = match prepared {
         Ok(prepared) => prepared,
         Err(NotBegun::Stopped) => return Ok(()),
         Err(NotBegun::Failed(why)) => {
@@ -124,15 +126,15 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
             // This leaves a note, too.
             (data.finish_rewind(result::REWOUND), None)
         }
-        Verdict::NotNeeded => (undo(&data, kept.as_ref()), Some(Ok(Repaired::Rewound))),
+        Verdict::NotNeeded => (undo(&data, kept.as_ref(), replaced.as_ref()), Some(Ok(Repaired::Rewound))),
         Verdict::Failed(mut why) => {
             // The data files may have pages whose WAL only the previous source had, which pg_rewind reports like corrupt WAL.
             if is_inconsistent && !why.transient {
                 why.text.push_str(" (the node had not reached a consistent state after its previous repair)");
             }
-            (undo(&data, kept.as_ref()), Some(Err(why)))
+            (undo(&data, kept.as_ref(), replaced.as_ref()), Some(Err(why)))
         }
-        Verdict::Stopped => (undo(&data, kept.as_ref()), None),
+        Verdict::Stopped => (undo(&data, kept.as_ref(), replaced.as_ref()), None),
     };
     match moved_back {
         Ok(()) => {
@@ -168,6 +170,8 @@ fn clear_hints(outcomes: &LostOutcomes, work: &Path) -> io::Result<()> {
 struct Prepared {
     /// The WAL that the rewind will discard, if it was kept.
     kept: Option<Kept>,
+    /// The data that the rewind will overwrite, if it was kept.
+    replaced: Option<Set>,
     wal: CommonWal,
     /// The fork from which the footprint was recorded.
     fork: Option<Position>,
@@ -225,6 +229,8 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
             .check_history_for_rewind(&footprint, wal, file)
             .map_err(unless_stopped)?;
     }
+    let overwritten =
+        Overwritten::list(&Source { conninfo: source }, discarded.as_ref()).map_err(unless_stopped)?;
     let listing = |error| disk_error("list what the discarded WAL has changed", &error);
     let outcomes = discarded
         .map_or(Ok(LostOutcomes::default()), |(wal, file)| LostOutcomes::find(wal, &file))
@@ -235,7 +241,11 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     footprint.save().map_err(listing)?;
     let kept = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
         .map_err(|keep_lost_wal::Stopped| NotBegun::Stopped)?;
-    Ok(Prepared { kept, wal, fork: Some(fork), outcomes })
+    let replaced = overwritten.and_then(|files| files.keep(data.path(), kept.as_ref().map(Kept::directory)));
+    if replaced.is_none() && operator_stop_came() {
+        return Err(NotBegun::Stopped);
+    }
+    Ok(Prepared { kept, replaced, wal, fork: Some(fork), outcomes })
 }
 
 /// Fails if the source has removed WAL without which the rewound server would never become consistent. An archive is no help:
@@ -287,10 +297,10 @@ fn find_fork(data: &Path, source: &str) -> io::Result<Result<(Position, Option<P
     Ok(fork.map(|fork| (fork, checkpoint)).ok_or(ending))
 }
 
-/// Moves the files back that pg_rewind has not changed. No WAL was discarded, so none need be kept.
-fn undo(data: &DataDirectory, kept: Option<&Kept>) -> io::Result<()> {
+/// Moves the files back that pg_rewind has not changed. Nothing was discarded, so nothing need be kept.
+fn undo(data: &DataDirectory, kept: Option<&Kept>, replaced: Option<&Set>) -> io::Result<()> {
     keep_lost_wal::remove_unneeded(kept);
-    data.undo_rewind()
+    data.undo_rewind().inspect(|()| keep_replaced::remove_unneeded(replaced))
 }
 
 /// Runs pg_rewind on the files that were moved out. An operator's stop ends it, but only while it has changed nothing.

@@ -3,17 +3,14 @@
 //! Every failure is transient, because a rewind that has failed permanently is followed by a re-clone.
 
 use std::fmt::Display;
-use std::fs::File;
-use std::io::{self, Seek, Write};
+use std::io;
 
 use biha_core::{NodeErrorKind, Position, RepairFailure, Timeline};
-use rustix::fs::{MemfdFlags, memfd_create};
 use serde::de::DeserializeOwned;
 
-use super::source_server::{Failure, Source, Value};
+use super::source_server::{Failure, Source};
 use crate::files::state_files;
 use crate::lifecycle::messages::log;
-use crate::members::rows;
 use crate::pg::control::{self, ControlFile};
 use crate::settings::guc;
 use crate::verify::common_history::{self, Objection, Repair};
@@ -88,13 +85,8 @@ impl Source<'_> {
     }
 
     fn request<Answer: DeserializeOwned>(&self, request: &Request) -> io::Result<Answer> {
-        // A request can exceed the limit of a command line.
-        let mut script = File::from(memfd_create("biha", MemfdFlags::CLOEXEC)?);
-        let query = format!("SELECT biha.verify_step('{}') AS value", protocol::encode(request));
-        writeln!(script, "{};", rows::statement(&query))?;
-        script.rewind()?;
-        let Value::<String> { value } =
-            self.row_of_script(script).map_err(|why| io::Error::other(text_of(why)))?;
+        let value: String =
+            self.value_of_long(&format!("biha.verify_step('{}')", protocol::encode(request)))?;
         protocol::decode(&value).ok_or_else(|| io::Error::other("the answer is malformed"))
     }
 }

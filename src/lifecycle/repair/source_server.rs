@@ -2,13 +2,14 @@
 //! pg_basebackup). An exiting postmaster cannot use libpq itself, so it runs these programs.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use biha_core::{RepairFailure, Timeline};
 use biha_health::transfer::Kind;
+use rustix::fs::{MemfdFlags, memfd_create};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -254,11 +255,15 @@ impl Source<'_> {
         last_row(&self.psql(&[&rows::statement(query)])?)
     }
 
-    /// [`Source::row`] for a file with a [`rows::statement`].
-    pub fn row_of_script<Row: DeserializeOwned>(&self, script: File) -> Result<Row, Failure> {
+    /// [`Source::value`] for an expression that can exceed the limit of a command line.
+    pub fn value_of_long<T: DeserializeOwned>(&self, expression: &str) -> io::Result<T> {
+        let mut script = File::from(memfd_create("biha", MemfdFlags::CLOEXEC)?);
+        writeln!(script, "{};", rows::statement(&format!("SELECT {expression} AS value")))?;
+        script.rewind()?;
         let mut command = self.psql_command(&[]);
         command.stdin(script);
-        last_row(&run(command, "psql")?)
+        let row = run(command, "psql").and_then(|output| last_row(&output));
+        row.map(|Value { value }| value).map_err(|why| io::Error::other(RepairFailure::from(why).text))
     }
 
     /// The value of an SQL expression.

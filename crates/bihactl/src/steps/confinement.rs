@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use biha_core::confinement::RELOCATED;
+use biha_io::replaced;
 
 use crate::local_server::LocalServer;
 use crate::outcome::refused;
@@ -84,7 +85,9 @@ impl Links {
                     links.symbolic.push(path);
                 }
             } else if entry.is_dir() {
-                pending.extend(entries(&path));
+                // No server writes into replaced data.
+                pending
+                    .extend(entries(&path).into_iter().filter(|entry| !entry.ends_with(replaced::DIRECTORY)));
             } else if entry.nlink() > 1 {
                 links.hard.push(path);
             }

@@ -3,6 +3,7 @@
 mod cluster;
 mod configuration;
 pub mod confinement;
+pub mod control_file;
 mod filesteps;
 pub mod inherited;
 mod progress;

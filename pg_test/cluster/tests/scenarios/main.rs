@@ -117,6 +117,7 @@ mod referee;
 mod referee_with_wal;
 mod relaxed_mode;
 mod repair_source;
+mod replaced_data;
 mod replication_clients;
 mod restart_in_place;
 mod restore;

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use crate::common::{LONG_ENOUGH, diverge, expect_exit, fault_lines, shell};
 use crate::data_in_doubt::wait_standings;
 
-fn builder() -> Builder {
+pub fn builder() -> Builder {
     Cluster::builder().nodes(2).referee().small_segments().setting("max_prepared_transactions", "4")
 }
 
@@ -23,7 +23,7 @@ fn lines() -> Vec<Expected> {
     [fault_lines(), vec![expect("the nodes hold different data", "node 2 is damaged")]].concat()
 }
 
-fn create_invoices(cluster: &Cluster) -> Result<()> {
+pub fn create_invoices(cluster: &Cluster) -> Result<()> {
     let leader = cluster.settle()?;
     leader.query(&format!(
         "CREATE TABLE invoice AS SELECT generate_series(1, {ROWS}) AS id, true AS is_paid"
@@ -35,13 +35,21 @@ fn create_invoices(cluster: &Cluster) -> Result<()> {
 }
 
 /// Runs a script on the files of node 2, in which `$table` is the file of the invoices.
-fn damage_files(cluster: &Cluster, script: &str) -> Result<()> {
+pub fn damage_files(cluster: &Cluster, script: &str) -> Result<()> {
     create_invoices(cluster)?;
     let node = cluster.node(2);
     let table = node.value("SELECT pg_relation_filepath('invoice')")?;
     node.stop(StopMode::Fast)?;
     shell(node, &format!("table={table}; {script}"))?;
     node.start()
+}
+
+/// Changes a value in the first row on node 2, and keeps the page's LSN and a valid checksum.
+pub fn change_a_value(cluster: &Cluster) -> Result<()> {
+    // The first row ends with its boolean column, and three bytes of padding.
+    let change = "printf '\\0' | dd of=$table bs=1 seek=8188 conv=notrunc";
+    let checksums = cluster.node(2).bindir.join("pg_checksums");
+    damage_files(cluster, &format!("{change}; {0} -d -N . && {0} -e -N .", checksums.display()))
 }
 
 /// Kills the leader after a statement that no other node receives, and returns the next leader.
@@ -53,11 +61,11 @@ fn fail_over<'a>(cluster: &'a Cluster, lost: &str) -> Result<&'a Node> {
     cluster.wait_leader_other_than(old.id, LONG_ENOUGH)
 }
 
-fn lose_a_table(cluster: &Cluster) -> Result<&Node> {
+pub fn lose_a_table(cluster: &Cluster) -> Result<&Node> {
     fail_over(cluster, "SELECT")
 }
 
-fn lose_changes_of_all_pages(cluster: &Cluster) -> Result<&Node> {
+pub fn lose_changes_of_all_pages(cluster: &Cluster) -> Result<&Node> {
     fail_over(cluster, "SELECT FROM invoice FOR UPDATE")
 }
 
@@ -77,7 +85,7 @@ fn remove_wal(leader: &Node) -> Result<&Node> {
     leader.set("max_slot_wal_keep_size", "1GB").map(|()| leader)
 }
 
-fn stay_away(cluster: &Cluster) -> Result<&Node> {
+pub fn stay_away(cluster: &Cluster) -> Result<&Node> {
     cluster.settle()?.stop(StopMode::Fast)?;
     remove_wal(cluster.wait_leader_other_than(1, LONG_ENOUGH)?)
 }
@@ -209,6 +217,11 @@ fn a_page_repair_waits_for_the_node_that_may_have_the_current_page() {
         intact.start()?;
         wait_until("the repair", LONG_ENOUGH, repair)?;
         ensure!(is_intact(cluster.settle()?)? && is_intact(intact)?, "the outdated page was used");
+        leader.query("CREATE EXTENSION pageinspect")?;
+        let kept = shell(leader, "echo pg_biha/pgsql_tmp/0001-pages/*.block0.node2.*")?;
+        let rows =
+            format!("SELECT count(*) > 0 FROM heap_page_items(pg_read_binary_file('{}'))", kept.trim());
+        ensure!(leader.value(&rows)? == "t", "the replaced page was not kept");
         Ok(())
     });
 }
@@ -219,10 +232,7 @@ fn a_page_repair_decides_no_tie() {
     let lines = [fault_lines(), vec![expect(" XX001 ", "a page is corrupt")]].concat();
     run(test_name!(), builder, &lines, |cluster, _| {
         let [leader, changed, intact] = [1, 2, 3].map(|id| cluster.node(id));
-        // The first row ends with its boolean column, and three bytes of padding.
-        let change = "printf '\\0' | dd of=$table bs=1 seek=8188 conv=notrunc";
-        let checksums = changed.bindir.join("pg_checksums");
-        damage_files(cluster, &format!("{change}; {0} -d -N . && {0} -e -N .", checksums.display()))?;
+        change_a_value(cluster)?;
         for id in [2, 3] {
             cluster.settle()?.biha(&format!("SELECT biha.set_can_be_leader({id}, false)"))?;
         }

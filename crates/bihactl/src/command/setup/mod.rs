@@ -13,6 +13,7 @@ mod receipt;
 mod recovery_timeline;
 pub mod rejoin;
 pub mod remove;
+mod replaced;
 pub mod restore;
 mod shared;
 mod upgraded;

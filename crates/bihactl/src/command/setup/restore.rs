@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::options::Recovery;
 use super::receipt::Receipt;
-use super::{former_doubt, recovery_timeline, remove, shared};
+use super::{former_doubt, recovery_timeline, remove, replaced, shared};
 use crate::checks::configuration::RECOVERY_TARGETS;
 use crate::checks::{self, Findings};
 use crate::command::node_files::NodeFiles;
@@ -51,7 +51,7 @@ const AUTO_CONF: &str = "postgresql.auto.conf";
 /// The server is not a member of the cluster, archives nothing, and accepts only local connections. When you are done,
 /// stop it and delete its directory.
 #[derive(Debug, Args)]
-#[command(mut_arg("from_backup", |arg| arg.required(true)))]
+#[command(mut_arg("from_backup", |arg| arg.required_unless_present("from_replaced")))]
 pub struct Restore {
     /// Data directory of the new server, which must be missing or empty.
     #[arg(short = 'D', long, value_name = "DIR")]
@@ -62,6 +62,9 @@ pub struct Restore {
     /// What it is made from.
     #[command(flatten)]
     pub recovery: Recovery,
+    /// Instead of a backup, restore the data that a rewind or a re-clone has replaced: a directory in the node's pg_biha/pgsql_tmp.
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["from_backup", "restore_command", "target", "target_timeline", "if_not_exists"])]
+    pub from_replaced: Option<PathBuf>,
     /// If this restore has already been completed in the data directory, succeed and change nothing.
     #[arg(long)]
     pub if_not_exists: bool,
@@ -137,7 +140,10 @@ pub fn run(args: &Restore) -> Result<()> {
     place.check_directory()?;
     checks::free_port(&mut findings, args.port, "--port");
     findings.report()?;
-    let former = place.bring_back()?;
+    let former = match &args.from_replaced {
+        Some(set) => replaced::restore(set, &place).map(|()| None)?,
+        None => Some(place.bring_back()?),
+    };
     let (dir, server) = place.probe()?;
     let overrides = beside(args.port);
     write_settings(&dir, &overrides)?;
@@ -151,7 +157,9 @@ pub fn run(args: &Restore) -> Result<()> {
     Mark::remove(&dir.path)?;
     let disabled: Vec<&str> =
         overrides.iter().map(|(name, _)| *name).filter(|name| *name != "port").collect();
-    former.inherited.tell(Successor::Standalone, &disabled);
+    if let Some(former) = former {
+        former.inherited.tell(Successor::Standalone, &disabled);
+    }
     let path = connect::quoted(&dir.path.display().to_string());
     let program = server.tools.bindir.join("pg_ctl");
     // The pg_hba.conf that is made for a backup without one admits only the socket.
@@ -695,6 +703,11 @@ pub(super) fn make_config_files(dir: &DataDir, server: &LocalServer, superuser: 
          pg_hba.conf and pg_ident.conf.",
     );
     files::replace(&server.config_file, b"", SECRET)?;
+    write_client_rules(dir, superuser)
+}
+
+/// Admits the operating system user as this superuser, unless the directory has its own rules.
+pub(super) fn write_client_rules(dir: &DataDir, superuser: &str) -> Result<()> {
     let (mut hba, mut ident) = ("local   all   all   peer\n".to_owned(), String::new());
     if superuser != os_user() {
         hba.insert_str(0, &format!("local   all   \"{superuser}\"   peer map=owner\n"));

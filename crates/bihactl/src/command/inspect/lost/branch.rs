@@ -7,11 +7,11 @@ use anyhow::{Context, Result};
 use biha_core::wal::{SegmentSize, history};
 use biha_core::{HistoryEntry, Lsn, Position, Timeline, history_file_name};
 
-use super::control_file::ControlData;
 use crate::command::node_files::NodeFiles;
 use crate::local_server::LocalServer;
 use crate::outcome::refused;
 use crate::sql::require_leader;
+use crate::steps::control_file::ControlData;
 use crate::tools::{self, Show};
 use crate::{files, ui};
 
@@ -32,16 +32,12 @@ pub struct Branch {
 impl Branch {
     pub fn find(node: &LocalServer, saved: Option<&Path>) -> Result<Branch> {
         let control = ControlData::read(node)?;
-        let segment_size =
-            SegmentSize::new(control.value("Bytes per WAL segment")?).context("invalid WAL segment size")?;
+        let segment_size = control.segment_size()?;
         let found = leader(node)
             .inspect_err(|error| ui::note(&format!("the leader could not be queried: {error:#}")));
         let (leader, leaders_history) = found.ok().unzip();
         if let (None, Some(leaders)) = (saved, leaders_history) {
-            let timeline = Timeline::max(
-                control.value("Latest checkpoint's TimeLineID")?,
-                control.value("Min recovery ending loc's timeline")?,
-            );
+            let timeline = control.timeline()?;
             let directory = node.pgdata.join("pg_wal");
             let history = read_history(&directory, timeline)?;
             let fork = history::fork(&history, Lsn(u64::MAX), &leaders)

@@ -13,7 +13,6 @@ use biha_core::{Lsn, Position, history_file_name};
 use tempfile::TempDir;
 
 use super::branch::Branch;
-use super::control_file::{self, ControlData};
 use super::records::{Records, Wal};
 use crate::command::connect;
 use crate::conf::{self, STANDBY_LIMITS, setting_line, without_biha};
@@ -21,6 +20,7 @@ use crate::local_server::LocalServer;
 use crate::outcome::refused;
 use crate::sql::{Login, NoAnswer, Refusal};
 use crate::steps::confinement::{Links, copy_tree};
+use crate::steps::control_file::{self, ControlData};
 use crate::steps::{self, PrivateServer, Recovery};
 use crate::tools::{self, Show};
 use crate::wal::archive::{Archive, shell};
@@ -119,13 +119,8 @@ impl<'a> WorkingCopy<'a> {
             "the node was rewound during the copy\nHINT:  Use --from-backup."
         );
         let timeline = history::timeline_at(&branch.history, checkpoint.redo).unwrap_or(branch.fork.timeline);
-        let (redo, file, location) =
-            (checkpoint.redo, size.file_containing(timeline, checkpoint.redo), checkpoint.location);
-        let label = format!(
-            "START WAL LOCATION: {redo} (file {file})\nCHECKPOINT LOCATION: {location}\nBACKUP METHOD: pg_rewind\nBACKUP FROM: standby\n"
-        );
-        fs::write(copy.server.pgdata.join("backup_label"), label)?;
-        control_file::set_consistent_at(&copy.server, branch.fork)?;
+        let redo = Position { timeline, lsn: checkpoint.redo };
+        control_file::replay_from(&copy.server, checkpoint.location, redo, branch.fork)?;
         copy.forget_lost_commits()?;
         Ok(copy)
     }

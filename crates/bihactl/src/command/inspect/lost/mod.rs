@@ -9,7 +9,6 @@
 mod branch;
 mod compare;
 mod conflicts;
-mod control_file;
 mod copy;
 mod dependencies;
 mod output;

@@ -1,10 +1,11 @@
-//! The control file of the working copy.
+//! The control file of a temporary copy.
 
 use std::fs;
 use std::str::FromStr;
 
 use anyhow::{Context, Result, ensure};
-use biha_core::{Lsn, Position};
+use biha_core::wal::SegmentSize;
+use biha_core::{Lsn, Position, Timeline};
 
 use crate::local_server::LocalServer;
 use crate::tools::{self, Show};
@@ -29,11 +30,32 @@ impl ControlData {
             self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.trim().parse().ok());
         value.with_context(|| format!("pg_controldata does not show \"{name}\""))
     }
+
+    pub fn segment_size(&self) -> Result<SegmentSize> {
+        SegmentSize::new(self.value("Bytes per WAL segment")?).context("invalid WAL segment size")
+    }
+
+    /// The newest timeline whose WAL was replayed or written.
+    pub fn timeline(&self) -> Result<Timeline> {
+        let of_checkpoint: Timeline = self.value("Latest checkpoint's TimeLineID")?;
+        Ok(of_checkpoint.max(self.value("Min recovery ending loc's timeline")?))
+    }
+}
+
+/// Turns a copy into a base backup, whose recovery begins with an earlier checkpoint, and is consistent at `end`.
+pub fn replay_from(server: &LocalServer, checkpoint: Lsn, redo: Position, end: Position) -> Result<()> {
+    let file = ControlData::read(server)?.segment_size()?.file_containing(redo.timeline, redo.lsn);
+    let label = format!(
+        "START WAL LOCATION: {} (file {file})\nCHECKPOINT LOCATION: {checkpoint}\nBACKUP METHOD: pg_rewind\nBACKUP FROM: standby\n",
+        redo.lsn
+    );
+    fs::write(server.pgdata.join("backup_label"), label)?;
+    set_consistent_at(server, end)
 }
 
 /// Lets a recovery admit sessions from this position on, as pg_rewind does for its target. No program of PostgreSQL can do that, so
 /// pg_controldata checks the result.
-pub fn set_consistent_at(server: &LocalServer, position: Position) -> Result<()> {
+fn set_consistent_at(server: &LocalServer, position: Position) -> Result<()> {
     const UNKNOWN: &str = "the control file has an unknown layout; use --from-backup";
     let point = if server.tools.version < 19 { MIN_RECOVERY_POINT } else { MIN_RECOVERY_POINT_SINCE_19 };
     let path = server.pgdata.join("global/pg_control");

@@ -1,0 +1,96 @@
+//! The layout of the data that repairs have replaced. A server writes one *set* for each repair, and bihactl restores it.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use biha_core::{Lsn, Position};
+use serde::{Deserialize, Serialize};
+
+/// pg_basebackup, pgBackRest and Barman skip a directory of this name wherever it is. PostgreSQL empties it only in `base` and in a
+/// tablespace's version directory.
+pub const NOT_IN_BACKUPS: &str = "pgsql_tmp";
+/// The directory of the sets, relative to the data directory.
+pub const DIRECTORY: &str = "pg_biha/pgsql_tmp";
+/// The file with the [`Manifest`], in the set of a rewind.
+pub const MANIFEST: &str = "manifest.json";
+
+/// The repair that has replaced the data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// The set has the complete database.
+    Reclone,
+    /// The set has what pg_rewind was about to overwrite, and a [`Manifest`].
+    Rewind,
+    /// The set has the partly rewound database, which completes the set of that rewind.
+    InterruptedRewind,
+    /// The set has single pages.
+    Pages,
+}
+
+impl Kind {
+    /// The suffix of a set's name.
+    pub fn name(self) -> &'static str {
+        match self {
+            Kind::Reclone => "reclone",
+            Kind::Rewind => "rewind",
+            Kind::InterruptedRewind => "partly-rewound",
+            Kind::Pages => "pages",
+        }
+    }
+}
+
+/// What one repair has replaced.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Set {
+    /// A later repair has a higher number.
+    pub number: u32,
+    /// The repair.
+    pub kind: Kind,
+    /// The set's directory.
+    pub path: PathBuf,
+}
+
+impl Set {
+    /// `None` unless the path has the name of a set.
+    pub fn at(path: PathBuf) -> Option<Set> {
+        let (number, suffix) = path.file_name()?.to_str()?.split_once('-')?;
+        let kinds = [Kind::Reclone, Kind::Rewind, Kind::InterruptedRewind, Kind::Pages];
+        Some(Set {
+            number: number.parse().ok()?,
+            kind: kinds.into_iter().find(|kind| kind.name() == suffix)?,
+            path,
+        })
+    }
+
+    /// The sets of a data directory, oldest first.
+    pub fn all(data: &Path) -> io::Result<Vec<Set>> {
+        let entries = match fs::read_dir(data.join(DIRECTORY)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            entries => entries?.collect::<io::Result<Vec<_>>>()?,
+        };
+        let mut sets: Vec<Set> = entries.iter().filter_map(|entry| Set::at(entry.path())).collect();
+        sets.sort();
+        Ok(sets)
+    }
+
+    /// Names the next set, without creating it.
+    pub fn next(data: &Path, kind: Kind) -> io::Result<Set> {
+        let number = Set::all(data)?.last().map_or(1, |last| last.number.saturating_add(1));
+        Ok(Set { number, kind, path: data.join(DIRECTORY).join(format!("{number:04}-{}", kind.name())) })
+    }
+}
+
+/// How to rebuild the database as it was before a rewind. The WAL from the checkpoint has an image of each page that pg_rewind replaces.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The record of the last checkpoint before the fork.
+    pub checkpoint: Lsn,
+    /// Where replay from that checkpoint begins.
+    pub redo: Position,
+    /// Where the node's WAL diverged.
+    pub fork: Lsn,
+    /// The end of the node's WAL.
+    pub end: Position,
+    /// The relation files whose first bytes stayed in the node, with the number of those bytes. The set has the remainder, if any.
+    pub shared: Vec<(PathBuf, u64)>,
+}

@@ -1,0 +1,233 @@
+//! `bihactl restore --from-replaced`: rebuilds a node's database as it was before a rewind or a re-clone.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use biha_core::Lsn;
+use biha_core::confinement::NewTablespaces;
+use biha_io::replaced::{DIRECTORY, Kind, MANIFEST, Manifest, Set};
+
+use super::restore::{Place, set_signal, write_client_rules};
+use super::shared;
+use crate::checks::Findings;
+use crate::conf::{STANDBY_LIMITS, setting_line, without_biha};
+use crate::datadir::DataDir;
+use crate::local_server::LocalServer;
+use crate::outcome::refused;
+use crate::steps::confinement::copy_tree;
+use crate::steps::control_file::{self, ControlData};
+use crate::steps::{PrivateServer, Recovery};
+use crate::tools::{self, Show};
+use crate::undo::Undo;
+use crate::{files, interrupt, report, ui};
+
+/// The node's configuration is not used, because its archive would lead the recovery into the cluster's history. A write could reuse the
+/// transaction IDs in pages that the cluster has changed since a rewind.
+const SETTINGS: &str =
+    "allow_in_place_tablespaces = on\nautovacuum = off\ndefault_transaction_read_only = on\n";
+const NODE_SETTINGS: [&str; 3] =
+    ["max_replication_slots", "shared_preload_libraries", "unix_socket_directories"];
+/// The file that lists [`LaterChanges::files`].
+const CHANGED_FILES: &str = "changed_since_rewind.txt";
+
+/// What the cluster has changed since a rewind, in the files that the set shares with the node.
+#[derive(Default)]
+struct LaterChanges {
+    files: Vec<String>,
+    newest_page: Lsn,
+}
+
+/// Leaves a stopped server in the place's directory.
+pub fn restore(path: &Path, place: &Place<'_>) -> Result<()> {
+    let (set, node) = find(path)?;
+    let (dir, mut findings) = (DataDir::probe(place.pgdata)?, Findings::default());
+    shared::new_directory(&mut findings, &dir);
+    findings.report()?;
+    let existing = dir.path.ancestors().find_map(|path| fs::canonicalize(path).ok()).unwrap_or_default();
+    if existing.starts_with(node.as_ref().unwrap_or(&set.path)) {
+        return Err(refused(
+            "the new data directory is within the data to be copied\nHINT:  Name another directory with -D.",
+        ));
+    }
+    let (mut undo, is_new, filled) = (Undo::default(), !dir.path.exists(), dir.path.clone());
+    undo.push(format!("empty \"{}\"", dir.path.display()), move || files::empty(&filled, is_new));
+    DirBuilder::new().recursive(true).mode(0o700).create(&dir.path)?;
+    fs::set_permissions(&dir.path, Permissions::from_mode(0o700))?;
+    ui::say(&format!("copying the replaced data from \"{}\"", set.path.display()));
+    for entry in fs::read_dir(&set.path)? {
+        let name = entry?.file_name();
+        copy_tree(&set.path.join(&name), &dir.path.join(name))?;
+    }
+    files::empty(&dir.file("pg_replslot"), false)?;
+    let server =
+        LocalServer::probe(&DataDir::probe(&dir.path)?, Some(&dir.file("postgresql.conf")), place.bindir)?;
+    let changes = match node.as_ref().filter(|_| set.kind == Kind::Rewind) {
+        Some(node) => complete(&server, &base_of(&set, node)?)?,
+        None => LaterChanges::default(),
+    };
+    ensure!(set.path.exists(), "the server has removed \"{}\" during the copy", set.path.display());
+    configure(&server, node.as_deref())?;
+    write_client_rules(&dir, &place.user)?;
+    set_signal(&dir, "recovery.signal")?;
+    recover(&server, place, changes.newest_page)?;
+    if !changes.files.is_empty() {
+        fs::write(dir.file(CHANGED_FILES), changes.files.join("\n") + "\n")?;
+        ui::warn(
+            &format!(
+                "the cluster has changed {} relation files since the rewind, so they can lack rows or have later rows",
+                changes.files.len()
+            ),
+            &format!(
+                "\"{}\" lists them; compare it with pg_relation_filepath() of the tables that you need.",
+                dir.file(CHANGED_FILES).display()
+            ),
+        );
+    }
+    undo.disarm();
+    report::record_change();
+    Ok(())
+}
+
+/// The set, and the data directory that contains it. The set of a re-clone may have been moved away.
+fn find(path: &Path) -> Result<(Set, Option<PathBuf>)> {
+    let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let node = path.ancestors().find(|data| data.join(DIRECTORY).is_dir()).map(Path::to_owned);
+    let is_restorable = |set: &Set| set.kind == Kind::Reclone || set.kind == Kind::Rewind && node.is_some();
+    if let Some(set) =
+        Set::at(path.clone()).filter(|set| is_restorable(set) && path.join("PG_VERSION").exists())
+    {
+        return Ok((set, node));
+    }
+    let sets = node.as_deref().map_or(Ok(Vec::new()), Set::all)?;
+    let known: Vec<String> =
+        sets.into_iter().filter(is_restorable).map(|set| set.path.display().to_string()).collect();
+    let hint = match known.is_empty() {
+        true => format!(
+            "Name a directory NUMBER-rewind or NUMBER-reclone in {DIRECTORY} of a node's data directory."
+        ),
+        false => {
+            format!("Name one of these directories, of which the last is the newest: {}", known.join(", "))
+        }
+    };
+    Err(refused(format!(
+        "\"{}\" is not the replaced data of a rewind or a re-clone\nHINT:  {hint}",
+        path.display()
+    )))
+}
+
+/// The directory with the files that the rewind has left in place. A later re-clone has moved them into its own set.
+fn base_of(rewind: &Set, node: &Path) -> Result<PathBuf> {
+    let has_database =
+        |set: &Set| set > rewind && matches!(set.kind, Kind::Reclone | Kind::InterruptedRewind);
+    let unfinished = Some(node.join("pg_biha/data.rewinding")).filter(|path| path.exists());
+    let later = Set::all(node)?.into_iter().find(has_database).map(|set| set.path);
+    Ok(later.or(unfinished).unwrap_or_else(|| node.to_owned()))
+}
+
+/// Puts the shared part of each relation before the part that the set has supplied.
+fn complete(server: &LocalServer, base: &Path) -> Result<LaterChanges> {
+    let version = |directory: &Path| fs::read(directory.join("PG_VERSION"));
+    ensure!(version(base)? == version(&server.pgdata)?, "the node has been upgraded since this rewind");
+    let manifest: Manifest = (fs::read(server.pgdata.join(MANIFEST)).map_err(anyhow::Error::from))
+        .and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
+        .with_context(|| format!("could not read {MANIFEST}"))?;
+    let mut page = vec![0; ControlData::read(server)?.value("Database block size")?];
+    let mut changes = LaterChanges::default();
+    for (file, length) in &manifest.shared {
+        interrupt::check()?;
+        ensure!(
+            file.is_relative() && file.iter().all(|part| part != ".."),
+            "{MANIFEST} names a file outside of the database"
+        );
+        let (newest, is_complete) = prepend(&base.join(file), *length, &server.pgdata.join(file), &mut page)
+            .with_context(|| format!("could not copy \"{}\"", base.join(file).display()))?;
+        changes.newest_page = changes.newest_page.max(newest);
+        if newest > manifest.fork || !is_complete {
+            changes.files.push(file.display().to_string());
+        }
+    }
+    control_file::replay_from(server, manifest.checkpoint, manifest.redo, manifest.end)?;
+    Ok(changes)
+}
+
+/// Returns the highest LSN of the copied pages, and whether all of them still existed. Empty pages replace the missing ones.
+fn prepend(from: &Path, length: u64, to: &Path, page: &mut [u8]) -> io::Result<(Lsn, bool)> {
+    let open = |path: &Path| match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => File::open("/dev/null"),
+        file => file,
+    };
+    let staged = to.with_added_extension("new");
+    let (mut input, mut output) = (
+        BufReader::with_capacity(1 << 18, open(from)?),
+        BufWriter::with_capacity(1 << 18, File::create(&staged)?),
+    );
+    let (mut newest, mut is_complete) = (Lsn(0), true);
+    for _ in 0..length / page.len() as u64 {
+        match input.read_exact(page) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => is_complete = false,
+            read => read?,
+        }
+        if !is_complete {
+            page.fill(0);
+        }
+        // pd_lsn is the first field of a page, and has its high half first.
+        let (halves, _) = page.as_chunks::<4>();
+        let [high, low] = [halves[0], halves[1]].map(|half| u64::from(u32::from_ne_bytes(half)));
+        newest = newest.max(Lsn(high << 32 | low));
+        output.write_all(page)?;
+    }
+    io::copy(&mut open(to)?, &mut output)?;
+    output.flush()?;
+    fs::rename(staged, to).map(|()| (newest, is_complete))
+}
+
+fn configure(server: &LocalServer, node: Option<&Path>) -> Result<()> {
+    let (mut text, control) = (SETTINGS.to_owned(), ControlData::read(server)?);
+    for (name, setting) in STANDBY_LIMITS {
+        text += &setting_line(setting, &control.value::<String>(&format!("{name} setting"))?);
+    }
+    // The data must be restorable even if the node's configuration is no longer usable.
+    let node = node.and_then(|node| {
+        LocalServer::probe(&DataDir::probe(node).ok()?, None, Some(&server.tools.bindir)).ok()
+    });
+    for name in NODE_SETTINGS {
+        if let Some(Ok(value)) = node.as_ref().map(|node| node.setting(name)) {
+            text += &setting_line(
+                name,
+                &if name == "shared_preload_libraries" { without_biha(&value) } else { value },
+            );
+        }
+    }
+    Ok(fs::write(&server.config_file, text)?)
+}
+
+fn recover(server: &LocalServer, place: &Place<'_>, newest_page: Lsn) -> Result<()> {
+    let timeline = ControlData::read(server)?.timeline()?;
+    ui::say(&format!("recovering the server on timeline {timeline}"));
+    // The WAL mentions pages that the cluster has removed since.
+    let settings =
+        [&format!("recovery_target_timeline={timeline}"), "restore_command=false", "ignore_invalid_pages=on"];
+    match PrivateServer::recover(
+        server,
+        place.timeout,
+        NewTablespaces::Relocated,
+        &settings.map(str::to_owned),
+    )? {
+        Recovery::Done(private) => private.stop()?,
+        Recovery::Broken(log) => bail!("the recovery failed; the server's log says:\n{log}"),
+    }
+    // PostgreSQL cannot write a page whose LSN is beyond the end of the WAL.
+    let control = ControlData::read(server)?;
+    if newest_page > control.value("Latest checkpoint location")? {
+        let size = control.segment_size()?;
+        let next = size.file_name(control.timeline()?, size.containing(newest_page) + 1);
+        tools::run(
+            server.tools.command("pg_resetwal").args(["-l", &next, "-D"]).arg(&server.pgdata),
+            Show::Failure,
+        )?;
+    }
+    Ok(())
+}

@@ -1,0 +1,213 @@
+//! Keeps what a rewind or a re-clone is about to overwrite ([`crate::files::replaced`]).
+//!
+//! pg_rewind replaces the pages that this node's WAL mentions since the last common checkpoint, cuts each relation to the source's length,
+//! and copies all other files (`decide_file_action` in filemap.c). So the set of a rewind has that WAL, the ends of the longer
+//! relations, and those other files. Its size depends on the amount of WAL, and hardly on the size of the tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{self, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+
+use biha_core::{Position, RepairFailure};
+use biha_io::replaced::{Kind, MANIFEST, Manifest, Set};
+
+use super::source_server::Source;
+use crate::files::disk_usage::DiskUsage;
+use crate::files::{entries, replaced, with_path};
+use crate::lifecycle::data_directory::DataDirectory;
+use crate::lifecycle::messages::{log, warn_could_not};
+use crate::lifecycle::restart::signals::operator_stop_came;
+use crate::pg::block::{self, Fork};
+use crate::pg::control::ControlFile;
+use crate::pg::{directories, exec, page_scan, xlog};
+use crate::settings::guc;
+use crate::wal::lost_outcomes::Discarded;
+use crate::wal::{self, history};
+
+/// The directories with the state of transactions.
+const TRANSACTION_STATE: [&str; 5] =
+    ["pg_commit_ts", "pg_multixact/members", "pg_multixact/offsets", "pg_twophase", "pg_xact"];
+/// The files that are no relations, in `global` and in the directory of a database.
+const BESIDE_RELATIONS: [&str; 3] = ["PG_VERSION", "pg_control", "pg_filenode.map"];
+
+pub fn before_reclone(data: &DataDirectory) -> io::Result<()> {
+    if guc::keep_replaced_data().is_some()
+        && let Some(kind) = data.plan_to_keep_old_database()?
+    {
+        announce(&Set::next(data.path(), kind)?);
+    }
+    Ok(())
+}
+
+fn announce(set: &Set) {
+    let hint = "If the source of this repair proves to be damaged, \"bihactl restore --from-replaced\" starts a server with that data.";
+    log(&format!("keeping the replaced data in \"{}\"", set.path.display()), Some(hint));
+}
+
+/// To be called if the rewind has changed nothing.
+pub fn remove_unneeded(set: Option<&Set>) {
+    if let Some(Err(error)) = set.map(replaced::remove_set) {
+        warn_could_not("remove the data that was kept for the rewind", &error);
+    }
+}
+
+/// What a rewind will overwrite. The paths are relative to the data directory.
+pub struct Overwritten {
+    manifest: Manifest,
+    /// The files that are copied, each from an offset.
+    changed: Vec<(PathBuf, u64)>,
+    /// The files that pg_rewind only unlinks, so that a hard link preserves them.
+    removed: Vec<PathBuf>,
+    /// The directories that contain relations.
+    databases: BTreeSet<PathBuf>,
+}
+
+impl Overwritten {
+    /// `None` if nothing is to be kept.
+    pub fn list(
+        source: &Source<'_>,
+        discarded: Option<&(Discarded, ControlFile)>,
+    ) -> Result<Option<Overwritten>, RepairFailure> {
+        if guc::keep_replaced_data().is_none() {
+            return Ok(None);
+        }
+        let Some((discarded, _)) = discarded.filter(|(_, control)| !control.in_backup) else {
+            log(
+                "the data that this rewind replaces is not kept, because its WAL does not lead to a consistent state",
+                None,
+            );
+            return Ok(None);
+        };
+        Self::read(source, discarded).map(Some).map_err(|error| RepairFailure {
+            text: format!("could not list what the rewind would overwrite: {error}"),
+            transient: true,
+        })
+    }
+
+    fn read(source: &Source<'_>, Discarded { fork, common, end, .. }: &Discarded) -> io::Result<Overwritten> {
+        let (mut whole, mut relations) = (vec![PathBuf::from("PG_VERSION")], Vec::new());
+        page_scan::for_each_file(Path::new(""), |path, first| {
+            match first.fork {
+                Fork::Main => relations.push(path.to_owned()),
+                // VACUUM rebuilds this map.
+                Fork::FreeSpace => {}
+                _ => whole.push(path.to_owned()),
+            }
+            Ok(())
+        })?;
+        let databases: BTreeSet<PathBuf> = relations
+            .iter()
+            .chain(&whole[1..])
+            .filter_map(|file| file.parent())
+            .map(Path::to_owned)
+            .collect();
+        whole.extend(databases.iter().flat_map(|database| BESIDE_RELATIONS.map(|name| database.join(name))));
+        for directory in TRANSACTION_STATE.map(Path::new) {
+            whole.extend(entries(directory)?.iter().map(|name| directory.join(name)));
+        }
+        let own = history::read(end.timeline)?;
+        let segments = history::files_between(&own, common.redo, end.lsn, xlog::segment_size());
+        let histories = own.iter().map(|entry| history::file_name(entry.timeline));
+        whole.extend(histories.chain(segments).map(|name| Path::new(wal::DIR).join(name)));
+
+        let mut changed: Vec<_> =
+            whole.into_iter().filter(|file| file.is_file()).map(|file| (file, 0)).collect();
+        let (theirs, mut shared, mut removed) = (lengths_on(source, &databases)?, Vec::new(), Vec::new());
+        for file in relations {
+            let Some(&Some(length)) = theirs.get(&file) else {
+                removed.push(file);
+                continue;
+            };
+            let (length, own) = (length - length % block::SIZE as u64, file.metadata()?.len());
+            if length < own {
+                changed.push((file.clone(), length));
+            }
+            shared.push((file, length.min(own)));
+        }
+        let redo = Position {
+            timeline: history::timeline_at(&own, common.redo).unwrap_or(fork.timeline),
+            lsn: common.redo,
+        };
+        let manifest = Manifest { checkpoint: common.location, redo, fork: fork.lsn, end: *end, shared };
+        Ok(Overwritten { manifest, changed, removed, databases })
+    }
+
+    /// `saved_wal` has copies of some WAL files already. A failure does not prevent the rewind, because the cluster may need this node.
+    pub fn keep(&self, data: &Path, saved_wal: Option<&Path>) -> Option<Set> {
+        let error = match self.write(data, saved_wal) {
+            Ok(set) => return Some(set).inspect(announce),
+            Err(error) => replaced::remove_leftovers(data).err().unwrap_or(error),
+        };
+        if !operator_stop_came() {
+            warn_could_not("keep the data that the rewind replaces", &error);
+        }
+        None
+    }
+
+    fn write(&self, data: &Path, saved_wal: Option<&Path>) -> io::Result<Set> {
+        let set = replaced::begin(data)?;
+        for directory in directories::all().map(PathBuf::from).chain(self.databases.iter().cloned()) {
+            replaced::create_directories(&set.join(directory))?;
+        }
+        let link = |from: &Path, file: &Path| fs::hard_link(from, set.join(file)).is_ok();
+        let link_saved = |file: &Path| {
+            saved_wal
+                .zip(file.strip_prefix(wal::DIR).ok())
+                .is_some_and(|(saved, name)| link(&saved.join(name), file))
+        };
+        let copies: Vec<(&PathBuf, u64)> = (self
+            .removed
+            .iter()
+            .filter(|file| !link(file, file))
+            .map(|file| (file, 0)))
+        .chain(
+            self.changed.iter().filter(|(file, _)| !link_saved(file)).map(|(file, offset)| (file, *offset)),
+        )
+        .collect();
+        check_space(
+            copies
+                .iter()
+                .map(|(file, offset)| Ok(file.metadata()?.len() - offset))
+                .sum::<io::Result<u64>>()?,
+        )?;
+        for (file, offset) in copies {
+            if operator_stop_came() {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
+            copy_from(file, offset, &set.join(file)).map_err(|error| with_path(file, &error))?;
+        }
+        fs::write(set.join(MANIFEST), serde_json::to_vec(&self.manifest)?)?;
+        exec::sync_file_system(&set)?;
+        replaced::finish(data, Kind::Rewind)
+    }
+}
+
+/// The lengths of the source's main forks in these directories. A file that is removed meanwhile has no length.
+fn lengths_on(
+    source: &Source<'_>,
+    databases: &BTreeSet<PathBuf>,
+) -> io::Result<BTreeMap<PathBuf, Option<u64>>> {
+    // These paths consist of numbers and PostgreSQL's own names, so they need no quoting.
+    source.value_of_long(&format!(
+        "(SELECT coalesce(json_object_agg(directory || '/' || name, (pg_stat_file(directory || '/' || name, true)).size), '{{}}') \
+          FROM json_array_elements_text('{}') AS directory, pg_ls_dir(directory, true, false) AS name WHERE name ~ '^[0-9.]+$')",
+        serde_json::to_string(databases)?
+    ))
+}
+
+/// pg_rewind copies the source's WAL before it removes this node's, so as much space again must stay free.
+fn check_space(bytes: u64) -> io::Result<()> {
+    let Some(disk) = DiskUsage::of_server().into_iter().next() else { return Ok(()) };
+    let rest = DiskUsage { free: disk.free.saturating_sub(bytes), ..disk.clone() };
+    if replaced::is_too_much(bytes, &rest) || rest.free < wal::lost::bytes_in(wal::DIR.as_ref())? {
+        return Err(io::Error::other(format!("it has {} MB, and only {disk}", bytes >> 20)));
+    }
+    Ok(())
+}
+
+fn copy_from(file: &Path, offset: u64, to: &Path) -> io::Result<()> {
+    let mut from = File::open(file)?;
+    from.seek(SeekFrom::Start(offset))?;
+    io::copy(&mut from, &mut File::create_new(to)?).map(drop)
+}
