@@ -12,6 +12,7 @@ mod file_upkeep;
 pub mod handover;
 mod kept_histories;
 mod order;
+mod owed_wal;
 pub mod parameters;
 pub mod prewarm;
 mod promotion;
@@ -73,6 +74,7 @@ struct Agent {
     sync_waits: sync_waits::SyncWaits,
     slots: slots::Slots,
     archive: archive::Archive,
+    owed_wal: owed_wal::OwedWal,
     /// The last order that was carried out.
     done: OrderId,
     /// When the status was published on which the last maintenance was based.
@@ -106,6 +108,7 @@ impl Agent {
             sync_waits: sync_waits::SyncWaits::default(),
             slots: slots::Slots::default(),
             archive: archive::Archive::new(),
+            owed_wal: owed_wal::OwedWal::default(),
             done: board::orders::fail_unfinished(),
             seen: 0,
             maintained_at: Instant::now(),
@@ -226,6 +229,12 @@ impl Agent {
             // The controller sends this to the followers beside the heartbeats.
             let archived = self.archive.lead();
             board::leader_wal::set_own(&LeaderWal { archived, slots, logical }.limited());
+        }
+        if let Some(outcome) =
+            self.owed_wal.maintain(status, needed.filter(|_| recovery::in_progress()), &self.archive.gaps())
+        {
+            self.archive.note_fetch(&outcome);
+            self.slots.note_fetch(&outcome);
         }
     }
 

@@ -41,6 +41,8 @@ static CHECKS: PgLwLock<Blob<SIZE>> = unsafe { PgLwLock::new(c"biha checks") };
 // SAFETY: as above.
 static HTTP: PgLwLock<Blob<2048>> = unsafe { PgLwLock::new(c"biha HTTP problem") };
 // SAFETY: as above.
+static COPIES: PgLwLock<Blob<8192>> = unsafe { PgLwLock::new(c"biha stalled copies") };
+// SAFETY: as above.
 static ACKNOWLEDGED: PgLwLock<Blob<8192>> = unsafe { PgLwLock::new(c"biha acknowledgment") };
 // SAFETY: as above.
 static ROLLBACK: PgLwLock<Blob<32>> = unsafe { PgLwLock::new(c"biha rollback") };
@@ -84,6 +86,14 @@ pub fn http_problem() -> Option<Problem> {
     Blob::load(&HTTP)?
 }
 
+pub fn set_stalled_copies(problems: &[Problem]) {
+    Blob::store(&COPIES, &problems);
+}
+
+pub fn stalled_copies() -> Vec<Problem> {
+    Blob::load(&COPIES).unwrap_or_default()
+}
+
 /// Asks the controller to acknowledge the problems with these subjects. A concurrent request can replace this request.
 pub fn request_acknowledgment(user: &str, subjects: &[String]) {
     Blob::store(&ACKNOWLEDGED, &Some((user, subjects)));
@@ -117,6 +127,7 @@ pub(super) fn register() {
     pg_shmem_init!(OBSERVED);
     pg_shmem_init!(CHECKS);
     pg_shmem_init!(HTTP);
+    pg_shmem_init!(COPIES);
     pg_shmem_init!(ACKNOWLEDGED);
     pg_shmem_init!(ROLLBACK);
     pg_shmem_init!(WEB_SILENCE);

@@ -13,6 +13,7 @@
 )]
 
 mod agent;
+pub mod backups;
 mod blob;
 pub mod block_repairs;
 pub mod callbacks;
@@ -59,6 +60,7 @@ pub fn register() {
     commits::register();
     clients::register();
     health::register();
+    backups::register();
     hold::register();
     agent::register();
     consumer_rule::register();

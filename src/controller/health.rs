@@ -108,7 +108,7 @@ impl Controller {
         own.extend(self.server_problems(status, &checks).into_iter().map(|problem| problem.on(status.node)));
         own.extend(self.replay.problem(status));
         let mut observed = cluster.observed_problems();
-        observed.extend(self.incidents.shared().ledger.problems());
+        observed.extend(self.incidents.shared().problems());
         for problems in [&mut own, &mut observed] {
             keep_start_times(problems, &self.health.found, status.node, clock::wall());
         }
@@ -177,6 +177,7 @@ impl Controller {
         [disk, tablespace, only_copy, http.or_else(board::health::http_problem), outdated]
             .into_iter()
             .flatten()
+            .chain(board::health::stalled_copies())
             .collect()
     }
 }

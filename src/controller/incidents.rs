@@ -1,4 +1,4 @@
-//! What all nodes remember of incidents: lost commits, data in doubt, and a rollback of the cluster parameters that no leader has stored yet.
+//! What all nodes remember of incidents: lost commits, data in doubt, the state of backups, and a rollback of the cluster parameters that no leader has stored yet.
 //!
 //! A thread writes this node's copy, because the disk may hang.
 
@@ -11,8 +11,8 @@ use std::{io, mem};
 use biha_core::{
     ClusterId, DoubtChange, Doubts, Event, EventKind, Input, Level, NodeId, NodeState, Timeline,
 };
-use biha_health::Problem;
 use biha_health::losses::{Ledger, Loss, Succession, Tenure};
+use biha_health::{Problem, backups};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +34,15 @@ pub(super) struct Shared {
     /// A copy of the core's record.
     pub(super) doubts: Doubts,
     rollback: Option<Rollback>,
+    /// A copy of [`board::backups::record`].
+    backups: backups::Record,
+}
+
+impl Shared {
+    /// The problems that last until they are acknowledged.
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        [self.ledger.problems(), self.backups.problems()].concat()
+    }
 }
 
 /// [`biha_io::StoredDoubts`] reads a part of this.
@@ -88,6 +97,7 @@ impl Incidents {
         };
         worker::spawn_without_signals("biha incidents", Box::new(write))?;
         file.shared.rollback.into_iter().for_each(board::health::request_rollback);
+        board::backups::edit(|record| record.merge(&file.shared.backups));
         Ok(Incidents { queued: file.clone(), file, queue, durable_doubts, applied_changes: 0, is_new_copy })
     }
 
@@ -97,14 +107,15 @@ impl Incidents {
 
     pub(super) fn merge(&mut self, other: &Shared) {
         self.file.shared.ledger.merge(&other.ledger);
+        board::backups::edit(|record| record.merge(&other.backups));
         other.rollback.into_iter().for_each(board::health::request_rollback);
     }
 
     /// Adds what this node's present state shows, and has changes written.
     pub(super) fn update(&mut self, status: &Status) {
-        let File { shared: Shared { ledger, rollback, .. }, first_timeline, last_statement, .. } =
+        let File { shared: Shared { ledger, rollback, backups, .. }, first_timeline, last_statement, .. } =
             &mut self.file;
-        *rollback = board::health::rollback();
+        (*rollback, *backups) = (board::health::rollback(), board::backups::record());
         let own = status.members.iter().find(|member| member.id == status.node);
         let has_stated = last_statement.is_some_and(|last| last.term == status.term);
         last_statement.iter().for_each(|last| ledger.note_last_statement(*last));
@@ -200,9 +211,9 @@ impl Controller {
     /// Executes a session's request to acknowledge losses.
     pub(super) fn acknowledge_losses(&mut self) {
         let Some((user, subjects)) = board::health::take_acknowledgment() else { return };
-        let ledger = &mut self.incidents.shared().ledger;
-        let before = ledger.problems();
-        ledger.acknowledge(&subjects);
+        let before = self.incidents.shared().problems();
+        self.incidents.shared().ledger.acknowledge(&subjects);
+        board::backups::edit(|record| record.acknowledge(&subjects));
         let is_named =
             |problem: &Problem| problem.subject.as_ref().is_some_and(|subject| subjects.contains(subject));
         for problem in before.into_iter().filter(is_named) {

@@ -88,6 +88,8 @@ pub const HAS_LED: &str = "pg_biha/has_led";
 pub const SLOTS: &str = "pg_biha/slots";
 /// The physical slots that users have created on this node while it followed. No other node copies them.
 pub const LOCAL_SLOTS: &str = "pg_biha/local_slots";
+/// The replication slots that a repair removes, until they are restored or reported.
+pub const SAVED_SLOTS: &str = "pg_biha/saved_slots";
 /// The position at which replay last ended in a PANIC.
 pub const REPLAY_FAILURE: &str = "pg_biha/replay_failure";
 /// Which logical replication slots are good, and on which timeline.

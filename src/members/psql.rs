@@ -11,7 +11,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use biha_core::{ClusterConfig, Mode, NodeId};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -101,6 +101,22 @@ impl Psql {
         let options = biha_core::session_options(pgrx::pg_sys::PG_MAJORVERSION_NUM);
         psql.env("PGOPTIONS", options + " -c client_min_messages=error");
         Self::spawn(psql, Some(socket.into()))
+    }
+
+    /// Runs psql to its end without a latch, so that any thread may call this.
+    pub fn run_in_thread(
+        conninfo: &str,
+        name: &str,
+        commands: &[&str],
+        timeout: Duration,
+    ) -> Result<Vec<u8>, PsqlError> {
+        const POLL_INTERVAL: Duration = Duration::from_millis(10);
+        let (mut psql, began) =
+            (Self::spawn(command(&conninfo::named(conninfo, name), commands), None)?, Instant::now());
+        while psql.is_running() && began.elapsed() < timeout {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        psql.result(timeout)
     }
 
     fn spawn(mut psql: Command, socket: Option<OwnedFd>) -> Result<Psql, PsqlError> {

@@ -64,12 +64,22 @@ pub fn select(
     query: &str,
     is_superseded: impl Fn() -> bool,
 ) -> Result<Vec<Option<Vec<u8>>>, String> {
-    let copy = format!(r"\copy ({query}) TO pstdout (FORMAT binary)");
+    let copy = binary_copy(query);
     let commands = [&[r"\o /dev/null"], before, &[copy.as_str()]].concat();
     let answer =
         Psql::start(member, NAME, &commands).and_then(|psql| psql.wait(QUERY_TIMEOUT, is_superseded));
     let answer = answer.map_err(|error| format!("node {member} has not answered: {error}"))?;
     rows(&answer).ok_or_else(|| format!("the answer of node {member} is corrupt"))
+}
+
+/// As [`select`], for any thread.
+pub fn select_in_thread(conninfo: &str, query: &str) -> Result<Vec<Option<Vec<u8>>>, String> {
+    let answer = Psql::run_in_thread(conninfo, NAME, &[&binary_copy(query)], QUERY_TIMEOUT);
+    rows(&answer.map_err(|error| error.to_string())?).ok_or_else(|| "the answer is corrupt".to_owned())
+}
+
+fn binary_copy(query: &str) -> String {
+    format!(r"\copy ({query}) TO pstdout (FORMAT binary)")
 }
 
 /// The rows of a binary copy of one column.

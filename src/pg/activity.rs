@@ -7,21 +7,41 @@ use pgrx::{PgMemoryContexts, pg_sys};
 
 use super::compat;
 
+/// `PROGRESS_BASEBACKUP_BACKUP_STREAMED` (commands/progress.h).
+const BACKUP_STREAMED: usize = 2;
+
+pub struct Session {
+    pub pid: i32,
+    pub application_name: String,
+    /// As in `pg_stat_progress_basebackup`, once a base backup has begun to send files.
+    pub backup_streamed: Option<i64>,
+}
+
 /// The `application_name` of each process, by its ID.
 pub fn application_names() -> BTreeMap<i32, String> {
+    sessions().into_iter().map(|session| (session.pid, session.application_name)).collect()
+}
+
+pub fn sessions() -> Vec<Session> {
     // SAFETY: the entries are this process's copy of the shared ones. They are valid until the copy is discarded, and their names are
     // NUL-terminated.
     unsafe {
         pg_sys::pgstat_clear_backend_activity_snapshot();
-        let names = (1..=pg_sys::pgstat_fetch_stat_numbackends())
+        let sessions = (1..=pg_sys::pgstat_fetch_stat_numbackends())
             .filter_map(|index| compat::backend_status(index).as_ref())
             .map(|entry| &entry.backendStatus)
-            .map(|status| {
-                (status.st_procpid, CStr::from_ptr(status.st_appname).to_string_lossy().into_owned())
+            .map(|status| Session {
+                pid: status.st_procpid,
+                application_name: CStr::from_ptr(status.st_appname).to_string_lossy().into_owned(),
+                backup_streamed: Some(status.st_progress_param[BACKUP_STREAMED]).filter(|bytes| {
+                    *bytes > 0
+                        && status.st_progress_command
+                            == pg_sys::ProgressCommandType::PROGRESS_COMMAND_BASEBACKUP
+                }),
             })
             .collect();
         pg_sys::pgstat_clear_backend_activity_snapshot();
-        names
+        sessions
     }
 }
 

@@ -130,6 +130,35 @@ pub fn of_a_primary() -> Vec<Slot> {
     all(|data| data.database != pg_sys::InvalidOid && compat::slot_is_of_a_primary(data))
 }
 
+/// What the state file of a persistent slot says.
+pub struct Stored {
+    pub restart: Lsn,
+    pub is_logical: bool,
+    /// PostgreSQL has copied the slot from a primary.
+    pub is_synchronized: bool,
+}
+
+impl Stored {
+    /// `None` for a temporary slot, and for a file of another layout. The header has a magic number, a checksum, a version and the length
+    /// of the data (`ReplicationSlotOnDisk` in slot.c).
+    pub fn parse(file: &[u8]) -> Option<Stored> {
+        let (header, data) = file.split_first_chunk::<16>()?;
+        let checksum = u32::from_ne_bytes(header.as_chunks().0[1]);
+        if data.len() != size_of::<pg_sys::ReplicationSlotPersistentData>()
+            || crc32c::crc32c(&file[8..]) != checksum
+        {
+            return None;
+        }
+        // SAFETY: the length and the checksum show that PostgreSQL has written this structure.
+        let data = unsafe { data.as_ptr().cast::<pg_sys::ReplicationSlotPersistentData>().read_unaligned() };
+        (data.persistency == pg_sys::ReplicationSlotPersistency::RS_PERSISTENT).then(|| Stored {
+            restart: Lsn(data.restart_lsn),
+            is_logical: data.database != pg_sys::InvalidOid,
+            is_synchronized: compat::is_failover_slot(&data) && !compat::slot_is_of_a_primary(&data),
+        })
+    }
+}
+
 fn all(is_wanted: impl Fn(&pg_sys::ReplicationSlotPersistentData) -> bool) -> Vec<Slot> {
     each(|data, user| is_wanted(data).then(|| describe(data, user)))
 }

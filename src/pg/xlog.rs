@@ -143,6 +143,12 @@ pub fn archive_received(name: &str) {
     }
 }
 
+/// A WAL sender refuses all WAL before this position until the next start, even if the files exist again (`CheckXLogRemoved`).
+pub fn removed_up_to() -> Lsn {
+    // SAFETY: the function reads shared memory under its lock.
+    segment_size().end(unsafe { pg_sys::XLogGetLastRemovedSegno() })
+}
+
 /// Most bytes of WAL that are kept for a member that is away (`max_slot_wal_keep_size`).
 pub fn max_slot_wal_keep_size() -> u64 {
     // SAFETY: this is a plain variable of this process. -1 stands for no limit.

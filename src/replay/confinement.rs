@@ -13,7 +13,11 @@ use crate::pg::postmaster::{data_directory, version_directory};
 
 /// Installs the hook if bihactl has started this server for a recovery, and returns whether it has. Called in `_PG_init`.
 pub fn install_if_requested() -> bool {
-    env::var_os(VARIABLE).inspect(|_| redo::relocate_tablespaces(location)).is_some()
+    is_requested().then(|| redo::relocate_tablespaces(location)).is_some()
+}
+
+pub fn is_requested() -> bool {
+    env::var_os(VARIABLE).is_some()
 }
 
 fn location(tablespace: u32, original: &Path) -> PathBuf {

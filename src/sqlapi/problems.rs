@@ -72,7 +72,14 @@ fn acknowledge_lost_commits() -> spi::Result<TableIterator<'static, (name!(detai
     require_member();
     let listed = || {
         let observed = board::health::observed().into_iter().flatten();
-        observed.filter(|problem| problem.is(Code::LostCommits) || problem.is(Code::LossUnknown))
+        let codes = [
+            Code::LostCommits,
+            Code::LossUnknown,
+            Code::ArchiveGap,
+            Code::SlotDestroyed,
+            Code::RehearsalFailed,
+        ];
+        observed.filter(move |problem| codes.iter().any(|code| problem.is(*code)))
     };
     let (subjects, details): (Vec<String>, Vec<_>) =
         listed().filter_map(|problem| Some((problem.subject?, (problem.detail,)))).unzip();

@@ -15,6 +15,7 @@ use crate::board::verification::{RepairCheck, record, repair_check};
 use crate::files::last_verification;
 use crate::pg::interrupts;
 use crate::pg::text::Text;
+use crate::replay::confinement;
 use crate::verify::connection::Addresses;
 use crate::verify::databases::{self, Limits, Selection, TableName};
 use crate::verify::report::Verdict;
@@ -188,12 +189,15 @@ fn could_not_verify(detail: &str) -> ! {
 #[pg_extern(volatile, parallel_unsafe)]
 fn verify_step(request: Option<Text>) -> String {
     let request = request.as_deref();
-    let Some(request) = protocol::decode(require("request", request)) else {
+    let Some(request) = protocol::decode::<protocol::Request>(require("request", request)) else {
         invalid("invalid request", "This function is internal. Call biha.verify() instead.")
     };
-    require_member();
-    // A digest can confirm a guess about a page's contents.
-    super::require_access_to_blocks();
+    // Only bihactl can connect to its temporary server.
+    if !(request.only_reads_data() && confinement::is_requested()) {
+        require_member();
+        // A digest can confirm a guess about a page's contents.
+        super::require_access_to_blocks();
+    }
     answer::to(request).unwrap_or_else(|text| {
         error_with_hint(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, text, "")
     })

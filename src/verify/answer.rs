@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use biha_core::{Doubt, DoubtChange, Findings, Lsn, NodeId, Position, Standing};
+use biha_health::backups::Rehearsal;
 use pgrx::Spi;
 use twox_hash::XxHash3_64;
 
@@ -10,13 +11,13 @@ use super::common_history;
 use super::protocol::{
     Item, MAX_ITEMS, Overview, REVISION, Reading, Readings, Request, Target, Value, encode,
 };
-use crate::board::verification;
+use crate::board::{backups, verification};
 use crate::files::last_verification;
 use crate::pg::block::Fork;
 use crate::pg::page_digest::{Defect, PageDigests};
 use crate::pg::raw_catalog::Storage;
 use crate::pg::xact_log::{self, FIRST_NORMAL, Status, XactLog};
-use crate::pg::{catalog_files, compat, live_pages, raw_catalog, recovery, wait, xact, xlog};
+use crate::pg::{catalog_files, clock, compat, live_pages, raw_catalog, recovery, wait, xact, xlog};
 use crate::settings::guc;
 
 const REPLAY_WAIT: Duration = Duration::from_millis(50);
@@ -43,6 +44,10 @@ pub fn to(request: Request) -> Result<String, String> {
         Request::Record(summary) => {
             last_verification::record(&summary)
                 .map_err(|error| format!("could not store the result: {error}"))?;
+            encode(&())
+        }
+        Request::Rehearsed { result, detail } => {
+            backups::edit(|record| record.set_rehearsal(Rehearsal { at: clock::wall(), result, detail }));
             encode(&())
         }
         Request::CheckHistory(claims) => encode(&common_history::check(&claims)),

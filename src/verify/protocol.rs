@@ -1,9 +1,10 @@
-//! The requests of a verification and their answers. Nodes of different versions exchange them, so neither a field nor the way in which
+//! The requests of a verification and their answers. Nodes of different versions and bihactl exchange them, so neither a field nor the way in which
 //! a digest is computed may change. A new kind of digest needs a new [`REVISION`].
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use biha_core::{Lsn, NodeId, Position};
+use biha_health::backups::RehearsalResult;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -37,10 +38,19 @@ pub enum Request {
     },
     /// Stores the result of a verification.
     Record(Summary),
-    /// Answer: a list of [`super::common_history::Objection`]. This and the next request need 0.6.0.
+    /// Answer: a list of [`super::common_history::Objection`]. This and the next requests need 0.6.0.
     CheckHistory(Claims),
     /// Records that the answering node lacks data that this node has.
     Dispute { node: NodeId, detail: String },
+    /// Stores the result of a restore rehearsal.
+    Rehearsed { result: RehearsalResult, detail: String },
+}
+
+impl Request {
+    /// Whether a server that is no member can answer.
+    pub fn only_reads_data(&self) -> bool {
+        matches!(self, Request::Overview | Request::Relations(_) | Request::Read { .. })
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -59,6 +59,11 @@ pub fn has_note(file: &str, note: Note) -> bool {
     path(file, note).exists()
 }
 
+/// Gives a note to a file that is about to be put into pg_wal. Any thread may call this.
+pub fn create_note(file: &str, note: Note) -> io::Result<()> {
+    fs::write(path(file, note), "").and_then(|()| sync_directory(&directory()))
+}
+
 /// Changes a note in one step, so that a checkpoint never finds the file without a note. Returns false if the file
 /// does not have the note `from`.
 fn change(file: &str, from: Note, to: Note) -> io::Result<bool> {

@@ -16,6 +16,11 @@ pub fn begins_at(end: Position) -> io::Result<Lsn> {
     Ok(contiguous(&names?, &history::read(end.timeline)?, end.lsn, xlog::segment_size()))
 }
 
+/// The oldest position that a slot may retain while the WAL ends at `end`. Missing files from there on are fetched from other members.
+pub fn limit(end: Lsn) -> Lsn {
+    Lsn(end.0.saturating_sub(xlog::max_slot_wal_keep_size()))
+}
+
 fn contiguous(
     names: &BTreeSet<String>,
     history: &[HistoryEntry],

@@ -8,10 +8,10 @@ use std::{fs, io};
 use biha_core::{DecodingState, LogicalSlots, Lsn, Timeline};
 
 use crate::board::{self, Status};
-use crate::files::paths;
+use crate::files::{paths, state_files};
 use crate::pg::slots::{self, Logical};
-use crate::pg::{compat, recovery, settings};
-use crate::settings::keep_slots;
+use crate::pg::{compat, control, recovery, settings};
+use crate::settings::{guc, keep_slots};
 use crate::wal::slots::{Kept, can_decode_from};
 
 /// The slots that this node has, or has made as copies, and the timeline on which each is good; 0 if it is not good yet.
@@ -86,6 +86,18 @@ fn kept_as(name: &str, ready: bool, slot: Option<&slots::Slot>) -> Kept {
 pub fn told(status: &Status) -> Option<LogicalSlots> {
     let told = board::leader_wal::told()?;
     (Some(told.leader) == status.leader && told.term == status.term).then_some(told.wal.logical)
+}
+
+/// The names of the slots that this node has copied from another leader. It needs no shared memory.
+pub fn read_copies() -> io::Result<Vec<String>> {
+    Ok(read_good()?.into_iter().filter(|(_, timeline)| is_copy(*timeline)).map(|(name, _)| name).collect())
+}
+
+/// Whether a slot that is good on this timeline is a copy of another leader's.
+fn is_copy(timeline: u32) -> bool {
+    let state = control::read().and_then(|file| state_files::load_state(file.system_identifier).ok());
+    let led = state.and_then(|state| state.timelines.get(&timeline).map(|entry| entry.leader));
+    timeline == 0 || led.is_some_and(|leader| leader != guc::node_id())
 }
 
 /// Reads which slots are good.

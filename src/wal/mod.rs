@@ -14,6 +14,7 @@ pub mod lost_outcomes;
 pub mod partial_segment;
 pub mod rate;
 pub mod report;
+pub mod saved_slots;
 pub mod slots;
 pub mod tail;
 

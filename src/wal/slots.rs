@@ -41,7 +41,9 @@ pub(super) fn kept(status: &Status) -> Vec<Kept> {
             active: slot.user.is_some(),
             name: slot.name,
         };
-        return own.into_iter().map(kept).collect();
+        // No other node will ever have a copy of a local slot.
+        let local = read(paths::LOCAL_SLOTS.as_ref()).unwrap_or_default();
+        return own.into_iter().filter(|slot| !local.contains(&slot.name)).map(kept).collect();
     }
     let copies = read_copies().unwrap_or_default();
     let wanted = told(status).unwrap_or_default().into_iter().filter(|slot| keep_slots::names(&slot.name));
@@ -72,7 +74,8 @@ pub(super) fn can_decode_from(restart: Lsn) -> bool {
 
 /// Whether `pg_wal` has each file that a WAL sender opens for a physical consumer which resumes at `restart`.
 fn can_stream_from(restart: Lsn) -> bool {
-    has_files(|history, end, size| history::files_for_sender(history, restart, end, size))
+    restart >= xlog::removed_up_to()
+        && has_files(|history, end, size| history::files_for_sender(history, restart, end, size))
 }
 
 /// `names` gets this server's timeline history, the end of its WAL, and the segment size.

@@ -406,6 +406,26 @@ fn replication(page: &mut Page, seen: &Snapshot) {
             .and_then(|archive| u64::try_from(seen.at - archive.last_success.unwrap_or(server.started)).ok())
             .map(seconds),
     );
+    let backups = &seen.details.backups;
+    page.gauge(
+        "archive_unbroken_since_timestamp_seconds",
+        "Since when the leaders have archived all WAL, in seconds since 1970; missing where nothing is archived.",
+        backups.unbroken_since.map(|at| at / 1_000_000),
+    );
+    page.gauge(
+        "archive_unbroken_until_timestamp_seconds",
+        "Up to when the archive has all WAL, in seconds since 1970; missing if that is not known.",
+        backups.unbroken_until.map(|at| at / 1_000_000),
+    );
+    let name = "rehearsal_timestamp_seconds";
+    page.family(
+        name,
+        "gauge",
+        "When the last restore rehearsal ended, in seconds since 1970; missing if there was none.",
+    );
+    if let Some(last) = &backups.rehearsal {
+        page.value(name, &[("result", &last.result.name())], last.at / 1_000_000);
+    }
 }
 
 fn failover_time(page: &mut Page, seen: &Snapshot) {

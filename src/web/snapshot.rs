@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use biha_core::{EventRecord, Lsn, Millis, Mode, NodeId, NodeState, Standing, Verdict};
+use biha_health::backups::BackupState;
 use biha_health::{Code, Problem};
 
 use super::facts::Facts;
@@ -64,6 +65,7 @@ pub struct Details {
     pub counts: Counts,
     /// The archive, if this node leads and archives.
     pub archive: Option<Archive>,
+    pub backups: BackupState,
     /// The verification of this node's last repair.
     pub repair_check: RepairCheck,
     pub problems: Vec<Problem>,
@@ -106,6 +108,7 @@ impl Details {
             events: counts::events(),
             counts: counts::counts(),
             archive: Archive::look(),
+            backups: board::backups::state(),
             repair_check: board::verification::repair_check(),
             problems: health::problems(),
             throttled_ms: board::commits().throttled_ms.load(Ordering::Relaxed),

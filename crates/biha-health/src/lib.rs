@@ -4,6 +4,7 @@
 //! these rules. bihactl applies the same rules only on behalf of a server that cannot, such as a server of an earlier release.
 #![forbid(unsafe_code)]
 
+pub mod backups;
 pub mod checks;
 pub mod cluster;
 pub mod losses;

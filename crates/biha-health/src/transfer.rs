@@ -32,6 +32,12 @@ impl Kind {
     }
 }
 
+/// The node to which the pg_basebackup with this `application_name` copies.
+pub fn target_of_copy(session_name: &str) -> Option<NodeId> {
+    let (prefix, node) = session_name.split_once(':')?;
+    [Kind::Add, Kind::Reclone].map(Kind::prefix).contains(&prefix).then_some(NodeId(node.parse().ok()?))
+}
+
 /// Rows of the form NAME:NODE:BYTES:TOTAL:SECONDS. Applications can choose any name, so only the members' sessions count.
 pub const QUERY: &str = "\
 SELECT application_name || coalesce(':' || backup_streamed || ':' || backup_total || ':' || extract(epoch FROM now() - backend_start)::bigint, '')

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use biha_core::NodeState;
 use biha_health::cluster::durability_remedy;
+use biha_health::text::utc;
 pub use biha_health::text::{bytes, failover_estimate, lost_in, numbers, period, time};
 use serde_json::{Value, json};
 
@@ -139,6 +140,14 @@ fn summary(view: &ClusterView) -> String {
             failover_estimate(time.after_crash_ms, time.after_timeout_ms, time.write_limit)
         )
     });
+    let archive =
+        view.backups.unbroken_since.map_or(String::new(), |since| match view.backups.unbroken_until {
+            Some(until) => format!("\nthe archive is unbroken from {} to {}", utc(since), utc(until)),
+            None => format!(
+                "\nthe archive is unbroken from {} to a time that this node does not know yet",
+                utc(since)
+            ),
+        });
     let discarded = view.missing_wal.as_ref().filter(|wal| wal.is_discarded());
     let missing = discarded.map_or(String::new(), |wal| format!("\n{}", missing_wal(wal)));
     let scheduled = view.scheduled.iter().map(|job| {
@@ -146,7 +155,7 @@ fn summary(view: &ClusterView) -> String {
     });
     let scheduled: String = scheduled.collect();
     format!(
-        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{at_risk}{relaxed}{sites}{failover}{missing}{scheduled}",
+        "{leader}, term {}, nquorum {}, minnodes {}{lossless}{at_risk}{relaxed}{sites}{failover}{archive}{missing}{scheduled}",
         view.term, view.nquorum, view.minnodes
     )
 }
@@ -239,6 +248,8 @@ pub fn json(view: &ClusterView) -> Value {
         "service_mode": view.service_mode,
         "voting_site": view.voting_site,
         "archive_behind_files": view.archive_behind,
+        "archive_unbroken_since": view.backups.unbroken_since.map(utc),
+        "archive_unbroken_until": view.backups.unbroken_until.map(utc),
         "sync_standbys": view.sync_standbys,
         "sync_standbys_now": view.sync_standbys_now,
         "sync_sites": view.sync_sites,

@@ -1,61 +1,178 @@
-//! Segments that a new leader would have to archive, but no longer has.
+//! Segments that a leader must archive, but does not have.
 //!
-//! A leader reports once a second what it has archived, so its last report can lack segments that it has archived and removed.
-//! Such segments are looked up in the archive before the operator is warned.
+//! A leader reports once a second what it has archived, so its last report can lack segments that the archive has. Such segments are
+//! looked up there, and are [fetched from the other members](crate::agent::owed_wal) meanwhile. Until each segment is found or given up, the
+//! leader's own report stays before it, so that no member removes it.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
-use biha_core::NodeId;
+use biha_health::backups::{Lost, Record};
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use super::verification::{Verdict, Verification};
+use crate::agent::owed_wal::Outcome;
+use crate::board::backups;
 use crate::files::paths::ARCHIVE_GAP_SEARCH;
+use crate::pg::{clock, xlog};
+use crate::wal::{self, archive_status, kept};
 
-/// The search for missing segments in the archive. It ends at the first segment that is not found.
-pub struct GapSearch {
-    former: NodeId,
-    /// The segments that have not been found yet, ascending.
-    segments: VecDeque<String>,
-    verification: Option<Verification>,
+/// After a change of leader, the other members get this time to answer before a gap is reported.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// What the other members have said about a segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Members {
+    NotAsked,
+    /// A member that has not answered may have the segment.
+    Incomplete,
+    LackIt,
 }
 
-impl GapSearch {
-    /// `segments` are those that node `former` has not reported as archived.
-    pub fn new(former: NodeId, segments: VecDeque<String>) -> Self {
-        GapSearch { former, segments, verification: None }
+/// What is known of a segment that neither the leader has, nor `restore_command` can fetch.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Evidence {
+    pub members: Members,
+    /// An operator has acknowledged the gap.
+    pub is_accepted: bool,
+    /// The followers can no longer retain the WAL from this segment on.
+    pub is_beyond_limit: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Wait,
+    /// Report the gap, and keep asking.
+    Report,
+    GiveUp,
+}
+
+impl Evidence {
+    pub(super) fn step(self) -> Step {
+        match self.members {
+            Members::NotAsked => Step::Wait,
+            Members::Incomplete if !self.is_accepted && !self.is_beyond_limit => Step::Report,
+            Members::Incomplete | Members::LackIt => Step::GiveUp,
+        }
+    }
+}
+
+pub struct Gaps {
+    /// The names of the missing segments, by number.
+    missing: BTreeMap<u64, (String, Members)>,
+    search: Option<Verification>,
+    /// The last segment that was not found in the archive. The search stops there.
+    not_found: Option<(String, Verdict)>,
+    since: Instant,
+    is_reported: bool,
+}
+
+impl Gaps {
+    pub fn among(segments: impl Iterator<Item = (u64, String)>) -> Self {
+        let missing = segments
+            .filter(|(_, name)| !exists(name))
+            .map(|(number, name)| (number, (name, Members::NotAsked)));
+        Gaps {
+            missing: missing.collect(),
+            search: None,
+            not_found: None,
+            since: Instant::now(),
+            is_reported: false,
+        }
+    }
+
+    pub fn segments(&self) -> BTreeSet<u64> {
+        self.missing.keys().copied().collect()
+    }
+
+    pub fn note_archived(&mut self, number: u64) {
+        self.missing.remove(&number);
+    }
+
+    pub fn note_fetch(&mut self, outcome: &Outcome) {
+        for (number, (_, members)) in &mut self.missing {
+            if outcome.nowhere.contains(number) {
+                *members = Members::LackIt;
+            } else if outcome.postponed.contains(number) && self.since.elapsed() > GRACE_PERIOD {
+                *members = Members::Incomplete;
+            }
+        }
     }
 
     /// To be called once a second.
     pub fn maintain(&mut self) -> io::Result<()> {
-        while let Some(name) = self.segments.front() {
-            let mut verification = match self.verification.take() {
-                Some(verification) => verification,
-                None => Verification::start(name, ARCHIVE_GAP_SEARCH)?,
-            };
-            match verification.poll().transpose()? {
+        let fetched: BTreeSet<String> =
+            self.missing.values().map(|(name, _)| name.clone()).filter(|name| exists(name)).collect();
+        archive_status::mark_unarchived(fetched.iter())?;
+        fetched.iter().try_for_each(|name| archive_status::give(name))?;
+        self.missing.retain(|_, (name, _)| !fetched.contains(name));
+        if let Some(verdict) = self.search_archive()? {
+            self.decide(verdict);
+        }
+        Ok(())
+    }
+
+    /// Returns the verdict once the archive has not supplied the first missing segment.
+    fn search_archive(&mut self) -> io::Result<Option<Verdict>> {
+        while let Some((_, (name, _))) = self.missing.first_key_value() {
+            if let Some((_, verdict)) = self.not_found.as_ref().filter(|(searched, _)| searched == name) {
+                return Ok(Some(*verdict));
+            }
+            let running = self.search.take().filter(|search| search.name == *name);
+            let mut search = running.map_or_else(|| Verification::start(name, ARCHIVE_GAP_SEARCH), Ok)?;
+            match search.poll().transpose()? {
                 None => {
-                    self.verification = Some(verification);
-                    break;
+                    self.search = Some(search);
+                    return Ok(None);
                 }
                 Some(Verdict::Archived) => {
                     log!(
                         "restore_command shows that the archive has \"{name}\", which this node has removed"
                     );
-                    self.segments.pop_front();
+                    self.missing.pop_first();
                 }
-                Some(verdict) => {
-                    report_gap(self.former, name, self.segments.back().unwrap_or(name), verdict);
-                    self.segments.clear();
-                }
+                Some(verdict) => self.not_found = Some((name.clone(), verdict)),
             }
         }
-        Ok(())
+        self.search = None;
+        Ok(None)
+    }
+
+    /// Takes the step of the first segment, together with the next segments that have the same step.
+    fn decide(&mut self, verdict: Verdict) {
+        let (record, limit) = (backups::record(), kept::limit(xlog::inserted()));
+        let mut steps = self.missing.iter().map(|(number, (name, members))| {
+            let (is_accepted, is_beyond_limit) =
+                (record.is_gap_accepted(name), xlog::segment_size().start(*number) < limit);
+            (Evidence { members: *members, is_accepted, is_beyond_limit }.step(), *number, name.clone())
+        });
+        let Some(first @ (step, ..)) = &steps.next() else { return };
+        let (_, end, last) = steps.take_while(|(next, ..)| next == step).last().unwrap_or(first.clone());
+        match step {
+            Step::Wait => return,
+            Step::Report if std::mem::replace(&mut self.is_reported, true) => return,
+            Step::Report => {}
+            Step::GiveUp => {
+                self.missing.retain(|number, _| *number > end);
+                self.is_reported = false;
+                backups::edit(Record::end_waiting_gaps);
+                backups::edit(|record| record.set_unbroken_since(Some(clock::wall())));
+            }
+        }
+        if !(record.is_gap_accepted(&first.2) && record.is_gap_accepted(&last)) {
+            report_gap(first.2.clone(), last, verdict, *step == Step::GiveUp);
+        }
     }
 }
 
-fn report_gap(former: NodeId, first: &str, last: &str, verdict: Verdict) {
+fn exists(name: &str) -> bool {
+    Path::new(wal::DIR).join(name).exists()
+}
+
+fn report_gap(first: String, last: String, verdict: Verdict, is_final: bool) {
     let text = format!(
         "the archive may have a gap: the WAL files \"{first}\" to \"{last}\" are not known to be archived"
     );
@@ -64,12 +181,11 @@ fn report_gap(former: NodeId, first: &str, last: &str, verdict: Verdict) {
         _ => "restore_command could not fetch the first file.",
     };
     ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
-        .set_detail(format!(
-            "Node {former} has not reported the files as archived, and this node no longer has them. {search}"
-        ))
-        .set_hint(format!(
-            "If the archive lacks the files, copy them from pg_wal of node {former}, or make a new base backup: a restore from \
-             an older backup ends before these files."
-        ))
+        .set_detail(format!("No leader has reported the files as archived, and no available node has them. {search}"))
+        .set_hint(match is_final {
+            true => "If the archive lacks the files, take a new base backup: a restore from an older backup ends before these files.",
+            false => "Start the absent nodes, or take a new base backup.",
+        })
         .report(PgLogLevel::WARNING);
+    backups::report(Lost::Wal { first, last, is_final });
 }

@@ -9,7 +9,7 @@ use biha_core::wal::SegmentSize;
 use biha_core::{HistoryEntry, Lsn, NodeId};
 use pgrx::log;
 
-use super::gaps::GapSearch;
+use super::gaps::Gaps;
 use super::progress::Progress;
 use crate::board;
 use crate::board::leader_wal::{FormerLeader, await_former_leader, former_leader};
@@ -29,8 +29,9 @@ pub struct Inheritance {
     /// is back.
     awaits_report: bool,
     since: Instant,
-    /// Set once the archiver has been given the segments that this node has.
-    gap_search: Option<GapSearch>,
+    /// The archiver has been given the segments that this node has.
+    is_given: bool,
+    pub gaps: Gaps,
 }
 
 impl Inheritance {
@@ -38,10 +39,6 @@ impl Inheritance {
     /// the duty on if this leader is replaced soon. `history` ends with the timeline of node `own`.
     pub fn claim(progress: Progress, history: &[HistoryEntry], own: NodeId) -> io::Result<Option<Self>> {
         let [.., parent, newest] = history else { return Ok(None) };
-        if progress.term >= newest.timeline {
-            // The agent was restarted, and has claimed the files before.
-            return Ok(None);
-        }
         // A node's own marks are exact for the time in which it led.
         let archived = if progress.leader == own { progress.term } else { progress.history };
         // The promotion has marked the history files after the parent's.
@@ -53,16 +50,27 @@ impl Inheritance {
         let segments: Vec<_> = unreported(progress, history, own, size).filter_map(named).collect();
         archive_status::mark_unarchived(histories.iter().chain(segments.iter().map(|(_, name)| name)))?;
         histories.iter().try_for_each(|name| archive_status::give(name))?;
-        if segments.is_empty() {
+        let gaps = Gaps::among(
+            earlier_backlog(progress, history, own, size).filter_map(named).chain(segments.iter().cloned()),
+        );
+        if segments.is_empty() && gaps.segments().is_empty() {
             return Ok(None);
         }
         let seal = board::status().and_then(|status| status.predecessors_seal);
         let was_sealed = seal.is_some_and(|end| end.timeline == parent.timeline);
-        let awaits_report =
-            parent.timeline == progress.term && (was_sealed || ends_with_shutdown(history, newest.fork));
+        let awaits_report = !segments.is_empty()
+            && parent.timeline == progress.term
+            && (was_sealed || ends_with_shutdown(history, newest.fork));
         await_former_leader(awaits_report.then_some(progress.leader));
         let former = progress.leader;
-        Ok(Some(Inheritance { former, segments, awaits_report, since: Instant::now(), gap_search: None }))
+        Ok(Some(Inheritance {
+            former,
+            segments,
+            awaits_report,
+            since: Instant::now(),
+            is_given: false,
+            gaps,
+        }))
     }
 
     /// To be called once a second. Gives the archiver the segments that the former leader has not archived, or all of them if
@@ -75,19 +83,24 @@ impl Inheritance {
             let reported = self.segments.partition_point(|(number, _)| *number < unarchived);
             for (number, name) in self.segments.drain(..reported) {
                 *archived = number;
+                self.gaps.note_archived(number);
                 archive_status::release(&name)?;
             }
             self.awaits_report = false;
         }
-        if let Some(search) = &mut self.gap_search {
-            return search.maintain();
+        if self.is_given {
+            return self.gaps.maintain();
         }
         if self.awaits_report && self.since.elapsed() < REPORT_TIMEOUT {
             return Ok(());
         }
-        let names = self.segments.iter().map(|(_, name)| name);
-        let (present, missing): (Vec<_>, Vec<_>) =
-            names.partition(|name| Path::new(wal::DIR).join(name).exists());
+        let missing = self.gaps.segments();
+        let present: Vec<_> = self
+            .segments
+            .iter()
+            .filter(|(number, _)| !missing.contains(number))
+            .map(|(_, name)| name)
+            .collect();
         present.iter().try_for_each(|name| archive_status::give(name))?;
         let former = self.former;
         if let (Some(first), Some(last)) = (present.first(), present.last()) {
@@ -95,7 +108,8 @@ impl Inheritance {
                 "node {former} had not archived the WAL from \"{first}\" to \"{last}\": this node archives it"
             );
         }
-        self.gap_search.insert(GapSearch::new(former, missing.into_iter().cloned().collect())).maintain()
+        self.is_given = true;
+        self.gaps.maintain()
     }
 }
 
@@ -112,12 +126,31 @@ pub fn last_reported(progress: Progress, history: &[HistoryEntry], size: Segment
 }
 
 /// The segments that node `own` inherits. PostgreSQL itself archives the segment in which the newest timeline begins.
-fn unreported(progress: Progress, history: &[HistoryEntry], own: NodeId, size: SegmentSize) -> Range<u64> {
+pub(super) fn unreported(
+    progress: Progress,
+    history: &[HistoryEntry],
+    own: NodeId,
+    size: SegmentSize,
+) -> Range<u64> {
     let first = match end_of_term(progress, history, size) {
+        // Only the agent was restarted, and it has claimed the files before.
+        None => return 0..0,
         Some(end) if progress.leader == own => end,
         _ => last_reported(progress, history, size) + 1,
     };
     first..history.last().map_or(0, |newest| size.containing(newest.fork))
+}
+
+/// The segments that node `own` had inherited and not archived when it made this report. It has no marks for those that it lacks.
+pub(super) fn earlier_backlog(
+    progress: Progress,
+    history: &[HistoryEntry],
+    own: NodeId,
+    size: SegmentSize,
+) -> Range<u64> {
+    let term =
+        history.iter().find(|entry| entry.timeline >= progress.term).filter(|_| progress.leader == own);
+    progress.segment + 1..term.map_or(0, |term| size.containing(term.fork))
 }
 
 /// Was the former leader shut down cleanly? Its last record is a shutdown checkpoint then.

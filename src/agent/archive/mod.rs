@@ -2,7 +2,7 @@
 //!
 //! Only the leader archives. If it is lost, PostgreSQL never archives what it had left, although all nodes have that WAL. So:
 //! - The leader reports up to which file all is archived ([`biha_core::LeaderWal`]). Followers keep what is newer.
-//! - The next leader gives its own archiver what was left ([`inheritance`]).
+//! - The next leader gives its own archiver what was left ([`inheritance`]), and fetches the files that it lacks ([`gaps`]).
 //! - A file counts as archived only if an archiver has succeeded with it, or if it can be fetched from the archive
 //!   ([`refusals`]).
 //! - Once the new leader has archived these files, the former one no longer keeps them for its archiver.
@@ -13,10 +13,14 @@ mod inheritance;
 mod progress;
 mod refusals;
 pub mod shown;
+#[cfg(test)]
+mod simulation;
 mod timelines;
 mod verification;
 
+use std::collections::BTreeSet;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -25,14 +29,17 @@ use biha_core::{HistoryEntry, Lsn, NodeId, Position, Timeline};
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, warning};
 
+use self::gaps::Gaps;
 use self::inheritance::Inheritance;
 use self::progress::{Progress, ProgressFile};
 use self::refusals::Refusals;
 use self::timelines::ArchivedTimelines;
+use super::owed_wal::Outcome;
 use crate::board::leader_wal::{Told, told};
 use crate::board::{self, Status};
 use crate::files::paths;
-use crate::pg::{recovery, xlog};
+use crate::pg::{clock, recovery, wal_page, xlog};
+use crate::settings::guc;
 use crate::wal::{self, archive_status, history, partial_segment};
 
 /// How long a new leader may take to say what it has archived. One of biha 0.2.0 never does.
@@ -43,7 +50,11 @@ pub struct Archive {
     started: Instant,
     /// This node led before its restart. Otherwise its marks in archive_status say nothing about the archive.
     has_led: bool,
+    /// The first segment that this node could not archive then, because it lacked the file.
+    first_gap: Option<u64>,
     progress: ProgressFile,
+    /// The segment for which [`Archive::publish`] has last published a time.
+    published: Option<u64>,
     leads: Option<Leadership>,
     /// The timeline for which renamed segments have been restored.
     names_restored: Option<Timeline>,
@@ -75,7 +86,9 @@ impl Archive {
         Archive {
             started: Instant::now(),
             has_led: Path::new(paths::HAS_LED).exists(),
+            first_gap: progress.get().and_then(first_gap),
             progress,
+            published: None,
             leads: None,
             names_restored: None,
             silent: None,
@@ -90,6 +103,35 @@ impl Archive {
             self.follow(status);
         }
         self.timelines.maintain(status);
+        self.publish();
+    }
+
+    /// Publishes how far the archive is complete. The time is that of this node's file.
+    fn publish(&mut self) {
+        let Some(end) = wal_page::end_of_wal() else { return };
+        let (segment, size) = (self.progress.get().map(|progress| progress.segment), xlog::segment_size());
+        if segment == self.published {
+            return;
+        }
+        // Until replay has passed the segment, a follower's file of that name may be a recycled one.
+        self.published = segment.filter(|number| size.end(*number) <= end.lsn);
+        let written_at = self.published.and_then(|number| {
+            let name = history::file_of(&history::read(end.timeline).ok()?, number, size)?;
+            let file = Path::new(wal::DIR).join(name).metadata().ok()?;
+            Some(file.mtime() * 1_000_000 + file.mtime_nsec() / 1000)
+        });
+        board::backups::set_archived(segment.map(|number| size.end(number)), written_at);
+    }
+
+    /// The segments that this leader must archive, but lacks.
+    pub fn gaps(&self) -> BTreeSet<u64> {
+        self.leads.as_ref().map(Leadership::gaps).unwrap_or_default()
+    }
+
+    pub fn note_fetch(&mut self, outcome: &Outcome) {
+        if let Some(Leadership { inheritance: Some(inheritance), .. }) = &mut self.leads {
+            inheritance.gaps.note_fetch(outcome);
+        }
     }
 
     /// On a leader, once a second: gives the archiver what the former leader has left. Returns the history file and the
@@ -100,6 +142,9 @@ impl Archive {
             restore_segment_names(timeline);
         }
         if !archive_status::leader_archives() {
+            if board::backups::record().unbroken_since().is_some() {
+                board::backups::edit(|record| record.set_unbroken_since(None));
+            }
             return None;
         }
         self.archived(board::status()?.node, timeline).unwrap_or_else(|error| {
@@ -111,14 +156,31 @@ impl Archive {
     fn archived(&mut self, own: NodeId, timeline: Timeline) -> io::Result<Option<(Timeline, u64)>> {
         let leads = match self.leads.take().filter(|leads| leads.timeline == timeline) {
             Some(leads) => leads,
-            None => Leadership::begin(own, timeline, self.progress_before(timeline))?,
+            None => {
+                let progress = self.progress_before(timeline);
+                if progress.is_none() {
+                    // Nothing is known about the WAL of earlier leaders.
+                    board::backups::edit(|record| record.set_unbroken_since(None));
+                }
+                Leadership::begin(own, timeline, progress)?
+            }
         };
         let leads = self.leads.insert(leads);
         // The report is made in any case, because followers keep no WAL for the archive without it.
         if let Err(error) = leads.maintain() {
             warning!("could not archive the WAL of a former leader: {error}");
         }
-        let archived = archive_status::archived_up_to(timeline, leads.archived_before)?;
+        let before_gap = leads.gaps().first().map(|first| first.saturating_sub(1));
+        let archived = archive_status::archived_up_to(timeline, leads.archived_before)?
+            .map(|(history, segment)| (history, segment.min(before_gap.unwrap_or(segment))));
+        board::backups::edit(|record| {
+            if before_gap.is_none() {
+                record.end_waiting_gaps();
+            }
+            if record.unbroken_since().is_none() {
+                record.set_unbroken_since(Some(clock::wall()));
+            }
+        });
         if let Some((history, segment)) = archived {
             self.progress.set(Some(Progress { leader: own, term: timeline, history, segment }));
         }
@@ -144,7 +206,7 @@ impl Archive {
             Err(error) => return warning!("could not find out what is archived: {error}"),
         };
         let size = xlog::segment_size();
-        let first = waiting.iter().filter_map(|name| size.number_of(name)).min();
+        let first = waiting.iter().filter_map(|name| size.number_of(name)).chain(self.first_gap).min();
         if self.has_led {
             board::leader_wal::set_unarchived(first.unwrap_or(size.containing(replayed.lsn)));
         }
@@ -202,6 +264,10 @@ impl Leadership {
         Ok(Leadership { timeline, history, inheritance, refusals, archived_before, history_before })
     }
 
+    fn gaps(&self) -> BTreeSet<u64> {
+        self.inheritance.as_ref().map(|inheritance| inheritance.gaps.segments()).unwrap_or_default()
+    }
+
     fn maintain(&mut self) -> io::Result<()> {
         if let Some(inheritance) = &mut self.inheritance {
             inheritance.maintain(&mut self.archived_before)?;
@@ -214,6 +280,15 @@ impl Leadership {
                     && timeline_of_file(name).is_some_and(|of| of <= self.history_before)
         })
     }
+}
+
+/// The first segment that this node lacked, if the report is its own.
+fn first_gap(progress: Progress) -> Option<u64> {
+    let (own, size) = (history::read(progress.term).ok()?, xlog::segment_size());
+    let backlog = inheritance::earlier_backlog(progress, &own, guc::node_id(), size);
+    Gaps::among(backlog.filter_map(|number| Some((number, history::file_of(&own, number, size)?))))
+        .segments()
+        .pop_first()
 }
 
 fn restore_segment_names(timeline: Timeline) {

@@ -26,6 +26,12 @@ pub fn register() {
         c"Empty if nothing is archived, or if that is not known.",
         GucFlags::empty(),
     );
+    State::define(
+        c"biha.backup_state",
+        c"Shows the period for which the archive is unbroken, and the last restore rehearsal, as JSON.",
+        c"The times are microseconds since 1970.",
+        GucFlags::NO_SHOW_ALL,
+    );
     // SHOW ALL must not start a program.
     Refusal::define(
         c"biha.archive_refusal",
@@ -41,6 +47,17 @@ impl Shown for Behind {
     fn value() -> String {
         let bytes = if board::exists() { archive_status::behind() } else { None };
         bytes.map_or(String::new(), |bytes| (bytes / xlog::segment_size().bytes()).to_string())
+    }
+}
+
+struct State;
+
+impl Shown for State {
+    fn value() -> String {
+        board::exists()
+            .then(board::backups::state)
+            .and_then(|state| serde_json::to_string(&state).ok())
+            .unwrap_or_default()
     }
 }
 

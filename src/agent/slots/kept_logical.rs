@@ -13,6 +13,7 @@ use std::io;
 use std::time::Duration;
 
 use biha_core::{DecodingState, LogicalSlot, LogicalSlots, Lsn, NodeId, Position, Timeline, TimelineEntry};
+use biha_health::backups::SlotFate;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 
@@ -425,10 +426,13 @@ fn warn_of_missing(end: Position) {
     let own = slots::logical();
     let is_missing = |name: &String| keep_slots::names(name) && own.iter().all(|slot| slot.name != *name);
     for slot in told.wal.logical.slots.iter().filter(|slot| is_missing(&slot.name)) {
-        warn_of_end(format!(
-            "logical replication slot \"{}\" would be lost in a failover: this node has no copy of it yet",
-            slot.name
-        ));
+        warn_of_end(
+            &slot.name,
+            format!(
+                "logical replication slot \"{}\" would be lost in a failover: this node has no copy of it yet",
+                slot.name
+            ),
+        );
     }
 }
 
@@ -453,13 +457,15 @@ fn drop_logical(slot: &Slot) -> bool {
         warning!("could not drop logical replication slot \"{name}\": {text}");
         return false;
     }
-    warn_of_end(format!(
-        "dropped logical replication slot \"{name}\": another node has led since it was made here"
-    ));
+    warn_of_end(
+        name,
+        format!("dropped logical replication slot \"{name}\": another node has led since it was made here"),
+    );
     true
 }
 
-fn warn_of_end(text: String) {
+fn warn_of_end(name: &str, text: String) {
+    super::losses::report_unless_on_leader(name, SlotFate::ChangeOfLeader);
     ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
         .set_detail("Changes that its consumer had not read by then can no longer be decoded on this node.")
         .set_hint(

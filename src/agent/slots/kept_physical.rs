@@ -10,18 +10,18 @@ use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
-use biha_core::{CopyStep, FollowerWal, KeptSlot, Lsn, Position, next_copy_step};
+use biha_core::{CopyStep, FollowerWal, KeptSlot, Lsn, next_copy_step};
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 
 use super::members::release_rows;
-use crate::board::Status;
+use crate::board::{self, Status};
 use crate::files::slot_directory;
 use crate::pg::slots::{self, Slot};
-use crate::pg::{recovery, xlog};
+use crate::pg::{recovery, wal_page, xlog};
 use crate::settings::keep_slots;
 use crate::settings::log_level::AGENT;
-use crate::wal::{kept, slots as kept_slots};
+use crate::wal::{history, kept, slots as kept_slots};
 
 /// Keeps copies of the leader's slots, or tells the others of its own.
 #[derive(Default)]
@@ -30,6 +30,9 @@ pub struct KeptPhysicalSlots {
     copies: Option<BTreeSet<String>>,
     /// The node has followed since this process began.
     followed: bool,
+    /// When this process began its work, and whether it has seen another node lead since.
+    began: Option<SystemTime>,
+    has_seen_leader: bool,
     /// These times reveal a local slot that was dropped and created again between two checks.
     created: BTreeMap<String, SystemTime>,
     /// Slots of which the log already says that they have lost WAL.
@@ -43,6 +46,8 @@ impl KeptPhysicalSlots {
     pub fn maintain(&mut self, status: &Status) -> Option<Vec<KeptSlot>> {
         let result = if recovery::in_progress() {
             self.followed = true;
+            self.began.get_or_insert_with(SystemTime::now);
+            self.has_seen_leader |= status.leader.is_some_and(|leader| leader != status.node);
             self.follow(status).map(|()| None)
         } else {
             self.lead().map(Some)
@@ -54,16 +59,11 @@ impl KeptPhysicalSlots {
     }
 
     fn lead(&mut self) -> io::Result<Vec<KeptSlot>> {
-        let mut own = kept_slots::made_by_users();
-        if std::mem::take(&mut self.followed) {
-            // After a rewind a node may have been elected before it had its copies again. If it did not make them now, the
-            // others would take them for dropped.
-            let missing: Vec<_> = self.copies()?.iter().filter(|name| !has(&own, name)).cloned().collect();
-            for name in &missing {
-                self.carry_out(Step::Copy(name, CopyStep::Create(Some(oldest_of_leader()?))));
-            }
-            own = kept_slots::made_by_users();
+        if self.followed {
+            self.take_over()?;
+            self.followed = false;
         }
+        let mut own = kept_slots::made_by_users();
         self.warn_of_lost(&own);
         // The consumer of such a slot stays with this node, so copies on the other nodes would never advance.
         let before = std::mem::replace(&mut self.created, creation_times(&own));
@@ -74,6 +74,51 @@ impl KeptPhysicalSlots {
         self.set_copies(copies.cloned().collect())?;
         let kept = |slot: Slot| KeptSlot { name: slot.name, restart_lsn: slot.restart.unwrap_or(Lsn(0)) };
         Ok(own.into_iter().map(kept).collect())
+    }
+
+    /// Completes after a promotion what [`Self::follow`] had no time for.
+    fn take_over(&mut self) -> io::Result<()> {
+        let end =
+            wal_page::end_of_wal().ok_or_else(|| io::Error::other("the end of the WAL is not known"))?;
+        let (own, copies) = (kept_slots::made_by_users(), self.copies()?.clone());
+        let told = board::leader_wal::told().into_iter().flat_map(|told| told.wal.slots);
+        let told: BTreeMap<String, Lsn> = told
+            .filter(|slot| keep_slots::names(&slot.name))
+            .map(|slot| (slot.name, slot.restart_lsn))
+            .collect();
+        let of_cluster: BTreeSet<&String> = copies.iter().chain(told.keys()).collect();
+
+        let promoted =
+            Path::new(&history::path(end.timeline)).metadata().and_then(|file| file.modified()).ok();
+        let (created, as_follower) =
+            (creation_times(&own), self.began.filter(|_| self.has_seen_leader).zip(promoted));
+        kept_slots::update_local(&own, |name, is_listed| {
+            let is_new = created
+                .get(name)
+                .zip(as_follower)
+                .is_some_and(|(at, (began, promoted))| (began..promoted).contains(at));
+            is_listed || is_new && keep_slots::names(name) && of_cluster.iter().all(|other| *other != name)
+        })?;
+        // The other nodes would drop their copies of a missing slot, and would release the WAL before a slot that is too far ahead.
+        for name in of_cluster {
+            let needed =
+                told.get(name).map(|restart| Some(end.lsn.min(*restart)).filter(|restart| restart.0 != 0));
+            let step = match (own.iter().find(|slot| slot.name == *name), needed) {
+                (None, Some(needed)) => CopyStep::Create(needed),
+                (None, None) => CopyStep::Create(Some(kept::begins_at(end)?)),
+                (Some(copy), Some(Some(needed)))
+                    if copies.contains(name)
+                        && copy.user.is_none()
+                        && !copy.lost
+                        && !copy.as_copy().is_ready(needed) =>
+                {
+                    CopyStep::Move(needed)
+                }
+                _ => continue,
+            };
+            self.carry_out(Step::Copy(name, step));
+        }
+        Ok(())
     }
 
     fn follow(&mut self, status: &Status) -> io::Result<()> {
@@ -100,7 +145,11 @@ impl KeptPhysicalSlots {
         copies.extend(wanted.iter().map(|slot| &slot.name).filter(|name| !has(&own, name)).cloned());
         self.set_copies(copies.clone())?;
         release_rows(|name| copies.contains(name));
-        let wal = FollowerWal { oldest: kept::begins_at(replayed)?, replayed: replayed.lsn };
+        // A copy also retains the WAL that this node has yet to fetch.
+        let fetchable = kept::limit(replayed.lsn).max(xlog::removed_up_to());
+        let owed = wanted.iter().map(|slot| slot.restart_lsn).filter(|restart| *restart >= fetchable);
+        let wal =
+            FollowerWal { oldest: owed.fold(kept::begins_at(replayed)?, Lsn::min), replayed: replayed.lsn };
         for step in steps(&wanted, &own, &copies, wal) {
             self.carry_out(step);
         }
@@ -169,12 +218,6 @@ fn creation_times(slots: &[Slot]) -> BTreeMap<String, SystemTime> {
 
 fn has(slots: &[Slot], name: &str) -> bool {
     slots.iter().any(|slot| slot.name == name)
-}
-
-fn oldest_of_leader() -> io::Result<Lsn> {
-    let timeline =
-        xlog::timeline_in_production().ok_or_else(|| io::Error::other("recovery is in progress"))?;
-    kept::begins_at(Position { timeline, lsn: xlog::inserted() })
 }
 
 /// A change of a follower's slots.

@@ -192,7 +192,7 @@ fn recreate(slot: &Slot, id: NodeId) {
 }
 
 /// The slots of a former leader are where its followers were, and new ones begin at the last checkpoint. If the archive lacks older
-/// WAL, a slot is moved back to that, as far as this node still has it. Returns whether it was.
+/// WAL, a slot is moved back to that, as far as this node has it or may fetch it. Returns whether it was.
 fn keep_for_archive(slot: &Slot, needed: Option<Lsn>) -> bool {
     let (Some(needed), Some(restart), Some(replayed)) = (needed, slot.restart, recovery::replayed()) else {
         return false;
@@ -201,7 +201,7 @@ fn keep_for_archive(slot: &Slot, needed: Option<Lsn>) -> bool {
         return false;
     }
     let moved = kept::begins_at(replayed).map_err(|error| error.to_string()).and_then(|oldest| {
-        let from = needed.max(oldest);
+        let from = if needed >= kept::limit(replayed.lsn) { needed } else { needed.max(oldest) };
         if from < restart { slots::move_to(&slot.name, from).map(|()| true) } else { Ok(false) }
     });
     moved.unwrap_or_else(|text| {

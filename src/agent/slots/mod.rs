@@ -7,8 +7,10 @@
 
 pub mod kept_logical;
 mod kept_physical;
+mod losses;
 pub mod members;
 pub mod readiness;
+mod running_copies;
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -17,7 +19,10 @@ use biha_core::{KeptSlot, LogicalSlots, Lsn};
 
 use self::kept_logical::KeptLogicalSlots;
 use self::kept_physical::KeptPhysicalSlots;
+use self::losses::SlotLosses;
 use self::members::MemberSlots;
+use self::running_copies::RunningCopies;
+use super::owed_wal::Outcome;
 use crate::board::Status;
 use crate::pg::recovery;
 
@@ -27,6 +32,8 @@ pub struct Slots {
     members: MemberSlots,
     physical: KeptPhysicalSlots,
     logical: KeptLogicalSlots,
+    losses: SlotLosses,
+    running_copies: RunningCopies,
     /// On a leader: the names of the kept slots, and when one was last created or dropped.
     names: Option<BTreeSet<String>>,
     changed_at: Option<Instant>,
@@ -41,7 +48,9 @@ impl Slots {
         needed: Option<Lsn>,
     ) -> Option<(Vec<KeptSlot>, LogicalSlots)> {
         self.members.maintain(status, needed);
+        self.running_copies.maintain(status);
         let physical = self.physical.maintain(status);
+        self.losses.maintain(status);
         if recovery::in_progress() {
             self.logical.follow(status);
             return None;
@@ -53,6 +62,10 @@ impl Slots {
             self.changed_at = Some(Instant::now());
         }
         Some((physical, logical))
+    }
+
+    pub fn note_fetch(&mut self, outcome: &Outcome) {
+        self.losses.note_fetch(outcome);
     }
 
     /// When this leader last noticed that a kept slot was created or dropped.

@@ -146,7 +146,7 @@ fn copy(data: &DataDirectory, old: OldDatabase, source: &Source<'_>) -> Result<O
         }
     };
     let kept = match old {
-        OldDatabase::Whole(end) => keep_wal_missing_in(&new, timeline, data.path(), end)?,
+        OldDatabase::Whole(end) => keep_slots_and_wal(&new, timeline, data.path(), end)?,
         _ => None,
     };
     fail_if_stopped().inspect_err(|_| keep_lost_wal::remove_unneeded(kept.as_ref()))?;
@@ -242,8 +242,8 @@ fn missing_file(new: &Path) -> Option<&'static str> {
     COMPLETE.into_iter().find(|name| !new.join(name).exists())
 }
 
-/// Keeps that part of the WAL of `data`, which ends at `end`, that the leader's copy in `new` lacks.
-fn keep_wal_missing_in(
+/// Keeps the replication slots, and that part of the WAL of `data`, which ends at `end`, that the leader's copy in `new` lacks.
+fn keep_slots_and_wal(
     new: &Path,
     timeline: Timeline,
     data: &Path,
@@ -251,17 +251,15 @@ fn keep_wal_missing_in(
 ) -> Result<Option<Kept>, Failure> {
     let read = |data: &Path, timeline| history::read_in(&data.join(wal::DIR), timeline);
     let histories = read(data, end.timeline).and_then(|own| Ok((own, read(new, timeline)?)));
-    match histories {
-        Ok((own, leader)) => match history::fork(&own, end.lsn, &leader) {
-            None => Ok(None),
-            Some(fork) => keep_lost_wal::keep_before("the re-clone", data, end.timeline, fork)
-                .map_err(|keep_lost_wal::Stopped| Failure::Stopped),
-        },
-        Err(error) => {
-            warn_could_not("check whether there is WAL that only this node has", &error);
-            Ok(None)
-        }
-    }
+    let fork = histories.map(|(own, leader)| history::fork(&own, end.lsn, &leader)).unwrap_or_else(|error| {
+        warn_could_not("check whether there is WAL that only this node has", &error);
+        None
+    });
+    // A re-clone is the remedy for unreadable files, so it does not depend on them.
+    wal::saved_slots::save(fork.map(|fork| fork.lsn))
+        .unwrap_or_else(|error| warn_could_not("save the replication slots", &error));
+    fork.map_or(Ok(None), |fork| keep_lost_wal::keep_before("the re-clone", data, end.timeline, fork))
+        .map_err(|keep_lost_wal::Stopped| Failure::Stopped)
 }
 
 #[cfg(test)]

@@ -40,6 +40,7 @@ use crate::pg::{control, exec, postmaster, xlog};
 use crate::settings::guc;
 use crate::wal::footprint::{Footprint, Maps};
 use crate::wal::lost_outcomes::LostOutcomes;
+use crate::wal::saved_slots;
 
 /// A pg_rewind that does nothing for so long is killed.
 const STALLED: Duration = Duration::from_secs(120);
@@ -239,6 +240,7 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     pause_point::reach("rewind-prepared");
     Source { conninfo: source }.check_may_overwrite().map_err(|why| unless_stopped(why.into()))?;
     footprint.save().map_err(listing)?;
+    saved_slots::save(Some(fork.lsn)).map_err(|error| disk_error("save the replication slots", &error))?;
     let kept = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
         .map_err(|keep_lost_wal::Stopped| NotBegun::Stopped)?;
     let replaced = overwritten.and_then(|files| files.keep(data.path(), kept.as_ref().map(Kept::directory)));

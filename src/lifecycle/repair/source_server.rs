@@ -294,7 +294,7 @@ impl Source<'_> {
         let mut command = pause_point::before_program("reclone-base-backup", &program);
         command.env("LC_ALL", "C").stdin(Stdio::null());
         command.arg("-D").arg(to).arg("-d").arg(conninfo::for_transfer(&self.conninfo()));
-        command.args(["-X", "stream", "-c", "fast", "--no-sync", "-w", "-v"]);
+        command.args(["-X", "stream", "-c", "fast", "--status-interval=1", "--no-sync", "-w", "-v"]);
         if slot == CopySlot::Own {
             command.args(["-S", &own_slot()]);
         }

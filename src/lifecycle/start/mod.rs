@@ -111,6 +111,9 @@ pub fn prepare(first: bool) -> Result<(), Refusal> {
         passed_forks::remove_histories(),
     )?;
     log_removed("WAL segments that were never flushed", remove_unflushed_segments())?;
+    // The agent reports a slot that stays behind.
+    wal::saved_slots::restore()
+        .unwrap_or_else(|error| pgrx::log!("could not restore a replication slot: {error}"));
     log_removed("copies of logical replication slots, as wal_level is not logical", logical_copies::clear())?;
     if compat::FORGETS_PREPARED_TRANSACTIONS {
         log_removed(

@@ -1,10 +1,11 @@
-//! Whether WAL reaches the archive.
+//! Whether WAL reaches the archive, and whether a restore was rehearsed.
 
 use serde::Deserialize;
 
-use super::server::{Answer, Subject};
+use super::server::{Answer, Skipped, Subject};
 use crate::Code;
 use crate::Severity::{Error, Warning};
+use crate::backups::{BackupState, Rehearsal, RehearsalResult};
 use crate::text::{bytes, period};
 
 /// Under a heavy write load, some file is always waiting.
@@ -35,6 +36,27 @@ struct Backlog {
     bytes: i64,
     /// For how long the oldest file has waited.
     seconds: i64,
+}
+
+/// The record of incidents reports a failed rehearsal.
+pub fn rehearsal(subject: &mut Subject<'_>) -> Answer<String> {
+    #[derive(Deserialize)]
+    struct Row {
+        state: Option<BackupState>,
+        now: i64,
+    }
+    let Row { state, now } = subject.row(
+        "SELECT nullif(current_setting('biha.backup_state', true), '')::json AS state, extract(epoch FROM now())::bigint AS now",
+    )?;
+    let Some(Rehearsal { at, result, detail }) = state.and_then(|state| state.rehearsal) else {
+        return Err(Skipped::Unavailable(
+            "no restore has been rehearsed yet: bihactl restore --verify".to_owned(),
+        ));
+    };
+    let age = period((now - at / 1_000_000).max(0));
+    let text =
+        format!("the last restore rehearsal, {age} ago, has the result \"{}\": {detail}", result.name());
+    if result == RehearsalResult::Equal { Ok(text) } else { Err(Skipped::Unavailable(text)) }
 }
 
 pub fn check(subject: &mut Subject<'_>) -> Answer<String> {

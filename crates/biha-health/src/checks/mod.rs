@@ -75,13 +75,14 @@ const WRITE_CHECKS: [(&str, Scope, Check); 3] = [
     ("wraparound", Scope::Leader, resources::wraparound),
     ("writes", Scope::Leader, commits::check),
 ];
-const OTHER_CHECKS: [(&str, Scope, Check); 13] = [
+const OTHER_CHECKS: [(&str, Scope, Check); 14] = [
     ("replication", Scope::Followers, replication::check),
     ("connections", Scope::WithData, resources::connections),
     ("prepared_transactions", Scope::Leader, resources::prepared_transactions),
     ("slots", Scope::WithData, slots::check),
     ("vacuum", Scope::Leader, slots::vacuum),
     ("archiver", Scope::WithData, archive::check),
+    ("rehearsal", Scope::Leader, archive::rehearsal),
     ("verification", Scope::Leader, data::last_verification),
     ("repair_verification", Scope::WithData, data::repair),
     ("corrupt_pages", Scope::WithData, data::corrupt_pages),

@@ -59,9 +59,10 @@ pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
         if let Some(slot) = slots.iter_mut().find(|slot| kept.exists && slot.name == kept.name) {
             (slot.is_copy, slot.seconds_left) = (true, kept.seconds_left);
         }
-        if !kept.ready && !leads {
+        let is_lost = |slot: &Slot| slot.name == kept.name && slot.wal_status.as_deref() == Some("lost");
+        if !(kept.ready || leads && slots.iter().any(is_lost)) {
             let detail = format!("the consumer of slot \"{}\" could not continue on this node", kept.name);
-            let remedy = "This is normal for a new node or a new slot. Otherwise let the consumer catch up, and check that \
+            let remedy = "This is normal for a new node or a new slot. Otherwise start the absent nodes, let the consumer catch up, and check that \
                           max_replication_slots allows a copy of the slot.";
             subject.add(Problem::new(Code::SlotNotReady, Notice, detail, remedy).about(kept.name));
         }

@@ -7,6 +7,7 @@ pub mod integrate;
 mod node_files;
 pub mod operate;
 mod plain_server;
+mod progress_bar;
 mod prompt;
 pub mod run;
 pub mod setup;

@@ -7,6 +7,7 @@ use anyhow::{Context, Error, Result};
 use biha_core::{
     Level, Mode, NodeId, NodeState, Standing, WhenUnavailable, commits_wait_for, commits_wait_for_sites,
 };
+use biha_health::backups::BackupState;
 use biha_health::cluster::Rotation;
 use biha_health::transfer::{self, Transfer};
 
@@ -170,6 +171,7 @@ pub struct ClusterView {
     pub voting_site: Option<String>,
     /// WAL files that the leader has finished and not archived; `None` if nothing is archived.
     pub archive_behind: Option<i64>,
+    pub backups: BackupState,
     /// The nodes that were evicted with their site. They are not members until they rejoin.
     pub evicted: Vec<i32>,
     /// How durable commits are; `None` if the server cannot tell.
@@ -309,7 +311,8 @@ SELECT c.id::int, c.host::text, c.port::int, c.biha_port::int, c.mode::text, c.j
        coalesce(current_setting('biha.sync_sites_behind', true), '') = 'on',
        coalesce(current_setting('biha.encryption', true), '') = 'require',
        coalesce(nullif(current_setting('biha.data_standings', true), '')::json ->> c.id::text,
-                CASE WHEN nullif(current_setting('biha.unverified_nodes', true), '')::jsonb @> to_jsonb(c.id) THEN 'pending' END, 'trusted')
+                CASE WHEN nullif(current_setting('biha.unverified_nodes', true), '')::jsonb @> to_jsonb(c.id) THEN 'pending' END, 'trusted'),
+       coalesce(current_setting('biha.backup_state', true), '') AS backup_state
 FROM biha.config() c
      LEFT JOIN biha.status_v s ON s.id = c.id
      LEFT JOIN biha.nodes_v n ON n.id = c.id
@@ -400,6 +403,7 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
         (view.sync_standbys, view.sync_standbys_now) = (row.get(19), row.get(20));
         view.service_mode = row.get(21);
         view.archive_behind = row.get(22);
+        view.backups = serde_json::from_str(row.get("backup_state")).unwrap_or_default();
         view.voting_site = row.get(24);
         let count = |n: usize| row.get::<_, Option<i32>>(n).map_or(0, i32::unsigned_abs);
         (view.sync_sites, view.sync_sites_now) = (count(25), count(26));

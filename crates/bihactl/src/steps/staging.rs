@@ -20,7 +20,7 @@ const OWN: &str = "pg_biha";
 const MARK: &[u8] = b"bihactl run\n";
 
 /// Marks an empty data directory, and returns the directory that the program is to fill.
-pub(super) fn begin(pgdata: &Path) -> Result<PathBuf> {
+pub fn begin(pgdata: &Path) -> Result<PathBuf> {
     DirBuilder::new().recursive(true).mode(0o700).create(pgdata.join(OWN))?;
     files::sync_directory(pgdata)?;
     files::replace(&pgdata.join(UNFINISHED), MARK, 0o600)?;
@@ -29,8 +29,13 @@ pub(super) fn begin(pgdata: &Path) -> Result<PathBuf> {
 
 /// Moves the program's files into the data directory. A copy's pg_biha belongs to another node, and is discarded.
 pub(super) fn move_in(pgdata: &Path) -> Result<()> {
+    files::empty(&pgdata.join(STAGE).join(OWN), true)?;
+    move_in_node(pgdata)
+}
+
+/// Moves a complete node, with its pg_biha, from the stage into the data directory.
+pub fn move_in_node(pgdata: &Path) -> Result<()> {
     let stage = pgdata.join(STAGE);
-    files::empty(&stage.join(OWN), true)?;
     // initdb's options decide whether the group has access.
     fs::set_permissions(pgdata, fs::metadata(&stage)?.permissions())
         .and_then(|()| merge(&stage, pgdata))

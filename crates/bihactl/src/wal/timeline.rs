@@ -9,6 +9,8 @@ use anyhow::{Context, Result};
 use biha_core::wal::{RecoveryStart, SegmentSize, history};
 use biha_core::{HistoryEntry, Lsn, Position, Timeline, history_file_name};
 
+use crate::sql::Client;
+
 /// So many numbers may be missing in an archive one after the other. Elections that open no timeline leave numbers out, and
 /// who streams WAL fetches the newest history file only.
 const LONGEST_GAP: u32 = 64;
@@ -127,6 +129,15 @@ pub fn later_segments(timeline: Timeline, end: Lsn, size: SegmentSize) -> Vec<St
     let distances = successors(Some(1), |last| Some(last + if *last < NEAR { 1 } else { last / 2 }));
     let distances = distances.take_while(|distance| *distance <= FAR);
     distances.map(|distance| size.file_name(timeline, size.ending_at(end) + distance)).collect()
+}
+
+/// The history of the timeline on which this server writes.
+pub fn history_of_primary(client: &mut Client) -> Result<Vec<HistoryEntry>> {
+    let query = "SELECT name, coalesce(pg_read_binary_file('pg_wal/' || name || '.history', 0, 100000000, true), '') \
+                 FROM left(pg_walfile_name(pg_current_wal_lsn()), 8) name";
+    let row = client.query_one(query, &[])?;
+    history::parse(Timeline::from_str_radix(row.get(0), 16)?, &String::from_utf8_lossy(row.get(1)))
+        .context("the leader's timeline history is invalid")
 }
 
 #[cfg(test)]

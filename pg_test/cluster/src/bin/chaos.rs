@@ -13,9 +13,9 @@ use biha_cluster_tests::chaos::shape::Shape;
 use biha_cluster_tests::logs;
 
 const USAGE: &str = "usage: chaos [--seed N] [--shape NAME] [--faults N] [--planned N] [--useless N] [--lossless] [--autoreclone]
-             [--diverging N] [--consumer] [--hours H]
+             [--diverging N] [--hours H]
 Without --hours one round. With it rounds of the seeds from N on, which take the shapes in turn, asynchronous and lossless,
-with and without biha.autoreclone and a consumer of WAL.";
+with and without biha.autoreclone.";
 /// Number of failed rounds after which it ends, because each of them keeps its cluster's files.
 const FAILED_MAX: usize = 10;
 
@@ -37,7 +37,6 @@ fn options() -> Result<Options> {
             "--planned" => round.planned = value()?.parse().context(USAGE)?,
             "--useless" => round.useless = value()?.parse().context(USAGE)?,
             "--diverging" => round.diverging = value()?.parse().context(USAGE)?,
-            "--consumer" => round.consumer = true,
             "--faults" => round.faults = value()?.parse().context(USAGE)?,
             "--hours" => hours = Some(value()?.parse().context(USAGE)?),
             "--lossless" => round.lossless = true,
@@ -80,7 +79,6 @@ fn soak(first: Round, hours: f64) -> (Report, usize) {
         let pass = turn / Shape::ALL.len();
         round.shape = shape;
         round.lossless = (turn + pass) % 2 == 1;
-        round.consumer = (turn + pass / 2).is_multiple_of(2);
         round.autoreclone = (turn / 2 + pass / 4) % 2 == 1;
         eprintln!("round {}: {round}", turn + 1);
         match play_in_thread(round) {

@@ -15,10 +15,12 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::run::{Runner, make_directory, run};
 use crate::tools::Running;
-use crate::wait::{poll_servers, wait_for, wait_until};
+use crate::wait::{poll_servers, wait_for};
 
 /// Directories in the cluster's directory.
 const ARCHIVE: &str = "archive";
+/// The archive refuses all files while this file exists in the cluster's directory.
+const OUTAGE: &str = "archive-outage";
 const RECEIVED: &str = "received";
 const BASE_BACKUP: &str = "base-backup";
 /// The replication slot of the consumer.
@@ -33,18 +35,21 @@ const TABLES: [&str; 8] = ["stock", "movement", "toasted", "shape", "oracle", "a
 pub struct Backup {
     /// pg_receivewal, which reconnects to each new leader.
     consumer: Option<Running>,
+    /// The nodes that the consumer knows.
+    addresses: Vec<Address>,
 }
 
 impl Backup {
-    /// Starts archiving, and the consumer if one is wanted, and takes the base backup. `archive_mode` must be on.
-    pub fn start(cluster: &Cluster, with_consumer: bool) -> Result<Backup> {
+    /// Starts archiving and the consumer, and takes the base backup. `archive_mode` must be on.
+    pub fn start(cluster: &Cluster) -> Result<Backup> {
         let archive = cluster.directory.join(ARCHIVE);
         make_directory(&archive)?;
         // As PostgreSQL's manual requires, a file is accepted again only with the same content. Most of a segment that was
         // switched is zeros.
         let file = format!("{}/%f", archive.display());
+        let outage = cluster.directory.join(OUTAGE).display().to_string();
         let command = format!(
-            "if test -f {file}; then cmp -s %p {file}; else cp --sparse=always %p {file}.$$ && mv {file}.$$ {file}; fi"
+            "test ! -e {outage} && if test -f {file}; then cmp -s %p {file}; else cp --sparse=always %p {file}.$$ && mv {file}.$$ {file}; fi"
         );
         for node in cluster.nodes() {
             // Nodes that are added later get this file with their base backup.
@@ -52,70 +57,70 @@ impl Backup {
             node.query("SELECT pg_reload_conf()")?;
         }
         let leader = cluster.settle()?;
-        if with_consumer {
-            leader.query(&format!("SELECT pg_create_physical_replication_slot('{SLOT}', true)"))?;
-            make_directory(&cluster.directory.join(RECEIVED))?;
-        }
-        let consumer = with_consumer.then(|| start_consumer(cluster)).transpose()?;
+        leader.query(&format!("SELECT pg_create_physical_replication_slot('{SLOT}', true)"))?;
+        make_directory(&cluster.directory.join(RECEIVED))?;
+        let consumer = Some(start_consumer(cluster)?);
         let mut copy = leader.program("pg_basebackup");
         copy.args(["-h", &leader.address.host, "-p", &leader.address.port.to_string(), "-U", "postgres"]);
         run(copy.args(["-c", "fast", "-D"]).arg(cluster.directory.join(BASE_BACKUP)))?;
         cluster.settle()?;
-        Ok(Backup { consumer })
+        Ok(Backup { consumer, addresses: cluster.addresses() })
     }
 
-    /// Waits until every node reports that the consumer could resume there. A re-cloned node has no WAL from before its copy, so a
-    /// failover to that node leaves a gap until the consumer has passed that position.
-    pub fn wait_for_consumer(&mut self, cluster: &Cluster) -> Result<()> {
-        let Some(consumer) = &mut self.consumer else {
-            return Ok(());
-        };
-        let ready = format!("SELECT count(*) FROM biha.kept_slots() WHERE name = '{SLOT}' AND ready");
-        poll_servers("the consumer's slot to be ready", LONG_TIMEOUT, || {
-            // pg_receivewal exits if a connection breaks before its stream has begun (`StreamLog` in pg_receivewal.c). A backup
-            // server restarts the program.
-            if consumer.0.try_wait()?.is_some() {
-                *consumer = start_consumer(cluster)?;
-            }
-            for node in cluster.nodes() {
-                ensure!(node.biha_value(&ready)? == "1", "the slot is not ready on node {}", node.id);
-            }
-            Ok(())
-        })
+    /// Begins or ends an outage of the archive and of the consumer.
+    pub fn set_outage(&mut self, cluster: &Cluster, is_down: bool) -> Result<()> {
+        let mark = cluster.directory.join(OUTAGE);
+        if is_down {
+            self.consumer = None;
+            fs::write(mark, "")?;
+            // This completes a file that is owed during the next faults.
+            return cluster.wait_healthy(LONG_TIMEOUT)?.query("SELECT pg_switch_wal()").map(drop);
+        }
+        if mark.exists() {
+            fs::remove_file(mark)?;
+        }
+        // pg_receivewal exits if a connection breaks before its stream has begun (`StreamLog` in pg_receivewal.c), and must learn
+        // the addresses of new nodes.
+        let is_running = self
+            .consumer
+            .as_mut()
+            .is_some_and(|consumer| consumer.0.try_wait().is_ok_and(|end| end.is_none()));
+        if !is_running || self.addresses != cluster.addresses() {
+            self.consumer = None;
+            (self.consumer, self.addresses) = (Some(start_consumer(cluster)?), cluster.addresses());
+        }
+        Ok(())
     }
 
     /// Restores the backup, and describes each restore that fails or has other rows than the leader. No client may be
     /// writing. The consumer ends here.
-    pub fn violations(self, cluster: &Cluster) -> Result<Vec<String>> {
+    pub fn violations(mut self, cluster: &Cluster) -> Result<Vec<String>> {
+        self.set_outage(cluster, false)?;
         let leader = cluster.wait_healthy(LONG_TIMEOUT)?;
         let expected = digest(leader)?;
         // The message ensures that the current segment is not empty.
         leader.query("SELECT pg_logical_emit_message(false, 'chaos', 'end')")?;
         let last_segment = leader.value("SELECT pg_walfile_name(pg_switch_wal())")?;
-        let mut sources = vec![(ARCHIVE, "latest".to_owned())];
-        if self.consumer.is_some() {
-            // pg_receivewal has no history files for the numbers that no leader has used, so "latest" would stop early.
-            sources.push((RECEIVED, leader.timeline()?.to_string()));
-        }
+        // pg_receivewal has no history files for the numbers that no leader has used, so "latest" would stop early.
+        let sources = [(ARCHIVE, "latest".to_owned()), (RECEIVED, leader.timeline()?.to_string())];
         let check = |(source, timeline): &(&str, String)| {
             let wal = cluster.directory.join(source);
             wait_for(&format!("segment {last_segment}"), LONG_TIMEOUT, || wal.join(&last_segment).exists())?;
+            // Inherited files can reach the archive after later files.
+            leader.wait_value("the archive", "SHOW biha.archive_behind", "0", LONG_TIMEOUT)?;
             let restored = restore(cluster, leader, &wal, timeline)?;
             ensure!(restored == expected, "the restored server has {restored}, and the leader {expected}");
             Ok(())
         };
         let failed =
             |source| check(source).err().map(|error| format!("restore from {}: {error:#}", source.0));
-        let violations = sources.iter().filter_map(failed).collect();
-        // A leader that was rewound recreates the slot at its oldest WAL. Without a consumer that advances the slot, the other nodes
-        // would never have a ready copy again.
-        if let Some(consumer) = self.consumer {
-            drop(consumer);
-            wait_until("the removal of the slot", LONG_TIMEOUT, || {
-                leader.query(&format!("SELECT pg_drop_replication_slot('{SLOT}')"))
-            })?;
-        }
-        Ok(violations)
+        let reported = leader
+            .biha("SELECT detail FROM biha.problems() WHERE code IN ('archive_gap', 'slot_destroyed')")?;
+        Ok(sources
+            .iter()
+            .filter_map(failed)
+            .chain(reported.iter().map(|row| format!("a loss is reported: {row:?}")))
+            .collect())
     }
 }
 

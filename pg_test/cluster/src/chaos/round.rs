@@ -50,8 +50,6 @@ pub struct Round {
     pub useless: usize,
     /// Number of further faults that make the repair of a diverged leader difficult.
     pub diverging: usize,
-    /// Does pg_receivewal stream from each leader through a slot?
-    pub consumer: bool,
     /// Is it a violation if the cluster takes longer than L1 allows? Only if nothing else uses this machine. A cluster that
     /// takes no writes at all is always an error.
     pub timed: bool,
@@ -75,18 +73,16 @@ impl Round {
         planned: 0,
         useless: 0,
         diverging: 0,
-        consumer: false,
         timed: true,
     };
 
-    /// Can this kind of fault be injected? The consumer would not learn the address of a new node.
+    /// Can this kind of fault be injected?
     fn allows(&self, kind: FaultKind) -> bool {
         // A rewind needs a new leader while the old one is down. A single synchronous standby cannot take writes alone, or lacks the
         // commits that relaxed mode has confirmed without it.
         let needs_old_leader = self.lossless && matches!(self.shape, Shape::Referee | Shape::Relaxed);
         self.shape.allows(kind)
             && !(needs_old_leader && (kind == FaultKind::RewindKilled || DIVERGING.contains(&kind)))
-            && !(self.consumer && kind.replaces_a_node())
     }
 
     /// Without `biha.autoreclone` a node whose rewind is interrupted has to be replaced, which not every round allows.
@@ -100,8 +96,7 @@ impl fmt::Display for Round {
         let Round { seed, shape, faults, planned, useless, .. } = self;
         write!(f, "--seed {seed} --shape {shape} --faults {faults} --planned {planned} --useless {useless}")?;
         write!(f, " --diverging {}", self.diverging)?;
-        let flags =
-            [(self.lossless, "lossless"), (self.autoreclone, "autoreclone"), (self.consumer, "consumer")];
+        let flags = [(self.lossless, "lossless"), (self.autoreclone, "autoreclone")];
         flags.into_iter().filter(|(is_set, _)| *is_set).try_for_each(|(_, name)| write!(f, " --{name}"))
     }
 }
@@ -179,7 +174,7 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
             "it is not lossless"
         );
     }
-    let mut backup = Backup::start(cluster, round.consumer)?;
+    let mut backup = Backup::start(cluster)?;
     let patient = node_ids(cluster);
     let load = Load { rate: Some(100), patient, ..Load::measured() };
     let workload = Workload::start(cluster, round.seed)?;
@@ -195,6 +190,8 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
     for (number, step) in steps.iter().enumerate() {
         // WAL that changes files is never trimmed, and its volume would saturate a slow link.
         workload.change_files(number % 3 != 2 && !step.faults.iter().any(|fault| fault.kind.slows()));
+        // An outage spans two steps, so that a node which was copied in the first can be elected in the second.
+        backup.set_outage(cluster, round.faults > 0 && number % 5 >= 3)?;
         let repairs = comparison::repairs(cluster)?;
         let (done, wrong_reports) = Reports::of(cluster)
             .watch(&oracle, || run_step(cluster, round, step, &oracle, &workload, &mut record))
@@ -211,7 +208,6 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
         record.steps.push(done);
         record.violations.extend(wrong_reports);
         Reports::of(cluster).expect_healed(&[Output::Page])?;
-        backup.wait_for_consumer(cluster)?;
         // Page images in later WAL would overwrite a difference before the end of the round.
         if comparison::repairs(cluster)? != repairs {
             comparison::expect_same_data(cluster)

@@ -110,7 +110,7 @@ fn what_lost_leaders_had_not_archived_the_next_one_archives() {
 }
 
 /// Writes a record, and finishes the WAL file. Returns its name.
-fn finish_file(leader: &Node) -> Result<String> {
+pub fn finish_file(leader: &Node) -> Result<String> {
     leader.query("SELECT pg_logical_emit_message(true, 'test', 'row')")?;
     leader.value("SELECT pg_walfile_name(pg_switch_wal())")
 }

@@ -23,6 +23,7 @@ use biha_cluster_tests::wait::wait_until;
 
 use crate::archive::{Archive, restore};
 use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
+use crate::manual::{self, recipe};
 use crate::sites::{give_up_north, place};
 
 /// Restores a backup beside `host` with `bihactl restore`, and gives the rows of table `t`. `options` has the commands of the backup tool.
@@ -43,6 +44,19 @@ fn rows_restored(
     Ok(rows?.trim().to_owned())
 }
 
+/// Requires that a rehearsal with these commands of the backup tool finds the data equal. The backup names the cluster.
+fn rehearse(cluster: &Cluster, mut bihactl: Command, options: &[&str]) -> Result<()> {
+    bihactl.args(["restore", "--verify", "--username", "postgres"]).args(options);
+    run_program(
+        bihactl
+            .arg("-D")
+            .arg(cluster.directory.join("rehearsal"))
+            .arg("--bindir")
+            .arg(&cluster.node(1).bindir),
+    )
+    .map(drop)
+}
+
 /// Barman's server, beside a node.
 struct Barman {
     program: PathBuf,
@@ -52,10 +66,11 @@ struct Barman {
 
 impl Barman {
     /// Sets it up as the printed file says.
-    fn set_up(program: PathBuf, cluster: &Cluster) -> Result<Barman> {
+    fn set_up(program: PathBuf, cluster: &Cluster, options: &str) -> Result<Barman> {
         let leader = cluster.leader()?;
-        let mut print = leader.runner.command(&cluster.bihactl);
-        let printed = output(print.args(["config", "barman", "-D"]).arg(&leader.data))?;
+        let print = recipe("barman-setup").commands()[0].1.replace("ssh db1 ", "");
+        let print = print.replace("| sudo tee /etc/barman.d/pg.conf", &format!("-D /data/pg {options}"));
+        let printed = output(&mut manual::shell(cluster, leader, &print))?;
         ensure!(printed.status.success(), "{}", both_streams(&printed));
         let printed = String::from_utf8(printed.stdout)?;
         let steps: Vec<&str> = printed.lines().filter_map(|line| line.strip_prefix(";   ")).collect();
@@ -100,9 +115,24 @@ impl Barman {
         run_program(self.command("sh").args(["-c", &self.typed(arguments)]))
     }
 
+    /// Runs commands of the manual. Before a switch or a backup, the service has started the receiver, and the leader has made a checkpoint.
+    fn follow(&self, cluster: &Cluster, commands: &[(u32, String)]) -> Result<()> {
+        for (_, command) in commands {
+            let (leader, arguments) =
+                (cluster.leader()?, command.strip_prefix("barman ").context("no command of Barman")?);
+            if arguments.starts_with("switch-wal") || arguments.starts_with("backup") {
+                self.receive(leader)?;
+                leader.query("CHECKPOINT")?;
+                cluster.wait_caught_up(LONG_ENOUGH)?;
+            }
+            self.run(arguments)?;
+        }
+        self.archive(cluster.leader()?)
+    }
+
     /// Starts the receiver, as its service does each minute.
     fn receive(&self, leader: &Node) -> Result<()> {
-        let active = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'barman' AND active";
+        let active = "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '^barman' AND active";
         wait_until("Barman's receiver", LONG_ENOUGH, || {
             self.run("cron")?;
             leader.wait_value("it to connect", active, "1", Duration::from_secs(10))
@@ -130,27 +160,24 @@ impl Drop for Barman {
 
 fn barman_lines() -> Vec<Expected> {
     let mut lines = failover_lines();
-    lines.push(expect("replication slot \"barman\"", "Barman asks before its slot is there"));
+    lines.push(expect("replication slot \"barman", "Barman asks before its slot is there"));
     lines
 }
 
 /// Makes a table `t` with one row, and Barman's first backup. Clients write from then on.
-fn first_backup(cluster: &Cluster) -> Result<(Barman, Oracle)> {
+fn first_backup(cluster: &Cluster, options: &str) -> Result<(Barman, Oracle)> {
     let program = tools::external("barman").join("bin/barman");
-    let barman = Barman::set_up(program, cluster)?;
+    let barman = Barman::set_up(program, cluster, options)?;
     let leader = cluster.leader()?;
     leader.query("CREATE TABLE t AS SELECT 1 AS id")?;
     // Barman archives a WAL file only when the next one has begun, for which it waits.
     let load = Oracle::start(cluster, Load { workers: 1, rate: Some(20), ..Load::default() })?;
-    barman.receive(leader)?;
-    barman.archive(leader)?;
-    leader.query("CHECKPOINT")?;
-    cluster.wait_caught_up(LONG_ENOUGH)?;
-    barman.run("backup --wait --wait-timeout 60 pg")?;
+    barman.follow(cluster, &recipe("barman-setup").commands()[1..])?;
     Ok((barman, load))
 }
 
-/// The forced change leaves timeline numbers out. Barman goes on, and restores to the latest timeline without bihactl.
+/// The Barman of site south loses its node for a while, and then the other site. The forced change skips timeline numbers. Barman continues,
+/// and restores to the latest timeline without bihactl.
 #[test]
 fn barman_restores_over_a_site_that_was_given_up() {
     require(Need::External("barman".into()));
@@ -165,14 +192,22 @@ fn barman_restores_over_a_site_that_was_given_up() {
         let old = make_leader(cluster, 1)?;
         place(cluster, &["north", "north", "south"])?;
         old.biha("SELECT biha.set_sync_sites(1)")?;
-        let (barman, load) = first_backup(cluster)?;
+        let (barman, load) = first_backup(cluster, "--site south")?;
+        old.biha("SELECT biha.set_sync_sites(0)")?;
+        cluster.node(3).kill_all()?;
         old.query("INSERT INTO t VALUES (2)")?;
+        barman.archive(old)?;
+        ensure!(barman.run("backup pg").is_err(), "a node of the other site was backed up");
+        cluster.node(3).start()?;
+        cluster.settle()?.biha("SELECT biha.set_sync_sites(1)")?;
+        cluster.settle()?;
         let before = old.timeline()?;
         let south = give_up_north(cluster)?;
         south.query("INSERT INTO t VALUES (3)")?;
         figures.note("timelines", format!("{before} to {}", south.timeline()?));
         barman.receive(south)?;
         barman.archive(south)?;
+        barman.run("backup pg")?;
         load.stop()?;
         barman.run("archive-wal pg")?;
         barman.run("show-backup pg first")?;
@@ -191,7 +226,7 @@ fn barman_goes_on_with_the_printed_configuration() {
     require(Need::Program("pgbackrest".into()));
     run(test_name!(), Cluster::builder(), &barman_lines(), |cluster, figures| {
         let (begun, old) = (Instant::now(), cluster.leader()?);
-        let (barman, load) = first_backup(cluster)?;
+        let (barman, load) = first_backup(cluster, "")?;
         figures.time("backup", begun.elapsed());
 
         old.query("INSERT INTO t VALUES (2)")?;
@@ -202,7 +237,6 @@ fn barman_goes_on_with_the_printed_configuration() {
         barman.receive(leader)?;
         barman.run("check pg")?;
         barman.archive(leader)?;
-        load.stop()?;
         figures.time("WAL of the new leader", begun.elapsed());
 
         // Without the timeline's number bihactl looks for newer ones, and Barman needs a second to say that there is none.
@@ -213,11 +247,22 @@ fn barman_goes_on_with_the_printed_configuration() {
         let rows = rows_restored(cluster, &barman.node, restore, &options)?;
         figures.time("restored", begun.elapsed());
         ensure!(rows == "1,2,3", "the rows: {rows}");
-        Ok(())
+
+        barman.run("receive-wal --stop pg")?;
+        let is_free = "SELECT NOT active FROM pg_replication_slots WHERE slot_name = 'barman'";
+        cluster.leader()?.wait_value("the receiver's end", is_free, "t", LONG_ENOUGH)?;
+        barman.follow(cluster, &recipe("barman-reset").commands())?;
+        let from = from.replace("pg first", "pg latest");
+        rehearse(
+            cluster,
+            barman.command(&cluster.bihactl),
+            &["--from-backup", &from, "--restore-command", &fetch],
+        )?;
+        load.stop().map(drop)
     });
 }
 
-/// The nodes share one repository. The leader is killed after the backup, and the next one is backed up, too. Then all nodes are lost.
+/// The nodes share one repository. The leader is killed after the backup, and a follower is backed up, too. Then all nodes are lost.
 #[test]
 fn pgbackrest_brings_a_cluster_back() {
     require(Need::External("barman".into()));
@@ -230,33 +275,34 @@ fn pgbackrest_brings_a_cluster_back() {
     let builder = Cluster::builder().setting("archive_mode", "on");
     run(test_name!(), builder, &expected, |cluster, figures| {
         let begun = Instant::now();
-        let configuration = format!(
-            "[global]\nrepo1-path={place}\nrepo1-retention-full=2\nstart-fast=y\nlog-path={place}\nlock-path={place}/lock\n\
-             spool-path={place}/spool\n[main]\n"
-        );
+        let paths = format!("{place}\nlog-path={place}\nlock-path={place}/lock\nspool-path={place}/spool");
+        let configuration = recipe("pgbackrest-configuration").text.replace("/backup/pgbackrest", &paths);
         let file = repository.path().join("pgbackrest.conf");
-        fs::write(&file, configuration)?;
+        fs::write(&file, &configuration)?;
         let tool = format!("pgbackrest --config={} --stanza=main", file.display());
-        let on = |cluster: &Cluster, node: &Node, command: &str| {
-            let options = format!(
-                "--pg1-path={} --pg1-port={} --pg1-socket-path={}/sockets",
-                node.data.display(),
-                node.address.port,
-                cluster.directory.display()
+        // The data directories differ, because all nodes are on one machine.
+        let type_on = |cluster: &Cluster, node: &Node, command: &str| {
+            let own = format!("{tool} --pg1-path=/data/pg --pg1-port=$PGPORT --pg1-socket-path=$PGHOST");
+            let command = command
+                .replace("pgbackrest --stanza=main archive", &format!("{tool} --pg1-path=\\$PWD archive"));
+            let script = format!(
+                "PATH=$PATH:{}; {}",
+                std::env::var("PATH")?,
+                command.replace("pgbackrest --stanza=main", &own)
             );
-            run_program(node.runner.command("sh").args(["-c", &format!("{tool} {options} {command}")]))
+            run_program(manual::shell(cluster, node, &script).env("PGUSER", "postgres"))
         };
-        let first = cluster.leader()?;
-        on(cluster, first, "stanza-create")?;
-        for node in cluster.nodes() {
-            // The data directories differ, because all nodes are on one machine.
-            let archive = format!("{tool} --pg1-path=\"$PWD\" archive-push %p");
-            node.query(&format!("ALTER SYSTEM SET archive_command = '{archive}'"))?;
-            node.query("SELECT pg_reload_conf()")?;
-        }
+        let on = |cluster: &Cluster, node: &Node, command: &str| {
+            type_on(cluster, node, &format!("pgbackrest --stanza=main {command}"))
+        };
+        let (first, setup) = (cluster.leader()?, recipe("pgbackrest-setup").commands());
+        let load = Oracle::start(cluster, Load { workers: 1, rate: Some(20), ..Load::default() })?;
+        type_on(cluster, first, &setup[0].1)?;
+        cluster.nodes().iter().try_for_each(|node| type_on(cluster, node, &setup[1].1).map(drop))?;
         on(cluster, first, "check")?;
         first.query("CREATE TABLE t AS SELECT 1 AS id")?;
-        on(cluster, first, "backup")?;
+        let job = recipe("pgbackrest-cron").text.splitn(6, ' ').last().context("no command")?;
+        cluster.nodes().iter().try_for_each(|node| type_on(cluster, node, job).map(drop))?;
         figures.time("backup", begun.elapsed());
 
         first.query("INSERT INTO t VALUES (2)")?;
@@ -268,7 +314,39 @@ fn pgbackrest_brings_a_cluster_back() {
         figures.time("WAL of the new leader", begun.elapsed());
         first.start()?;
         cluster.wait_healthy(LONG_ENOUGH)?;
-        on(cluster, &leader, "--type=incr backup")?;
+        // A socket replaces SSH.
+        let stanza = cluster.nodes().iter().fold(
+            recipe("pgbackrest-follower").text.to_owned(),
+            |stanza, Node { id, address, data, .. }| {
+                let socket = format!(
+                    "pg{id}-port={}\npg{id}-socket-path={}/sockets",
+                    address.port,
+                    cluster.directory.display()
+                );
+                stanza.replace(&format!("pg{id}-host=db{id}"), &socket).replacen(
+                    "/var/lib/postgresql/15/main",
+                    &data.display().to_string(),
+                    1,
+                )
+            },
+        );
+        let of_host = repository.path().join("host.conf");
+        fs::write(&of_host, configuration.split("[main]").next().unwrap_or_default().to_owned() + &stanza)?;
+        type_on(
+            cluster,
+            &leader,
+            &format!("pgbackrest --config={} --stanza=main backup", of_host.display()),
+        )?;
+        ensure!(
+            fs::read_to_string(repository.path().join("backup/main/latest/backup.manifest"))?
+                .contains("option-backup-standby=true")
+        );
+        rehearse(
+            cluster,
+            leader.runner.command(&cluster.bihactl),
+            &["--from-backup", &format!("{tool} --pg1-path=%d restore")],
+        )?;
+        load.stop()?;
         figures.time("second backup", begun.elapsed());
         leader.query("INSERT INTO t VALUES (4)")?;
         on(cluster, &leader, "check")?;

@@ -73,21 +73,18 @@ fn chaos_lossless_of_five() -> Result<()> {
 }
 
 #[test]
-fn chaos_with_a_consumer() -> Result<()> {
-    chaos(test_name!(), Round { seed: 4, consumer: true, ..MIXED })
+fn chaos_asynchronous_with_reclones() -> Result<()> {
+    chaos(test_name!(), Round { seed: 4, autoreclone: true, ..MIXED })
 }
 
 #[test]
 fn chaos_with_a_referee() -> Result<()> {
-    chaos(test_name!(), Round { seed: 5, shape: Shape::Referee, consumer: true, ..MIXED })
+    chaos(test_name!(), Round { seed: 5, shape: Shape::Referee, ..MIXED })
 }
 
 #[test]
 fn chaos_with_a_wal_referee() -> Result<()> {
-    chaos(
-        test_name!(),
-        Round { seed: 6, shape: Shape::RefereeWithWal, lossless: true, consumer: true, ..MIXED },
-    )
+    chaos(test_name!(), Round { seed: 6, shape: Shape::RefereeWithWal, lossless: true, ..MIXED })
 }
 
 #[test]
@@ -97,7 +94,7 @@ fn chaos_in_relaxed_mode() -> Result<()> {
 
 #[test]
 fn chaos_at_two_sites() -> Result<()> {
-    chaos(test_name!(), Round { seed: 8, shape: Shape::TwoSites, lossless: true, consumer: true, ..MIXED })
+    chaos(test_name!(), Round { seed: 8, shape: Shape::TwoSites, lossless: true, ..MIXED })
 }
 
 /// Switchovers, clean stops and restarts of an asynchronous cluster with the default timeouts. The column "outage" of the

@@ -14,10 +14,11 @@ use biha_cluster_tests::process::signal;
 use biha_cluster_tests::run::{make_directory, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools::Running;
-use biha_cluster_tests::wait::{wait_for, wait_until};
+use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, fault_lines, make_leader};
+use crate::owed_wal::hold_fetch;
 use crate::referee::Kind;
 use crate::sites::{bihactl, give_up_north, place};
 
@@ -208,6 +209,7 @@ fn a_recloned_node_reports_when_a_backup_server_can_resume() {
         leader.query("CHECKPOINT")?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
         let mark = cloned.log_mark();
+        hold_fetch(cloned, true)?;
         cloned.biha("SELECT biha.reclone_follower()")?;
         cloned.wait_log(mark, "the data directory was replaced", LONG_ENOUGH)?;
         let ready = "SELECT ready FROM biha.kept_slots() WHERE name = 'w' AND restart_lsn IS NOT NULL";
@@ -215,11 +217,12 @@ fn a_recloned_node_reports_when_a_backup_server_can_resume() {
         let reported = "SELECT count(*) FROM biha.problems() WHERE code = 'slot_not_ready'";
         leader.wait_biha_value("the problem to be reported", reported, "1", LONG_ENOUGH)?;
 
-        let _consumer = receive(cluster)?;
-        wait_received(cluster, fill(leader, 1)?)?;
+        hold_fetch(cloned, false)?;
         cloned.wait_biha_value("the copy to be ready", ready, "t", LONG_ENOUGH)?;
         leader.wait_biha_value("the problem to end", reported, "0", LONG_ENOUGH)?;
-        wait_received(cluster, fill(make_leader(cluster, cloned.id)?, 1)?)
+        make_leader(cluster, cloned.id)?;
+        let _consumer = receive(cluster)?;
+        wait_received(cluster, fill(cloned, 1)?)
     });
 }
 
@@ -384,10 +387,6 @@ fn a_followers_own_slot_stays_its_own_after_it_has_led() {
             |name| owner.query(&format!("SELECT pg_create_physical_replication_slot('{name}', true)"));
         create("backup")?;
         create("reports")?;
-        wait_for("the list of local slots", LONG_ENOUGH, || {
-            std::fs::read_to_string(owner.data.join("pg_biha/local_slots"))
-                .is_ok_and(|list| list.contains("reports"))
-        })?;
         make_leader(cluster, owner.id)?;
         owner.query(
             "SELECT pg_drop_replication_slot('backup'), pg_create_physical_replication_slot('backup', true)",

@@ -10,12 +10,71 @@ fn section<'a>(page: &'a str, heading: &str) -> impl Iterator<Item = &'a str> {
     page.lines().skip_while(move |line| *line != heading).skip(1).take_while(|line| !line.starts_with("## "))
 }
 
-/// The lines of the first SQL block of a section.
-pub fn statements<'a>(page: &'a str, heading: &str) -> Vec<&'a str> {
-    let block = section(page, heading).skip_while(|line| *line != "```sql").skip(1);
-    let statements: Vec<_> = block.take_while(|line| *line != "```").collect();
-    assert!(!statements.is_empty(), "the section {heading} has no statements");
-    statements
+/// The pages on which every code block is either run by a scenario, or marked with the reason why it is not.
+const RECIPE_PAGES: [&str; 6] = [
+    include_str!("../../../../docs/backups.md"),
+    include_str!("../../../../docs/disaster-recovery.md"),
+    include_str!("../../../../docs/leaving.md"),
+    include_str!("../../../../docs/read-replicas.md"),
+    include_str!("../../../../docs/restoring.md"),
+    include_str!("../../../../docs/runbooks.md"),
+];
+
+/// A code block of these pages.
+pub struct Recipe {
+    /// The line before the block.
+    mark: &'static str,
+    pub text: &'static str,
+}
+
+impl Recipe {
+    fn all() -> impl Iterator<Item = Recipe> {
+        RECIPE_PAGES.into_iter().flat_map(|page| {
+            let parts = page.split("```");
+            parts.clone().zip(parts.skip(1)).step_by(2).map(|(before, block)| Recipe {
+                mark: before.trim_end().lines().last().unwrap_or_default().trim(),
+                text: block.split_once('\n').map_or("", |(_, text)| text.trim_end()),
+            })
+        })
+    }
+
+    fn name(&self) -> Option<&'static str> {
+        self.mark.strip_prefix("<!-- recipe: ")?.strip_suffix(" -->")
+    }
+
+    /// The commands with their nodes, which are 0 for the prompt `$`. The tests run as the right user already.
+    pub fn commands(&self) -> Vec<(u32, String)> {
+        let text =
+            self.text.replace("\\\n", "").replace("sudo -u postgres ", "").replace("sudo -u barman ", "");
+        let parse = |line: &str| {
+            let (host, command) = line.trim().split_once("$ ").unwrap_or_else(|| panic!("no prompt: {line}"));
+            (host.strip_prefix("db").and_then(|id| id.parse().ok()).unwrap_or(0), command.to_owned())
+        };
+        text.lines().map(parse).collect()
+    }
+
+    /// All commands, for a single host.
+    pub fn script(&self) -> String {
+        self.commands().into_iter().fold("set -e".to_owned(), |script, (_, command)| script + "\n" + &command)
+    }
+}
+
+pub fn recipe(name: &str) -> Recipe {
+    Recipe::all()
+        .find(|recipe| recipe.name() == Some(name))
+        .unwrap_or_else(|| panic!("the manual has no recipe {name}"))
+}
+
+#[test]
+fn every_recipe_is_run_or_says_why_not() -> std::io::Result<()> {
+    let files = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios"))?;
+    let sources: String = files.flatten().flat_map(|file| std::fs::read_to_string(file.path())).collect();
+    for block in Recipe::all().filter(|block| !block.mark.starts_with("<!-- not run: ")) {
+        let is_run =
+            |name| sources.contains(&format!("recipe(\"{name}\")")) && recipe(name).text == block.text;
+        assert!(block.name().is_some_and(is_run), "no scenario runs this block:\n{}", block.text);
+    }
+    Ok(())
 }
 
 /// The lines `dbN$ COMMAND` of a section, as node and command.

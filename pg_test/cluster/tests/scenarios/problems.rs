@@ -103,7 +103,9 @@ fn write_wal(leader: &Node, segments: u32) -> Result<()> {
 
 #[test]
 fn each_code_has_an_entry_in_the_manual_and_a_test() {
-    let (manual, tests) = (include_str!("../../../../docs/problems.md"), include_str!("problems.rs"));
+    let manual = include_str!("../../../../docs/problems.md");
+    let tests =
+        [include_str!("problems.rs"), include_str!("owed_wal.rs"), include_str!("rehearsal.rs")].concat();
     for code in Code::ALL {
         assert!(manual.contains(&format!("| `{}` |", code.name())), "the manual lacks {code:?}");
         assert!(tests.contains(&format!("Code::{code:?},")), "no scenario causes {code:?}");
@@ -248,6 +250,7 @@ fn faults_of_slots() {
         write_wal(leader, 40)?;
         operator.cluster.settle()?.query("CHECKPOINT")?;
         operator.follows(Code::SlotLost, "warning", leader)?;
+        operator.follows(Code::SlotDestroyed, "warning", leader)?;
         operator.has_none(&[Code::SlotUnused])
     });
 }

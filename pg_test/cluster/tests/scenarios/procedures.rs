@@ -33,7 +33,7 @@ const SHOWN_BY: [(&str, &str); 19] = [
     ("the referee is lost", "a_referee_is_lost_and_made_anew"),
     ("all nodes are lost", "a_lost_cluster_comes_back_with_every_row"),
     ("the backup server is lost", "barman_goes_on_with_the_printed_configuration"),
-    ("rows were deleted by mistake", "pgbackrest_brings_a_cluster_back"),
+    ("rows were deleted by mistake", "deleted_rows_come_back_and_later_rows_stay"),
     ("biha itself is the problem", "what_was_written_without_biha_comes_back"),
     ("the leader's site is down, with a referee at a third site", "either_site_goes_on_in_relaxed_mode"),
     ("the lost site returns", "a_lost_site_comes_back_by_itself"),

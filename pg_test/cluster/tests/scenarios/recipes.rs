@@ -1,30 +1,141 @@
 //! The manual's recipes for emergencies achieve their purpose when they are typed as the pages show them.
 
+use std::path::Path;
+
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
-use biha_cluster_tests::node::Node;
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
+use biha_cluster_tests::provision::{self, write_magic};
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
 
 use crate::archive::{Archive, base_backup};
 use crate::common::{LONG_ENOUGH, fault_lines, freeze_other_walsenders, wait_received};
-use crate::manual::{commands, shell, statements};
-
-const BACKUPS: &str = include_str!("../../../../docs/backups.md");
-const DISASTER_RECOVERY: &str = include_str!("../../../../docs/disaster-recovery.md");
-const READ_REPLICAS: &str = include_str!("../../../../docs/read-replicas.md");
+use crate::manual::{recipe, shell};
 
 fn type_on(cluster: &Cluster, node: &Node, command: &str) -> Result<String> {
     run_program(shell(cluster, node, command).env("PGUSER", "postgres")).with_context(|| command.to_owned())
 }
 
+fn start_application(cluster: &Cluster) -> Result<Oracle> {
+    let application = Oracle::start(cluster, Load { workers: 1, rate: Some(20), ..Load::default() })?;
+    application.wait_acks(3, LONG_ENOUGH).map(|()| application)
+}
+
+/// The application writes on this leader, which has all of its replicated rows.
+fn expect_writes(application: Oracle, leader: &Node) -> Result<()> {
+    application.set_hosts(vec![leader.address.clone()]);
+    application.wait_acks(3, LONG_ENOUGH)?;
+    let verdict = application.stop()?.judge(&rows_of(leader)?);
+    verdict.expect_one_leader().and(verdict.expect_replicated_kept())
+}
+
+fn expect_failover(cluster: &Cluster, application: Oracle) -> Result<()> {
+    let old = cluster.settle()?;
+    old.kill_all()?;
+    expect_writes(application, cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?)
+}
+
+/// Replaces Barman by a directory with a base backup, and by the archive.
+pub fn without_barman(script: &str, backup: &Path, archive: &Archive) -> String {
+    script
+        .replace("barman restore --get-wal pg latest", &format!("cp -a {}/.", backup.display()))
+        .replace("ssh barman@backup barman get-wal -P pg %f > %p", &archive.restore_command())
+}
+
+#[test]
+fn a_lost_cluster_is_restored_gets_nodes_from_the_backup_and_fails_over() {
+    let archive = Archive::make().expect("the archive's directory");
+    let builder = archive.that_takes_all(Cluster::builder().nodes(1).small_segments());
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let (application, lost) = (start_application(cluster)?, cluster.settle()?);
+        let backup = base_backup(cluster, lost)?;
+        application.wait_acks(3, LONG_ENOUGH)?;
+        let archived = rows_of(lost)?;
+        archive.wait_for(&lost.value("SELECT pg_walfile_name(pg_switch_wal())")?)?;
+        lost.kill_all()?;
+        application.stop()?;
+        cluster.clear_away(1)?;
+        cluster.forget(1)?;
+
+        let mut application = None;
+        for block in [recipe("all-nodes-lost"), recipe("add-from-backup"), recipe("add-from-backup")] {
+            let node = cluster.next_node()?;
+            let options = provision::bihactl(cluster, "", &node);
+            let options = Vec::from_iter(
+                options.get_args().map(|word| word.to_string_lossy()).skip_while(|word| !word.is_empty()),
+            )
+            .join(" ");
+            let script = without_barman(&block.script(), &backup, &archive)
+                .replace("-D /data/pg --host db1", &format!("{options} -U postgres"))
+                .replace("-D /data/pg -I 4 --host db4 --magic-file magic", &options);
+            type_on(cluster, &node, &format!("{script} --log {}", node.log.display()))?;
+            let node = cluster.adopt(node)?;
+            if application.is_none() {
+                let restored = rows_of(node)?;
+                ensure!(archived.iter().all(|row| restored.contains(row)), "archived rows are lost");
+                node.query("DROP TABLE oracle")?;
+                application = Some(start_application(cluster)?);
+            }
+            write_magic(cluster)?;
+        }
+        expect_failover(cluster, application.context("no application")?)
+    });
+}
+
+#[test]
+fn the_application_continues_after_the_loss_of_the_majority() {
+    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+        let (application, survivor) = (start_application(cluster)?, cluster.node(3));
+        cluster.others(survivor.id).into_iter().try_for_each(Node::kill_all)?;
+        survivor.wait_biha_value(
+            "the loss",
+            "SELECT count(*) FROM biha.status_v WHERE online",
+            "1",
+            LONG_ENOUGH,
+        )?;
+        type_on(cluster, survivor, &recipe("majority-lost").script())?;
+        expect_writes(application, survivor)
+    });
+}
+
+#[test]
+fn the_application_writes_while_biha_is_off_and_a_removed_node_keeps_the_rows() {
+    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+        let (application, old) = (start_application(cluster)?, cluster.settle()?);
+        type_on(cluster, old, &(recipe("off").script() + " -D /data/pg --yes"))?;
+        application.wait_acks(3, LONG_ENOUGH)?;
+        let written = rows_of(old)?;
+        type_on(cluster, old, "bihactl on -D /data/pg --yes")?;
+        expect_failover(cluster, application)?;
+
+        old.start()?;
+        cluster.settle()?.biha(&format!("SELECT biha.remove_node({})", old.id))?;
+        old.wait_biha_value(
+            "the removal",
+            "SELECT type FROM biha.error_details()",
+            "NODE_REMOVED",
+            LONG_ENOUGH,
+        )?;
+        old.stop(StopMode::Fast)?;
+        type_on(cluster, old, &recipe("remove-node").script())?;
+        old.start()?;
+        let kept = rows_of(old)?;
+        ensure!(
+            old.in_recovery()? && written.iter().all(|row| kept.contains(row)),
+            "the removed node lacks rows"
+        );
+        old.stop(StopMode::Fast)
+    });
+}
+
 #[test]
 fn deleted_rows_come_back_and_later_rows_stay() {
     let archive = Archive::make().expect("the archive's directory");
-    let builder =
-        Cluster::builder().nodes(1).small_segments().setting("restore_command", &archive.restore_command());
+    let builder = Cluster::builder().small_segments().setting("restore_command", &archive.restore_command());
     run(test_name!(), archive.that_takes_all(builder), &fault_lines(), |cluster, _| {
-        let look = cluster.next_node()?;
+        let (look, application) = (cluster.next_node()?, start_application(cluster)?);
         let leader = cluster.settle()?;
         leader.query(
             "CREATE TABLE orders (id serial PRIMARY KEY, n int GENERATED ALWAYS AS IDENTITY, item int)",
@@ -38,22 +149,21 @@ fn deleted_rows_come_back_and_later_rows_stay() {
         insert(500)?;
         archive.wait_for(&leader.value("SELECT pg_walfile_name(pg_switch_wal())")?)?;
 
-        let typed =
-            commands(BACKUPS, "## Point-in-time recovery").into_iter().try_for_each(|(_, command)| {
-                let command = command
-                    .replace("barman restore --get-wal pg latest", &format!("cp -a {}/.", backup.display()))
-                    .replace("/data/look", &format!("{} -U postgres", look.data.display()))
-                    .replace("5999", &look.address.port.to_string())
-                    .replace("2026-12-23 23:06:14+00", &time)
-                    .replace("shop", "postgres");
-                type_on(cluster, leader, &command).map(drop)
-            });
+        let script = without_barman(
+            &recipe("deleted-rows").script().replace("5999", &look.address.port.to_string()),
+            &backup,
+            &archive,
+        )
+        .replace("/data/look", &format!("{} -U postgres", look.data.display()))
+        .replace("2026-12-23 23:06:14+00", &time)
+        .replace("shop", "postgres");
+        let typed = type_on(cluster, leader, &script);
         look.quit();
         typed?;
         insert(1)?;
         let found = leader.value("SELECT (count(*), max(id), max(n), min(item))::text FROM orders")?;
         ensure!(found == "(1501,1501,1501,0)", "rows, keys and the later update: {found}");
-        Ok(())
+        expect_failover(cluster, application)
     });
 }
 
@@ -63,6 +173,7 @@ fn the_survivor_with_all_commits_becomes_the_new_cluster() {
     run(test_name!(), builder, &fault_lines(), |cluster, _| {
         let [lost, behind, paused] = [1, 2, 3].map(|id| cluster.node(id));
         lost.query("CREATE TABLE t (n int)")?;
+        let application = start_application(cluster)?;
         lost.biha("SELECT biha.set_durability('node')")?;
         cluster.settle()?.biha("SELECT biha.service_mode(true)")?;
         cluster.settle()?;
@@ -73,15 +184,15 @@ fn the_survivor_with_all_commits_becomes_the_new_cluster() {
         freeze_other_walsenders(lost, paused)?;
         lost.query("INSERT INTO t SELECT generate_series(1, 900)")?;
         lost.kill_all()?;
+        let written = application.stop()?;
 
-        let recipe = commands(DISASTER_RECOVERY, "### If biha cannot run on the survivors");
         let position = |node| {
-            let printed = type_on(cluster, node, &recipe[0].1)?;
+            let printed = type_on(cluster, node, &recipe("survivor-position").script())?;
             let (timeline, lsn) = printed.trim().split_once('|').context("no position")?;
             anyhow::Ok((timeline.to_owned(), lsn.parse::<u64>()?))
         };
         ensure!(position(paused)? > position(behind)?, "the recipe chooses the node that lacks commits");
-        for (_, command) in &recipe[1..] {
+        for (_, command) in recipe("survivor-cluster").commands() {
             type_on(cluster, paused, &command.replace("--convert", "--convert -U postgres"))?;
         }
         ensure!(paused.value("SELECT count(*) FROM t")? == "1000", "acknowledged rows are lost");
@@ -89,7 +200,7 @@ fn the_survivor_with_all_commits_becomes_the_new_cluster() {
             paused.value("SELECT (current_setting('biha.id'), current_setting('biha.durability'))::text")?
                 == "(4,node)"
         );
-        Ok(())
+        written.judge(&rows_of(paused)?).expect_nothing_lost()
     });
 }
 
@@ -98,7 +209,8 @@ fn a_cluster_with_a_delayed_replica_fails_over() {
     run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
         let [old, next, delayed] = [1, 2, 3].map(|id| cluster.node(id));
         old.query("CREATE TABLE t AS SELECT 1 AS n")?;
-        for statement in statements(READ_REPLICAS, "## Delayed replicas") {
+        let application = start_application(cluster)?;
+        for statement in recipe("delayed-replica").text.lines() {
             cluster.settle()?.biha(statement)?;
         }
         cluster.settle()?;
@@ -111,6 +223,6 @@ fn a_cluster_with_a_delayed_replica_fails_over() {
         next.query("INSERT INTO t VALUES (2)")?;
         wait_received(delayed, next)?;
         ensure!(delayed.value("TABLE t")? == "1", "the replica has lost its delay");
-        Ok(())
+        expect_writes(application, next)
     });
 }

@@ -30,10 +30,8 @@ fn query_set(cluster: &mut Cluster, set: &str, sql: &str) -> Result<String> {
     let look = cluster.next_node()?;
     let node = cluster.node(1);
     let (_, command) = commands(VERIFICATION, "## Replaced data").remove(0);
-    let command =
-        (command.replace("0003-reclone", set).replace("/data/pg", &node.data.display().to_string()))
-            .replace("/data/look", &format!("{} -U postgres", look.data.display()))
-            .replace("5999", &look.address.port.to_string());
+    let command = (command.replace("5999", &look.address.port.to_string()).replace("0003-reclone", set))
+        .replace("/data/look", &format!("{} -U postgres", look.data.display()));
     let (socket, port) = (format!("$(sed -n 5p {}/postmaster.pid)", look.data.display()), look.address.port);
     let script = format!(
         "{command} >&2 && psql -XAtq -U postgres -d postgres -h {socket} -p {port} -c \"{sql}\" -c CHECKPOINT"
@@ -134,7 +132,7 @@ fn the_data_survives_a_rewind_that_ends_in_a_reclone() {
     });
 }
 
-fn reclone(cluster: &Cluster, node: &Node) -> Result<()> {
+pub fn reclone(cluster: &Cluster, node: &Node) -> Result<()> {
     let mark = node.log_mark();
     expect_exit(cluster, cluster.settle()?, &["reclone", "--id", &node.id.to_string(), "--yes"], 0)?;
     node.wait_log(mark, "was replaced by a copy", LONG_ENOUGH)?;

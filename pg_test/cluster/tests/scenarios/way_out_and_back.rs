@@ -193,13 +193,10 @@ fn applications_commit_after_every_exit() {
         cluster.settle()?;
         ensure!(!leader.data.join("server.biha.key").exists(), "a copy of the key is left");
 
-        let page = include_str!("../../../../docs/leaving.md");
-        for (id, command) in manual::commands(page, "## Permanent removal") {
+        for (id, command) in manual::recipe("remove-cluster").commands() {
             run_program(&mut manual::shell(cluster, cluster.node(id), &command))?;
         }
-        page.lines()
-            .filter(|line| line.starts_with("DROP "))
-            .try_for_each(|line| leader.query(line).map(drop))?;
+        manual::recipe("remove-traces").text.lines().try_for_each(|line| leader.query(line).map(drop))?;
         expect_plain(leader)?;
         application_commits().map(drop)
     });

@@ -111,7 +111,6 @@ fn the_last_leader_without_biha_is_a_plain_server_after_a_crash() {
 /// The statements of the documentation remove what biha leaves in the databases, and each role.
 #[test]
 fn a_server_that_has_left_keeps_no_role() {
-    let page = include_str!("../../../../docs/leaving.md");
     run(test_name!(), Cluster::builder().nodes(1), &[], |cluster, _| {
         let node = cluster.leader()?;
         node.query("CREATE TABLE kept AS SELECT 42 AS n")?;
@@ -119,9 +118,7 @@ fn a_server_that_has_left_keeps_no_role() {
         let mut command = node.runner.command(&cluster.bihactl);
         run_program(command.arg("remove").arg("-D").arg(&node.data))?;
         node.start()?;
-        let (_, rest) = page.split_once("```sql\n").context("no statements")?;
-        let (statements, _) = rest.split_once("```").context("no end")?;
-        for statement in statements.lines().filter(|line| !line.is_empty()) {
+        for statement in crate::manual::recipe("remove-traces").text.lines() {
             node.query(statement).context(statement.to_owned())?;
         }
         let left = node.value("SELECT count(*) FROM pg_roles WHERE rolname ILIKE '%biha%'")?;

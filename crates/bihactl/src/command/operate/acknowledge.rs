@@ -8,7 +8,7 @@ use crate::outcome::refused;
 use crate::sql::{describe, health};
 use crate::{report, ui};
 
-/// End the reports of lost commits on all nodes.
+/// End the reports of lost commits, archive gaps and destroyed slots on all nodes.
 ///
 /// The history keeps the loss, and the saved WAL remains available to "bihactl lost".
 #[derive(Debug, Args)]

@@ -74,6 +74,8 @@ pub struct Environment {
     pub site: Option<String>,
     /// The level of durability of a new cluster, as `--durability` takes it.
     pub durability: Option<String>,
+    /// The command that restores the backup from which a new cluster is created.
+    pub from_backup: Option<String>,
     /// Does a new cluster encrypt replication and copies?
     pub encryption: bool,
     /// Does a node that was removed from the cluster join it again?
@@ -163,6 +165,7 @@ impl Environment {
                 Some(site) if !is_valid_site(&site) => bail!("BIHA_SITE is \"{site}\": {}", not_a_site()),
                 site => site,
             },
+            from_backup: variable("BIHA_FROM_BACKUP"),
             durability: variable("BIHA_DURABILITY")
                 .map(|text| match crate::parse::durability(&text) {
                     Ok(_) => Ok(text),

@@ -35,6 +35,10 @@ const HOST_METHODS: [&str; 11] =
 /// Makes the node, and fills its databases. After an error the data directory is empty.
 pub fn make(environment: &Environment, arguments: &Arguments, tools: &Tools) -> Result<()> {
     check_variables(environment)?;
+    if let Some(command) = &environment.from_backup {
+        volume::prepare(environment, tools)?;
+        return restore(environment, arguments, command);
+    }
     let scripts = InitScripts::find(&environment.scripts)?;
     volume::prepare(environment, tools)?;
     initialize(environment)?;
@@ -65,6 +69,22 @@ fn check_variables(environment: &Environment) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Creates the node from a backup. Until its conversion the copy is a node of the lost cluster, so it must not start after an interruption.
+fn restore(environment: &Environment, arguments: &Arguments, command: &str) -> Result<()> {
+    let staged = Environment { pgdata: staging::begin(&environment.pgdata)?, ..environment.clone() };
+    let mut words = super::node_words("init", &staged);
+    words.extend([format!("--username={}", environment.user), format!("--from-backup={command}")]);
+    words.extend(
+        arguments.clone().take("restore_command").map(|command| format!("--restore-command={command}")),
+    );
+    words.extend(environment.durability.iter().map(|level| format!("--durability={level}")));
+    let mut args: init::Init = super::parse(&words)?;
+    args.node.by_run = true;
+    init::run(&args)?;
+    staging::move_in_node(&environment.pgdata)?;
+    staging::finish(&environment.pgdata)
 }
 
 fn initialize(environment: &Environment) -> Result<()> {

@@ -11,6 +11,7 @@ mod options;
 mod patroni;
 mod receipt;
 mod recovery_timeline;
+mod rehearsal;
 pub mod rejoin;
 pub mod remove;
 mod replaced;

@@ -5,7 +5,7 @@ use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow, bail};
 use biha_core::confinement::NewTablespaces;
@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::options::Recovery;
 use super::receipt::Receipt;
-use super::{former_doubt, recovery_timeline, remove, replaced, shared};
+use super::{former_doubt, recovery_timeline, rehearsal, remove, replaced, shared};
 use crate::checks::configuration::RECOVERY_TARGETS;
 use crate::checks::{self, Findings};
 use crate::command::node_files::NodeFiles;
@@ -28,6 +28,7 @@ use crate::local_server::{LocalServer, debian};
 use crate::outcome::refused;
 use crate::sql::{Login, describe, os_user, parameters, superuser_session};
 use crate::steps::confinement::{self, ChangeTime, Links};
+use crate::steps::control_file::ControlData;
 use crate::steps::inherited::{Inherited, Successor};
 use crate::steps::restore_mark::Mark;
 use crate::steps::{self, PrivateServer};
@@ -57,14 +58,22 @@ pub struct Restore {
     #[arg(short = 'D', long, value_name = "DIR")]
     pub pgdata: PathBuf,
     /// Port of the new server.
-    #[arg(short = 'p', long, value_parser = clap::value_parser!(u16).range(1..))]
-    pub port: u16,
+    #[arg(short = 'p', long, value_parser = clap::value_parser!(u16).range(1..), required_unless_present = "verify")]
+    pub port: Option<u16>,
     /// What it is made from.
     #[command(flatten)]
     pub recovery: Recovery,
     /// Instead of a backup, restore the data that a rewind or a re-clone has replaced: a directory in the node's pg_biha/pgsql_tmp.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["from_backup", "restore_command", "target", "target_timeline", "if_not_exists"])]
     pub from_replaced: Option<PathBuf>,
+    /// Rehearse the restore: recover the backup in DIR to the end of the archive, compare it with the cluster, and delete it.
+    /// Exit status: 0 equal; 1 different, or the restore has failed; 2 the rehearsal could not run; 4 not all data was compared.
+    #[arg(long, conflicts_with_all = ["from_replaced", "target", "if_not_exists", "log"])]
+    pub verify: bool,
+    /// With --verify: the data directory of a local member, or a superuser's connection string [default: the members and the
+    /// password that the backup names].
+    #[arg(long, value_name = "DIR|CONNINFO", requires = "verify")]
+    pub cluster: Option<String>,
     /// If this restore has already been completed in the data directory, succeed and change nothing.
     #[arg(long)]
     pub if_not_exists: bool,
@@ -94,6 +103,15 @@ pub enum Purpose {
     Standby,
     /// The server is used for point-in-time recovery.
     Look,
+    /// The server is compared with the cluster, and deleted.
+    Rehearsal,
+}
+
+impl Purpose {
+    /// Whether the server never becomes a member.
+    fn is_standalone(self) -> bool {
+        matches!(self, Purpose::Look | Purpose::Rehearsal)
+    }
 }
 
 /// Where a backup is restored, and how.
@@ -122,8 +140,11 @@ pub fn run(args: &Restore) -> Result<()> {
         recovery: &args.recovery,
         purpose: Purpose::Look,
     };
+    let Some(port) = args.port.filter(|_| !args.verify) else {
+        return rehearsal::run(Place { purpose: Purpose::Rehearsal, ..place }, args.cluster.as_deref());
+    };
     let Recovery { target_time, target_timeline, .. } = &args.recovery;
-    let mut request = json!({"restore": place.command(), "target_time": target_time, "port": args.port});
+    let mut request = json!({"restore": place.command(), "target_time": target_time, "port": port});
     // The receipts of earlier versions have only the keys above.
     let other_target = args.recovery.target().filter(|target| target_time.is_none() || target.is_exclusive);
     if other_target.is_some() || target_timeline.is_some() {
@@ -138,14 +159,14 @@ pub fn run(args: &Restore) -> Result<()> {
         return Ok(());
     }
     place.check_directory()?;
-    checks::free_port(&mut findings, args.port, "--port");
+    checks::free_port(&mut findings, port, "--port");
     findings.report()?;
     let former = match &args.from_replaced {
         Some(set) => replaced::restore(set, &place).map(|()| None)?,
         None => Some(place.bring_back()?),
     };
     let (dir, server) = place.probe()?;
-    let overrides = beside(args.port);
+    let overrides = beside(port);
     write_settings(&dir, &overrides)?;
     let log = args.log.clone().unwrap_or_else(|| {
         let mut name = dir.path.components().as_path().as_os_str().to_owned();
@@ -185,7 +206,7 @@ fn beside(port: u16) -> Vec<(&'static str, String)> {
 }
 
 impl Place<'_> {
-    fn probe(&self) -> Result<(DataDir, LocalServer)> {
+    pub(super) fn probe(&self) -> Result<(DataDir, LocalServer)> {
         let dir = DataDir::probe(self.pgdata)?;
         let server = LocalServer::probe(&dir, self.config_file, self.bindir)?;
         Ok((shared::without_private_server(dir, &server)?, server))
@@ -264,7 +285,7 @@ impl Place<'_> {
     }
 
     /// Has the backup's command fill the directory, unless an earlier run has done so.
-    fn copy(&self) -> Result<Mark> {
+    pub(super) fn copy(&self) -> Result<Mark> {
         let path = std::path::absolute(self.pgdata)?;
         if let Some(mark) = self.check_directory()? {
             ui::say(&format!(
@@ -336,7 +357,7 @@ impl Place<'_> {
         let links = Links::of_copy(path)?;
         links.refuse_shared(None)?;
         for link in links.symbolic.iter().filter(|link| began.finds_older_file(link)) {
-            if self.purpose == Purpose::Look {
+            if self.purpose.is_standalone() {
                 ui::say(&format!("replacing the link \"{}\" by a copy", link.display()));
                 links.replace_by_copy(link)?;
             } else if link.is_dir() {
@@ -353,7 +374,7 @@ impl Place<'_> {
     }
 
     fn new_tablespaces(&self) -> NewTablespaces {
-        if self.purpose == Purpose::Look { NewTablespaces::Relocated } else { NewTablespaces::IfUnoccupied }
+        if self.purpose.is_standalone() { NewTablespaces::Relocated } else { NewTablespaces::IfUnoccupied }
     }
 
     /// Restores the backup and applies the archive's WAL to it. Leaves a stopped standby without biha. Gives the position that
@@ -407,9 +428,9 @@ impl Place<'_> {
             mark.write(&dir.path)?;
             // A file outside the copy may be that of a member on this host.
             let hba_file = Some(dir.file(&server.setting("hba_file")?))
-                .filter(|file| self.purpose != Purpose::Look || file.starts_with(&dir.path));
+                .filter(|file| !self.purpose.is_standalone() || file.starts_with(&dir.path));
             // A new member gets a new certificate. A standalone server needs the old one for the same rules in pg_hba.conf.
-            let tls = if self.purpose == Purpose::Look { Tls::decide(&server) } else { Tls::Unchanged };
+            let tls = if self.purpose.is_standalone() { Tls::decide(&server) } else { Tls::Unchanged };
             tls.announce(&server);
             let mut undo = Undo::default();
             tls.copy_certificate(&dir.path, &mut undo)?;
@@ -419,6 +440,14 @@ impl Place<'_> {
             }
             undo.disarm();
             remove::out_of_copy(&dir, &server, hba_file.unwrap_or_else(|| dir.file("pg_hba.conf")))?;
+        }
+        // Replay needs this setting, which may have come from the command line or from a file outside of the backup.
+        let (name, needed) = (
+            "max_prepared_transactions",
+            ControlData::read(&server)?.value::<u32>("max_prepared_xacts setting")?,
+        );
+        if needed > 0 && server.setting(name)?.parse::<u32>()? < needed {
+            write_settings(&dir, &[(name, needed.to_string())])?;
         }
         Ok((dir, server))
     }
@@ -448,8 +477,19 @@ impl Place<'_> {
         Ok(mark)
     }
 
+    /// Recovers a new copy to the end of the archive, whatever target the backup's command has set.
+    pub(super) fn recover_all(&self, mut mark: Mark) -> Result<Reached> {
+        let (dir, server) = self.take_biha_out(&mut mark)?;
+        remove_settings(&dir, &RECOVERY_TARGETS)?;
+        write_settings(&dir, &[("autovacuum", "off".to_owned())])?;
+        self.roll_forward(&dir, &server, &mut mark)
+    }
+
     /// Asks whether to continue although something is missing.
     fn doubt(&self, text: &str, otherwise: &str) -> Result<()> {
+        if self.purpose == Purpose::Rehearsal {
+            return Err(refused(text));
+        }
         ui::warn(text, "");
         if self.recovery.yes { Ok(()) } else { prompt::confirm(otherwise) }
     }
@@ -566,7 +606,7 @@ impl Place<'_> {
         let row = session.query_one(
             "SELECT date_trunc('milliseconds', last)::text, extract(epoch FROM $1::text::timestamptz - last)::float8, \
                     left(pg_walfile_name(pg_current_wal_insert_lsn()), 8), \
-                    (SELECT setting::bigint FROM pg_settings WHERE name = 'wal_segment_size') \
+                    (SELECT setting::bigint FROM pg_settings WHERE name = 'wal_segment_size'), last \
              FROM pg_last_xact_replay_timestamp() last",
             &[&target],
         );
@@ -584,7 +624,7 @@ impl Place<'_> {
         ui::say(&format!("restored to {last} on timeline {}{}", fork.timeline, before.unwrap_or_default()));
         let segment_size =
             SegmentSize::new(row.get::<_, i64>(3).try_into()?).context("invalid wal_segment_size")?;
-        Ok(Reached { timeline, fork, segment_size, missing: None })
+        Ok(Reached { timeline, fork, last_commit: row.get(4), segment_size, missing: None })
     }
 
     /// A tool that sets a recovery_end_command has put WAL beside the data, for this recovery alone. The command itself is not run,
@@ -606,13 +646,14 @@ impl Place<'_> {
     /// What a restore leaves behind, and a server in normal operation must not have.
     fn clean_up(&self, dir: &DataDir, server: &LocalServer, timeline: Timeline) -> Result<()> {
         self.drop_removed_wal(dir, server)?;
-        if self.purpose == Purpose::Look || server.setting("archive_mode")? == "off" {
+        if self.purpose.is_standalone() {
             return Ok(());
         }
-        // Nothing was archived during the recovery. Without this file no later restore would find the new timeline.
+        // Nothing was archived during the recovery. Without this file no later restore would find the new timeline. A container
+        // turns archiving on with an argument, which the backup does not have.
         let status = dir.file("pg_wal/archive_status");
         files::replace(&status.join(format!("{}.ready", history_file_name(timeline))), b"", SECRET)?;
-        if server.setting("archive_command")? == "false" {
+        if server.setting("archive_mode")? != "off" && server.setting("archive_command")? == "false" {
             ui::warn(
                 "archive_command is \"false\", as some tools set it in what they restore: WAL is not archived, and piles up",
                 "Set it in postgresql.conf as it was before.",
@@ -623,14 +664,16 @@ impl Place<'_> {
 }
 
 /// Where a recovery has ended.
-struct Reached {
+pub(super) struct Reached {
     /// The new timeline.
     timeline: Timeline,
     /// Where it has left the one before.
-    fork: Position,
+    pub fork: Position,
+    /// The time of the last transaction that was replayed.
+    pub last_commit: Option<SystemTime>,
     segment_size: SegmentSize,
     /// What is missing, if all was wanted.
-    missing: Option<String>,
+    pub missing: Option<String>,
 }
 
 /// Is there WAL in the archive that should have been applied, and was not?
@@ -671,7 +714,7 @@ fn short_of_target(log: &str, noun: &str) -> Result<String> {
     })
 }
 
-fn duration(seconds: f64) -> String {
+pub(super) fn duration(seconds: f64) -> String {
     match seconds {
         seconds if seconds < 120.0 => format!("{} s", (seconds * 10.0).round() / 10.0),
         seconds if seconds < 7200.0 => format!("{:.0} min", seconds / 60.0),

@@ -13,6 +13,7 @@ use crate::outcome::refused;
 use crate::sql::require_leader;
 use crate::steps::control_file::ControlData;
 use crate::tools::{self, Show};
+use crate::wal::timeline::history_of_primary;
 use crate::{files, ui};
 
 /// WAL that the cluster has abandoned.
@@ -77,15 +78,8 @@ fn leader(node: &LocalServer) -> Result<((String, u16), Vec<HistoryEntry>)> {
         &files
             .login(files.config.members.values().map(|member| (member.host.clone(), member.port)).collect()),
     )?;
-    let query = "SELECT name, coalesce(pg_read_binary_file('pg_wal/' || name || '.history', 0, 100000000, true), '') \
-                 FROM left(pg_walfile_name(pg_current_wal_lsn()), 8) name";
-    let row = client.query_one(query, &[])?;
-    let history =
-        history::parse(Timeline::from_str_radix(row.get(0), 16)?, &String::from_utf8_lossy(row.get(1)));
-    view.leader()
-        .map(|leader| (leader.host.clone(), leader.port))
-        .zip(history)
-        .context("its timeline history is invalid")
+    let leader = view.leader().context("the cluster has no leader")?;
+    Ok(((leader.host.clone(), leader.port), history_of_primary(&mut client)?))
 }
 
 fn read_history(directory: &Path, timeline: Timeline) -> Result<Vec<HistoryEntry>> {

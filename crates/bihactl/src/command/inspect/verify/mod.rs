@@ -1,15 +1,14 @@
 //! `bihactl verify`: a client of `biha.verify()`.
 
 mod output;
-mod progress_bar;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use postgres::error::SqlState;
 use serde_json::json;
 
-use self::progress_bar::ProgressBar;
 use crate::command::connect::{self, Connect};
+use crate::command::progress_bar::ProgressBar;
 use crate::outcome::{Incomplete, refused};
 use crate::sql::verification::{Comparison, Finding, Progress, Request};
 use crate::sql::{Client, NodeView, SqlError, describe, read_view};

@@ -67,7 +67,14 @@ pub enum ConfigProgram {
         balancers: ConfigBalancers,
     },
     /// Backups from a follower, WAL from the leader. The file remains valid after a failover.
-    Barman(Connect),
+    Barman {
+        /// How to reach the cluster.
+        #[command(flatten)]
+        connect: Connect,
+        /// Write the file for a Barman server at this site, whose backups come from a node of that site.
+        #[arg(long, value_name = "NAME")]
+        site: Option<String>,
+    },
     /// Connection settings for an application's driver, without a password.
     Client(ConfigClient),
     /// Monitoring: scrape targets and alerting rules.
@@ -85,7 +92,7 @@ impl ConfigProgram {
     /// How the cluster is reached.
     pub fn connect(&self) -> &Connect {
         match self {
-            ConfigProgram::Barman(connect) => connect,
+            ConfigProgram::Barman { connect, .. } => connect,
             ConfigProgram::Client(client) => &client.cluster.connect,
             ConfigProgram::Haproxy { cluster, .. }
             | ConfigProgram::Pgbouncer { cluster, .. }
@@ -111,7 +118,7 @@ pub fn run(args: &Config) -> Result<()> {
                 None => keepalived::file(&cluster, address, &programs)?,
             }
         }
-        ConfigProgram::Barman(connect) => barman::read(connect)?,
+        ConfigProgram::Barman { connect, site } => barman::read(connect, site.as_deref())?,
         ConfigProgram::Client(client) => client::read(client)?,
         ConfigProgram::Prometheus { alerts: true, .. } => prometheus::ALERTS.to_owned(),
         ConfigProgram::Prometheus { cluster, .. } => prometheus::file(&members::read(cluster, Wanted::All)?),

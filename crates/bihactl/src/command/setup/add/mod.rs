@@ -421,7 +421,8 @@ fn backup_args(pgdata: &Path, server: &Login, id: NodeId, is_leader: bool, more:
     }
     let slot = ["-S".to_owned(), id.server_name()].into_iter().filter(|_| is_leader);
     let pgdata = pgdata.display().to_string();
-    let args = ["-D", &pgdata, "-d", &conninfo, "-X", "stream", "-c", "fast", "-P", "-w"];
+    let args =
+        ["-D", &pgdata, "-d", &conninfo, "-X", "stream", "-c", "fast", "--status-interval=1", "-P", "-w"];
     args.iter().map(|arg| (*arg).to_owned()).chain(slot).chain(more).collect()
 }
 

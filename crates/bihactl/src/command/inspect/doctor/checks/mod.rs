@@ -205,7 +205,7 @@ enum Judge {
 }
 
 /// All checks, in the order in which they are shown. The names are those of `--json`, so they stay.
-const CHECKS: [(&str, Judge); 47] = [
+const CHECKS: [(&str, Judge); 48] = [
     ("leader", Judge::Cluster(members::leader)),
     ("writes", Judge::ByLeader),
     ("service_mode", Judge::Cluster(|_| Ok(Judged::seen("off")))),
@@ -217,6 +217,7 @@ const CHECKS: [(&str, Judge); 47] = [
     ("encryption", Judge::Cluster(members::encryption)),
     ("election_timeout", Judge::Cluster(election_timeout::check)),
     ("verification", Judge::ByLeader),
+    ("rehearsal", Judge::ByLeader),
     ("server", Judge::Member(members::server)),
     ("control_channel", Judge::Member(members::control_channel)),
     ("state", Judge::Server(Of::All, members::state)),

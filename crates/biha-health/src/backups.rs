@@ -1,0 +1,286 @@
+//! The record of the archive, of destroyed slots and of the last restore rehearsal. The nodes merge their copies as they merge the
+//! [record of lost commits](crate::losses).
+
+use biha_core::{Lsn, NodeId, WallTime};
+use serde::{Deserialize, Serialize};
+
+use crate::{Code, Problem, Severity};
+
+/// The record must fit into one message, beside the other incidents.
+const MAX_INCIDENTS: usize = 32;
+const MAX_DETAIL: usize = 400;
+const REHEARSAL: &str = "restore rehearsal";
+
+/// Why a consumer cannot continue with its slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum SlotFate {
+    Invalidated,
+    WithoutWal,
+    Repair,
+    ChangeOfLeader,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Lost {
+    /// WAL files that are not known to be archived. Unless the gap is final, an absent node may have them.
+    Wal {
+        first: String,
+        last: String,
+        is_final: bool,
+    },
+    Slot {
+        name: String,
+        fate: SlotFate,
+    },
+}
+
+impl Lost {
+    fn subject(&self) -> &String {
+        match self {
+            Lost::Wal { first: name, .. } | Lost::Slot { name, .. } => name,
+        }
+    }
+}
+
+/// A later state prevails in a merge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Progress {
+    Open,
+    Acknowledged,
+    /// The files have been found, or a final gap has replaced this incident.
+    Superseded,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Incident {
+    /// Orders the incidents, whatever the nodes' clocks say.
+    number: u32,
+    at: WallTime,
+    node: NodeId,
+    lost: Lost,
+    progress: Progress,
+}
+
+/// From the best result to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RehearsalResult {
+    Equal,
+    #[serde(rename = "not compared")]
+    NotCompared,
+    Different,
+    /// The backup could not be restored, or not to the end of the archive.
+    Failed,
+}
+
+impl RehearsalResult {
+    pub fn name(self) -> &'static str {
+        ["equal", "not compared", "different", "failed"][self as usize]
+    }
+}
+
+/// The result of `bihactl restore --verify`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Rehearsal {
+    pub at: WallTime,
+    pub result: RehearsalResult,
+    pub detail: String,
+}
+
+/// The value of the setting `biha.backup_state`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupState {
+    /// Since this time the leaders have archived all WAL.
+    pub unbroken_since: Option<WallTime>,
+    /// When the last WAL file was written up to which the archive has all files.
+    pub unbroken_until: Option<WallTime>,
+    /// The end of that file.
+    pub archived: Option<Lsn>,
+    pub rehearsal: Option<Rehearsal>,
+}
+
+/// The numbers count the changes of a value, so that the last change prevails in a merge.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    /// The newest first.
+    incidents: Vec<Incident>,
+    unbroken_since: (u32, Option<WallTime>),
+    rehearsal: Option<(u32, Rehearsal, Progress)>,
+}
+
+impl Record {
+    pub fn merge(&mut self, other: &Record) {
+        self.unbroken_since = self.unbroken_since.max(other.unbroken_since);
+        self.rehearsal = self.rehearsal.take().max(other.rehearsal.clone());
+        self.incidents.extend_from_slice(&other.incidents);
+        self.incidents.sort_by(|a, b| b.cmp(a));
+        self.incidents
+            .dedup_by(|a, b| (a.number, a.at, a.node, &a.lost) == (b.number, b.at, b.node, &b.lost));
+        self.incidents.truncate(MAX_INCIDENTS);
+    }
+
+    fn open(&self) -> impl Iterator<Item = &Incident> {
+        self.incidents.iter().filter(|incident| incident.progress == Progress::Open)
+    }
+
+    /// Adds a loss, unless it is reported already.
+    pub fn report(&mut self, lost: Lost, node: NodeId, at: WallTime) {
+        if self.open().all(|known| known.lost.subject() != lost.subject()) {
+            let number = self.incidents.first().map_or(0, |newest| newest.number.saturating_add(1));
+            self.incidents.insert(0, Incident { number, at, node, lost, progress: Progress::Open });
+            self.incidents.truncate(MAX_INCIDENTS);
+        }
+    }
+
+    /// Ends the reports of gaps for which the leader has waited.
+    pub fn end_waiting_gaps(&mut self) {
+        for incident in &mut self.incidents {
+            if matches!(incident.lost, Lost::Wal { is_final: false, .. })
+                && incident.progress == Progress::Open
+            {
+                incident.progress = Progress::Superseded;
+            }
+        }
+    }
+
+    /// Whether an operator has accepted the loss of this WAL file.
+    pub fn is_gap_accepted(&self, file: &str) -> bool {
+        self.incidents.iter().any(|incident| {
+            incident.progress == Progress::Acknowledged
+                && matches!(&incident.lost, Lost::Wal { first, last, .. } if (first.as_str()..=last).contains(&file))
+        })
+    }
+
+    pub fn unbroken_since(&self) -> Option<WallTime> {
+        self.unbroken_since.1
+    }
+
+    /// `None` means that nothing is archived.
+    pub fn set_unbroken_since(&mut self, since: Option<WallTime>) {
+        self.unbroken_since = (self.unbroken_since.0.saturating_add(1), since);
+    }
+
+    pub fn rehearsal(&self) -> Option<&Rehearsal> {
+        self.rehearsal.as_ref().map(|(_, rehearsal, _)| rehearsal)
+    }
+
+    pub fn set_rehearsal(&mut self, mut rehearsal: Rehearsal) {
+        rehearsal.detail.truncate(rehearsal.detail.floor_char_boundary(MAX_DETAIL));
+        let number = self.rehearsal.as_ref().map_or(0, |(number, ..)| number.saturating_add(1));
+        self.rehearsal = Some((number, rehearsal, Progress::Open));
+    }
+
+    /// Acknowledges the problems with these subjects.
+    pub fn acknowledge(&mut self, subjects: &[String]) {
+        let incidents =
+            self.incidents.iter_mut().map(|known| (known.lost.subject().as_str(), &mut known.progress));
+        for (subject, progress) in
+            incidents.chain(self.rehearsal.as_mut().map(|(.., progress)| (REHEARSAL, progress)))
+        {
+            if subjects.iter().any(|named| named == subject) {
+                *progress = Progress::Acknowledged.max(*progress);
+            }
+        }
+    }
+
+    pub fn problems(&self) -> Vec<Problem> {
+        let failed = self.rehearsal.iter().filter(|(_, last, progress)| {
+            last.result != RehearsalResult::Equal && *progress == Progress::Open
+        });
+        let failed = failed.map(|(_, Rehearsal { at, result, detail }, _)| {
+            let detail = format!("the last restore rehearsal has the result \"{}\": {detail}", result.name());
+            let remedy = "Correct the cause or take a new base backup, and repeat \"bihactl restore --verify\". To end this report without a rehearsal";
+            (*at, Problem::new(Code::RehearsalFailed, Severity::Warning, detail, remedy).about(REHEARSAL))
+        });
+        let all = self.open().map(|incident| (incident.at, incident.problem())).chain(failed);
+        all.map(|(at, problem)| Problem { since: Some(at), ..problem.with_command("bihactl acknowledge") })
+            .collect()
+    }
+}
+
+impl Incident {
+    fn problem(&self) -> Problem {
+        let (code, detail, remedy) = match &self.lost {
+            Lost::Wal { first, last, is_final } => (
+                Code::ArchiveGap,
+                format!(
+                    "the archive may have a gap: the WAL files \"{first}\" to \"{last}\" are not known to be archived"
+                ),
+                match is_final {
+                    true => {
+                        "A restore from an older backup ends before these files. Take a new base backup. Afterwards"
+                    }
+                    false => {
+                        "Start the absent nodes, from which the leader fetches the files. If those nodes are lost, take a new base backup. Afterwards"
+                    }
+                },
+            ),
+            Lost::Slot { name, fate } => {
+                let what = match fate {
+                    SlotFate::Invalidated => "was invalidated",
+                    SlotFate::WithoutWal => "needs WAL that no node has",
+                    SlotFate::Repair => "was removed by a rewind or a re-clone",
+                    SlotFate::ChangeOfLeader => "has not survived a change of leader",
+                };
+                (
+                    Code::SlotDestroyed,
+                    format!(
+                        "replication slot \"{name}\" of node {} {what}, so its consumer may have missed data",
+                        self.node
+                    ),
+                    "Set up the consumer again: a backup server needs a new base backup, and a subscriber a new copy of its tables. Afterwards",
+                )
+            }
+        };
+        Problem::new(code, Severity::Warning, detail, remedy).about(self.lost.subject())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn slot(name: &str) -> Lost {
+        Lost::Slot { name: name.into(), fate: SlotFate::ChangeOfLeader }
+    }
+
+    #[test]
+    fn an_acknowledgment_survives_an_old_copy_but_does_not_cover_a_second_loss() {
+        let mut old = Record::default();
+        [9, 10].into_iter().for_each(|at| old.report(slot("w"), NodeId(1), at));
+        old.set_rehearsal(Rehearsal { at: 9, result: RehearsalResult::Failed, detail: String::new() });
+        let subjects: Vec<String> =
+            old.problems().into_iter().filter_map(|problem| problem.subject).collect();
+        assert_eq!(subjects, ["w", REHEARSAL]);
+        let mut new = old.clone();
+        new.acknowledge(&subjects);
+        new.merge(&old);
+        old.merge(&new);
+        assert_eq!((new.problems(), &old), (vec![], &new));
+        new.report(slot("w"), NodeId(1), 3);
+        old.merge(&new);
+        assert_eq!(old.problems().len(), 1);
+    }
+
+    #[test]
+    fn only_an_operator_accepts_a_gap_or_ends_a_final_one() {
+        let mut record = Record::default();
+        for is_final in [false, true] {
+            record.report(Lost::Wal { first: "3".into(), last: "5".into(), is_final }, NodeId(1), 9);
+            record.end_waiting_gaps();
+            assert_eq!((record.problems().len(), record.is_gap_accepted("4")), (is_final.into(), false));
+        }
+        record.acknowledge(&["3".into()]);
+        assert!(record.is_gap_accepted("4") && !record.is_gap_accepted("6"));
+    }
+
+    #[test]
+    fn a_full_record_is_small() {
+        let mut record = Record::default();
+        (0..500).for_each(|number| record.report(slot(&format!("{number:063}")), NodeId(u32::MAX), i64::MAX));
+        record.set_rehearsal(Rehearsal { at: 9, result: RehearsalResult::Failed, detail: "é".repeat(9999) });
+        assert!(serde_json::to_vec(&record).expect("JSON").len() < 8 << 10);
+    }
+}

@@ -1,0 +1,213 @@
+//! The archive and the slots get their WAL whichever node leads, and every loss is a problem until it is acknowledged.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use biha_cluster_tests::cluster::{Builder, Cluster};
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::process::signal;
+use biha_cluster_tests::provision::{add_command, write_magic};
+use biha_cluster_tests::run::{make_directory, run as run_program};
+use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::tools::Running;
+use biha_cluster_tests::wait::{wait_for, wait_until};
+use biha_health::Code;
+use rustix::process::Signal;
+
+use crate::archive::{Archive, REFUSED};
+use crate::archives::finish_file;
+use crate::common::{LONG_ENOUGH, diverge, expect_exit, fault_lines, shell};
+use crate::replaced_data::reclone;
+
+/// Keeps a node from fetching the WAL that it lacks, as if it had had no time yet.
+pub fn hold_fetch(node: &Node, holds: bool) -> Result<()> {
+    shell(node, &format!("{} pg_biha/fault.hold-wal-fetch", if holds { "touch" } else { "rm" })).map(drop)
+}
+
+/// Waits until the problems of this code have these subjects.
+pub fn wait_subjects(node: &Node, code: Code, subjects: &str) -> Result<()> {
+    let sql = format!(
+        "SELECT coalesce(string_agg(subject, ' ' ORDER BY subject), '') FROM biha.problems() WHERE code = '{}'",
+        code.name()
+    );
+    node.wait_biha_value(code.name(), &sql, subjects, 2 * LONG_ENOUGH)
+}
+
+fn with_archive(name: &str, builder: Builder, body: fn(&Cluster, &Archive, &[String]) -> Result<()>) {
+    let archive = Archive::make().expect("the archive's directory");
+    let builder = archive.that_takes_all(builder.small_segments().setting("wal_keep_size", "0"));
+    run(name, builder, &[fault_lines(), REFUSED.to_vec()].concat(), |cluster, _| {
+        body(cluster, &archive, &elect_node_without_wal(cluster, &archive)?)
+    });
+}
+
+/// Node 2 is re-cloned during an outage of the archive and of a backup server, and replaces the killed leader. Returns the owed files.
+fn elect_node_without_wal(cluster: &Cluster, archive: &Archive) -> Result<Vec<String>> {
+    let (old, new) = (cluster.settle()?, cluster.node(2));
+    archive.wait_for(&finish_file(old)?)?;
+    archive.take_down()?;
+    old.query("CHECKPOINT; SELECT pg_create_physical_replication_slot('backup', true)")?;
+    let files = (0..3).map(|_| finish_file(old)).collect::<Result<Vec<_>>>()?;
+    cluster.settle()?.query("CHECKPOINT")?;
+    if cluster.nodes().len() > 2 {
+        old.biha("SELECT biha.set_can_be_leader(3, false)")?;
+    }
+    hold_fetch(new, true)?;
+    let mark = new.log_mark();
+    cluster.settle()?;
+    new.biha("SELECT biha.reclone_follower()")?;
+    new.wait_log(mark, "was replaced by a copy", LONG_ENOUGH)?;
+    cluster.wait_healthy(LONG_ENOUGH)?;
+    cluster.wait_caught_up(LONG_ENOUGH)?;
+    ensure!(!new.data.join("pg_wal").join(&files[0]).exists(), "the copy has the owed WAL");
+    old.kill_all()?;
+    archive.bring_up()?;
+    cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?.query("CHECKPOINT")?;
+    hold_fetch(new, false).map(|()| files)
+}
+
+fn expect_no_gap(cluster: &Cluster, archive: &Archive, files: &[String]) -> Result<()> {
+    let (leader, received) = (cluster.node(2), cluster.directory.join("received"));
+    files.iter().try_for_each(|file| archive.wait_for(file))?;
+    leader.wait_biha_value("the slot", "SELECT ready FROM biha.kept_slots()", "t", LONG_ENOUGH)?;
+    let end = leader.value("SELECT pg_current_wal_lsn()")?;
+    finish_file(leader)?;
+    make_directory(&received)?;
+    let source = format!("host={} port={} user=postgres", leader.address.host, leader.address.port);
+    run_program(
+        leader
+            .program("pg_receivewal")
+            .args(["-n", "-S", "backup", "-E", &end, "-d", &source, "-D"])
+            .arg(&received),
+    )?;
+    for file in files {
+        ensure!(fs::read(received.join(file))? == fs::read(archive.path().join(file))?, "{file} differs");
+    }
+    wait_subjects(leader, Code::ArchiveGap, "")?;
+    wait_subjects(leader, Code::SlotDestroyed, "")
+}
+
+fn unbroken(node: &Node, end: &str) -> Result<i64> {
+    let sql = format!("SELECT current_setting('biha.backup_state')::json ->> 'unbroken_{end}'");
+    wait_until("the archive's period", LONG_ENOUGH, || anyhow::Ok(node.value(&sql)?.parse()?))
+}
+
+#[test]
+fn a_leader_fetches_the_wal_that_it_owes() {
+    with_archive(test_name!(), Cluster::builder(), |cluster, archive, files| {
+        expect_no_gap(cluster, archive, files)?;
+        let leader = cluster.node(2);
+        let started: i64 =
+            leader.value("SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint")?.parse()?;
+        ensure!(
+            (unbroken(leader, "since")?..unbroken(leader, "until")?).contains(&started),
+            "the period omits the failover"
+        );
+        let said = expect_exit(cluster, leader, &["status"], 0)?;
+        ensure!(said.contains("the archive is unbroken from"), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_gap_is_reported_until_the_only_node_with_the_files_returns() {
+    with_archive(test_name!(), Cluster::builder().nodes(2).referee(), |cluster, archive, files| {
+        let leader = cluster.node(2);
+        wait_subjects(leader, Code::ArchiveGap, &files[0])?;
+        leader.restart(StopMode::Fast)?;
+        archive.wait_for(&finish_file(cluster.wait_leader_other_than(1, LONG_ENOUGH)?)?)?;
+        wait_subjects(leader, Code::ArchiveGap, &files[0])?;
+        cluster.node(1).start()?;
+        expect_no_gap(cluster, archive, files)
+    });
+}
+
+#[test]
+fn a_final_gap_and_its_slot_are_reported_until_they_are_acknowledged() {
+    with_archive(test_name!(), Cluster::builder().nodes(2).referee(), |cluster, archive, files| {
+        let [old, leader] = [1, 2].map(|id| cluster.node(id));
+        let since = unbroken(leader, "since")?;
+        fs::remove_file(old.data.join("pg_wal").join(&files[1]))?;
+        old.start()?;
+        [0, 2].iter().try_for_each(|index| archive.wait_for(&files[*index]))?;
+        wait_subjects(old, Code::ArchiveGap, &files[1])?;
+        wait_subjects(old, Code::SlotDestroyed, "backup")?;
+        ensure!(unbroken(leader, "since")? > since, "the unbroken period spans the gap");
+        leader.query("SELECT pg_drop_replication_slot('backup')")?;
+        cluster.settle()?.restart(StopMode::Fast)?;
+        wait_subjects(cluster.settle()?, Code::ArchiveGap, &files[1])?;
+        expect_exit(cluster, old, &["acknowledge"], 0)?;
+        wait_subjects(leader, Code::ArchiveGap, "")?;
+        wait_subjects(leader, Code::SlotDestroyed, "")
+    });
+}
+
+#[test]
+fn own_slots_survive_repairs_or_are_reported() {
+    let builder = Cluster::builder()
+        .small_segments()
+        .setting("wal_level", "logical")
+        .setting("hot_standby_feedback", "off");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let (first, owner) = (cluster.settle()?, cluster.node(2));
+        let slots = "SELECT string_agg(slot_name || restart_lsn, ' ') FROM pg_replication_slots WHERE slot_name !~ '^biha'";
+        first.query("CHECKPOINT")?;
+        cluster.settle()?;
+        owner.query("CHECKPOINT; SELECT pg_create_physical_replication_slot('kept', true)")?;
+        let kept = owner.value(slots)?;
+        reclone(cluster, owner)?;
+        owner.query("SELECT pg_create_physical_replication_slot('ahead', true)")?;
+        cluster.set_leader(first, owner.id)?;
+        cluster.settle()?.query("SELECT pg_create_logical_replication_slot('feed', 'pgoutput')")?;
+        diverge(owner, 1)?;
+        owner.query("SELECT pg_replication_slot_advance('ahead', pg_current_wal_flush_lsn()); CHECKPOINT")?;
+        owner.kill_all()?;
+        let leader = cluster.wait_leader_other_than(owner.id, LONG_ENOUGH)?;
+        owner.start_unawaited()?;
+        wait_subjects(leader, Code::SlotDestroyed, "ahead feed")?;
+        cluster.settle()?;
+        ensure!(owner.value(slots)? == kept, "the node's own slot has not survived");
+        ensure!(
+            leader.biha_value("SELECT count(*) FROM biha.kept_slots()")? == "0",
+            "a local slot was copied"
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn a_stalled_copy_is_reported_and_keeps_its_slot() {
+    let builder = Cluster::builder()
+        .nodes(2)
+        .small_segments()
+        .setting("max_slot_wal_keep_size", "16MB")
+        .setting("wal_keep_size", "0");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        write_magic(cluster)?;
+        let (new, leader, source) = (cluster.next_node()?, cluster.settle()?, cluster.node(2));
+        let mut command = add_command(cluster, &new);
+        let mut add = Running::start(
+            command.args(["--from", "2", "-O", "--max-rate=3M"]),
+            &cluster.directory.join("add.log"),
+        )?;
+        // The sender of the files stands for a disk that hangs. The WAL has another sender.
+        let sending = "SELECT pid FROM pg_stat_progress_basebackup WHERE backup_streamed > 1e6";
+        let sender = wait_until("the copy", LONG_ENOUGH, || source.value(sending))?.parse()?;
+        signal(sender, Signal::STOP)?;
+        let follows = "SELECT pg_current_wal_lsn() - restart_lsn < 3e6 FROM pg_replication_slots WHERE slot_name = 'biha_node_3'";
+        for _ in 0..4 {
+            (0..6).try_for_each(|_| finish_file(leader).map(drop))?;
+            leader.query("CHECKPOINT")?;
+            leader.wait_value("the slot to follow the copy", follows, "t", LONG_ENOUGH)?;
+        }
+        wait_subjects(leader, Code::CopyStalled, "biha_node_3")?;
+        signal(sender, Signal::CONT)?;
+        wait_for("the end of the copy", 2 * LONG_ENOUGH, || add.0.try_wait().is_ok_and(|end| end.is_some()))?;
+        ensure!(
+            add.0.wait()?.success() && !new.log_since(0)?.contains("re-cloning"),
+            "one copy did not suffice"
+        );
+        cluster.adopt(new)?;
+        wait_subjects(cluster.settle()?, Code::CopyStalled, "")
+    });
+}
