@@ -69,7 +69,10 @@ pub extern "C-unwind" fn _PG_init() {
     lifecycle::init();
     session::utility::install();
     replay::install();
-    agent::parameters::install();
+    pg::intercept::redo::watch_messages(|message| {
+        agent::parameters::note_message(message);
+        members::replaced_pages::note_message(message);
+    });
     members::role::init();
     session::gate::init();
     session::login::init(session::gate::admit_client);

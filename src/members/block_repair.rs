@@ -13,16 +13,15 @@
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
-use biha_core::{Lsn, Mode, NodeId, Position, Standing, Use};
+use biha_core::{Doubt, DoubtChange, Findings, Lsn, Mode, NodeId, Position, Standing, Use};
 
 use crate::board::block_repairs::{Refusal, Repair};
 use crate::board::{self, Status};
-use crate::files::replaced;
 use crate::members::block_state::BlockState;
 use crate::members::psql::{self, Psql};
-use crate::pg::block::{self, Page, Place, Stored};
+use crate::members::replaced_pages;
+use crate::pg::block::{self, Fork, Page, Place, Stored};
 use crate::pg::{heap_page, recovery, xlog};
-use crate::settings::guc;
 
 /// How long a member may take to replay what the leader has written by now. It is a bit less than [`QUERY_TIMEOUT`].
 const REPLAY: &str = "25 s";
@@ -137,24 +136,16 @@ impl Attempt<'_> {
 
     /// Keeps the readable pages that differ from the chosen one. A misdirected write can have a valid checksum and the highest LSN.
     fn keep_replaced(&self, chosen: &Page) {
-        if guc::keep_replaced_data().is_none() || self.place.fork.is_map() {
+        if self.place.fork != Fork::Main {
             return;
         }
         let others =
             self.answers.iter().filter_map(|(id, copy)| Some((*id, copy.as_ref()?.page.as_deref()?)));
-        let Place { tablespace, database, file, block, .. } = self.place;
-        for (id, page) in others.chain(self.before.page().map(|own| (self.node, own))) {
-            if page.has_content() && !page.has_same_data(chosen) {
-                let name =
-                    format!("{tablespace}-{database}-{file}.block{block}.node{id}.{:016X}", page.lsn().0);
-                match replaced::keep_page(".".as_ref(), &name, page.bytes()) {
-                    Ok(path) => {
-                        pgrx::log!("keeping the replaced page of node {id} in \"{}\"", path.display())
-                    }
-                    Err(error) => pgrx::warning!("could not keep the replaced page of node {id}: {error}"),
-                }
-            }
-        }
+        let pages = others.chain(self.before.page().map(|own| (self.node, own)));
+        pages
+            .filter(|(_, page)| !page.has_same_data(chosen))
+            .for_each(|(id, page)| replaced_pages::keep(self.place, id, page));
+        replaced_pages::announce(self.place, self.silent.iter().map(|(id, _)| *id).collect());
     }
 
     /// The nodes whose page is damaged, or older than `newest`, with the reasons.
@@ -238,7 +229,7 @@ impl Attempt<'_> {
             .chain(others)
             .reduce(|newest, next| if next.page.is_newer_than(&newest.page) { next } else { newest })
             .filter(|newest| doubtful.as_ref().is_none_or(|own| !own.page.is_newer_than(&newest.page)));
-        if let Some(tie) = newest.as_ref().and_then(|choice| self.tie_with(choice)) {
+        if let Some(tie) = newest.as_ref().and_then(|choice| self.dispute_tie(choice)) {
             return Err(Refusal::NoCopy {
                 damage: now.damage().unwrap_or("it is readable").to_owned(),
                 others: vec![tie],
@@ -269,14 +260,22 @@ impl Attempt<'_> {
         })
     }
 
-    /// A member whose page of a table is as new as the chosen page, but has other rows. Either page can be the only intact one.
-    fn tie_with(&self, Choice { source, page }: &Choice) -> Option<(NodeId, String)> {
+    /// A member whose page of a table is as new as the chosen page, but has other rows. Either page can be the only intact one, so both
+    /// nodes are disputed: a later attempt may hear only one of them.
+    fn dispute_tie(&self, Choice { source, page }: &Choice) -> Option<(NodeId, String)> {
         let source = source.filter(|_| heap_page::is_heap(page))?;
         let contradicts = |other: &Page| other.lsn() == page.lsn() && !heap_page::have_same_rows(page, other);
         let (id, _) = self
             .answers
             .iter()
             .find(|(_, copy)| copy.as_ref().and_then(|copy| copy.page.as_deref()).is_some_and(contradicts))?;
+        let (block, file) = (self.place.block, self.place.relation_path());
+        let detail = format!(
+            "block {block} of relation {} has other rows on node {source} than on node {id}",
+            file.display()
+        );
+        let suspects = [source, *id].map(|id| (id, Doubt::new(Standing::Disputed, &detail))).into();
+        board::verification::submit(DoubtChange::Compared(Findings { suspects, ..Findings::default() }));
         Some((
             *id,
             format!(

@@ -12,5 +12,6 @@ pub mod libpq_environment;
 pub mod logins;
 pub mod psql;
 pub mod query;
+pub mod replaced_pages;
 pub mod role;
 pub mod rows;

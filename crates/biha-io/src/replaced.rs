@@ -93,4 +93,6 @@ pub struct Manifest {
     pub end: Position,
     /// The relation files whose first bytes stayed in the node, with the number of those bytes. The set has the remainder, if any.
     pub shared: Vec<(PathBuf, u64)>,
+    /// The relation files in which the rewind has replaced pages. Those pages can have any LSN.
+    pub overwritten: Vec<PathBuf>,
 }

@@ -24,7 +24,7 @@ use super::trial_start;
 use crate::board::parameters::{self as board, Outcome};
 use crate::files::cluster_rules::{self, Update};
 use crate::files::{cluster_conf, paths};
-use crate::pg::intercept::redo::{self, Message};
+use crate::pg::intercept::redo::Message;
 use crate::pg::worker::is_active;
 use crate::pg::{database_worker, recovery};
 use crate::settings::parameters::{Parameters, Role};
@@ -42,9 +42,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a worker checks whether the transaction that changes the parameters has ended.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Makes replay announce changes. To be called in `_PG_init` of a member.
-pub fn install() {
-    redo::watch_messages(|message| announced_by(message).into_iter().for_each(board::announce));
+/// To be called in the startup process for each message.
+pub fn note_message(message: Message<'_>) {
+    announced_by(message).into_iter().for_each(board::announce);
 }
 
 /// The transaction that a message announces. Anybody can write one, and an ID from the future would never end.

@@ -15,6 +15,8 @@ use crate::pg::{activity, slots, xlog};
 
 /// A copy that sends no data for this time is reported.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The list of sessions is too expensive for each step of an election.
+const CHECK_INTERVAL: Duration = Duration::from_millis(900);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -24,11 +26,16 @@ pub struct RunningCopies {
     /// The positions to which the leader was last asked to advance the slots.
     advanced: BTreeMap<NodeId, Lsn>,
     request: Option<(Psql, Instant)>,
+    checked_at: Option<Instant>,
 }
 
 impl RunningCopies {
     /// To be called once a second.
     pub fn maintain(&mut self, status: &Status) {
+        if self.checked_at.is_some_and(|at| at.elapsed() < CHECK_INTERVAL) {
+            return;
+        }
+        self.checked_at = Some(Instant::now());
         self.request.take_if(|(psql, began)| !psql.is_running() || began.elapsed() > QUERY_TIMEOUT);
         // A node runs no server while it is being copied.
         let is_offline = |id: &NodeId| status.members.iter().any(|member| member.id == *id && !member.online);

@@ -2,7 +2,8 @@
 //!
 //! pg_rewind replaces the pages that this node's WAL mentions since the last common checkpoint, cuts each relation to the source's length,
 //! and copies all other files (`decide_file_action` in filemap.c). So the set of a rewind has that WAL, the ends of the longer
-//! relations, and those other files. Its size depends on the amount of WAL, and hardly on the size of the tables.
+//! relations, and those other files. It also has the catalogs, which the cluster will soon change. Its size depends
+//! on the amount of WAL, and hardly on the size of the tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -11,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use biha_core::{Position, RepairFailure};
 use biha_io::replaced::{Kind, MANIFEST, Manifest, Set};
+use pgrx::pg_sys;
 
 use super::source_server::Source;
 use crate::files::disk_usage::DiskUsage;
@@ -18,10 +20,11 @@ use crate::files::{entries, replaced, with_path};
 use crate::lifecycle::data_directory::DataDirectory;
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::lifecycle::restart::signals::operator_stop_came;
-use crate::pg::block::{self, Fork};
+use crate::pg::block::{self, Fork, Place};
 use crate::pg::control::ControlFile;
 use crate::pg::{directories, exec, page_scan, xlog};
 use crate::settings::guc;
+use crate::wal::footprint::Footprint;
 use crate::wal::lost_outcomes::Discarded;
 use crate::wal::{self, history};
 
@@ -30,6 +33,9 @@ const TRANSACTION_STATE: [&str; 5] =
     ["pg_commit_ts", "pg_multixact/members", "pg_multixact/offsets", "pg_twophase", "pg_xact"];
 /// The files that are no relations, in `global` and in the directory of a database.
 const BESIDE_RELATIONS: [&str; 3] = ["PG_VERSION", "pg_control", "pg_filenode.map"];
+
+/// The most bytes of catalogs that are copied, smallest first. Large objects are in a catalog too.
+const MAX_CATALOG_BYTES: u64 = 128 << 20;
 
 pub fn before_reclone(data: &DataDirectory) -> io::Result<()> {
     if guc::keep_replaced_data().is_some()
@@ -67,6 +73,7 @@ impl Overwritten {
     /// `None` if nothing is to be kept.
     pub fn list(
         source: &Source<'_>,
+        footprint: &Footprint,
         discarded: Option<&(Discarded, ControlFile)>,
     ) -> Result<Option<Overwritten>, RepairFailure> {
         if guc::keep_replaced_data().is_none() {
@@ -79,16 +86,25 @@ impl Overwritten {
             );
             return Ok(None);
         };
-        Self::read(source, discarded).map(Some).map_err(|error| RepairFailure {
+        Self::read(source, footprint, discarded).map(Some).map_err(|error| RepairFailure {
             text: format!("could not list what the rewind would overwrite: {error}"),
             transient: true,
         })
     }
 
-    fn read(source: &Source<'_>, Discarded { fork, common, end, .. }: &Discarded) -> io::Result<Overwritten> {
+    fn read(
+        source: &Source<'_>,
+        footprint: &Footprint,
+        Discarded { fork, common, end, .. }: &Discarded,
+    ) -> io::Result<Overwritten> {
         let (mut whole, mut relations) = (vec![PathBuf::from("PG_VERSION")], Vec::new());
+        let (mut catalogs, mut overwritten) = (BTreeSet::new(), Vec::new());
         page_scan::for_each_file(Path::new(""), |path, first| {
+            overwritten.extend(footprint.relations.get(&first.locator()).map(|_| path.to_owned()));
             match first.fork {
+                Fork::Main if is_catalog_in_use(first) => {
+                    catalogs.extend([(path.metadata()?.len(), path.to_owned())])
+                }
                 Fork::Main => relations.push(path.to_owned()),
                 // VACUUM rebuilds this map.
                 Fork::FreeSpace => {}
@@ -96,6 +112,11 @@ impl Overwritten {
             }
             Ok(())
         })?;
+        let mut total = 0;
+        for (bytes, file) in catalogs {
+            total += bytes;
+            if bytes > 0 && total <= MAX_CATALOG_BYTES { whole.push(file) } else { relations.push(file) }
+        }
         let databases: BTreeSet<PathBuf> = relations
             .iter()
             .chain(&whole[1..])
@@ -129,7 +150,8 @@ impl Overwritten {
             timeline: history::timeline_at(&own, common.redo).unwrap_or(fork.timeline),
             lsn: common.redo,
         };
-        let manifest = Manifest { checkpoint: common.location, redo, fork: fork.lsn, end: *end, shared };
+        let manifest =
+            Manifest { checkpoint: common.location, redo, fork: fork.lsn, end: *end, shared, overwritten };
         Ok(Overwritten { manifest, changed, removed, databases })
     }
 
@@ -181,6 +203,13 @@ impl Overwritten {
         exec::sync_file_system(&set)?;
         replaced::finish(data, Kind::Rewind)
     }
+}
+
+/// Whether initdb has created the file, outside of the two templates. A catalog that was rewritten counts as an ordinary relation.
+fn is_catalog_in_use(Place { database, file, .. }: Place) -> bool {
+    /// `Template1DbOid` and `Template0DbOid`.
+    const TEMPLATES: [u32; 2] = [1, 4];
+    file < pg_sys::FirstNormalObjectId && !TEMPLATES.contains(&database)
 }
 
 /// The lengths of the source's main forks in these directories. A file that is removed meanwhile has no length.

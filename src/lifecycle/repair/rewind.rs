@@ -230,8 +230,8 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
             .check_history_for_rewind(&footprint, wal, file)
             .map_err(unless_stopped)?;
     }
-    let overwritten =
-        Overwritten::list(&Source { conninfo: source }, discarded.as_ref()).map_err(unless_stopped)?;
+    let overwritten = Overwritten::list(&Source { conninfo: source }, &footprint, discarded.as_ref())
+        .map_err(unless_stopped)?;
     let listing = |error| disk_error("list what the discarded WAL has changed", &error);
     let outcomes = discarded
         .map_or(Ok(LostOutcomes::default()), |(wal, file)| LostOutcomes::find(wal, &file))

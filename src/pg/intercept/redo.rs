@@ -43,6 +43,8 @@ pub struct Message<'a> {
     pub content: &'a [u8],
     /// The ID of the transaction or subtransaction; 0 if it has none.
     pub transaction: u32,
+    /// The message belongs to no database, so it comes from [`log_internal_message`].
+    pub is_internal: bool,
 }
 
 type RedoFunction = unsafe extern "C-unwind" fn(*mut pg_sys::XLogReaderState);
@@ -106,7 +108,21 @@ pub fn relocate_tablespaces(relocate: fn(u32, &Path) -> PathBuf) {
     }
 }
 
-/// Has `seen` called in the startup process for each message. It must neither wait nor raise an ERROR. Called as [`install`] is.
+/// Writes a message that no user can forge, and that logical decoding skips (`logicalmsg_decode`). To be called after recovery.
+pub fn log_internal_message(prefix: &CStr, content: &[u8]) {
+    const XLOG_LOGICAL_MESSAGE: u8 = 0;
+    let (zeros, prefix) = ([0; std::mem::offset_of!(MessageHeader, prefix_size)], prefix.to_bytes_with_nul());
+    let mut data =
+        [&zeros[..], &prefix.len().to_ne_bytes(), &content.len().to_ne_bytes(), prefix, content].concat();
+    // SAFETY: the buffer has the layout of this kind of record, and lives until the record is inserted.
+    unsafe {
+        pg_sys::XLogBeginInsert();
+        pg_sys::XLogRegisterData(data.as_mut_ptr().cast(), data.len().try_into().unwrap_or(0));
+        pg_sys::XLogInsert(pg_sys::RmgrIds::RM_LOGICALMSG_ID as u8, XLOG_LOGICAL_MESSAGE);
+    }
+}
+
+/// Has `seen` called in the startup process for each message. It must neither wait for another process nor raise an ERROR. Called as [`install`] is.
 pub fn watch_messages(seen: fn(Message<'_>)) {
     if MESSAGE_SEEN.set(seen).is_ok() {
         replace(pg_sys::RmgrIds::RM_LOGICALMSG_ID, &MESSAGE_REDO, Some(replay_message));
@@ -222,6 +238,7 @@ unsafe extern "C-unwind" fn replay_message(record: *mut pg_sys::XLogReaderState)
                 prefix: CStr::from_ptr(prefix),
                 content: slice::from_raw_parts(prefix.add(header.prefix_size).cast(), header.message_size),
                 transaction: decoded.header.xl_xid.into_inner(),
+                is_internal: header.database == pg_sys::InvalidOid,
             });
         }
     }

@@ -248,7 +248,10 @@ fn barman_goes_on_with_the_printed_configuration() {
         figures.time("restored", begun.elapsed());
         ensure!(rows == "1,2,3", "the rows: {rows}");
 
-        barman.run("receive-wal --stop pg")?;
+        // The receiver ends with its connection, as when PostgreSQL invalidates its slot.
+        cluster.leader()?.query(
+            "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = 'barman'",
+        )?;
         let is_free = "SELECT NOT active FROM pg_replication_slots WHERE slot_name = 'barman'";
         cluster.leader()?.wait_value("the receiver's end", is_free, "t", LONG_ENOUGH)?;
         barman.follow(cluster, &recipe("barman-reset").commands())?;

@@ -243,7 +243,7 @@ fn a_page_repair_decides_no_tie() {
         let refusal = cluster.settle()?.biha(&format!("SELECT biha.repair_block('{file}', 0)")).err();
         ensure!(refusal.as_ref().is_some_and(|why| format!("{why:#}").contains("other rows")), "{refusal:?}");
         ensure!(is_intact(intact)? && !is_intact(changed)?, "a page was overwritten");
-        Ok(())
+        wait_standings(&[leader, intact], r#"{"2":"disputed","3":"disputed"}"#)
     });
 }
 

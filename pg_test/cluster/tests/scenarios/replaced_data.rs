@@ -10,7 +10,7 @@ use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 
-use crate::common::{LONG_ENOUGH, base_backup, expect_exit, fault_lines, shell};
+use crate::common::{LONG_ENOUGH, base_backup, expect_exit, fault_lines, make_leader, shell};
 use crate::data_in_doubt::wait_standings;
 use crate::manual::{self, commands};
 use crate::repair_source::{
@@ -34,7 +34,7 @@ fn query_set(cluster: &mut Cluster, set: &str, sql: &str) -> Result<String> {
         .replace("/data/look", &format!("{} -U postgres", look.data.display()));
     let (socket, port) = (format!("$(sed -n 5p {}/postmaster.pid)", look.data.display()), look.address.port);
     let script = format!(
-        "{command} >&2 && psql -XAtq -U postgres -d postgres -h {socket} -p {port} -c \"{sql}\" -c CHECKPOINT"
+        "{command} >&2 || [ $? = 4 ] && psql -XAtq -U postgres -d postgres -h {socket} -p {port} -c \"{sql}\" -c CHECKPOINT"
     );
     let found = run_program(&mut manual::shell(cluster, node, &script));
     look.quit();
@@ -52,8 +52,9 @@ fn expect_all_paid(cluster: &mut Cluster, set: &str) -> Result<()> {
 }
 
 fn rewind(cluster: &Cluster) -> Result<()> {
+    let mark = cluster.node(1).log_mark();
     cluster.node(1).start_unawaited()?;
-    cluster.node(1).wait_log(0, "verified this node's repair", LONG_ENOUGH)
+    cluster.node(1).wait_log(mark, "verified this node's repair", LONG_ENOUGH)
 }
 
 #[test]
@@ -65,8 +66,9 @@ fn a_page_that_a_rewind_has_replaced_is_restored_after_later_writes_and_a_reclon
         leader.query(
             "SELECT pg_switch_wal(); CREATE TABLE later (); DELETE FROM invoice WHERE id % 2 = 0; CHECKPOINT",
         )?;
-        expect_exit(cluster, cluster.settle()?, &["reclone", "--id", "1", "--yes"], 0)?;
-        cluster.node(1).wait_log(0, "was replaced by a copy", LONG_ENOUGH)?;
+        leader.query("VACUUM (FULL, ANALYZE) pg_class")?;
+        leader.query("CHECKPOINT")?;
+        reclone(cluster, cluster.node(1))?;
         expect_all_paid(cluster, "0001-rewind")
     });
 }
@@ -129,6 +131,52 @@ fn the_data_survives_a_rewind_that_ends_in_a_reclone() {
         node.start()?;
         ensure!(has_set(node, "0002-partly-rewound"));
         expect_all_paid(cluster, "0001-rewind")
+    });
+}
+
+#[test]
+fn an_earlier_set_names_the_files_that_a_later_rewind_has_replaced() {
+    run(test_name!(), builder().setting("biha.autowaltrim", "off"), &fault_lines(), |cluster, _| {
+        change_a_value(cluster)?;
+        lose_a_table(cluster)?;
+        rewind(cluster)?;
+        let file = make_leader(cluster, 1)?.value("SELECT pg_relation_filepath('invoice')")?;
+        lose_changes_of_all_pages(cluster)?;
+        rewind(cluster)?;
+        let listed = format!(
+            "SELECT '{file}' IN (SELECT string_to_table(pg_read_file('changed_since_rewind.txt'), chr(10)))"
+        );
+        ensure!(
+            query_set(cluster, "0001-rewind", &listed)? == "t",
+            "the source's page passes for the node's own"
+        );
+        Ok(())
+    });
+}
+
+#[test]
+fn an_absent_node_keeps_the_page_that_a_repair_replaces() {
+    let lines = [fault_lines(), vec![expect(" XX001 ", "a page is corrupt")]].concat();
+    run(test_name!(), Cluster::builder().small_segments(), &lines, |cluster, _| {
+        change_a_value(cluster)?;
+        let (leader, corrupt, absent) = (make_leader(cluster, 2)?, cluster.node(1), cluster.node(3));
+        let file = leader.value("SELECT pg_relation_filepath('invoice')")?;
+        corrupt.stop(StopMode::Fast)?;
+        shell(corrupt, &format!("echo garbage | dd of={file} bs=1 seek=8000 conv=notrunc"))?;
+        corrupt.start()?;
+        cluster.settle()?.query("CREATE EXTENSION pageinspect")?;
+        absent.stop(StopMode::Fast)?;
+        leader.biha(&format!("SELECT biha.repair_block('{file}', 0)"))?;
+        absent.start()?;
+        cluster.settle()?;
+        ensure!(!is_intact(absent)?, "the repair has copied no damage");
+        let kept = shell(absent, "echo pg_biha/pgsql_tmp/0001-pages/*.block0.node3.*")?;
+        let is_paid = format!(
+            "SELECT get_byte(t_data, 4) FROM heap_page_items(pg_read_binary_file('{}')) WHERE lp = 1",
+            kept.trim()
+        );
+        ensure!(absent.value(&is_paid)? == "1", "the intact page is gone");
+        Ok(())
     });
 }
 

@@ -1,5 +1,6 @@
 //! `bihactl restore --from-replaced`: rebuilds a node's database as it was before a rewind or a re-clone.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -28,6 +29,8 @@ use crate::{files, interrupt, report, ui};
 /// transaction IDs in pages that the cluster has changed since a rewind.
 const SETTINGS: &str =
     "allow_in_place_tablespaces = on\nautovacuum = off\ndefault_transaction_read_only = on\n";
+/// An index that the cluster has changed since a rewind can lead to other rows than its table has, or to blocks that it lacks.
+const WITHOUT_INDEXES: &str = "ignore_system_indexes = on\nenable_indexscan = off\nenable_indexonlyscan = off\nenable_bitmapscan = off\n";
 const NODE_SETTINGS: [&str; 3] =
     ["max_replication_slots", "shared_preload_libraries", "unix_socket_directories"];
 /// The file that lists [`LaterChanges::files`].
@@ -40,8 +43,8 @@ struct LaterChanges {
     newest_page: Lsn,
 }
 
-/// Leaves a stopped server in the place's directory.
-pub fn restore(path: &Path, place: &Place<'_>) -> Result<()> {
+/// Leaves a stopped server in the place's directory. Returns whether it has exactly the data from before the repair.
+pub fn restore(path: &Path, place: &Place<'_>) -> Result<bool> {
     let (set, node) = find(path)?;
     let (dir, mut findings) = (DataDir::probe(place.pgdata)?, Findings::default());
     shared::new_directory(&mut findings, &dir);
@@ -65,11 +68,11 @@ pub fn restore(path: &Path, place: &Place<'_>) -> Result<()> {
     let server =
         LocalServer::probe(&DataDir::probe(&dir.path)?, Some(&dir.file("postgresql.conf")), place.bindir)?;
     let changes = match node.as_ref().filter(|_| set.kind == Kind::Rewind) {
-        Some(node) => complete(&server, &base_of(&set, node)?)?,
+        Some(node) => complete(&server, &Base::of(&set, node)?)?,
         None => LaterChanges::default(),
     };
     ensure!(set.path.exists(), "the server has removed \"{}\" during the copy", set.path.display());
-    configure(&server, node.as_deref())?;
+    configure(&server, node.as_deref(), &changes)?;
     write_client_rules(&dir, &place.user)?;
     set_signal(&dir, "recovery.signal")?;
     recover(&server, place, changes.newest_page)?;
@@ -77,18 +80,18 @@ pub fn restore(path: &Path, place: &Place<'_>) -> Result<()> {
         fs::write(dir.file(CHANGED_FILES), changes.files.join("\n") + "\n")?;
         ui::warn(
             &format!(
-                "the cluster has changed {} relation files since the rewind, so they can lack rows or have later rows",
+                "the cluster has changed {} relation files since the rewind, so they can lack rows, have later rows or be unreadable",
                 changes.files.len()
             ),
             &format!(
-                "\"{}\" lists them; compare it with pg_relation_filepath() of the tables that you need.",
+                "\"{}\" lists them; compare it with pg_relation_filepath() of the tables that you need. COPY and pg_dump read a table without its indexes.",
                 dir.file(CHANGED_FILES).display()
             ),
         );
     }
     undo.disarm();
     report::record_change();
-    Ok(())
+    Ok(changes.files.is_empty())
 }
 
 /// The set, and the data directory that contains it. The set of a re-clone may have been moved away.
@@ -113,27 +116,51 @@ fn find(path: &Path) -> Result<(Set, Option<PathBuf>)> {
         }
     };
     Err(refused(format!(
-        "\"{}\" is not the replaced data of a rewind or a re-clone\nHINT:  {hint}",
+        "\"{}\" is not a set that can be restored\nDETAIL:  A set must have its original name, and that of a rewind must be in its node.\nHINT:  {hint}",
         path.display()
     )))
 }
 
-/// The directory with the files that the rewind has left in place. A later re-clone has moved them into its own set.
-fn base_of(rewind: &Set, node: &Path) -> Result<PathBuf> {
-    let has_database =
-        |set: &Set| set > rewind && matches!(set.kind, Kind::Reclone | Kind::InterruptedRewind);
-    let unfinished = Some(node.join("pg_biha/data.rewinding")).filter(|path| path.exists());
-    let later = Set::all(node)?.into_iter().find(has_database).map(|set| set.path);
-    Ok(later.or(unfinished).unwrap_or_else(|| node.to_owned()))
+/// The files that a rewind has left in place.
+struct Base {
+    /// The node, or the set into which a later re-clone has moved them.
+    directory: PathBuf,
+    /// The files in which later rewinds have replaced pages.
+    overwritten: BTreeSet<PathBuf>,
+}
+
+impl Base {
+    fn of(rewind: &Set, node: &Path) -> Result<Base> {
+        let mut overwritten = BTreeSet::new();
+        for later in Set::all(node)?.into_iter().filter(|set| set > rewind) {
+            match later.kind {
+                Kind::Reclone | Kind::InterruptedRewind => {
+                    return Ok(Base { directory: later.path, overwritten });
+                }
+                Kind::Rewind => overwritten.extend(read_manifest(&later.path)?.overwritten),
+                Kind::Pages => {}
+            }
+            ui::note(&format!(
+                "a later repair has replaced further pages, which are in \"{}\"",
+                later.path.display()
+            ));
+        }
+        let unfinished = Some(node.join("pg_biha/data.rewinding")).filter(|path| path.exists());
+        Ok(Base { directory: unfinished.unwrap_or_else(|| node.to_owned()), overwritten })
+    }
+}
+
+fn read_manifest(directory: &Path) -> Result<Manifest> {
+    let file = directory.join(MANIFEST);
+    serde_json::from_slice(&files::read(&file)?.unwrap_or_default())
+        .with_context(|| format!("\"{}\" is missing or corrupt", file.display()))
 }
 
 /// Puts the shared part of each relation before the part that the set has supplied.
-fn complete(server: &LocalServer, base: &Path) -> Result<LaterChanges> {
+fn complete(server: &LocalServer, Base { directory: base, overwritten }: &Base) -> Result<LaterChanges> {
     let version = |directory: &Path| fs::read(directory.join("PG_VERSION"));
     ensure!(version(base)? == version(&server.pgdata)?, "the node has been upgraded since this rewind");
-    let manifest: Manifest = (fs::read(server.pgdata.join(MANIFEST)).map_err(anyhow::Error::from))
-        .and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
-        .with_context(|| format!("could not read {MANIFEST}"))?;
+    let manifest = read_manifest(&server.pgdata)?;
     let mut page = vec![0; ControlData::read(server)?.value("Database block size")?];
     let mut changes = LaterChanges::default();
     for (file, length) in &manifest.shared {
@@ -145,7 +172,7 @@ fn complete(server: &LocalServer, base: &Path) -> Result<LaterChanges> {
         let (newest, is_complete) = prepend(&base.join(file), *length, &server.pgdata.join(file), &mut page)
             .with_context(|| format!("could not copy \"{}\"", base.join(file).display()))?;
         changes.newest_page = changes.newest_page.max(newest);
-        if newest > manifest.fork || !is_complete {
+        if newest > manifest.fork || !is_complete || overwritten.contains(file) {
             changes.files.push(file.display().to_string());
         }
     }
@@ -184,8 +211,11 @@ fn prepend(from: &Path, length: u64, to: &Path, page: &mut [u8]) -> io::Result<(
     fs::rename(staged, to).map(|()| (newest, is_complete))
 }
 
-fn configure(server: &LocalServer, node: Option<&Path>) -> Result<()> {
+fn configure(server: &LocalServer, node: Option<&Path>, changes: &LaterChanges) -> Result<()> {
     let (mut text, control) = (SETTINGS.to_owned(), ControlData::read(server)?);
+    if !changes.files.is_empty() {
+        text += WITHOUT_INDEXES;
+    }
     for (name, setting) in STANDBY_LIMITS {
         text += &setting_line(setting, &control.value::<String>(&format!("{name} setting"))?);
     }
@@ -217,7 +247,9 @@ fn recover(server: &LocalServer, place: &Place<'_>, newest_page: Lsn) -> Result<
         &settings.map(str::to_owned),
     )? {
         Recovery::Done(private) => private.stop()?,
-        Recovery::Broken(log) => bail!("the recovery failed; the server's log says:\n{log}"),
+        Recovery::Broken(log) => {
+            bail!("the recovery failed, so the set may be damaged; the server's log says:\n{log}")
+        }
     }
     // PostgreSQL cannot write a page whose LSN is beyond the end of the WAL.
     let control = ControlData::read(server)?;

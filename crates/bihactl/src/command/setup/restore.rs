@@ -25,7 +25,7 @@ use crate::command::{connect, prompt};
 use crate::conf::{clean_auto_conf, setting_line};
 use crate::datadir::{self, Content, DataDir};
 use crate::local_server::{LocalServer, debian};
-use crate::outcome::refused;
+use crate::outcome::{Incomplete, refused};
 use crate::sql::{Login, describe, os_user, parameters, superuser_session};
 use crate::steps::confinement::{self, ChangeTime, Links};
 use crate::steps::control_file::ControlData;
@@ -161,9 +161,9 @@ pub fn run(args: &Restore) -> Result<()> {
     place.check_directory()?;
     checks::free_port(&mut findings, port, "--port");
     findings.report()?;
-    let former = match &args.from_replaced {
-        Some(set) => replaced::restore(set, &place).map(|()| None)?,
-        None => Some(place.bring_back()?),
+    let (former, is_exact) = match &args.from_replaced {
+        Some(set) => (None, replaced::restore(set, &place)?),
+        None => (Some(place.bring_back()?), true),
     };
     let (dir, server) = place.probe()?;
     let overrides = beside(port);
@@ -192,7 +192,11 @@ pub fn run(args: &Restore) -> Result<()> {
         connect::quoted(&place.user)
     ));
     ui::say(&format!("to remove it: {} -D {path} stop && rm -r {path}", program.display()));
-    Ok(())
+    if is_exact {
+        Ok(())
+    } else {
+        Err(Incomplete("the server runs, but some of its files are newer than the rewind").into())
+    }
 }
 
 /// Settings of a server that must be isolated from the cluster. Its configuration is that of a member, whose files, archive,
