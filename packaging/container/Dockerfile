@@ -23,7 +23,7 @@ RUN groupadd --gid 999 postgres \
  && echo 'en_US.UTF-8 UTF-8' >>/etc/locale.gen \
  && locale-gen \
  && echo 'create_main_cluster = false' >/etc/postgresql-common/createcluster.conf \
- && apt-get install -y --no-install-recommends "postgresql${PG_MAJOR:+-$PG_MAJOR}" \
+ && apt-get install -y --no-install-recommends "postgresql${PG_MAJOR:+-$PG_MAJOR}" ca-certificates pgbackrest \
  && rm -rf /var/lib/apt/lists/*
 
 # Building on top of the server guarantees that biha is compiled for its version of PostgreSQL and of the C library.
@@ -31,7 +31,7 @@ FROM server AS build
 WORKDIR /biha
 COPY scripts/build/deps scripts/build/packages.sh scripts/build/pg-config scripts/build/
 RUN apt-get update \
- && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends ca-certificates libc6-dev make \
+ && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends libc6-dev make \
  && scripts/build/deps
 COPY --from=toolchain /usr/local/rustup /usr/local/rustup
 COPY --from=toolchain /usr/local/cargo /usr/local/cargo

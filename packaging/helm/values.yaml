@@ -27,6 +27,34 @@ variables: {}
 # Files that run once, when the cluster is created, such as 1-shop.sql: CREATE DATABASE shop
 initScripts: {}
 
+# WAL archiving and full backups with pgBackRest, to an S3-compatible store. An empty bucket turns them off.
+backup:
+  bucket: ""
+  # HOST or HOST:PORT, which must offer HTTPS
+  endpoint: ""
+  region: us-east-1
+  # The directory in the bucket, which no other cluster may use. Empty is /NAMESPACE/RELEASE.
+  path: ""
+  # A Secret with "accessKey" and "secretKey". Without it, choose repo1-s3-key-type in the options.
+  secretName: ""
+  # A backup is due at this time (UTC), and every so many minutes before and after it.
+  at: "01:00"
+  intervalMinutes: 1440
+  # true creates the cluster from the newest backup if no pod has data.
+  restore: false
+  # Further options of pgBackRest, such as repo1-s3-uri-style: path. Two full backups are kept by default.
+  options: {}
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
+
+podAnnotations: {}
+# For the Services RELEASE-rw and RELEASE-ro
+serviceAnnotations: {}
+# A PodMonitor for the Prometheus Operator, with the labels by which Prometheus selects it
+podMonitor:
+  enabled: false
+  labels: {}
+
 storage:
   size: 10Gi
   # Empty is the default of the cluster.

@@ -48,3 +48,27 @@ securityContext:
   allowPrivilegeEscalation: false
   capabilities: {drop: [ALL]}
 {{- end }}
+
+{{/* The options of pgBackRest as the items of "env". With --reuse-values, no key of "backup" has a default. */}}
+{{- define "biha.pgbackrest" -}}
+{{- $backup := .Values.backup -}}
+{{- $variables := .Values.variables | default dict -}}
+{{- $options := dict
+    "stanza" "main" "start-fast" true "log-level-file" "off" "repo1-retention-full" 2 "repo1-bundle" true "compress-type" "zst"
+    "pg1-path" (get $variables "PGDATA" | default "/var/lib/postgresql/data/pgdata")
+    "pg1-user" (get $variables "POSTGRES_USER" | default "postgres")
+    "repo1-type" "s3" "repo1-s3-bucket" $backup.bucket "repo1-s3-region" ($backup.region | default "us-east-1")
+    "repo1-s3-endpoint" (required "set backup.endpoint" $backup.endpoint)
+    "repo1-path" ($backup.path | default (printf "/%s/%s" .Release.Namespace .Release.Name)) -}}
+{{- range $option, $value := $backup.options }}{{ $_ := set $options $option $value }}{{ end -}}
+{{- range $option, $value := $options }}
+{{- if kindIs "bool" $value }}{{ $value = ternary "y" "n" $value }}{{ end }}
+- {name: PGBACKREST_{{ upper $option | replace "-" "_" }}, value: {{ include "biha.text" $value | replace "$" "$$" | quote }}}
+{{- end }}
+{{- if $backup.secretName }}
+- {name: PGBACKREST_REPO1_S3_KEY, valueFrom: {secretKeyRef: {name: {{ quote $backup.secretName }}, key: accessKey}}}
+- {name: PGBACKREST_REPO1_S3_KEY_SECRET, valueFrom: {secretKeyRef: {name: {{ quote $backup.secretName }}, key: secretKey}}}
+{{- else if not (hasKey $options "repo1-s3-key-type") }}
+{{- fail "set backup.secretName, or the option repo1-s3-key-type" }}
+{{- end }}
+{{- end }}

@@ -2,6 +2,10 @@
 {{- $variables := .Values.variables | default dict -}}
 {{- /* With --reuse-values, keys that an earlier version of the chart lacked have no default. */ -}}
 {{- $tlsSecret := (.Values.tls).secretName -}}
+{{- $backup := .Values.backup | default dict -}}
+{{- if and $backup.restore (not $backup.bucket) }}{{ fail "backup.restore needs backup.bucket" }}{{ end -}}
+{{- $podAnnotations := .Values.podAnnotations | default dict -}}
+{{- if $backup.bucket }}{{ $_ := set $podAnnotations "kubectl.kubernetes.io/default-container" "postgres" }}{{ end -}}
 {{- if not .Values.existingSecret }}
 apiVersion: v1
 kind: Secret
@@ -34,14 +38,14 @@ spec:
 # Every pod passes these connections on to the leader, so nothing has to change here when another one leads.
 apiVersion: v1
 kind: Service
-metadata: {name: {{ $name }}-rw}
+metadata: {name: {{ $name }}-rw{{ with .Values.serviceAnnotations }}, annotations: {{ toJson . }}{{ end }}}
 spec:
   selector: {app: {{ $name }}}
   ports: [{name: postgres, port: 5432, targetPort: leader}]
 ---
 apiVersion: v1
 kind: Service
-metadata: {name: {{ $name }}-ro}
+metadata: {name: {{ $name }}-ro{{ with .Values.serviceAnnotations }}, annotations: {{ toJson . }}{{ end }}}
 spec:
   selector: {app: {{ $name }}}
   ports: [{name: postgres, port: 5432, targetPort: follower}]
@@ -63,7 +67,7 @@ spec:
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: {{ $name }}}}
   template:
-    metadata: {labels: {app: {{ $name }}}}
+    metadata: {labels: {app: {{ $name }}}{{ with $podAnnotations }}, annotations: {{ toJson . }}{{ end }}}
     spec:
       # A leader hands over before it stops.
       terminationGracePeriodSeconds: 60
@@ -76,8 +80,16 @@ spec:
         image: {{ .Values.image }}
         {{- if .Values.idle }}
         args: [sh, -c, 'trap exit TERM; sleep infinity & wait']
-        {{- else if or $tlsSecret .Values.settings }}
+        {{- else if or $tlsSecret .Values.settings $backup.bucket }}
         args:
+        {{- if $backup.bucket }}
+        {{- range $setting := list "archive_mode" "archive_command" "archive_library" "restore_command" }}
+        {{- if hasKey ($.Values.settings | default dict) $setting }}{{ fail (printf "backup.bucket replaces settings.%s: remove the setting" $setting) }}{{ end }}
+        {{- end }}
+        {{- /* A restore runs in another directory than the server. */}}
+        {{- include "biha.settings" (dict "archive_mode" "on" "archive_timeout" "1min" "archive_command" "pgbackrest archive-push %p"
+            "restore_command" "pgbackrest --pg1-path=\"$PWD\" archive-get %f %p") | trim | nindent 8 }}
+        {{- end }}
         {{- if $tlsSecret }}
         {{- include "biha.settings" (dict "ssl" "on" "ssl_cert_file" "/tls/tls.crt" "ssl_key_file" "/tls/tls.key") | trim | nindent 8 }}
         {{- end }}
@@ -93,6 +105,12 @@ spec:
         {{- with .Values.durability }}
         {{- if hasKey $variables "BIHA_DURABILITY" }}{{ fail "both durability and variables.BIHA_DURABILITY are set: remove the variable" }}{{ end }}
         - {name: BIHA_DURABILITY, value: {{ quote . }}}
+        {{- end }}
+        {{- if $backup.bucket }}
+        {{- include "biha.pgbackrest" . | trim | nindent 8 }}
+        {{- end }}
+        {{- if $backup.restore }}
+        - {name: BIHA_FROM_BACKUP, value: "pgbackrest --pg1-path=%d restore"}
         {{- end }}
         {{- range $variable, $value := $variables }}
         {{- /* YAML reads on and off as Booleans. */}}
@@ -126,6 +144,24 @@ spec:
         {{- range .Values.extraVolumeMounts }}
         - {{ toJson . }}
         {{- end }}
+      {{- if and $backup.bucket (not .Values.idle) }}
+      - name: backup
+        image: {{ .Values.image }}
+        command: [bash, -c, {{ .Files.Get "backup.sh" | replace "$" "$$" | quote }}]
+        env:
+        - {name: AT, value: {{ $backup.at | default "01:00" | quote }}}
+        - {name: INTERVAL_MINUTES, value: {{ $backup.intervalMinutes | default 1440 | int | quote }}}
+        {{- include "biha.pgbackrest" . | trim | nindent 8 }}
+        {{- include "biha.container" . | nindent 8 }}
+        resources: {{ toJson $backup.resources }}
+        volumeMounts:
+        - {name: data, mountPath: /var/lib/postgresql/data, readOnly: true}
+        - {name: run, mountPath: /run/postgresql}
+        - {name: run, mountPath: /tmp}
+        {{- range .Values.extraVolumeMounts }}
+        - {{ toJson . }}
+        {{- end }}
+      {{- end }}
       volumes:
       - {name: run, emptyDir: {}}
       - {name: shm, emptyDir: {medium: Memory}}
