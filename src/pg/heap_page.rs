@@ -76,6 +76,25 @@ pub fn writers(page: &Page) -> impl Iterator<Item = u32> {
     rows(page).flat_map(move |row| [row.xmin, deleter(row)]).filter(|xid| *xid >= FIRST_NORMAL)
 }
 
+/// What the transactions before a given one have left in a page. Once they have ended, later changes can only remove those traces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct EarlierWrites {
+    /// Their insertions and deletions.
+    count: usize,
+    /// The distance of the newest of those transactions from the given one.
+    age: Option<u32>,
+    /// The deletions by members of multixacts, which may be further such writes.
+    in_multixacts: usize,
+}
+
+pub fn writes_before(page: &Page, xid: u32) -> EarlierWrites {
+    let ages =
+        || writers(page).filter(|writer| precedes(*writer, xid)).map(|writer| xid.wrapping_sub(writer));
+    let in_multixacts =
+        rows(page).filter(|row| row.has_deleter() && row.has(pg_sys::HEAP_XMAX_IS_MULTI)).count();
+    EarlierWrites { count: ages().count(), age: ages().min(), in_multixacts }
+}
+
 /// Whether two pages have the same columns in the same row versions. Their hints and row locks can differ.
 pub fn have_same_rows(one: &Page, other: &Page) -> bool {
     rows(one).map(|row| row.data(one)).eq(rows(other).map(|row| row.data(other)))

@@ -13,11 +13,13 @@ use super::protocol::{
 };
 use crate::board::{backups, verification};
 use crate::files::last_verification;
-use crate::pg::block::Fork;
-use crate::pg::page_digest::{Defect, PageDigests};
+use crate::pg::block::{Fork, Page};
+use crate::pg::page_digest::{Defect, Method, PageDigests};
 use crate::pg::raw_catalog::Storage;
 use crate::pg::xact_log::{self, FIRST_NORMAL, Status, XactLog};
-use crate::pg::{catalog_files, clock, compat, live_pages, raw_catalog, recovery, wait, xact, xlog};
+use crate::pg::{
+    catalog_files, clock, compat, heap_page, live_pages, raw_catalog, recovery, wait, xact, xlog,
+};
 use crate::settings::guc;
 
 const REPLAY_WAIT: Duration = Duration::from_millis(50);
@@ -40,7 +42,13 @@ pub fn to(request: Request) -> Result<String, String> {
         {
             return Err("the request is too large".into());
         }
-        Request::Read { items, watch, revision } => encode(&read_all(&items, watch, revision)),
+        Request::Read { items, watch, revision, writes_before } => {
+            let mut readings = read_all(&items, watch, revision);
+            if let Some(xid) = writes_before {
+                add_writes(&items, &mut readings.items, xid);
+            }
+            encode(&readings)
+        }
         Request::Record(summary) => {
             last_verification::record(&summary)
                 .map_err(|error| format!("could not store the result: {error}"))?;
@@ -111,6 +119,23 @@ fn read_all(items: &[Item], watch: bool, revision: u32) -> Readings {
     // The followers receive the changes of an open transaction only when they are flushed.
     let position = xlog::timeline_in_production().map(|timeline| Position { timeline, lsn: xlog::flush() });
     Readings { items: readings, position, images_since }
+}
+
+fn add_writes(items: &[Item], readings: &mut [Reading], before: u32) {
+    let (mut pages, mut page) = (live_pages::LivePages::new(), Page::empty());
+    for (item, reading) in items.iter().zip(readings) {
+        if let Item {
+            target: Target::Blocks(storage @ Storage { method: Method::Heap, .. }),
+            first,
+            count: 1,
+        } = *item
+        {
+            reading.writes = pages
+                .read(&storage.place(first), &mut page)
+                .ok()
+                .map(|()| heap_page::writes_before(&page, before));
+        }
+    }
 }
 
 struct Reader {

@@ -191,8 +191,10 @@ impl<'a> Nodes<'a> {
                 .filter(|(id, _)| ids.contains(id))
                 .for_each(|(_, node)| node.ready_at = ready_at + time);
         }
-        let answers: BTreeMap<NodeId, Readings> =
-            self.ask(ids, &Request::Read { items: items.to_vec(), watch, revision: self.revision })?;
+        let answers: BTreeMap<NodeId, Readings> = self.ask(
+            ids,
+            &Request::Read { items: items.to_vec(), watch, revision: self.revision, writes_before: None },
+        )?;
         if let Some((id, _)) = answers.iter().find(|(_, readings)| readings.items.len() != items.len()) {
             return Err(invalid_answer(*id));
         }

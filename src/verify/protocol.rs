@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::common_history::Claims;
 use crate::files::last_verification::Summary;
 use crate::pg::block;
+use crate::pg::heap_page::EarlierWrites;
 use crate::pg::raw_catalog::{Database, Storage};
 
 /// The newest digests that this version computes. A comparison uses the newest that all of its nodes have. Revision 1 adds the values of
@@ -35,6 +36,9 @@ pub enum Request {
         watch: bool,
         #[serde(default)]
         revision: u32,
+        /// Asks for [`Reading::writes`] of the transactions before this one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        writes_before: Option<u32>,
     },
     /// Stores the result of a verification.
     Record(Summary),
@@ -164,6 +168,9 @@ pub struct Reading {
     /// The defect is a page that PostgreSQL refuses to read, so that it causes no wrong result.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unreadable: bool,
+    /// For a single page of a table, on request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writes: Option<EarlierWrites>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,7 +184,14 @@ pub enum Value {
 
 impl Reading {
     pub fn new(value: Value) -> Reading {
-        Reading { value, lsn: Lsn(0), blocks: None, other_digests: Vec::new(), is_unreadable: false }
+        Reading {
+            value,
+            lsn: Lsn(0),
+            blocks: None,
+            other_digests: Vec::new(),
+            is_unreadable: false,
+            writes: None,
+        }
     }
 
     pub fn digests(&self) -> impl Iterator<Item = u64> {

@@ -166,13 +166,21 @@ mod tests {
     #[test]
     fn only_a_transaction_that_has_begun_is_announced() {
         let of = |content: &str, transaction| {
-            announced_by(Message { prefix: MESSAGE_PREFIX, content: content.as_bytes(), transaction })
+            announced_by(Message {
+                prefix: MESSAGE_PREFIX,
+                content: content.as_bytes(),
+                transaction,
+                is_internal: false,
+            })
         };
         assert_eq!(
             [of("700", 700), of("700", 705), of("4294967290", 5)],
             [Some(700), Some(700), Some(4_294_967_290)]
         );
         assert_eq!([of("701", 700), of("", 700), of("0", 0)], [None; 3]);
-        assert_eq!(announced_by(Message { prefix: c"other", content: b"700", transaction: 700 }), None);
+        assert_eq!(
+            announced_by(Message { prefix: c"other", content: b"700", transaction: 700, is_internal: false }),
+            None
+        );
     }
 }

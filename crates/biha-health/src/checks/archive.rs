@@ -15,7 +15,9 @@ const MAX_WAIT_SECONDS: i64 = 300;
 const ARCHIVER: &str = "\
 SELECT current_setting('archive_mode') AS mode,
        concat(current_setting('archive_command'), current_setting('archive_library')) <> '' AS has_method,
-       CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity') THEN last_failed_wal END AS failed_file
+       CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity') THEN last_failed_wal END AS failed_file,
+       coalesce(current_setting('biha.archive_behind', true) = ''
+                AND json_typeof(nullif(current_setting('biha.backup_state', true), '')::json -> 'unbroken_since') = 'null', false) AS is_idle
 FROM pg_stat_archiver";
 const BACKLOG: &str = "\
 SELECT count(*) * pg_size_bytes(current_setting('wal_segment_size')) AS bytes,
@@ -29,6 +31,8 @@ struct Archiver {
     has_method: bool,
     /// The file of the last attempt, if that attempt has failed.
     failed_file: Option<String>,
+    /// No leader reports that it archives.
+    is_idle: bool,
 }
 
 #[derive(Deserialize)]
@@ -62,6 +66,20 @@ pub fn rehearsal(subject: &mut Subject<'_>) -> Answer<String> {
 pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
     let archiver: Archiver = subject.row(ARCHIVER)?;
     if archiver.mode != "always" && !subject.cluster.leads() {
+        if archiver.mode == "on"
+            && archiver.has_method
+            && archiver.is_idle
+            && subject.cluster.leader.is_some()
+        {
+            let remedy = "Unless the leader has archive_mode = always, the archive gets a gap. Give all nodes the same archive_mode and \
+                          archive_command, or switch over to this node.";
+            subject.report(
+                Code::ArchiveFailing,
+                Warning,
+                "this node is set up to archive, but the leader reports no archiving",
+                remedy,
+            );
+        }
         return Ok("it archives only while it leads".to_owned());
     }
     if archiver.mode == "off" {

@@ -16,7 +16,7 @@ use rustix::process::Signal;
 
 use crate::archive::{Archive, REFUSED};
 use crate::archives::finish_file;
-use crate::common::{LONG_ENOUGH, diverge, expect_exit, fault_lines, shell};
+use crate::common::{LONG_ENOUGH, diverge, expect_exit, fault_lines, make_leader, shell};
 use crate::replaced_data::reclone;
 
 /// Keeps a node from fetching the WAL that it lacks, as if it had had no time yet.
@@ -139,6 +139,24 @@ fn a_final_gap_and_its_slot_are_reported_until_they_are_acknowledged() {
         expect_exit(cluster, old, &["acknowledge"], 0)?;
         wait_subjects(leader, Code::ArchiveGap, "")?;
         wait_subjects(leader, Code::SlotDestroyed, "")
+    });
+}
+
+#[test]
+fn a_leader_that_alone_does_not_archive_is_reported() {
+    let builder = Cluster::builder()
+        .nodes(2)
+        .small_segments()
+        .setting("archive_mode", "on")
+        .setting("archive_command", "true");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let count =
+            "SELECT count(*) FROM biha.problems() WHERE detail LIKE '%the leader reports no archiving'";
+        cluster.node(2).set("archive_mode", "off")?;
+        cluster.node(2).restart(StopMode::Fast)?;
+        cluster.settle()?;
+        make_leader(cluster, 2)?.wait_biha_value("the problem", count, "1", LONG_ENOUGH)?;
+        make_leader(cluster, 1)?.wait_biha_value("its end", count, "0", LONG_ENOUGH)
     });
 }
 

@@ -60,7 +60,9 @@ fn a_good_backup_is_equal_whatever_the_cluster_has_changed_since() {
         open.query("BEGIN; SELECT FROM open FOR KEY SHARE; SAVEPOINT s; UPDATE open SET n = 0")?;
         finish_file(leader)?;
         leader.wait_value("the archive", "SHOW biha.archive_behind", "0", 2 * LONG_ENOUGH)?;
-        archive.wait_for(&finish_file(leader)?)?;
+        // The archive ends within a record of several segments.
+        leader.query("SELECT pg_logical_emit_message(true, 'test', repeat('x', 2500000))")?;
+        archive.wait_for(&leader.value("SELECT pg_walfile_name(pg_current_wal_lsn() - 1048576)")?)?;
         archive.take_down()?;
         open.query("COMMIT")?;
         for statement in [
@@ -120,6 +122,18 @@ fn a_bad_backup_or_archive_is_a_problem_until_a_rehearsal_succeeds() {
             ensure!(found.contains(text), "{text}: {found}");
         }
         wait_subjects(leader, Code::RehearsalFailed, "restore rehearsal")?;
+        leader.query("INSERT INTO stale VALUES (3); TABLE missing")?;
+        let found = rehearse(
+            cluster,
+            archive,
+            &backup,
+            &format!("cp -r {old}/base . && truncate -s 0 {missing}"),
+            "different",
+        )?;
+        ensure!(
+            found["findings"].to_string().matches("lacks changes from before the backup").count() == 2,
+            "{found}"
+        );
         rehearse(cluster, archive, &backup, "false", "failed")?;
         let (archived, hidden) = (archive.path().join(last), archive.path().join("hidden"));
         fs::rename(&archived, &hidden)?;

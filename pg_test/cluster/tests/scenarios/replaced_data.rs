@@ -47,7 +47,7 @@ fn expect_all_paid(cluster: &mut Cluster, set: &str) -> Result<()> {
         "the repair has copied no damage"
     );
     let paid = query_set(cluster, set, PAID)?;
-    ensure!(paid == ROWS.to_string(), "the replaced data has {paid} paid invoices");
+    ensure!(paid == ROWS, "the replaced data has {paid} paid invoices");
     Ok(())
 }
 
@@ -220,7 +220,7 @@ fn replaced_data_on_another_disk_is_restored_and_yields_when_that_disk_fills() {
         cluster.settle()?.query("CREATE TABLE filler AS SELECT generate_series(1, 200000)")?;
         reclone(cluster, node)?;
         let has_wal = || std::fs::read_dir(wal.join("pgsql_tmp")).is_ok_and(|mut sets| sets.next().is_some());
-        ensure!(has_wal() && query_set(cluster, "0001-reclone", PAID)? == ROWS.to_string());
+        ensure!(has_wal() && query_set(cluster, "0001-reclone", PAID)? == ROWS);
         cluster.disk(2)?.fill(48 << 20)?;
         wait_for("the removal", LONG_ENOUGH, || !has_wal() && !has_set(cluster.node(1), "0001-reclone"))?;
         cluster.disk(2)?.empty()

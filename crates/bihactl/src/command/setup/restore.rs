@@ -35,6 +35,7 @@ use crate::steps::{self, PrivateServer};
 use crate::tools::{self, Show};
 use crate::undo::Undo;
 use crate::wal::archive::{Archive, shell};
+use crate::wal::last_record;
 use crate::wal::target::{self, Target};
 use crate::wal::timeline::later_segments;
 use crate::{files, interrupt, pid_file, report, ui};
@@ -558,6 +559,8 @@ impl Place<'_> {
             mark.inherited.update(&server.config_file, &version.parameters)?;
         }
         if wants_all {
+            reached.read_up_to =
+                last_record::end_in_archive(reached.fork, reached.segment_size, |name| archive.read(name))?;
             reached.missing = missing(&reached, timeline, &archive)?;
         }
         Ok(reached)
@@ -628,7 +631,14 @@ impl Place<'_> {
         ui::say(&format!("restored to {last} on timeline {}{}", fork.timeline, before.unwrap_or_default()));
         let segment_size =
             SegmentSize::new(row.get::<_, i64>(3).try_into()?).context("invalid wal_segment_size")?;
-        Ok(Reached { timeline, fork, last_commit: row.get(4), segment_size, missing: None })
+        Ok(Reached {
+            timeline,
+            fork,
+            read_up_to: fork.lsn,
+            last_commit: row.get(4),
+            segment_size,
+            missing: None,
+        })
     }
 
     /// A tool that sets a recovery_end_command has put WAL beside the data, for this recovery alone. The command itself is not run,
@@ -673,6 +683,8 @@ pub(super) struct Reached {
     timeline: Timeline,
     /// Where it has left the one before.
     pub fork: Position,
+    /// Later than the fork if the archive ends within a record.
+    pub read_up_to: Lsn,
     /// The time of the last transaction that was replayed.
     pub last_commit: Option<SystemTime>,
     segment_size: SegmentSize,
@@ -688,7 +700,7 @@ fn missing(reached: &Reached, wanted: Timeline, archive: &Archive) -> Result<Opt
             "WAL is missing in the archive: timeline {parent} ends at {at}, before the change to timeline {wanted}"
         )));
     }
-    for name in later_segments(parent, at, reached.segment_size) {
+    for name in later_segments(parent, reached.read_up_to, reached.segment_size) {
         if archive.has(&name)? {
             return Ok(Some(format!(
                 "WAL is missing in the archive: recovery has ended at {at}, but there is {name}, too"

@@ -106,6 +106,8 @@ pub struct Comparison {
     restored: Server,
     leader: Server,
     end: Lsn,
+    /// The transactions before this one had ended when the backup was taken.
+    first_open: u32,
     revision: u32,
     database: Option<Database>,
     /// The relations that the leader has in that database.
@@ -114,11 +116,12 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    pub fn new(restored: Server, leader: Server, end: Lsn) -> Self {
+    pub fn new(restored: Server, leader: Server, end: Lsn, first_open: u32) -> Self {
         Comparison {
             restored,
             leader,
             end,
+            first_open,
             revision: 0,
             database: None,
             on_leader: BTreeSet::new(),
@@ -126,11 +129,18 @@ impl Comparison {
         }
     }
 
-    /// The transactions before `first_open` had ended when the backup was taken.
-    pub fn run(mut self, first_open: u32) -> Result<Tally> {
+    pub fn run(mut self) -> Result<Tally> {
         let (restored, leaders) = (self.restored.overview()?, self.leader.overview()?);
         self.revision = REVISION.min(restored.revision).min(leaders.revision);
-        self.compare(&mut ended_transactions(&restored, &leaders, first_open).split(FANOUT * FANOUT))?;
+        let age = |xid: &u32| (restored.transactions.end as u32).wrapping_sub(*xid);
+        self.first_open = restored
+            .prepared_transactions
+            .iter()
+            .copied()
+            .chain([self.first_open])
+            .max_by_key(age)
+            .unwrap_or(self.first_open);
+        self.compare(&mut ended_transactions(&restored, &leaders, self.first_open).split(FANOUT * FANOUT))?;
         // Every database lists the shared catalogs, and biha_db exists on both servers.
         for database in restored.databases {
             let (oid, with_shared) = (database.oid, database.name == "biha_db");
@@ -252,10 +262,12 @@ impl Comparison {
 
     /// Both servers read at the same time.
     fn read(&mut self, items: &[Item<'_>]) -> Result<Vec<(Reading, Reading)>> {
-        let Comparison { restored, leader, revision, .. } = self;
+        let Comparison { restored, leader, revision, first_open, .. } = self;
         thread::scope(|scope| {
-            let leaders = scope.spawn(|| leader.read(items, *revision).context("the leader did not answer"));
-            let own = restored.read(items, *revision).context("the restored server did not answer")?;
+            let leaders = scope
+                .spawn(|| leader.read(items, *revision, *first_open).context("the leader did not answer"));
+            let own =
+                restored.read(items, *revision, *first_open).context("the restored server did not answer")?;
             Ok(own.into_iter().zip(leaders.join().map_err(|_| anyhow!("a thread has panicked"))??).collect())
         })
     }
@@ -265,8 +277,7 @@ impl Comparison {
 fn ended_transactions(restored: &Overview, leaders: &Overview, first_open: u32) -> Item<'static> {
     let (first, next) =
         (restored.transactions.start.max(leaders.transactions.start), restored.transactions.end);
-    let with_epoch = |xid: &u32| next.saturating_sub((next as u32).wrapping_sub(*xid).into());
-    let end = restored.prepared_transactions.iter().map(with_epoch).fold(with_epoch(&first_open), u64::min);
+    let end = next.saturating_sub((next as u32).wrapping_sub(first_open).into());
     Item {
         target: Target::Transactions,
         first: first as u32,

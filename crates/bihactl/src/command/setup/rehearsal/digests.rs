@@ -84,6 +84,17 @@ pub struct Reading {
     pub value: Value,
     pub lsn: Lsn,
     pub blocks: Option<u32>,
+    pub writes: Option<EarlierWrites>,
+}
+
+/// The insertions and deletions in a page whose transactions had ended at the time of the backup.
+#[derive(Clone, Copy, Debug, Deserialize)]
+pub struct EarlierWrites {
+    pub count: usize,
+    /// The age of the newest of those transactions.
+    pub age: Option<u32>,
+    /// Deletions whose transaction is not known.
+    pub in_multixacts: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -124,14 +135,14 @@ impl Server {
         self.ask(&json!({"Relations": database}))
     }
 
-    pub fn read(&mut self, items: &[Item<'_>], revision: u32) -> Result<Vec<Reading>> {
+    pub fn read(&mut self, items: &[Item<'_>], revision: u32, first_open: u32) -> Result<Vec<Reading>> {
         #[derive(Deserialize)]
         struct Readings {
             items: Vec<Reading>,
             position: Option<Position>,
         }
         let answer: Readings =
-            self.ask(&json!({"Read": {"items": items, "watch": false, "revision": revision}}))?;
+            self.ask(&json!({"Read": {"items": items, "watch": false, "revision": revision, "writes_before": first_open}}))?;
         ensure!(
             answer.position.is_some() && answer.items.len() == items.len(),
             "the server is not a primary, or its answer is invalid"

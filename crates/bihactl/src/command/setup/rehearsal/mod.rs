@@ -52,7 +52,7 @@ pub fn run(place: Place<'_>, cluster: Option<&str>) -> Result<()> {
              the cluster is intact, take a new base backup. Keep this backup until then.",
         )),
         RehearsalResult::Failed => Err(refused(
-            "the backup could not be restored to the end of the archive\nHINT:  Correct the cause, or take a new base backup.",
+            "the restore has failed, or is incomplete\nHINT:  Correct the cause, or take a new base backup.",
         )),
     }
 }
@@ -109,7 +109,7 @@ fn rehearse(place: &Place<'_>, cluster: &mut Option<Cluster>) -> Result<Conclusi
         loss(&reached, &Leader::read(&mut leader)?)
     );
     let end = reached.fork;
-    let lacking = before.archived.filter(|archived| *archived > end.lsn);
+    let lacking = before.archived.filter(|archived| *archived > reached.read_up_to);
     let gap = lacking.map(|archived| {
         format!("the recovery has ended at {}, but the cluster has archived up to {archived}", end.lsn)
     });
@@ -124,7 +124,7 @@ fn rehearse(place: &Place<'_>, cluster: &mut Option<Cluster>) -> Result<Conclusi
     }
     ui::say("comparing the restored data with the leader's");
     let tally =
-        Comparison::new(restored, Server::new(leader)?, end.lsn).run(first_open_transaction(&control)?)?;
+        Comparison::new(restored, Server::new(leader)?, end.lsn, first_open_transaction(&control)?).run()?;
     tally.print();
     let (result, reason) = tally.conclusion();
     Ok((result, format!("{reason}; {summary}")))

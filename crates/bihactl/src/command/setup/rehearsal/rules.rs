@@ -2,7 +2,7 @@
 
 use biha_core::Lsn;
 
-use super::digests::{EMPTY, Reading, Target, Value};
+use super::digests::{EMPTY, EarlierWrites, Reading, Target, Value};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -27,7 +27,11 @@ pub fn judge(target: Target<'_>, restored: &Reading, leaders: Option<&Reading>, 
         (Target::File(_) | Target::RelationMap(_), _) => Verdict::Changed,
         (Target::Transactions, _) => Verdict::Different("the status differs from the leader's".to_owned()),
         // The restored server's own sessions can prune a page of a catalog.
-        _ if leaders.lsn.max(restored.lsn) > end => Verdict::Changed,
+        _ if restored.lsn > end => Verdict::Changed,
+        _ if leaders.lsn > end => match restored.writes.zip(leaders.writes) {
+            Some((own, leaders)) if lacks(own, leaders) => Verdict::Different("the restored page lacks changes from before the backup".to_owned()),
+            _ => Verdict::Changed,
+        },
         // A truncation leaves no LSN.
         (_, &EMPTY) if leaders.lsn.0 == 0 => Verdict::Changed,
         (Target::Blocks(storage), _) if storage.method == "Other" && leaders.lsn == restored.lsn => {
@@ -37,6 +41,12 @@ pub fn judge(target: Target<'_>, restored: &Reading, leaders: Option<&Reading>, 
         _ if restored.lsn < leaders.lsn => Verdict::Different("the restored page is older than the leader's".to_owned()),
         _ => Verdict::Different("the page differs from the leader's".to_owned()),
     }
+}
+
+/// Whatever has happened to the leader's page since, it cannot have gained writes of those transactions.
+fn lacks(own: EarlierWrites, leaders: EarlierWrites) -> bool {
+    let has_newer = leaders.age.is_some_and(|newest| own.age.is_none_or(|age| newest < age));
+    leaders.count > own.count + own.in_multixacts || has_newer && own.in_multixacts == 0
 }
 
 #[cfg(test)]
@@ -50,7 +60,12 @@ mod tests {
         let values = [EMPTY, Value::Digest(1), Value::Digest(2), Value::Defect("corrupt".into())];
         let readings = || {
             values.iter().flat_map(|value| {
-                [0, 5, 10, 11].map(|lsn| Reading { value: value.clone(), lsn: Lsn(lsn), blocks: None })
+                [0, 5, 10, 11].map(|lsn| Reading {
+                    value: value.clone(),
+                    lsn: Lsn(lsn),
+                    blocks: None,
+                    writes: None,
+                })
             })
         };
         for (restored, leaders) in
