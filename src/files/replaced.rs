@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use biha_io::replaced::{DIRECTORY, Kind, NOT_IN_BACKUPS, Set};
+use biha_io::replaced::{DIRECTORY, Kind, LAST_REPAIR, NOT_IN_BACKUPS, Set, last_repair};
 
 use super::disk_usage::DiskUsage;
 use super::{disk_usage, entries, entry_exists, move_over, remove, sync_parent, with_path};
@@ -28,6 +28,25 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(|error| with_path(path, &error))
 }
 
+/// To be called before each repair, even if it keeps nothing, because it changes files on which the sets of earlier rewinds depend.
+pub fn count_repair(data: &Path) -> io::Result<()> {
+    let directory = data.join(DIRECTORY);
+    create_directories(&directory)?;
+    biha_io::durable_write(
+        &directory.join(LAST_REPAIR),
+        last_repair(data)?.saturating_add(1).to_string().as_bytes(),
+    )
+}
+
+/// Removes the set of the last repair, which has changed nothing.
+pub fn cancel_repair(set: &Set) -> io::Result<()> {
+    remove_set(set)?;
+    biha_io::durable_write(
+        &set.path.with_file_name(LAST_REPAIR),
+        set.number.saturating_sub(1).to_string().as_bytes(),
+    )
+}
+
 /// The directory in which a rewind or a re-clone collects its set.
 pub fn unfinished(data: &Path) -> PathBuf {
     data.join(DIRECTORY).join(UNFINISHED)
@@ -41,7 +60,7 @@ pub fn begin(data: &Path) -> io::Result<PathBuf> {
 
 /// Gives the [`unfinished`] set its name. The caller has synced the files.
 pub fn finish(data: &Path, kind: Kind) -> io::Result<Set> {
-    let set = Set::next(data, kind)?;
+    let set = Set::current(data, kind)?;
     move_over(&unfinished(data), &set.path)?;
     sync_parent(&set.path).map(|()| set)
 }
@@ -49,7 +68,7 @@ pub fn finish(data: &Path, kind: Kind) -> io::Result<Set> {
 /// Stores a page that a page repair is about to overwrite. Consecutive page repairs share a set.
 pub fn keep_page(data: &Path, name: &str, page: &[u8]) -> io::Result<PathBuf> {
     let newest = Set::all(data)?.pop().filter(|set| set.kind == Kind::Pages);
-    let set = newest.map_or_else(|| Set::next(data, Kind::Pages), Ok)?;
+    let set = newest.map_or_else(|| count_repair(data).and_then(|()| Set::current(data, Kind::Pages)), Ok)?;
     create_directories(&set.path)?;
     set.path.ancestors().take(2).try_for_each(sync_parent)?;
     let file = set.path.join(name);

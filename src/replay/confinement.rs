@@ -5,15 +5,24 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use biha_core::confinement::{NewTablespaces, RELOCATED, VARIABLE};
+use biha_io::replaced::RECOVERY_SIGNAL;
 use pgrx::prelude::*;
 
 use super::place;
 use crate::pg::intercept::redo;
 use crate::pg::postmaster::{data_directory, version_directory};
 
-/// Installs the hook if bihactl has started this server for a recovery, and returns whether it has. Called in `_PG_init`.
+/// Installs the hooks if bihactl has started this server for a recovery, and returns whether it has. Called in `_PG_init`.
 pub fn install_if_requested() -> bool {
-    is_requested().then(|| redo::relocate_tablespaces(location)).is_some()
+    if !is_requested() {
+        return false;
+    }
+    redo::relocate_tablespaces(location);
+    // Such a recovery begins before the last checkpoint, so the source of a copy may have been changed or removed since.
+    if data_directory().join(RECOVERY_SIGNAL).exists() {
+        redo::keep_copied_databases();
+    }
+    true
 }
 
 pub fn is_requested() -> bool {

@@ -13,6 +13,23 @@ pub const NOT_IN_BACKUPS: &str = "pgsql_tmp";
 pub const DIRECTORY: &str = "pg_biha/pgsql_tmp";
 /// The file with the [`Manifest`], in the set of a rewind.
 pub const MANIFEST: &str = "manifest.json";
+/// The file in [`DIRECTORY`] with the number of the last repair. A repair without a set leaves a gap in the numbers of the sets.
+pub const LAST_REPAIR: &str = "last_repair";
+/// bihactl creates this file in a data directory for as long as it recovers the set of a rewind there.
+pub const RECOVERY_SIGNAL: &str = "biha_rewind_set.signal";
+
+/// The number of the last repair that has begun, whether or not its set exists.
+pub fn last_repair(data: &Path) -> io::Result<u32> {
+    let stored = match fs::read(data.join(DIRECTORY).join(LAST_REPAIR)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        bytes => String::from_utf8_lossy(&bytes?).parse::<u32>().ok(),
+    };
+    // Without a valid file, a later repair than that of the last set may have taken place.
+    Ok(match Set::all(data)?.last() {
+        Some(last) => stored.filter(|number| *number >= last.number).unwrap_or(last.number.saturating_add(1)),
+        None => stored.unwrap_or(0),
+    })
+}
 
 /// The repair that has replaced the data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,9 +90,9 @@ impl Set {
         Ok(sets)
     }
 
-    /// Names the next set, without creating it.
-    pub fn next(data: &Path, kind: Kind) -> io::Result<Set> {
-        let number = Set::all(data)?.last().map_or(1, |last| last.number.saturating_add(1));
+    /// Names the set of the last repair, without creating it.
+    pub fn current(data: &Path, kind: Kind) -> io::Result<Set> {
+        let number = last_repair(data)?;
         Ok(Set { number, kind, path: data.join(DIRECTORY).join(format!("{number:04}-{}", kind.name())) })
     }
 }

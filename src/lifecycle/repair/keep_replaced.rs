@@ -38,10 +38,11 @@ const BESIDE_RELATIONS: [&str; 3] = ["PG_VERSION", "pg_control", "pg_filenode.ma
 const MAX_CATALOG_BYTES: u64 = 128 << 20;
 
 pub fn before_reclone(data: &DataDirectory) -> io::Result<()> {
+    replaced::count_repair(data.path())?;
     if guc::keep_replaced_data().is_some()
         && let Some(kind) = data.plan_to_keep_old_database()?
     {
-        announce(&Set::next(data.path(), kind)?);
+        announce(&Set::current(data.path(), kind)?);
     }
     Ok(())
 }
@@ -53,7 +54,7 @@ fn announce(set: &Set) {
 
 /// To be called if the rewind has changed nothing.
 pub fn remove_unneeded(set: Option<&Set>) {
-    if let Some(Err(error)) = set.map(replaced::remove_set) {
+    if let Some(Err(error)) = set.map(replaced::cancel_repair) {
         warn_could_not("remove the data that was kept for the rewind", &error);
     }
 }

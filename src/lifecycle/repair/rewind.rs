@@ -30,6 +30,7 @@ use super::source_standing::Standings;
 use super::truncated_indexes::RelationSizes;
 use super::{disk_space, result};
 use crate::files::pause_point;
+use crate::files::replaced::count_repair;
 use crate::files::{paths, remove};
 use crate::lifecycle::data_directory::{DataDirectory, Stage};
 use crate::lifecycle::messages::{log, report, warn_could_not};
@@ -241,6 +242,7 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     Source { conninfo: source }.check_may_overwrite().map_err(|why| unless_stopped(why.into()))?;
     footprint.save().map_err(listing)?;
     saved_slots::save(Some(fork.lsn)).map_err(|error| disk_error("save the replication slots", &error))?;
+    count_repair(data.path()).map_err(|error| disk_error("record the repair", &error))?;
     let kept = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
         .map_err(|keep_lost_wal::Stopped| NotBegun::Stopped)?;
     let replaced = overwritten.and_then(|files| files.keep(data.path(), kept.as_ref().map(Kept::directory)));

@@ -108,6 +108,31 @@ pub fn relocate_tablespaces(relocate: fn(u32, &Path) -> PathBuf) {
     }
 }
 
+/// Has replay skip the copy of a database's directory if the destination exists. `dbase_redo` would remove the destination first. Called as
+/// [`install`] is, and instead of that function.
+pub fn keep_copied_databases() {
+    replace(pg_sys::RmgrIds::RM_DBASE_ID, &DATABASE_REDO, Some(replay_unless_copied));
+}
+
+/// As [`inspect_and_replay`].
+unsafe extern "C-unwind" fn replay_unless_copied(record: *mut pg_sys::XLogReaderState) {
+    // SAFETY: PostgreSQL passes a decoded record about a database, which is passed on as it came.
+    unsafe {
+        if !is_copied(record)
+            && let Some(Some(original)) = DATABASE_REDO.get()
+        {
+            original(record);
+        }
+    }
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn is_copied(record: *mut pg_sys::XLogReaderState) -> bool {
+    // SAFETY: the record is decoded, and is about a database.
+    let created = unsafe { new_database(record) };
+    matches!(created, Some(Record::NewDatabase { directory, copied: Some(_), .. }) if directory.join("PG_VERSION").exists())
+}
+
 /// Writes a message that no user can forge, and that logical decoding skips (`logicalmsg_decode`). To be called after recovery.
 pub fn log_internal_message(prefix: &CStr, content: &[u8]) {
     const XLOG_LOGICAL_MESSAGE: u8 = 0;
@@ -284,6 +309,16 @@ unsafe extern "C-unwind" fn before_tablespace(record: *mut pg_sys::XLogReaderSta
 
 #[pg_guard]
 unsafe extern "C-unwind" fn before_database(record: *mut pg_sys::XLogReaderState) {
+    // SAFETY: the record is decoded, and is about a database.
+    let created = unsafe { new_database(record) };
+    if let (Some(created), Some(before)) = (created, BEFORE.get()) {
+        before(&created);
+    }
+}
+
+/// # Safety
+/// The reader must have decoded a record about a database.
+unsafe fn new_database(record: *mut pg_sys::XLogReaderState) -> Option<Record> {
     // SAFETY: the record is decoded. It begins with the numbers of the database and its tablespace; where files are copied
     // the same two of their source follow (`xl_dbase_create_file_copy_rec`, `xl_dbase_create_wal_log_rec`).
     let (database, tablespace, source) = unsafe {
@@ -292,16 +327,14 @@ unsafe extern "C-unwind" fn before_database(record: *mut pg_sys::XLogReaderState
         match kind {
             DATABASE_CREATE_FILE_COPY => (number(0), number(1), Some((number(2), number(3)))),
             DATABASE_CREATE_WAL_LOG => (number(0), number(1), None),
-            _ => return,
+            _ => return None,
         }
     };
-    if let Some(before) = BEFORE.get() {
-        before(&Record::NewDatabase {
-            tablespace,
-            directory: database_directory(database, tablespace),
-            copied: source.map(|(database, tablespace)| database_directory(database, tablespace)),
-        });
-    }
+    Some(Record::NewDatabase {
+        tablespace,
+        directory: database_directory(database, tablespace),
+        copied: source.map(|(database, tablespace)| database_directory(database, tablespace)),
+    })
 }
 
 /// # Safety

@@ -53,7 +53,7 @@ pub fn change_a_value(cluster: &Cluster) -> Result<()> {
 }
 
 /// Kills the leader after a statement that no other node receives, and returns the next leader.
-fn fail_over<'a>(cluster: &'a Cluster, lost: &str) -> Result<&'a Node> {
+pub fn fail_over<'a>(cluster: &'a Cluster, lost: &str) -> Result<&'a Node> {
     let old = cluster.settle()?;
     diverge(old, 1)?;
     old.query(lost)?;

@@ -1,6 +1,7 @@
 //! If a repair copies damage that no check can find, the intact data can still be restored.
 
 use anyhow::{Result, ensure};
+use biha_cluster_tests::client;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::lost_writes::{ROWS, damage, is_intact};
@@ -14,8 +15,8 @@ use crate::common::{LONG_ENOUGH, base_backup, expect_exit, fault_lines, make_lea
 use crate::data_in_doubt::wait_standings;
 use crate::manual::{self, commands};
 use crate::repair_source::{
-    builder, change_a_value, create_invoices, damage_files, lose_a_table, lose_changes_of_all_pages,
-    stay_away,
+    builder, change_a_value, create_invoices, damage_files, fail_over, lose_a_table,
+    lose_changes_of_all_pages, stay_away,
 };
 
 const VERIFICATION: &str = include_str!("../../../../docs/verification.md");
@@ -27,6 +28,10 @@ fn has_set(node: &Node, set: &str) -> bool {
 
 /// Restores a set of node 1 as the manual says, and returns the result of a query there.
 fn query_set(cluster: &mut Cluster, set: &str, sql: &str) -> Result<String> {
+    query_database(cluster, set, "postgres", sql)
+}
+
+fn query_database(cluster: &mut Cluster, set: &str, database: &str, sql: &str) -> Result<String> {
     let look = cluster.next_node()?;
     let node = cluster.node(1);
     let (_, command) = commands(VERIFICATION, "## Replaced data").remove(0);
@@ -34,7 +39,7 @@ fn query_set(cluster: &mut Cluster, set: &str, sql: &str) -> Result<String> {
         .replace("/data/look", &format!("{} -U postgres", look.data.display()));
     let (socket, port) = (format!("$(sed -n 5p {}/postmaster.pid)", look.data.display()), look.address.port);
     let script = format!(
-        "{command} >&2 || [ $? = 4 ] && psql -XAtq -U postgres -d postgres -h {socket} -p {port} -c \"{sql}\" -c CHECKPOINT"
+        "{command} >&2 || [ $? = 4 ] && psql -XAtq -U postgres -d {database} -h {socket} -p {port} -c \"{sql}\" -c CHECKPOINT"
     );
     let found = run_program(&mut manual::shell(cluster, node, &script));
     look.quit();
@@ -48,6 +53,12 @@ fn expect_all_paid(cluster: &mut Cluster, set: &str) -> Result<()> {
     );
     let paid = query_set(cluster, set, PAID)?;
     ensure!(paid == ROWS, "the replaced data has {paid} paid invoices");
+    Ok(())
+}
+
+fn expect_invoices_listed(cluster: &mut Cluster) -> Result<()> {
+    let listed = "SELECT pg_relation_filepath('invoice') IN (SELECT string_to_table(pg_read_file('changed_since_rewind.txt'), chr(10)))";
+    ensure!(query_set(cluster, "0001-rewind", listed)? == "t", "the source's page passes for the node's own");
     Ok(())
 }
 
@@ -140,17 +151,45 @@ fn an_earlier_set_names_the_files_that_a_later_rewind_has_replaced() {
         change_a_value(cluster)?;
         lose_a_table(cluster)?;
         rewind(cluster)?;
-        let file = make_leader(cluster, 1)?.value("SELECT pg_relation_filepath('invoice')")?;
+        make_leader(cluster, 1)?;
         lose_changes_of_all_pages(cluster)?;
         rewind(cluster)?;
-        let listed = format!(
-            "SELECT '{file}' IN (SELECT string_to_table(pg_read_file('changed_since_rewind.txt'), chr(10)))"
-        );
-        ensure!(
-            query_set(cluster, "0001-rewind", &listed)? == "t",
-            "the source's page passes for the node's own"
-        );
+        expect_invoices_listed(cluster)
+    });
+}
+
+#[test]
+fn a_copied_database_is_restored_although_its_template_has_changed() {
+    run(test_name!(), builder().setting("biha.autowaltrim", "off"), &fault_lines(), |cluster, _| {
+        let old = cluster.settle()?;
+        old.query("CREATE DATABASE original STRATEGY file_copy")?;
+        client::query(
+            &old.address,
+            "original",
+            "CREATE TABLE kept AS SELECT generate_series(1, 1000)",
+            LONG_ENOUGH,
+        )?;
+        create_invoices(cluster)?;
+        let leader = fail_over(cluster, "CREATE DATABASE copied TEMPLATE original STRATEGY file_copy")?;
+        rewind(cluster)?;
+        leader.query("DROP DATABASE original")?;
+        let templates = "SELECT count(*) FROM pg_database WHERE datname = 'original'";
+        cluster.node(1).wait_value("the removal of the template", templates, "0", LONG_ENOUGH)?;
+        let rows = query_database(cluster, "0001-rewind", "copied", "SELECT count(*) FROM kept")?;
+        ensure!(rows == "1000", "the copied database has {rows} rows");
         Ok(())
+    });
+}
+
+#[test]
+fn a_set_names_all_shared_files_if_the_set_of_a_later_repair_is_missing() {
+    run(test_name!(), builder().setting("biha.autowaltrim", "off"), &fault_lines(), |cluster, _| {
+        change_a_value(cluster)?;
+        lose_a_table(cluster)?;
+        rewind(cluster)?;
+        reclone(cluster, cluster.node(1))?;
+        shell(cluster.node(1), "rm -r pg_biha/pgsql_tmp/0002-reclone")?;
+        expect_invoices_listed(cluster)
     });
 }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail, ensure};
 use biha_core::Lsn;
 use biha_core::confinement::NewTablespaces;
-use biha_io::replaced::{DIRECTORY, Kind, MANIFEST, Manifest, Set};
+use biha_io::replaced::{DIRECTORY, Kind, MANIFEST, Manifest, RECOVERY_SIGNAL, Set, last_repair};
 
 use super::restore::{Place, set_signal, write_client_rules};
 use super::shared;
@@ -75,12 +75,15 @@ pub fn restore(path: &Path, place: &Place<'_>) -> Result<bool> {
     configure(&server, node.as_deref(), &changes)?;
     write_client_rules(&dir, &place.user)?;
     set_signal(&dir, "recovery.signal")?;
+    let signal = (set.kind == Kind::Rewind).then(|| dir.file(RECOVERY_SIGNAL));
+    signal.iter().try_for_each(|file| fs::write(file, ""))?;
     recover(&server, place, changes.newest_page)?;
+    signal.iter().try_for_each(fs::remove_file)?;
     if !changes.files.is_empty() {
         fs::write(dir.file(CHANGED_FILES), changes.files.join("\n") + "\n")?;
         ui::warn(
             &format!(
-                "the cluster has changed {} relation files since the rewind, so they can lack rows, have later rows or be unreadable",
+                "the cluster may have changed {} relation files since the rewind, so they can lack rows, have later rows or be unreadable",
                 changes.files.len()
             ),
             &format!(
@@ -116,7 +119,7 @@ fn find(path: &Path) -> Result<(Set, Option<PathBuf>)> {
         }
     };
     Err(refused(format!(
-        "\"{}\" is not a set that can be restored\nDETAIL:  A set must have its original name, and that of a rewind must be in its node.\nHINT:  {hint}",
+        "\"{}\" is not a set that can be restored\nDETAIL:  Only the set of a re-clone or a rewind can be named. It must have its original name, and that of a rewind must be in its node.\nHINT:  {hint}",
         path.display()
     )))
 }
@@ -125,17 +128,21 @@ fn find(path: &Path) -> Result<(Set, Option<PathBuf>)> {
 struct Base {
     /// The node, or the set into which a later re-clone has moved them.
     directory: PathBuf,
-    /// The files in which later rewinds have replaced pages.
-    overwritten: BTreeSet<PathBuf>,
+    /// The files in which later rewinds have replaced pages; `None` if the set of a later repair is missing.
+    overwritten: Option<BTreeSet<PathBuf>>,
 }
 
 impl Base {
     fn of(rewind: &Set, node: &Path) -> Result<Base> {
-        let mut overwritten = BTreeSet::new();
+        let unfinished = Some(node.join("pg_biha/data.rewinding")).filter(|path| path.exists());
+        let (mut directory, mut last) = (unfinished.unwrap_or_else(|| node.to_owned()), last_repair(node)?);
+        let (mut overwritten, mut found) = (BTreeSet::new(), 0);
         for later in Set::all(node)?.into_iter().filter(|set| set > rewind) {
+            found += 1;
             match later.kind {
                 Kind::Reclone | Kind::InterruptedRewind => {
-                    return Ok(Base { directory: later.path, overwritten });
+                    (directory, last) = (later.path, later.number);
+                    break;
                 }
                 Kind::Rewind => overwritten.extend(read_manifest(&later.path)?.overwritten),
                 Kind::Pages => {}
@@ -145,8 +152,13 @@ impl Base {
                 later.path.display()
             ));
         }
-        let unfinished = Some(node.join("pg_biha/data.rewinding")).filter(|path| path.exists());
-        Ok(Base { directory: unfinished.unwrap_or_else(|| node.to_owned()), overwritten })
+        let has_all_sets = last.checked_sub(rewind.number) == Some(found);
+        if !has_all_sets {
+            ui::note(
+                "the set of a later repair is missing, so all files that the rewind has left in place count as changed",
+            );
+        }
+        Ok(Base { directory, overwritten: has_all_sets.then_some(overwritten) })
     }
 }
 
@@ -172,7 +184,8 @@ fn complete(server: &LocalServer, Base { directory: base, overwritten }: &Base) 
         let (newest, is_complete) = prepend(&base.join(file), *length, &server.pgdata.join(file), &mut page)
             .with_context(|| format!("could not copy \"{}\"", base.join(file).display()))?;
         changes.newest_page = changes.newest_page.max(newest);
-        if newest > manifest.fork || !is_complete || overwritten.contains(file) {
+        let is_overwritten = *length > 0 && overwritten.as_ref().is_none_or(|files| files.contains(file));
+        if newest > manifest.fork || !is_complete || is_overwritten {
             changes.files.push(file.display().to_string());
         }
     }
