@@ -8,11 +8,11 @@ use std::{fs, io};
 use biha_core::{DecodingState, LogicalSlots, Lsn, Timeline};
 
 use crate::board::{self, Status};
-use crate::files::{paths, state_files};
+use crate::files::paths;
 use crate::pg::slots::{self, Logical};
-use crate::pg::{compat, control, recovery, settings};
+use crate::pg::{compat, recovery, settings};
 use crate::settings::{guc, keep_slots};
-use crate::wal::slots::{Kept, can_decode_from};
+use crate::wal::slots::{Kept, can_decode_from, leader_of};
 
 /// The slots that this node has, or has made as copies, and the timeline on which each is good; 0 if it is not good yet.
 ///
@@ -95,9 +95,7 @@ pub fn read_copies() -> io::Result<Vec<String>> {
 
 /// Whether a slot that is good on this timeline is a copy of another leader's.
 fn is_copy(timeline: u32) -> bool {
-    let state = control::read().and_then(|file| state_files::load_state(file.system_identifier).ok());
-    let led = state.and_then(|state| state.timelines.get(&timeline).map(|entry| entry.leader));
-    timeline == 0 || led.is_some_and(|leader| leader != guc::node_id())
+    timeline == 0 || leader_of(timeline).is_some_and(|leader| leader != guc::node_id())
 }
 
 /// Reads which slots are good.

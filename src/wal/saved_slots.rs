@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::{fs, io};
 
-use biha_core::{Lsn, NodeId};
+use biha_core::{NodeId, Position};
 
 use super::{logical_slots, slots};
 use crate::files::paths::SAVED_SLOTS;
@@ -15,12 +15,15 @@ use crate::files::{
     sync_parent,
 };
 use crate::pg::slots::Stored;
+use crate::settings::{guc, keep_slots};
 
 const STATE: &str = "state";
 
 /// To be called before a repair that discards the WAL after `fork`. The server must be down.
-pub fn save(fork: Option<Lsn>) -> io::Result<()> {
+pub fn save(fork: Option<Position>) -> io::Result<()> {
     let (copies, logical_copies) = (slots::read_copies()?, logical_slots::read_copies()?);
+    let (has_led, local) =
+        (fork.and_then(|fork| slots::leader_of(fork.timeline)) == Some(guc::node_id()), slots::read_local()?);
     let names = entries(slot_directory::DIR.as_ref())?.into_iter().flat_map(|name| name.into_string());
     // The directory of a dropped slot has a suffix.
     for name in names.filter(|name| !name.starts_with(NodeId::SERVER_NAME_PREFIX) && !name.contains('.')) {
@@ -29,7 +32,10 @@ pub fn save(fork: Option<Lsn>) -> io::Result<()> {
         let Some(slot) = Stored::parse(&state) else { continue };
         fs::create_dir_all(SAVED_SLOTS)?;
         remove(&saved)?;
-        if !slot.is_logical && fork.is_none_or(|fork| slot.restart <= fork) {
+        // The consumer of a slot that the leader had no time to announce goes to the next leader. Here the slot would only retain WAL.
+        let is_unannounced =
+            has_led && keep_slots::names(&name) && !copies.contains(&name) && !local.contains(&name);
+        if !slot.is_logical && !is_unannounced && fork.is_none_or(|fork| slot.restart <= fork.lsn) {
             create_private_directory(&saved)?;
             biha_io::durable_write(&saved.join(STATE), &state)?;
         } else if !(slot.is_synchronized || copies.contains(&name) || logical_copies.contains(&name)) {

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::{fs, io};
 
 use biha_core::wal::SegmentSize;
-use biha_core::{HistoryEntry, KeptSlot, Lsn, NodeId};
+use biha_core::{HistoryEntry, KeptSlot, Lsn, NodeId, Timeline};
 
 use crate::board::{self, Status};
-use crate::files::paths;
+use crate::files::{paths, state_files};
 use crate::pg::slots::{self, Slot};
-use crate::pg::{recovery, wal_page, walsender, xlog};
+use crate::pg::{control, recovery, wal_page, walsender, xlog};
 use crate::settings::keep_slots;
 use crate::wal::{DIR, history};
 
@@ -117,9 +117,20 @@ pub fn write_copies(names: &BTreeSet<String>) -> io::Result<()> {
     write(Path::new(paths::SLOTS), names)
 }
 
+/// The node that has led on a timeline, according to the state file.
+pub fn leader_of(timeline: Timeline) -> Option<NodeId> {
+    let state = state_files::load_state(control::read()?.system_identifier).ok()?;
+    state.timelines.get(&timeline).map(|entry| entry.leader)
+}
+
+/// The names of this node's local slots.
+pub fn read_local() -> io::Result<BTreeSet<String>> {
+    read(paths::LOCAL_SLOTS.as_ref())
+}
+
 /// Updates and returns the list of this node's local slots. `is_local` gets each slot's name, and whether the slot is listed.
 pub fn update_local(own: &[Slot], is_local: impl Fn(&str, bool) -> bool) -> io::Result<BTreeSet<String>> {
-    let before = read(paths::LOCAL_SLOTS.as_ref())?;
+    let before = read_local()?;
     let local = own
         .iter()
         .map(|slot| &slot.name)

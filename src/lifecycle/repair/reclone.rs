@@ -256,8 +256,7 @@ fn keep_slots_and_wal(
         None
     });
     // A re-clone is the remedy for unreadable files, so it does not depend on them.
-    wal::saved_slots::save(fork.map(|fork| fork.lsn))
-        .unwrap_or_else(|error| warn_could_not("save the replication slots", &error));
+    wal::saved_slots::save(fork).unwrap_or_else(|error| warn_could_not("save the replication slots", &error));
     fork.map_or(Ok(None), |fork| keep_lost_wal::keep_before("the re-clone", data, end.timeline, fork))
         .map_err(|keep_lost_wal::Stopped| Failure::Stopped)
 }

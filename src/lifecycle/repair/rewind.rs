@@ -241,7 +241,7 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     pause_point::reach("rewind-prepared");
     Source { conninfo: source }.check_may_overwrite().map_err(|why| unless_stopped(why.into()))?;
     footprint.save().map_err(listing)?;
-    saved_slots::save(Some(fork.lsn)).map_err(|error| disk_error("save the replication slots", &error))?;
+    saved_slots::save(Some(fork)).map_err(|error| disk_error("save the replication slots", &error))?;
     count_repair(data.path()).map_err(|error| disk_error("record the repair", &error))?;
     let kept = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
         .map_err(|keep_lost_wal::Stopped| NotBegun::Stopped)?;

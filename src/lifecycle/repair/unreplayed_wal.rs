@@ -34,7 +34,7 @@ pub fn was_never_replayed(fork: Position) -> bool {
 pub fn trim_after_crash(fork: Position) {
     log("trimming the WAL before the restart in place", None);
     pause_point::reach("trim-slots");
-    match wal::saved_slots::save(Some(fork.lsn)).and_then(|()| drop_slots()) {
+    match wal::saved_slots::save(Some(fork)).and_then(|()| drop_slots()) {
         Ok(()) => discard_after(fork, Maps::Kept),
         Err(error) => result::write(Err(&disk_error("drop the replication slots", &error))),
     }

@@ -16,7 +16,7 @@ use rustix::process::Signal;
 
 use crate::archive::{Archive, REFUSED};
 use crate::archives::finish_file;
-use crate::common::{LONG_ENOUGH, diverge, expect_exit, fault_lines, make_leader, shell};
+use crate::common::{LONG_ENOUGH, diverge, expect_exit, fault_lines, make_leader, shell, wait_process};
 use crate::replaced_data::reclone;
 
 /// Keeps a node from fetching the WAL that it lacks, as if it had had no time yet.
@@ -178,11 +178,13 @@ fn own_slots_survive_repairs_or_are_reported() {
         cluster.set_leader(first, owner.id)?;
         cluster.settle()?.query("SELECT pg_create_logical_replication_slot('feed', 'pgoutput')")?;
         diverge(owner, 1)?;
+        signal(wait_process(owner, "biha agent", LONG_ENOUGH)?.pid, Signal::STOP)?;
+        owner.query("SELECT pg_create_physical_replication_slot('unannounced', true)")?;
         owner.query("SELECT pg_replication_slot_advance('ahead', pg_current_wal_flush_lsn()); CHECKPOINT")?;
         owner.kill_all()?;
         let leader = cluster.wait_leader_other_than(owner.id, LONG_ENOUGH)?;
         owner.start_unawaited()?;
-        wait_subjects(leader, Code::SlotDestroyed, "ahead feed")?;
+        wait_subjects(leader, Code::SlotDestroyed, "ahead feed unannounced")?;
         cluster.settle()?;
         ensure!(owner.value(slots)? == kept, "the node's own slot has not survived");
         ensure!(
