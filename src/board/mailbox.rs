@@ -132,11 +132,11 @@ pub fn take_answer(request: RequestId) -> Option<CommandResult> {
     Some(blob.decode().unwrap_or_else(too_long))
 }
 
-/// Stops waiting for an answer; frees the slot. Called by the session that submitted the command.
-pub fn withdraw(request: RequestId) {
+/// Stops waiting for an answer; frees the slot. Called by the session that submitted the command. Returns true if the controller has
+/// not taken the command, which is then never carried out.
+pub fn withdraw(request: RequestId) -> bool {
     let mut mailbox = MAILBOX.exclusive();
     let waiting = |slot: &&mut Slot| slot.request == request && slot.state != SlotState::Free;
-    if let Some(slot) = mailbox.slots.iter_mut().find(waiting) {
-        slot.state = SlotState::Free;
-    }
+    let slot = mailbox.slots.iter_mut().find(waiting);
+    slot.is_some_and(|slot| std::mem::replace(&mut slot.state, SlotState::Free) == SlotState::Submitted)
 }

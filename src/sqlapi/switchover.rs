@@ -106,20 +106,11 @@ fn switch_over(target: NodeId, drain: Drain) -> CommandResult {
     // Whatever ends the wait, the switchover is not left to itself.
     let waited = PgTryBuilder::new(|| wait_for_answer(request, target))
         .catch_others(|cause| {
-            board::mailbox::withdraw(request);
             let _ = call_off(request);
             cause.rethrow()
         })
         .execute();
-    match waited {
-        Ok(result) => result,
-        Err(ended) => {
-            // From now on a command that the controller has not taken yet is not carried out.
-            board::mailbox::withdraw(request);
-            let result = call_off(request);
-            end(&ended, &result)
-        }
-    }
+    waited.unwrap_or_else(|ended| end(&ended, &call_off(request)))
 }
 
 fn wait_for_answer(request: RequestId, target: NodeId) -> Result<CommandResult, Ended> {
@@ -179,6 +170,9 @@ fn what_is_waited_for(target: NodeId) -> String {
 
 /// Calls the switchover off. `Ok` proves that it will not happen.
 fn call_off(request: RequestId) -> CommandResult {
+    if board::mailbox::withdraw(request) {
+        return Ok(());
+    }
     let end = Instant::now() + CALL_OFF_TIMEOUT;
     let caller = loop {
         match board::mailbox::submit(&Command::CallOff(request)) {

@@ -139,20 +139,12 @@ impl Node {
     /// Calls off the order to stand for election that a request at this node has given. `Ok` proves that this node is not
     /// elected because of it.
     pub(in crate::node) fn call_off_election(&mut self, ordered: RequestId) -> CommandResult {
-        if !self.is_election_ordered_by(ordered) {
-            return Err(CommandError::Unknown);
-        }
-        self.election_order = None;
+        let own = Origin::User(self.hard.node, ordered);
+        self.election_order.take_if(|order| order.origin == own).ok_or(CommandError::Unknown)?;
         if matches!(self.role, Role::Candidate(_)) {
             self.become_follower();
         }
         Ok(())
-    }
-
-    /// Does or did this node stand for election because of this request, which was given here?
-    pub(in crate::node) fn is_election_ordered_by(&self, ordered: RequestId) -> bool {
-        let own = Origin::User(self.hard.node, ordered);
-        self.election_order.as_ref().is_some_and(|order| order.origin == own)
     }
 
     /// This node leads by the operator's order, and accepts writes.

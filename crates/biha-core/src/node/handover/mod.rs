@@ -181,7 +181,9 @@ impl Node {
     pub(super) fn call_off_own(&mut self, ordered: RequestId) -> CommandResult {
         let own = Origin::User(self.hard.node, ordered);
         match self.call_off_switchover(|origin| origin == own, "it was canceled") {
-            CalledOff::Yes(_) | CalledOff::Nothing => Ok(()),
+            CalledOff::Yes(_) => Ok(()),
+            // This node may have become the leader by that very request.
+            CalledOff::Nothing => Err(CommandError::Unknown),
             CalledOff::TooLate(target) => Err(too_late(target)),
         }
     }

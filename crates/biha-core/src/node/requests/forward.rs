@@ -115,11 +115,7 @@ impl Node {
     /// that it may: the answer is `Ok` if it is called off for certain.
     pub(in crate::node) fn call_off(&mut self, origin: Origin, ordered: RequestId) {
         if matches!(self.role, Role::Leader(_)) {
-            // If it was elected by this very order, it leads.
-            let result = match self.is_election_ordered_by(ordered) {
-                true => Err(CommandError::Unknown),
-                false => self.call_off_own(ordered),
-            };
+            let result = self.call_off_own(ordered);
             self.reply(origin, result);
             return;
         }
