@@ -222,6 +222,10 @@ pub fn is_truncated(xid: u32) -> bool {
 
 /// Whether this transaction, which is in progress according to pg_xact, is prepared. `pg_prepared_xacts` is empty on a standby.
 pub fn is_prepared(xid: u32) -> bool {
+    // The lookup costs an ERROR, and a repair may have discarded millions of IDs that are not assigned again yet.
+    if !precedes(xid, xact::next_full_id() as u32) {
+        return false;
+    }
     // SAFETY: the setting does not change while the server runs. The function releases its lock before it raises the ERROR for an
     // unknown transaction, so nothing needs to be cleaned up (`TwoPhaseGetGXact` in twophase.c).
     unsafe {

@@ -17,6 +17,9 @@ use crate::{datadir, files, interrupt};
 
 /// The environment variable by which the extension recognizes a trial start.
 const TRIAL_START: &str = "BIHA_TRIAL_START";
+/// The settings that name files which a trial start reads.
+const FILE_SETTINGS: [&str; 6] =
+    ["hba_file", "ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file", "ssl_dh_params_file"];
 
 /// The settings with which the server would start now. If it would not start, the error has PostgreSQL's own
 /// messages and names the lines to correct.
@@ -50,7 +53,7 @@ pub fn start_errors_with(server: &LocalServer, overrides: &[String]) -> Option<S
 pub fn start_errors_on(server: &LocalServer, database: &Path, overrides: &[String]) -> Option<String> {
     let sources = server.sources();
     let trial = || {
-        let values = NAMES.iter().map(|name| Ok(((*name).to_owned(), server.setting(name)?)));
+        let values = FILE_SETTINGS.iter().map(|name| Ok(((*name).to_owned(), server.setting(name)?)));
         let settings = ServerSettings { values: values.collect::<Result<_>>()?, sources: Vec::new() };
         load_libraries(server, database, &settings, &server.setting("shared_preload_libraries")?, overrides)
     };
@@ -135,9 +138,7 @@ fn load_libraries(
         format!("shared_preload_libraries={libraries}"),
     ];
     // Relative paths count from the real data directory.
-    for name in
-        ["hba_file", "ssl_cert_file", "ssl_key_file", "ssl_ca_file", "ssl_crl_file", "ssl_dh_params_file"]
-    {
+    for name in FILE_SETTINGS {
         if !now.get(name).is_empty() {
             settings.push(format!("{name}={}", server.pgdata.join(now.get(name)).display()));
         }
