@@ -32,19 +32,17 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
 pub fn count_repair(data: &Path) -> io::Result<()> {
     let directory = data.join(DIRECTORY);
     create_directories(&directory)?;
-    biha_io::durable_write(
-        &directory.join(LAST_REPAIR),
-        last_repair(data)?.saturating_add(1).to_string().as_bytes(),
-    )
+    write_number(&directory.join(LAST_REPAIR), last_repair(data)?.saturating_add(1))
 }
 
 /// Removes the set of the last repair, which has changed nothing.
 pub fn cancel_repair(set: &Set) -> io::Result<()> {
     remove_set(set)?;
-    biha_io::durable_write(
-        &set.path.with_file_name(LAST_REPAIR),
-        set.number.saturating_sub(1).to_string().as_bytes(),
-    )
+    write_number(&set.path.with_file_name(LAST_REPAIR), set.number.saturating_sub(1))
+}
+
+fn write_number(file: &Path, number: u32) -> io::Result<()> {
+    biha_io::durable_write(file, number.to_string().as_bytes())
 }
 
 /// The directory in which a rewind or a re-clone collects its set.
