@@ -134,6 +134,8 @@ fn a_final_gap_and_its_slot_are_reported_until_they_are_acknowledged() {
         wait_subjects(old, Code::SlotDestroyed, "backup")?;
         ensure!(unbroken(leader, "since")? > since, "the unbroken period spans the gap");
         leader.query("SELECT pg_drop_replication_slot('backup')")?;
+        let copies = "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'backup'";
+        old.wait_value("the removal of the slot's copy", copies, "0", LONG_ENOUGH)?;
         cluster.settle()?.restart(StopMode::Fast)?;
         wait_subjects(cluster.settle()?, Code::ArchiveGap, &files[1])?;
         expect_exit(cluster, old, &["acknowledge"], 0)?;

@@ -46,6 +46,8 @@ pub fn create_tables(cluster: &Cluster) -> Result<()> {
 pub fn checkpointed_leader(cluster: &Cluster) -> Result<(&Node, Session)> {
     let leader = cluster.settle()?;
     let session = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
+    // PostgreSQL sets no hint bit while an asynchronous commit in the same group of 32 transactions is not flushed, such as the probe's.
+    session.query(&"BEGIN; SELECT pg_logical_emit_message(true, 'test', ''); COMMIT;".repeat(32))?;
     session.query("VACUUM")?;
     // Otherwise a login of the probe could set a hint bit in a catalog after the fork.
     leader.biha("VACUUM")?;
@@ -213,7 +215,9 @@ fn wal_that_may_have_changed_files_is_rewound() {
         }
 
         // So many transactions displace the page of pg_xact from its buffers. They write no data page.
-        let many = "DO $$BEGIN FOR i IN 1..600000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END$$";
+        // A page has 32,768 entries. Before PostgreSQL 17, a server with so few shared buffers has 4 buffers for pg_xact.
+        let many = "DO $$DECLARE buffers int := coalesce((SELECT setting FROM pg_settings WHERE name = 'transaction_buffers'), '4');
+            BEGIN FOR i IN 1..(buffers + 1) * 32768 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END$$";
         expect_rewound(&rejoin(cluster, crash_after(cluster, &[many, UPDATE])?)?, "pg_xact has the outcome")?;
 
         // A power failure has left the header of a page as it was, and has changed its last sector.
