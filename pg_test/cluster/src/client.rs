@@ -147,12 +147,15 @@ thread_local! {
 }
 
 /// Lets the calls of [`query`] in `body` share their sessions, because a new session costs a server much more than a
-/// poll. The statements must leave no state in the session. All sessions are closed when `body` returns, so the rest of a
+/// poll. The statements must leave no state in the session. All sessions are closed when the outermost call returns, so the rest of a
 /// scenario never meets them.
 pub fn reusing_sessions<T>(body: impl FnOnce() -> T) -> T {
-    let outer = REUSABLE.replace(Some(Vec::new()));
+    if REUSABLE.with_borrow(Option::is_some) {
+        return body();
+    }
+    REUSABLE.set(Some(Vec::new()));
     let result = body();
-    REUSABLE.set(outer);
+    REUSABLE.set(None);
     result
 }
 

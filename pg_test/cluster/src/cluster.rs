@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::client::Address;
+use crate::client::{Address, reusing_sessions};
 use crate::cpu_share::CpuShare;
 use crate::disk::{self, Disk};
 use crate::need::{Need, expect_declared, require};
@@ -508,11 +508,14 @@ impl Cluster {
         // Consumers of WAL stream through slots with other names.
         let sql = "SELECT count(*) FROM pg_stat_replication JOIN pg_replication_slots ON active_pid = pid
             WHERE state = 'streaming' AND slot_name ~ '^(biha_node|standby)_'";
-        let mut streaming: usize = leader.value(sql)?.parse()?;
+        let mut streaming: usize = self.server_value(leader, sql)?.parse()?;
         let expected = self.standbys();
-        if !leader.value("SELECT coalesce(current_setting('biha.wal_sources', true), '')")?.is_empty() {
+        if !self
+            .server_value(leader, "SELECT coalesce(current_setting('biha.wal_sources', true), '')")?
+            .is_empty()
+        {
             for node in self.others(leader.id) {
-                streaming += node.value(sql)?.parse::<usize>()?;
+                streaming += self.server_value(node, sql)?.parse::<usize>()?;
             }
         }
         ensure!(streaming == expected, "{streaming} stream, and node {} leads", leader.id);
@@ -550,16 +553,25 @@ impl Cluster {
 
     /// Waits until all nodes have replayed what the leader has written by now.
     pub fn wait_caught_up(&self, timeout: Duration) -> Result<()> {
-        let leader = self.leader()?;
-        let end = leader.value("SELECT pg_current_wal_flush_lsn()")?;
-        for node in self.others(leader.id) {
+        reusing_sessions(|| {
+            let leader = self.leader()?;
+            let end = self.server_value(leader, "SELECT pg_current_wal_flush_lsn()")?;
             let sql = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'::pg_lsn");
-            poll_servers(&format!("node {} to replay {end}", node.id), timeout, || {
-                ensure!(node.value(&sql)? == "t", "it is behind");
-                Ok(())
-            })?;
+            self.others(leader.id).into_iter().try_for_each(|node| {
+                poll_servers(&format!("node {} to replay {end}", node.id), timeout, || {
+                    ensure!(self.server_value(node, &sql)? == "t", "it is behind");
+                    Ok(())
+                })
+            })
+        })
+    }
+
+    /// A value that is the same in all databases. The query shares its session with the query of the node's state.
+    fn server_value(&self, node: &Node, sql: &str) -> Result<String> {
+        match self.builder.replication {
+            Replication::Plain => node.value(sql),
+            Replication::Biha => node.biha_value(sql),
         }
-        Ok(())
     }
 
     /// Makes node `target` the leader, with a command that is given to the node `at`.

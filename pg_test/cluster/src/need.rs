@@ -40,6 +40,8 @@ pub enum Need {
     Postgres(u32),
     /// A PostgreSQL that is built with support for systemd.
     Systemd,
+    /// No other test at the same time, because the tested promise holds only within a fixed timeout of biha.
+    IdleProcessors,
 }
 
 impl fmt::Display for Need {
@@ -54,6 +56,7 @@ impl fmt::Display for Need {
             Need::LaterPostgres => write!(f, "a later PostgreSQL"),
             Need::Postgres(major) => write!(f, "PostgreSQL {major}"),
             Need::Systemd => write!(f, "a PostgreSQL with systemd support"),
+            Need::IdleProcessors => write!(f, "idle processors"),
         }
     }
 }

@@ -125,7 +125,9 @@ impl Node {
         if let Some(pid) = self.lock_file().filter(|pid| !process::alive(*pid)) {
             process::wait_reaped(pid, ANSWER)?;
         }
-        let said = run(self.pg_ctl("start").arg("-l").arg(&self.log).args(options))?;
+        // Without -p, pg_ctl first runs "postgres -V".
+        let server = self.bindir.join("postgres");
+        let said = run(self.pg_ctl("start").arg("-p").arg(server).arg("-l").arg(&self.log).args(options))?;
         // If a server that last stopped as a standby does not start, pg_ctl of PostgreSQL 18 says this and reports
         // success.
         ensure!(!said.contains("because of recovery target settings"), "the server did not start: {said}");

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 
+use crate::client::reusing_sessions;
 use crate::cluster::{Builder, Cluster};
 use crate::comparison::{expect_same_data, repairs};
 use crate::logs::{self, Expected, expect};
@@ -92,7 +93,8 @@ fn compare_if_repaired(cluster: &Cluster, expected: &[Expected], figures: &mut F
     cluster.thaw_disks();
     cluster.servers().try_for_each(Node::thaw)?;
     cluster.network().map_or(Ok(()), Namespaces::heal)?;
-    let equal = expect_same_data(cluster).context("the final comparison (see Builder::not_compared)")?;
+    let equal = reusing_sessions(|| expect_same_data(cluster))
+        .context("the final comparison (see Builder::not_compared)")?;
     figures.note("equal blocks", equal);
     // Crashes, internal errors and failed verifications still count.
     let ordinary =
@@ -102,8 +104,10 @@ fn compare_if_repaired(cluster: &Cluster, expected: &[Expected], figures: &mut F
 
 /// Compares the record with the rows of the leader, and all other nodes' rows with the leader's.
 pub fn judge(cluster: &Cluster, record: &LoadRecord) -> Result<Verdict> {
-    let leader = cluster.wait_healthy(LONG_ENOUGH)?;
-    cluster.wait_caught_up(LONG_ENOUGH)?;
+    let leader = reusing_sessions(|| {
+        let leader = cluster.wait_healthy(LONG_ENOUGH)?;
+        cluster.wait_caught_up(LONG_ENOUGH).map(|()| leader)
+    })?;
     let mut rows = rows_of(leader)?;
     rows.sort();
     for node in cluster.others(leader.id) {

@@ -17,6 +17,7 @@ use biha_cluster_tests::entry_points::{
 };
 use biha_cluster_tests::http::with_http;
 use biha_cluster_tests::logs::{Expected, expect};
+use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::network::{CLIENT, address};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::run::run as run_program;
@@ -77,6 +78,8 @@ fn switch(cluster: &Cluster, written: &AtomicU32) -> Result<()> {
 
 #[test]
 fn clients_of_pgbouncer_see_no_switchover() {
+    // The leader waits for the script for only 2 s.
+    require(Need::IdleProcessors);
     let name = test_name!();
     let (haproxy, pgbouncer) = (tools::program("haproxy"), tools::program("pgbouncer"));
     run(name, with_http(), &pooler_lines(), |cluster, figures| {

@@ -65,6 +65,8 @@ pub struct Job {
     pub after: Vec<String>,
     /// Does it use cargo's build directory? Such jobs would only wait for each other's lock.
     pub builds: bool,
+    /// Does it need the processors for itself?
+    pub runs_alone: bool,
     /// The time after which it counts as hung.
     pub limit: Option<Duration>,
 }
@@ -73,7 +75,16 @@ impl Job {
     /// A job of one test, which depends on no other job.
     pub fn new(phase: Phase, name: impl Into<String>, command: Command) -> Job {
         let tests = usize::from(phase != Phase::Preparation);
-        Job { phase, name: name.into(), command, tests, after: Vec::new(), builds: false, limit: None }
+        Job {
+            phase,
+            name: name.into(),
+            command,
+            tests,
+            after: Vec::new(),
+            builds: false,
+            runs_alone: false,
+            limit: None,
+        }
     }
 
     /// The name by which the progress and the files of a run know the job.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::process::getpriority_process;
 
 /// The time over which the processors are observed. At most one further job starts in each interval.
-const INTERVAL: Duration = Duration::from_millis(500);
+pub const INTERVAL: Duration = Duration::from_millis(500);
 /// The part of one processor that must have been spare.
 const SPARE: f64 = 0.5;
 /// The memory in kB that must be available for a further cluster, whose files may be in memory too.

@@ -80,6 +80,7 @@ impl Machine {
         let applies = |applies: bool| if applies { Answer::Met } else { Answer::Inapplicable };
         Ok(match need {
             Need::Mounts | Need::Network | Need::PacketQueue | Need::Disk => probe(need)?,
+            Need::IdleProcessors => Answer::Met,
             Need::Program(name) if tools::find(name).is_some() => Answer::Met,
             Need::Program(name) | Need::External(name) => self.prepare(need, "tools", &[name.into()], false),
             Need::Release(version) => {

@@ -208,7 +208,8 @@ impl<'a> Plan<'a> {
         command.env("BIHA_TEMPLATES", private_directory().join(format!("{phase}-t")));
         // Soak tests and rounds of random faults take as long as they are told.
         let limit = matches!(self.mode, Mode::Check | Mode::CheckFull).then_some(HUNG);
-        self.add(Job { limit, ..Job::new(phase, name, command) }, answers);
+        let runs_alone = scenario.needs.contains(&Need::IdleProcessors);
+        self.add(Job { limit, runs_alone, ..Job::new(phase, name, command) }, answers);
         Ok(None)
     }
 

@@ -4,27 +4,26 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use biha_cluster_tests::process;
 use biha_cluster_tests::wait::{LONG_ENOUGH, wait_for};
 use rustix::process::{Signal, WaitOptions, WaitStatus, wait};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM};
 
 use crate::job::{Job, NOT_RUN, Outcome, Phase};
-use crate::load::Load;
+use crate::load::{INTERVAL, Load};
 use crate::report::{Report, Usage};
 
-/// How often the runner looks for processes that have ended.
-const POLL: Duration = Duration::from_millis(5);
 /// The most jobs for each processor. Scenarios that have waited together may all become busy together.
-const JOBS_PER_PROCESSOR: usize = 4;
+const JOBS_PER_PROCESSOR: usize = 3;
 
 struct Running {
     job: Job,
@@ -70,9 +69,13 @@ pub fn run(jobs: Vec<Job>, fixed: Option<usize>, report: &mut Report) -> Result<
 
 impl Scheduler<'_> {
     fn run_until(&mut self, interrupted: &AtomicBool) -> Result<()> {
+        let (mut ends, writer) = UnixStream::pair()?;
+        ends.set_read_timeout(Some(INTERVAL))?;
+        signal_hook::low_level::pipe::register(SIGCHLD, writer)?;
         while !(self.waiting.is_empty() && self.running.is_empty()) {
             self.start_jobs()?;
-            sleep(POLL);
+            // The end of a process, a signal and the timeout all end the wait.
+            ends.read(&mut [0; 64]).ok();
             if interrupted.load(Ordering::Relaxed) {
                 break;
             }
@@ -94,7 +97,10 @@ impl Scheduler<'_> {
             let background =
                 self.running.values().filter(|running| running.job.phase.is_background()).count();
             let foreground = self.running.len() - background;
+            let is_reserved = self.running.values().any(|running| running.job.runs_alone);
             let allows = |job: &Job| match self.fixed {
+                _ if job.runs_alone => self.running.is_empty(),
+                _ if is_reserved => false,
                 Some(fixed) => self.running.len() < fixed,
                 None if job.phase.is_background() => background < processors,
                 None => {
@@ -221,7 +227,7 @@ mod tests {
                 job(Phase::Unit, "fails", "false", &[]),
                 job(Phase::Proofs, "crashes", "kill -SEGV $$", &[]),
                 job(Phase::Unit, "is skipped", "true", &["present", "absent"]),
-                Job { limit: Some(POLL), ..job(Phase::Unit, "hangs", "exec sleep 600", &[]) },
+                Job { limit: Some(Duration::ZERO), ..job(Phase::Unit, "hangs", "exec sleep 600", &[]) },
             ]
         };
         let mut report = Report::open(&results, false).unwrap();
