@@ -1,11 +1,10 @@
 //! Whether the machine can take another job. Most scenarios wait for most of their time, and a fixed number of them would either leave
-//! the processors idle or overload a busy machine.
+//! the processors idle or overload a busy machine. The time of background jobs is not spare, because each further cluster costs
+//! processor time even while it waits.
 
 use std::fs;
 use std::thread::available_parallelism;
 use std::time::{Duration, Instant};
-
-use rustix::process::getpriority_process;
 
 /// The time over which the processors are observed. At most one further job starts in each interval.
 pub const INTERVAL: Duration = Duration::from_millis(500);
@@ -20,8 +19,6 @@ struct Ticks {
     processors: f64,
     total: f64,
     idle: f64,
-    /// Spent by processes with a positive nice value.
-    nice: f64,
 }
 
 impl Ticks {
@@ -30,7 +27,7 @@ impl Ticks {
         let columns: Vec<f64> =
             text.lines().next()?.split_whitespace().skip(1).take(8).flat_map(str::parse).collect();
         let processors = text.lines().skip(1).filter(|line| line.starts_with("cpu")).count() as f64;
-        Some(Ticks { processors, total: columns.iter().sum(), idle: *columns.get(3)?, nice: columns[1] })
+        Some(Ticks { processors, total: columns.iter().sum(), idle: *columns.get(3)? })
     }
 
     fn now() -> Ticks {
@@ -38,9 +35,8 @@ impl Ticks {
     }
 
     /// How many of the `usable` processors were spare since `earlier`. A container may be limited to some of the machine's processors.
-    fn spare_since(self, earlier: Ticks, usable: f64, nice_is_spare: bool) -> f64 {
-        let nice = if nice_is_spare { self.nice - earlier.nice } else { 0.0 };
-        let spare = (self.idle - earlier.idle + nice) / (self.total - earlier.total);
+    fn spare_since(self, earlier: Ticks, usable: f64) -> f64 {
+        let spare = (self.idle - earlier.idle) / (self.total - earlier.total);
         usable - (1.0 - spare) * self.processors
     }
 }
@@ -67,9 +63,7 @@ impl Load {
             return false;
         }
         let earlier = std::mem::replace(&mut self.last, (Instant::now(), Ticks::now())).1;
-        // The background jobs yield to a new job, unless the whole run has a low priority.
-        let nice_is_spare = getpriority_process(None).is_ok_and(|nice| nice <= 0);
-        self.last.1.spare_since(earlier, self.processors as f64, nice_is_spare) >= SPARE
+        self.last.1.spare_since(earlier, self.processors as f64) >= SPARE
             && available_memory().is_some_and(|kb| kb >= MEMORY)
     }
 }
@@ -89,8 +83,7 @@ mod tests {
             Ticks::parse(&format!("cpu  {all}\ncpu0 0\ncpu1 0\ncpu2 0\ncpu3 0\nintr 5\n")).unwrap()
         };
         let (before, after) = (stat("0 0 0 0 0 0 0 0 0 0"), stat("50 100 50 200 0 0 0 0 70 0"));
-        assert_eq!(after.spare_since(before, 4.0, false), 2.0);
-        assert_eq!(after.spare_since(before, 4.0, true), 3.0);
-        assert_eq!(after.spare_since(before, 2.0, false), 0.0);
+        assert_eq!(after.spare_since(before, 4.0), 2.0);
+        assert_eq!(after.spare_since(before, 2.0), 0.0);
     }
 }
