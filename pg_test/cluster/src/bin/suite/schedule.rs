@@ -74,8 +74,8 @@ impl Scheduler<'_> {
         signal_hook::low_level::pipe::register(SIGCHLD, writer)?;
         while !(self.waiting.is_empty() && self.running.is_empty()) {
             self.start_jobs()?;
-            // The end of a process, a signal and the timeout all end the wait.
-            ends.read(&mut [0; 64]).ok();
+            // The wait lasts until a process ends, or until the load is to be judged again.
+            ends.read_exact(&mut [0]).ok();
             if interrupted.load(Ordering::Relaxed) {
                 break;
             }
