@@ -118,6 +118,7 @@ pub fn archived_up_to(own: Timeline, known: u64) -> io::Result<Option<(Timeline,
 }
 
 /// Size in bytes of the whole WAL files that the leader has not archived; `None` if it archives nothing, or has not said.
+/// Unarchived history files count as one WAL file, because a restore cannot reach the leader's timeline without them.
 pub fn behind() -> Option<u64> {
     let status = board::status()?;
     let leader = status.leader?;
@@ -126,10 +127,11 @@ pub fn behind() -> Option<u64> {
     } else {
         leader_wal::told().filter(|told| told.leader == leader).map(|told| told.wal)
     };
-    let (_, archived) = wal?.archived?;
+    let (history, archived) = wal?.archived?;
     let end = status.members.iter().find(|member| member.id == leader)?.position?;
     let size = xlog::segment_size();
-    Some(size.containing(end.lsn).saturating_sub(archived + 1) * size.bytes())
+    let segments = size.containing(end.lsn).saturating_sub(archived + 1);
+    Some((segments + u64::from(history < end.timeline)) * size.bytes())
 }
 
 /// Sets aside files that this node has received, which PostgreSQL has marked as archived. Files that this node lacks, or

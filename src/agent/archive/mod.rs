@@ -110,11 +110,13 @@ impl Archive {
     fn publish(&mut self) {
         let Some(end) = wal_page::end_of_wal() else { return };
         let (segment, size) = (self.progress.get().map(|progress| progress.segment), xlog::segment_size());
-        if segment == self.published {
+        // A restore ends before the first timeline whose history file is missing, whatever later segments the archive has.
+        let has_histories = self.progress.get().is_none_or(|progress| progress.history >= progress.term);
+        if has_histories && segment == self.published {
             return;
         }
         // Until replay has passed the segment, a follower's file of that name may be a recycled one.
-        self.published = segment.filter(|number| size.end(*number) <= end.lsn);
+        self.published = segment.filter(|number| has_histories && size.end(*number) <= end.lsn);
         let written_at = self.published.and_then(|number| {
             let name = history::file_of(&history::read(end.timeline).ok()?, number, size)?;
             let file = Path::new(wal::DIR).join(name).metadata().ok()?;

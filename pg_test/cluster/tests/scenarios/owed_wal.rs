@@ -145,6 +145,34 @@ fn a_final_gap_and_its_slot_are_reported_until_they_are_acknowledged() {
 }
 
 #[test]
+fn an_archive_that_lacks_a_history_file_is_not_complete() {
+    let archive = Archive::make().expect("the archive's directory");
+    let builder = archive.that_takes_all(Cluster::builder().nodes(2).small_segments());
+    run(test_name!(), builder, &[fault_lines(), REFUSED.to_vec()].concat(), |cluster, _| {
+        let history = format!("{:08X}.history", cluster.leader()?.timeline()? + 1);
+        archive.refuse(&history, true)?;
+        archive.wait_for(&finish_file(cluster.leader()?)?)?;
+        make_leader(cluster, 2)?;
+        let leader = make_leader(cluster, 1)?;
+        let (lsn, state) = (
+            leader.value("SELECT pg_current_wal_lsn() - '0/0'")?,
+            "current_setting('biha.backup_state')::json",
+        );
+        archive.wait_for(&finish_file(leader)?)?;
+        let is_reported = format!("SELECT ({state} ->> 'archived')::numeric > {lsn}");
+        leader.wait_value("the later segments", &is_reported, "t", LONG_ENOUGH)?;
+        ensure!(leader.value("SHOW biha.archive_behind")? != "0", "the archive counts as complete");
+        let has_no_end = format!("SELECT {state} ->> 'unbroken_until' IS NULL");
+        ensure!(leader.value(&has_no_end)? == "t", "the unbroken period includes an unreachable timeline");
+        archive.refuse(&history, false)?;
+        finish_file(leader)?;
+        leader.wait_value("a complete archive", "SHOW biha.archive_behind", "0", LONG_ENOUGH)?;
+        ensure!(archive.path().join(history).exists(), "the history file is missing");
+        unbroken(leader, "until").map(drop)
+    });
+}
+
+#[test]
 fn a_leader_that_alone_does_not_archive_is_reported() {
     let builder = Cluster::builder()
         .nodes(2)
