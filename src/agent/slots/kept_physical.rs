@@ -10,7 +10,7 @@ use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
-use biha_core::{CopyStep, FollowerWal, KeptSlot, Lsn, next_copy_step};
+use biha_core::{CopyStep, FollowerWal, KeptSlot, Lsn, Timeline, next_copy_step};
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 
@@ -19,8 +19,8 @@ use crate::board::{self, Status};
 use crate::files::slot_directory;
 use crate::pg::slots::{self, Slot};
 use crate::pg::{recovery, wal_page, xlog};
-use crate::settings::keep_slots;
 use crate::settings::log_level::AGENT;
+use crate::settings::{guc, keep_slots};
 use crate::wal::{history, kept, slots as kept_slots};
 
 /// Keeps copies of the leader's slots, or tells the others of its own.
@@ -30,9 +30,6 @@ pub struct KeptPhysicalSlots {
     copies: Option<BTreeSet<String>>,
     /// The node has followed since this process began.
     followed: bool,
-    /// When this process began its work, and whether it has seen another node lead since.
-    began: Option<SystemTime>,
-    has_seen_leader: bool,
     /// These times reveal a local slot that was dropped and created again between two checks.
     created: BTreeMap<String, SystemTime>,
     /// Slots of which the log already says that they have lost WAL.
@@ -46,8 +43,6 @@ impl KeptPhysicalSlots {
     pub fn maintain(&mut self, status: &Status) -> Option<Vec<KeptSlot>> {
         let result = if recovery::in_progress() {
             self.followed = true;
-            self.began.get_or_insert_with(SystemTime::now);
-            self.has_seen_leader |= status.leader.is_some_and(|leader| leader != status.node);
             self.follow(status).map(|()| None)
         } else {
             self.lead().map(Some)
@@ -88,15 +83,9 @@ impl KeptPhysicalSlots {
             .collect();
         let of_cluster: BTreeSet<&String> = copies.iter().chain(told.keys()).collect();
 
-        let promoted =
-            Path::new(&history::path(end.timeline)).metadata().and_then(|file| file.modified()).ok();
-        let (created, as_follower) =
-            (creation_times(&own), self.began.filter(|_| self.has_seen_leader).zip(promoted));
+        let (created, promoted) = (creation_times(&own), followed_until(end.timeline));
         kept_slots::update_local(&own, |name, is_listed| {
-            let is_new = created
-                .get(name)
-                .zip(as_follower)
-                .is_some_and(|(at, (began, promoted))| (began..promoted).contains(at));
+            let is_new = created.get(name).zip(promoted).is_some_and(|(at, promoted)| *at < promoted);
             is_listed || is_new && keep_slots::names(name) && of_cluster.iter().all(|other| *other != name)
         })?;
         // The other nodes would drop their copies of a missing slot, and would release the WAL before a slot that is too far ahead.
@@ -208,6 +197,14 @@ impl KeptPhysicalSlots {
         }
         Ok(())
     }
+}
+
+/// When this node opened the timeline, if another node had led until then. The answer comes from files, so that a restart between the
+/// creation of a slot and the promotion makes no difference.
+fn followed_until(timeline: Timeline) -> Option<SystemTime> {
+    let parent = history::read(timeline).ok()?.iter().rev().nth(1)?.timeline;
+    kept_slots::leader_of(parent).filter(|leader| *leader != guc::node_id())?;
+    Path::new(&history::path(timeline)).metadata().ok()?.modified().ok()
 }
 
 /// Empty on a file system that does not record these times.

@@ -17,7 +17,7 @@ use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, failover_lines, fault_lines, make_leader};
+use crate::common::{LONG_ENOUGH, failover_lines, fault_lines, make_leader, wait_process};
 use crate::owed_wal::hold_fetch;
 use crate::referee::Kind;
 use crate::sites::{bihactl, give_up_north, place};
@@ -402,5 +402,26 @@ fn a_followers_own_slot_stays_its_own_after_it_has_led() {
         owner.wait_value("the leader's slots", slots, "reports shared", LONG_ENOUGH)?;
         make_leader(cluster, owner.id)?.query("SELECT pg_drop_replication_slot('shared')")?;
         first.wait_value("the remaining copy", slots, "reports", LONG_ENOUGH)
+    });
+}
+
+#[test]
+fn a_followers_own_slot_stays_its_own_after_a_crash_and_a_promotion() {
+    run(test_name!(), Cluster::builder(), &failover_lines(), |cluster, _| {
+        let (first, owner, third) = (cluster.settle()?, cluster.node(2), cluster.node(3));
+        first.biha("SELECT biha.set_can_be_leader(3, false)")?;
+        cluster.settle()?;
+        // The agent does not see the slot while another node leads.
+        signal(wait_process(owner, "biha agent", LONG_ENOUGH)?.pid, Signal::STOP)?;
+        owner.query("SELECT pg_create_physical_replication_slot('reports', true)")?;
+        owner.kill_all()?;
+        first.kill_all()?;
+        owner.start()?;
+        cluster.wait_leader_other_than(first.id, LONG_ENOUGH)?;
+        owner.query("SELECT pg_create_physical_replication_slot('shared', true)")?;
+        let slots = "SELECT string_agg(slot_name, ' ') FROM pg_replication_slots WHERE slot_name !~ '^biha'";
+        third.wait_value("the copy of the leader's slot alone", slots, "shared", LONG_ENOUGH)?;
+        first.start_unawaited()?;
+        cluster.settle().map(drop)
     });
 }
