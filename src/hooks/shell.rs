@@ -4,7 +4,7 @@ pub mod output;
 
 use std::io::{self, Read, pipe};
 use std::os::fd::AsRawFd;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -69,11 +69,10 @@ fn run_until(stopped: fn() -> bool, command: &str, limit: Duration) -> io::Resul
     exec::close_others_on_exec()?;
     let (output, printed) = pipe()?;
     let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", command]).stdin(Stdio::null()).process_group(0);
+    shell.args(["-c", command]).stdin(Stdio::null());
     shell.stdout(printed.try_clone()?).stderr(printed);
     shell.envs(libpq_environment::hidden());
-    exec::bind_to_this_process(&mut shell);
-    let mut child = shell.spawn()?;
+    let mut child = exec::spawn(&mut shell, exec::Attachment::OwnGroup)?;
     // It has the pipe's end into which the command prints.
     drop(shell);
     let group = child.id();

@@ -74,12 +74,32 @@ pub fn execute(arguments: &[CString]) -> io::Error {
     io::Error::last_os_error()
 }
 
-/// Has a command run as a child that is killed when this process dies, has no signal blocked, and ends when it writes into
-/// a broken pipe.
-pub fn bind_to_this_process(command: &mut Command) {
+/// How a child program is tied to this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Attachment {
+    /// The child is killed when this process dies, and receives the signals for this process's group.
+    SameGroup,
+    /// The child is killed when this process dies, and leads a process group, so that its own children can be killed with it.
+    OwnGroup,
+    /// The child leads a process group, and can outlive this process.
+    Detached,
+}
+
+/// Starts a child program. The server's processes start all programs with this function.
+///
+/// A process group is created with setsid(2), as in PostgreSQL's `InitPostmasterChild`, because a security policy that was written for
+/// PostgreSQL need not permit setpgid(2).
+pub fn spawn(command: &mut Command, attachment: Attachment) -> io::Result<Child> {
     let parent = i32::try_from(std::process::id()).unwrap_or(0);
-    // SAFETY: `prepare_child` makes only async-signal-safe calls, as is required between fork and exec.
-    unsafe { command.pre_exec(move || prepare_child(parent)) };
+    let prepare = move || {
+        // SAFETY: the call has no arguments.
+        if attachment != Attachment::SameGroup && unsafe { libc::setsid() } < 0 {
+            return Err(io::Error::last_os_error());
+        }
+        if attachment == Attachment::Detached { Ok(()) } else { prepare_child(parent) }
+    };
+    // SAFETY: `prepare` makes only async-signal-safe calls, as is required between fork and exec.
+    unsafe { command.pre_exec(prepare) }.spawn()
 }
 
 /// A child process that is killed when this value is dropped, and when this process dies.
@@ -87,8 +107,7 @@ pub struct OwnedChild(pub Child);
 
 impl OwnedChild {
     pub fn start(command: &mut Command) -> io::Result<Self> {
-        bind_to_this_process(command);
-        command.spawn().map(OwnedChild)
+        spawn(command, Attachment::SameGroup).map(OwnedChild)
     }
 
     /// Sends SIGINT.
@@ -113,7 +132,7 @@ impl Drop for OwnedChild {
     }
 }
 
-/// Prepares a child that this process has forked.
+/// Makes a forked child die with its parent, and gives it the default handling of signals.
 pub(super) fn prepare_child(parent: i32) -> io::Result<()> {
     // SAFETY: all of these calls are async-signal-safe, which is required between fork and exec.
     unsafe {
@@ -148,6 +167,17 @@ mod tests {
     use std::os::fd::FromRawFd;
 
     use super::*;
+
+    #[test]
+    fn a_process_group_is_created_as_a_session() {
+        for attachment in [Attachment::SameGroup, Attachment::OwnGroup, Attachment::Detached] {
+            let child = OwnedChild(spawn(Command::new("sleep").arg("600"), attachment).unwrap());
+            let pid = child.0.id().cast_signed();
+            // SAFETY: the call uses no memory of this process.
+            let leads_session = unsafe { libc::getsid(pid) } == pid;
+            assert_eq!(leads_session, attachment != Attachment::SameGroup, "{attachment:?}");
+        }
+    }
 
     #[test]
     fn descriptors_are_marked_with_and_without_the_kernels_call() {

@@ -1,7 +1,6 @@
 //! Runs the operator's `restore_command` and `archive_command` with the placeholders that PostgreSQL gives them.
 
 use std::io;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -57,9 +56,8 @@ impl Fetch {
         let mut shell = Command::new("/bin/sh");
         // A missing file is an ordinary answer here, so the command's complaint does not belong in the log.
         shell.args(["-c", &command]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        shell.process_group(0).envs(libpq_environment::hidden());
-        exec::bind_to_this_process(&mut shell);
-        let command = shell.spawn()?;
+        shell.envs(libpq_environment::hidden());
+        let command = exec::spawn(&mut shell, exec::Attachment::OwnGroup)?;
         Ok(Fetch { path: path.into(), command, deadline: Instant::now() + timeout, killed: false })
     }
 

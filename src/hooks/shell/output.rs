@@ -4,10 +4,11 @@
 //! logging collector ends only when nobody has that any more, and each restart in place would leave one more behind.
 
 use std::io::{self, PipeReader, Read, Write};
-use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 use rustix::event::{PollFd, PollFlags, poll};
+
+use crate::pg::exec;
 
 /// A pipe holds no more, in bytes, unless its size was changed. So the command's own output is no longer than this once
 /// the command has ended.
@@ -65,8 +66,9 @@ fn write(log: &mut impl Write, mut text: &[u8]) -> io::Result<()> {
 /// Lets a program that keeps running print for as long as it wants to. With nobody to read it, it would be ended by a broken pipe.
 pub fn forget(output: PipeReader) -> io::Result<()> {
     let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", FORGET]).current_dir("/").process_group(0);
-    shell.stdin(output).stdout(Stdio::null()).stderr(Stdio::null()).status().map(drop)
+    shell.args(["-c", FORGET]).current_dir("/");
+    shell.stdin(output).stdout(Stdio::null()).stderr(Stdio::null());
+    exec::spawn(&mut shell, exec::Attachment::Detached)?.wait().map(drop)
 }
 
 #[cfg(test)]

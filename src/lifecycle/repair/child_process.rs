@@ -2,12 +2,12 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::lifecycle::restart::signals::wait_for_stop_or_child;
-use crate::pg::{exec, signal};
+use crate::pg::exec::{self, Attachment};
+use crate::pg::signal;
 
 /// How often the program and its output are checked.
 const TICK: Duration = Duration::from_millis(1);
@@ -54,22 +54,25 @@ pub enum End {
 
 impl ChildProcess {
     /// Starts a program that dies with this process.
-    pub fn start(mut command: Command) -> io::Result<Self> {
-        exec::bind_to_this_process(&mut command);
-        let child = command.spawn()?;
+    pub fn start(command: Command) -> io::Result<Self> {
+        Self::start_as(command, Attachment::SameGroup)
+    }
+
+    fn start_as(mut command: Command, attachment: Attachment) -> io::Result<Self> {
+        let child = exec::spawn(&mut command, attachment)?;
         let now = Instant::now();
         Ok(ChildProcess { child, guard: None, activity: String::new(), active_at: now, checked_at: now })
     }
 
     /// Starts a program that dies with this process, together with its own children. The kernel ends only the program
     /// itself when its parent dies; its children would continue as orphans.
-    pub fn start_group(mut command: Command) -> io::Result<Self> {
-        command.process_group(0);
-        let mut running = Self::start(command)?;
+    pub fn start_group(command: Command) -> io::Result<Self> {
+        let mut running = Self::start_as(command, Attachment::OwnGroup)?;
         let mut guard = Command::new("/bin/sh");
         guard.args(["-c", GUARD, "biha", &running.child.id().to_string()]);
         // Only this process holds the other end of the guard's input. However this process dies, that closes it.
-        match guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
+        guard.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        match exec::spawn(&mut guard, Attachment::Detached) {
             Ok(guard) => running.guard = Some(guard),
             Err(error) => {
                 running.kill()?;

@@ -415,7 +415,8 @@ fn has_restore_command(data: &Path, config_file: &Path) -> bool {
     config.push(config_file);
     let mut command = Command::new(postmaster::executable());
     command.arg("-D").arg(data).arg("-c").arg(config).args(["-C", "restore_command"]);
-    in_english(&mut command).stderr(Stdio::null());
-    exec::bind_to_this_process(&mut command);
-    command.output().is_ok_and(|output| output.status.success() && !output.stdout.trim_ascii().is_empty())
+    in_english(&mut command).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+    exec::spawn(&mut command, exec::Attachment::SameGroup)
+        .and_then(|child| child.wait_with_output())
+        .is_ok_and(|output| output.status.success() && !output.stdout.trim_ascii().is_empty())
 }

@@ -73,8 +73,7 @@ fn run_single_user_mode() -> io::Result<()> {
     file.push(postmaster::config_file());
     command.arg("-D").arg(postmaster::data_directory()).arg("-c").arg(file);
     command.arg("template1").stdin(File::open("/dev/null")?).stdout(Stdio::null());
-    exec::bind_to_this_process(&mut command);
-    let status = command.status()?;
+    let status = exec::spawn(&mut command, exec::Attachment::SameGroup)?.wait()?;
     if status.success() {
         Ok(())
     } else {
