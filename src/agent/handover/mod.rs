@@ -86,7 +86,13 @@ fn expect_wanted(id: OrderId) -> Result<(), OrderError> {
 fn await_event_command(id: OrderId) {
     let latches = board::latches();
     if guc::event_command().is_some() && latches.events.load(Ordering::SeqCst) != 0 {
-        wait::until(COMMAND_TIMEOUT, || latches.handover_told.load(Ordering::SeqCst) || is_superseded(id));
+        let has_ended = || latches.handover_told.load(Ordering::SeqCst) || is_superseded(id);
+        if !wait::until(COMMAND_TIMEOUT, has_ended) {
+            pgrx::log!(
+                "the switchover continues although biha.event_command has not ended within {} s",
+                COMMAND_TIMEOUT.as_secs()
+            );
+        }
     }
 }
 
