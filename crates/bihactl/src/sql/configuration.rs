@@ -12,7 +12,10 @@ use super::optional::{Answer, call, rows};
 use crate::conf::STANDBY_LIMITS;
 use crate::conf::{CLUSTER_CONF_FILE, Source};
 
-const SETTINGS: &str = "SELECT lower(name COLLATE \"C\"), current_setting(name), source, pending_restart FROM pg_settings WHERE context <> 'internal'";
+/// SHOW prints the TCP settings of the session's own socket, which are 0 for a Unix-domain socket.
+const SETTINGS: &str = "\
+SELECT lower(name COLLATE \"C\"), CASE WHEN name ~ '^tcp_[a-z_]+$' THEN reset_val ELSE current_setting(name) END, source, pending_restart
+FROM pg_settings WHERE context <> 'internal'";
 const LINES: &str = "SELECT name, value, file, line FROM biha.file_settings()";
 const HELD_BACK: &str = "SELECT coalesce(current_setting('biha.waiting_settings', true), '')";
 const RULES: &str = "SELECT rule FROM biha.client_rules()";

@@ -24,7 +24,8 @@ impl Work {
     pub(super) fn copy_configuration(&mut self) -> Result<()> {
         let leaders = self.leader.clone().context("no connection to the leader")?.run(ServerFiles::read)?;
         self.copy_settings(&leaders)?;
-        let paths = [("pg_hba", self.hba_file()?), ("pg_ident", self.file(&self.setting("ident_file")?))];
+        let paths =
+            [("pg_hba", self.hba_file()?), ("pg_ident", self.rule_file("ident_file", "pg_ident.conf")?)];
         for (file, path) in paths {
             let text: Vec<u8> =
                 leaders.rules(file).flat_map(|line| [&line.text[..], b"\n"].concat()).collect();

@@ -15,7 +15,7 @@ use crate::checks::Findings;
 use crate::checks::configuration::hba;
 use crate::conf::{
     BIHA_CONF_FILE, CLUSTER_CONF_FILE, HBA_COPY_FILE, MANAGED, clean_auto_conf, hba_block, insert_hba,
-    insert_include, setting_line,
+    insert_include, is_per_node, setting_line,
 };
 use crate::datadir::{self, UNFINISHED};
 use crate::outcome::refused;
@@ -107,7 +107,9 @@ impl Work {
         }
         // The copied postgresql.conf includes the file that was just removed.
         files::replace(&pgdata.join(BIHA_CONF_FILE), self.conf.text().as_bytes(), SECRET)?;
-        if let Some(logs) = own_directory(&pgdata, &self.setting("log_directory")?) {
+        // An error in the configuration is left to `check_config`, which keeps the copy.
+        if let Some(logs) = self.setting("log_directory").ok().and_then(|name| own_directory(&pgdata, &name))
+        {
             files::empty(&logs, false)?;
         }
         Ok(())
@@ -209,16 +211,19 @@ impl Work {
         if removed.is_empty() {
             return Ok(());
         }
-        // restore_command moves to postgresql.biha.conf, because biha has to overrule it at times. Logical decoding must
-        // remain possible when this node leads.
-        let moves = |(name, value): &&(String, String)| match name.as_str() {
-            "restore_command" => !value.is_empty(),
-            "wal_level" => value.eq_ignore_ascii_case("logical"),
-            _ => false,
-        };
-        for (name, value) in removed.iter().filter(moves) {
-            self.conf.set(name, value);
-            self.write_biha_conf()?;
+        for (name, value) in &removed {
+            let moves = match name.as_str() {
+                // biha has to overrule this setting at times.
+                "restore_command" => !value.is_empty(),
+                // Logical decoding must remain possible when this node leads.
+                "wal_level" => value.eq_ignore_ascii_case("logical"),
+                // A copy runs with the values that are in effect on its source.
+                _ => self.is_copy() && self.conf.get(name).is_some() && !is_per_node(name),
+            };
+            if moves {
+                self.conf.set(name, &self.conf.reconcile(name, value));
+                self.write_biha_conf()?;
+            }
         }
         if self.keep_copies {
             let copy = files::free_name(&self.file("postgresql.auto.conf.before-biha"));
@@ -261,9 +266,21 @@ impl Work {
 
     pub(super) fn hba_file(&mut self) -> Result<PathBuf> {
         if self.hba_file.is_none() {
-            self.hba_file = Some(PathBuf::from(self.setting("hba_file")?));
+            self.hba_file = Some(self.rule_file("hba_file", "pg_hba.conf")?);
         }
         self.hba_file.clone().context("pg_hba.conf is not known")
+    }
+
+    /// The file that a setting names. A copy is completed even if PostgreSQL refuses its configuration, as it does if this host lacks a
+    /// locale, so that the operator has only that error to correct.
+    pub(super) fn rule_file(&self, setting: &str, default: &str) -> Result<PathBuf> {
+        match self.setting(setting) {
+            Err(_) if self.is_copy() => {
+                let line = self.server.sources().into_iter().rfind(|line| line.name == setting);
+                Ok(self.file(line.as_ref().map_or(default, |line| &line.value)))
+            }
+            name => Ok(self.file(&name?)),
+        }
     }
 
     pub(super) fn insert_include(&mut self) -> Result<()> {

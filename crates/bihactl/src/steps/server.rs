@@ -447,7 +447,7 @@ impl Work {
     }
 
     /// Was a member copied for this node? That may have taken hours.
-    fn is_copy(&self) -> bool {
+    pub(super) fn is_copy(&self) -> bool {
         self.leader.is_some() && self.node.mode == Mode::Regular && !self.keep_copies
     }
 

@@ -14,7 +14,7 @@ use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, failover_lines, fault_lines};
 
 #[test]
 fn three_nodes_are_added_together() {
@@ -39,6 +39,40 @@ fn three_nodes_are_added_together() {
         });
         nodes.iter().try_for_each(Node::kill_all)?;
         joined
+    });
+}
+
+#[test]
+fn a_copy_outlasts_a_missing_locale_and_has_the_settings_of_its_source() {
+    let builder = Cluster::builder().nodes(1).setting("tcp_keepalives_idle", "300");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let (node, leader) = (cluster.next_node()?, cluster.settle()?.clone());
+        leader.append("postgresql.biha.conf", "wal_keep_size = 64MB\n")?;
+        leader.set("wal_keep_size", "96MB")?;
+        let locale = "lc_monetary = 'xx_XX'\n";
+        leader.append("postgresql.conf", locale)?;
+        let added = output(&mut add_command(cluster, &node))?;
+        let text = both_streams(&added);
+        ensure!(
+            !added.status.success() && text.contains("xx_XX") && text.contains("the copy is complete"),
+            "{text}"
+        );
+        [&leader, &node]
+            .iter()
+            .try_for_each(|node| node.edit("postgresql.conf", |text| text.replace(locale, "")))?;
+        cluster.adopt(node)?.start()?;
+        cluster.settle()?;
+        ensure!(cluster.node(2).value("SHOW wal_keep_size")? == "96MB", "the value of ALTER SYSTEM is lost");
+
+        // The local node is reached through its Unix-domain socket, and the other node with TCP.
+        leader.set("tcp_keepalives_count", "7")?;
+        wait_until("doctor to name only the real difference", LONG_ENOUGH, || {
+            let said = both_streams(&output(
+                leader.runner.command(&cluster.bihactl).args(["doctor", "-D"]).arg(&leader.data),
+            )?);
+            ensure!(said.contains("tcp_keepalives_count") && !said.contains("tcp_keepalives_idle"), "{said}");
+            Ok(())
+        })
     });
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::checks::{Obstacle, missing_include};
+use super::checks::{Obstacle, missing_identity};
 use crate::checks::configuration::last_command_line;
 use crate::command::operate::off;
 use crate::conf;
@@ -27,7 +27,7 @@ pub fn fault(pgdata: &Path, options: &str) -> Option<Obstacle> {
         LocalServer::probe(&dir, config_file.as_ref().map(|(_, file)| Path::new(file)), None).ok()?;
     let sources = conf::sources(&server.config_file, &dir.path);
     if server.config_file.exists() && !sources.iter().any(|source| source.name == "biha.id") {
-        let fault = missing_include(&server.config_file, &dir.path);
+        let fault = missing_identity(&server.config_file, &dir.path);
         return Some(Obstacle {
             advice: format!("{} Then start or restart the server.", fault.advice),
             ..fault

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 pub use differences::between;
 pub use report::{json, text};
-pub use server::missing_include;
+pub use server::missing_identity;
 
 use biha_core::{NodeState, WallTime};
 

@@ -12,9 +12,9 @@ use crate::sql::{Answer, Clock, Collation, Settings};
 const CLOCK_DIFFERENCE: f64 = 1.0;
 
 pub(super) fn configuration_files(subject: &Subject<'_>) -> Answer<Judged> {
-    if let Some(settings) = subject.facts.settings.as_ref().ok().filter(|settings| lacks_include(settings)) {
+    if let Some(settings) = subject.facts.settings.as_ref().ok().filter(|settings| lacks_identity(settings)) {
         let path = |name: &str| Path::new(settings.values.get(name).map_or("", String::as_str));
-        let fault = missing_include(path("config_file"), path("data_directory"));
+        let fault = missing_identity(path("config_file"), path("data_directory"));
         let mut judged = Judged::default();
         judged
             .fail(fault.text, format!("{} Then, as superuser there: SELECT pg_reload_conf()", fault.advice));
@@ -29,12 +29,12 @@ pub(super) fn configuration_files(subject: &Subject<'_>) -> Answer<Judged> {
 }
 
 /// Have the settings of postgresql.biha.conf vanished from the files? They then count as waiting for a restart.
-fn lacks_include(settings: &Settings) -> bool {
+fn lacks_identity(settings: &Settings) -> bool {
     ["biha.id", "biha.host"].iter().all(|name| settings.waiting.iter().any(|waiting| waiting == name))
 }
 
-/// The finding for a postgresql.conf that does not include biha's settings.
-pub fn missing_include(config_file: &Path, pgdata: &Path) -> Obstacle {
+/// The finding for configuration files that lack biha's settings. The settings do not reveal which file has changed.
+pub fn missing_identity(config_file: &Path, pgdata: &Path) -> Obstacle {
     let file = if config_file.parent() == Some(pgdata) {
         BIHA_CONF_FILE.into()
     } else {
@@ -42,10 +42,14 @@ pub fn missing_include(config_file: &Path, pgdata: &Path) -> Obstacle {
     };
     let line = insert_include(b"", &file.to_string_lossy());
     Obstacle {
-        text: format!("\"{}\" does not include {BIHA_CONF_FILE}", config_file.display()),
+        text: format!(
+            "the configuration files lack biha.id: either \"{}\" does not include {BIHA_CONF_FILE}, or that file has lost its settings",
+            config_file.display()
+        ),
         advice: format!(
-            "The server would start without biha. Append this line to the file, and to the template \
-             that it is generated from: \"{}\".",
+            "The server would start without biha. If {BIHA_CONF_FILE} lacks biha.id, restore that file, or copy it from \
+             another node and adapt biha.id, biha.host, biha.port, biha.site, port, listen_addresses and cluster_name. Otherwise append this \
+             line to the main file, and to the template that it is generated from: \"{}\".",
             String::from_utf8_lossy(&line).trim_end()
         ),
     }
