@@ -38,6 +38,8 @@ pub struct CommitGate {
     pub allowed_until: AtomicU64,
     /// The bytes of WAL per second to which `max_replay_lag` limits all writers together; 0 if they are not limited.
     pub write_rate: AtomicU64,
+    /// While writers are limited: the position up to which a follower that could lead has replayed the WAL.
+    pub replayed: AtomicU64,
     /// This follower has rows that the cluster has discarded, and refuses readers until it is rewound.
     pub awaits_rewind: AtomicBool,
     /// Until when logins wait for the next leader (CLOCK_BOOTTIME ms).

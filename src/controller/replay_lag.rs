@@ -46,6 +46,11 @@ impl Controller {
 pub(super) fn limit_writers(status: &Status) {
     let rate =
         status.replay.write_rate(&status.config.settings).filter(|_| status.leader == Some(status.node));
+    let replayed = status.members.iter().filter_map(|member| {
+        let report = status.replay.0.get(&member.id).filter(|report| !report.is_held)?;
+        member.position?.lsn.0.checked_sub(report.backlog)
+    });
+    board::gate().replayed.store(rate.and_then(|_| replayed.max()).unwrap_or(0), Relaxed);
     board::gate().write_rate.store(rate.map_or(0, u64::from), Relaxed);
 }
 

@@ -87,16 +87,26 @@ pub fn set_latch(address: usize) {
     }
 }
 
+/// The library that has registered this process, if it is a background worker.
+fn worker_library() -> Option<&'static std::ffi::CStr> {
+    // SAFETY: the variable is set at the start of the process and does not change. The entry's names end with a zero byte.
+    unsafe {
+        pg_sys::MyBgworkerEntry
+            .as_ref()
+            .map(|worker| std::ffi::CStr::from_ptr(worker.bgw_library_name.as_ptr()))
+    }
+}
+
 /// Is this an autovacuum worker, or one of biha's background workers?
 pub fn is_maintenance_worker() -> bool {
-    // SAFETY: both variables are set at the start of the process and do not change. The entry's names end with a zero byte.
-    unsafe {
-        let is_ours = |worker: &pg_sys::BackgroundWorker| {
-            std::ffi::CStr::from_ptr(worker.bgw_library_name.as_ptr()) == c"biha"
-        };
-        pg_sys::MyBackendType == pg_sys::BackendType::B_AUTOVAC_WORKER
-            || pg_sys::MyBgworkerEntry.as_ref().is_some_and(is_ours)
-    }
+    // SAFETY: this is a plain variable of this process.
+    let kind = unsafe { pg_sys::MyBackendType };
+    kind == pg_sys::BackendType::B_AUTOVAC_WORKER || worker_library() == Some(c"biha")
+}
+
+/// Is this a background worker of another extension? Parallel and logical replication workers name the library `postgres`.
+pub fn is_extension_worker() -> bool {
+    worker_library().is_some_and(|library| library != c"biha" && library != c"postgres")
 }
 
 /// Whether this process serves a connection.

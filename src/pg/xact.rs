@@ -125,6 +125,13 @@ pub fn wal_bytes() -> u64 {
     unsafe { pg_sys::pgWalUsage.wal_bytes }
 }
 
+/// The position of the last WAL record that this process has written. Unlike [`last_record_end`], it outlasts the transaction.
+#[inline]
+pub fn last_record() -> Lsn {
+    // SAFETY: these are plain variables of this process. Only the second includes the records of parallel workers.
+    Lsn(unsafe { pg_sys::ProcLastRecPtr.max(pg_sys::XactLastRecEnd) })
+}
+
 /// Whether this transaction has locked a relation against readers. Temporary relations have no other readers.
 pub fn blocks_readers() -> bool {
     // The last transaction that was found to block readers. Its further statements need not search the lock table.

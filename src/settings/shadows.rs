@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, pg_guard, pg_sys};
 
-use crate::pg::compat;
+use crate::pg::{compat, process};
 
 /// Stands in for `synchronous_standby_names`.
 pub const SYNCHRONOUS_STANDBY_NAMES: &CStr = c"biha.synchronous_standby_names";
@@ -27,6 +27,9 @@ static READ_ONLY: GucSetting<bool> = GucSetting::<bool>::new(false);
 /// Whether these settings change PostgreSQL's. Set in the postmaster of a member of a cluster, whose children inherit
 /// it.
 static IN_FORCE: AtomicBool = AtomicBool::new(false);
+
+/// Whether `default_transaction_read_only` is on in this process only because of [`LOOKS_READ_ONLY`].
+static IMPOSED: AtomicBool = AtomicBool::new(false);
 
 /// Defines the settings. Called in `_PG_init`.
 pub fn register() {
@@ -118,13 +121,29 @@ unsafe extern "C-unwind" fn slots_assigned(slots: *const c_char, _extra: *mut c_
 /// value, and the files' own value counts again once this one is off.
 #[pg_guard]
 unsafe extern "C-unwind" fn read_only_assigned(on: bool, _extra: *mut c_void) {
-    if on && changes_postgresql() {
+    let applies = on && changes_postgresql() && !process::is_extension_worker();
+    // SAFETY: this is a plain variable of this process. A reload has reset it, or has given it the value of an earlier line.
+    IMPOSED.store(applies && !unsafe { pg_sys::DefaultXactReadOnly }, Ordering::Relaxed);
+    if applies {
         assign(c"default_transaction_read_only", c"on".as_ptr(), pg_sys::GucSource::PGC_S_FILE);
     }
 }
 
+/// Removes the read-only default that a worker of another extension has inherited from the postmaster. The default only guides clients,
+/// and a worker might never reload its settings. This is called at the end of each transaction, of which the first connects to the database.
+#[inline]
+pub fn exempt_extension_worker() {
+    #[pg_guard]
+    extern "C-unwind" fn remove() {
+        IMPOSED.store(false, Ordering::Relaxed);
+        assign(c"default_transaction_read_only", c"off".as_ptr(), pg_sys::GucSource::PGC_S_FILE);
+    }
+    if IMPOSED.load(Ordering::Relaxed) && process::is_extension_worker() {
+        remove();
+    }
+}
+
 fn assign(name: &CStr, value: *const c_char, source: pg_sys::GucSource::Type) {
-    // SAFETY: both texts are NUL-terminated, and are copied. Each process reads the configuration files in its main
-    // loop, where it may change settings.
+    // SAFETY: both texts are NUL-terminated, and are copied. With these sources the change is not transactional, so it needs no transaction.
     unsafe { pg_sys::SetConfigOption(name.as_ptr(), value, pg_sys::GucContext::PGC_SIGHUP, source) };
 }

@@ -20,6 +20,7 @@
 //! the gate is shut in good order ([`drain`]).
 
 pub mod drain;
+mod extension_workers;
 pub mod hold;
 pub mod logins;
 pub mod max_loss;
@@ -45,6 +46,7 @@ use pgrx::pg_sys::XactEvent::{
 
 use crate::board;
 use crate::pg::{clock, postmaster, process, wait, xact};
+use crate::settings::shadows;
 
 pub use readers::admit as admit_client;
 pub use settle::{await_open, settle};
@@ -132,6 +134,8 @@ unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_v
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) {
         hold::after_transaction();
         subscription::intercept_feedback();
+        throttle::update_debt();
+        shadows::exempt_extension_worker();
     }
     if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && xact::wrote() {
         throttle::pace();
@@ -240,14 +244,18 @@ fn pass(incarnation: u64) -> bool {
 
 /// Waits until this transaction may pass the gate; false if the gate is shut. An interrupt raises an ERROR.
 fn wait_to_pass(reserve: Millis) -> bool {
-    sites::await_connected();
-    max_loss::await_admission();
-    while let Some(incarnation) = wait_until_open(reserve) {
-        if pass(incarnation) {
-            return true;
+    loop {
+        sites::await_connected();
+        max_loss::await_admission();
+        while let Some(incarnation) = wait_until_open(reserve) {
+            if pass(incarnation) {
+                return true;
+            }
+        }
+        if !extension_workers::await_open(reserve) {
+            return false;
         }
     }
-    false
 }
 
 /// The transaction is confirmed, aborted or left unacknowledged, so it no longer counts as one that is being committed.
@@ -284,18 +292,28 @@ fn confirm(commit_end: impl FnOnce() -> Lsn) {
     let passed = PASSED.load(Relaxed);
     if passed != 0 {
         let end = commit_end();
-        if !max_loss::await_acknowledgement(passed, end) {
-            report::warn_beyond_max_loss();
-            xact::end_session_unacknowledged();
-        } else if sites::is_needed() && !poll::after_commit(passed, || sites::have(end)) {
-            report::warn_not_at_other_sites();
-            xact::end_session_unacknowledged();
-        } else if !becomes_confirmed(passed, synchronous::is_needed().then_some(end)) {
-            report::warn_unacknowledged();
-            xact::end_session_unacknowledged();
+        while let Err(warn) = await_confirmation(passed, end) {
+            if !extension_workers::await_reopening(passed) {
+                warn();
+                xact::end_session_unacknowledged();
+                break;
+            }
         }
     }
     end_transaction();
+}
+
+/// The waits of [`confirm`]. The error is the function that reports why the commit is not confirmed.
+fn await_confirmation(passed: u64, end: Lsn) -> Result<(), fn()> {
+    if !max_loss::await_acknowledgement(passed, end) {
+        Err(report::warn_beyond_max_loss)
+    } else if sites::is_needed() && !poll::after_commit(passed, || sites::have(end)) {
+        Err(report::warn_not_at_other_sites)
+    } else if !becomes_confirmed(passed, synchronous::is_needed().then_some(end)) {
+        Err(report::warn_unacknowledged)
+    } else {
+        Ok(())
+    }
 }
 
 /// Waits up to one election timeout for the renewal of the lease, and for the standbys to flush WAL up to `needed`.

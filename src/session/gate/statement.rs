@@ -11,8 +11,8 @@ use pgrx::{pg_guard, pg_sys};
 
 use super::hold::{self, Statement};
 use super::{
-    GateState, confirm, drain, gate_state, readers, report, synchronous, throttle, wait_to_pass,
-    wait_until_open,
+    GateState, confirm, drain, extension_workers, gate_state, readers, report, synchronous, throttle,
+    wait_to_pass, wait_until_open,
 };
 use crate::board;
 use crate::pg::{compat, recovery, xact};
@@ -104,6 +104,7 @@ fn require_open(reserve: Millis, name: impl FnOnce() -> Option<String>) {
     if !open
         && let Some(name) = unless_standby(name)
         && wait_until_open(reserve).is_none()
+        && !extension_workers::await_open(reserve)
     {
         report::refuse_statement(&name);
     }

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use biha_core::{Millis, Turn, WalRate};
+use biha_core::{Lsn, Millis, Turn, WalRate};
 use pgrx::pg_guard;
 
 use super::hold;
@@ -18,15 +18,49 @@ const MAX_WAIT: Millis = 30_000;
 /// A waiting session checks this often whether the limit still applies.
 const POLL_INTERVAL: Millis = 50;
 
-/// The value of [`xact::wal_bytes`] up to which this session owes no wait.
-static ACCOUNTED: AtomicU64 = AtomicU64::new(0);
+/// The WAL for which a session has yet to wait. The amounts are values of [`xact::wal_bytes`].
+struct Debt {
+    /// The session owes no wait up to this amount.
+    accounted: AtomicU64,
+    /// The amount at the previous call of [`Self::update`], and the position at which that WAL ends.
+    previous: (AtomicU64, AtomicU64),
+}
+
+static DEBT: Debt = Debt::new();
+
+impl Debt {
+    const fn new() -> Debt {
+        Debt { accounted: AtomicU64::new(0), previous: (AtomicU64::new(0), AtomicU64::new(0)) }
+    }
+
+    /// Cancels the debt for WAL that is replayed, and so delays no failover. The session has `written` so many bytes up to `end`.
+    /// The previous values count too, because otherwise one new record would make all old WAL seem recent.
+    fn update(&self, written: u64, end: Lsn, replayed: Lsn) {
+        let previous = (self.previous.0.swap(written, Relaxed), self.previous.1.swap(end.0, Relaxed));
+        for (written, end) in [previous, (written, end.0)] {
+            self.accounted.fetch_max(written.saturating_sub(end.saturating_sub(replayed.0)), Relaxed);
+        }
+    }
+}
+
+/// Updates this session's debt, and returns whether writers are limited. It is also called at the end of each transaction, because
+/// readers and rollbacks write WAL too. It raises no ERROR.
+#[inline]
+pub fn update_debt() -> bool {
+    let gate = board::gate();
+    let is_limited = gate.write_rate.load(Relaxed) != 0;
+    if is_limited {
+        DEBT.update(xact::wal_bytes(), xact::last_record(), Lsn(gate.replayed.load(Relaxed)));
+    } else {
+        DEBT.accounted.store(xact::wal_bytes(), Relaxed);
+    }
+    is_limited
+}
 
 /// Waits if writers are limited. An interrupt raises an ERROR, which may jump over the caller: it needs no pgrx error boundary.
 #[inline]
 pub fn pace() {
-    if board::gate().write_rate.load(Relaxed) == 0 {
-        ACCOUNTED.store(xact::wal_bytes(), Relaxed);
-    } else {
+    if update_debt() {
         take_turns();
     }
 }
@@ -39,7 +73,7 @@ fn limit() -> Option<WalRate> {
 
 /// The bytes of one turn, if this session owes that many.
 fn owed_turn() -> Option<u64> {
-    limit().map(Turn::bytes).filter(|bytes| ACCOUNTED.load(Relaxed) + bytes <= xact::wal_bytes())
+    limit().map(Turn::bytes).filter(|bytes| DEBT.accounted.load(Relaxed) + bytes <= xact::wal_bytes())
 }
 
 #[pg_guard]
@@ -62,7 +96,7 @@ extern "C-unwind" fn take_turns() {
             .last_turn
             .fetch_update(Relaxed, Relaxed, |last| Some(next(last)).filter(|end| *end <= deadline));
         let Ok(last) = taken else { break };
-        ACCOUNTED.fetch_add(bytes, Relaxed);
+        DEBT.accounted.fetch_add(bytes, Relaxed);
         while let (Some(remaining @ 1..), Some(_)) = (next(last).checked_sub(clock::boottime()), limit()) {
             wait::latch(Duration::from_millis(remaining.min(POLL_INTERVAL)));
             pgrx::check_for_interrupts!();
@@ -71,7 +105,7 @@ extern "C-unwind" fn take_turns() {
     }
     // Otherwise each statement after a huge statement would wait as long again, and so would its commit, which holds locks.
     if owed_turn().is_some() {
-        ACCOUNTED.store(xact::wal_bytes(), Relaxed);
+        DEBT.accounted.store(xact::wal_bytes(), Relaxed);
     }
     // The latch was reset here. Whoever set it may have meant PostgreSQL's own code.
     process::set_latch(process::my_latch());
@@ -80,4 +114,22 @@ extern "C-unwind" fn take_turns() {
 /// How long this session may wait now. The second half of a timeout is left to the work, so that a wait rarely fails a statement.
 fn allowed_wait() -> Millis {
     xact::time_until_half_timeout().map_or(MAX_WAIT, |time| time.min(MAX_WAIT))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unreplayed_wal_is_owed() {
+        let debt = Debt::new();
+        let owed = |written, end, replayed| {
+            debt.update(written, Lsn(end), Lsn(replayed));
+            written - debt.accounted.load(Relaxed)
+        };
+        assert_eq!(owed(500, 2000, 1000), 500);
+        assert_eq!(owed(500, 2000, 1800), 200, "a part is replayed");
+        assert_eq!(owed(510, 9000, 2000), 10, "a new record follows the replayed WAL");
+        assert_eq!(owed(510, 9000, 0), 10, "the fastest follower is gone");
+    }
 }

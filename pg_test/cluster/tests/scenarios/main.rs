@@ -50,6 +50,7 @@ mod enabling_checksums;
 mod encryption;
 mod error_details;
 mod event_command;
+mod extension_workers;
 mod fence_command;
 mod fenced_server;
 mod flw_ro;

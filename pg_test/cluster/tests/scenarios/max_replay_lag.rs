@@ -67,13 +67,18 @@ fn while_limited(name: &str, work: fn(&Session, &dyn Fn() -> Result<f64>) -> Res
         let leader = cluster.leader()?;
         leader.query(TABLES)?;
         leader.biha("SELECT biha.set_max_replay_lag('1s')")?;
+        let session = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
+        session.query("BEGIN; INSERT INTO bulk SELECT generate_series(1, 200000); ROLLBACK")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
         with_slow_replay(&cluster.others(leader.id), 200, || {
             // This transaction does not wait, and its replay outlasts the test.
             leader.query("CREATE TABLE backlog AS SELECT generate_series(1, 2000000)")?;
             await_estimate(leader, "write_limit > 0")?;
-            work(&Session::open(&leader.address, "postgres", LONG_ENOUGH)?, &|| {
-                metric(leader, "biha_throttled_seconds_total")
-            })
+            let waited = || metric(leader, "biha_throttled_seconds_total");
+            let before = waited()?;
+            session.query("DELETE FROM small WHERE false")?;
+            ensure!(waited()? - before < 0.5, "the session has waited for WAL that was replayed");
+            work(&session, &waited)
         })
     });
 }

@@ -1,0 +1,80 @@
+//! The background workers of other extensions outlast the loss of the quorum, commit nothing meanwhile, and do not delay a shutdown.
+
+use std::process::Command;
+use std::{env, fs};
+
+use anyhow::{Result, ensure};
+use biha_cluster_tests::client::Session;
+use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::run::run as run_program;
+use biha_cluster_tests::scenario::run;
+
+use crate::common::{LONG_ENOUGH, fault_lines};
+
+/// Compiles the worker's library beside the data directories, and creates the SQL objects.
+fn install(cluster: &Cluster, leader: &Node) -> Result<()> {
+    let [source, library] = ["ticker.c", "ticker.so"].map(|name| cluster.directory.join(name));
+    fs::write(&source, include_str!("extension_workers.c"))?;
+    let headers = run_program(Command::new(env::var("PG_CONFIG")?).arg("--includedir-server"))?;
+    run_program(
+        Command::new("cc").args(["-shared", "-fPIC", "-I", headers.trim(), "-o"]).args([library, source]),
+    )?;
+    leader.query("CREATE FUNCTION start_worker(cstring, bool) RETURNS int LANGUAGE C AS '../ticker'")?;
+    leader
+        .query(
+            "CREATE TABLE ticks (pid int DEFAULT pg_backend_pid(), at timestamptz DEFAULT clock_timestamp())",
+        )
+        .map(drop)
+}
+
+fn await_workers(leader: &Node, event_type: &str, count: &str) -> Result<()> {
+    let sql = format!(
+        "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'ticker' AND wait_event_type = '{event_type}'"
+    );
+    leader.wait_value("the workers to wait", &sql, count, LONG_ENOUGH)
+}
+
+#[test]
+fn workers_wait_while_the_leader_accepts_no_writes() {
+    let builder = Cluster::builder().sync_standbys(1).setting("max_worker_processes", "16");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let (leader, absent) = (cluster.settle()?, cluster.node(3));
+        install(cluster, leader)?;
+        leader.biha("SELECT biha.set_minnodes(3)")?;
+        let start = |more: &str, reloads: bool| {
+            leader
+                .query(&format!("SELECT start_worker('INSERT INTO ticks DEFAULT VALUES; {more}', {reloads})"))
+        };
+        // The first worker is stopped before its commit, and the second worker after its commit.
+        let locker = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
+        locker.query("SELECT pg_advisory_lock(1)")?;
+        start("SELECT pg_advisory_xact_lock(1)", false)?;
+        await_workers(leader, "Lock", "1")?;
+        leader.freeze_walsenders()?;
+        start("", false)?;
+        await_workers(leader, "IPC", "1")?;
+        absent.kill_all()?;
+        leader.wait_value("the read-only default", "SHOW transaction_read_only", "on", LONG_ENOUGH)?;
+        leader.thaw()?;
+        drop(locker);
+        start("", false)?;
+        start("", true)?;
+        await_workers(leader, "Extension", "4")?;
+        ensure!(
+            leader.value("SELECT count(DISTINCT pid) FROM ticks")? == "1",
+            "a further worker has committed at a shut gate"
+        );
+
+        let now = leader.value("SELECT now()")?;
+        absent.start()?;
+        let writers = format!("SELECT count(DISTINCT pid) FROM ticks WHERE at > '{now}'");
+        leader.wait_value("all workers to continue", &writers, "4", LONG_ENOUGH)?;
+
+        absent.kill_all()?;
+        await_workers(leader, "Extension", "4")?;
+        leader.stop(StopMode::Fast)?;
+        [leader, absent].into_iter().try_for_each(Node::start_unawaited)?;
+        cluster.settle().map(drop)
+    });
+}
