@@ -75,7 +75,9 @@ fn a_healthy_cluster_is_well() {
         // Data that was never compared has not passed that check.
         bihactl(cluster, leader, "verify", &[])?;
         let seen = wait_until("the doctor to find nothing", LONG_ENOUGH, || {
-            let (findings, code) = findings(cluster, leader, &["-D", &data])?;
+            let (mut findings, code) = findings(cluster, leader, &["-D", &data])?;
+            // This cluster has no backup whose restore could be rehearsed.
+            findings.retain(|finding| finding["check"] != "rehearsal" || finding["verdict"] != "not_checked");
             let wrong = others(&findings, "ok");
             ensure!(wrong.is_empty() && code == Some(0), "exit code {code:?}: {}", wrong.join("\n"));
             Ok(findings)
@@ -86,7 +88,8 @@ fn a_healthy_cluster_is_well() {
             ensure!(seen.iter().any(is_asked), "node {} was not asked", node.id);
         }
         let table = doctor(cluster, leader, &["-D", &data])?;
-        let expected = format!("{} checks passed\n", seen.len());
+        let skipped = "skipped: rehearsal: no restore has been rehearsed yet: bihactl restore --verify";
+        let expected = format!("{skipped}\n\n{} checks passed, 1 skipped\n", seen.len());
         ensure!(
             table.code == Some(0) && table.text == expected,
             "exit code {:?}: {}",
