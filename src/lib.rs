@@ -74,7 +74,7 @@ pub extern "C-unwind" fn _PG_init() {
         members::replaced_pages::note_message(message);
     });
     members::role::init();
-    session::gate::init();
+    session::gate::init(lifecycle::is_stopping);
     session::login::init(session::gate::admit_client);
     session::consumer::init(lifecycle::is_ending);
     session::consumer_limits::init(session::consumer_limits::Shutdown {

@@ -7,18 +7,26 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 use biha_core::Millis;
+use once_cell::sync::OnceCell;
 
 use super::{GateState, drain, gate_state, synchronous};
+use crate::board;
 use crate::pg::{postmaster, process, recovery, wait, xact};
-use crate::{board, lifecycle};
 
 const POLL_INTERVAL: Millis = 20;
+
+/// Tells whether the server is being shut down.
+static IS_STOPPING: OnceCell<fn() -> bool> = OnceCell::new();
+
+pub fn init(is_stopping: fn() -> bool) {
+    IS_STOPPING.get_or_init(|| is_stopping);
+}
 
 /// A worker with its own handler for SIGTERM gets no interrupt at a shutdown, so the wait has to notice the shutdown itself.
 fn may_wait() -> bool {
     process::is_extension_worker()
         && !recovery::in_progress()
-        && !lifecycle::is_stopping()
+        && IS_STOPPING.get().is_some_and(|is_stopping| !is_stopping())
         && !postmaster::has_died()
 }
 

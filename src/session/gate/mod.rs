@@ -61,8 +61,9 @@ const POLL_INTERVAL: Millis = 5;
 static PASSED: AtomicU64 = AtomicU64::new(0);
 
 /// Registers the gate's callback for transactions and its hook for statements. Called in `_PG_init`, and only on a
-/// configured node.
-pub fn init() {
+/// configured node. `is_stopping` tells whether the server is being shut down.
+pub fn init(is_stopping: fn() -> bool) {
+    extension_workers::init(is_stopping);
     xact::register(on_xact_event);
     statement::init();
 }
