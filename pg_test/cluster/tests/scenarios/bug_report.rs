@@ -59,16 +59,31 @@ fn the_archive_has_no_secret() {
             LONG_ENOUGH,
         )?;
         let archive = cluster.directory.join("report.tar.gz").display().to_string();
-        for code in [0, 1] {
-            expect_exit(cluster, leader, &["report", "-o", &archive], code)?;
+        let report = |options: &[&str], secrets: &[String]| {
+            expect_exit(cluster, leader, &[&["report", "-o", &archive], options].concat(), 0)?;
+            let content = run_program(Command::new("tar").args(["-xOf", &archive]))?;
+            let leak = content.lines().find(|line| secrets.iter().any(|secret| line.contains(secret)));
+            ensure!(leak.is_none(), "{leak:?}");
+            Ok(content)
+        };
+        ensure!(report(&["--full-log"], &secrets)?.contains("archive command failed with exit code 1"));
+        expect_exit(cluster, leader, &["report", "-o", &archive], 1)?;
+        fs::remove_file(&archive)?;
+
+        let values =
+            ["98765.43", "23/11/1987", "mark.day@example.com", "5500005555555559"].map(str::to_owned);
+        for value in &values {
+            ensure!(
+                leader
+                    .query(&format!("DO $$ BEGIN RAISE LOG 'value {value}'; PERFORM '{value}'::int; END $$"))
+                    .is_err()
+            );
         }
-        let content = run_program(Command::new("tar").args(["-xOf", &archive]))?;
-        let leak = content.lines().find(|line| secrets.iter().any(|secret| line.contains(secret)));
-        ensure!(leak.is_none(), "{leak:?}");
+        report(&[], &[&secrets[..], &values].concat())?;
 
         run_program(Command::new("tar").args(["-xf", &archive, "-C"]).arg(&cluster.directory))?;
         for (file, text) in [
-            ("node1/server.log", "archive command failed with exit code 1"),
+            ("node1/server.log", "archive command failed with exit code %d"),
             ("node1/problems.json", "member_offline"),
             ("node2/settings.json", "max_connections"),
             ("node2/versions.json", "PostgreSQL"),

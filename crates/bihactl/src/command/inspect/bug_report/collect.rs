@@ -12,6 +12,7 @@ use biha_health::text::utc;
 use serde_json::{Value, json};
 
 use super::filter::{Filter, HIDDEN};
+use super::templates::Templates;
 use crate::datadir::{self, DataDir};
 use crate::local_server::LocalServer;
 use crate::sql::responsive::Dialer;
@@ -154,15 +155,23 @@ impl Collected {
         }
     }
 
-    /// The names and the filtered contents of the files.
-    pub fn into_files(mut self, filter: &Filter) -> impl Iterator<Item = (String, String)> {
-        self.logs
-            .extend((!self.missing.is_empty()).then(|| ("missing.txt".to_owned(), self.missing.join("\n"))));
+    /// The names and the filtered contents of the files. With `templates`, the servers' logs are only summarized.
+    pub fn into_files(
+        self,
+        filter: &Filter,
+        templates: Option<&Templates<'_>>,
+    ) -> impl Iterator<Item = (String, String)> {
+        let missing = (!self.missing.is_empty())
+            .then(|| ("missing.txt".to_owned(), filter.text(&self.missing.join("\n")) + "\n"));
+        let logs = self.logs.into_iter().map(move |(name, text)| match templates {
+            Some(templates) if !REPAIR_LOGS.contains(&name.as_str()) => (name, templates.summarize(&text)),
+            _ => (name, filter.text(&text) + "\n"),
+        });
         let documents = self
             .documents
             .into_iter()
             .map(|(name, document)| (format!("{name}.json"), format!("{:#}\n", filter.json(document))));
-        documents.chain(self.logs.into_iter().map(|(name, text)| (name, filter.text(&text) + "\n")))
+        documents.chain(logs).chain(missing)
     }
 }
 

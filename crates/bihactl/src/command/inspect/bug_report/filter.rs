@@ -1,6 +1,6 @@
-//! Removes secrets from texts.
+//! Removes secrets from biha's own texts, and from a server log that was requested in full.
 //!
-//! A log can contain anything, so no list of patterns would find all secrets. The filter therefore keeps only what it knows to be
+//! No list of patterns would find all secrets. The filter therefore keeps only what it knows to be
 //! harmless: numbers, and the words of which PostgreSQL's and biha's own messages consist. A password can be such a word, so quoted and
 //! assigned values and the known secrets are removed first.
 
@@ -24,20 +24,13 @@ pub struct Filter {
 impl Filter {
     /// The words of `programs` and of `names` are kept.
     pub fn new<'a>(
-        programs: impl Iterator<Item = Vec<u8>>,
+        programs: &[Vec<u8>],
         names: &[String],
         secrets: impl Iterator<Item = &'a String>,
     ) -> Filter {
         let mut known: HashSet<String> =
             names.iter().flat_map(|name| words(name)).chain(words(HIDDEN)).map(str::to_lowercase).collect();
-        for program in programs {
-            let runs = program
-                .split(|byte| !(b' '..=b'~').contains(byte))
-                .filter(|run| run.len() >= MIN_MESSAGE && !run.starts_with(b"_"));
-            known.extend(
-                runs.filter_map(|run| str::from_utf8(run).ok()).flat_map(words).map(str::to_ascii_lowercase),
-            );
-        }
+        known.extend(messages(programs).flat_map(words).map(str::to_ascii_lowercase));
         // A command is logged with its placeholders replaced.
         let parts = secrets.flat_map(|secret| {
             secret.split(['%', '\n']).enumerate().filter_map(|(index, part)| part.get(index.min(1)..))
@@ -88,9 +81,9 @@ impl Filter {
 
     fn is_harmless(&self, token: &str) -> bool {
         // Names of files and settings are quoted too.
-        let is_quoted = token.contains('"')
-            && !token.contains(['_', '/', '.'])
-            && !words(token).any(|word| word.len() == MAX_NUMBER);
+        let is_name = !token.contains('@')
+            && ["_", ".conf", "\"base/", "\"global/"].iter().any(|part| token.contains(part));
+        let is_quoted = token.contains('"') && !is_name && !words(token).any(|word| word.len() == MAX_NUMBER);
         let has_login = token.contains("://") && token.contains(['@', '?']);
         let is_assigned = token.split_once('=').is_some_and(|(_, value)| value.contains(char::is_alphabetic));
         !is_quoted
@@ -98,6 +91,13 @@ impl Filter {
             && !is_assigned
             && words(token).all(|word| is_number(word) || self.words.contains(&word.to_lowercase()))
     }
+}
+
+/// The texts in these programs, without the names of symbols.
+pub fn messages(programs: &[Vec<u8>]) -> impl Iterator<Item = &str> {
+    let runs = programs.iter().flat_map(|program| program.split(|byte| !(b' '..=b'~').contains(byte)));
+    runs.filter(|run| run.len() >= MIN_MESSAGE && !run.starts_with(b"_"))
+        .filter_map(|run| str::from_utf8(run).ok())
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
@@ -133,8 +133,7 @@ mod tests {
     #[test]
     fn only_known_words_outside_of_values_remain() {
         let program = b"\0the leader's file is at role password simple biha_node host\0".to_vec();
-        let filter =
-            Filter::new([program].into_iter(), &["db1".to_owned()], ["file %p simple".to_owned()].iter());
+        let filter = Filter::new(&[program], &["db1".to_owned()], ["file %p simple".to_owned()].iter());
         for (text, expected) in [
             ("the leader's \"biha_node_2\" is at db1:5432 0/3A0", None),
             ("role hunter2 is at Zm9v/YmFy", Some("role [hidden] is at [hidden]")),
@@ -150,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_quote_within_a_value_does_not_end_it() {
-        let filter = Filter::new([].into_iter(), &["at".to_owned()], [].iter());
+        let filter = Filter::new(&[], &["at".to_owned()], [].iter());
         assert_eq!(filter.text(r#"1 "a" 55443322 "b" at 2"#), "1 [hidden] [hidden] [hidden] at 2");
     }
 }

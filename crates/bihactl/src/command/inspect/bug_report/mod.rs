@@ -1,7 +1,8 @@
-//! `bihactl report`: one archive for a bug report. Every text passes through a filter before it is written.
+//! `bihactl report`: one archive for a bug report. Server logs are reduced to templates, and every other text is filtered.
 
 mod collect;
 mod filter;
+mod templates;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,6 +17,7 @@ use serde_json::{Value, json};
 
 use self::collect::Collected;
 use self::filter::Filter;
+use self::templates::Templates;
 use super::doctor;
 use crate::command::connect::{self, Connect};
 use crate::command::node_files::NodeFiles;
@@ -25,8 +27,8 @@ use crate::{interrupt, ui};
 
 /// Write an archive for a bug report: versions, settings, problems, the merged history, and the ends of the logs.
 ///
-/// Passwords, keys, commands and quoted values are removed. Nodes that are down are listed as missing; the files of the
-/// local node are read in any case.
+/// Server logs are reduced to the templates of their messages. Passwords, keys, commands and quoted values are removed
+/// everywhere. Nodes that are down are listed as missing; the files of the local node are read in any case.
 #[derive(Debug, Args)]
 pub struct Report {
     /// How to reach the cluster.
@@ -38,6 +40,9 @@ pub struct Report {
     /// A further log file to include, such as the output of journalctl. Can be repeated.
     #[arg(short = 'l', long, value_name = "FILE")]
     pub log: Vec<PathBuf>,
+    /// Include the filtered text of the server logs, which can contain row data.
+    #[arg(long)]
+    pub full_log: bool,
 }
 
 pub fn run(args: &Report) -> Result<()> {
@@ -75,11 +80,13 @@ pub fn run(args: &Report) -> Result<()> {
         .map(|(id, node)| (format!("node{id}/"), node))
         .chain([(String::new(), whole)])
         .collect();
-    let filter = Filter::new(collect::programs(), &hosts, parts.iter().flat_map(|(_, part)| &part.secrets));
+    let programs: Vec<Vec<u8>> = collect::programs().collect();
+    let templates = (!args.full_log).then(|| Templates::new(&programs));
+    let filter = Filter::new(&programs, &hosts, parts.iter().flat_map(|(_, part)| &part.secrets));
     let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
     for (directory, part) in parts {
         part.missing.iter().for_each(|missing| ui::note(&format!("not included: {directory}{missing}")));
-        for (name, text) in part.into_files(&filter) {
+        for (name, text) in part.into_files(&filter, templates.as_ref()) {
             let mut header = tar::Header::new_gnu();
             header.set_size(text.len().try_into()?);
             header.set_mode(0o600);
