@@ -65,6 +65,7 @@ pub extern "C-unwind" fn _PG_init() {
         board::damaged_pages::note_error(state, text);
         lifecycle::note_error(state);
         members::hba::note_refusal(id, text);
+        session::outcomes::note_error(state, id, text);
     });
     lifecycle::init();
     session::utility::install();
@@ -92,6 +93,14 @@ pub extern "C-unwind" fn _PG_init() {
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_web_main(_argument: pg_sys::Datum) {
     web::main(lifecycle::is_stopping);
+}
+
+/// The entry point of the checks worker. It is here because `health` must not depend on `agent`.
+#[pg_guard]
+#[allow(unsafe_code)]
+#[unsafe(no_mangle)]
+pub extern "C-unwind" fn biha_checks_main(_argument: pg_sys::Datum) {
+    health::worker::main(agent::trial_start::would_start);
 }
 
 extension_sql_file!(

@@ -7,6 +7,7 @@
 pub mod archive;
 mod autovacuum_backlog;
 pub mod block_repairs;
+mod damage_record;
 mod disk_probe;
 mod file_upkeep;
 pub mod handover;
@@ -89,6 +90,7 @@ struct Agent {
     autovacuum: autovacuum_backlog::AutovacuumBacklog,
     events: event_command::Launcher,
     auto_repair: block_repairs::AutoRepair,
+    damage: damage_record::DamageRecord,
     hba: crate::members::hba::Keeper,
     password: crate::members::accepted_password::Checker,
     parameters: parameters::Scheduler,
@@ -97,7 +99,7 @@ struct Agent {
     first_checkpoint: promotion::FirstCheckpoint,
     repair_verifier: verification::RepairVerifier,
     verification: verification::Periodic,
-    checks: health::worker::Scheduler,
+    checks: health::worker::Launcher,
 }
 
 impl Agent {
@@ -121,6 +123,7 @@ impl Agent {
             autovacuum: autovacuum_backlog::AutovacuumBacklog::new(),
             events: event_command::Launcher::default(),
             auto_repair: block_repairs::AutoRepair::default(),
+            damage: damage_record::DamageRecord::restore(),
             hba: crate::members::hba::Keeper::default(),
             password: crate::members::accepted_password::Checker::default(),
             parameters: parameters::Scheduler::new(),
@@ -129,7 +132,7 @@ impl Agent {
             first_checkpoint: promotion::FirstCheckpoint::default(),
             repair_verifier: verification::RepairVerifier::default(),
             verification: verification::Periodic::default(),
-            checks: health::worker::Scheduler::new(),
+            checks: health::worker::Launcher::default(),
         }
     }
 
@@ -163,6 +166,7 @@ impl Agent {
             wait::latch(due.into_iter().flatten().fold(MAINTENANCE, Duration::min));
         }
         standby_signal::update();
+        self.damage.save();
     }
 
     /// How soon there is more to do than to wait for an order; `None` if there is no hurry.
@@ -282,6 +286,7 @@ impl Agent {
             xlog::flush_soon();
         }
         self.archive.maintain(status);
+        self.damage.save();
         self.auto_repair.maintain(status);
         self.receiving.maintain(status);
         crate::members::role::maintain();

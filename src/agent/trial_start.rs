@@ -54,18 +54,41 @@ impl Shown for StartErrors {
     }
 }
 
-/// Fails with the reason if the server would not start again.
+/// Why a trial start has not succeeded.
+enum Failure {
+    /// The server would not start.
+    Proven(String),
+    /// The trial could not be made, or has not ended in time.
+    Unknown(String),
+}
+
+impl Failure {
+    fn into_text(self) -> String {
+        let (Failure::Proven(text) | Failure::Unknown(text)) = self;
+        text
+    }
+}
+
+/// Fails with the reason unless the server would start again.
 pub fn check() -> Result<(), String> {
-    try_start(None, &[])
+    try_start(None, &[]).map_err(Failure::into_text)
+}
+
+/// Whether the server would start again, or why that is unknown.
+pub fn would_start() -> Result<bool, String> {
+    match try_start(None, &[]) {
+        Err(Failure::Unknown(reason)) => Err(reason),
+        result => Ok(result.is_ok()),
+    }
 }
 
 /// As [`check`], if the configuration files were replaced by one file with this text. postgresql.auto.conf is read as usual.
 /// `rules` name the files that replace pg_hba.conf and pg_ident.conf.
 pub fn check_with(configuration: &[u8], rules: &[(RuleFile, &Path)]) -> Result<(), String> {
-    try_start(Some(configuration), rules)
+    try_start(Some(configuration), rules).map_err(Failure::into_text)
 }
 
-fn try_start(configuration: Option<&[u8]>, rules: &[(RuleFile, &Path)]) -> Result<(), String> {
+fn try_start(configuration: Option<&[u8]>, rules: &[(RuleFile, &Path)]) -> Result<(), Failure> {
     let data = postmaster::data_directory();
     // A file system in memory makes no trial wait for a busy disk.
     let places = ["/dev/shm".into(), env::temp_dir(), data.join(paths::DIR)];
@@ -76,10 +99,10 @@ fn try_start(configuration: Option<&[u8]>, rules: &[(RuleFile, &Path)]) -> Resul
     let next = go_through(&stage, rules, DATA_DIRECTORY)?;
     let real = |path: &Path| fs::canonicalize(path).ok();
     if real(next.trim_end_matches('\n').as_ref()) != real(&data) {
-        return Err(format!(
+        return Err(Failure::Proven(format!(
             "the server would start with data directory \"{}\" in its present files",
             next.trim()
-        ));
+        )));
     }
     // This setting is computed only after the libraries were loaded.
     go_through(&stage, rules, "shared_memory_size")?;
@@ -90,21 +113,24 @@ fn try_start(configuration: Option<&[u8]>, rules: &[(RuleFile, &Path)]) -> Resul
     let libraries = go_through(&stage, rules, "shared_preload_libraries")?;
     match libraries.contains("biha") {
         true => Ok(()),
-        false => Err(format!(
+        false => Err(Failure::Proven(format!(
             "the server would start without biha, as shared_preload_libraries is \"{}\" in its present files",
             libraries.trim()
-        )),
+        ))),
     }
 }
 
 /// Makes a start that ends when it can show this setting. Returns the value. The data directory is looked up without the
 /// stage, which needs no lock.
-fn go_through(stage: &Stage, rules: &[(RuleFile, &Path)], setting: &str) -> Result<String, String> {
+fn go_through(stage: &Stage, rules: &[(RuleFile, &Path)], setting: &str) -> Result<String, Failure> {
     let mut child = command(stage, rules, setting)
         .and_then(|mut c| exec::OwnedChild::start(&mut c))
         .map_err(could_not)?;
     if !wait::until(TRIAL_TIMEOUT, || !child.is_running()) {
-        return Err(format!("a trial start of the server has not ended after {} s", TRIAL_TIMEOUT.as_secs()));
+        return Err(Failure::Unknown(format!(
+            "a trial start of the server has not ended after {} s",
+            TRIAL_TIMEOUT.as_secs()
+        )));
     }
     let text = |file| fs::read(file).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     if child.0.wait().map_err(could_not)?.success() {
@@ -115,13 +141,13 @@ fn go_through(stage: &Stage, rules: &[(RuleFile, &Path)], setting: &str) -> Resu
     let said = said.replace(&*stage.data().to_string_lossy(), &data.to_string_lossy());
     if stage.configuration().exists() {
         let said = said.replace(&*stage.configuration().to_string_lossy(), paths::CLUSTER_CONF);
-        return Err(format!("the server would not start: {}", sentences(&said)));
+        return Err(Failure::Proven(format!("the server would not start: {}", sentences(&said))));
     }
-    Err(format!("the server would not start with its present files: {}", sentences(&said)))
+    Err(Failure::Proven(format!("the server would not start with its present files: {}", sentences(&said))))
 }
 
-fn could_not(error: io::Error) -> String {
-    format!("could not check whether the server would start again: {error}")
+fn could_not(error: io::Error) -> Failure {
+    Failure::Unknown(format!("could not check whether the server would start again: {error}"))
 }
 
 fn command(stage: &Stage, rules: &[(RuleFile, &Path)], shown: &str) -> io::Result<Command> {

@@ -51,7 +51,7 @@ pub fn init() {
 }
 
 /// Records the blocks that a message of PostgreSQL's storage code reports as unreadable. Its text may be in any language.
-pub fn note_error(condition: Condition, text: &CStr) {
+pub fn note_error(condition: Condition<'_>, text: &CStr) {
     let states = [PgSqlErrorCode::ERRCODE_DATA_CORRUPTED, PgSqlErrorCode::ERRCODE_IO_ERROR];
     if !condition.is_from_storage || !states.iter().any(|known| *known as i32 == condition.sqlstate) {
         return;
@@ -116,6 +116,13 @@ impl Slot {
 /// All that were noted and not forgotten yet. They may have been repaired or dropped since.
 pub fn noted() -> Vec<BlockRange> {
     NOTED.get().map_or_else(Vec::new, |noted| noted.slots.iter().filter_map(Slot::read).collect())
+}
+
+/// Adds blocks that were noted before the server's start.
+pub fn restore(range: BlockRange) {
+    if let Some(noted) = NOTED.get() {
+        noted.add(range);
+    }
 }
 
 /// Removes what was noted.

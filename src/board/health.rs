@@ -21,8 +21,6 @@ pub struct Checks {
     pub has_led: bool,
     /// When the last finished run began.
     pub began: Millis,
-    /// When the last finished run of all checks began.
-    pub all_began: Millis,
 }
 
 /// An operator's request to restore an earlier version of the cluster parameters without a transaction. Later requests are greater.

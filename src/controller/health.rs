@@ -5,23 +5,20 @@ use std::io;
 use std::sync::atomic::Ordering::SeqCst;
 
 use biha_core::{Envelope, Goodbye, Message, Millis, NodeId};
-use biha_health::{Code, Problem, Severity, checks, keep_start_times, merge};
+use biha_health::{Code, Problem, Severity, clients, keep_start_times, merge};
 use serde::{Deserialize, Serialize};
 
 use super::incidents::Shared;
 use super::{Controller, server};
-use crate::board::health::Checks;
 use crate::board::{self, Status};
 use crate::health::{self, durability, view};
-use crate::pg::clock;
+use crate::pg::{activity, clock};
 use crate::settings::guc;
 
 /// An unchanged report is repeated after so many ms, and forgotten after three times as many.
 const REPORT_INTERVAL: Millis = 3000;
 /// The most bytes of a report, which must fit into one frame.
 const MAX_REPORT: usize = 48 << 10;
-/// The checks are reported as incomplete if they have not all run for so many ms.
-const CHECKS_TIMEOUT: Millis = 120_000;
 /// The web worker hangs if it has not run during so many publications of the status, which take about 15 s.
 const MAX_WEB_SILENCE: u32 = 30;
 
@@ -41,7 +38,6 @@ pub(super) struct Health {
     received: BTreeMap<NodeId, (Millis, Vec<Problem>)>,
     /// The last report, and when it was sent.
     sent: (Millis, Vec<u8>),
-    started_at: Option<Millis>,
 }
 
 impl Health {
@@ -97,6 +93,7 @@ impl Controller {
 
     /// Publishes the problems for a status that is about to be published.
     pub(super) fn publish_problems(&mut self, status: &Status) {
+        board::checks_worker::shared().note_publication(status.published);
         self.acknowledge_losses();
         self.incidents.shared().doubts.clone_from(self.node.doubts());
         self.incidents.update(status);
@@ -105,7 +102,7 @@ impl Controller {
             member.difference = self.node.doubts().about(member.id).map(|doubt| doubt.detail.clone());
         }
         let mut own = cluster.own_problems();
-        own.extend(self.server_problems(status, &checks).into_iter().map(|problem| problem.on(status.node)));
+        own.extend(self.server_problems(status).into_iter().map(|problem| problem.on(status.node)));
         own.extend(self.replay.problem(status));
         let mut observed = cluster.observed_problems();
         observed.extend(self.incidents.shared().problems());
@@ -138,8 +135,9 @@ impl Controller {
     }
 
     /// What other threads and processes of this server have found.
-    fn server_problems(&mut self, status: &Status, checks: &Checks) -> Vec<Problem> {
-        let severity = Severity::of_fault(status.leader == Some(status.node));
+    fn server_problems(&self, status: &Status) -> Vec<Problem> {
+        let leads = status.leader == Some(status.node);
+        let severity = Severity::of_fault(leads);
         let disk = server::has_disk_failed(server::fault_timeout()).then(|| {
             let fault = match board::disks().error.load(SeqCst) {
                 0 => "does not complete writes".to_owned(),
@@ -157,12 +155,13 @@ impl Controller {
             let remedy = "No other node could take over. Start the missing follower, or add a new follower.";
             Problem::new(Code::DurabilityDegraded, Severity::Error, durability::ONLY_COPY, remedy)
         });
-        let last_run = checks.all_began.max(*self.health.started_at.get_or_insert(status.published));
-        let outdated = (status.published > last_run + CHECKS_TIMEOUT).then(|| {
-            checks::incomplete(&format!(
-                "the checks have not completed for more than {} s",
-                CHECKS_TIMEOUT / 1000
-            ))
+        let stalled = self.probe.stalled.map(|wait| {
+            clients::stalled_io(
+                wait.pid,
+                &activity::wait_event_name(wait.event),
+                leads,
+                &board::outcomes::databases(),
+            )
         });
         let web_hangs = guc::http_listen().is_some()
             && board::health::web_silence().fetch_add(1, SeqCst) > MAX_WEB_SILENCE;
@@ -174,7 +173,7 @@ impl Controller {
                 "Load balancers send no clients to this node. Restart its server.",
             )
         });
-        [disk, tablespace, only_copy, http.or_else(board::health::http_problem), outdated]
+        [disk, tablespace, only_copy, http.or_else(board::health::http_problem), stalled]
             .into_iter()
             .flatten()
             .chain(board::health::stalled_copies())

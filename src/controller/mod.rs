@@ -50,7 +50,7 @@ use crate::files::{paths, referee, state_files};
 use crate::lifecycle::{self, MissingSpace};
 use crate::pg::{clock, postmaster, process, random, scheduler, status, worker};
 use crate::session::gate::drain::drain;
-use crate::settings::guc;
+use crate::settings::{guc, shadows};
 
 /// Registers the worker. Called in `_PG_init`, and only on a configured node.
 pub fn register() {
@@ -208,6 +208,9 @@ impl Controller {
                 self.read_own_files();
                 self.reread_certificates();
             }
+            board::checks_worker::shared()
+                .is_read_only_by_default
+                .store(shadows::is_read_only_by_choice(), Ordering::SeqCst);
             self.take_certificates();
             self.apply_doubt_changes();
             self.observe_repair_check();

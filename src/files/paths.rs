@@ -115,3 +115,5 @@ pub const REMOVED_WAL: &str = "pg_biha/removed_wal.json";
 pub const VALUES_BEFORE_TRIAL: &str = "pg_biha/parameters.before-trial";
 /// The cluster parameters that need a restart and have not proven themselves yet, as JSON.
 pub const PROBATION: &str = "pg_biha/parameters.probation";
+/// The pages that this server could not read.
+pub const DAMAGED_PAGES: &str = "pg_biha/damaged_pages.json";

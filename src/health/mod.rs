@@ -5,11 +5,15 @@
 
 pub mod durability;
 pub mod service_test;
+mod start_watch;
 pub mod view;
 pub mod worker;
 
+use std::sync::atomic::Ordering::SeqCst;
+
 use biha_core::{Millis, WallTime};
-use biha_health::{Code, Problem, Severity, merge};
+use biha_health::checks::incomplete;
+use biha_health::{Code, Problem, Severity, clients, merge};
 
 use crate::board::health::Checks;
 use crate::board::{self, Status};
@@ -40,9 +44,9 @@ pub fn problems() -> Vec<Problem> {
     }
 }
 
-/// What the checks have found on this node in its present role, and the commits that have been seen waiting since.
+/// What the checks have found on this node in its present role, and what has happened to its clients.
 pub fn checked_problems(status: &Status, checks: &Checks) -> Vec<Problem> {
-    let is_current = checks.has_led == (status.leader == Some(status.node));
+    let leads = status.leader == Some(status.node);
     let waiting = board::commits().long_wait().filter(|wait| wait.end > checks.began).map(|wait| {
         let remedy = "Start, repair or add followers. To see which nodes are missing";
         let problem = Problem::new(
@@ -53,7 +57,22 @@ pub fn checked_problems(status: &Status, checks: &Checks) -> Vec<Problem> {
         );
         began_at(wait.start, problem.with_command("bihactl status"))
     });
-    checks.results.problems().filter(|_| is_current).cloned().chain(waiting).collect()
+    let databases = board::outcomes::databases();
+    let found = checks.results.problems().filter(|_| checks.has_led == leads);
+    let predicted = found.map(|problem| clients::refute(problem.clone(), &databases, clock::wall()));
+    let failures = databases.iter().flat_map(|database| database.problems(leads));
+    let failures = failures.map(|(age, problem)| began_at(clock::boottime().saturating_sub(age), problem));
+    let of_node = failures.chain(failing_worker()).map(|problem| problem.on(status.node));
+    predicted.chain(waiting).chain(of_node).collect()
+}
+
+fn failing_worker() -> Option<Problem> {
+    let worker = board::checks_worker::shared();
+    let detail = match worker.lacks_slot.load(SeqCst) {
+        true => "the checks cannot run, because no background worker is free",
+        false => "the process \"biha checks\" hangs or cannot start its session",
+    };
+    worker.failing_since().map(|since| began_at(since, incomplete(detail)))
 }
 
 /// A problem that this node has observed since `time` (CLOCK_BOOTTIME ms).

@@ -1,164 +1,217 @@
-//! The worker "biha checks", which runs the checks that need a session, and exits. The agent starts it periodically, and a session on request.
+//! The worker "biha checks", which runs the checks that need a session, periodically and on request.
+//!
+//! It is permanent, so that parallel queries cannot take its slot. The agent starts it, so that a server without a free slot still starts.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use biha_core::NodeId;
+use biha_core::{Millis, NodeId};
 use biha_health::Code;
 use biha_health::checks::{self, Depth, Results, Server};
-use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
-use pgrx::{pg_guard, pg_sys};
+use pgrx::bgworkers::DynamicBackgroundWorker;
 
+use super::start_watch::{StartWatch, Trial};
 use super::view;
+use crate::board::checks_worker::shared;
 use crate::board::health::Checks;
 use crate::board::{self, Status};
 use crate::members::role::DATABASE;
-use crate::pg::worker::is_active;
-use crate::pg::{clock, database_worker, quiet_session, recovery, wait};
+use crate::pg::{backends, clock, database_worker, process, quiet_session, recovery, wait, worker};
 
 /// How often all checks run.
 const INTERVAL: Duration = Duration::from_secs(15);
 /// How often the leader checks whether clients can write.
 const WRITES_INTERVAL: Duration = Duration::from_secs(5);
-/// The same while they cannot, and the delay after a change of role or of the followers.
+/// The same while they cannot, the delay after a change of role or of the followers, and the least time between two starts of the worker.
 const SHORT_INTERVAL: Duration = Duration::from_secs(2);
-/// A periodic run that takes longer is ended.
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// A worker that makes no progress for so many ms is replaced.
+const TIMEOUT: Millis = 60_000;
+/// How long a request waits for the worker to begin its run.
+const QUEUE_TIMEOUT: Duration = Duration::from_millis(4500);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A started worker, which is terminated when this value is dropped.
-struct Run(Option<DynamicBackgroundWorker>);
-
-impl Run {
-    fn start(depth: Depth) -> Run {
-        Run(database_worker::start_with(
-            "biha checks",
-            "biha_checks_main",
-            &serde_json::json!(depth).to_string(),
-        ))
-    }
-
-    fn is_active(&self) -> bool {
-        self.0.as_ref().is_some_and(is_active)
-    }
-}
-
-impl Drop for Run {
-    fn drop(&mut self) {
-        if let Some(worker) = self.0.take().filter(is_active) {
-            worker.terminate();
+/// Has all checks run now; `None` if the worker is missing, busy or hanging. An interrupt raises an ERROR.
+pub fn run_now(databases: u16) -> Option<Results> {
+    let (began, number) = (Instant::now(), shared().request(databases));
+    while shared().answered.load(SeqCst) < number {
+        let is_queued = shared().begun.load(SeqCst) < number;
+        if shared().failing_since().is_some() || is_queued && began.elapsed() > QUEUE_TIMEOUT {
+            return None;
         }
-    }
-}
-
-/// Runs all checks now; `None` if no worker is free, or if the worker has failed. An interrupt raises an ERROR.
-pub fn run_now(databases: usize) -> Option<Results> {
-    let (began, run) = (clock::boottime(), Run::start(Depth::Databases(databases)));
-    while run.is_active() {
         wait::latch(POLL_INTERVAL);
         pgrx::check_for_interrupts!();
     }
-    Some(board::health::checks()).filter(|checks| checks.all_began >= began).map(|checks| checks.results)
+    Some(board::health::checks().results)
 }
 
-/// Starts the periodic runs, one at a time.
-pub struct Scheduler {
-    run: Run,
-    started_at: Instant,
-    writes_due: Instant,
-    all_due: Instant,
+/// What the results of the checks depend on.
+#[derive(Default, PartialEq, Eq)]
+struct Role {
     leads: bool,
     followers: BTreeSet<NodeId>,
 }
 
-impl Scheduler {
-    pub fn new() -> Self {
-        let now = Instant::now();
-        Scheduler {
-            run: Run(None),
-            started_at: now,
-            writes_due: now,
-            all_due: now + WRITES_INTERVAL,
-            leads: false,
-            followers: BTreeSet::new(),
-        }
+impl Role {
+    fn of(status: &Status) -> Role {
+        Role { leads: status.leader == Some(status.node), followers: status.active_followers.clone() }
     }
+}
 
+/// Keeps the worker running for as long as the agent runs.
+#[derive(Default)]
+pub struct Launcher {
+    /// The worker, and when it was started.
+    started: Option<(DynamicBackgroundWorker, Instant)>,
+    role: Role,
+}
+
+impl Launcher {
     pub fn maintain(&mut self, status: &Status) {
-        let (now, leads) = (Instant::now(), status.leader == Some(status.node));
-        if std::mem::replace(&mut self.leads, leads) != leads {
-            (self.writes_due, self.all_due) = (now + SHORT_INTERVAL, now + SHORT_INTERVAL);
+        if std::mem::replace(&mut self.role, Role::of(status)) != self.role {
+            shared().wake();
         }
-        if self.run.is_active() {
-            // A worker that hangs on a disk ignores this, and must keep further workers from taking all slots.
-            let overdue = self.run.0.as_ref().filter(|_| self.started_at.elapsed() > TIMEOUT);
-            overdue.and_then(|worker| worker.pid().ok()).into_iter().for_each(crate::pg::backends::terminate);
-            return;
-        }
-        let is_urgent = || {
-            board::health::checks()
-                .results
-                .problems()
-                .any(|problem| problem.is_critical() || problem.is(Code::NotStreaming))
-        };
-        if leads && (self.followers != status.active_followers || is_urgent()) {
-            self.followers.clone_from(&status.active_followers);
-            self.writes_due = self.writes_due.min(now + SHORT_INTERVAL);
-        }
-        let depth = if now >= self.all_due { Depth::Databases(1) } else { Depth::Writes };
-        let is_due = depth != Depth::Writes || leads && now >= self.writes_due;
-        if is_due && recovery::accepts_sessions() && !status.handover_has_begun {
-            (self.run, self.started_at, self.writes_due) = (Run::start(depth), now, now + WRITES_INTERVAL);
-            if depth != Depth::Writes && self.run.0.is_some() {
-                self.all_due = now + INTERVAL;
+        match &self.started {
+            Some((_, at)) if at.elapsed() < SHORT_INTERVAL => {}
+            // A worker that hangs on a disk ignores the signal, and must keep further workers from taking all slots.
+            Some((running, at)) if worker::is_active(running) => {
+                let is_overdue =
+                    shared().failing_since().is_some_and(|since| clock::boottime() > since + TIMEOUT);
+                if is_overdue && at.elapsed() > Duration::from_millis(TIMEOUT) {
+                    running.pid().into_iter().for_each(backends::terminate);
+                }
             }
+            _ if recovery::accepts_sessions() && !status.handover_has_begun => {
+                self.started =
+                    database_worker::start("biha checks", "biha_checks_main").zip(Some(Instant::now()));
+                shared().lacks_slot.store(self.started.is_none(), SeqCst);
+            }
+            _ => {}
         }
     }
 }
 
-struct OwnServer;
+/// The next agent starts another worker, which may need the slot.
+impl Drop for Launcher {
+    fn drop(&mut self) {
+        process::set_latch(shared().latch.swap(0, SeqCst));
+    }
+}
+
+/// When the periodic runs are due.
+struct Schedule {
+    writes_due: Instant,
+    all_due: Instant,
+    role: Role,
+}
+
+impl Schedule {
+    fn due(&mut self, status: &Status) -> Option<Depth> {
+        let (now, former) = (Instant::now(), std::mem::replace(&mut self.role, Role::of(status)));
+        if former.leads != self.role.leads || status.handover_has_begun {
+            (self.writes_due, self.all_due) = (now + SHORT_INTERVAL, now + SHORT_INTERVAL);
+        } else if former != self.role {
+            self.writes_due = self.writes_due.min(now + SHORT_INTERVAL);
+        }
+        (now >= self.next()).then_some(if now >= self.all_due { Depth::Databases(1) } else { Depth::Writes })
+    }
+
+    fn next(&self) -> Instant {
+        if self.role.leads { self.writes_due.min(self.all_due) } else { self.all_due }
+    }
+
+    fn note_run(&mut self, depth: Depth, results: &Results) {
+        let is_urgent =
+            results.problems().any(|problem| problem.is_critical() || problem.is(Code::NotStreaming));
+        self.writes_due = Instant::now() + if is_urgent { SHORT_INTERVAL } else { WRITES_INTERVAL };
+        if matches!(depth, Depth::Databases(1..)) {
+            self.all_due = Instant::now() + INTERVAL;
+        }
+    }
+}
+
+struct OwnServer {
+    start: StartWatch,
+    /// Nobody waits for the current run.
+    is_periodic: bool,
+}
+
+impl OwnServer {
+    /// A periodic run gives way to a request, whose run repeats all checks.
+    fn is_superseded(&self) -> bool {
+        self.is_periodic && shared().unanswered().is_some()
+    }
+}
 
 impl Server for OwnServer {
     fn texts(&mut self, query: &str) -> Result<Vec<String>, String> {
-        quiet_session::texts(query)
+        shared().note_progress();
+        if self.is_superseded() {
+            Err("a request has superseded the run".to_owned())
+        } else {
+            quiet_session::texts(query)
+        }
     }
 
     fn pause(&mut self, time: Duration) {
         wait::latch(time);
     }
+
+    fn is_read_only_by_default(&self) -> Option<bool> {
+        Some(shared().is_read_only_by_default.load(SeqCst))
+    }
+
+    fn would_start(&mut self, suspects: Option<&str>) -> Result<bool, String> {
+        self.start.would_start(suspects)
+    }
 }
 
-/// The worker's main function.
-#[pg_guard]
-#[allow(unsafe_code)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_checks_main(_argument: pg_sys::Datum) {
-    let began = clock::boottime();
+/// The worker's main function. It returns when the agent has exited, or when another worker has started.
+pub fn main(trial: Trial) {
     quiet_session::connect(DATABASE);
-    let (Ok(depth), Some(status)) = (serde_json::from_str(BackgroundWorker::get_extra()), board::status())
-    else {
-        return;
-    };
-    let cluster = view::of(&status);
-    let current = || {
-        Some(board::health::checks()).filter(|checks| checks.has_led == cluster.leads()).unwrap_or_default()
-    };
-    let before = current().results;
-    let found = checks::run(&mut OwnServer, &cluster, depth, &before, clock::wall());
-
-    // A concurrent run may have tried other databases, or have begun later. Its findings stay unless this run has found a change too.
-    let mut stored = current();
-    for (name, outcome) in found.outcomes {
-        let problems_in = |results: &Results| {
-            results.outcomes.get(&name).map(|outcome| outcome.problems.clone()).unwrap_or_default()
+    process::set_latch(shared().latch.swap(process::my_latch(), SeqCst));
+    let first = Instant::now() + WRITES_INTERVAL;
+    let mut schedule = Schedule { writes_due: first, all_due: first, role: Role::default() };
+    let mut server = OwnServer { start: StartWatch::new(trial), is_periodic: true };
+    while shared().latch.load(SeqCst) == process::my_latch() {
+        pgrx::check_for_interrupts!();
+        let request = shared().unanswered();
+        worker::reload_if_told();
+        let Some(status) = board::status() else {
+            wait::latch(SHORT_INTERVAL);
+            continue;
         };
-        if problems_in(&stored.results) == problems_in(&before) || outcome.problems != problems_in(&before) {
-            stored.results.outcomes.insert(name, outcome);
+        shared().note_progress();
+        let Some(depth) =
+            request.map(|request| Depth::Databases(request.databases().into())).or(schedule.due(&status))
+        else {
+            wait::latch(schedule.next().saturating_duration_since(Instant::now()).min(WRITES_INTERVAL));
+            continue;
+        };
+        server.is_periodic = request.is_none();
+        if let Some(request) = request {
+            shared().begun.store(request.number(), SeqCst);
+        }
+        let checks = run(&mut server, &status, depth);
+        if !server.is_superseded() {
+            schedule.note_run(depth, &checks.results);
+            board::health::set_checks(checks);
+        }
+        if let Some(request) = request {
+            shared().answer(request);
         }
     }
-    if depth != Depth::Writes {
-        stored.all_began = stored.all_began.max(began);
-    }
-    stored.results.last_database = found.last_database;
-    board::health::set_checks(Checks { has_led: cluster.leads(), began: stored.began.max(began), ..stored });
+}
+
+/// Returns the new results, and the earlier results of the checks that this depth omits.
+fn run(server: &mut OwnServer, status: &Status, depth: Depth) -> Checks {
+    let (began, cluster) = (clock::boottime(), view::of(status));
+    let mut results = Some(board::health::checks())
+        .filter(|checks| checks.has_led == cluster.leads())
+        .unwrap_or_default()
+        .results;
+    let found = checks::run(server, &cluster, depth, &results, clock::wall());
+    results.outcomes.extend(found.outcomes);
+    results.last_database = found.last_database;
+    Checks { results, has_led: cluster.leads(), began }
 }

@@ -213,7 +213,7 @@ pub fn request_restart(repair: Option<Repair>) -> Result<(), String> {
 }
 
 /// To be called for each message of level WARNING or above.
-pub fn note_error(condition: crate::pg::log_hook::Condition) {
+pub fn note_error(condition: crate::pg::log_hook::Condition<'_>) {
     POSTMASTER_STATE.get().inspect(|life| life.page.failed_replay.note_error(condition));
 }
 

@@ -18,7 +18,7 @@ pub struct FailedReplay {
 
 impl FailedReplay {
     /// A copy does not help against other errors, such as a full or failing disk.
-    pub fn note_error(&self, condition: Condition) {
+    pub fn note_error(&self, condition: Condition<'_>) {
         let is_corruption = [ERRCODE_INTERNAL_ERROR, ERRCODE_DATA_CORRUPTED, ERRCODE_INDEX_CORRUPTED]
             .into_iter()
             .any(|code| code as i32 == condition.sqlstate);

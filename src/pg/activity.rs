@@ -71,3 +71,12 @@ pub fn blocking_pids(pid: i32) -> Vec<i32> {
         })
     }
 }
+
+/// The name that `pg_stat_activity` shows for a wait event.
+pub fn wait_event_name(event: u32) -> String {
+    // SAFETY: the function returns a static text, or null for 0.
+    unsafe {
+        let name = pg_sys::pgstat_get_wait_event(event);
+        if name.is_null() { String::new() } else { CStr::from_ptr(name).to_string_lossy().into_owned() }
+    }
+}

@@ -11,7 +11,7 @@ const MAX_BLOCKS: u32 = 128;
 const ROOTS: [&[u8]; 3] = [b"base/", b"global/", b"pg_tblspc/"];
 
 /// Consecutive blocks of a relation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct BlockRange {
     pub first: Place,
     pub count: u32,

@@ -1,6 +1,9 @@
 //! The client of this session.
 
 use std::ffi::{CStr, CString};
+use std::mem::ManuallyDrop;
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::FromRawFd;
 
 use pgrx::pg_sys;
 
@@ -56,4 +59,30 @@ impl Client {
 pub fn socket() -> Option<std::os::fd::RawFd> {
     // SAFETY: MyProcPort is null, or points to this process's `struct Port`, whose first field is the socket in all versions.
     unsafe { pg_sys::MyProcPort.cast::<std::os::fd::RawFd>().as_ref() }.copied().filter(|fd| *fd >= 0)
+}
+
+/// The addresses of the client and of the server, if this process has a TCP connection. This does not allocate.
+pub fn addresses() -> Option<(SocketAddr, SocketAddr)> {
+    // SAFETY: the descriptor is open, and is not closed here.
+    let socket = ManuallyDrop::new(unsafe { TcpStream::from_raw_fd(socket()?) });
+    socket.peer_addr().ok().zip(socket.local_addr().ok())
+}
+
+/// The user and the database that the client has asked for; `None` in a background worker and in a WAL sender.
+pub fn names() -> Option<(CString, CString)> {
+    // SAFETY: these are plain variables of this process, and the names are read only if there is a client.
+    unsafe { (!pg_sys::MyProcPort.is_null() && !pg_sys::am_walsender).then(|| compat::client_names()) }
+}
+
+/// Whether PostgreSQL has found the client's database in the catalog.
+pub fn has_database() -> bool {
+    // SAFETY: this is a plain variable of this process.
+    unsafe { pg_sys::MyDatabaseId != pg_sys::InvalidOid }
+}
+
+/// Whether the session has applied its settings and loaded its libraries. `PostgresMain` creates the context for messages afterwards.
+#[inline]
+pub fn has_started() -> bool {
+    // SAFETY: this is a plain variable of this process.
+    !unsafe { pg_sys::MessageContext }.is_null()
 }

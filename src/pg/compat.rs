@@ -476,11 +476,14 @@ pub unsafe fn authenticated_name(_port: *const pg_sys::Port) -> *const c_char {
 /// This process must have a client.
 #[cfg(feature = "pg15")]
 pub unsafe fn client_names() -> (CString, CString) {
-    // SAFETY: the connection of a process with a client is not null, and every Port begins so. Both texts are there since
-    // the client's first message was read, and live as long as the session.
+    // SAFETY: the connection of a process with a client is not null, and every Port begins so. Both texts are null until
+    // the client's first message was read, and then live as long as the session.
     unsafe {
         let port = &*pg_sys::MyProcPort.cast::<PortBeginning>();
-        (CStr::from_ptr(port.user_name).to_owned(), CStr::from_ptr(port.database_name).to_owned())
+        let name = |name: *const c_char| {
+            if name.is_null() { CString::default() } else { CStr::from_ptr(name).to_owned() }
+        };
+        (name(port.user_name), name(port.database_name))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Shows biha what the processes of this server write to its log, and keeps the probe's sessions out of the log.
 
-use std::ffi::CStr;
+use std::ffi::{CStr, c_char};
 
 use once_cell::sync::OnceCell;
 use pgrx::pg_sys;
@@ -13,15 +13,26 @@ const STORAGE_FILES: [&CStr; 4] = [c"bufmgr.c", c"bufpage.c", c"md.c", c"storage
 
 /// What a message reports, apart from its text.
 #[derive(Clone, Copy, Debug)]
-pub struct Condition {
+pub struct Condition<'a> {
     pub sqlstate: i32,
     pub is_panic: bool,
     /// Whether PostgreSQL's storage code has raised the message.
     pub is_from_storage: bool,
+    /// Whether the message is an ERROR or worse that neither SQL nor a procedural language has raised.
+    pub is_server_error: bool,
+    /// The C function that has raised the message.
+    pub routine: &'a CStr,
+}
+
+impl Condition<'_> {
+    /// The five characters of the SQLSTATE (`unpack_sql_state`).
+    pub fn code(self) -> [u8; 5] {
+        std::array::from_fn(|index| ((self.sqlstate >> (6 * index)) & 0x3F) as u8 + b'0')
+    }
 }
 
 /// A message: its condition, its text in English with places for the values, and the text as it is logged.
-type Seen = fn(condition: Condition, id: &CStr, text: &CStr);
+type Seen = fn(condition: Condition<'_>, id: &CStr, text: &CStr);
 
 static SEEN: OnceCell<Seen> = OnceCell::new();
 static NEXT: OnceCell<pg_sys::emit_log_hook_type> = OnceCell::new();
@@ -51,7 +62,7 @@ pub fn on_idle_orphan(callback: fn()) {
     let _ = IDLE_ORPHAN.set(callback);
 }
 
-/// Nothing in here has a destructor, and no function of PostgreSQL's is called but the next hook.
+/// Nothing in here has a destructor.
 unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
     // SAFETY: PostgreSQL passes the message that it is about to log. Its texts are NUL-terminated, or missing.
     unsafe {
@@ -73,11 +84,17 @@ unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
         {
             let file = (*message).filename;
             let is_from_storage = !file.is_null() && STORAGE_FILES.contains(&CStr::from_ptr(file));
+            let text = |text: *const c_char| if text.is_null() { c"" } else { CStr::from_ptr(text) };
+            // Each procedural language has a text domain of its own.
+            let is_server_error = (*message).elevel >= pg_sys::PGERROR as i32
+                && text((*message).domain).to_bytes().starts_with(b"postgres");
             seen(
                 Condition {
                     sqlstate: (*message).sqlerrcode,
                     is_panic: (*message).elevel == pg_sys::PANIC as i32,
                     is_from_storage,
+                    is_server_error,
+                    routine: text((*message).funcname),
                 },
                 CStr::from_ptr((*message).message_id),
                 CStr::from_ptr((*message).message),

@@ -8,7 +8,7 @@ use pgrx::pg_sys;
 use serde::{Deserialize, Serialize};
 
 /// A relation's fork, of which each has files of its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub enum Fork {
     Main,
     /// The free space map.
@@ -65,7 +65,7 @@ impl Locator {
 }
 
 /// Where a block is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Place {
     /// Number of the tablespace.
     pub tablespace: u32,

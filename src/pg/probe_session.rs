@@ -3,9 +3,6 @@
 //! The probe announces the local port of its connection. No other client can connect from that port and the server's own address while
 //! the probe holds it, so no client can hide from the log by imitating the probe.
 
-use std::mem::ManuallyDrop;
-use std::net::TcpStream;
-use std::os::fd::FromRawFd;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering::SeqCst};
 
 use once_cell::sync::OnceCell;
@@ -49,9 +46,6 @@ pub fn is_this_process() -> bool {
 
 /// The port of this process's client, if the client has connected from the server's own address.
 fn client_port() -> Option<u16> {
-    let socket = super::client::socket()?;
-    // SAFETY: the descriptor is open, and is not closed here.
-    let socket = ManuallyDrop::new(unsafe { TcpStream::from_raw_fd(socket) });
-    let (client, server) = (socket.peer_addr().ok()?, socket.local_addr().ok()?);
+    let (client, server) = super::client::addresses()?;
     (client.ip() == server.ip()).then_some(client.port())
 }

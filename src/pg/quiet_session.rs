@@ -1,7 +1,7 @@
-//! The session of a worker that runs every few seconds. It leaves nothing in the server's log or in pg_stat_statements, survives
+//! The session of a worker that runs queries every few seconds. It leaves nothing in the server's log or in pg_stat_statements, survives
 //! errors, and ends at once when the server stops.
 
-use pgrx::bgworkers::BackgroundWorker;
+use pgrx::bgworkers::{BackgroundWorker, SignalWakeFlags};
 use pgrx::pg_sys::panic::CaughtError;
 use pgrx::{PgTryBuilder, Spi, pg_sys, spi};
 
@@ -12,6 +12,9 @@ use super::{database_worker, settings};
 pub fn connect(database: &str) {
     settings::set_for_session(c"log_min_messages", c"panic");
     database_worker::prepare_session(false);
+    BackgroundWorker::attach_signal_handlers(SignalWakeFlags::SIGHUP);
+    // PostgreSQL has ignored any SIGHUP since the fork.
+    settings::reload();
     BackgroundWorker::connect_worker_to_spi(Some(database), None);
     database_worker::use_own_settings();
     settings::set_for_session(c"lock_timeout", c"2s");

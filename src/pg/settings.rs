@@ -135,3 +135,15 @@ pub fn is_from_command_line(name: &CStr) -> bool {
     let setting = unsafe { compat::find_setting(name).as_ref() };
     setting.is_some_and(|setting| setting.source == pg_sys::GucSource::PGC_S_ARGV)
 }
+
+/// Whether this setting has a value that was chosen for the session's role or by its client.
+pub fn is_individual(name: &CStr) -> bool {
+    // SAFETY: the pointer is null, or leads to a record that stays valid until a setting is defined.
+    let setting = unsafe { compat::find_setting(name).as_ref() };
+    setting.is_some_and(|setting| setting.source >= pg_sys::GucSource::PGC_S_USER)
+}
+
+pub fn has_statement_timeout() -> bool {
+    // SAFETY: this is a plain variable of this process.
+    unsafe { pg_sys::StatementTimeout > 0 }
+}

@@ -13,6 +13,8 @@ pub enum Wait {
     /// A heavyweight lock.
     Lock,
     LightweightLock,
+    /// An I/O operation of a session, with the number of its wait event.
+    Io(u32),
     /// Another event, or none.
     Other,
 }
@@ -30,9 +32,10 @@ pub fn of_all_processes() -> Vec<Process> {
     let own = postmaster::my_pid();
     let read = |entry: *const pg_sys::PGPROC| {
         // SAFETY: a PGPROC is never unmapped. Other processes change these words at any time, so they are read as volatile.
-        let (pid, xid, event) = unsafe {
+        let (pid, database, xid, event) = unsafe {
             (
                 (&raw const (*entry).pid).read_volatile(),
+                (&raw const (*entry).databaseId).read_volatile(),
                 (&raw const (*entry).xid).read_volatile(),
                 (&raw const (*entry).wait_event_info).read_volatile(),
             )
@@ -41,6 +44,7 @@ pub fn of_all_processes() -> Vec<Process> {
             pg_sys::PG_WAIT_LOCK => Wait::Lock,
             pg_sys::PG_WAIT_LWLOCK => Wait::LightweightLock,
             BUFFER_PIN_WAIT if event != BUFFER_PIN_WAIT => Wait::LightweightLock,
+            pg_sys::PG_WAIT_IO if database != pg_sys::InvalidOid => Wait::Io(event),
             _ => Wait::Other,
         };
         Process { pid, has_xid: xid != pg_sys::InvalidTransactionId, wait }

@@ -15,7 +15,7 @@ use crate::members::role;
 use crate::pg::intercept::source_view;
 use crate::pg::{compat, probe_session};
 use crate::session::gate::{hold, logins};
-use crate::session::{consumer, consumer_limits, exit};
+use crate::session::{consumer, consumer_limits, exit, outcomes};
 
 /// The role with which members and bihactl connect.
 const USER: &CStr = c"biha_replication_user";
@@ -60,6 +60,7 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
     // The probe is recognized now, because its connection may be gone when the backend logs its first message.
     probe_session::is_this_process();
     exit::register();
+    outcomes::note_authentication(status == STATUS_OK);
     if status != STATUS_OK {
         return;
     }

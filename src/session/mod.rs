@@ -1,6 +1,6 @@
 //! What runs in every client's session: who is admitted, which statements are refused, and the commit gate.
 //!
-//! **Architecture invariant:** it only reads what the controller has published, except for the counts of what it refused and
+//! **Architecture invariant:** it only reads what the controller has published, except for the counts of its outcomes and
 //! the state of its own transaction or exit. Nothing here decides who leads.
 
 pub mod consumer;
@@ -9,4 +9,5 @@ pub mod exit;
 pub mod gate;
 mod guard;
 pub mod login;
+pub mod outcomes;
 pub mod utility;

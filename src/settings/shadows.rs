@@ -143,6 +143,12 @@ pub fn exempt_extension_worker() {
     }
 }
 
+/// Whether `default_transaction_read_only` is on in this process for another reason than [`LOOKS_READ_ONLY`].
+pub fn is_read_only_by_choice() -> bool {
+    // SAFETY: this is a plain variable of this process.
+    !IMPOSED.load(Ordering::Relaxed) && unsafe { pg_sys::DefaultXactReadOnly }
+}
+
 fn assign(name: &CStr, value: *const c_char, source: pg_sys::GucSource::Type) {
     // SAFETY: both texts are NUL-terminated, and are copied. With these sources the change is not transactional, so it needs no transaction.
     unsafe { pg_sys::SetConfigOption(name.as_ptr(), value, pg_sys::GucContext::PGC_SIGHUP, source) };

@@ -59,7 +59,8 @@ fn run_checks(
     (name!(name, String), name!(passed, bool), name!(seen, Text), name!(skipped, Option<Text>)),
 > {
     require_member();
-    let results = health::worker::run_now(non_negative("databases", databases) as usize).unwrap_or_default();
+    let databases = u16::try_from(non_negative("databases", databases)).unwrap_or(u16::MAX);
+    let results = health::worker::run_now(databases).unwrap_or_default();
     TableIterator::new(results.outcomes.into_iter().map(|(name, outcome)| {
         let passed = outcome.skipped.is_none() && outcome.problems.is_empty();
         (name, passed, Text(outcome.seen), outcome.skipped.map(Text))

@@ -103,7 +103,7 @@ fn rows(result: Result<Repair, Refusal>, page: &str) -> Rows {
     }
 }
 
-/// The corrupt pages in this server's files: all, or only those that a process could not read since the server was started.
+/// The corrupt pages in this server's files: all, or only those that a process could not read.
 #[pg_extern(volatile, parallel_unsafe)]
 fn damaged_blocks(
     scan: default!(Option<bool>, "true"),

@@ -30,9 +30,9 @@ impl Successor {
     }
 }
 
-/// The background workers that biha needs at the same time: the controller, the agent, the web worker, the worker for events, and one
-/// for short tasks.
-pub const OWN_WORKERS: u32 = 5;
+/// The background workers that biha needs at the same time: the controller, the agent, the web worker, the workers for checks and for
+/// events, and one for short tasks.
+pub const OWN_WORKERS: u32 = 6;
 
 /// The `max_worker_processes` with which a member runs. From PostgreSQL's default on, the number is the administrator's.
 pub fn effective_workers(configured: u32) -> u32 {

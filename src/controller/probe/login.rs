@@ -16,6 +16,7 @@ use socket2::{Domain, Socket, Type};
 use super::{SAMPLE_INTERVAL, Shared};
 use crate::files::secrets;
 use crate::members::role;
+use crate::pg::exec::OwnedChild;
 use crate::pg::scheduler::{self, Sample};
 use crate::pg::{clock, postmaster, probe_session};
 
@@ -58,6 +59,8 @@ enum Abort {
     Refused,
     /// pg_hba.conf rejects this kind of connection, or TLS is not available. The next attempt uses the other kind.
     WrongTransport,
+    /// The server offers TLS, and the handshake has failed.
+    Handshake(String),
     /// No connection could be made. That says nothing about the server, because a firewall may block only the probe.
     Blocked,
     /// The server admits no sessions. That is a failure only if it has admitted some before, because it may be starting.
@@ -73,7 +76,7 @@ impl From<io::Error> for Abort {
 
 /// The thread's main function. `hosts` is `listen_addresses`.
 pub fn run(shared: &Shared, hosts: &str, port: u16) {
-    let (mut known_address, mut uses_tls) = (None, false);
+    let (mut known_address, mut uses_tls, mut tested_tls) = (None, false, None);
     loop {
         let task = shared.task.lock().clone();
         if task.timeout == 0 {
@@ -83,6 +86,9 @@ pub fn run(shared: &Shared, hosts: &str, port: u16) {
         let addresses =
             known_address.map_or_else(|| postmaster::own_addresses(hosts, port), |address| vec![address]);
         let password = secrets::local_password();
+        // Clients may need TLS although the rules admit the probe without it. Only a reload can break the handshake.
+        let tests_tls =
+            task.has_spare_connections && task.tls_loaded_at.is_some() && task.tls_loaded_at != tested_tls;
         let mut pending = Pending {
             since: clock::boottime(),
             is_connected: false,
@@ -104,18 +110,32 @@ pub fn run(shared: &Shared, hosts: &str, port: u16) {
                 (known_address, pending.is_connected) = (Some(address), true);
                 shared.attempts.lock().pending = Some(pending);
                 let result = match task.has_spare_connections {
-                    true if uses_tls => start_encrypted_session(&mut stream, password.as_deref()),
+                    true if uses_tls || tests_tls => {
+                        start_encrypted_session(&mut stream, password.as_deref())
+                    }
                     true => start_session(&mut stream, password.as_deref()),
                     false => request_tls(&mut stream).map(drop),
                 };
                 // The backend recognizes the probe by the connection, so the connection must outlive the backend.
                 let _ = stream.shutdown(Shutdown::Write);
                 let _ = io::copy(&mut stream, &mut io::sink());
-                result
+                match result {
+                    // The server may be limited to algorithms that libpq has and rustls lacks.
+                    Err(Abort::Handshake(error)) if tests_tls && fails_for_libpq(address) => {
+                        Err(Abort::Failed(format!("no TLS handshake succeeds: {error}")))
+                    }
+                    Err(Abort::Handshake(_)) => Err(Abort::WrongTransport),
+                    result => result,
+                }
             }
         };
         probe_session::announce(0);
-        uses_tls ^= result == Err(Abort::WrongTransport);
+        if result == Err(Abort::WrongTransport) {
+            uses_tls = !uses_tls && !tests_tls;
+        }
+        if tests_tls && matches!(result, Ok(()) | Err(Abort::Refused | Abort::WrongTransport)) {
+            tested_tls = task.tls_loaded_at;
+        }
         // Logins are most of biha's periodic CPU time, so a healthy follower makes half as many. If all nodes fail together, it still
         // reports that before the leader looks for a successor.
         let thirds = if result.is_ok() && task.leader.is_some() { 2 } else { 1 };
@@ -136,7 +156,7 @@ impl Attempts {
         self.error = match result {
             Ok(()) | Err(Abort::Refused | Abort::WrongTransport | Abort::Blocked) => None,
             Err(Abort::Closed(text)) => (self.successes > 0).then_some(text),
-            Err(Abort::Failed(text)) => Some(text),
+            Err(Abort::Failed(text) | Abort::Handshake(text)) => Some(text),
         };
     }
 }
@@ -169,9 +189,25 @@ fn start_encrypted_session(socket: &mut TcpStream, password: Option<&str>) -> Re
     let name = socket.peer_addr()?.ip().into();
     let client = unverified_tls::client_config().and_then(|config| ClientConnection::new(config, name));
     let mut client = client.map_err(|_| Abort::WrongTransport)?;
-    // The server may be limited to algorithms that libpq has and rustls lacks.
-    client.complete_io(socket).map_err(|_| Abort::WrongTransport)?;
+    client.complete_io(socket).map_err(|error| Abort::Handshake(error.to_string()))?;
     start_session(&mut rustls::Stream::new(&mut client, socket), password)
+}
+
+/// Whether libpq gets no answer over TLS either. No certificate of this user may influence the result, and no timeout does.
+fn fails_for_libpq(address: SocketAddr) -> bool {
+    /// The exit status for `PQPING_NO_RESPONSE`.
+    const NO_RESPONSE: i32 = 2;
+    let options = format!(
+        "hostaddr={} port={} user={} dbname={} sslmode=require gssencmode=disable sslrootcert=/dev/null/none sslcert=/dev/null/none",
+        address.ip(),
+        address.port(),
+        role::ROLE,
+        role::DATABASE
+    );
+    let mut command = postmaster::program("pg_isready");
+    let ended = OwnedChild::start(command.args(["--quiet", "--timeout=0", "--dbname", &options]))
+        .and_then(|mut child| child.0.wait());
+    ended.is_ok_and(|status| status.code() == Some(NO_RESPONSE))
 }
 
 fn fork_failure() -> Abort {

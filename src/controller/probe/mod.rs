@@ -4,6 +4,7 @@
 //! against the server adds up to `biha.watchdog_timeout`. The threads add evidence in small steps, so that the time in which the whole
 //! machine was suspended does not count.
 
+mod io_waits;
 mod login;
 mod ports;
 mod server;
@@ -11,6 +12,7 @@ mod tablespaces;
 
 use std::io;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use biha_core::{Input, Lsn, Member, Millis, NodeId, ProbeFailure, ProbeReport, Term};
 use biha_health::Code;
@@ -35,6 +37,8 @@ struct Task {
     /// `biha.watchdog_timeout` in ms; 0 turns the probe off.
     timeout: Millis,
     has_spare_connections: bool,
+    /// When the server last read its configuration, if that configuration turns on TLS.
+    tls_loaded_at: Option<SystemTime>,
     /// End of this node's WAL.
     wal_end: Lsn,
     term: Term,
@@ -54,6 +58,7 @@ struct Shared {
     server: Mutex<server::Findings>,
     ports: Mutex<ports::Findings>,
     tablespace: Mutex<Option<tablespaces::Attempt>>,
+    stalled: Mutex<Option<io_waits::IoWait>>,
 }
 
 /// The controller's part of the probe.
@@ -65,6 +70,7 @@ pub(super) struct Probe {
     /// Why this server's own check has failed.
     pub(super) detail: Option<String>,
     pub(super) tablespace: Option<tablespaces::Fault>,
+    pub(super) stalled: Option<io_waits::IoWait>,
 }
 
 impl Probe {
@@ -85,7 +91,7 @@ impl Probe {
             let version = postmaster::version_directory();
             spawn("biha tablespaces", Box::new(move |shared| tablespaces::run(shared, &version)))?;
         }
-        Ok(Probe { shared, exchanged_at: 0, told: (None, 0), detail: None, tablespace: None })
+        Ok(Probe { shared, exchanged_at: 0, told: (None, 0), detail: None, tablespace: None, stalled: None })
     }
 }
 
@@ -100,6 +106,9 @@ impl Controller {
         if let Some(mut attempt) = self.probe.shared.tablespace.try_lock() {
             self.probe.tablespace =
                 attempt.as_mut().and_then(|attempt| attempt.after(elapsed, fault_timeout()));
+        }
+        if let Some(stalled) = self.probe.shared.stalled.try_lock() {
+            self.probe.stalled = *stalled;
         }
         let task = self.probe_task();
         let (is_on, term) = (task.timeout > 0, task.term);
@@ -158,6 +167,7 @@ impl Controller {
         Task {
             timeout: Millis::from(guc::WATCHDOG_TIMEOUT.get().unsigned_abs()) * 1000,
             has_spare_connections: compat::has_free_connections(SPARE_CONNECTIONS),
+            tls_loaded_at: (settings::get(c"ssl").as_deref() == Some("on")).then(settings::loaded_at),
             wal_end: self.server.position_hint.map_or(Lsn(0), |end| end.lsn),
             term: view.term,
             leader: view.leader.filter(|leader| *leader != me),

@@ -10,6 +10,7 @@ use std::time::Duration;
 use biha_core::{Lsn, Millis, ProbeFailure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use super::io_waits::IoWaits;
 use super::login::Pending;
 use super::{SAMPLE_INTERVAL, Shared};
 use crate::pg::scheduler::{self, Sample, State};
@@ -56,10 +57,13 @@ pub fn run(shared: &Shared) {
     let (mut successes, mut progress, mut last_commit_at) =
         (0, (board::commits().ended.load(Relaxed), Lsn(0)), 0);
     let (mut sampled_at, mut against_log) = (clock::boottime(), 0);
+    let mut io_waits = IoWaits::default();
     loop {
         sleep(Duration::from_millis(SAMPLE_INTERVAL));
         let now = clock::boottime();
         let elapsed = (now - std::mem::replace(&mut sampled_at, now)).min(2 * SAMPLE_INTERVAL);
+        let stalled = io_waits.stalled(elapsed);
+        *shared.stalled.lock() = stalled;
         let task = shared.task.lock().clone();
         if task.timeout == 0 {
             (against_sessions, against_commits) = (0, 0);

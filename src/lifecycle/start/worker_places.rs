@@ -25,6 +25,6 @@ mod tests {
 
     #[test]
     fn a_small_number_grows_and_stays_in_order() {
-        assert_eq!([0, 2, 5, 7, 8, 20].map(with_own), [Some(5), Some(7), Some(8), Some(8), None, None]);
+        assert_eq!([0, 1, 5, 7, 8, 20].map(with_own), [Some(6), Some(7), Some(8), Some(8), None, None]);
     }
 }

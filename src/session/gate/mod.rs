@@ -46,6 +46,7 @@ use pgrx::pg_sys::XactEvent::{
 
 use crate::board;
 use crate::pg::{clock, postmaster, process, wait, xact};
+use crate::session::outcomes;
 use crate::settings::shadows;
 
 pub use readers::admit as admit_client;
@@ -134,6 +135,7 @@ fn wait_until_open(reserve: Millis) -> Option<u64> {
 unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_void) {
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) {
         hold::after_transaction();
+        outcomes::note_transaction_end(event != XACT_EVENT_ABORT && PASSED.load(Relaxed) != 0);
         subscription::intercept_feedback();
         throttle::update_debt();
         shadows::exempt_extension_worker();

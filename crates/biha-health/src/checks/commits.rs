@@ -72,7 +72,6 @@ struct Standby {
 type Standbys = BTreeMap<NodeId, Standby>;
 
 pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
-    read_only_default(subject)?;
     subject.require_statistics()?;
     let (cluster, began) = (subject.cluster, Instant::now());
     let leader: Leader = subject.row(LEADER)?;
@@ -188,31 +187,6 @@ fn missing_confirmations(cluster: &Cluster, standbys: &Standbys) -> Option<Probl
         ),
         _ => None,
     }
-}
-
-/// Reports that `default_transaction_read_only` is on for all sessions.
-fn read_only_default(subject: &mut Subject<'_>) -> Answer<()> {
-    #[derive(Deserialize)]
-    struct Place {
-        /// `None` for ALTER ROLE ALL.
-        file: Option<String>,
-        line: Option<i32>,
-    }
-    let places = subject
-        .optional_rows("biha.read_only_default()", "SELECT file, line FROM biha.read_only_default()")?;
-    subject.problems.extend(places.into_iter().map(|Place { file, line }| {
-        let source = file.as_ref().zip(line).map_or("ALTER ROLE ALL".to_owned(), |(file, line)| format!("{file}, line {line}"));
-        let detail = format!("clients cannot write: default_transaction_read_only is on ({source})");
-        let problem = |remedy| Problem::new(Code::ReadOnly, Critical, detail, format!("Unless that is intended, {remedy}"));
-        match file {
-            None => problem("as superuser on the leader: BEGIN READ WRITE; ALTER ROLE ALL RESET default_transaction_read_only; COMMIT"),
-            Some(file) if file.ends_with("/postgresql.cluster.conf") => {
-                problem("remove the cluster parameter").with_command("bihactl settings reset default_transaction_read_only")
-            }
-            Some(_) => problem("remove the setting on the leader, and reload its configuration."),
-        }
-    }));
-    Ok(())
 }
 
 #[cfg(test)]

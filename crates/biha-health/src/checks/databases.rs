@@ -3,16 +3,17 @@
 
 use serde::Deserialize;
 
-use super::Depth;
-use super::server::{Answer, Skipped, Subject};
+use super::server::{Answer, Subject};
+use super::{Depth, incomplete};
 use crate::{Code, Problem, Severity};
 
 /// A setting for one database takes precedence over a setting for all of them. A limit of -2 marks a database that is being dropped.
 const DATABASES: &str = "\
 SELECT oid::bigint, datname AS name, quote_ident(datname) AS quoted, datallowconn AS allows_connections, datconnlimit = 0 AS has_limit_zero,
-       coalesce((SELECT split_part(setting, '=', 2)::bool FROM pg_db_role_setting, unnest(setconfig) setting
-                 WHERE setrole = 0 AND setdatabase IN (0, d.oid) AND starts_with(setting, 'default_transaction_read_only=')
-                 ORDER BY setdatabase DESC LIMIT 1), false) AS is_read_only
+       (SELECT json_build_object('is_on', split_part(setting, '=', 2)::bool, 'is_global', setdatabase = 0)
+        FROM pg_db_role_setting, unnest(setconfig) setting
+        WHERE setrole = 0 AND setdatabase IN (0, d.oid) AND starts_with(setting, 'default_transaction_read_only=')
+        ORDER BY setdatabase DESC LIMIT 1) AS read_only
 FROM pg_database d
 WHERE NOT datistemplate AND datname <> 'biha_db' AND datconnlimit <> -2";
 
@@ -24,7 +25,24 @@ struct Database {
     quoted: String,
     allows_connections: bool,
     has_limit_zero: bool,
-    is_read_only: bool,
+    /// `None` if the server's default applies.
+    read_only: Option<ReadOnly>,
+}
+
+/// `default_transaction_read_only` in the catalog.
+#[derive(Clone, Copy, Deserialize)]
+struct ReadOnly {
+    is_on: bool,
+    /// The value was set by ALTER ROLE ALL.
+    is_global: bool,
+}
+
+/// A row of `biha.read_only_default()`.
+#[derive(Deserialize)]
+struct Place {
+    /// `None` for ALTER ROLE ALL.
+    file: Option<String>,
+    line: Option<i32>,
 }
 
 /// A row of `biha.check_database()`.
@@ -53,13 +71,24 @@ impl Database {
         )
     }
 
+    /// The subject of the problem that says that this database could not be checked.
+    fn check_name(&self) -> String {
+        format!("databases/{}", self.name)
+    }
+
+    /// Whether a problem is the result of a session in this database.
+    fn has_caused(&self, problem: &Problem) -> bool {
+        problem.is(Code::DatabaseUnusable) && problem.subject.as_ref() == Some(&self.name)
+            || problem.is(Code::CheckIncomplete) && problem.subject == Some(self.check_name())
+    }
+
     /// Why the catalog prevents writes, and the change that would allow them.
     fn restriction(&self) -> Option<(&'static str, &'static str)> {
         [
             (!self.allows_connections, ("connections are not allowed", "ALLOW_CONNECTIONS true")),
             (self.has_limit_zero, ("its connection limit is 0", "CONNECTION LIMIT -1")),
             (
-                self.is_read_only,
+                self.read_only.is_some_and(|setting| setting.is_on && !setting.is_global),
                 ("default_transaction_read_only is on", "SET default_transaction_read_only = off"),
             ),
         ]
@@ -68,26 +97,30 @@ impl Database {
     }
 }
 
+/// A finding about a database stays until a later session in that database has a result.
 pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
     let mut databases: Vec<Database> = subject.rows(DATABASES)?;
     if subject.cluster.leads() {
-        restrictions(&databases).for_each(|problem| subject.add(problem));
+        report_restrictions(subject, &databases)?;
     }
     subject.require("biha.check_database(oid)")?;
     databases.retain(|database| database.allows_connections);
     databases.sort_by_key(|database| (database.oid <= *subject.last_database, database.oid));
-    let has_failed = |database: &&Database| {
-        subject
-            .known
-            .iter()
-            .any(|known| known.is(Code::DatabaseUnusable) && known.subject.as_ref() == Some(&database.name))
-    };
-    let (failed, mut next): (Vec<&Database>, Vec<&Database>) = databases.iter().partition(has_failed);
+    let known = subject.known;
+    let (failed, mut next): (Vec<&Database>, Vec<&Database>) =
+        databases.iter().partition(|database| known.iter().any(|problem| database.has_caused(problem)));
     next.truncate(if let Depth::Databases(count) = subject.depth { count } else { 0 });
-    failed.iter().try_for_each(|database| try_session(subject, database))?;
-    for database in &next {
-        *subject.last_database = database.oid;
-        try_session(subject, database)?;
+    // After an inconclusive attempt each further database could take as long. Such attempts would also delay the frequent runs.
+    let mut is_conclusive =
+        subject.depth != Depth::Writes || !known.iter().any(|problem| problem.is(Code::CheckIncomplete));
+    for (index, database) in failed.iter().chain(&next).enumerate() {
+        if is_conclusive && index >= failed.len() {
+            *subject.last_database = database.oid;
+        }
+        is_conclusive = is_conclusive && try_session(subject, database)?;
+        if !is_conclusive {
+            subject.problems.extend(known.iter().filter(|problem| database.has_caused(problem)).cloned());
+        }
     }
     Ok(format!(
         "sessions can start; {} of {} databases were tried",
@@ -98,33 +131,73 @@ pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
 
 /// A database may be closed or read-only on purpose, so that is critical only if no database of an application accepts writes. `postgres`
 /// is taken for an application's database if there is no other.
-fn restrictions(databases: &[Database]) -> impl Iterator<Item = Problem> {
+fn report_restrictions(subject: &mut Subject<'_>, databases: &[Database]) -> Answer<()> {
+    let place = |subject: &mut Subject<'_>| -> Answer<Option<Place>> {
+        Ok(subject
+            .optional_rows("biha.read_only_default()", "SELECT file, line FROM biha.read_only_default()")?
+            .pop())
+    };
+    let by_default = subject.cluster.is_writable()
+        && match subject.server.is_read_only_by_default() {
+            Some(in_force) => in_force,
+            None => place(subject)?.is_some(),
+        };
+    let inherits = |database: &Database| {
+        database.read_only.map_or(by_default, |setting| setting.is_on && setting.is_global)
+    };
     let mut of_applications =
         databases.iter().filter(|database| database.name != "postgres" || databases.len() == 1);
-    let severity = if of_applications.all(|database| database.restriction().is_some()) {
+    let severity = if of_applications.all(|database| inherits(database) || database.restriction().is_some()) {
         Severity::Critical
     } else {
         Severity::Warning
     };
-    databases.iter().filter_map(move |database| {
-        let (reason, change) = database.restriction()?;
-        Some(database.problem(
-            Code::ReadOnly,
-            severity,
-            "write in",
-            reason,
-            format!("Unless that is intended, {}", database.alter(change)),
-        ))
-    })
+    if databases.iter().any(inherits) {
+        let place = place(subject)?;
+        subject.problems.push(read_only_default(place, severity));
+    }
+    for database in databases {
+        if let Some((reason, change)) = database.restriction() {
+            let remedy = format!("Unless that is intended, {}", database.alter(change));
+            subject.add(database.problem(Code::ReadOnly, severity, "write in", reason, remedy));
+        }
+    }
+    Ok(())
 }
 
-/// An inconclusive attempt ends the check, because each further database would take as long.
-fn try_session(subject: &mut Subject<'_>, database: &Database) -> Answer<()> {
+/// The problem of a default that applies to all databases without a setting of their own.
+fn read_only_default(place: Option<Place>, severity: Severity) -> Problem {
+    let problem = |source: &str, remedy: &str| {
+        let detail = format!("clients cannot write: default_transaction_read_only is on ({source})");
+        Problem::new(Code::ReadOnly, severity, detail, format!("Unless that is intended, {remedy}"))
+    };
+    match place.map(|place| place.file.zip(place.line)) {
+        None => problem(
+            "not from the present files",
+            "reload the leader's configuration, or remove the setting from its command line.",
+        ),
+        Some(None) => problem(
+            "ALTER ROLE ALL",
+            "as superuser on the leader: BEGIN READ WRITE; ALTER ROLE ALL RESET default_transaction_read_only; COMMIT",
+        ),
+        Some(Some((file, line))) if file.ends_with("/postgresql.cluster.conf") => {
+            problem(&format!("{file}, line {line}"), "remove the cluster parameter")
+                .with_command("bihactl settings reset default_transaction_read_only")
+        }
+        Some(Some((file, line))) => problem(
+            &format!("{file}, line {line}"),
+            "remove the setting on the leader, and reload its configuration.",
+        ),
+    }
+}
+
+/// Returns whether the attempt was conclusive.
+fn try_session(subject: &mut Subject<'_>, database: &Database) -> Answer<bool> {
     let query = format!("SELECT result, detail FROM biha.check_database('{}')", database.oid);
-    let Some(Session { result, detail }) = subject.rows(&query)?.pop() else { return Ok(()) };
+    let Some(Session { result, detail }) = subject.rows(&query)?.pop() else { return Ok(true) };
     let (error, leads) = (detail.unwrap_or_default(), subject.cluster.leads());
     let (reason, remedy) = match result.as_str() {
-        "usable" => return Ok(()),
+        "usable" => return Ok(true),
         "failed" => {
             let switchover = if leads {
                 "run \"bihactl switchover --to N\" for a node without this error in \"bihactl doctor\", then "
@@ -141,9 +214,13 @@ fn try_session(subject: &mut Subject<'_>, database: &Database) -> Answer<()> {
             format!("a library in {setting} cannot be loaded: {error}"),
             format!("Install the library on this node, or {}", database.alter(&format!("RESET {setting}"))),
         ),
-        _ => return Err(Skipped::Failed(format!("could not check database \"{}\": {error}", database.name))),
+        _ => {
+            let detail = format!("could not check database \"{}\": {error}", database.name);
+            subject.add(incomplete(&detail).about(database.check_name()));
+            return Ok(false);
+        }
     };
     let action = if leads { "write in" } else { "connect to" };
     subject.add(database.problem(Code::DatabaseUnusable, Severity::of_fault(leads), action, &reason, remedy));
-    Ok(())
+    Ok(true)
 }

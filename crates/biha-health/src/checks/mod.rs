@@ -133,8 +133,17 @@ pub fn run(
             );
             problems.extend_from_slice(known);
         }
+        // Neither does a check that pauses while the leader accepts no writes. `no_leader` replaces what was known of the commits.
+        if matches!(scope, Scope::Leader) && cluster.leads() && !applies(scope) && *name != "writes" {
+            problems.extend_from_slice(known);
+        }
         keep_start_times(&mut problems, known, cluster.own, now);
-        let problems = merge(problems).into_iter().take(MAX_PROBLEMS).collect();
+        let problems: Vec<Problem> = merge(problems).into_iter().take(MAX_PROBLEMS).collect();
+        let answer =
+            answer.and_then(|seen| match problems.iter().find(|problem| problem.is(Code::CheckIncomplete)) {
+                Some(unknown) => Err(Skipped::Failed(unknown.detail.clone())),
+                None => Ok(seen),
+            });
         let skipped = answer
             .as_ref()
             .err()
@@ -146,11 +155,19 @@ pub fn run(
     results
 }
 
+/// Whether a problem means that it is unknown if its node serves clients.
+pub fn leaves_service_unknown(problem: &Problem) -> bool {
+    let check = problem.subject.as_deref().and_then(|subject| subject.split('/').next());
+    problem.is(Code::CheckIncomplete)
+        && problem.severity >= Severity::Error
+        && check.is_none_or(|check| WRITE_CHECKS.iter().any(|(name, ..)| *name == check))
+}
+
 /// The problem of a check that has timed out or could not run.
 pub fn incomplete(detail: &str) -> Problem {
     let remedy = "Problems may be missing from this list, or outdated. Look for a lock on a system catalog, a disk that hangs, or a \
                   max_worker_processes that is too low.";
-    Problem::new(Code::CheckIncomplete, Severity::Warning, detail, remedy)
+    Problem::new(Code::CheckIncomplete, Severity::Error, detail, remedy)
 }
 
 #[cfg(test)]
@@ -168,6 +185,20 @@ mod tests {
         }
 
         fn pause(&mut self, _time: Duration) {}
+    }
+
+    #[test]
+    fn a_finding_stays_while_the_leader_accepts_no_writes() {
+        let known = Outcome {
+            problems: vec![Problem::new(Code::DataDiffers, Severity::Error, "", "")],
+            ..Outcome::default()
+        };
+        let before =
+            Results { outcomes: BTreeMap::from([("verification".to_owned(), known)]), last_database: 0 };
+        let mut cluster = three();
+        cluster.members[0].state = biha_core::NodeState::LeaderRo.name().to_owned();
+        let results = run(&mut Hung, &cluster, Depth::Databases(1), &before, 5);
+        assert!(results.problems().any(|problem| problem.is(Code::DataDiffers)));
     }
 
     #[test]

@@ -15,6 +15,17 @@ pub trait Server {
     fn texts(&mut self, query: &str) -> Result<Vec<String>, String>;
 
     fn pause(&mut self, time: Duration);
+
+    /// Whether the server's settings in force turn on `default_transaction_read_only`. Only the server's own processes can tell.
+    fn is_read_only_by_default(&self) -> Option<bool> {
+        None
+    }
+
+    /// Whether the server would start with its present files, or why that is unknown. `suspects` are the lines that PostgreSQL's views
+    /// mark as errors. They decide only where no trial start can be made.
+    fn would_start(&mut self, suspects: Option<&str>) -> Result<bool, String> {
+        Ok(suspects.is_none())
+    }
 }
 
 /// Why a check has no result.

@@ -46,7 +46,9 @@ pub fn certificate(subject: &mut Subject<'_>) -> Answer<String> {
 pub fn files(subject: &mut Subject<'_>) -> Answer<String> {
     subject.require("biha.configuration_errors()")?;
     let places = "SELECT string_agg(concat(file, ', line ' || nullif(line, 0)), '; ') FROM biha.configuration_errors()";
-    if let Some(places) = subject.value::<Option<String>>(places)? {
+    let places: Option<String> = subject.value(places)?;
+    if !subject.server.would_start(places.as_deref()).map_err(Skipped::Failed)? {
+        let places = places.as_deref().unwrap_or("a trial start has failed");
         let remedy = "A failover restarts the old leader, and a server does not start with this error. Correct it, and reload the \
                       configuration. To see the error";
         let detail = format!("the configuration has an error: {places}");

@@ -156,6 +156,7 @@ pub struct Client {
     timeout: Duration,
     /// The server's major version; 0 if it is unknown.
     major: u32,
+    has_missed_answer: bool,
 }
 
 type Params<'a> = &'a [&'a (dyn ToSql + Sync)];
@@ -179,7 +180,7 @@ impl Client {
         let is_superuser = connection.parameter("is_superuser") == Some("on");
         let notices = NoticeHandler::default();
         let client = Some(waiter.keep(client, connection, Arc::clone(&notices)));
-        let mut client = Client { client, tls, waiter, notices, timeout, major };
+        let mut client = Client { client, tls, waiter, notices, timeout, major, has_missed_answer: false };
         let settings = client
             .session_settings()
             .filter(|(name, _)| is_superuser || *name != biha_core::PRIVILEGED_SETTING)
@@ -228,6 +229,11 @@ impl Client {
         self.client.as_ref().is_none_or(tokio_postgres::Client::is_closed)
     }
 
+    /// Whether a request on this connection has timed out, was canceled, or has lost the connection.
+    pub fn has_missed_answer(&self) -> bool {
+        self.has_missed_answer || self.is_closed()
+    }
+
     /// Runs a query, and gives its rows.
     pub fn query(&mut self, query: &str, params: Params<'_>) -> Result<Vec<Row>, SqlError> {
         self.request(async |client| client.query(query, params).await)
@@ -274,6 +280,8 @@ impl Client {
     ) -> Result<T, SqlError> {
         let Some(client) = &self.client else { return Err(SqlError::Silent(self.timeout)) };
         let answer = self.waiter.wait(self.timeout, send(client));
+        self.has_missed_answer |=
+            answer.as_ref().is_err_and(|error| error.code() == Some(&SqlState::QUERY_CANCELED));
         if matches!(answer, Err(SqlError::Silent(_) | SqlError::Interrupted)) {
             self.give_up();
         }

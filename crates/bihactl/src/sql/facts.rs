@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use biha_core::Millis;
-use biha_health::checks::incomplete;
 use postgres::{Error, Row};
 
 use super::health::{self, Health};
@@ -53,6 +52,8 @@ pub struct ServerFacts {
     pub wal_check: Answer<Option<(String, String)>>,
     /// Functions that pg_rewind needs and the members may not call.
     pub missing_rights: Answer<Vec<String>>,
+    /// Some answers are missing because the server did not give them in time.
+    pub is_incomplete: bool,
 }
 
 /// A node's row of `biha.heartbeat_gaps()`.
@@ -156,6 +157,7 @@ impl ServerFacts {
             timelines_left_out: one(client, TIMELINES_LEFT_OUT, |row| row.try_get(0)),
             wal_check: last_wal_check(client),
             missing_rights: missing_rights(client),
+            is_incomplete: client.has_missed_answer(),
         }
     }
 }
@@ -178,7 +180,7 @@ const WORKERS: &str = "\
 SELECT count(*)::int FROM pg_stat_activity
 WHERE backend_type NOT IN ('client backend', 'parallel worker', 'autovacuum launcher', 'autovacuum worker', 'background writer',
                            'checkpointer', 'archiver', 'startup', 'walreceiver', 'walsender', 'walwriter', 'walsummarizer',
-                           'slotsync worker', 'io worker', 'biha checks', 'biha database check')";
+                           'slotsync worker', 'io worker', 'biha database check')";
 const LOGINS: &str = "SELECT id, error FROM biha.check_logins()";
 const SETTINGS: &str = "SELECT name, coalesce(setting, ''), pending_restart FROM pg_settings";
 const UNREADABLE: &str = "SELECT coalesce(current_setting('biha.unreadable_files', true), '')";
@@ -203,13 +205,20 @@ WHERE NOT has_function_privilege('biha_replication_user', 'pg_catalog.' || funct
 /// How often the clock is asked. The fastest answer is the most precise.
 const CLOCK_QUESTIONS: usize = 3;
 
-/// A trial start would find the same mistakes again, so it is made only if there are none, and only by a user who may.
+/// The trial start decides, if the user may make one. PostgreSQL's views also mark lines with which the server starts, but they name all
+/// errors, and not only the first.
 fn configuration_errors(client: &mut Client) -> Answer<Vec<String>> {
-    let mut errors = call(client, "biha.configuration_errors()", CONFIGURATION_ERRORS, |row| row.try_get(0))?;
-    if errors.is_empty() && require_role(client, MANAGERS).is_ok() {
-        errors.extend(run_check(client, "biha.check_start()", "biha.start_errors")?);
+    let marked = call(client, "biha.configuration_errors()", CONFIGURATION_ERRORS, |row| row.try_get(0))?;
+    if require_role(client, MANAGERS).is_err() {
+        return Ok(marked);
     }
-    Ok(errors)
+    // A server without biha makes no trial start, and the earliest releases make none either.
+    let is_decisive = health::is_supported(client).unwrap_or(false);
+    match run_check(client, "biha.check_start()", "biha.start_errors") {
+        Ok(None) if is_decisive => Ok(Vec::new()),
+        _ if !marked.is_empty() => Ok(marked),
+        trial => trial.map(Vec::from_iter),
+    }
 }
 
 /// Calls a function that starts a program on the server. Older releases have a setting for that, or nothing.
@@ -312,11 +321,8 @@ fn slots(client: &mut Client) -> Answer<Vec<Slot>> {
 fn check_health(client: &mut Client, view: &ClusterView, timeout: Duration) -> anyhow::Result<Health> {
     let databases: i64 = client.query_one("SELECT count(*) FROM pg_database", &[])?.get(0);
     client.set_timeout(timeout + Duration::from_secs(databases.unsigned_abs()))?;
-    let health = health::checked(client, view, u16::MAX).or_else(|error| {
-        let mut problems = health::listed(client, view)?;
-        problems.push(incomplete(&format!("the checks of a server are incomplete: {}", root_cause(&error))));
-        Ok(Health { problems, ..Health::default() })
-    });
+    let health = health::checked(client, view, u16::MAX)
+        .or_else(|_| Ok(Health { problems: health::listed(client, view)?, ..Health::default() }));
     client.set_timeout(timeout)?;
     health
 }

@@ -75,7 +75,7 @@ pub fn checked(client: &mut Client, view: &ClusterView, databases: u16) -> Resul
                 .insert(row.get(0), Outcome { seen: row.get(1), problems: Vec::new(), skipped: row.get(2) });
         }
     }
-    // The server is of an earlier release, or has no free worker.
+    // The server is of an earlier release, or its worker is missing or busy.
     if results.outcomes.is_empty() {
         let cluster = cluster(client, view)?;
         results = checks::run(client, &cluster, Depth::Databases(databases.into()), &results, now());

@@ -2,6 +2,8 @@
 //! not be, no two nodes lead at the same time, the cluster heals without an operator, and its archive can be restored.
 //! `SEED=`, `FAULTS=`, `PLANNED=`, `DIVERGING=` and `SHAPE=` change a round.
 
+mod generated_states;
+
 use std::env;
 use std::str::FromStr;
 

@@ -19,6 +19,7 @@ use biha_cluster_tests::run::{both_streams, is_root, output, run as run_program}
 use biha_cluster_tests::scenario::{Figures, judge};
 use biha_cluster_tests::verdict::Verdict;
 use biha_cluster_tests::wait::{judges_times, wait_until};
+use biha_health::Code;
 
 pub use biha_cluster_tests::wait::LONG_ENOUGH;
 
@@ -292,4 +293,25 @@ pub fn freeze_other_walsenders(leader: &Node, receiver: &Node) -> Result<()> {
         process::stop(row[0].as_deref().context("no process ID")?.parse()?)?;
     }
     Ok(())
+}
+
+/// The severities with which a node lists a problem; empty if the problem is not listed.
+pub fn listed_severity(node: &Node, code: Code) -> Result<String> {
+    node.biha_value(&format!(
+        "SELECT coalesce(string_agg(DISTINCT severity, ' '), '') FROM biha.problems() WHERE code = '{}'",
+        code.name()
+    ))
+}
+
+/// Repeats the clients' `work` until [`listed_severity`] has this value.
+pub fn wait_severity(node: &Node, code: Code, severity: &str, work: impl Fn() -> Result<()>) -> Result<()> {
+    wait_until(&format!("{code:?} to have the severity \"{severity}\""), LONG_ENOUGH, || {
+        work()?;
+        ensure!(
+            listed_severity(node, code)? == severity,
+            "{:?}",
+            node.biha("SELECT severity, detail FROM biha.problems()")?
+        );
+        Ok(())
+    })
 }

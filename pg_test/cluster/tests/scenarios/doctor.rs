@@ -404,7 +404,7 @@ fn a_database_that_accepts_no_writes_is_named() {
 
         let locker = Session::open(&leader.address, "Shop", LONG_ENOUGH)?;
         locker.query("BEGIN; LOCK pg_operator")?;
-        wait_said(cluster, other, "status", 0, &["could not check database \"Shop\""])?;
+        wait_said(cluster, other, "status", 1, &["could not check database \"Shop\""])?;
         drop(locker);
 
         // The copied files are in no buffer yet. Every session reads the index on pg_class.oid.

@@ -17,10 +17,13 @@ use biha_cluster_tests::process;
 use biha_cluster_tests::run::{output, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::wait::wait_until;
+use biha_health::Code;
 use rustix::process::Signal;
 
 use crate::busy_leader::fill;
-use crate::common::{LONG_ENOUGH, failover_lines, judge_failover, wait_process};
+use crate::common::{
+    LONG_ENOUGH, failover_lines, fault_lines, judge_failover, shell, wait_process, wait_severity,
+};
 
 /// How long each kind of overload lasts: several times `biha.watchdog_timeout`.
 const OVERLOAD: Duration = Duration::from_secs(3);
@@ -359,5 +362,26 @@ fn the_probe_logs_in_where_the_rules_require_tls() {
         node.prepend("pg_hba.conf", "hostnossl all biha_replication_user all reject\n")?;
         node.set("session_preload_libraries", "missing")?;
         node.wait_log(0, "this server cannot start new sessions: could not access file", LONG_ENOUGH)
+    });
+}
+
+/// The rules admit the probe without TLS, but clients can require TLS.
+#[test]
+fn a_server_that_completes_no_tls_handshake_fails_the_probe() {
+    let builder = Cluster::builder().nodes(1).setting("biha.watchdog_timeout", "1s");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let node = cluster.leader()?;
+        shell(
+            node,
+            "openssl req -x509 -newkey rsa:2048 -nodes -keyout server.key -out server.crt -subj /CN=db; chmod 600 server.key",
+        )?;
+        node.set("ssl_max_protocol_version", "TLSv1.2")?;
+        node.set("ssl_ciphers", "ECDHE-ECDSA-AES256-GCM-SHA384")?;
+        node.set("ssl", "on")?;
+        node.wait_log(0, "no TLS handshake succeeds", LONG_ENOUGH)?;
+        wait_severity(node, Code::ProbeFailing, "critical", || Ok(()))?;
+        // Only libpq has this cipher.
+        node.set("ssl_ciphers", "ECDHE-RSA-AES256-SHA384")?;
+        wait_severity(node, Code::ProbeFailing, "", || Ok(()))
     });
 }

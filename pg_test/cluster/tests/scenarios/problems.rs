@@ -104,8 +104,13 @@ fn write_wal(leader: &Node, segments: u32) -> Result<()> {
 #[test]
 fn each_code_has_an_entry_in_the_manual_and_a_test() {
     let manual = include_str!("../../../../docs/problems.md");
-    let tests =
-        [include_str!("problems.rs"), include_str!("owed_wal.rs"), include_str!("rehearsal.rs")].concat();
+    let tests = [
+        include_str!("problems.rs"),
+        include_str!("owed_wal.rs"),
+        include_str!("rehearsal.rs"),
+        include_str!("client_outcomes.rs"),
+    ]
+    .concat();
     for code in Code::ALL {
         assert!(manual.contains(&format!("| `{}` |", code.name())), "the manual lacks {code:?}");
         assert!(tests.contains(&format!("Code::{code:?},")), "no scenario causes {code:?}");
@@ -203,7 +208,7 @@ fn faults_in_databases() {
         let locker = Session::open(&leader.address, "biha_db", LONG_ENOUGH)?;
         locker.query("BEGIN; LOCK pg_stat_archiver")?;
         ensure!(leader.biha_value("SELECT passed FROM biha.run_checks() WHERE name = 'archiver'")? == "f");
-        operator.solves(Code::CheckIncomplete, "warning", |_| locker.query("COMMIT"))
+        operator.solves(Code::CheckIncomplete, "error", |_| locker.query("COMMIT"))
     });
 }
 

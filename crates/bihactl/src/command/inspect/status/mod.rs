@@ -24,7 +24,7 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Show the members of a cluster and its problems.
 ///
-/// Exit status 1 if clients cannot write, or with --wait if the cluster has not settled in time.
+/// Exit status 1 if clients cannot write or that is unknown, or with --wait if the cluster has not settled in time.
 #[derive(Debug, Args)]
 pub struct Status {
     /// How to reach the cluster.

@@ -1,6 +1,7 @@
 //! The output of `bihactl status`.
 
 use anyhow::Result;
+use biha_health::checks::leaves_service_unknown;
 use biha_health::text::utc;
 use biha_health::{Problem, Severity};
 use serde_json::Value;
@@ -38,9 +39,13 @@ pub fn text(State { view, problems }: &State, options: &str) -> String {
     render::table(view) + &entries.collect::<String>()
 }
 
-/// Fails with exit status 1 if there is a critical problem.
+/// Fails with exit status 1 if there is a critical problem, or if a check that could find one has no result.
 pub fn conclude(state: &State, options: &str) -> Result<()> {
-    let critical = state.problems.iter().filter(|problem| problem.is_critical());
+    let is_on_leader = |problem: &Problem| problem.node.map(|id| id.0.cast_signed()) == state.view.leader;
+    let critical = state
+        .problems
+        .iter()
+        .filter(|problem| problem.is_critical() || is_on_leader(problem) && leaves_service_unknown(problem));
     let lines: Vec<String> =
         critical.map(|problem| format!("{}\nHINT:  {}", problem.detail, remedy(problem, options))).collect();
     if lines.is_empty() { Ok(()) } else { Err(refused(lines.join("\nbihactl: "))) }

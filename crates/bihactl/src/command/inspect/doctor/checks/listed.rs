@@ -1,5 +1,6 @@
 //! The servers' list of problems as findings.
 
+use biha_health::checks::incomplete;
 use biha_health::{Code, Problem, Severity, merge};
 
 use super::{Answers, Finding, Judged, Verdict};
@@ -54,7 +55,16 @@ fn problems(cluster: &Answers) -> Vec<Problem> {
             false => is_main && !has_answered(problem),
         })
     });
-    merge(relevant.cloned())
+    let unanswered = cluster
+        .answering()
+        .filter(|(_, facts)| {
+            facts.is_incomplete
+                || facts.health.as_ref().is_ok_and(|health| health.results.outcomes.is_empty())
+        })
+        .map(|(node, _)| {
+            incomplete("the server has not answered all queries of the checks").on(node.node_id())
+        });
+    merge(relevant.cloned().chain(unanswered))
 }
 
 /// Adds each problem under its check. Where bihactl has diagnosed the same fault itself, that finding gets the problem's code.

@@ -1,0 +1,141 @@
+//! The list of problems agrees with what happens to clients, also for causes that no check knows.
+
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::{fs, thread};
+
+use anyhow::{Result, ensure};
+use biha_cluster_tests::client::Session;
+use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::node::Node;
+use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_for;
+use biha_health::Code;
+
+use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, listed_severity, shell, wait_severity};
+
+const INSERT: &str = "INSERT INTO t VALUES (1)";
+
+/// Runs a statement in a new session.
+fn attempt(node: &Node, user: &str, database: &str, sql: &str) -> Result<()> {
+    Session::open_as(user, &node.address, database, LONG_ENOUGH)?.query(sql).map(drop)
+}
+
+fn expect_failure(result: Result<()>) -> Result<()> {
+    ensure!(result.is_err(), "the client has succeeded");
+    Ok(())
+}
+
+fn scenario(name: &str, body: impl FnOnce(&Cluster, &Node) -> Result<()> + Send) {
+    run(name, Cluster::builder().nodes(1), &fault_lines(), |cluster, _| {
+        let node = cluster.leader()?;
+        node.query("CREATE DATABASE shop")?;
+        attempt(node, "postgres", "shop", "CREATE TABLE t (n int); GRANT ALL ON t TO PUBLIC")?;
+        body(cluster, node)
+    });
+}
+
+#[test]
+fn failures_are_reported_unless_they_are_the_clients_own() {
+    scenario(test_name!(), |cluster, node| {
+        node.query(
+            "CREATE TABLE t (n int CHECK (n > 0)); GRANT ALL ON t TO PUBLIC; CREATE ROLE limited LOGIN CONNECTION LIMIT 0;
+             CREATE ROLE reader LOGIN; ALTER ROLE reader SET default_transaction_read_only = on;
+             CREATE ROLE broken LOGIN; ALTER ROLE broken SET session_preload_libraries = missing",
+        )?;
+        node.prepend("pg_hba.conf", "host all limited,reader,broken all trust\n")?;
+        node.query("SELECT pg_reload_conf()")?;
+        wait_for("the new rule", LONG_ENOUGH, || attempt(node, "reader", "postgres", "TABLE t").is_ok())?;
+        // No session succeeds in template1 and no write in postgres, so these mistakes would be reported before the real fault.
+        let mistakes = [
+            ("scanner", "template1", INSERT),
+            ("limited", "template1", INSERT),
+            ("broken", "template1", INSERT),
+            ("postgres", "template0", INSERT),
+            ("postgres", "misspelled", INSERT),
+            ("reader", "postgres", INSERT),
+            ("postgres", "postgres", "INSERT INTO t VALUES (0)"),
+            ("postgres", "postgres", "BEGIN READ ONLY; INSERT INTO t VALUES (1)"),
+            ("postgres", "postgres", "COPY t FROM '/missing'"),
+            ("postgres", "postgres", "DO $$ BEGIN INSERT INTO t VALUES (1); RAISE disk_full; END $$"),
+        ];
+        let make_mistakes = || {
+            mistakes
+                .iter()
+                .try_for_each(|(user, database, sql)| expect_failure(attempt(node, user, database, sql)))
+        };
+        let write = || attempt(node, "postgres", "shop", INSERT);
+
+        make_mistakes()?;
+        let path =
+            Session::open(&node.address, "shop", LONG_ENOUGH)?.query("SELECT pg_relation_filepath('t')")?;
+        let path = biha_cluster_tests::client::single(path)?;
+        node.query("CHECKPOINT")?;
+        shell(node, &format!("chmod 0 {path}"))?;
+        wait_severity(node, Code::WritesFailing, "critical", || {
+            expect_failure(write()).and_then(|()| make_mistakes())
+        })?;
+        let subjects = "SELECT string_agg(subject, ' ') FROM biha.problems() WHERE code IN ('writes_failing', 'database_unusable')";
+        ensure!(
+            node.biha_value(subjects)? == "shop",
+            "{:?}",
+            node.biha("SELECT detail FROM biha.problems()")?
+        );
+        ensure!(expect_exit(cluster, node, &["status"], 1)?.contains(&path));
+        shell(node, &format!("chmod 600 {path}"))?;
+        write()?;
+        ensure!(listed_severity(node, Code::WritesFailing)?.is_empty());
+
+        let pooled = Session::open(&node.address, "shop", LONG_ENOUGH)?;
+        node.prepend("pg_hba.conf", "host shop all all reject\n")?;
+        node.query("SELECT pg_reload_conf()")?;
+        wait_severity(node, Code::DatabaseUnusable, "warning", || {
+            pooled.query(INSERT).and_then(|_| expect_failure(write()))
+        })?;
+        wait_severity(node, Code::DatabaseUnusable, "critical", || Ok(()))
+    });
+}
+
+#[test]
+fn a_read_only_default_is_judged_by_its_effect() {
+    scenario(test_name!(), |cluster, node| {
+        let admin = Session::open(&node.address, "biha_db", LONG_ENOUGH)?;
+        admin.query("SET default_transaction_read_only = off")?;
+        let check = || admin.query("SELECT biha.run_checks(0)").map(drop);
+        let write = || attempt(node, "postgres", "shop", INSERT);
+
+        admin.query("ALTER SYSTEM SET default_transaction_read_only = on")?;
+        admin.query("SELECT pg_reload_conf()")?;
+        wait_severity(node, Code::ReadOnly, "critical", check)?;
+        admin.query("ALTER DATABASE shop SET default_transaction_read_only = off")?;
+        expect_exit(cluster, node, &["status"], 0)?;
+
+        // Only the file loses the setting.
+        admin.query("ALTER DATABASE shop RESET ALL")?;
+        admin.query("ALTER SYSTEM RESET default_transaction_read_only")?;
+        expect_failure(write())?;
+        expect_exit(cluster, node, &["status"], 1)?;
+
+        // No check knows the settings of roles, but the commits refute the prediction.
+        admin.query("ALTER ROLE postgres SET default_transaction_read_only = off")?;
+        wait_severity(node, Code::ReadOnly, "warning", write)
+    });
+}
+
+#[test]
+fn a_read_that_hangs_is_reported() {
+    scenario(test_name!(), |_, node| {
+        // The checks try no session in a template, so only the client reads from the pipe.
+        let file = node.data.join("base/1/pg_filenode.map");
+        let content = fs::read(&file)?;
+        shell(node, "cd base/1; mv pg_filenode.map ../../saved.map; mkfifo pg_filenode.map")?;
+        thread::scope(|scope| {
+            let mut pipe = OpenOptions::new().read(true).write(true).open(&file)?;
+            scope.spawn(|| attempt(node, "postgres", "template1", "SELECT"));
+            wait_severity(node, Code::IoStalled, "critical", || Ok(()))?;
+            fs::rename(node.data.join("saved.map"), &file)?;
+            anyhow::Ok(pipe.write_all(&content)?)
+        })?;
+        wait_severity(node, Code::IoStalled, "", || Ok(()))
+    });
+}

@@ -1,0 +1,84 @@
+//! A check without a result is reported, and a finding stays until a later check clears it.
+
+use std::fs::OpenOptions;
+use std::io::Write;
+
+use anyhow::{Result, ensure};
+use biha_cluster_tests::client::Session;
+use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::process;
+use biha_cluster_tests::scenario::run;
+use biha_health::Code;
+use rustix::process::Signal;
+
+use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, listed_severity, wait_process, wait_severity};
+
+/// Runs the checks with a session in the next database.
+fn check(node: &Node) -> Result<()> {
+    ensure!(!node.biha("SELECT biha.run_checks(1)")?.is_empty(), "the checks have not run");
+    Ok(())
+}
+
+#[test]
+fn a_check_without_a_result_does_not_pass() {
+    run(test_name!(), Cluster::builder().nodes(1), &fault_lines(), |cluster, _| {
+        let node = cluster.leader()?;
+        node.query("CREATE DATABASE shop")?;
+        let locker = Session::open(&node.address, "shop", LONG_ENOUGH)?;
+        locker.query("BEGIN; LOCK pg_class")?;
+        wait_severity(node, Code::CheckIncomplete, "error", || check(node))?;
+        // It would now be the other database's turn.
+        check(node)?;
+        ensure!(listed_severity(node, Code::CheckIncomplete)? == "error");
+        drop(locker);
+        wait_severity(node, Code::CheckIncomplete, "", || check(node))?;
+
+        let worker = wait_process(node, "biha checks", LONG_ENOUGH)?.pid;
+        process::stop(worker)?;
+        wait_severity(node, Code::CheckIncomplete, "error", || Ok(()))?;
+        for command in ["status", "doctor"] {
+            ensure!(expect_exit(cluster, node, &[command], 1)?.contains("\"biha checks\" hangs"));
+        }
+        [Signal::TERM, Signal::CONT].into_iter().try_for_each(|signal| process::signal(worker, signal))?;
+        wait_severity(node, Code::CheckIncomplete, "", || check(node))
+    });
+}
+
+#[test]
+fn the_trial_start_decides_on_the_configuration() {
+    run(test_name!(), Cluster::builder().nodes(1), &fault_lines(), |cluster, _| {
+        let node = cluster.leader()?;
+        node.append("pg_hba.conf", "hostssl all all 192.0.2.1/32 scram-sha-256\n")?;
+        ensure!(node.biha_value("SELECT count(*) FROM biha.configuration_errors()")? == "1");
+        expect_exit(cluster, node, &["doctor"], 0)?;
+        for line in
+            ["shared_preload_libraries = 'biha, misspelled'\n", "ssl = on\nssl_cert_file = 'missing.crt'\n"]
+        {
+            node.append("postgresql.auto.conf", line)?;
+            wait_severity(node, Code::ConfigurationError, "error", || check(node))?;
+            node.edit("postgresql.auto.conf", |text| text.replace(line, ""))?;
+            wait_severity(node, Code::ConfigurationError, "", || check(node))?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_corrupt_page_is_remembered_across_a_restart() {
+    let lines = [fault_lines(), vec![expect(" XX001 *page", "the scenario corrupts a page")]].concat();
+    run(test_name!(), Cluster::builder().nodes(1), &lines, |cluster, _| {
+        let node = cluster.leader()?;
+        node.query("CREATE TABLE t AS SELECT 1 AS n")?;
+        let file = node.data.join(node.value("SELECT pg_relation_filepath('t')")?);
+        node.stop(StopMode::Fast)?;
+        OpenOptions::new().write(true).open(file)?.write_all(&[0xAB; 512])?;
+        node.start()?;
+        ensure!(cluster.settle()?.query("TABLE t").is_err());
+        node.restart(StopMode::Fast)?;
+        wait_severity(node, Code::CorruptPages, "error", || check(node))?;
+        cluster.settle()?.query("DROP TABLE t")?;
+        wait_severity(node, Code::CorruptPages, "", || check(node))
+    });
+}

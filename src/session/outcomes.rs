@@ -1,0 +1,142 @@
+//! Counts whether this session starts and whether its writes commit.
+//!
+//! A failure counts only if other clients would have it too. So the SQLSTATE must blame the server, or a setting that is not specific to
+//! this role or session. A rule that refuses a client counts only if that client was admitted before, which excludes port scanners.
+
+use std::ffi::{CStr, CString};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use once_cell::sync::OnceCell;
+
+use crate::board::outcomes::{self, Key, Slot};
+use crate::members::role;
+use crate::pg::log_hook::Condition;
+use crate::pg::{client, recovery, settings};
+use crate::settings::shadows;
+
+/// A client of an application.
+struct Client {
+    database: CString,
+    database_key: Key,
+    /// Stands for the role, the database and the client's address.
+    key: Key,
+}
+
+/// Set by the authentication; `None` if that has failed, or if the client belongs to no application.
+static AUTHENTICATED: OnceCell<Option<Client>> = OnceCell::new();
+/// The session is authenticated, and its start is not counted yet.
+static IS_STARTING: AtomicBool = AtomicBool::new(false);
+/// The current transaction has begun a statement that writes.
+static IS_WRITING: AtomicBool = AtomicBool::new(false);
+
+impl Client {
+    fn of_this_process() -> Option<Client> {
+        let (user, database) = client::names()?;
+        let key = Key::of((&user, &database, client::addresses().map(|(client, _)| client.ip())));
+        let is_own =
+            user.to_bytes() == role::ROLE.as_bytes() || database.to_bytes() == role::DATABASE.as_bytes();
+        (!is_own).then(|| Client { database_key: Key::of(&database), database, key })
+    }
+
+    #[inline]
+    fn slot(&self) -> Option<&'static Slot> {
+        outcomes::slot(self.database_key, self.database.to_bytes())
+    }
+}
+
+pub(super) fn note_authentication(has_succeeded: bool) {
+    let client = AUTHENTICATED.get_or_init(|| has_succeeded.then(Client::of_this_process).flatten());
+    IS_STARTING.store(client.is_some(), Relaxed);
+}
+
+#[inline]
+pub(super) fn note_writing_statement() {
+    IS_WRITING.store(true, Relaxed);
+}
+
+/// PostgreSQL has no hook for the end of a login, so the first transaction of the client stands for it.
+#[inline]
+pub(super) fn note_transaction_end(has_committed_write: bool) {
+    IS_WRITING.store(false, Relaxed);
+    let is_first = IS_STARTING.load(Relaxed) && client::has_started();
+    if (is_first || has_committed_write)
+        && let Some(Some(client)) = AUTHENTICATED.get()
+        && let Some(slot) = client.slot()
+    {
+        if is_first {
+            IS_STARTING.store(false, Relaxed);
+            outcomes::remember_client(client.key);
+            slot.sessions.count_success();
+        }
+        if has_committed_write {
+            slot.writes.count_success();
+        }
+    }
+}
+
+/// To be called for each logged message. `template` is its text with places for the values.
+pub fn note_error(condition: Condition<'_>, template: &CStr, text: &CStr) {
+    if !condition.is_server_error {
+        return;
+    }
+    let counter = match AUTHENTICATED.get() {
+        // pg_hba.conf and max_connections refuse a client before its authentication.
+        None if matches!(&condition.code(), b"28000" | b"53300") => Client::of_this_process()
+            .filter(|client| outcomes::is_known_client(client.key))
+            .and_then(|client| Some(&client.slot()?.sessions)),
+        Some(Some(client)) if !client::has_started() && prevents_sessions(client, condition, template) => {
+            client.slot().map(|slot| &slot.sessions)
+        }
+        Some(Some(client)) if IS_WRITING.load(Relaxed) && prevents_writes(condition, template) => {
+            client.slot().map(|slot| &slot.writes)
+        }
+        _ => None,
+    };
+    if let Some(counter) = counter {
+        counter.count_failure(condition.code(), text.to_bytes());
+    }
+}
+
+fn prevents_sessions(client: &Client, condition: Condition<'_>, template: &CStr) -> bool {
+    match condition.routine.to_bytes() {
+        // The role may not log in, or has reached its own limit.
+        b"InitializeSessionUserId" => false,
+        // The database is closed to this client, which may be intended, as for template0.
+        b"CheckMyDatabase" if matches!(&condition.code(), b"55000" | b"42501" | b"53300") => {
+            outcomes::is_known_client(client.key)
+        }
+        // Its locale is missing.
+        b"CheckMyDatabase" => true,
+        _ if [c"session_preload_libraries", c"local_preload_libraries"]
+            .into_iter()
+            .any(settings::is_individual) =>
+        {
+            false
+        }
+        // Unless its directory is missing, the client has named a database that does not exist.
+        _ if &condition.code() == b"3D000" => client::has_database(),
+        _ => is_fault_of_server(condition, template),
+    }
+}
+
+fn prevents_writes(condition: Condition<'_>, template: &CStr) -> bool {
+    match &condition.code() {
+        _ if recovery::in_progress() => false,
+        b"25006" => {
+            shadows::is_read_only_by_choice() && !settings::is_individual(c"default_transaction_read_only")
+        }
+        b"57014" => settings::has_statement_timeout() && !settings::is_individual(c"statement_timeout"),
+        // Many extensions report invalid input as an internal error, and a configured limit concerns one statement.
+        b"XX000" | b"53400" => false,
+        // A statement such as COPY or CREATE EXTENSION can name any file.
+        b"58P01" | b"58P02" | b"42501" => condition.is_from_storage,
+        _ => is_fault_of_server(condition, template),
+    }
+}
+
+fn is_fault_of_server(condition: Condition<'_>, template: &CStr) -> bool {
+    // Insufficient resources, system errors, errors in configuration files, and internal errors.
+    let has_class = matches!(&condition.code()[..2], b"53" | b"58" | b"F0" | b"XX");
+    // A file without permissions has the SQLSTATE of a missing privilege, but its message includes `errno`.
+    has_class || template.to_bytes().ends_with(b"%m")
+}
