@@ -61,14 +61,11 @@ pub extern "C-unwind" fn _PG_init() {
     board::damaged_pages::init();
     pg::probe_session::init();
     pg::log_hook::on_idle_orphan(session::exit::delay_idle_orphan);
-    pg::log_hook::install(|state, id, text| {
-        board::damaged_pages::note_error(state, text);
-        lifecycle::note_error(state);
-        members::hba::note_refusal(id, text);
-        session::outcomes::note_error(state, id, text);
-    });
+    pg::after_libraries::run(install_outer_hooks);
     lifecycle::init();
-    session::utility::install();
+    if let Some(mismatch) = pg::internals::mismatch() {
+        warning!("{mismatch}");
+    }
     replay::install();
     pg::intercept::redo::watch_messages(|message| {
         agent::parameters::note_message(message);
@@ -85,6 +82,19 @@ pub extern "C-unwind" fn _PG_init() {
     controller::register();
     agent::register();
     web::register();
+}
+
+/// These hooks are installed last, because some libraries, such as Citus, require them to be unused or replace them. biha itself is still
+/// loaded first, so that the commit gate's callback follows whatever other libraries write before a commit.
+fn install_outer_hooks() {
+    pg::log_hook::install(|state, id, text| {
+        board::damaged_pages::note_error(state, text);
+        lifecycle::note_error(state);
+        members::hba::note_refusal(id, text);
+        session::outcomes::note_error(state, id, text);
+    });
+    session::utility::install();
+    session::gate::install_executor_hook();
 }
 
 /// The entry point of the web worker. It is here because `web` must not depend on `lifecycle`.

@@ -22,9 +22,9 @@ use pgrx::GucFlags;
 use self::stage::Stage;
 use crate::agent::slots::kept_logical;
 use crate::files::paths;
-use crate::lifecycle::trial::{CHECKS_MAPS, PROOF, Running, VARIABLE};
+use crate::lifecycle::trial::{ACCEPTS_MISMATCH, CHECKS_MAPS, PROOF, Running, VARIABLE};
 use crate::pg::shown_setting::Shown;
-use crate::pg::{exec, postmaster, settings, wait};
+use crate::pg::{exec, internals, postmaster, settings, wait};
 use crate::settings::client_rules::RuleFile;
 use crate::settings::{guc, programs};
 
@@ -192,6 +192,7 @@ fn command(stage: &Stage, rules: &[(RuleFile, &Path)], shown: &str) -> io::Resul
         logical_slot: kept_logical::that_stays(),
     };
     command.env(VARIABLE, running.to_value()).env_remove("NOTIFY_SOCKET").env_remove("PG_GRANDPARENT_PID");
+    command.envs(internals::mismatch().map(|_| (ACCEPTS_MISMATCH, "1")));
     command.stdin(Stdio::null()).stdout(File::create(stage.value())?).stderr(File::create(stage.messages())?);
     Ok(command)
 }

@@ -12,7 +12,7 @@ use super::incidents::Shared;
 use super::{Controller, server};
 use crate::board::{self, Status};
 use crate::health::{self, durability, view};
-use crate::pg::{activity, clock};
+use crate::pg::{activity, clock, internals};
 use crate::settings::guc;
 
 /// An unchanged report is repeated after so many ms, and forgotten after three times as many.
@@ -163,6 +163,11 @@ impl Controller {
                 &board::outcomes::databases(),
             )
         });
+        let incompatible = internals::mismatch().map(|detail| {
+            let remedy = "biha may malfunction on this node. Install a biha that was built for this release of PostgreSQL, or the previous \
+                          release, and restart the server.";
+            Problem::new(Code::ServerIncompatible, Severity::Error, detail, remedy)
+        });
         let web_hangs = guc::http_listen().is_some()
             && board::health::web_silence().fetch_add(1, SeqCst) > MAX_WEB_SILENCE;
         let http = web_hangs.then(|| {
@@ -173,7 +178,7 @@ impl Controller {
                 "Load balancers send no clients to this node. Restart its server.",
             )
         });
-        [disk, tablespace, only_copy, http.or_else(board::health::http_problem), stalled]
+        [disk, tablespace, only_copy, http.or_else(board::health::http_problem), stalled, incompatible]
             .into_iter()
             .flatten()
             .chain(board::health::stalled_copies())

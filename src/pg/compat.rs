@@ -730,8 +730,25 @@ pub(super) fn buffer_tag(place: &Place) -> pg_sys::BufferTag {
     };
 }
 
-/// The index of `XactTruncationLock` in `MainLWLockArray` (lwlocknames.h).
-pub const XACT_TRUNCATION_LOCK: usize = by_version([44, 44, 44, 44, 44]);
+/// Structures in shared memory whose fields biha reads, each with its size in this server and in the bindings.
+#[cfg(any(feature = "pg15", feature = "pg16", feature = "pg17", feature = "pg18"))]
+pub fn shared_sizes() -> Vec<(&'static str, usize, usize)> {
+    // SAFETY: the functions only calculate, from settings of this process.
+    unsafe {
+        let slots =
+            pg_sys::max_replication_slots.unsigned_abs() as usize * size_of::<pg_sys::ReplicationSlot>();
+        vec![
+            ("WalRcvData", pg_sys::WalRcvShmemSize(), size_of::<pg_sys::WalRcvData>()),
+            ("ReplicationSlotCtlData", pg_sys::ReplicationSlotsShmemSize(), slots),
+        ]
+    }
+}
+
+/// The sizes are not compared for this version.
+#[cfg(feature = "pg19")]
+pub fn shared_sizes() -> Vec<(&'static str, usize, usize)> {
+    Vec::new()
+}
 
 /// The oldest transaction that has an entry in pg_xact.
 pub fn oldest_xact_entry() -> u32 {

@@ -38,7 +38,7 @@ static SEEN: OnceCell<Seen> = OnceCell::new();
 static NEXT: OnceCell<pg_sys::emit_log_hook_type> = OnceCell::new();
 
 /// Has `seen` called for each WARNING or worse. It may be called anywhere, also while locks are
-/// held: it must neither wait nor raise an ERROR. Called once, in `_PG_init` of the postmaster, from which all processes inherit it.
+/// held: it must neither wait nor raise an ERROR. Called once, in the postmaster, from which all processes inherit it.
 pub fn install(seen: Seen) {
     // SAFETY: this process has one thread, and PostgreSQL never unloads the library.
     unsafe {

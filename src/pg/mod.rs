@@ -4,6 +4,7 @@
 //! The wrappers know nothing of the cluster: no module in here uses one outside of it.
 
 pub mod activity;
+pub mod after_libraries;
 pub mod archiver;
 pub mod backends;
 pub mod block;
@@ -24,6 +25,7 @@ pub mod file_lock;
 pub mod fork;
 pub mod heap_page;
 pub mod intercept;
+pub mod internals;
 pub mod interrupts;
 pub mod libpq_errors;
 pub mod live_pages;

@@ -6,10 +6,7 @@ use std::panic::UnwindSafe;
 use biha_core::{LogicalSlot, Lsn, SlotCopy};
 use pgrx::pg_sys;
 
-use crate::pg::{compat, recovery, wait};
-
-/// `ReplicationSlotControlLock` (lwlocknames.txt, the same in all supported versions).
-const CONTROL_LOCK: usize = 37;
+use crate::pg::{compat, internals, recovery, wait};
 
 /// A replication slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -179,7 +176,7 @@ fn each<T>(look: impl Fn(&pg_sys::ReplicationSlotPersistentData, i32) -> Option<
     // change only under the LWLock that is held here, and the rest is read under the slot's spinlock. Nothing raises an
     // ERROR while one of the locks is held.
     unsafe {
-        let lock = &raw mut (*pg_sys::MainLWLockArray.add(CONTROL_LOCK)).lock;
+        let lock = internals::SLOT_CONTROL.address();
         let all =
             (&raw mut (*pg_sys::ReplicationSlotCtl).replication_slots).cast::<pg_sys::ReplicationSlot>();
         pg_sys::LWLockAcquire(lock, pg_sys::LWLockMode::LW_SHARED);

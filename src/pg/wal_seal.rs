@@ -6,10 +6,8 @@
 use biha_core::Lsn;
 use pgrx::pg_sys;
 
-use super::{xact, xlog};
+use super::{internals, xact, xlog};
 
-/// `WALWriteLock` (lwlocknames.txt, the same in all supported versions).
-const WRITE_LOCK: usize = 8;
 /// An attempt fails only if another process writes WAL without flushing a whole record.
 const ATTEMPTS: u32 = 5;
 
@@ -20,7 +18,7 @@ pub fn seal() -> Option<Lsn> {
         let record_end = xlog::flush();
         // SAFETY: the array has this lock, and this process holds no other. The positions cannot change while the lock is held.
         unsafe {
-            let lock = &raw mut (*pg_sys::MainLWLockArray.add(WRITE_LOCK)).lock;
+            let lock = internals::WAL_WRITE.address();
             pg_sys::LWLockAcquire(lock, pg_sys::LWLockMode::LW_EXCLUSIVE);
             let (flushed, written) = (xact::flushed(), Lsn(pg_sys::GetXLogWriteRecPtr()));
             if is_usable_end(flushed, written, record_end) {

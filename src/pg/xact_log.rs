@@ -199,7 +199,7 @@ impl XactLog {
         }
         // SAFETY: as in `pg_xact_status`, the lock keeps the entry from being truncated. An ERROR releases the lock with the transaction.
         let status = unsafe {
-            let lock = &raw mut (*pg_sys::MainLWLockArray.add(compat::XACT_TRUNCATION_LOCK)).lock;
+            let lock = super::internals::XACT_TRUNCATION.address();
             pg_sys::LWLockAcquire(lock, pg_sys::LWLockMode::LW_SHARED);
             let bits = (!is_truncated(xid)).then(|| pg_sys::TransactionIdGetStatus(xid.into(), &mut 0));
             pg_sys::LWLockRelease(lock);

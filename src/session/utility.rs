@@ -15,10 +15,10 @@ use crate::pg::utility::UtilityStatement;
 use crate::replay;
 use crate::session::{gate, guard};
 
-/// The hook of a library that was loaded earlier, which biha's hook calls in its turn.
+/// The hook of another library, which biha's hook calls in its turn.
 static PREVIOUS: OnceCell<pg_sys::ProcessUtility_hook_type> = OnceCell::new();
 
-/// Installs the hook. Called once, in `_PG_init` of a configured node.
+/// Installs the hook. Called once, in the postmaster of a configured node.
 pub fn install() {
     // SAFETY: PostgreSQL loads libraries in a process with one thread, and never unloads them, so the hook stays valid.
     unsafe {

@@ -111,6 +111,7 @@ codes! {
     CertificateExpiring "certificate_expiring" "certificate",
     ConfigurationError "configuration_error" "configuration_files",
     ParametersRefused "parameters_refused" "cluster_parameters",
+    ServerIncompatible "server_incompatible" "postgresql_version",
     HttpFailing "http_failing" "http",
     CheckIncomplete "check_incomplete" "server_checks",
 }

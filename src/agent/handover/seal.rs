@@ -19,7 +19,7 @@ use crate::board::clients::{self, Session};
 use crate::files::pause_point;
 use crate::lifecycle;
 use crate::pg::{
-    archiver, backends, buffer_cache, postmaster, process, wait, wal_seal, walsender, worker, xlog,
+    archiver, backends, buffer_cache, internals, postmaster, process, wait, wal_seal, walsender, worker, xlog,
 };
 use crate::settings::guc::{self, ShutdownMode};
 use crate::wal::archive_status::{self, Note};
@@ -86,7 +86,10 @@ fn is_wanted() -> bool {
         }
     };
     // Only a clean shutdown lets a subscriber confirm all changes before the leader changes.
-    is_worthwhile && !lifecycle::is_stopping() && backends::sessions().logical_senders.is_empty()
+    is_worthwhile
+        && internals::mismatch().is_none()
+        && !lifecycle::is_stopping()
+        && backends::sessions().logical_senders.is_empty()
 }
 
 /// Terminates the sessions and workers that may be executing something, and returns whether they have exited in time. The drain normally

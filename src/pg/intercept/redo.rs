@@ -362,12 +362,11 @@ pub fn pause(duration: Duration) {
 
 /// Lets the startup process do what it does between two records: it reads its settings, and it ends when the server is stopped.
 pub fn handle_signals() {
-    // SAFETY: the name is NUL-terminated.
-    let function = unsafe { libc::dlsym(libc::RTLD_DEFAULT, compat::STARTUP_INTERRUPTS.as_ptr()) };
-    if !function.is_null() {
+    if let Some(function) = crate::pg::internals::symbol(compat::STARTUP_INTERRUPTS) {
         // SAFETY: in all versions the function has neither arguments nor a result.
         unsafe {
-            let serve = std::mem::transmute::<*mut libc::c_void, unsafe extern "C-unwind" fn()>(function);
+            let serve =
+                std::mem::transmute::<*mut libc::c_void, unsafe extern "C-unwind" fn()>(function.as_ptr());
             pg_guard_ffi_boundary(|| serve());
         }
     }

@@ -52,7 +52,8 @@ use crate::settings::shadows;
 pub use readers::admit as admit_client;
 pub use settle::{await_open, settle};
 pub use statement::{
-    admit_utility_statement, confirm_utility_statement, hold_utility_statement, is_transaction_control,
+    admit_utility_statement, confirm_utility_statement, hold_utility_statement, install_executor_hook,
+    is_transaction_control,
 };
 
 /// Pause, in ms, between two polls of the gate while the lease has expired or commits are held back.
@@ -61,12 +62,11 @@ const POLL_INTERVAL: Millis = 5;
 /// The incarnation under which this session's transaction has passed the gate; 0 if there is nothing to confirm.
 static PASSED: AtomicU64 = AtomicU64::new(0);
 
-/// Registers the gate's callback for transactions and its hook for statements. Called in `_PG_init`, and only on a
+/// Registers the gate's callback for transactions. Called in `_PG_init`, and only on a
 /// configured node. `is_stopping` tells whether the server is being shut down.
 pub fn init(is_stopping: fn() -> bool) {
     extension_workers::init(is_stopping);
     xact::register(on_xact_event);
-    statement::init();
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

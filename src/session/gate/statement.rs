@@ -18,7 +18,7 @@ use crate::board;
 use crate::pg::{compat, recovery, xact};
 use crate::session::outcomes;
 
-/// The hook of a library that was loaded earlier, which biha's hook calls in its turn.
+/// The hook of another library, which biha's hook calls in its turn.
 static PREVIOUS: OnceCell<ExecutorStart_hook_type> = OnceCell::new();
 
 /// What must hold of the gate before a statement begins.
@@ -36,8 +36,8 @@ enum Need {
     LeaseAndConfirmation,
 }
 
-/// Installs the hook of the executor. Called once, in `_PG_init` of a configured node.
-pub(super) fn init() {
+/// Called once, in the postmaster of a configured node.
+pub fn install_executor_hook() {
     // SAFETY: PostgreSQL loads libraries in a process with one thread, and never unloads them, so the hook stays valid.
     unsafe {
         if PREVIOUS.set(pg_sys::ExecutorStart_hook).is_ok() {

@@ -315,3 +315,14 @@ pub fn wait_severity(node: &Node, code: Code, severity: &str, work: impl Fn() ->
         Ok(())
     })
 }
+
+/// Compiles a library for the server, which each node finds as `../NAME`.
+pub fn compile_library(cluster: &Cluster, name: &str, code: &str) -> Result<()> {
+    let [source, library] = ["c", "so"].map(|suffix| cluster.directory.join(name).with_extension(suffix));
+    std::fs::write(&source, code)?;
+    let headers = run_program(Command::new(std::env::var("PG_CONFIG")?).arg("--includedir-server"))?;
+    run_program(
+        Command::new("cc").args(["-shared", "-fPIC", "-I", headers.trim(), "-o"]).args([library, source]),
+    )
+    .map(drop)
+}

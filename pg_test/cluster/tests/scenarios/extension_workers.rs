@@ -1,25 +1,16 @@
 //! The background workers of other extensions outlast the loss of the quorum, commit nothing meanwhile, and do not delay a shutdown.
 
-use std::process::Command;
-use std::{env, fs};
-
 use anyhow::{Result, ensure};
 use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::{Node, StopMode};
-use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
 
-use crate::common::{LONG_ENOUGH, fault_lines};
+use crate::common::{LONG_ENOUGH, compile_library, fault_lines};
 
 /// Compiles the worker's library beside the data directories, and creates the SQL objects.
 fn install(cluster: &Cluster, leader: &Node) -> Result<()> {
-    let [source, library] = ["ticker.c", "ticker.so"].map(|name| cluster.directory.join(name));
-    fs::write(&source, include_str!("extension_workers.c"))?;
-    let headers = run_program(Command::new(env::var("PG_CONFIG")?).arg("--includedir-server"))?;
-    run_program(
-        Command::new("cc").args(["-shared", "-fPIC", "-I", headers.trim(), "-o"]).args([library, source]),
-    )?;
+    compile_library(cluster, "ticker", include_str!("extension_workers.c"))?;
     leader.query("CREATE FUNCTION start_worker(cstring, bool) RETURNS int LANGUAGE C AS '../ticker'")?;
     leader
         .query(

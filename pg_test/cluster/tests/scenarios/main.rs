@@ -101,6 +101,7 @@ mod only_on_the_leader;
 mod open_subtransactions;
 mod operators_stop_wins;
 mod ordinary_owner;
+mod other_libraries;
 mod owed_wal;
 mod partition_of_leader;
 mod patroni;

@@ -109,6 +109,7 @@ fn each_code_has_an_entry_in_the_manual_and_a_test() {
         include_str!("owed_wal.rs"),
         include_str!("rehearsal.rs"),
         include_str!("client_outcomes.rs"),
+        include_str!("other_libraries.rs"),
     ]
     .concat();
     for code in Code::ALL {

@@ -17,7 +17,7 @@ use rustix::fs::{Access, access};
 
 use crate::files::certificates::CertificateFiles;
 use crate::files::rule_lines;
-use crate::pg::{client_rules, clock, postmaster, process, settings, slots};
+use crate::pg::{client_rules, clock, internals, postmaster, process, settings, slots};
 use crate::settings::guc;
 
 /// Environment variable that makes a start a trial, and tells it of the [`Running`] server.
@@ -25,6 +25,10 @@ pub const VARIABLE: &str = "BIHA_TRIAL_START";
 
 /// Environment variable that makes a mistake in pg_ident.conf fail the trial.
 pub const CHECKS_MAPS: &str = "BIHA_TRIAL_CHECKS_MAPS";
+
+/// Environment variable that says that the running server already differs from what biha was built for. A restart then makes nothing
+/// worse, and the switchover away from that server needs one.
+pub const ACCEPTS_MISMATCH: &str = "BIHA_TRIAL_ACCEPTS_MISMATCH";
 
 /// File in the trial's data directory that shows that biha has taken part.
 pub const PROOF: &str = "biha.trial";
@@ -128,6 +132,9 @@ fn refusal(running: &Running) -> Option<String> {
     refused(port, running.port)
         .or_else(|| refused(guc::control_port(), running.control_port?))
         .or_else(|| sockets::refused_directory(&text(c"unix_socket_directories")))
+        .or_else(|| {
+            internals::mismatch().filter(|_| env::var_os(ACCEPTS_MISMATCH).is_none()).map(str::to_owned)
+        })
         .or_else(refused_socket_group)
         .or_else(missing_log_directory)
         .or_else(missing_log_subdirectory)
