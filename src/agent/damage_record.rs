@@ -16,7 +16,7 @@ impl DamageRecord {
         DamageRecord(saved)
     }
 
-    /// A write that fails is repeated at the next call. The failing disk is reported by itself.
+    /// A write that fails is repeated at the next call. The disk probe reports the failing disk.
     pub fn save(&mut self) {
         let noted = damaged_pages::noted();
         if noted != self.0 && json::write(paths::DAMAGED_PAGES, &noted).is_ok() {

@@ -73,6 +73,11 @@ impl ChecksWorker {
         process::set_latch(self.latch.load(SeqCst));
     }
 
+    /// Makes the worker exit after its current run. The agent then starts another worker.
+    pub fn dismiss(&self) {
+        process::set_latch(self.latch.swap(0, SeqCst));
+    }
+
     pub fn note_progress(&self) {
         self.progress_at.store(clock::boottime(), SeqCst);
         self.silence.store(0, SeqCst);

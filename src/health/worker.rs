@@ -94,7 +94,7 @@ impl Launcher {
 /// The next agent starts another worker, which may need the slot.
 impl Drop for Launcher {
     fn drop(&mut self) {
-        process::set_latch(shared().latch.swap(0, SeqCst));
+        shared().dismiss();
     }
 }
 
@@ -166,7 +166,7 @@ impl Server for OwnServer {
     }
 }
 
-/// The worker's main function. It returns when the agent has exited, or when another worker has started.
+/// The worker's main function. It returns when the worker is dismissed, or when another worker has started.
 pub fn main(trial: Trial) {
     quiet_session::connect(DATABASE);
     process::set_latch(shared().latch.swap(process::my_latch(), SeqCst));

@@ -11,9 +11,10 @@ use once_cell::sync::OnceCell;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::members::role;
-use crate::pg::utility::UtilityStatement;
-use crate::replay;
+use crate::pg::client::Client;
+use crate::pg::utility::{NewPlace, UtilityStatement};
 use crate::session::{gate, guard};
+use crate::{board, replay};
 
 /// The hook of another library, which biha's hook calls in its turn.
 static PREVIOUS: OnceCell<pg_sys::ProcessUtility_hook_type> = OnceCell::new();
@@ -83,6 +84,12 @@ unsafe extern "C-unwind" fn before_statement(planned: *mut pg_sys::PlannedStmt) 
     role::note(&statement);
     // Before the gate, which asks how long the lease lasts: the other members may take a moment to answer.
     replay::refuse_what_others_cannot_replay(&statement);
+    // PostgreSQL copies or moves a database only while that database has no sessions.
+    if matches!(statement.new_place(), Some(NewPlace::OfDatabase { copied: Some(name), .. }) if name == role::DATABASE)
+        && Client::of_this_session().is_some_and(|client| client.is_superuser())
+    {
+        board::checks_worker::shared().dismiss();
+    }
     // SAFETY: it is the statement that PostgreSQL has passed to the hook.
     unsafe { gate::admit_utility_statement(planned) }
 }

@@ -71,6 +71,11 @@ impl Database {
         )
     }
 
+    /// `postgres` is taken for an application's database only if there is no other. If clients fail there, their outcomes show that.
+    fn is_of_application(&self, all: &[Database]) -> bool {
+        self.name != "postgres" || all.len() == 1
+    }
+
     /// The subject of the problem that says that this database could not be checked.
     fn check_name(&self) -> String {
         format!("databases/{}", self.name)
@@ -117,7 +122,7 @@ pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
         if is_conclusive && index >= failed.len() {
             *subject.last_database = database.oid;
         }
-        is_conclusive = is_conclusive && try_session(subject, database)?;
+        is_conclusive = is_conclusive && try_session(subject, database, &databases)?;
         if !is_conclusive {
             subject.problems.extend(known.iter().filter(|problem| database.has_caused(problem)).cloned());
         }
@@ -129,8 +134,7 @@ pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
     ))
 }
 
-/// A database may be closed or read-only on purpose, so that is critical only if no database of an application accepts writes. `postgres`
-/// is taken for an application's database if there is no other.
+/// A database may be closed or read-only on purpose, so that is critical only if no database of an application accepts writes.
 fn report_restrictions(subject: &mut Subject<'_>, databases: &[Database]) -> Answer<()> {
     let place = |subject: &mut Subject<'_>| -> Answer<Option<Place>> {
         Ok(subject
@@ -145,8 +149,7 @@ fn report_restrictions(subject: &mut Subject<'_>, databases: &[Database]) -> Ans
     let inherits = |database: &Database| {
         database.read_only.map_or(by_default, |setting| setting.is_on && setting.is_global)
     };
-    let mut of_applications =
-        databases.iter().filter(|database| database.name != "postgres" || databases.len() == 1);
+    let mut of_applications = databases.iter().filter(|database| database.is_of_application(databases));
     let severity = if of_applications.all(|database| inherits(database) || database.restriction().is_some()) {
         Severity::Critical
     } else {
@@ -192,7 +195,7 @@ fn read_only_default(place: Option<Place>, severity: Severity) -> Problem {
 }
 
 /// Returns whether the attempt was conclusive.
-fn try_session(subject: &mut Subject<'_>, database: &Database) -> Answer<bool> {
+fn try_session(subject: &mut Subject<'_>, database: &Database, all: &[Database]) -> Answer<bool> {
     let query = format!("SELECT result, detail FROM biha.check_database('{}')", database.oid);
     let Some(Session { result, detail }) = subject.rows(&query)?.pop() else { return Ok(true) };
     let (error, leads) = (detail.unwrap_or_default(), subject.cluster.leads());
@@ -221,6 +224,7 @@ fn try_session(subject: &mut Subject<'_>, database: &Database) -> Answer<bool> {
         }
     };
     let action = if leads { "write in" } else { "connect to" };
-    subject.add(database.problem(Code::DatabaseUnusable, Severity::of_fault(leads), action, &reason, remedy));
+    let severity = Severity::of_fault(leads && database.is_of_application(all));
+    subject.add(database.problem(Code::DatabaseUnusable, severity, action, &reason, remedy));
     Ok(true)
 }

@@ -383,6 +383,8 @@ fn a_database_that_accepts_no_writes_is_named() {
             wait_said(cluster, other, "status", 0, &[])?;
             write(leader, "Shop")?;
         }
+        // An earlier remedy has given the database its own default, with which its clients could still write.
+        leader.query("ALTER DATABASE \"Shop\" RESET ALL")?;
         leader.query("ALTER ROLE ALL SET default_transaction_read_only = on")?;
         let said = wait_said(cluster, other, "status", 1, &["is on (ALTER ROLE ALL)"])?;
         let advice = said.lines().find_map(|line| line.split_once("on the leader: ")).context("no advice")?.1;

@@ -25,7 +25,9 @@ fn check(node: &Node) -> Result<()> {
 fn a_check_without_a_result_does_not_pass() {
     run(test_name!(), Cluster::builder().nodes(1), &fault_lines(), |cluster, _| {
         let node = cluster.leader()?;
-        node.query("CREATE DATABASE shop")?;
+        // The worker's session must not keep its database from being copied.
+        check(node)?;
+        node.query("CREATE DATABASE shop TEMPLATE biha_db")?;
         let locker = Session::open(&node.address, "shop", LONG_ENOUGH)?;
         locker.query("BEGIN; LOCK pg_class")?;
         wait_severity(node, Code::CheckIncomplete, "error", || check(node))?;
