@@ -170,6 +170,12 @@ pub fn remember_client(client: Key) {
     }
 }
 
+pub fn forget_client(client: Key) {
+    if let Some(outcomes) = OUTCOMES.get() {
+        let _ = outcomes.clients[client.index(CLIENTS)].compare_exchange(client.0, 0, Relaxed, Relaxed);
+    }
+}
+
 pub fn is_known_client(client: Key) -> bool {
     OUTCOMES.get().is_some_and(|outcomes| outcomes.clients[client.index(CLIENTS)].load(Relaxed) == client.0)
 }

@@ -45,8 +45,12 @@ impl Client {
 }
 
 pub(super) fn note_authentication(has_succeeded: bool) {
-    let client = AUTHENTICATED.get_or_init(|| has_succeeded.then(Client::of_this_process).flatten());
-    IS_STARTING.store(client.is_some(), Relaxed);
+    let client = Client::of_this_process();
+    // After a wrong password libpq tries again without TLS, which a rule may refuse.
+    if let Some(client) = client.as_ref().filter(|_| !has_succeeded) {
+        outcomes::forget_client(client.key);
+    }
+    IS_STARTING.store(AUTHENTICATED.get_or_init(|| client.filter(|_| has_succeeded)).is_some(), Relaxed);
 }
 
 #[inline]
@@ -126,6 +130,8 @@ fn prevents_writes(condition: Condition<'_>, template: &CStr) -> bool {
             shadows::is_read_only_by_choice() && !settings::is_individual(c"default_transaction_read_only")
         }
         b"57014" => settings::has_statement_timeout() && !settings::is_individual(c"statement_timeout"),
+        // The library of a trigger, a type or an index is missing or incompatible.
+        _ if condition.routine == c"internal_load_library" => true,
         // Many extensions report invalid input as an internal error, and a configured limit concerns one statement.
         b"XX000" | b"53400" => false,
         // A statement such as COPY or CREATE EXTENSION can name any file.

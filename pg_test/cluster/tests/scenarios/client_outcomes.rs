@@ -5,7 +5,7 @@ use std::io::Write;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
-use biha_cluster_tests::client::Session;
+use biha_cluster_tests::client::{Session, single, sqlstate};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::scenario::run;
@@ -69,7 +69,7 @@ fn failures_are_reported_unless_they_are_the_clients_own() {
         make_mistakes()?;
         let path =
             Session::open(&node.address, "shop", LONG_ENOUGH)?.query("SELECT pg_relation_filepath('t')")?;
-        let path = biha_cluster_tests::client::single(path)?;
+        let path = single(path)?;
         node.query("CHECKPOINT")?;
         shell(node, &format!("chmod 0 {path}"))?;
         wait_severity(node, Code::WritesFailing, "critical", || {
@@ -137,5 +137,30 @@ fn a_read_that_hangs_is_reported() {
             anyhow::Ok(pipe.write_all(&content)?)
         })?;
         wait_severity(node, Code::IoStalled, "", || Ok(()))
+    });
+}
+
+#[test]
+fn a_missing_library_is_an_outage_and_a_retry_after_a_wrong_password_is_not() {
+    scenario(test_name!(), |_, node| {
+        let log_in = || attempt(node, "postgres", "template1", "SELECT");
+        let set_rule = |method: &str| {
+            node.prepend("pg_hba.conf", &format!("host template1 all all {method}\n"))?;
+            node.query("SELECT pg_reload_conf()")?;
+            wait_for("the new rule", LONG_ENOUGH, || {
+                log_in().is_err_and(|error| sqlstate(&error).is_some() == (method == "reject"))
+            })
+        };
+        log_in()?;
+        set_rule("scram-sha-256")?;
+        set_rule("reject")?;
+        let trigger = "CREATE FUNCTION f() RETURNS trigger LANGUAGE C AS '$libdir/plpgsql', 'plpgsql_call_handler';
+                       CREATE TRIGGER f BEFORE INSERT ON t EXECUTE FUNCTION f(); UPDATE pg_proc SET probin = 'gone' WHERE proname = 'f'";
+        attempt(node, "postgres", "shop", trigger)?;
+        wait_severity(node, Code::WritesFailing, "critical", || {
+            [attempt(node, "postgres", "shop", INSERT), log_in()].into_iter().try_for_each(expect_failure)
+        })?;
+        ensure!(listed_severity(node, Code::DatabaseUnusable)?.is_empty());
+        Ok(())
     });
 }

@@ -75,7 +75,17 @@ impl<'a> Templates<'a> {
 
     /// The time, the level and the template of each message, in any of PostgreSQL's log formats.
     pub fn summarize(&self, log: &str) -> String {
-        let lines = log.lines().filter(|line| !line.starts_with('\t'));
+        // The further lines of a message are indented, or are within the quotes of a CSV field. They can contain times from rows.
+        let is_record = |line: &str| {
+            line.split(',').any(|field| LEVELS.contains(&field))
+                && line.split(',').next().is_some_and(is_csv_time)
+        };
+        let (is_csv, mut is_in_field) = (log.lines().any(is_record), false);
+        let lines = log.lines().skip_while(|line| is_csv && !is_record(line)).filter(|line| {
+            let continues = is_in_field || line.starts_with('\t');
+            is_in_field ^= is_csv && !line.matches('"').count().is_multiple_of(2);
+            !continues
+        });
         lines.filter_map(|line| self.line(&line[..line.floor_char_boundary(MAX_LINE)])).collect()
     }
 
@@ -106,6 +116,11 @@ impl<'a> Templates<'a> {
     }
 }
 
+/// Whether a field consists of a time and its zone.
+fn is_csv_time(field: &str) -> bool {
+    field.rsplit_once(' ').is_some_and(|(first, _)| time(first) == Some(first))
+}
+
 fn time(prefix: &str) -> Option<&str> {
     prefix.char_indices().find_map(|(start, _)| {
         let fits = |(byte, form): &(u8, &u8)| byte == *form || **form == b'0' && byte.is_ascii_digit();
@@ -131,6 +146,10 @@ mod tests {
             (r#"2027-01-01 07:00:00.123 UTC,"anne",7,ERROR,22P02,"invalid input date: ""1.5""",,"#, invalid),
             (
                 r#"{"timestamp":"2027-01-01 07:00:00.123 UTC","error_severity":"ERROR","state_code":"22P02","message":"invalid input x: \"1\""}"#,
+                invalid,
+            ),
+            (
+                "1985-03-07 11:22:33 LOG: x\"\n2027-01-01 07:00:00.123 UTC,ERROR,22P02,\"invalid input x: \"\"1\"\"\n1985-03-07 11:22:33 LOG: x\"",
                 invalid,
             ),
             ("LOG:  worker (PID 7) has ended", "- LOG:  %s (PID %d) has ended\n"),
