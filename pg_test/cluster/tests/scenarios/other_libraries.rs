@@ -7,7 +7,7 @@ use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::scenario::run;
 use biha_health::Code;
 
-use crate::common::{LONG_ENOUGH, compile_library, fault_lines, wait_severity};
+use crate::common::{LONG_ENOUGH, compile_library, expect_exit, fault_lines, wait_severity};
 
 /// Like Citus, this library requires unused hooks, calls no other hook, and can write just before a commit.
 const INNERMOST: &str = r#"
@@ -58,6 +58,44 @@ PGDLLEXPORT void _PG_init(void)
         name[0] = 'X';
 }
 "#;
+
+/// Fails after the point at which a trial start ends, and leaves no file descriptor, as `io_method = io_uring` can.
+const EXHAUSTER: &str = r#"
+#include "postgres.h"
+#include <fcntl.h>
+#include <sys/resource.h>
+#include "fmgr.h"
+#include "storage/ipc.h"
+PG_MODULE_MAGIC;
+
+static void exhaust(void)
+{
+    setrlimit(RLIMIT_NOFILE, &(struct rlimit) {1024, 1024});
+    while (open("/dev/null", O_RDONLY | O_CLOEXEC) >= 0);
+    ereport(FATAL, errcode(ERRCODE_INSUFFICIENT_RESOURCES), errmsg("could not open a file: %m"));
+}
+
+PGDLLEXPORT void _PG_init(void)
+{
+    shmem_startup_hook = exhaust;
+}
+"#;
+
+#[test]
+fn a_start_that_uses_up_all_descriptors_is_undone() {
+    run(test_name!(), Cluster::builder().nodes(1), &fault_lines(), |cluster, _| {
+        let node = cluster.leader()?;
+        compile_library(cluster, "exhauster", EXHAUSTER)?;
+        let setting =
+            format!("shared_preload_libraries=biha, {}", cluster.directory.join("exhauster").display());
+        expect_exit(cluster, node, &["settings", "set", &setting], 0)?;
+        node.stop(StopMode::Fast)?;
+        node.start_unawaited()?;
+        node.wait_log(0, "returns to the previous values", LONG_ENOUGH)?;
+        ensure!(cluster.settle()?.value("SHOW shared_preload_libraries")? == "biha");
+        Ok(())
+    });
+}
 
 #[test]
 fn the_gate_holds_beside_a_library_that_must_be_first() {
