@@ -11,9 +11,10 @@ use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process::signal;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
+use biha_health::Code;
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, failover_lines, wait_recorded};
+use crate::common::{LONG_ENOUGH, failover_lines, wait_process, wait_recorded, wait_severity};
 
 /// These functions write what they are told to the server's log, because a follower cannot write to a table.
 const FUNCTIONS: &str = "
@@ -134,11 +135,14 @@ fn a_callback_waits_for_a_free_worker() {
             "{FUNCTIONS}; CREATE TABLE wide WITH (parallel_workers = 8, fillfactor = 10) AS SELECT generate_series(1, 1000)"
         ))?;
         let id = register(leader, "NODE_REMOVED", "number")?;
+        let checks = wait_process(leader, "biha checks", LONG_ENOUGH)?.pid;
         let point = PausePoint::arm(leader, "callbacks-found")?;
         let removed = cluster.others(leader.id)[0];
         removed.stop(StopMode::Fast)?;
         leader.biha(&format!("SELECT biha.remove_node({})", removed.id))?;
         let agent = point.reached()?;
+        // This worker would start further short tasks. The stopped agent cannot replace it, so the query takes its slot too.
+        signal(checks, Signal::TERM)?;
         wait_for("the end of biha's short tasks", LONG_ENOUGH, || {
             leader.processes_titled(": biha ").len() == 2
         })?;
@@ -153,8 +157,10 @@ fn a_callback_waits_for_a_free_worker() {
             )?;
             signal(agent, Signal::CONT)?;
             leader.wait_log(0, "there is no free background worker", LONG_ENOUGH)?;
+            wait_severity(leader, Code::CheckIncomplete, "error", || Ok(()))?;
             leader.query(&format!("SELECT pg_cancel_backend(min(leader_pid)) {workers}"))
         })?;
+        wait_severity(leader, Code::CheckIncomplete, "", || Ok(()))?;
         leader.wait_log(0, &called(&id, "NODE_REMOVED"), LONG_ENOUGH)
     });
 }
