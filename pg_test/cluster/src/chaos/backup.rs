@@ -125,6 +125,13 @@ impl Backup {
 }
 
 fn start_consumer(cluster: &Cluster) -> Result<Running> {
+    // pg_receivewal refuses a file that was still being filled with zeros when its predecessor was killed. Such a file has no WAL.
+    for entry in fs::read_dir(cluster.directory.join(RECEIVED))? {
+        let file = entry?.path();
+        if file.extension() == Some("partial".as_ref()) && fs::read(&file)?.iter().all(|byte| *byte == 0) {
+            fs::remove_file(file)?;
+        }
+    }
     let (hosts, ports): (Vec<String>, Vec<String>) =
         cluster.addresses().into_iter().map(|address| (address.host, address.port.to_string())).unzip();
     let conninfo = format!(
