@@ -9,7 +9,7 @@ help:
 	@echo 'make lint | fmt  check or format the code'
 	@echo 'make chaos       random faults on real servers'
 	@echo 'make soak        tests that take hours; SOAK="name ..." selects some'
-	@echo 'make bench       the benchmarks, beside their targets'
+	@echo 'make bench       the benchmarks, beside their targets and the previous release'
 	@echo 'make docs        the manual as a site with search, in target/book'
 	@echo 'make deb | rpm   a package, in target/deb or target/rpm'
 	@echo 'make install     build and install the extension, and bihactl into $(PREFIX)/bin'
@@ -129,11 +129,16 @@ chaos: deps
 soak: deps
 	@$(TESTS) scripts/test/soak $(SOAK)
 
+# The earlier release is built first, because both builds leave their programs in the same place.
+PREVIOUS ?= $(shell tail -1 RELEASES | cut -d' ' -f1)
 .PHONY: bench
-bench: build
+bench: deps
+	$(if $(PREVIOUS),@$(TESTS) scripts/test/build-release $(PREVIOUS) $(TARGET)/previous release)
+	@$(MAKE) build
 	@set -e; for program in haproxy pgbouncer keepalived openssl; do scripts/test/tools $$program; done
 	$(CARGO) build --release -p biha-cluster-tests --bin bench
-	@exec env PG_CONFIG=$(PG_CONFIG) scripts/test/with-biha $(BUILT) env $(if $(SUDO),,BIHA_NETWORK=1) $(TARGET)/release/bench $(BENCH)
+	@exec env PG_CONFIG=$(PG_CONFIG) scripts/test/with-biha $(BUILT) env $(if $(SUDO),,BIHA_NETWORK=1) $(TARGET)/release/bench \
+	    $(if $(PREVIOUS),--previous $(TARGET)/previous) $(BENCH)
 
 .PHONY: fmt
 fmt:

@@ -363,12 +363,6 @@ impl Node {
         Ok(senders.iter().map(|sender| sender.pid).collect())
     }
 
-    /// CPU time used so far by biha's workers.
-    pub fn worker_cpu(&self) -> Duration {
-        // With cluster_name the title is "postgres: biha_node_1: biha controller".
-        process::cpu_time(self.processes_titled(": biha ").iter().map(|process| process.ticks).sum())
-    }
-
     /// The log's size now. [`Node::log_since`] gives what is written after that.
     pub fn log_mark(&self) -> u64 {
         fs::metadata(&self.log).map_or(0, |metadata| metadata.len())

@@ -29,6 +29,17 @@ impl Release {
         Release { directory: Release::directory(version) }
     }
 
+    /// Copies a build to where the servers' user can read it.
+    pub fn copy_of(build: &Path, name: &str) -> Result<Release> {
+        let directory = Release::directory(name);
+        fs::create_dir_all(&directory)?;
+        for file in FILES.map(|(_, file)| file).into_iter().chain(["bihactl"]) {
+            fs::copy(build.join(file), directory.join(file))
+                .with_context(|| format!("could not copy {file} from {}", build.display()))?;
+        }
+        Ok(Release { directory })
+    }
+
     /// Where the runner puts the build of this version.
     pub fn directory(version: &str) -> PathBuf {
         private_directory().join("releases").join(version)

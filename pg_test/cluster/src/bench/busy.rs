@@ -21,7 +21,8 @@ use crate::wait::{LONG_ENOUGH, poll_servers};
 use crate::{pgbench, provision};
 
 const SCALE: u32 = 50;
-/// By how many ms a change of leader may exceed a plain promotion, and a rejoin may exceed plain crash recovery.
+/// By how many ms a switchover and a failover may exceed a plain promotion, and a rejoin may exceed plain crash recovery.
+const SWITCHOVER_MARGIN: f64 = 20.0;
 const PAUSE_MARGIN: f64 = 100.0;
 const REJOIN_MARGIN: f64 = 3000.0;
 const VERIFICATION_TARGET: Target = Target::AtMost(2000.0);
@@ -99,6 +100,7 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
             crashes(&name("plain promotion"), times, &cluster, || run.plain_crash(&cluster))?;
         drop(cluster);
         let pause_target = median(&promotion)? + PAUSE_MARGIN;
+        let switchover_target = workload.switchover_target.unwrap_or(median(&promotion)? + SWITCHOVER_MARGIN);
         let rejoin_target = median(&recovery)? + REJOIN_MARGIN;
         add(name("plain promotion"), Target::Reference, promotion);
         add(name("plain crash recovery"), Target::Reference, recovery);
@@ -106,7 +108,7 @@ pub fn measure(times: usize, seconds: u32, wanted: impl Fn(&str) -> bool) -> Res
         let cluster = run.cluster(Cluster::builder().encrypted())?;
         if wanted(&switchover) {
             let series = repeat(&switchover, times, &cluster, || run.switchover(&cluster))?;
-            add(switchover, Target::AtMost(workload.switchover_target.unwrap_or(pause_target)), series);
+            add(switchover, Target::AtMost(switchover_target), series);
         }
         if wanted(&crash) {
             let [pause, rejoin] = crashes(&crash, times, &cluster, || run.crash(&cluster))?;

@@ -1,9 +1,9 @@
 //! Series of measurements, their targets, and the table of results.
 
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::cluster::Cluster;
 
@@ -21,7 +21,7 @@ pub struct Spread {
 }
 
 /// The target of a figure.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Target {
     /// This or less.
     AtMost(f64),
@@ -31,13 +31,22 @@ pub enum Target {
     Reference,
 }
 
+/// The name of a unit.
+type Unit = &'static str;
+
+/// The few units of one run are never freed.
+fn read_unit<'de, D: Deserializer<'de>>(source: D) -> Result<Unit, D::Error> {
+    Ok(String::deserialize(source)?.leak())
+}
+
 /// A figure with its series.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Figure {
     /// What was measured.
     pub name: String,
     /// Unit of the series and the target.
-    pub unit: &'static str,
+    #[serde(deserialize_with = "read_unit")]
+    pub unit: Unit,
     /// Its target.
     pub target: Target,
     /// The measured values.
@@ -85,32 +94,51 @@ pub fn median(series: &[f64]) -> Result<f64> {
     Ok(spread(series).context("nothing was measured")?.median)
 }
 
-/// The table that is printed in the end.
-pub fn table(figures: &[Figure]) -> String {
+/// Appends further measurements to the figures of the same names. A target that depends on measurements becomes their weighted mean.
+pub fn merge(figures: &mut Vec<Figure>, further: Vec<Figure>) {
+    for new in further {
+        let Some(known) = figures.iter_mut().find(|known| known.name == new.name) else {
+            figures.push(new);
+            continue;
+        };
+        known.series.extend(&new.series);
+        if let (Target::AtMost(limit), Target::AtMost(other))
+        | (Target::AtLeast(limit), Target::AtLeast(other)) = (&mut known.target, new.target)
+        {
+            *limit += (other - *limit) * new.series.len() as f64 / known.series.len() as f64;
+        }
+    }
+}
+
+/// The table that is printed in the end. `previous` are the figures of an earlier release.
+pub fn table(figures: &[Figure], previous: &[Figure]) -> String {
     let width = figures.iter().map(|figure| figure.name.chars().count()).max().unwrap_or(0);
-    let mut text = format!(
-        "{:<width$} {:>10} {:>19} {:>10} {:>4}  {}\n",
-        "figure", "median", "(min–max)", "target", "n", "unit"
-    );
+    let line = |[name, current, previous, target, count, unit]: [&str; 6]| {
+        format!("{name:<width$} {current:>26} {previous:>26} {target:>10} {count:>4}  {unit}\n")
+    };
+    let cell = |Spread { median, min, max, .. }| {
+        format!("{} ({}{}{})", short(median), short(min), if min < 0.0 { " to " } else { "–" }, short(max))
+    };
+    let mut text = line(["figure", "median (min–max)", "previous release", "target", "n", "unit"]);
     for figure in figures {
-        let Some(Spread { median, min, max, count }) = spread(&figure.series) else { continue };
+        let Some(current) = spread(&figure.series) else { continue };
+        let earlier =
+            previous.iter().find(|other| other.name == figure.name).and_then(|other| spread(&other.series));
         let target = match figure.target {
             Target::AtMost(limit) => format!("≤ {}", short(limit)),
             Target::AtLeast(limit) => format!("≥ {}", short(limit)),
             Target::Reference => String::new(),
         };
-        let separator = if min < 0.0 { " to " } else { "–" };
-        let range = format!("({}{separator}{})", short(min), short(max));
-        let missed = if figure.target.met(median) { "" } else { "  MISSED" };
-        // Writing to a string can't fail.
-        writeln!(
-            text,
-            "{:<width$} {:>10} {range:>19} {target:>10} {count:>4}  {}{missed}",
-            figure.name,
-            short(median),
-            figure.unit
-        )
-        .ok();
+        let unit =
+            format!("{}{}", figure.unit, if figure.target.met(current.median) { "" } else { "  MISSED" });
+        text += &line([
+            &figure.name,
+            &cell(current),
+            &earlier.map(cell).unwrap_or_default(),
+            &target,
+            &current.count.to_string(),
+            &unit,
+        ]);
     }
     text
 }
@@ -144,10 +172,27 @@ mod tests {
     }
 
     #[test]
+    fn the_turns_of_a_release_form_one_series_beside_the_other_release() {
+        let turn = |limit, series: &[f64]| {
+            vec![Figure {
+                name: "f".to_owned(),
+                unit: "ms",
+                target: Target::AtMost(limit),
+                series: series.to_vec(),
+            }]
+        };
+        let mut figures = turn(100.0, &[100.0, 120.0]);
+        merge(&mut figures, turn(160.0, &[110.0]));
+        let text = table(&figures, &turn(0.0, &[200.0]));
+        let words: Vec<&str> = text.lines().skip(1).flat_map(str::split_whitespace).collect();
+        assert_eq!(words.join(" "), "f 110 (100–120) 200 (200–200) ≤ 120 3 ms");
+    }
+
+    #[test]
     fn a_missed_target_is_told() {
         let figure =
             |target| Figure { name: "f".to_owned(), unit: "ms", target, series: vec![150.4, 160.0, 140.0] };
-        let text = table(&[figure(Target::AtMost(150.0)), figure(Target::AtLeast(150.0))]);
+        let text = table(&[figure(Target::AtMost(150.0)), figure(Target::AtLeast(150.0))], &[]);
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[1].contains("150 ") && lines[1].ends_with("MISSED"), "{text}");
         assert!(lines[2].contains("(140–160)") && lines[2].ends_with("ms"), "{text}");

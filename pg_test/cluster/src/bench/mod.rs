@@ -11,6 +11,7 @@ pub mod overhead;
 pub mod prewarm;
 pub mod proxy;
 pub mod rebuild;
+pub mod releases;
 pub mod replay_lag;
 pub mod sites;
 pub mod status;

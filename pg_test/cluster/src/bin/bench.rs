@@ -1,10 +1,11 @@
 //! `make bench`: biha's figures on this machine, beside their targets.
 
 use std::env;
+use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use biha_cluster_tests::bench::releases::{Contender, alternate};
 use biha_cluster_tests::bench::{
     Figure, Target, busy, entry_points, faults, max_loss, overhead, prewarm, proxy, rebuild, repeat,
     replay_lag, sites, status, steady, table, throughput, verification,
@@ -13,22 +14,28 @@ use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::oracle::Load;
 
-const USAGE: &str = "usage: bench [-n TIMES] [-t PGBENCH_SECONDS] [NAME...]
-Measures each figure TIMES times (default 10); with names, only figures whose name contains one of them.";
+const USAGE: &str = "usage: bench [-n TIMES] [-t PGBENCH_SECONDS] [--previous BUILD] [NAME...]
+Measures each figure TIMES times (default 10); with names, only figures whose name contains one of them.
+BUILD is a result of scripts/test/build-release, which is measured in turns with this build.";
 
 struct Options {
     times: usize,
     seconds: u32,
     names: Vec<String>,
+    previous: Option<PathBuf>,
+    /// In a child process: the index in [`GROUPS`] of what to measure and to print as JSON.
+    group: Option<usize>,
 }
 
 fn options() -> Result<Options> {
-    let mut options = Options { times: 10, seconds: 5, names: Vec::new() };
+    let mut options = Options { times: 10, seconds: 5, names: Vec::new(), previous: None, group: None };
     let mut words = env::args().skip(1);
     while let Some(word) = words.next() {
         match word.as_str() {
             "-n" => options.times = words.next().context(USAGE)?.parse().context(USAGE)?,
             "-t" => options.seconds = words.next().context(USAGE)?.parse().context(USAGE)?,
+            "--previous" => options.previous = Some(words.next().context(USAGE)?.into()),
+            "--group" => options.group = Some(words.next().context(USAGE)?.parse().context(USAGE)?),
             _ if word.starts_with('-') => bail!(USAGE),
             _ => options.names.push(word),
         }
@@ -98,7 +105,8 @@ fn plan() -> Vec<(Builder, Vec<Repeated>)> {
     ]
 }
 
-fn measure_faults(options: &Options, figures: &mut Vec<Figure>) -> Result<()> {
+fn measure_faults(options: &Options) -> Result<Vec<Figure>> {
+    let mut figures = Vec::new();
     for (builder, list) in plan() {
         let list: Vec<Repeated> = list.into_iter().filter(|what| options.wanted(what.name)).collect();
         if list.is_empty() {
@@ -115,41 +123,41 @@ fn measure_faults(options: &Options, figures: &mut Vec<Figure>) -> Result<()> {
             });
         }
     }
-    Ok(())
+    Ok(figures)
 }
 
-fn measure_steady(options: &Options, figures: &mut Vec<Figure>) -> Result<()> {
-    const IDLE: &str = "idle CPU of biha's workers, each node";
-    if options.wanted(IDLE) {
-        let cluster = default_cluster().start()?;
-        let series = steady::idle_cpu(&cluster, Duration::from_secs(60))?;
-        figures.push(Figure {
-            name: IDLE.to_owned(),
-            unit: "s a minute",
-            target: Target::AtMost(0.15),
-            series,
-        });
-    }
-    Ok(())
-}
+/// Measures the wanted figures of one kind.
+type Group = fn(&Options, &dyn Fn(&str) -> bool) -> Result<Vec<Figure>>;
+
+const GROUPS: [Group; 12] = [
+    |options, _| measure_faults(options),
+    |options, wanted| busy::measure(options.times, options.seconds, wanted),
+    |options, wanted| entry_points::measure(options.times, wanted),
+    |options, wanted| proxy::measure(options.times, options.seconds, wanted),
+    |options, wanted| prewarm::measure(options.times, options.seconds, wanted),
+    |options, wanted| max_loss::measure(options.times, wanted),
+    |options, wanted| replay_lag::measure(options.times, wanted),
+    |options, wanted| throughput::measure(options.times, options.seconds, wanted),
+    |options, wanted| rebuild::measure(options.times, wanted),
+    |options, wanted| overhead::measure(options.times, options.seconds, wanted),
+    |options, wanted| verification::measure(options.times, wanted),
+    |options, wanted| steady::idle_cpu(options.times, wanted),
+];
 
 fn measure() -> Result<String> {
     let options = options()?;
-    let mut figures = Vec::new();
-    measure_faults(&options, &mut figures)?;
-    let wanted = |name: &str| options.wanted(name);
-    figures.extend(busy::measure(options.times, options.seconds, wanted)?);
-    figures.extend(entry_points::measure(options.times, wanted)?);
-    figures.extend(proxy::measure(options.times, options.seconds, wanted)?);
-    figures.extend(prewarm::measure(options.times, options.seconds, wanted)?);
-    figures.extend(max_loss::measure(options.times, wanted)?);
-    figures.extend(replay_lag::measure(options.times, wanted)?);
-    figures.extend(throughput::measure(options.times, options.seconds, wanted)?);
-    figures.extend(rebuild::measure(options.times, wanted)?);
-    figures.extend(overhead::measure(options.times, options.seconds, wanted)?);
-    figures.extend(verification::measure(options.times, wanted)?);
-    measure_steady(&options, &mut figures)?;
-    Ok(table(&figures))
+    if let Some(index) = options.group {
+        let figures = GROUPS.get(index).context(USAGE)?(&options, &|name| options.wanted(name))?;
+        return Ok(serde_json::to_string(&figures)?);
+    }
+    let mut contenders = vec![Contender::current()?];
+    contenders.extend(options.previous.as_deref().map(Contender::previous).transpose()?);
+    for index in 0..GROUPS.len() {
+        let arguments: Vec<String> =
+            env::args().skip(1).chain(["--group".to_owned(), index.to_string()]).collect();
+        alternate(&mut contenders, &arguments, options.times)?;
+    }
+    Ok(table(&contenders[0].figures, contenders.get(1).map_or(&[], |previous| &previous.figures)))
 }
 
 #[expect(clippy::print_stdout, reason = "the table is the program's output")]
