@@ -20,8 +20,6 @@ use crate::{board, wal};
 
 /// Pause between two writes.
 const PERIOD: Duration = Duration::from_millis(500);
-/// With fewer free bytes than this a file system counts as full. It is two WAL segments of the usual size.
-const MIN_FREE: u64 = 32 << 20;
 /// Name of the file that the thread writes.
 const FILE: &str = "biha.probe";
 
@@ -90,7 +88,7 @@ fn probe() -> io::Result<()> {
 }
 
 fn write_to(directory: &Path) -> io::Result<()> {
-    if free_bytes(directory)? < MIN_FREE {
+    if free_bytes(directory)? < biha_health::MIN_FREE_SPACE {
         return Err(io::Error::from_raw_os_error(libc::ENOSPC));
     }
     let mut file: File =

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use biha_health::checks::Verdict;
 use biha_health::{Code, Problem};
 use pgrx::prelude::*;
 use pgrx::spi;
@@ -61,9 +62,10 @@ fn run_checks(
     require_member();
     let databases = u16::try_from(non_negative("databases", databases)).unwrap_or(u16::MAX);
     let results = health::worker::run_now(databases).unwrap_or_default();
-    TableIterator::new(results.outcomes.into_iter().map(|(name, outcome)| {
-        let passed = outcome.skipped.is_none() && outcome.problems.is_empty();
-        (name, passed, Text(outcome.seen), outcome.skipped.map(Text))
+    TableIterator::new(results.outcomes.into_iter().map(|(name, outcome)| match outcome.verdict {
+        Verdict::Passed(seen) => (name, true, Text(seen), None),
+        Verdict::Failed(seen) => (name, false, Text(seen), None),
+        Verdict::Unknown(reason) => (name, false, Text::default(), Some(Text(reason))),
     }))
 }
 

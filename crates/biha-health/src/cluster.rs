@@ -211,7 +211,9 @@ impl Cluster {
         };
         let voters = self.members.iter().filter(|member| member.is_online && member.is_voter()).count();
         let leader = self.leader.and_then(|id| self.member(id)).filter(|leader| leader.is_online);
-        Some(if let Some(AwaitedWal { node, detail, needs_operator }) = &self.awaited_wal {
+        // Without a quorum, accepting the loss of that WAL would not lead to an election.
+        let awaited_wal = self.awaited_wal.as_ref().filter(|_| voters >= self.nquorum);
+        Some(if let Some(AwaitedWal { node, detail, needs_operator }) = awaited_wal {
             let reason = format!(": the election waits: {detail}");
             match needs_operator {
                 true => problem(
@@ -443,6 +445,9 @@ pub(crate) mod tests {
         cluster.members[1].is_online = false;
         assert!(remedy(&cluster).contains("Only if you have verified"));
         cluster.members[2].is_online = false;
+        assert!(!remedy(&cluster).contains("switchover"));
+        cluster.awaited_wal =
+            Some(AwaitedWal { node: NodeId(2), detail: String::new(), needs_operator: true });
         assert!(!remedy(&cluster).contains("switchover"));
     }
 }

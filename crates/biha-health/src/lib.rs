@@ -14,3 +14,6 @@ pub mod text;
 pub mod transfer;
 
 pub use problem::{Code, Problem, Severity, keep_start_times, merge};
+
+/// With fewer free bytes a file system counts as full. It is two WAL segments of the usual size.
+pub const MIN_FREE_SPACE: u64 = 32 << 20;

@@ -114,6 +114,38 @@ codes! {
     ServerIncompatible "server_incompatible" "postgresql_version",
     HttpFailing "http_failing" "http",
     CheckIncomplete "check_incomplete" "server_checks",
+    // Only `bihactl doctor` finds the remaining problems.
+    PrimaryWithoutBiha "primary_without_biha" "leader",
+    ServerUnreachable "server_unreachable" "server",
+    ControlChannelFailing "control_channel_failing" "control_channel",
+    NodeNotReady "node_not_ready" "state",
+    MemberLoginFailing "member_login_failing" "logins",
+    RewindPrivilegesMissing "rewind_privileges_missing" "rewind_rights",
+    EncryptionOptional "encryption_optional" "encryption",
+    SiteMissing "site_missing" "sites",
+    ElectionTimeoutLow "election_timeout_low" "election_timeout",
+    SettingsDiffer "settings_differ" "settings",
+    ClientRulesDiffer "client_rules_differ" "client_rules",
+    SettingPending "setting_pending" "waiting_settings",
+    SettingOverridden "setting_overridden" "overruled_settings",
+    CrashSafetyOff "crash_safety_off" "crash_safety",
+    WorkersExhausted "workers_exhausted" "worker_processes",
+    VersionOutdated "version_outdated" "biha_version",
+    CollationDiffers "collation_differs" "collations",
+    ExtensionMissing "extension_missing" "extensions",
+    FilesUnreadable "files_unreadable" "unreadable_files",
+    ClockSkew "clock_skew" "clock",
+    SlotWithoutFailover "slot_without_failover" "logical_slots",
+    ArchiveNotRepeatable "archive_not_repeatable" "archive_command",
+    TimelineSkipped "timeline_skipped" "timelines",
+    WalCheckFailed "wal_check_failed" "wal_files",
+}
+
+impl Code {
+    /// Whether the problem is found by a review of all nodes, and is not in any server's list.
+    pub fn is_of_review(self) -> bool {
+        self as usize > Code::CheckIncomplete as usize
+    }
 }
 
 /// A row of `biha.problems()`. Nodes exchange problems as JSON, so a new field needs a default.

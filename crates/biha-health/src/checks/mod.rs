@@ -32,14 +32,35 @@ pub enum Depth {
     Databases(usize),
 }
 
+/// How a check has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Verdict {
+    /// The check has run to its end without a problem, and has observed this.
+    Passed(String),
+    /// The check has run to its end, and has observed this besides its problems.
+    Failed(String),
+    /// The check has not run to its end, for this reason.
+    Unknown(String),
+}
+
 /// The result of one check.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcome {
-    /// What was observed, if there is no problem.
-    pub seen: String,
+    pub verdict: Verdict,
+    /// If the verdict is unknown, these include the earlier findings.
     pub problems: Vec<Problem>,
-    /// Why the check did not run to its end. Such a check has not passed.
-    pub skipped: Option<String>,
+}
+
+impl Outcome {
+    fn new(answer: Answer<String>, problems: Vec<Problem>) -> Outcome {
+        let verdict = match (answer, problems.iter().find(|problem| problem.is(Code::CheckIncomplete))) {
+            (Err(Skipped::Unavailable(reason) | Skipped::Failed(reason)), _) => Verdict::Unknown(reason),
+            (Ok(_), Some(incomplete)) => Verdict::Unknown(incomplete.detail.clone()),
+            (Ok(seen), None) if problems.is_empty() => Verdict::Passed(seen),
+            (Ok(seen), None) => Verdict::Failed(seen),
+        };
+        Outcome { verdict, problems: merge(problems).into_iter().take(MAX_PROBLEMS).collect() }
+    }
 }
 
 /// The results of the checks on one server.
@@ -138,19 +159,7 @@ pub fn run(
             problems.extend_from_slice(known);
         }
         keep_start_times(&mut problems, known, cluster.own, now);
-        let problems: Vec<Problem> = merge(problems).into_iter().take(MAX_PROBLEMS).collect();
-        let answer =
-            answer.and_then(|seen| match problems.iter().find(|problem| problem.is(Code::CheckIncomplete)) {
-                Some(unknown) => Err(Skipped::Failed(unknown.detail.clone())),
-                None => Ok(seen),
-            });
-        let skipped = answer
-            .as_ref()
-            .err()
-            .map(|(Skipped::Unavailable(reason) | Skipped::Failed(reason))| reason.clone());
-        results
-            .outcomes
-            .insert((*name).to_owned(), Outcome { seen: answer.unwrap_or_default(), problems, skipped });
+        results.outcomes.insert((*name).to_owned(), Outcome::new(answer, problems));
     }
     results
 }
@@ -191,7 +200,7 @@ mod tests {
     fn a_finding_stays_while_the_leader_accepts_no_writes() {
         let known = Outcome {
             problems: vec![Problem::new(Code::DataDiffers, Severity::Error, "", "")],
-            ..Outcome::default()
+            verdict: Verdict::Failed(String::new()),
         };
         let before =
             Results { outcomes: BTreeMap::from([("verification".to_owned(), known)]), last_database: 0 };
@@ -205,11 +214,11 @@ mod tests {
     fn a_check_that_fails_does_not_pass_and_clears_no_problem() {
         let known = Outcome {
             problems: vec![Problem::new(Code::ReadOnly, Severity::Critical, "", "")],
-            ..Outcome::default()
+            verdict: Verdict::Failed(String::new()),
         };
         let before = Results { outcomes: BTreeMap::from([("writes".to_owned(), known)]), last_database: 0 };
         let results = run(&mut Hung, &three(), Depth::Databases(1), &before, 5);
-        assert!(results.outcomes.values().all(|outcome| outcome.skipped.is_some()));
+        assert!(results.outcomes.values().all(|outcome| matches!(outcome.verdict, Verdict::Unknown(_))));
         let codes: Vec<_> =
             results.outcomes["writes"].problems.iter().filter_map(Problem::known_code).collect();
         assert_eq!(codes, [Code::ReadOnly, Code::CheckIncomplete]);

@@ -229,7 +229,7 @@ impl Client {
         self.client.as_ref().is_none_or(tokio_postgres::Client::is_closed)
     }
 
-    /// Whether a request on this connection has timed out, was canceled, or has lost the connection.
+    /// Whether a request on this connection has timed out, has met a fault of the server, or has lost the connection.
     pub fn has_missed_answer(&self) -> bool {
         self.has_missed_answer || self.is_closed()
     }
@@ -280,8 +280,11 @@ impl Client {
     ) -> Result<T, SqlError> {
         let Some(client) = &self.client else { return Err(SqlError::Silent(self.timeout)) };
         let answer = self.waiter.wait(self.timeout, send(client));
-        self.has_missed_answer |=
-            answer.as_ref().is_err_and(|error| error.code() == Some(&SqlState::QUERY_CANCELED));
+        // Conflicts, missing resources, cancellations, system errors and internal errors.
+        let is_fault = |state: &SqlState| {
+            ["40", "53", "57", "58", "XX"].iter().any(|class| state.code().starts_with(class))
+        };
+        self.has_missed_answer |= answer.as_ref().is_err_and(|error| error.code().is_some_and(is_fault));
         if matches!(answer, Err(SqlError::Silent(_) | SqlError::Interrupted)) {
             self.give_up();
         }

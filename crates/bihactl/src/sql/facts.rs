@@ -52,7 +52,7 @@ pub struct ServerFacts {
     pub wal_check: Answer<Option<(String, String)>>,
     /// Functions that pg_rewind needs and the members may not call.
     pub missing_rights: Answer<Vec<String>>,
-    /// Some answers are missing because the server did not give them in time.
+    /// Some answers are missing because of a timeout or a fault of the server.
     pub is_incomplete: bool,
 }
 

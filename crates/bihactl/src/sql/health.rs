@@ -67,12 +67,15 @@ pub fn checked(client: &mut Client, view: &ClusterView, databases: u16) -> Resul
     let mut results = Results::default();
     let is_from_server = is_supported(client)?;
     if is_from_server {
-        for row in
-            client.query("SELECT name, seen, skipped FROM biha.run_checks($1)", &[&i32::from(databases)])?
+        for row in client
+            .query("SELECT name, seen, skipped, passed FROM biha.run_checks($1)", &[&i32::from(databases)])?
         {
-            results
-                .outcomes
-                .insert(row.get(0), Outcome { seen: row.get(1), problems: Vec::new(), skipped: row.get(2) });
+            let verdict = match (row.get(2), row.get(3)) {
+                (Some(reason), _) => checks::Verdict::Unknown(reason),
+                (None, true) => checks::Verdict::Passed(row.get(1)),
+                (None, false) => checks::Verdict::Failed(row.get(1)),
+            };
+            results.outcomes.insert(row.get(0), Outcome { verdict, problems: Vec::new() });
         }
     }
     // The server is of an earlier release, or its worker is missing or busy.

@@ -51,8 +51,14 @@ fn a_copy_outlasts_a_missing_locale_and_has_the_settings_of_its_source() {
         leader.set("wal_keep_size", "96MB")?;
         let locale = "lc_monetary = 'xx_XX'\n";
         leader.append("postgresql.conf", locale)?;
+        leader.query("UPDATE pg_database SET datctype = 'yy_YY' WHERE datname = 'template0'")?;
         let added = output(&mut add_command(cluster, &node))?;
         let text = both_streams(&added);
+        ensure!(
+            text.contains("\"yy_YY\", which this machine lacks")
+                && text.matches("machine lacks").count() == 1,
+            "{text}"
+        );
         ensure!(
             !added.status.success() && text.contains("xx_XX") && text.contains("the copy is complete"),
             "{text}"

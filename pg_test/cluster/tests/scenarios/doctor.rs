@@ -220,6 +220,9 @@ fn each_fault_is_named_with_its_node() {
             (finding["check"] == *check
                 && finding["node"] == serde_json::json!(node)
                 && finding["verdict"] == *verdict)
+                && biha_health::Code::ALL
+                    .iter()
+                    .any(|code| finding["code"] == code.name() && code.check() == *check)
                 && has("value", value)
                 && has("advice", advice)
         };

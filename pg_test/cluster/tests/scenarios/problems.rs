@@ -114,7 +114,10 @@ fn each_code_has_an_entry_in_the_manual_and_a_test() {
     .concat();
     for code in Code::ALL {
         assert!(manual.contains(&format!("| `{}` |", code.name())), "the manual lacks {code:?}");
-        assert!(tests.contains(&format!("Code::{code:?},")), "no scenario causes {code:?}");
+        assert!(
+            code.is_of_review() || tests.contains(&format!("Code::{code:?},")),
+            "no scenario causes {code:?}"
+        );
     }
 }
 
@@ -396,7 +399,11 @@ fn faults_of_disks() {
         replaced?.query("CREATE TABLE t (n int) TABLESPACE slow")?;
         operator.cluster.settle()?;
         operator.has_none(&[Code::TablespaceFailing])?;
-        leader.stop(StopMode::Fast)
+        leader.stop(StopMode::Fast)?;
+        operator.cluster.disk(leader.id)?.fill(0)?;
+        let said = expect_exit(operator.cluster, leader, &["doctor"], 1)?;
+        ensure!(said.contains("the server is down, and the disk of"), "{said}");
+        Ok(())
     });
 }
 

@@ -37,8 +37,16 @@ pub fn fault(pgdata: &Path, options: &str) -> Option<Obstacle> {
     if dir.running.is_some() || !dir.own || !server.config_file.exists() {
         return None;
     }
-    let errors = start_errors(&server)?;
     let start = server.command("start").map_or(".".to_owned(), |command| format!(": {command}"));
+    if let Some(full) = [dir.path.clone(), dir.path.join("pg_wal")].iter().find(|path| is_full(path)) {
+        return Some(Obstacle {
+            text: format!("the server is down, and the disk of \"{}\" is full", full.display()),
+            advice: format!(
+                "Enlarge the disk, or delete files outside of the data directory. Never delete files in pg_wal. Then start the server{start}"
+            ),
+        });
+    }
+    let errors = start_errors(&server)?;
     Some(Obstacle {
         text: format!(
             "the server is down, and cannot start with its configuration: {}",
@@ -46,4 +54,9 @@ pub fn fault(pgdata: &Path, options: &str) -> Option<Obstacle> {
         ),
         advice: format!("Correct that, then start the server{start}"),
     })
+}
+
+fn is_full(path: &Path) -> bool {
+    rustix::fs::statvfs(path)
+        .is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < biha_health::MIN_FREE_SPACE)
 }

@@ -236,6 +236,7 @@ fn check_cluster(
     } else if args.backup.from_backup.is_none() {
         facts.check_disk_space(&mut findings, &local.dir, &shared::words(args.backup_options.as_deref())?)?;
         source::check_readable(&mut findings, client)?;
+        source::check_locales(&mut findings, client, &local.server.tools)?;
     }
     if !args.no_network_check {
         network_check::check_members_reachable(&mut findings, &cluster.view)?;

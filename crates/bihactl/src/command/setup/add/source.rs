@@ -14,7 +14,7 @@ use crate::conf::{BIHA_CONF_FILE, BihaConf};
 use crate::datadir::{DataDir, control};
 use crate::render::bytes;
 use crate::sql::{Client, SqlError, describe};
-use crate::tools::Tools;
+use crate::tools::{Show, Tools, run};
 
 /// What the leader's server reports.
 pub struct LeaderFacts {
@@ -157,6 +157,28 @@ impl LeaderFacts {
         }
         Ok(())
     }
+}
+
+/// Warns before the copy of the leader's locales that PostgreSQL does not accept on this machine. They can be installed meanwhile.
+pub fn check_locales(findings: &mut Findings, client: &mut Client, tools: &Tools) -> Result<()> {
+    const LOCALES: &str = "SELECT unnest(ARRAY[datcollate, datctype]) FROM pg_database \
+                           UNION SELECT reset_val FROM pg_settings WHERE starts_with(name, 'lc_') \
+                           EXCEPT VALUES (''), ('C')";
+    let accepts = |locale: &str| {
+        let mut command = tools.command("postgres");
+        command.args(["-C", "port", "-D", "/", "--config-file=/dev/null"]).arg(format!("--lc-time={locale}"));
+        run(&mut command, Show::Failure).is_ok()
+    };
+    for row in client.query(LOCALES, &[])? {
+        let locale: &str = row.get(0);
+        if !accepts(locale) && accepts("C") {
+            findings.warn(
+                format!("the leader uses locale \"{locale}\", which this machine lacks"),
+                "Install the locale before this node starts. Otherwise the server does not start, or refuses sessions in some databases.",
+            );
+        }
+    }
+    Ok(())
 }
 
 fn existing(path: &Path) -> &Path {

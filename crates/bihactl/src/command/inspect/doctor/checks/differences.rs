@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Judged, Problem, Subject, parameters};
+use super::{Code, Judged, Problem, Subject, parameters};
 use crate::conf::{is_per_node, items};
 use crate::sql::{Answer, Configuration, MEMBER_USER, Origin};
 
@@ -63,6 +63,7 @@ pub(super) fn settings(
             format!("{name} is {}, and {} on node {leader}, the leader", shown(here), shown(there))
         };
         problems.push(Problem::warning(
+            Code::SettingsDiffer,
             text,
             "The value changes at a failover. Unless that is intended, set the same value on all nodes: bihactl settings set",
         ));
@@ -93,6 +94,7 @@ fn rules(own: &Configuration, leaders: &Configuration, leader: i32) -> Answer<Ve
     let mut pairs = common(&here, &there).into_iter().zip(common(&there, &here));
     if let Some((first, second)) = pairs.find(|(here, there)| here != there) {
         problems.push(Problem::warning(
+            Code::ClientRulesDiffer,
             format!(
                 "pg_hba.conf has \"{first}\" before \"{second}\", and node {leader}, the leader, after it"
             ),
@@ -111,6 +113,7 @@ fn rules(own: &Configuration, leaders: &Configuration, leader: i32) -> Answer<Ve
 fn compare(file: &str, here: &[&str], there: &[&str], leader: i32) -> Vec<Problem> {
     let missing = only_in(there, here).map(|lines| {
         Problem::warning(
+            Code::ClientRulesDiffer,
             format!("{file} lacks what node {leader}, the leader, has: {lines}"),
             format!(
                 "Those lines no longer apply to clients once this node leads. Add the lines here; {RELOAD}"
@@ -119,6 +122,7 @@ fn compare(file: &str, here: &[&str], there: &[&str], leader: i32) -> Vec<Proble
     });
     let extra = only_in(here, there).map(|lines| {
         Problem::warning(
+            Code::ClientRulesDiffer,
             format!("{file} has what node {leader}, the leader, lacks: {lines}"),
             format!(
                 "This node admits or refuses other clients than the leader. Remove the lines here, or add them there; {RELOAD}"
@@ -149,6 +153,7 @@ fn remote(rules: &[String]) -> Vec<&str> {
 pub(super) fn unloaded_files(own: &Configuration) -> impl Iterator<Item = Problem> {
     own.unloaded_files.iter().flatten().map(|file| {
         Problem::warning(
+            Code::SettingPending,
             format!("\"{file}\" was modified after the last reload"),
             format!(
                 "The change takes effect at the next reload, which a failover causes. Review it; {RELOAD}"

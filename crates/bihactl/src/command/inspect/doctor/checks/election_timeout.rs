@@ -3,7 +3,7 @@
 use biha_core::{Millis, lease_for_promise};
 
 use super::resources::number;
-use super::{Answers, Judged};
+use super::{Answers, Code, Judged};
 use crate::render::time;
 use crate::sql::{Answer, HeartbeatGaps};
 
@@ -51,6 +51,7 @@ fn judge(gaps: &[HeartbeatGaps], period: Millis, max_lost: Millis) -> Judged {
     let mut judged = Judged::seen(format!("{seen}; with a margin: {command}"));
     if max_lost < recommended && worst.observed >= MIN_OBSERVATION && MARGIN * worst.longest > timeout {
         judged.warn(
+            Code::ElectionTimeoutLow,
             seen,
             format!("A gap of twice that length can cause a needless failover. In biha_db: {command}"),
         );

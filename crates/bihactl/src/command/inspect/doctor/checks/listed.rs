@@ -1,6 +1,6 @@
 //! The servers' list of problems as findings.
 
-use biha_health::checks::incomplete;
+use biha_health::checks::{self, incomplete};
 use biha_health::{Code, Problem, Severity, merge};
 
 use super::{Answers, Finding, Judged, Verdict};
@@ -18,7 +18,10 @@ pub(super) fn outcome(facts: &ServerFacts, check: &str) -> Answer<Judged> {
         .outcomes
         .get(check)
         .ok_or("the server has not completed its checks")?;
-    outcome.skipped.clone().map_or_else(|| Ok(Judged::seen(&outcome.seen)), Err)
+    match &outcome.verdict {
+        checks::Verdict::Passed(seen) | checks::Verdict::Failed(seen) => Ok(Judged::seen(seen)),
+        checks::Verdict::Unknown(reason) => Err(reason.clone()),
+    }
 }
 
 /// Fails unless the leader's list is known.
@@ -72,7 +75,7 @@ pub(super) fn add(cluster: &Answers, findings: &mut Vec<Finding>) {
     for problem in problems(cluster) {
         let (check, node) = place(cluster, &problem);
         let verdict = if problem.severity >= Severity::Error { Verdict::Error } else { Verdict::Warning };
-        let listed = Some((problem.code.clone(), problem.since));
+        let (code, since) = (Some(problem.code.clone()), problem.since);
         let is_diagnosed =
             [Code::NoLeader, Code::MemberOffline, Code::ConfigurationError, Code::ParametersRefused]
                 .map(Some)
@@ -81,7 +84,7 @@ pub(super) fn add(cluster: &Answers, findings: &mut Vec<Finding>) {
             is_diagnosed && (finding.check, finding.node, finding.verdict) == (check, node, verdict)
         };
         if let Some(finding) = findings.iter_mut().find(is_same) {
-            finding.listed = listed;
+            (finding.code, finding.since) = (code, since);
             continue;
         }
         let related = [
@@ -99,7 +102,7 @@ pub(super) fn add(cluster: &Answers, findings: &mut Vec<Finding>) {
                 || finding.verdict == Verdict::NotChecked && finding.check != check
         });
         let advice = Some(health::remedy(&problem, &cluster.options));
-        findings.push(Finding { check, node, verdict, value: Some(problem.detail), advice, listed });
+        findings.push(Finding { check, node, verdict, value: Some(problem.detail), advice, code, since });
     }
 }
 

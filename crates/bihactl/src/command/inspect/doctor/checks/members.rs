@@ -2,7 +2,7 @@
 
 use biha_core::NodeState;
 
-use super::{Answers, Endpoint, Judged, Silence, Subject, listed, numbers, own_state};
+use super::{Answers, Code, Endpoint, Judged, Silence, Subject, listed, numbers, own_state};
 use crate::render;
 use crate::sql::{Answer, CLOSED_STANDBY, ClusterView, MEMBER_USER, NodeView, Refusal};
 
@@ -18,6 +18,7 @@ pub(super) fn leader(cluster: &Answers) -> Answer<Judged> {
     match (cluster.leader().ok(), cluster.plain_primary()) {
         (Some((leader, _)), None) => judged.seen = format!("node {} accepts writes", leader.id),
         (Some((leader, _)), Some(plain)) => judged.fail(
+            Code::PrimaryWithoutBiha,
             format!("two servers accept writes: node {}, the leader, and node {} without biha", leader.id, plain.id),
             format!(
                 "Disconnect the clients of node {}, and save what was written there: it is lost when that node follows the leader again. \
@@ -26,12 +27,12 @@ pub(super) fn leader(cluster: &Answers) -> Answer<Judged> {
             ),
         ),
         (None, Some(plain)) => {
-            judged.fail(format!("node {} accepts writes without biha", plain.id), render::way_back(plain.id));
+            judged.fail(Code::PrimaryWithoutBiha, format!("node {} accepts writes without biha", plain.id), render::way_back(plain.id));
         }
         (None, None) => {
 // Otherwise the servers' list has the problem.
 let leader = cluster.view.leader().filter(|_| cluster.view.writable()).ok_or("no node that answers accepts writes")?;
-judged.fail("no node that answers accepts writes", format!(
+judged.fail(Code::LeaderUnreachable, "no node that answers accepts writes", format!(
                     "Node {} still leads according to its heartbeats, but could not be queried from this machine. Check its server and its \
                      port {} first.",
                     leader.id, leader.port));
@@ -44,6 +45,7 @@ pub(super) fn encryption(cluster: &Answers) -> Answer<Judged> {
     let mut judged = Judged::seen("required");
     if !cluster.view.requires_encryption {
         judged.warn(
+            Code::EncryptionOptional,
             "replication and copies do not require encryption",
             format!(
                 "Others on the network may read or intercept the data, and the cluster's secrets in a copy. To require it: bihactl \
@@ -80,6 +82,7 @@ fn judge_sites(view: &ClusterView) -> Judged {
     if !without.is_empty() {
         let ids: Vec<i32> = without.iter().map(|node| node.id).collect();
         judged.warn(
+            Code::SiteMissing,
             format!("other nodes have a site, but not {}", numbers(&ids, "or")),
             "When a leader fails, the nodes at its site are preferred in the election. Set the site on \
              each node that has none: ALTER SYSTEM SET biha.site = 'NAME', then SELECT pg_reload_conf()",
@@ -91,7 +94,7 @@ fn judge_sites(view: &ClusterView) -> Judged {
 pub(super) fn server(cluster: &Answers, node: &NodeView) -> Answer<Judged> {
     if let Some((_, fault)) = cluster.local_fault.as_ref().filter(|(id, _)| *id == node.id) {
         let mut judged = Judged::default();
-        judged.fail(&fault.text, &fault.advice);
+        judged.fail(Code::ServerUnreachable, &fault.text, &fault.advice);
         return Ok(judged);
     }
     match cluster.servers.get(&node.id) {
@@ -118,8 +121,9 @@ fn judge_silence(
     if silence.refusal == Some(Refusal::ClosedStandby) {
         let has_all_wal = seen.and_then(NodeView::least_replay_lag).is_some_and(|lag| lag <= MAX_LAG);
         match has_all_wal {
-            true => judged.warn(why, CLOSED_STANDBY),
+            true => judged.warn(Code::ServerUnreachable, why, CLOSED_STANDBY),
             false => judged.fail(
+                Code::ServerUnreachable,
                 why,
                 "The server is running, but must replay WAL before it accepts connections. Its log \
                      shows what it is waiting for.",
@@ -136,7 +140,7 @@ fn judge_silence(
             format!("It also refuses the other members once it leads. {LOGIN_ADVICE}")
         }
         Some(Refusal::TooManyConnections) => {
-            judged.warn(why, "All of its connection slots are in use. With -D on a member's machine, bihactl uses a reserved one.");
+            judged.warn(Code::ServerUnreachable, why, "All of its connection slots are in use. With -D on a member's machine, bihactl uses a reserved one.");
             return Ok(judged);
         }
         Some(Refusal::NotAccepting | Refusal::ClosedStandby) => {
@@ -159,7 +163,7 @@ fn judge_silence(
              for this machine."
         ),
     };
-    judged.fail(why, advice);
+    judged.fail(Code::ServerUnreachable, why, advice);
     Ok(judged)
 }
 
@@ -191,6 +195,7 @@ fn judge_connections(seen: &[(i32, &NodeView)], node: &NodeView) -> Judged {
     let cut_off = ids(&|seen| seen.online && seen.connection.as_deref() != Some("ACTIVE"));
     if !deaf.is_empty() {
         judged.fail(
+            Code::ControlChannelFailing,
             format!("{} cannot receive its heartbeats", numbers(&deaf, "and")),
             format!(
                 "These nodes cannot exchange votes. On both sides, look for a firewall that blocks the \
@@ -201,6 +206,7 @@ fn judge_connections(seen: &[(i32, &NodeView)], node: &NodeView) -> Judged {
     }
     if !cut_off.is_empty() {
         judged.fail(
+            Code::ControlChannelFailing,
             format!("{} cannot connect to its control port", numbers(&cut_off, "and")),
             format!(
                 "Their votes do not reach this node. Open port {} here, and check on those nodes that \
@@ -219,6 +225,7 @@ pub(super) fn state(subject: &Subject<'_>) -> Answer<Judged> {
     if let Err(why) = &subject.facts.view {
         let mut judged = Judged::default();
         judged.fail(
+            Code::ControllerUnresponsive,
             why,
             "The server answers, but it neither votes nor follows. Its log shows why biha's controller \
              is not running.",
@@ -241,10 +248,14 @@ pub(super) fn state(subject: &Subject<'_>) -> Answer<Judged> {
     {
         let advice =
             "It neither accepts writes nor follows a leader now. If this persists, its log shows why";
-        judged.fail(state, format!("{advice}: bihactl status --watch{options}"));
+        judged.fail(Code::NodeNotReady, state, format!("{advice}: bihactl status --watch{options}"));
     } else if subject.node.joining {
         let advice = "It does not count toward the quorum until it has caught up and nquorum is a majority with it included. Watch it";
-        judged.warn("it is still joining", format!("{advice}: bihactl status --watch{options}"));
+        judged.warn(
+            Code::NodeNotReady,
+            "it is still joining",
+            format!("{advice}: bihactl status --watch{options}"),
+        );
     }
     Ok(judged)
 }
@@ -271,7 +282,7 @@ pub(super) fn http(subject: &Subject<'_>) -> Answer<Judged> {
     let mut judged = Judged::seen(format!("{url} answers"));
     if let Some(error) = error {
         let advice = "Proxies and load balancers that get the same result send no clients to this node. Check the firewall, and the node's log.";
-        judged.warn(format!("{url} fails: {error}"), advice);
+        judged.warn(Code::HttpFailing, format!("{url} fails: {error}"), advice);
     }
     Ok(judged)
 }
@@ -307,6 +318,7 @@ fn judge_login(judged: &mut Judged, from: i32, node: &NodeView, error: Option<&s
         ),
     };
     judged.fail(
+        Code::MemberLoginFailing,
         format!("node {from} cannot log in: {error}"),
         format!("Node {from} cannot follow this node while this node leads. {remedy}"),
     );

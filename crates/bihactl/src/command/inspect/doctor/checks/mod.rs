@@ -20,6 +20,7 @@ pub use report::{json, text};
 pub use server::missing_identity;
 
 use biha_core::{NodeState, WallTime};
+use biha_health::Code;
 
 use crate::render::numbers;
 use crate::sql::{Answer, ClusterView, NodeView, Refusal, ServerFacts};
@@ -47,8 +48,10 @@ pub struct Finding {
     pub value: Option<String>,
     /// Why it matters and what to type next, or why it was not checked; `None` if all is well.
     pub advice: Option<String>,
-    /// The code in `biha.problems()`, and when the problem began; `None` if only bihactl can see it.
-    pub listed: Option<(String, Option<WallTime>)>,
+    /// The name of the problem's [`Code`]; `None` if there is no problem.
+    pub code: Option<String>,
+    /// When a server first observed the problem; `None` if only bihactl can see it.
+    pub since: Option<WallTime>,
 }
 
 /// Why a server cannot run as a member.
@@ -144,14 +147,15 @@ struct Subject<'a> {
 /// A problem that a check has found.
 #[derive(Clone, Debug, PartialEq)]
 struct Problem {
+    code: Code,
     verdict: Verdict,
     value: String,
     advice: String,
 }
 
 impl Problem {
-    fn warning(value: impl Into<String>, advice: impl Into<String>) -> Problem {
-        Problem { verdict: Verdict::Warning, value: value.into(), advice: advice.into() }
+    fn warning(code: Code, value: impl Into<String>, advice: impl Into<String>) -> Problem {
+        Problem { code, verdict: Verdict::Warning, value: value.into(), advice: advice.into() }
     }
 }
 
@@ -168,12 +172,17 @@ impl Judged {
         Judged { seen: text.into(), problems: Vec::new() }
     }
 
-    fn warn(&mut self, value: impl Into<String>, advice: impl Into<String>) {
-        self.problems.push(Problem::warning(value, advice));
+    fn warn(&mut self, code: Code, value: impl Into<String>, advice: impl Into<String>) {
+        self.problems.push(Problem::warning(code, value, advice));
     }
 
-    fn fail(&mut self, value: impl Into<String>, advice: impl Into<String>) {
-        self.problems.push(Problem { verdict: Verdict::Error, value: value.into(), advice: advice.into() });
+    fn fail(&mut self, code: Code, value: impl Into<String>, advice: impl Into<String>) {
+        self.problems.push(Problem {
+            code,
+            verdict: Verdict::Error,
+            value: value.into(),
+            advice: advice.into(),
+        });
     }
 }
 
@@ -307,14 +316,18 @@ fn is_of(cluster: &Answers, node: &NodeView, of: Of) -> bool {
 }
 
 fn results(check: &'static str, node: Option<i32>, judged: Answer<Judged>) -> Vec<Finding> {
-    let finding = |verdict, value, advice| Finding { check, node, verdict, value, advice, listed: None };
+    let finding =
+        |verdict, value, advice| Finding { check, node, verdict, value, advice, code: None, since: None };
     match judged {
         Err(why) => vec![finding(Verdict::NotChecked, None, Some(why))],
         Ok(judged) if judged.problems.is_empty() => vec![finding(Verdict::Ok, Some(judged.seen), None)],
         Ok(judged) => judged
             .problems
             .into_iter()
-            .map(|problem| finding(problem.verdict, Some(problem.value), Some(problem.advice)))
+            .map(|problem| Finding {
+                code: Some(problem.code.name().to_owned()),
+                ..finding(problem.verdict, Some(problem.value), Some(problem.advice))
+            })
             .collect(),
     }
 }

@@ -1,6 +1,6 @@
 //! Lines of the operator's configuration files that have no effect, because postgresql.biha.conf is read after them.
 
-use super::{Judged, Subject};
+use super::{Code, Judged, Subject};
 use crate::conf::{BIHA_CONF_FILE, Source, items};
 use crate::sql::{Answer, Configuration};
 
@@ -19,6 +19,7 @@ fn judge(configuration: &Configuration) -> Answer<Judged> {
         let Some(Source { name, value, file, line }) = loser else { continue };
         if !satisfies(name, &winner.value, value) {
             judged.warn(
+                Code::SettingOverridden,
                 format!(
                     "{name} = '{value}' in \"{}\", line {line}, has no effect: {BIHA_CONF_FILE} sets '{}'",
                     file.display(),

@@ -1,6 +1,6 @@
 //! Whether a node runs with the cluster parameters.
 
-use super::{Judged, Problem, Subject};
+use super::{Code, Judged, Problem, Subject};
 use crate::sql::{Answer, Configuration};
 
 pub(super) fn check(subject: &Subject<'_>) -> Answer<Judged> {
@@ -18,18 +18,21 @@ pub(super) fn compare(own: &Configuration, leaders: &Configuration) -> Answer<Ve
     let mut problems = Vec::new();
     if let Some((version, reason)) = &status.refused {
         problems.push(Problem::warning(
+            Code::ParametersRefused,
             format!("version {version} of the cluster parameters is not applied: {reason}"),
             "This node keeps its previous parameters. Change the parameter with \"bihactl settings\", or override it here with \
              ALTER SYSTEM; then: SELECT pg_reload_conf()",
         ));
     } else if status.version < wanted {
         problems.push(Problem::warning(
+            Code::SettingPending,
             format!("it has version {} of the cluster parameters, and the leader has version {wanted}", status.version),
             "A node applies a change when it has replayed it. That needs biha 0.4.0 or later, and a free background worker.",
         ));
     }
     problems.extend(own.overrides().into_iter().map(|(name, place)| {
         Problem::warning(
+            Code::SettingOverridden,
             format!("cluster parameter {name} is overridden by {place}"),
             "The cluster's value has no effect here. Unless that is intended, remove this node's own value.",
         )

@@ -42,8 +42,8 @@ pub fn json(findings: &[Finding]) -> Value {
             "verdict": finding.verdict.name(),
             "value": finding.value,
             "advice": finding.advice,
-            "code": finding.listed.as_ref().map(|(code, _)| code),
-            "since": finding.listed.as_ref().and_then(|(_, since)| since.map(biha_health::text::utc)),
+            "code": finding.code,
+            "since": finding.since.map(biha_health::text::utc),
         })
     };
     findings.iter().map(one).collect()
@@ -82,7 +82,7 @@ fn lines(finding: &Finding) -> String {
     let label = finding.verdict.label();
     match (&finding.value, &finding.advice) {
         (Some(value), Some(advice)) => {
-            let code = finding.listed.as_ref().map(|(code, _)| format!(" [{code}]")).unwrap_or_default();
+            let code = finding.code.as_ref().map(|code| format!(" [{code}]")).unwrap_or_default();
             format!("  {label:<7}  {}: {value}{code}\n           {advice}\n", finding.check)
         }
         (value, advice) => {
@@ -139,7 +139,8 @@ mod tests {
 
     fn findings() -> Vec<Finding> {
         let finding = |check, node, verdict, value: Option<&str>, advice: Option<&str>| Finding {
-            listed: None,
+            code: None,
+            since: None,
             check,
             node,
             verdict,

@@ -1,6 +1,6 @@
 //! Whether a background worker is free. The server cannot check that, because its checks need a worker themselves.
 
-use super::{Judged, Subject};
+use super::{Code, Judged, Subject};
 use crate::sql::{Answer, Settings};
 
 /// The controller and the agent. They have no database connection, so `pg_stat_activity` does not show them.
@@ -33,6 +33,7 @@ fn judge_workers(visible: i32, settings: &Settings, options: &str) -> Answer<Jud
     let mut judged = Judged::seen(format!("{used} of {limit} are in use"));
     if used >= limit {
         judged.warn(
+            Code::WorkersExhausted,
             format!("all {limit} worker processes are in use"),
             format!(
                 "Callbacks, page repairs, subscriptions and parallel queries find no worker. As superuser on each node: ALTER SYSTEM SET \

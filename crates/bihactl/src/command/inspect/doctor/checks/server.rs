@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{Judged, Obstacle, Subject, differences};
+use super::{Code, Judged, Obstacle, Subject, differences};
 use crate::conf::{BIHA_CONF_FILE, insert_include};
 use crate::render;
 use crate::sql::{Answer, Clock, Collation, Settings};
@@ -16,8 +16,11 @@ pub(super) fn configuration_files(subject: &Subject<'_>) -> Answer<Judged> {
         let path = |name: &str| Path::new(settings.values.get(name).map_or("", String::as_str));
         let fault = missing_identity(path("config_file"), path("data_directory"));
         let mut judged = Judged::default();
-        judged
-            .fail(fault.text, format!("{} Then, as superuser there: SELECT pg_reload_conf()", fault.advice));
+        judged.fail(
+            Code::ConfigurationError,
+            fault.text,
+            format!("{} Then, as superuser there: SELECT pg_reload_conf()", fault.advice),
+        );
         return Ok(judged);
     }
     let mut judged = judge_configuration(subject.facts.configuration_errors.as_ref()?);
@@ -59,6 +62,7 @@ fn judge_configuration(errors: &[String]) -> Judged {
     let mut judged = Judged::seen("no errors");
     for error in errors {
         judged.fail(
+            Code::ConfigurationError,
             error,
             "A failover restarts the old leader, and a server does not start with this error. Correct \
              it; then, as superuser there: SELECT pg_reload_conf()",
@@ -84,6 +88,7 @@ fn judge_biha(installed: &str, objects: Option<&str>, newest: Option<(i32, &str)
     let mut judged = Judged::seen(installed);
     if let Some((node, newest)) = newest.filter(|(_, newest)| parts(newest) > parts(installed)) {
         judged.warn(
+            Code::VersionOutdated,
             format!("biha {installed} is installed, and {newest} on node {node}"),
             format!(
                 "A failover would change the leader's version. Install {newest} here, too; then: \
@@ -92,6 +97,7 @@ fn judge_biha(installed: &str, objects: Option<&str>, newest: Option<(i32, &str)
         );
     } else if let Some(objects) = objects.filter(|objects| parts(objects) < parts(installed)) {
         judged.warn(
+            Code::VersionOutdated,
             format!("biha {installed} is installed, but its SQL objects are those of {objects}"),
             "Newer functions are missing on all nodes. In biha_db on the leader: ALTER EXTENSION biha UPDATE",
         );
@@ -112,6 +118,7 @@ pub(super) fn postgresql_version(subject: &Subject<'_>) -> Answer<Judged> {
     let mut judged = Judged::seen(&own.postgresql);
     if let Some((node, newest)) = newest.filter(|(_, newest)| newest.number > own.number) {
         judged.warn(
+            Code::VersionOutdated,
             format!("it runs {}, and node {node} runs {}", own.postgresql, newest.postgresql),
             format!(
                 "A failover could bring back bugs that are fixed in the newer version. Install {} \
@@ -141,6 +148,7 @@ fn judge_collations(own: &[Collation], leader: Option<&[Collation]>, node: i32) 
             // What is wrong on the leader, too, is said there.
             Some(leaders) if leaders.actual == *actual => {}
             Some(leaders) => judged.fail(
+                Code::CollationDiffers,
                 format!(
                     "database \"{database}\" uses collation version {actual} here, and {} on the leader",
                     leaders.actual
@@ -153,6 +161,7 @@ fn judge_collations(own: &[Collation], leader: Option<&[Collation]>, node: i32) 
             ),
             None if actual == recorded => {}
             None => judged.warn(
+                Code::CollationDiffers,
                 format!(
                     "database \"{database}\" uses collation version {actual}, but its indexes were built \
                      with {recorded}"
@@ -180,6 +189,7 @@ fn judge_extensions(own: &BTreeSet<String>, leaders: &BTreeSet<String>, leader: 
     let missing: Vec<&str> = leaders.difference(own).map(String::as_str).collect();
     if !missing.is_empty() {
         judged.warn(
+            Code::ExtensionMissing,
             format!("not installed here, but on node {leader}, the leader: {}", missing.join(", ")),
             "Queries that use them fail once this node leads. Install the same packages here.",
         );
@@ -192,6 +202,7 @@ pub(super) fn unreadable_files(subject: &Subject<'_>) -> Answer<Judged> {
     let mut judged = Judged::seen("none");
     if !files.is_empty() {
         judged.fail(
+            Code::FilesUnreadable,
             format!("the server cannot read {files}"),
             "No node can be cloned from this node while it leads, and backups fail. Use chown to give \
              each file to the user that runs the server. Move a file out of the data directory only if \
@@ -214,6 +225,7 @@ fn judge_clock(own: &Clock, leaders: &Clock, leader: i32) -> Judged {
     if difference.abs() - own.error - leaders.error >= CLOCK_DIFFERENCE {
         let direction = if difference > 0.0 { "ahead of" } else { "behind" };
         judged.warn(
+            Code::ClockSkew,
             format!("its clock is {shown} {direction} that of node {leader}"),
             "now() jumps at a failover, and newer rows may look older. Synchronize both nodes with the \
              same time servers, and check with \"chronyc tracking\" or timedatectl.",

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Judged, Problem, Subject, differences};
+use super::{Code, Judged, Problem, Subject, differences};
 use crate::conf::items;
 use crate::sql::{Answer, Settings};
 
@@ -94,7 +94,9 @@ fn judge_settings(
     options: &str,
 ) -> Vec<(&'static str, Problem)> {
     let mut problems = Vec::new();
-    let mut warn = |name, text: String, advice: &str| problems.push((name, Problem::warning(text, advice)));
+    let mut warn = |name, text: String, advice: &str| {
+        problems.push((name, Problem::warning(Code::SettingsDiffer, text, advice)))
+    };
     let (node, leader) = nodes;
     let restart = format!("bihactl restart --id {node}{options}");
     for (name, change, why) in SAME {
@@ -201,12 +203,14 @@ fn judge_waiting(settings: &Settings, options: &str) -> Judged {
         changed.partition(|name| name.starts_with("recovery_target"));
     if !ignored.is_empty() {
         judged.warn(
+            Code::SettingOverridden,
             format!("the configuration files set {}", ignored.join(", ")),
             "A member must replay all of the leader's WAL. Remove these settings, and reload the configuration. A restart does not help.",
         );
     }
     if !waiting.is_empty() {
         judged.warn(
+            Code::SettingPending,
             format!("new values wait for a restart: {}", waiting.join(", ")),
             format!(
                 "Otherwise they take effect in the middle of a failover. Choose the moment yourself: \
@@ -216,6 +220,7 @@ fn judge_waiting(settings: &Settings, options: &str) -> Judged {
     }
     if !held.is_empty() {
         judged.warn(
+            Code::SettingPending,
             format!("lower values are not applied yet: {held}"),
             "A standby needs at least the value that the last leader had. Set the higher value on this \
              node, too. To use the lower value, stop all nodes, the leader last, and start them again; \
@@ -239,23 +244,25 @@ fn judge_crash_safety(settings: &Settings) -> Judged {
         ("full_page_writes", "A crash may corrupt pages, and pg_rewind refuses to rewind a former leader."),
     ] {
         if off(name) {
-            judged.fail(format!("{name} is off"), format!("{why} {}", set(name)));
+            judged.fail(Code::CrashSafetyOff, format!("{name} is off"), format!("{why} {}", set(name)));
         }
     }
     if off("restart_after_crash") {
         judged.warn(
+            Code::CrashSafetyOff,
             "restart_after_crash is off",
             format!("This node stays down when one of its processes crashes. {}", set("restart_after_crash")),
         );
     }
     if off("data_checksums") && off("wal_log_hints") {
         judged.warn(
+            Code::CrashSafetyOff,
             "there are neither data checksums nor wal_log_hints",
             "After a failover this node cannot be rewound, and must be re-cloned. Set wal_log_hints = \
              on in postgresql.biha.conf, and restart the server.",
         );
     } else if off("data_checksums") {
-        judged.warn("data checksums are off",
+        judged.warn(Code::CrashSafetyOff, "data checksums are off",
             "Corrupt pages are mostly not detected, and so not repaired. After a crash as the leader, this node usually needs crash recovery \
              and a rewind, which take several times as long as trimming its WAL. docs/checksums.md enables checksums with one switchover.");
     }

@@ -2,7 +2,7 @@
 
 use biha_core::NodeId;
 
-use super::{Judged, Subject};
+use super::{Code, Judged, Subject};
 use crate::sql::{Answer, Slot};
 use crate::wal::check::{WHOLE, WHOLE_WITHOUT_ARCHIVE};
 
@@ -17,6 +17,7 @@ pub(super) fn timelines(subject: &Subject<'_>) -> Answer<Judged> {
     let streams_wal = |slot: &Slot| !slot.logical && NodeId::from_server_name(&slot.name).is_none();
     if left_out > 0 && subject.facts.slots.as_ref()?.iter().any(streams_wal) {
         judged.warn(
+            Code::TimelineSkipped,
             value,
             format!(
                 "A backup server that streams WAL restores older backups only up to the gap, unless it \
@@ -55,7 +56,11 @@ fn judge_logical_slots(slots: &[Slot], others: &[&[Slot]], can_fail_over: bool) 
              logical in postgresql.biha.conf, and hot_standby_feedback = on in postgresql.conf, on every node. Then: bihactl restart \
              --rolling"
         };
-        judged.warn(format!("logical slot \"{}\" is lost when another node leads", slot.name), advice);
+        judged.warn(
+            Code::SlotWithoutFailover,
+            format!("logical slot \"{}\" is lost when another node leads", slot.name),
+            advice,
+        );
     }
     judged
 }
@@ -68,6 +73,7 @@ fn judge_archive_command(refusal: Option<&str>) -> Judged {
     let mut judged = Judged::seen("archive_command accepts a file that is already archived");
     if let Some(refusal) = refusal {
         judged.warn(
+            Code::ArchiveNotRepeatable,
             refusal,
             "After a failover the new leader may archive such a file a second time. Unless restore_command is set, the file then \
              counts as not archived until you confirm it. Use examples/archive.sh, or a command that compares the files as it does",
@@ -88,6 +94,7 @@ fn judge_wal_files(check: Option<&(String, String)>) -> Judged {
     let mut judged = Judged::seen(&text);
     if result != WHOLE && result != WHOLE_WITHOUT_ARCHIVE {
         judged.fail(
+            Code::WalCheckFailed,
             text,
             "Run bihactl verify-wal on that node again. If it still finds a problem, restores of older \
              backups end at that point: take a new backup",
@@ -106,6 +113,7 @@ fn judge_rights(missing: &[String]) -> Judged {
         let functions =
             missing.iter().map(|name| format!("pg_catalog.{name}")).collect::<Vec<_>>().join(", ");
         judged.fail(
+            Code::RewindPrivilegesMissing,
             format!("biha_replication_user may not call {}", missing.join(", ")),
             format!(
                 "A former leader cannot be rewound. In biha_db, as superuser: GRANT EXECUTE ON FUNCTION {functions} TO \
