@@ -6,7 +6,7 @@ use std::ptr::NonNull;
 use once_cell::sync::OnceCell;
 use pgrx::pg_sys;
 
-use super::compat;
+use super::{compat, log_hook, mappings};
 
 /// A lock in `MainLWLockArray` (lwlocknames.h). The indexes are the same in all supported versions.
 #[derive(Clone, Copy)]
@@ -28,12 +28,16 @@ impl Lock {
         unsafe { &raw mut (*pg_sys::MainLWLockArray.add(self.index as usize)).lock }
     }
 
-    fn mismatch(self) -> Option<String> {
+    fn name_in_server(self) -> &'static CStr {
         // SAFETY: the names of built-in locks are static texts, or null for an unused index.
-        let found = unsafe {
+        unsafe {
             let name = pg_sys::GetLWLockIdentifier(pg_sys::PG_WAIT_LWLOCK, self.index as u16);
             if name.is_null() { c"" } else { CStr::from_ptr(name) }
-        };
+        }
+    }
+
+    fn mismatch(self) -> Option<String> {
+        let found = self.name_in_server();
         (found != self.name).then(|| format!("lock {} is {found:?} instead of {:?}", self.index, self.name))
     }
 }
@@ -56,7 +60,10 @@ pub fn mismatch() -> Option<&'static str> {
         let missing = symbol(compat::STARTUP_INTERRUPTS)
             .is_none()
             .then(|| format!("{:?} is missing", compat::STARTUP_INTERRUPTS));
-        let all: Vec<String> = locks.chain(sizes).chain(missing).collect();
+        // The log hook recognizes corrupt pages by these names.
+        let files = mappings::missing_constants(WAL_WRITE.name_in_server(), &log_hook::STORAGE_FILES);
+        let files = files.into_iter().map(|name| format!("no message comes from {name:?}"));
+        let all: Vec<String> = locks.chain(sizes).chain(missing).chain(files).collect();
         (!all.is_empty()).then(|| {
             format!("this PostgreSQL differs from the release for which biha was built: {}", all.join("; "))
         })

@@ -9,7 +9,7 @@ use super::probe_session;
 
 /// The source files that report a page that cannot be read. A message that SQL raises, with whatever text and SQLSTATE, has the
 /// source file of its procedural language.
-const STORAGE_FILES: [&CStr; 4] = [c"bufmgr.c", c"bufpage.c", c"md.c", c"storage.c"];
+pub(super) const STORAGE_FILES: [&CStr; 4] = [c"bufmgr.c", c"bufpage.c", c"md.c", c"storage.c"];
 
 /// What a message reports, apart from its text.
 #[derive(Clone, Copy, Debug)]

@@ -30,6 +30,7 @@ pub mod interrupts;
 pub mod libpq_errors;
 pub mod live_pages;
 pub mod log_hook;
+pub mod mappings;
 pub mod mutex;
 pub mod overview;
 pub mod owner_privileges;

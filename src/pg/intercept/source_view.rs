@@ -111,7 +111,13 @@ unsafe extern "C-unwind" fn analyzed(
                 throttle::limit_to(rate);
             }
             // SAFETY: PostgreSQL passes a complete query, which nothing else uses yet.
-            unsafe { narrow(query) };
+            let functions = unsafe { narrow(query) };
+            let has = |function: u32| functions.contains(&function.into());
+            if has(pg_sys::F_PG_LS_DIR_TEXT_BOOL_BOOL) && !has(pg_sys::F_PG_STAT_FILE_TEXT_BOOL) {
+                pgrx::warning!(
+                    "this release of pg_rewind has an unknown query, so it sees all files of the data directory"
+                );
+            }
         }
         Some(WANTS_RESTARTPOINT) if recovery::in_progress() => xlog::begin_checkpoint(),
         _ => {}
@@ -122,46 +128,52 @@ unsafe extern "C-unwind" fn analyzed(
     }
 }
 
-/// Changes every call of `pg_stat_file` in the FROM clause of a query, and of its subqueries.
+/// Changes every call of `pg_stat_file` in the FROM clause of a query, and of its subqueries. Returns all functions that are called there.
 ///
 /// # Safety
 /// `query` must be valid, and nothing else may use it.
-unsafe fn narrow(query: *mut pg_sys::Query) {
+unsafe fn narrow(query: *mut pg_sys::Query) -> Vec<pg_sys::Oid> {
+    let mut functions = Vec::new();
     // SAFETY: the lists of a valid query hold the types that PostgreSQL's headers say. Where there may be several, the
     // tag is checked.
     unsafe {
         for expression in PgList::<pg_sys::CommonTableExpr>::from_pg((*query).cteList).iter_ptr() {
             let within = (*expression).ctequery;
             if !within.is_null() && (*within).type_ == NodeTag::T_Query {
-                narrow(within.cast());
+                functions.extend(narrow(within.cast()));
             }
         }
         for table in PgList::<pg_sys::RangeTblEntry>::from_pg((*query).rtable).iter_ptr() {
             match (*table).rtekind {
-                RTEKind::RTE_SUBQUERY if !(*table).subquery.is_null() => narrow((*table).subquery),
+                RTEKind::RTE_SUBQUERY if !(*table).subquery.is_null() => {
+                    functions.extend(narrow((*table).subquery))
+                }
                 RTEKind::RTE_FUNCTION => {
-                    PgList::<pg_sys::RangeTblFunction>::from_pg((*table).functions)
-                        .iter_ptr()
-                        .for_each(|function| narrow_call((*function).funcexpr));
+                    for function in PgList::<pg_sys::RangeTblFunction>::from_pg((*table).functions).iter_ptr()
+                    {
+                        let expression = (*function).funcexpr;
+                        if !expression.is_null() && (*expression).type_ == NodeTag::T_FuncExpr {
+                            let call = expression.cast::<pg_sys::FuncExpr>();
+                            functions.push((*call).funcid);
+                            narrow_call(call);
+                        }
+                    }
                 }
                 _ => {}
             }
         }
     }
+    functions
 }
 
 /// Replaces the path in a call of `pg_stat_file` by `substring(path, pattern)`. That is null, for which there is no
 /// size, unless the path is one of the database's files.
 ///
 /// # Safety
-/// `expression` must be null or valid, and nothing else may use it.
-unsafe fn narrow_call(expression: *mut pg_sys::Node) {
-    // SAFETY: the tag says which struct the node is. makeConst and makeFuncExpr only allocate memory.
+/// `call` must be valid, and nothing else may use it.
+unsafe fn narrow_call(call: *mut pg_sys::FuncExpr) {
+    // SAFETY: the caller promises a valid node. makeConst and makeFuncExpr only allocate memory.
     unsafe {
-        if expression.is_null() || (*expression).type_ != NodeTag::T_FuncExpr {
-            return;
-        }
-        let call = expression.cast::<pg_sys::FuncExpr>();
         if (*call).funcid != pg_sys::Oid::from(pg_sys::F_PG_STAT_FILE_TEXT_BOOL) {
             return;
         }

@@ -43,6 +43,7 @@ mod confined_servers;
 mod copies;
 mod damaged_pages;
 mod data_in_doubt;
+mod declarations;
 mod doctor;
 mod documented_strings;
 mod drivers;
