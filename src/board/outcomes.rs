@@ -5,7 +5,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64};
 
 use biha_core::Millis;
 use biha_health::clients::{Attempts, Database, FAILURE_LIFETIME, Failures};
@@ -121,6 +121,8 @@ struct Outcomes {
     slots: [Slot; DATABASES],
     /// Clients that have had a session.
     clients: [AtomicU64; CLIENTS],
+    /// A process has logged an error since the probe last looked.
+    has_error: AtomicBool,
 }
 // SAFETY: there are only atomics, and zero means that nothing was counted.
 unsafe impl Shareable for Outcomes {}
@@ -178,4 +180,15 @@ pub fn forget_client(client: Key) {
 
 pub fn is_known_client(client: Key) -> bool {
     OUTCOMES.get().is_some_and(|outcomes| outcomes.clients[client.index(CLIENTS)].load(Relaxed) == client.0)
+}
+
+pub fn set_error_flag() {
+    if let Some(outcomes) = OUTCOMES.get() {
+        outcomes.has_error.store(true, Relaxed);
+    }
+}
+
+/// Whether any process has logged an error since the last call. Any thread may call this.
+pub fn take_error_flag() -> bool {
+    OUTCOMES.get().is_none_or(|outcomes| outcomes.has_error.swap(false, Relaxed))
 }

@@ -1,6 +1,6 @@
 //! Tells the agent that the cluster parameters may have changed, and what came of the worker that applies them.
 
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU8, AtomicU32, Ordering::SeqCst};
 
 use pgrx::{PGRXSharedMemory, PgAtomic, pg_guard, pg_shmem_init, pg_sys};
 
@@ -31,6 +31,10 @@ struct Words {
     retries: AtomicBool,
     /// An [`Outcome`], or 0.
     outcome: AtomicU8,
+    /// The version with which this server has failed after a restart, or 0.
+    own_failure: AtomicI32,
+    /// The highest such version that another member reports.
+    members_failure: AtomicI32,
 }
 
 // SAFETY: there are only atomics.
@@ -78,6 +82,26 @@ pub fn request_retry() {
 
 pub fn take_retry_request() -> bool {
     WORDS.get().retries.swap(false, SeqCst)
+}
+
+pub fn set_own_failure(version: Option<i32>) {
+    WORDS.get().own_failure.store(version.unwrap_or(0), SeqCst);
+}
+
+pub fn own_failure() -> Option<i32> {
+    Some(WORDS.get().own_failure.load(SeqCst)).filter(|version| *version != 0)
+}
+
+pub fn set_members_failure(version: Option<i32>) {
+    let before = WORDS.get().members_failure.swap(version.unwrap_or(0), SeqCst);
+    if version.is_some_and(|version| version != before) {
+        request_update();
+    }
+}
+
+/// Whether any server has failed with this version after a restart.
+pub fn has_failed(version: i32) -> bool {
+    version != 0 && (own_failure() == Some(version) || WORDS.get().members_failure.load(SeqCst) == version)
 }
 
 pub fn report(outcome: Outcome) {

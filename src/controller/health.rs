@@ -28,14 +28,18 @@ const MAX_WEB_SILENCE: u32 = 30;
 struct Report {
     problems: Vec<Problem>,
     incidents: Shared,
+    /// There is no evidence against the server. Earlier releases do not send this field.
+    passes_probe: bool,
+    /// The version of the cluster parameters with which the server has failed after a restart.
+    failed_version: Option<i32>,
 }
 
 #[derive(Default)]
 pub(super) struct Health {
     /// What this controller has found last.
     found: Vec<Problem>,
-    /// Each other member's problems, and when they were received.
-    received: BTreeMap<NodeId, (Millis, Vec<Problem>)>,
+    /// Each other member's last report, and when it was received.
+    received: BTreeMap<NodeId, (Millis, Report)>,
     /// The last report, and when it was sent.
     sent: (Millis, Vec<u8>),
 }
@@ -43,7 +47,18 @@ pub(super) struct Health {
 impl Health {
     /// Whether a member reports this problem of itself; `None` if no report of that member is known.
     pub(super) fn reports(&self, id: NodeId, code: Code) -> Option<bool> {
-        Some(self.received.get(&id)?.1.iter().any(|problem| problem.is(code) && problem.node == Some(id)))
+        Some(
+            self.received
+                .get(&id)?
+                .1
+                .problems
+                .iter()
+                .any(|problem| problem.is(code) && problem.node == Some(id)),
+        )
+    }
+
+    pub(super) fn passes_probe(&self, id: NodeId) -> bool {
+        self.received.get(&id).is_some_and(|(_, report)| report.passes_probe)
     }
 
     /// Only a referee reports degraded durability as a problem of its own.
@@ -54,7 +69,7 @@ impl Health {
 
     /// What the other members report. A deposed leader no longer speaks for the cluster.
     fn of_others(&self, leader: Option<NodeId>) -> impl Iterator<Item = Problem> {
-        self.received.iter().flat_map(move |(id, (_, problems))| {
+        self.received.iter().flat_map(move |(id, (_, Report { problems, .. }))| {
             let leads = leader == Some(*id);
             let relevant = problems.iter().filter(move |problem| leads || problem.node == Some(*id));
             // A difference in the data concerns the leader too.
@@ -72,10 +87,10 @@ impl Controller {
         match &envelope.message {
             _ if !self.node.config().members.contains_key(&envelope.from) => {}
             Message::Health(bytes) => {
-                if let Ok(Report { problems, incidents }) = serde_json::from_slice(bytes) {
-                    self.incidents.merge(&incidents);
-                    self.merge_doubts(envelope.from, incidents.doubts);
-                    self.health.received.insert(envelope.from, (clock::boottime(), problems));
+                if let Ok(report) = serde_json::from_slice::<Report>(bytes) {
+                    self.incidents.merge(&report.incidents);
+                    self.merge_doubts(envelope.from, report.incidents.doubts.clone());
+                    self.health.received.insert(envelope.from, (clock::boottime(), report));
                 }
             }
             Message::Goodbye(Goodbye::CleanStop) => {
@@ -112,6 +127,8 @@ impl Controller {
         self.health.found = [own.clone(), observed].concat();
         let is_online = |id| cluster.member(id).is_some_and(|member| member.is_online);
         self.health.received.retain(|id, (at, _)| is_online(*id) && now < *at + 3 * REPORT_INTERVAL);
+        let failed_versions = self.health.received.values().filter_map(|(_, report)| report.failed_version);
+        board::parameters::set_members_failure(failed_versions.max());
         board::health::set_observed(&merge(
             self.health.of_others(status.leader).chain(self.health.found.clone()),
         ));
@@ -119,7 +136,12 @@ impl Controller {
     }
 
     fn send_health(&mut self, status: &Status, problems: Vec<Problem>) {
-        let mut report = Report { problems, incidents: self.incidents.shared().clone() };
+        let mut report = Report {
+            problems,
+            incidents: self.incidents.shared().clone(),
+            passes_probe: self.probe.passes(),
+            failed_version: board::parameters::own_failure(),
+        };
         let bytes = loop {
             let bytes = serde_json::to_vec(&report).unwrap_or_default();
             if bytes.len() <= MAX_REPORT || report.problems.pop().is_none() {

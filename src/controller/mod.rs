@@ -200,8 +200,9 @@ impl Controller {
     fn run(&mut self) {
         scheduler::request_short_slices();
         let mut events = Vec::new();
+        let waits = worker::WaitSet::new(self.network.as_raw_fd());
         loop {
-            self.wait_for_work();
+            self.wait_for_work(&waits);
             let has_space = self.missing_space.take_if(|wanting| wanting.is_over()).is_some();
             if worker::reload_if_told() || has_space {
                 self.node.set_options(options(self.missing_space.as_ref()));
@@ -245,13 +246,13 @@ impl Controller {
     }
 
     /// Sleeps until something has happened or is due. Ends the controller if the server is being stopped.
-    fn wait_for_work(&mut self) {
+    fn wait_for_work(&mut self, waits: &worker::WaitSet) {
         let now = clock::boottime();
         // Nothing wakes this process when WAL arrives: it is noticed at the next turn of the loop. While heartbeats
         // come, they wake it often enough.
         let period = Millis::from(self.node.config().settings.heartbeat_send_period);
         let due = self.node.next_deadline().min(self.network.next_deadline().unwrap_or(Millis::MAX));
-        let woken = worker::wait(self.network.as_raw_fd(), due.saturating_sub(now).min(period + period / 4));
+        let woken = waits.wait(due.saturating_sub(now).min(period + period / 4));
         if woken.postmaster_died || postmaster::has_died() {
             self.leave_cluster(Goodbye::PostmasterDied);
         }

@@ -20,6 +20,8 @@ pub enum Stage {
     Confirming(String),
     /// The server works with the previous values only.
     Rejected(String),
+    /// The cluster has returned to the previous values too. The reason is kept until the next start, for a restart that is in progress.
+    Withdrawn(String),
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -49,8 +51,15 @@ impl Probation {
     pub fn objection(&self) -> Option<&str> {
         match &self.stage {
             Stage::Pending | Stage::Started => None,
-            Stage::Undone(reason) | Stage::Confirming(reason) | Stage::Rejected(reason) => Some(reason),
+            Stage::Undone(reason)
+            | Stage::Confirming(reason)
+            | Stage::Rejected(reason)
+            | Stage::Withdrawn(reason) => Some(reason),
         }
+    }
+
+    pub fn is_withdrawn(&self) -> bool {
+        matches!(self.stage, Stage::Withdrawn(_))
     }
 
     /// Enters a stage, and puts the values of that stage into the file. After an interruption the new values are never in the file

@@ -14,9 +14,12 @@ static SPARE: Mutex<Vec<File>> = Mutex::new(Vec::new());
 
 /// To be called at each real start.
 pub fn note_start() {
-    if Probation::read().is_some() {
-        SPARE.lock().extend((0..SPARE_DESCRIPTORS).filter_map(|_| File::open("/dev/null").ok()));
+    let Some(probation) = Probation::read() else { return };
+    if probation.is_withdrawn() {
+        return Probation::end()
+            .unwrap_or_else(|error| warn_could_not("update the cluster parameters", &error));
     }
+    SPARE.lock().extend((0..SPARE_DESCRIPTORS).filter_map(|_| File::open("/dev/null").ok()));
     advance(|stage| match stage {
         Stage::Pending => Some(Stage::Started),
         Stage::Undone(reason) => Some(Stage::Confirming(reason.clone())),

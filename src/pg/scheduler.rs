@@ -29,6 +29,11 @@ pub fn sample(pid: i32) -> Option<Sample> {
     parse(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?)
 }
 
+/// The kernel function in which a process sleeps. It is "0" if the process runs, or if the kernel does not disclose the function.
+pub fn wait_channel(pid: i32) -> Option<String> {
+    fs::read_to_string(format!("/proc/{pid}/wchan")).ok()
+}
+
 /// Does the process use or wait for a CPU or a disk?
 pub fn is_working(pid: i32) -> bool {
     sample(pid).is_some_and(|sample| matches!(sample.state, State::Runnable | State::InIo))

@@ -10,7 +10,7 @@ use pgrx::bgworkers::{
 };
 use pgrx::pg_sys;
 
-use crate::pg::{postmaster, settings};
+use crate::pg::{compat, postmaster, settings};
 
 /// Why a wait has ended.
 #[derive(Clone, Copy, Debug)]
@@ -85,6 +85,43 @@ pub fn wait(descriptor: RawFd, timeout: Millis) -> Woken {
         woken as u32
     };
     Woken { postmaster_died: woken & pg_sys::WL_POSTMASTER_DEATH != 0 }
+}
+
+/// Waits as [`wait`] does, without the five system calls that prepare and end each of those waits. It is never freed.
+pub struct WaitSet(*mut pg_sys::WaitEventSet);
+
+impl WaitSet {
+    const EVENTS: usize = 3;
+
+    /// The descriptor must stay open for as long as the set is used.
+    pub fn new(descriptor: RawFd) -> WaitSet {
+        use std::ptr::null_mut;
+        let (set, no_socket) = (compat::permanent_wait_set(Self::EVENTS as i32), pg_sys::PGINVALID_SOCKET);
+        // SAFETY: the set has space for three events, and MyLatch points to this process's own latch.
+        unsafe {
+            pg_sys::AddWaitEventToSet(set, pg_sys::WL_LATCH_SET, no_socket, pg_sys::MyLatch, null_mut());
+            pg_sys::AddWaitEventToSet(set, pg_sys::WL_POSTMASTER_DEATH, no_socket, null_mut(), null_mut());
+            pg_sys::AddWaitEventToSet(set, pg_sys::WL_SOCKET_READABLE, descriptor, null_mut(), null_mut());
+        }
+        WaitSet(set)
+    }
+
+    pub fn wait(&self, timeout: Millis) -> Woken {
+        let mut events = [pg_sys::WaitEvent::default(); Self::EVENTS];
+        let timeout = i64::try_from(timeout).unwrap_or(i64::MAX);
+        // SAFETY: the set is valid, and the array has space for all its events.
+        unsafe {
+            pg_sys::WaitEventSetWait(
+                self.0,
+                timeout,
+                events.as_mut_ptr(),
+                Self::EVENTS as i32,
+                pg_sys::PG_WAIT_EXTENSION,
+            );
+            pg_sys::ResetLatch(pg_sys::MyLatch);
+        }
+        Woken { postmaster_died: events.iter().any(|event| event.events & pg_sys::WL_POSTMASTER_DEATH != 0) }
+    }
 }
 
 /// Exits this worker in such a way that the postmaster starts it again. One that returns, or exits with code 0, is

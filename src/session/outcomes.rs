@@ -54,7 +54,7 @@ pub(super) fn note_authentication(has_succeeded: bool) {
 }
 
 #[inline]
-pub(super) fn note_writing_statement() {
+pub fn note_writing_statement() {
     IS_WRITING.store(true, Relaxed);
 }
 
@@ -83,6 +83,7 @@ pub fn note_error(condition: Condition<'_>, template: &CStr, text: &CStr) {
     if !condition.is_server_error {
         return;
     }
+    outcomes::set_error_flag();
     let counter = match AUTHENTICATED.get() {
         // pg_hba.conf and max_connections refuse a client before its authentication.
         None if matches!(&condition.code(), b"28000" | b"53300") => Client::of_this_process()

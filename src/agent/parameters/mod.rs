@@ -11,6 +11,7 @@ pub mod rule_trial;
 pub mod table;
 mod trial_lock;
 pub mod value_trial;
+mod withdrawal;
 mod worker;
 
 use std::ffi::CStr;

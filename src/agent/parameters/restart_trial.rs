@@ -17,8 +17,13 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// To be called before a version with this text is installed.
 pub fn begin(text: &str) -> io::Result<()> {
     let new = Parts::of(text).at_restart;
-    let previous = match Probation::read() {
+    let previous = match Probation::read().filter(|probation| !probation.is_withdrawn()) {
         Some(probation) if probation.new == new => return Ok(()),
+        Some(ref probation @ Probation { stage: Stage::Rejected(ref reason), .. })
+            if probation.previous == new =>
+        {
+            return probation.clone().enter(Stage::Withdrawn(reason.clone()));
+        }
         Some(probation) => probation.previous,
         None => Parts::of(&cluster_conf::read()?).at_restart,
     };
@@ -36,8 +41,11 @@ fn excused() -> std::collections::BTreeSet<String> {
 
 /// The probation in which the values of this text have failed.
 pub fn failed(text: &str) -> Option<Probation> {
-    Probation::read()
-        .filter(|probation| probation.objection().is_some() && probation.new == Parts::of(text).at_restart)
+    Probation::read().filter(|probation| {
+        probation.objection().is_some()
+            && !probation.is_withdrawn()
+            && probation.new == Parts::of(text).at_restart
+    })
 }
 
 /// Tests a server that has started with other values, and acts on the result.

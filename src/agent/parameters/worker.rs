@@ -13,7 +13,7 @@ use super::refusal::Refusal;
 use super::table::{self, Version};
 use super::trial_lock::Lock;
 use super::value_trial::{self, Failure};
-use super::{own_role, restart_trial, try_start};
+use super::{own_role, restart_trial, try_start, withdrawal};
 use crate::board::parameters::{self as board, Outcome};
 use crate::files::cluster_rules::{self, Update};
 use crate::files::probation::Probation;
@@ -42,19 +42,27 @@ pub extern "C-unwind" fn biha_parameters_main(_argument: pg_sys::Datum) {
     match BackgroundWorker::transaction(read) {
         Ok((newest, None)) => {
             let outcome = update(&newest, has_replayed_all);
+            withdrawal::announce(&newest);
+            if withdrawal::due(&newest).is_some() && !store_rollback(withdrawal::store) {
+                return;
+            }
             board::report(if is_uncommitted { Outcome::Uncommitted } else { outcome });
         }
         // Without an outcome the agent starts the next worker soon, until a leader has stored the rollback.
         Ok((_, Some(earlier))) => {
             update(&earlier, true);
-            if crate::board::gate().is_open()
-                && let Err(error) = BackgroundWorker::transaction(table::store_rollback)
-            {
-                log!("could not store the rollback of the cluster parameters: {error}");
-            }
+            store_rollback(table::store_rollback);
         }
         Err(error) => log!("could not read biha.parameter_versions: {error}"),
     }
+}
+
+/// Returns whether this node could run the transaction.
+fn store_rollback(store: fn() -> spi::Result<()>) -> bool {
+    crate::board::gate().is_open()
+        && BackgroundWorker::transaction(store)
+            .inspect_err(|error| log!("could not store the rollback of the cluster parameters: {error}"))
+            .is_ok()
 }
 
 fn update(version: &Version, has_replayed_all: bool) -> Outcome {

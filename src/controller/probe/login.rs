@@ -5,7 +5,7 @@
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use biha_core::Millis;
 use biha_io::unverified_tls;
@@ -13,7 +13,8 @@ use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, Scr
 use rustls::ClientConnection;
 use socket2::{Domain, Socket, Type};
 
-use super::{SAMPLE_INTERVAL, Shared};
+use super::idle::Baseline;
+use super::{SAMPLE_INTERVAL, Shared, Task};
 use crate::files::secrets;
 use crate::members::role;
 use crate::pg::exec::OwnedChild;
@@ -87,8 +88,8 @@ pub fn run(shared: &Shared, hosts: &str, port: u16) {
             known_address.map_or_else(|| postmaster::own_addresses(hosts, port), |address| vec![address]);
         let password = secrets::local_password();
         // Clients may need TLS although the rules admit the probe without it. Only a reload can break the handshake.
-        let tests_tls =
-            task.has_spare_connections && task.tls_loaded_at.is_some() && task.tls_loaded_at != tested_tls;
+        let tests_tls = task.has_spare_connections && task.offers_tls && task.loaded_at != tested_tls;
+        let mut baseline = Baseline::before_login(&task);
         let mut pending = Pending {
             since: clock::boottime(),
             is_connected: false,
@@ -134,14 +135,29 @@ pub fn run(shared: &Shared, hosts: &str, port: u16) {
             uses_tls = !uses_tls && !tests_tls;
         }
         if tests_tls && matches!(result, Ok(()) | Err(Abort::Refused | Abort::WrongTransport)) {
-            tested_tls = task.tls_loaded_at;
+            tested_tls = task.loaded_at;
         }
-        // Logins are most of biha's periodic CPU time, so a healthy follower makes half as many. If all nodes fail together, it still
-        // reports that before the leader looks for a successor.
+        let (has_succeeded, ended) = (matches!(result, Ok(()) | Err(Abort::Refused)), Instant::now());
+        // A healthy follower makes half as many logins.
         let thirds = if result.is_ok() && task.leader.is_some() { 2 } else { 1 };
+        let interval =
+            Duration::from_millis((task.timeout * thirds / 3).clamp(INTERVAL_BOUNDS.0, INTERVAL_BOUNDS.1));
         shared.attempts.lock().record(result);
-        sleep(Duration::from_millis((task.timeout * thirds / 3).clamp(INTERVAL_BOUNDS.0, INTERVAL_BOUNDS.1)));
+        if has_succeeded {
+            baseline.note_success();
+        }
+        let mut due = ended + interval;
+        while baseline.is_current(&pause_until(shared, due)) {
+            due = Instant::now() + interval;
+        }
     }
+}
+
+/// Returns the task after the pause. If all nodes fail together, a follower must report that before the leader looks for a successor.
+fn pause_until(shared: &Shared, due: Instant) -> Task {
+    let mut task = shared.task.lock();
+    shared.leader_is_failing.wait_until(&mut task, due);
+    task.clone()
 }
 
 impl Attempts {

@@ -4,6 +4,7 @@
 //! against the server adds up to `biha.watchdog_timeout`. The threads add evidence in small steps, so that the time in which the whole
 //! machine was suspended does not count.
 
+mod idle;
 mod io_waits;
 mod login;
 mod ports;
@@ -16,7 +17,7 @@ use std::time::SystemTime;
 
 use biha_core::{Input, Lsn, Member, Millis, NodeId, ProbeFailure, ProbeReport, Term};
 use biha_health::Code;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use pgrx::{log, warning};
 
 use super::Controller;
@@ -37,13 +38,16 @@ struct Task {
     /// `biha.watchdog_timeout` in ms; 0 turns the probe off.
     timeout: Millis,
     has_spare_connections: bool,
-    /// When the server last read its configuration, if that configuration turns on TLS.
-    tls_loaded_at: Option<SystemTime>,
+    /// When the server last read its configuration.
+    loaded_at: Option<SystemTime>,
+    offers_tls: bool,
     /// End of this node's WAL.
     wal_end: Lsn,
     term: Term,
     /// The leader, if it is another node.
     leader: Option<NodeId>,
+    /// No leader is known to pass its probe, so this node's result may soon decide who leads.
+    may_take_over: bool,
     /// This node leads, and the other members do not reach its port.
     is_unreachable: bool,
     /// The other members that can lead, with their hosts and PostgreSQL ports.
@@ -54,6 +58,8 @@ struct Task {
 #[derive(Default)]
 struct Shared {
     task: Mutex<Task>,
+    /// Ends the pause between two logins when the leader's probe stops passing.
+    leader_is_failing: Condvar,
     attempts: Mutex<login::Attempts>,
     server: Mutex<server::Findings>,
     ports: Mutex<ports::Findings>,
@@ -93,6 +99,11 @@ impl Probe {
         }
         Ok(Probe { shared, exchanged_at: 0, told: (None, 0), detail: None, tablespace: None, stalled: None })
     }
+
+    /// Whether there is no evidence against this server.
+    pub(super) fn passes(&self) -> bool {
+        self.told.0.as_ref().is_none_or(|report| report.passes)
+    }
 }
 
 impl Controller {
@@ -114,6 +125,13 @@ impl Controller {
         let (is_on, term) = (task.timeout > 0, task.term);
         let shared = &self.probe.shared;
         if let Some(mut current) = shared.task.try_lock() {
+            if task.may_take_over
+                && !current.may_take_over
+                && task.term == current.term
+                && task.leader.is_some()
+            {
+                shared.leader_is_failing.notify_one();
+            }
             *current = task;
         }
         let server = shared.server.try_lock().map(|findings| findings.clone());
@@ -167,7 +185,9 @@ impl Controller {
         Task {
             timeout: Millis::from(guc::WATCHDOG_TIMEOUT.get().unsigned_abs()) * 1000,
             has_spare_connections: compat::has_free_connections(SPARE_CONNECTIONS),
-            tls_loaded_at: (settings::get(c"ssl").as_deref() == Some("on")).then(settings::loaded_at),
+            loaded_at: Some(settings::loaded_at()),
+            offers_tls: settings::get(c"ssl").as_deref() == Some("on"),
+            may_take_over: view.leader.is_none_or(|leader| leader != me && !self.health.passes_probe(leader)),
             wal_end: self.server.position_hint.map_or(Lsn(0), |end| end.lsn),
             term: view.term,
             leader: view.leader.filter(|leader| *leader != me),

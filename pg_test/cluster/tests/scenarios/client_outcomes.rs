@@ -73,7 +73,8 @@ fn failures_are_reported_unless_they_are_the_clients_own() {
         node.query("CHECKPOINT")?;
         shell(node, &format!("chmod 0 {path}"))?;
         wait_severity(node, Code::WritesFailing, "critical", || {
-            expect_failure(write()).and_then(|()| make_mistakes())
+            // This statement fails while it is planned.
+            expect_failure(attempt(node, "postgres", "shop", "DELETE FROM t")).and_then(|()| make_mistakes())
         })?;
         let subjects = "SELECT string_agg(subject, ' ') FROM biha.problems() WHERE code IN ('writes_failing', 'database_unusable')";
         ensure!(

@@ -16,7 +16,7 @@ use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process;
 use biha_cluster_tests::run::{output, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{wait_for, wait_until};
 use biha_health::Code;
 use rustix::process::Signal;
 
@@ -41,6 +41,23 @@ fn lines(more: &[Expected]) -> Vec<Expected> {
         expect("WARNING:  this server does not complete commits: ", "the probe fails"),
     ];
     [&failover_lines(), &failed[..], more].concat()
+}
+
+/// The number of sessions in the probe's database so far.
+fn logins(observer: &Session) -> Result<u64> {
+    Ok(single(observer.query("SELECT sessions FROM pg_stat_database WHERE datname = 'biha_db'")?)?.parse()?)
+}
+
+/// Waits until that number has not changed for `duration`, and returns the number.
+fn await_pause(observer: &Session, duration: Duration) -> Result<u64> {
+    let (mut count, mut since) = (0, Instant::now());
+    wait_until("the logins to pause", LONG_ENOUGH, || {
+        if std::mem::replace(&mut count, logins(observer)?) != count {
+            since = Instant::now();
+        }
+        ensure!(since.elapsed() > duration, "the probe logs in");
+        Ok(count)
+    })
 }
 
 /// Waits until another node leads and the history gives this cause.
@@ -325,10 +342,8 @@ fn overload_is_no_failure_and_the_probe_leaves_no_trace() {
         let leader = cluster.leader()?;
         let term = leader.own_status()?.term;
         let admin = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
-        let sessions = || -> Result<u64> {
-            let sql = "SELECT sessions FROM pg_stat_database WHERE datname = 'biha_db'";
-            Ok(single(admin.query(sql)?)?.parse()?)
-        };
+        // New connections keep the server from being idle.
+        let sessions = || logins(&Session::open(&leader.address, "postgres", LONG_ENOUGH)?);
         let (mark, before) = (leader.log_mark(), sessions()?);
         wait_until("three probes", LONG_ENOUGH, || {
             ensure!(sessions()? >= before + 3, "too few sessions");
@@ -352,6 +367,57 @@ fn overload_is_no_failure_and_the_probe_leaves_no_trace() {
         );
         Ok(())
     });
+}
+
+#[test]
+fn the_probe_pauses_on_an_idle_server_until_a_client_leaves_a_trace() {
+    // The probe looks for traces after each period, and logs in to an idle server after 18 periods.
+    const PERIOD: Duration = Duration::from_secs(1);
+    let builder =
+        Cluster::builder().nodes(1).setting("biha.watchdog_timeout", "3s").setting("autovacuum", "off");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let node = cluster.settle()?;
+        // The checks would make the postmaster start a process.
+        node.query("CREATE DATABASE shop IS_TEMPLATE true")?;
+        let pooled = Session::open(&node.address, "shop", LONG_ENOUGH)?;
+        pooled.query("ALTER DATABASE postgres IS_TEMPLATE true")?;
+        let traces: [&dyn Fn() -> bool; 2] = [&|| pooled.query("SELECT 1 / 0").is_err(), &|| {
+            Session::open(&node.address, "shop", LONG_ENOUGH).is_ok()
+        }];
+        for leave_trace in traces {
+            let before = await_pause(&pooled, 3 * PERIOD)?;
+            ensure!(leave_trace());
+            wait_for("the next login", 12 * PERIOD, || logins(&pooled).is_ok_and(|count| count != before))?;
+        }
+        Ok(())
+    });
+}
+
+/// The setting is replicated, and leaves no trace on the idle followers.
+#[test]
+fn idle_followers_notice_a_fault_that_they_share_with_the_leader() {
+    run(
+        test_name!(),
+        Cluster::builder().setting("biha.watchdog_timeout", "5s"),
+        &fault_lines(),
+        |cluster, _| {
+            let leader = cluster.settle()?;
+            let admin = Session::open(&leader.address, "biha_db", LONG_ENOUGH)?;
+            let connect = |node: &Node| Session::open(&node.address, "postgres", LONG_ENOUGH);
+            let observers = cluster.others(leader.id).into_iter().map(connect).collect::<Result<Vec<_>>>()?;
+            observers
+                .iter()
+                .try_for_each(|observer| await_pause(observer, Duration::from_secs(4)).map(drop))?;
+            admin.query("ALTER ROLE ALL SET session_preload_libraries = missing")?;
+            ensure!(connect(leader).is_err());
+            wait_for("all probes to fail", LONG_ENOUGH, || {
+                admin.query("SELECT id FROM biha.probe_failures()").is_ok_and(|rows| rows.len() == 3)
+            })?;
+            // This fails if the leader has handed over.
+            admin.query("ALTER ROLE ALL RESET ALL")?;
+            cluster.settle().map(drop)
+        },
+    );
 }
 
 #[test]

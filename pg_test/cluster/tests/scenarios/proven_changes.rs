@@ -102,29 +102,61 @@ fn a_rolling_restart_stops_at_a_node_that_no_longer_answers_http() {
     });
 }
 
+/// Adds a library to the cluster parameters, calls `meanwhile`, and restarts the follower without that library. Returns the follower.
+fn lose_library(cluster: &Cluster, meanwhile: impl FnOnce(&Node) -> Result<()>) -> Result<&Node> {
+    let leader = cluster.settle()?;
+    let follower = cluster.others(leader.id)[0];
+    let library = cluster.directory.join("library.so");
+    fs::copy(
+        leader.value("SELECT setting || '/dict_snowball.so' FROM pg_config WHERE name = 'PKGLIBDIR'")?,
+        &library,
+    )?;
+    expect_exit(
+        cluster,
+        leader,
+        &["settings", "set", &format!("shared_preload_libraries=biha, {}", library.display())],
+        0,
+    )?;
+    meanwhile(leader)?;
+    fs::remove_file(library)?;
+    follower.stop(StopMode::Fast)?;
+    follower.start_unawaited().map(|()| follower)
+}
+
 #[test]
 fn a_server_that_does_not_start_returns_to_the_previous_values() {
     run(test_name!(), Cluster::builder().nodes(2), &fault_lines(), |cluster, _| {
-        let leader = cluster.settle()?;
-        let follower = cluster.others(leader.id)[0];
-        let library = cluster.directory.join("library.so");
-        fs::copy(
-            leader.value("SELECT setting || '/plpgsql.so' FROM pg_config WHERE name = 'PKGLIBDIR'")?,
-            &library,
-        )?;
-        expect_exit(
-            cluster,
-            leader,
-            &["settings", "set", &format!("shared_preload_libraries=biha, {}", library.display())],
-            0,
-        )?;
-        fs::remove_file(library)?;
-        follower.stop(StopMode::Fast)?;
-        follower.start_unawaited()?;
+        let follower = lose_library(cluster, |leader| {
+            leader.biha("SELECT biha.service_mode(true)")?;
+            leader.restart(StopMode::Fast)?;
+            leader.wait_state(&["LEADER_RW"], LONG_ENOUGH).map(drop)
+        })?;
         let refusal = "SELECT count(*) FROM biha.parameter_status() WHERE refused_version = 1";
         follower.wait_biha_value("the refusal", refusal, "1", LONG_ENOUGH)?;
+        // The leader runs with the library, so the change stays until the operator withdraws it.
         expect_exit(cluster, cluster.settle()?, &["settings", "rollback", "0"], 0)?;
-        follower.wait_biha_value("the end of the refusal", refusal, "0", LONG_ENOUGH)
+        follower.wait_biha_value("the end of the refusal", refusal, "0", LONG_ENOUGH)?;
+        ensure!(!cluster.leader()?.log_since(0)?.contains("need a restart are rolled back"));
+        Ok(())
+    });
+}
+
+#[test]
+fn values_with_which_a_start_fails_are_withdrawn_from_all_nodes() {
+    run(test_name!(), Cluster::builder().nodes(2), &fault_lines(), |cluster, _| {
+        let follower = lose_library(cluster, |leader| {
+            expect_exit(cluster, leader, &["settings", "set", "work_mem=5MB"], 0).map(drop)
+        })?;
+        for node in cluster.nodes() {
+            wait_setting(node, "biha.parameters_version", "3")?;
+            let file = fs::read_to_string(node.data.join("postgresql.cluster.conf"))?;
+            ensure!(file.contains("work_mem") && !file.contains("library.so"), "{file}");
+        }
+        // A rolling restart that is in progress must still stop, and the next rolling restart must not.
+        let objection = "SELECT count(*) FROM biha.check_service() WHERE part = 'parameters'";
+        ensure!(follower.biha_value(objection)? == "1");
+        follower.restart(StopMode::Fast)?;
+        follower.wait_biha_value("the end of the objection", objection, "0", LONG_ENOUGH)
     });
 }
 
