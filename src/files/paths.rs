@@ -117,3 +117,5 @@ pub const VALUES_BEFORE_TRIAL: &str = "pg_biha/parameters.before-trial";
 pub const PROBATION: &str = "pg_biha/parameters.probation";
 /// The pages that this server could not read.
 pub const DAMAGED_PAGES: &str = "pg_biha/damaged_pages.json";
+/// The databases in which this server could not start a session.
+pub const UNUSABLE_DATABASES: &str = "pg_biha/unusable_databases.json";

@@ -3,6 +3,7 @@
 //! The controller contributes what it observes and what the other nodes report, and a [`worker`] runs the checks that need a session.
 //! Reading the list uses shared memory only, so it also works while a disk hangs.
 
+mod database_record;
 pub mod durability;
 pub mod service_test;
 mod start_watch;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::files::paths;
 use crate::pg::intercept::config_files;
-use crate::pg::{postmaster, settings};
+use crate::pg::{mappings, postmaster, settings};
 
 /// Makes a trial start. Returns whether the server would start, or why that is unknown.
 pub type Trial = fn() -> Result<bool, String>;
@@ -28,22 +28,34 @@ struct Changes {
     files: BTreeMap<PathBuf, Option<ChangeTime>>,
     /// The errors in PostgreSQL's views, which also cover the files that pg_hba.conf includes.
     suspects: Option<String>,
+    /// The mode of the data directory, unless initdb would set that mode. The directory's time changes with each of its entries.
+    directory_mode: Option<u32>,
 }
 
 pub struct StartWatch {
     trial: Trial,
+    /// A file that has left the configuration stays here, so that its removal from an `include_dir` is a change.
+    watched: BTreeSet<PathBuf>,
     /// The changes with which the server is known to start.
     proven: Changes,
 }
 
 impl StartWatch {
     pub fn new(trial: Trial) -> StartWatch {
-        StartWatch { trial, proven: Changes::default() }
+        StartWatch { trial, watched: mappings::programs().collect(), proven: Changes::default() }
     }
 
     /// A trial that has failed is always repeated, because the remedy may change none of the files, as with a missing library.
     pub fn would_start(&mut self, suspects: Option<&str>) -> Result<bool, String> {
-        let changes = Changes { files: changed_files(), suspects: suspects.map(str::to_owned) };
+        self.watched.extend(configuration_files());
+        let changes = Changes {
+            files: changed_files(&self.watched),
+            suspects: suspects.map(str::to_owned),
+            directory_mode: fs::metadata(".")
+                .ok()
+                .map(|directory| directory.mode() & 0o777)
+                .filter(|mode| ![0o700, 0o750].contains(mode)),
+        };
         let would_start = changes == self.proven || (self.trial)()?;
         if would_start {
             self.proven = changes;
@@ -52,7 +64,7 @@ impl StartWatch {
     }
 }
 
-fn changed_files() -> BTreeMap<PathBuf, Option<ChangeTime>> {
+fn configuration_files() -> BTreeSet<PathBuf> {
     let mut files =
         BTreeSet::from([postmaster::config_file(), postmaster::hba_file(), postmaster::ident_file()]);
     files.extend([paths::AUTO_CONF, paths::NODE_CONF].map(PathBuf::from));
@@ -68,9 +80,16 @@ fn changed_files() -> BTreeMap<PathBuf, Option<ChangeTime>> {
     }
     // biha rewrites this file at each change of role.
     files.retain(|file| !file.ends_with(paths::SERVER_CONF));
+    files
+}
+
+fn changed_files(files: &BTreeSet<PathBuf>) -> BTreeMap<PathBuf, Option<ChangeTime>> {
     let started_at = change_time(START_MARK.as_ref());
-    let times = files.into_iter().map(|file| (change_time(&file), file));
-    times.filter(|(time, _)| time.is_none() || *time >= started_at).map(|(time, file)| (file, time)).collect()
+    let times = files.iter().map(|file| (change_time(file), file));
+    times
+        .filter(|(time, _)| time.is_none() || *time >= started_at)
+        .map(|(time, file)| (file.clone(), time))
+        .collect()
 }
 
 fn change_time(file: &Path) -> Option<ChangeTime> {

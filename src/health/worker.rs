@@ -11,6 +11,7 @@ use biha_health::Code;
 use biha_health::checks::{self, Depth, Results, Server};
 use pgrx::bgworkers::DynamicBackgroundWorker;
 
+use super::database_record::DatabaseRecord;
 use super::start_watch::{StartWatch, Trial};
 use super::view;
 use crate::board::checks_worker::shared;
@@ -21,6 +22,8 @@ use crate::pg::{backends, clock, database_worker, process, quiet_session, recove
 
 /// How often all checks run.
 const INTERVAL: Duration = Duration::from_secs(15);
+/// How often a follower starts a session in a database. The leader does so in each of those runs.
+const FOLLOWER_SESSION_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the leader checks whether clients can write.
 const WRITES_INTERVAL: Duration = Duration::from_secs(5);
 /// The same while they cannot, the delay after a change of role or of the followers, and the least time between two starts of the worker.
@@ -102,6 +105,7 @@ impl Drop for Launcher {
 struct Schedule {
     writes_due: Instant,
     all_due: Instant,
+    session_due: Instant,
     role: Role,
 }
 
@@ -113,18 +117,28 @@ impl Schedule {
         } else if former != self.role {
             self.writes_due = self.writes_due.min(now + SHORT_INTERVAL);
         }
-        (now >= self.next()).then_some(if now >= self.all_due { Depth::Databases(1) } else { Depth::Writes })
+        let sessions = usize::from(self.role.leads || now >= self.session_due);
+        (now >= self.next()).then_some(if now >= self.all_due {
+            Depth::Databases(sessions)
+        } else {
+            Depth::Writes
+        })
     }
 
     fn next(&self) -> Instant {
         if self.role.leads { self.writes_due.min(self.all_due) } else { self.all_due }
     }
 
-    fn note_run(&mut self, depth: Depth, results: &Results) {
+    fn note_run(&mut self, depth: Depth, is_periodic: bool, results: &Results) {
         let is_urgent =
             results.problems().any(|problem| problem.is_critical() || problem.is(Code::NotStreaming));
         self.writes_due = Instant::now() + if is_urgent { SHORT_INTERVAL } else { WRITES_INTERVAL };
-        if matches!(depth, Depth::Databases(1..)) {
+        let has_tried_session = matches!(depth, Depth::Databases(1..));
+        if has_tried_session {
+            self.session_due = Instant::now() + FOLLOWER_SESSION_INTERVAL;
+        }
+        // Frequent requests without sessions must not postpone those sessions for ever.
+        if has_tried_session || is_periodic && depth != Depth::Writes {
             self.all_due = Instant::now() + INTERVAL;
         }
     }
@@ -132,6 +146,7 @@ impl Schedule {
 
 struct OwnServer {
     start: StartWatch,
+    plans: quiet_session::Plans,
     /// Nobody waits for the current run.
     is_periodic: bool,
 }
@@ -149,7 +164,7 @@ impl Server for OwnServer {
         if self.is_superseded() {
             Err("a request has superseded the run".to_owned())
         } else {
-            quiet_session::texts(query)
+            quiet_session::texts(&mut self.plans, query)
         }
     }
 
@@ -171,8 +186,14 @@ pub fn main(trial: Trial) {
     quiet_session::connect(DATABASE);
     process::set_latch(shared().latch.swap(process::my_latch(), SeqCst));
     let first = Instant::now() + WRITES_INTERVAL;
-    let mut schedule = Schedule { writes_due: first, all_due: first, role: Role::default() };
-    let mut server = OwnServer { start: StartWatch::new(trial), is_periodic: true };
+    let mut schedule =
+        Schedule { writes_due: first, all_due: first, session_due: first, role: Role::default() };
+    let mut server = OwnServer {
+        start: StartWatch::new(trial),
+        plans: quiet_session::Plans::default(),
+        is_periodic: true,
+    };
+    let mut record = DatabaseRecord::read();
     while shared().latch.load(SeqCst) == process::my_latch() {
         pgrx::check_for_interrupts!();
         let request = shared().unanswered();
@@ -192,10 +213,12 @@ pub fn main(trial: Trial) {
         if let Some(request) = request {
             shared().begun.store(request.number(), SeqCst);
         }
-        let checks = run(&mut server, &status, depth);
+        let checks = run(&mut server, &status, depth, &record);
         if !server.is_superseded() {
-            schedule.note_run(depth, &checks.results);
-            board::health::set_checks(checks);
+            schedule.note_run(depth, server.is_periodic, &checks.results);
+            // The file comes second, because its disk may hang.
+            board::health::set_checks(checks.clone());
+            record.save(&checks.results);
         }
         if let Some(request) = request {
             shared().answer(request);
@@ -204,12 +227,13 @@ pub fn main(trial: Trial) {
 }
 
 /// Returns the new results, and the earlier results of the checks that this depth omits.
-fn run(server: &mut OwnServer, status: &Status, depth: Depth) -> Checks {
+fn run(server: &mut OwnServer, status: &Status, depth: Depth, record: &DatabaseRecord) -> Checks {
     let (began, cluster) = (clock::boottime(), view::of(status));
     let mut results = Some(board::health::checks())
         .filter(|checks| checks.has_led == cluster.leads())
         .unwrap_or_default()
         .results;
+    record.restore(&mut results);
     let found = checks::run(server, &cluster, depth, &results, clock::wall());
     results.outcomes.extend(found.outcomes);
     results.last_database = found.last_database;

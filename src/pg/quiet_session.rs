@@ -1,12 +1,19 @@
 //! The session of a worker that runs queries every few seconds. It leaves nothing in the server's log or in pg_stat_statements, survives
 //! errors, and ends at once when the server stops.
 
+use std::collections::hash_map::{Entry, HashMap};
+use std::panic::AssertUnwindSafe;
+
 use pgrx::bgworkers::{BackgroundWorker, SignalWakeFlags};
 use pgrx::pg_sys::panic::CaughtError;
+use pgrx::spi::OwnedPreparedStatement;
 use pgrx::{PgTryBuilder, Spi, pg_sys, spi};
 
 use super::text::Text;
 use super::{database_worker, settings};
+
+/// Some queries contain values, so their number has no other limit.
+const MAX_PLANS: usize = 100;
 
 /// Connects this worker as the superuser of initdb.
 pub fn connect(database: &str) {
@@ -20,14 +27,25 @@ pub fn connect(database: &str) {
     settings::set_for_session(c"lock_timeout", c"2s");
 }
 
+/// The plans of recent queries, by their text. Planning would be half of the cost of a query on a statistics view.
+#[derive(Default)]
+pub struct Plans(HashMap<String, OwnedPreparedStatement>);
+
 /// Runs a query with one column of text, in a transaction of its own.
-pub fn texts(query: &str) -> Result<Vec<String>, String> {
-    let select = || -> spi::Result<Vec<String>> {
+pub fn texts(Plans(plans): &mut Plans, query: &str) -> Result<Vec<String>, String> {
+    let select = AssertUnwindSafe(|| -> spi::Result<Vec<String>> {
         pgrx::check_for_interrupts!();
+        if plans.len() >= MAX_PLANS {
+            plans.clear();
+        }
         Spi::connect(|spi| {
-            spi.select(query, None, &[])?.map(|row| Ok(row.get::<Text>(1)?.unwrap_or_default().0)).collect()
+            let plan = match plans.entry(query.to_owned()) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(place) => place.insert(spi.prepare(query, &[])?.keep()),
+            };
+            spi.select(&*plan, None, &[])?.map(|row| Ok(row.get::<Text>(1)?.unwrap_or_default().0)).collect()
         })
-    };
+    });
     PgTryBuilder::new(|| BackgroundWorker::transaction(select).map_err(|error: spi::Error| error.to_string()))
         .catch_others(|cause| match cause {
             CaughtError::PostgresError(report) | CaughtError::ErrorReport(report) => {

@@ -3,17 +3,20 @@
 use std::fs::OpenOptions;
 use std::io::Write;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::process;
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_for;
 use biha_health::Code;
 use rustix::process::Signal;
 
-use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, listed_severity, wait_process, wait_severity};
+use crate::common::{
+    LONG_ENOUGH, expect_exit, fault_lines, listed_severity, shell, wait_process, wait_severity,
+};
 
 /// Runs the checks with a session in the next database.
 fn check(node: &Node) -> Result<()> {
@@ -64,6 +67,66 @@ fn the_trial_start_decides_on_the_configuration() {
             wait_severity(node, Code::ConfigurationError, "", || check(node))?;
         }
         Ok(())
+    });
+}
+
+#[test]
+fn a_removed_file_or_a_changed_mode_causes_a_trial_start() {
+    run(test_name!(), Cluster::builder().nodes(1), &fault_lines(), |cluster, _| {
+        let node = cluster.leader()?;
+        let libraries = node.value("SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'")?;
+        shell(
+            node,
+            &format!(
+                r#"
+            mkdir conf.d; echo 'ssl = on' >conf.d/1.conf; echo 'ssl = off' >conf.d/2.conf; echo "include_dir 'conf.d'" >>postgresql.conf
+            cp '{libraries}/dict_snowball.so' other.so; echo "shared_preload_libraries = 'biha, $PWD/other'" >>postgresql.auto.conf"#
+            ),
+        )?;
+        node.restart(StopMode::Fast)?;
+        wait_severity(cluster.settle()?, Code::ConfigurationError, "", || check(node))?;
+        for (fault, remedy) in [
+            ("mv conf.d/2.conf gone", "mv gone conf.d/2.conf"),
+            ("mv other.so gone", "mv gone other.so"),
+            ("chmod 777 .", "chmod 700 ."),
+        ] {
+            for (command, severity) in [(fault, "error"), (remedy, "")] {
+                shell(node, command)?;
+                wait_severity(node, Code::ConfigurationError, severity, || check(node)).context(command)?;
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_query_of_doctor_that_fails_is_an_error() {
+    run(test_name!(), Cluster::builder().nodes(1), &fault_lines(), |cluster, _| {
+        let node = cluster.settle()?;
+        expect_exit(cluster, node, &["doctor"], 0)?;
+        node.biha("UPDATE pg_proc SET probin = 'gone' WHERE proname = 'check_logins'")?;
+        ensure!(expect_exit(cluster, node, &["doctor"], 1)?.contains("[check_incomplete]"));
+        Ok(())
+    });
+}
+
+#[test]
+fn an_unusable_database_is_remembered_across_a_restart() {
+    run(test_name!(), Cluster::builder().nodes(1), &fault_lines(), |cluster, _| {
+        let node = cluster.leader()?;
+        node.query("CREATE DATABASE shop")?;
+        node.query("ALTER DATABASE shop SET session_preload_libraries = missing")?;
+        wait_severity(node, Code::DatabaseUnusable, "critical", || check(node))?;
+        // The list is published before the file is written.
+        check(node)?;
+        node.restart(StopMode::Fast)?;
+        cluster.settle()?;
+        wait_for("a run without further databases", LONG_ENOUGH, || {
+            node.biha("SELECT biha.run_checks(0)").is_ok_and(|rows| !rows.is_empty())
+        })?;
+        ensure!(!listed_severity(node, Code::DatabaseUnusable)?.is_empty());
+        node.query("ALTER DATABASE shop RESET ALL")?;
+        wait_severity(node, Code::DatabaseUnusable, "", || check(node))
     });
 }
 
