@@ -113,7 +113,8 @@ fn each_code_has_an_entry_in_the_manual_and_a_test() {
     ]
     .concat();
     for code in Code::ALL {
-        assert!(manual.contains(&format!("| `{}` |", code.name())), "the manual lacks {code:?}");
+        let row = format!("\n| `{}` | `{}` |", code.name(), code.check());
+        assert!(manual.contains(&row), "the manual lacks {code:?}, or names another check");
         assert!(
             code.is_of_review() || tests.contains(&format!("Code::{code:?},")),
             "no scenario causes {code:?}"
