@@ -13,7 +13,7 @@ use crate::common::failover_lines;
 
 const PAGES: [&str; 2] = [
     include_str!("../../../../docs/coming-from-biha.md"),
-    include_str!("../../../../docs/coming-from-patroni.md"),
+    include_str!("../../../../docs/patroni-migration.md"),
 ];
 
 /// What stands between backquotes in a page's tables, but for the first column, which has the other product's names.
