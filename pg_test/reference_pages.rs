@@ -4,6 +4,7 @@ use pgrx::prelude::*;
 
 const FUNCTIONS: &str = include_str!("../docs/sql.md");
 const SETTINGS: &str = include_str!("../docs/configuration.md");
+const EFFECTS: &str = include_str!("../docs/files-and-effects.md");
 
 fn names(sql: &str) -> Vec<String> {
     Spi::connect(|client| {
@@ -42,13 +43,14 @@ mod tests {
     #[pg_test]
     fn every_setting_in_the_reference_exists() {
         // The names of some files look like those of settings.
-        let (settings, _files) = SETTINGS.split_once("\n## Files in the data directory\n").unwrap();
-        let rows = settings.lines().filter_map(|line| line.strip_prefix("| `biha.")?.split('`').next());
+        let (effects, _files) = EFFECTS.split_once("\n## Files in the data directory\n").unwrap();
+        let lines = SETTINGS.lines().chain(effects.lines());
+        let rows = lines.filter_map(|line| line.strip_prefix("| `biha.")?.split('`').next());
         let named: Vec<&str> = rows.collect();
         assert!(named.len() > 15, "{named:?}");
         for name in named {
             let sql = format!("SELECT current_setting('biha.{name}', true) IS NOT NULL");
-            assert_eq!(Spi::get_one(&sql).unwrap(), Some(true), "biha.{name} is in docs/configuration.md");
+            assert_eq!(Spi::get_one(&sql).unwrap(), Some(true), "biha.{name} is in the reference");
         }
     }
 }
