@@ -38,7 +38,7 @@ tests:
             exp_annotations:
               summary: No node accepts writes in cluster shop.
               description: >-
-                No reachable node accepts writes. Run "bihactl status" on any member, and see docs/troubleshooting.md.
+                No reachable node accepts writes. Run "bihactl status" on any member, and see docs/recover/troubleshooting.md.
 
   - name: somebody forgot to end service mode
     interval: 1m
@@ -72,7 +72,7 @@ tests:
             exp_annotations:
               summary: No node accepts writes in cluster shop.
               description: >-
-                No reachable node accepts writes. Run "bihactl status" on any member, and see docs/troubleshooting.md.
+                No reachable node accepts writes. Run "bihactl status" on any member, and see docs/recover/troubleshooting.md.
 
   - name: one voter is missing, a slot is nearly full, a follower is behind, a rewind failed, a certificate expires soon
     interval: 15s

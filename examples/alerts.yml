@@ -1,6 +1,6 @@
 # Alerts for a biha cluster. Each member's job is named "biha", with a label "cluster" (see prometheus.yml).
 #
-# The servers judge the problems (docs/problems.md), and these rules only decide how long a problem may last. A rule adds a condition
+# The servers judge the problems (docs/recover/problems.md), and these rules only decide how long a problem may last. A rule adds a condition
 # of its own only where Prometheus knows more: a node that does not answer, or a trend. Every node lists the problems of all nodes,
 # and local="true" selects the node that has found a problem.
 
@@ -17,7 +17,7 @@ groups:
         annotations:
           summary: "No node accepts writes in cluster {{ $labels.cluster }}."
           description: >-
-            No reachable node accepts writes. Run "bihactl status" on any member, and see docs/troubleshooting.md.
+            No reachable node accepts writes. Run "bihactl status" on any member, and see docs/recover/troubleshooting.md.
 
       - alert: BihaCommitsWait
         expr: max without (code, severity, member, subject, local) (biha_problem{code="commits_waiting", local="true"})
@@ -50,7 +50,7 @@ groups:
             Cluster {{ $labels.cluster }} {{ if eq $labels.code "lost_commits" }}has{{ else }}may have{{ end }} lost commits of node
             {{ $labels.member }}.
           description: >-
-            See docs/after-a-failover.md. "bihactl acknowledge" ends this alert.
+            See docs/recover/after-a-failover.md. "bihactl acknowledge" ends this alert.
 
       - alert: BihaSlowFailover
         expr: max by (cluster) (biha_problem{code="slow_failover"})
@@ -60,7 +60,7 @@ groups:
         annotations:
           summary: "A failover would take too long in cluster {{ $labels.cluster }}."
           description: >-
-            The next leader would first have to replay much WAL. See docs/replay-lag.md.
+            The next leader would first have to replay much WAL. See docs/configure/replay-lag.md.
 
       # All problems that have no alert of their own.
       - alert: BihaProblem

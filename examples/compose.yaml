@@ -1,4 +1,4 @@
-# Three PostgreSQL servers on one machine that look after themselves, to try it or to develop with. docs/containers.md
+# Three PostgreSQL servers on one machine that look after themselves, to try it or to develop with. docs/install/containers.md
 #
 #   POSTGRES_PASSWORD=secret docker compose up -d
 #

@@ -1,4 +1,4 @@
-# An application with "bihactl proxy" as a sidecar, in the namespace of examples/kubernetes.yaml. Needs Kubernetes 1.29. docs/kubernetes.md
+# An application with "bihactl proxy" as a sidecar, in the namespace of examples/kubernetes.yaml. Needs Kubernetes 1.29. docs/install/kubernetes.md
 #
 # The application reaches the leader at 127.0.0.1:5000, and a follower at 127.0.0.1:5001. Set both images, and the application's command.
 apiVersion: apps/v1

@@ -1,4 +1,4 @@
-# Three PostgreSQL servers that look after themselves, without an operator. docs/kubernetes.md
+# Three PostgreSQL servers that look after themselves, without an operator. docs/install/kubernetes.md
 #
 #   kubectl apply -f kubernetes.yaml
 #

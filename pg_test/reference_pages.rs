@@ -2,9 +2,9 @@
 
 use pgrx::prelude::*;
 
-const FUNCTIONS: &str = include_str!("../docs/sql.md");
-const SETTINGS: &str = include_str!("../docs/configuration.md");
-const EFFECTS: &str = include_str!("../docs/files-and-effects.md");
+const FUNCTIONS: &str = include_str!("../docs/reference/sql.md");
+const SETTINGS: &str = include_str!("../docs/reference/configuration.md");
+const EFFECTS: &str = include_str!("../docs/reference/files-and-effects.md");
 
 fn names(sql: &str) -> Vec<String> {
     Spi::connect(|client| {
@@ -24,7 +24,7 @@ mod tests {
         assert!(there.len() > 20, "{there:?}");
         let missing = there.iter().filter(|name| !FUNCTIONS.contains(&format!("{name}(")));
         let missing: Vec<&String> = missing.collect();
-        assert!(missing.is_empty(), "docs/sql.md does not have {missing:?}");
+        assert!(missing.is_empty(), "docs/reference/sql.md does not have {missing:?}");
     }
 
     #[pg_test]
@@ -37,7 +37,7 @@ mod tests {
             SETTINGS.contains(&format!("`{name}`")) || SETTINGS.contains(&format!("\n| `{short}` |"))
         };
         let missing: Vec<&String> = there.iter().filter(|name| !has(name)).collect();
-        assert!(missing.is_empty(), "docs/configuration.md does not have {missing:?}");
+        assert!(missing.is_empty(), "docs/reference/configuration.md does not have {missing:?}");
     }
 
     #[pg_test]

@@ -2,7 +2,7 @@
 #
 #   docker build -t biha -f packaging/container/Dockerfile .
 #
-# docs/containers.md describes the arguments.
+# docs/install/containers.md describes the arguments.
 ARG DEBIAN=bookworm
 ARG PG_MAJOR=
 ARG BASE_IMAGE=debian:${DEBIAN}-slim

@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains these values. Unknown keys are refused.
+# docs/install/kubernetes.md explains these values. Unknown keys are refused.
 
 # The image that packaging/container/Dockerfile makes
 image: biha
@@ -22,7 +22,7 @@ pgHba: null
 durability: ""
 # Settings of PostgreSQL, such as shared_buffers: 1GB
 settings: {}
-# Further variables of docs/containers.md, such as BIHA_REJOIN: "on"
+# Further variables of docs/install/containers.md, such as BIHA_REJOIN: "on"
 variables: {}
 # Files that run once, when the cluster is created, such as 1-shop.sql: CREATE DATABASE shop
 initScripts: {}

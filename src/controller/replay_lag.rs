@@ -85,7 +85,7 @@ fn slow_failover(status: &Status) -> Option<Problem> {
     match settings.max_replay_lag {
         Some(_) => problem(
             format!("{}: {detail}", broken()),
-            "Look for large statements and other work that cannot be slowed (docs/replay-lag.md), or for a slow disk on that node.",
+            "Look for large statements and other work that cannot be slowed (docs/configure/replay-lag.md), or for a slow disk on that node.",
         ),
         None => problem(
             detail,

@@ -72,7 +72,7 @@ async fn to(shared: &Arc<Shared>, request: &Request<Incoming>, peer: &Peer) -> R
         Some(Subject::Events) => live(events::stream(shared)),
         Some(Subject::Routing) => live(routing::answer(shared, peer)),
         Some(Subject::File(file)) => page(file),
-        None => answer(StatusCode::NOT_FOUND, JSON, error("not found; see docs/http.md")),
+        None => answer(StatusCode::NOT_FOUND, JSON, error("not found; see docs/reference/http.md")),
     };
     if *method != Method::GET {
         *response.body_mut() = Content::Whole(None);

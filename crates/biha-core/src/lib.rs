@@ -18,7 +18,7 @@
 //! [`Node`] is one member. Everything that happens to it is an [`Input`] of [`Node::step`], everything that it wants is an [`Output`]:
 //! messages, files to write, orders to the server. There is no clock, no network and no PostgreSQL here, so that a simulation can run
 //! thousands of clusters, and the same inputs always have the same result. The rules one by one, with their reasons:
-//! `docs/consensus.md`.
+//! `docs/internals/consensus.md`.
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 

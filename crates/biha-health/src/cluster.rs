@@ -227,7 +227,7 @@ impl Cluster {
             let reason = format!(": {voters} of the {} required voters are online", self.nquorum);
             problem(
                 &reason,
-                format!("{start} For machines that are destroyed, see docs/disaster-recovery.md."),
+                format!("{start} For machines that are destroyed, see docs/recover/disaster-recovery.md."),
             )
         } else if self.service_mode && leader.is_none() {
             let choice = match offline.is_empty() {
@@ -319,7 +319,7 @@ impl Cluster {
             }
             ProbeFailure::Sessions | ProbeFailure::Commits => (
                 Severity::of_fault(self.leader == Some(member.id)),
-                "Correct the cause that the node's log names, or restart its server. See docs/probe.md.",
+                "Correct the cause that the node's log names, or restart its server. See docs/internals/probe.md.",
             ),
         };
         Some(Problem::new(Code::ProbeFailing, severity, detail, remedy).about(check.name()))

@@ -207,8 +207,9 @@ impl Ledger {
                         "Their WAL could not be saved, so only the applications know the rows".to_owned()
                     }
                 };
-                let remedy =
-                    format!("{rows}; see docs/after-a-failover.md. When you have dealt with the loss");
+                let remedy = format!(
+                    "{rows}; see docs/recover/after-a-failover.md. When you have dealt with the loss"
+                );
                 let problem = Problem::new(Code::LostCommits, Severity::Warning, self.describe(loss), remedy);
                 Problem {
                     since: Some(loss.found_at),

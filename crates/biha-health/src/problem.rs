@@ -43,7 +43,7 @@ impl Severity {
 
 macro_rules! codes {
     ($($variant:ident $name:literal $check:literal,)*) => {
-        /// The kind of a problem. docs/problems.md describes each kind, and a released name never changes.
+        /// The kind of a problem. docs/recover/problems.md describes each kind, and a released name never changes.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Code { $($variant,)* }
 

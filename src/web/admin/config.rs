@@ -253,7 +253,7 @@ fn scalar(value: &Value) -> Option<String> {
 fn unsupported(key: &str) -> Reply {
     Reply::invalid(format!(
         "key \"{key}\" is not supported\nHINT:  The keys are postgresql.parameters, postgresql.pg_hba, postgresql.pg_ident, \
-         pause, synchronous_mode and synchronous_node_count. See docs/patroni-migration.md for the others."
+         pause, synchronous_mode and synchronous_node_count. See docs/install/patroni-migration.md for the others."
     ))
 }
 

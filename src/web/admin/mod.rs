@@ -79,7 +79,10 @@ async fn handle(shared: &Arc<Shared>, request: Request<Incoming>, peer: &Peer) -
     let Some((method, path, action)) =
         ACTIONS.into_iter().find(|known| known.0 == head.method && known.1 == path)
     else {
-        return Err(Reply::text(StatusCode::NOT_IMPLEMENTED, "unsupported request; see docs/http.md"));
+        return Err(Reply::text(
+            StatusCode::NOT_IMPLEMENTED,
+            "unsupported request; see docs/reference/http.md",
+        ));
     };
     let credentials = screening::admit(&head.headers, peer)?;
 

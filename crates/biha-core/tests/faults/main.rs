@@ -1,4 +1,4 @@
-//! Random faults in a simulated cluster. S1 to S6 of docs/guarantees.md must always hold, and after the faults
+//! Random faults in a simulated cluster. S1 to S6 of docs/reference/guarantees.md must always hold, and after the faults
 //! there must be a leader in time (L1), also while links stay interrupted (L2).
 //!
 //! `SEED=n` runs one seed and prints its trace, and `TRACE="Vote Heartbeat"` adds these messages. `SEEDS=n`

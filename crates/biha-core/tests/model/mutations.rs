@@ -1,4 +1,4 @@
-//! Each rule that docs/consensus.md marks is switched off once, and the property that needs it must fail.
+//! Each rule that docs/internals/consensus.md marks is switched off once, and the property that needs it must fail.
 
 use super::mutation::Mutation;
 use super::properties::{

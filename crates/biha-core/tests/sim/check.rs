@@ -1,4 +1,4 @@
-//! The checks that every run must pass after each step. S1 to S6 are the promises in docs/guarantees.md.
+//! The checks that every run must pass after each step. S1 to S6 are the promises in docs/reference/guarantees.md.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -32,7 +32,7 @@ pub fn certificate(subject: &mut Subject<'_>) -> Answer<String> {
             (Warning, format!("expires in {days} days"))
         };
         let remedy = "The other nodes refuse connections with an expired certificate. Replace the file that biha.ssl_certificate names, as \
-                      docs/security.md shows (\"Replacing a certificate\"); then, as superuser on the node: SELECT pg_reload_conf()";
+                      docs/configure/security.md shows (\"Replacing a certificate\"); then, as superuser on the node: SELECT pg_reload_conf()";
         subject.report(
             Code::CertificateExpiring,
             severity,

@@ -20,7 +20,7 @@ use crate::tools::{self, Running};
 /// The shortest `connect_timeout` that libpq knows. Clients of one address have no other host to try.
 const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 
-/// The heartbeat period in ms and the number of lost heartbeats that docs/configuration.md gives for a single data center.
+/// The heartbeat period in ms and the number of lost heartbeats that docs/reference/configuration.md gives for a single data center.
 pub const SINGLE_DATA_CENTER: (u32, u32) = (50, 10);
 
 /// What happens to the leader, with the target in ms.

@@ -12,7 +12,7 @@ use biha_cluster_tests::wait::wait_until;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
 
-/// Gives a stopped node other ports from its next start on, in the way that docs/configuration.md describes.
+/// Gives a stopped node other ports from its next start on, in the way that docs/reference/configuration.md describes.
 fn move_ports(node: &mut Node) -> Result<()> {
     node.address.port += 4;
     node.control_port += 4;

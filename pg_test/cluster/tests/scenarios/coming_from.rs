@@ -12,8 +12,8 @@ use biha_cluster_tests::scenario::run;
 use crate::common::failover_lines;
 
 const PAGES: [&str; 2] = [
-    include_str!("../../../../docs/coming-from-biha.md"),
-    include_str!("../../../../docs/patroni-migration.md"),
+    include_str!("../../../../docs/install/coming-from-biha.md"),
+    include_str!("../../../../docs/install/patroni-migration.md"),
 ];
 
 /// What stands between backquotes in a page's tables, but for the first column, which has the other product's names.

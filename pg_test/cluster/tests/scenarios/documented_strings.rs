@@ -18,7 +18,8 @@ use crate::common::{LONG_ENOUGH, failover_lines};
 
 /// The page's strings for libpq, with this cluster's hosts and ports in the place of the page's.
 fn documented(cluster: &Cluster) -> Result<Vec<String>> {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/connect.md"))?;
+    let page =
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configure/connect.md"))?;
     let addresses = cluster.addresses();
     let list = |part: &dyn Fn(usize) -> String| (0..addresses.len()).map(part).collect::<Vec<_>>().join(",");
     let hosts = list(&|i| addresses[i].host.clone());

@@ -1,4 +1,4 @@
-//! Types the procedure for data checksums in docs/corrupt-pages.md, also with a failover halfway.
+//! Types the procedure for data checksums in docs/recover/corrupt-pages.md, also with a failover halfway.
 
 use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
@@ -35,7 +35,7 @@ fn enable(name: &str, next: u32) {
         ensure!(expect_exit(cluster, first, &["doctor"], 0)?.contains(WARNING), "doctor does not warn");
         let oracle = Oracle::start(cluster, Load::default())?;
         let mut said = String::new();
-        let page = include_str!("../../../../docs/corrupt-pages.md");
+        let page = include_str!("../../../../docs/recover/corrupt-pages.md");
         for (id, command) in manual::commands(page, "## Enabling data checksums") {
             let (node, converts) = (cluster.node(id), command.contains("pg_checksums"));
             if converts && id == 3 {

@@ -25,7 +25,7 @@ use self::commands::{
 use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader};
 use crate::manual;
 
-const PAGE: &str = include_str!("../../../../docs/major-upgrade.md");
+const PAGE: &str = include_str!("../../../../docs/operate/major-upgrade.md");
 
 fn synchronous() -> Builder {
     Cluster::builder().network(Network::Namespaces).sync_standbys(1).small_segments()

@@ -1,4 +1,4 @@
-//! The commands of docs/manual-major-upgrade.md for pg_upgrade lead to a cluster with the old cluster's settings.
+//! The commands of docs/operate/manual-major-upgrade.md for pg_upgrade lead to a cluster with the old cluster's settings.
 
 use std::time::Instant;
 
@@ -16,7 +16,7 @@ use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader};
 use crate::in_place_upgrade::commands::{allow_earlier_release, new_bindir};
 use crate::manual;
 
-const PAGE: &str = include_str!("../../../../docs/manual-major-upgrade.md");
+const PAGE: &str = include_str!("../../../../docs/operate/manual-major-upgrade.md");
 
 fn upgraded(old: &Node) -> Node {
     Node { data: old.data.with_extension("new"), bindir: new_bindir(), ..old.clone() }

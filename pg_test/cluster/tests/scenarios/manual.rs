@@ -12,12 +12,12 @@ fn section<'a>(page: &'a str, heading: &str) -> impl Iterator<Item = &'a str> {
 
 /// The pages on which every code block is either run by a scenario, or marked with the reason why it is not.
 const RECIPE_PAGES: [&str; 6] = [
-    include_str!("../../../../docs/backups.md"),
-    include_str!("../../../../docs/disaster-recovery.md"),
-    include_str!("../../../../docs/leaving.md"),
-    include_str!("../../../../docs/read-replicas.md"),
-    include_str!("../../../../docs/restoring.md"),
-    include_str!("../../../../docs/runbooks.md"),
+    include_str!("../../../../docs/operate/backups.md"),
+    include_str!("../../../../docs/recover/disaster-recovery.md"),
+    include_str!("../../../../docs/operate/leaving.md"),
+    include_str!("../../../../docs/configure/read-replicas.md"),
+    include_str!("../../../../docs/recover/restoring.md"),
+    include_str!("../../../../docs/recover/runbooks.md"),
 ];
 
 /// A code block of these pages.

@@ -1,4 +1,4 @@
-//! The commands of docs/patroni-migration.md, with a real Patroni. `make test EXTRA=patroni` runs these scenarios.
+//! The commands of docs/install/patroni-migration.md, with a real Patroni. `make test EXTRA=patroni` runs these scenarios.
 
 mod deployment;
 
@@ -22,7 +22,7 @@ use self::deployment::{Deployment, file_of, wait_check};
 use crate::common::{LONG_ENOUGH, fault_lines, make_leader};
 use crate::manual;
 
-const PAGE: &str = include_str!("../../../../docs/patroni-migration.md");
+const PAGE: &str = include_str!("../../../../docs/install/patroni-migration.md");
 const STRICT: &str = "synchronous_mode: true, synchronous_mode_strict: true";
 /// How long an operator takes for a command where times are judged. Patroni's leader key expires meanwhile.
 const TYPING: Duration = Duration::from_secs(60);

@@ -103,7 +103,7 @@ fn write_wal(leader: &Node, segments: u32) -> Result<()> {
 
 #[test]
 fn each_code_has_an_entry_in_the_manual_and_a_test() {
-    let manual = include_str!("../../../../docs/problems.md");
+    let manual = include_str!("../../../../docs/recover/problems.md");
     let tests = [
         include_str!("problems.rs"),
         include_str!("owed_wal.rs"),

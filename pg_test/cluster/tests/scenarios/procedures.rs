@@ -1,4 +1,4 @@
-//! The commands of docs/runbooks.md do what the page says, and each of its rows is shown by a test.
+//! The commands of docs/recover/runbooks.md do what the page says, and each of its rows is shown by a test.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ use biha_cluster_tests::scenario::{judge, run};
 
 use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
 
-const PAGE: &str = include_str!("../../../../docs/runbooks.md");
+const PAGE: &str = include_str!("../../../../docs/recover/runbooks.md");
 
 /// The rows that have nothing to type, or lead to a longer procedure, each with the scenario that shows it.
 const SHOWN_BY: [(&str, &str); 19] = [

@@ -1,4 +1,4 @@
-//! The commands of docs/quick-start.md lead to a cluster that has survived a failover, and print what the page shows.
+//! The commands of docs/start/quick-start.md lead to a cluster that has survived a failover, and print what the page shows.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +13,7 @@ use biha_cluster_tests::wait::wait_until;
 
 use crate::common::LONG_ENOUGH;
 
-const PAGE: &str = include_str!("../../../../docs/quick-start.md");
+const PAGE: &str = include_str!("../../../../docs/start/quick-start.md");
 
 /// The commands whose result depends on an election or on replication. A reader is slower than those, and the test repeats them.
 const REPEATABLE: [&str; 4] = ["bihactl status", "bihactl switchover", "pg_ctl start", "psql -p"];

@@ -19,7 +19,7 @@ use crate::repair_source::{
     lose_changes_of_all_pages, stay_away,
 };
 
-const VERIFICATION: &str = include_str!("../../../../docs/verification.md");
+const VERIFICATION: &str = include_str!("../../../../docs/operate/verification.md");
 const PAID: &str = "SELECT count(*) FROM invoice WHERE is_paid";
 
 fn has_set(node: &Node, set: &str) -> bool {

@@ -139,7 +139,7 @@ fn an_elected_node_replaces_corrupt_wal_with_that_of_another_member() {
     });
 }
 
-/// No intact copy is left, so the operator gives up the damaged node, as docs/troubleshooting.md says.
+/// No intact copy is left, so the operator gives up the damaged node, as docs/recover/troubleshooting.md says.
 #[test]
 fn a_node_that_has_fetched_corrupt_wal_can_lead_with_the_valid_part() {
     let mut lines = failover_lines();

@@ -1,5 +1,5 @@
 //! S2: at most one gate is open at any instant of the true time, as long as the rates of the clocks differ by
-//! no more than the lease is shorter than the promise (Ongaro 2014, §6.4.1; docs/consensus.md, "Lease and
+//! no more than the lease is shorter than the promise (Ongaro 2014, §6.4.1; docs/internals/consensus.md, "Lease and
 //! commit gate"). In the model gates open only at whole instants, so it is enough to check these.
 
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
 //! S3: if the configuration is lossless, every acknowledged commit is in the WAL of every leader of a later
-//! term (Ongaro 2014, §3.6.3 "Leader Completeness"; docs/consensus.md, "Synchronous commits"). With `max_loss`, a leader may lack that
+//! term (Ongaro 2014, §3.6.3 "Leader Completeness"; docs/internals/consensus.md, "Synchronous commits"). With `max_loss`, a leader may lack that
 //! much of each term.
 
 use std::collections::BTreeMap;

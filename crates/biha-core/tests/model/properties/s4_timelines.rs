@@ -1,4 +1,4 @@
-//! S4: a timeline number is never used by two terms, nor by two nodes (docs/consensus.md, "WAL positions").
+//! S4: a timeline number is never used by two terms, nor by two nodes (docs/internals/consensus.md, "WAL positions").
 //! So the WAL of a standby that streams is the beginning of its source's WAL, byte by byte (Ongaro 2014, §3.5
 //! "Log Matching").
 

@@ -1,4 +1,4 @@
-//! S5: a vote or a term that was sent in a message survives a crash (Ongaro 2014, §3.8; docs/consensus.md,
+//! S5: a vote or a term that was sent in a message survives a crash (Ongaro 2014, §3.8; docs/internals/consensus.md,
 //! "What is on disk before a message is sent").
 
 use biha_core::{NodeId, Term};

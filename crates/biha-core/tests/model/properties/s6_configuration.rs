@@ -1,6 +1,6 @@
 //! S6: an acknowledged change of the configuration is in the configuration of every leader of a later term
 //! (Ongaro 2014, §4.1, with the correction of 2015 that a new leader first commits an entry of its own term;
-//! docs/consensus.md, "Members and settings").
+//! docs/internals/consensus.md, "Members and settings").
 
 use biha_core::{ClusterConfig, Command, MemberSetting, Setting};
 
