@@ -1,4 +1,5 @@
 //! Checks the relative links, images and anchors of all Markdown files, and that the book (`make docs`) has every page.
+//! It also checks the source paths that these files name in backticks.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::BTreeSet;
@@ -10,25 +11,42 @@ use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
 const SUMMARY: &str = "docs/SUMMARY.md";
 
+/// A path that begins with one of these directories is relative to the root. `sql/` is absent because bihactl has such
+/// a module too, and `fuzz/` because the fuzzer creates directories there.
+const SOURCE_ROOTS: [&str; 9] =
+    [".ci/", ".github/", "crates/", "docs/", "examples/", "packaging/", "pg_test/", "scripts/", "src/"];
+
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().unwrap()
 }
 
-/// The tracked Markdown files, relative to the root.
-fn markdown_files() -> Vec<PathBuf> {
-    let listed = Command::new("git").args(["ls-files", "-z", "*.md"]).current_dir(root()).output();
-    let files: Vec<PathBuf> = match listed {
+/// The tracked files, relative to the root.
+fn files() -> Vec<PathBuf> {
+    match Command::new("git").args(["ls-files", "-z"]).current_dir(root()).output() {
         Ok(listed) if !listed.stdout.is_empty() => {
             String::from_utf8(listed.stdout).unwrap().split_terminator('\0').map(PathBuf::from).collect()
         }
         // A source archive has no repository.
-        _ => ["", "docs"]
-            .into_iter()
-            .flat_map(|directory| fs::read_dir(root().join(directory)).unwrap())
-            .map(|entry| entry.unwrap().path().strip_prefix(root()).unwrap().to_owned())
-            .filter(|path| is_markdown(path))
-            .collect(),
-    };
+        _ => files_below(Path::new("")),
+    }
+}
+
+fn files_below(directory: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(root().join(directory)).unwrap().map(Result::unwrap) {
+        let path = directory.join(entry.file_name());
+        if !entry.file_type().unwrap().is_dir() {
+            files.push(path);
+        } else if !path.ends_with("target") && !path.ends_with(".git") {
+            files.extend(files_below(&path));
+        }
+    }
+    files
+}
+
+fn markdown_files() -> Vec<PathBuf> {
+    let mut files = files();
+    files.retain(|path| is_markdown(path));
     assert!(files.contains(&SUMMARY.into()), "{SUMMARY} is not among {files:?}");
     files
 }
@@ -99,6 +117,23 @@ fn resolve(page: &Path, link: &str) -> Result<PathBuf, &'static str> {
     }
 }
 
+/// The source path with which a code span begins, as in `node/mod.rs: step`. Patterns and placeholders do not count.
+fn source_path(code: &str) -> Option<&str> {
+    let word = code.split([' ', ':']).next()?;
+    let is_literal = word.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "_./-".contains(c));
+    let is_rust = Path::new(word).extension().is_some_and(|extension| extension == "rs");
+    (is_literal && (is_rust || is_from_root(word))).then_some(word)
+}
+
+fn is_from_root(path: &str) -> bool {
+    SOURCE_ROOTS.iter().any(|directory| path.starts_with(directory))
+}
+
+/// Any other path is relative to a directory that only the text names, so it may be the end of any file's path.
+fn source_exists(path: &str, files: &[PathBuf]) -> bool {
+    files.iter().any(|file| if is_from_root(path) { file.starts_with(path) } else { file.ends_with(path) })
+}
+
 fn book_pages() -> BTreeSet<PathBuf> {
     let summary = Path::new(SUMMARY);
     links(&read(summary)).iter().filter_map(|(_, link)| resolve(summary, link).ok()).collect()
@@ -136,6 +171,53 @@ fn the_book_has_every_page() {
     let mut missing = markdown_files();
     missing.retain(|page| page.starts_with("docs") && page != Path::new(SUMMARY) && !book.contains(page));
     assert!(missing.is_empty(), "{SUMMARY} lacks {missing:?}");
+}
+
+#[test]
+fn every_page_is_in_the_folder_of_its_section() {
+    let mut misplaced = Vec::new();
+    for section in read(Path::new(SUMMARY)).split("\n# ") {
+        let folder = Path::new("docs").join(section.lines().next().unwrap().to_lowercase());
+        let pages =
+            links(section).into_iter().filter_map(|(_, link)| resolve(Path::new(SUMMARY), &link).ok());
+        misplaced
+            .extend(pages.filter(|page| page.starts_with("docs") && page.parent() != Some(folder.as_path())));
+    }
+    assert!(misplaced.is_empty(), "{SUMMARY} lists {misplaced:?} in another section");
+}
+
+#[test]
+fn every_named_source_path_exists() {
+    let (files, mut count, mut missing) = (files(), 0, Vec::new());
+    // The changelog also describes files of earlier releases.
+    for page in markdown_files().iter().filter(|page| !page.ends_with("CHANGELOG.md")) {
+        for event in parse(&read(page)) {
+            let Event::Code(code) = event else { continue };
+            let Some(path) = source_path(&code) else { continue };
+            count += 1;
+            if !source_exists(path, &files) {
+                missing.push(format!("{}: {path}", page.display()));
+            }
+        }
+    }
+    assert!(count > 100, "only {count} source paths were found");
+    assert!(missing.is_empty(), "no such source paths:\n{}", missing.join("\n"));
+}
+
+#[test]
+fn wrong_source_paths_are_recognized() {
+    assert_eq!(source_path("node/mod.rs: step"), Some("node/mod.rs"));
+    assert_eq!(source_path("scripts/test/soak NAME"), Some("scripts/test/soak"));
+    for other in ["pg_biha/biha.state", "pg_test/*.rs", "src/NAME.rs", ".rs"] {
+        assert_eq!(source_path(other), None, "{other}");
+    }
+    let files = ["crates/core/src/node/mod.rs".into()];
+    for path in ["crates/core/", "crates/core/src/node/mod.rs", "node/mod.rs"] {
+        assert!(source_exists(path, &files), "{path}");
+    }
+    for path in ["crates/co", "src/node/mod.rs", "ode/mod.rs", "wal/mod.rs"] {
+        assert!(!source_exists(path, &files), "{path}");
+    }
 }
 
 #[test]
