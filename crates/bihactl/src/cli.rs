@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn every_command_and_option_is_in_the_reference() {
-        let page = include_str!("../../../docs/bihactl.md");
+        let page = include_str!("../../../docs/reference/bihactl.md");
         let mut commands = vec![Cli::command()];
         let (mut options, mut missing) = (0, Vec::new());
         while let Some(command) = commands.pop() {
@@ -252,7 +252,7 @@ mod tests {
             commands.extend(below.cloned());
         }
         assert!(options > 50, "only {options} options were found");
-        assert!(missing.is_empty(), "docs/bihactl.md does not have {missing:?}");
+        assert!(missing.is_empty(), "docs/reference/bihactl.md does not have {missing:?}");
         for command in Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
             assert!(page.contains(&format!("`bihactl {}", command.get_name())), "{}", command.get_name());
         }
@@ -275,8 +275,12 @@ mod tests {
     fn documented_commands_are_understood() {
         let docs = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs");
         let (mut count, mut wrong) = (0, Vec::new());
-        let entries = std::fs::read_dir(docs).expect("the documentation is there");
-        let paths = entries.map(|entry| entry.expect("an entry").path());
+        let list = |directory: std::path::PathBuf| {
+            let entries = std::fs::read_dir(directory).expect("the documentation is there");
+            entries.map(|entry| entry.expect("an entry").path())
+        };
+        // Each section of the manual is a folder; the link test ensures that no page lies elsewhere.
+        let paths = list(docs.into()).filter(|path| path.is_dir()).flat_map(list);
         for page in paths.filter(|path| path.extension().is_some_and(|extension| extension == "md")) {
             let page = std::fs::read_to_string(page).expect("a page is text");
             for command in documented(&page) {

@@ -30,7 +30,7 @@ const TRIAL_START_TIMEOUT: Duration = Duration::from_secs(35);
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub const LOWERED_LIMITS: &str = "a rolling restart does not apply a lower max_connections or related limit, because a standby needs its \
-                                  leader's value. Stop all nodes, the leader last, and start them again; see docs/maintenance.md";
+                                  leader's value. Stop all nodes, the leader last, and start them again; see docs/operate/maintenance.md";
 
 /// Perform a rolling restart of the cluster.
 ///

@@ -22,7 +22,7 @@ pub(super) fn leader(cluster: &Answers) -> Answer<Judged> {
             format!("two servers accept writes: node {}, the leader, and node {} without biha", leader.id, plain.id),
             format!(
                 "Disconnect the clients of node {}, and save what was written there: it is lost when that node follows the leader again. \
-                 See docs/leaving.md.",
+                 See docs/operate/leaving.md.",
                 plain.id
             ),
         ),

@@ -264,7 +264,7 @@ fn judge_crash_safety(settings: &Settings) -> Judged {
     } else if off("data_checksums") {
         judged.warn(Code::CrashSafetyOff, "data checksums are off",
             "Corrupt pages are mostly not detected, and so not repaired. After a crash as the leader, this node usually needs crash recovery \
-             and a rewind, which take several times as long as trimming its WAL. docs/checksums.md enables checksums with one switchover.");
+             and a rewind, which take several times as long as trimming its WAL. docs/recover/corrupt-pages.md enables checksums with one switchover.");
     }
     judged
 }

@@ -51,7 +51,7 @@ enum Driver {
 }
 
 impl Driver {
-    /// Whether a list of hosts fails with this driver in some kind of failover. docs/drivers.md gives the reasons.
+    /// Whether a list of hosts fails with this driver in some kind of failover. docs/configure/drivers.md gives the reasons.
     fn needs_proxy(self) -> bool {
         match self {
             Driver::Asyncpg | Driver::NodePostgres | Driver::PostgresJs | Driver::Rails => true,

@@ -1,4 +1,4 @@
-//! The text for each driver. docs/drivers.md shows it, and `make test EXTRA=drivers` runs it.
+//! The text for each driver. docs/configure/drivers.md shows it, and `make test EXTRA=drivers` runs it.
 
 use biha_core::quote_conninfo_value;
 
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_the_row_and_the_text_of_every_driver() {
-        let page = include_str!("../../../../../../../docs/drivers.md");
+        let page = include_str!("../../../../../../../docs/configure/drivers.md");
         let first = cluster().members.remove(0);
         let members = [1, 2, 3].map(|id| Member { id, host: format!("db{id}"), ..first.clone() });
         for &driver in Driver::value_variants() {
