@@ -4,7 +4,6 @@ use anyhow::{Error, Result, anyhow};
 use clap::{Parser, Subcommand};
 
 use crate::checks::awaits_restart;
-use crate::command::connect::Connect;
 use crate::command::inspect::{bug_report, doctor, history, lost, show_config, status, verify, verify_wal};
 use crate::command::integrate::{balancer_check, config, proxy, vip};
 use crate::command::operate::{
@@ -13,6 +12,7 @@ use crate::command::operate::{
 };
 use crate::command::setup::{add, clone, init, rejoin, remove, restore};
 use crate::command::{run, upgrade};
+use crate::connect::Connect;
 use crate::datadir::DataDir;
 use crate::local_server::service::service_of;
 use crate::outcome::exit_status;
@@ -136,10 +136,10 @@ impl Command {
     /// The output option of a command that reports whether it has changed anything.
     fn format(&self) -> Option<Format> {
         Some(match self {
-            Command::Init(args) => args.node.format,
-            Command::Cluster(ClusterCommand::Init(args)) => args.node.format,
-            Command::Add(args) => args.node.format,
-            Command::Node(NodeCommand::Add(args)) => args.node.format,
+            Command::Init(args) => args.options.node.format,
+            Command::Cluster(ClusterCommand::Init(args)) => args.options.node.format,
+            Command::Add(args) => args.options.node.format,
+            Command::Node(NodeCommand::Add(args)) => args.options.node.format,
             Command::Clone(args) => args.node.format,
             Command::Restore(args) => args.format,
             Command::Switchover(args) => args.format,
@@ -321,6 +321,7 @@ mod tests {
         ])
         .expect("parses");
         let Command::Init(init) = cli.command else { panic!("not init") };
+        let init = init.options;
         assert_eq!((init.biha_node_id, init.node.biha_port, init.sync_standbys_min), (2, Some(6), -1));
         assert_eq!(init.options.as_deref(), Some("-E UTF8"));
     }
@@ -333,9 +334,11 @@ mod tests {
                 .chain(given.iter().copied());
             let mut notes = match Cli::try_parse_from(args).expect("parses").command {
                 Command::Init(init) => {
-                    [init.node.without_effect.notes(), init.without_effect.notes()].concat()
+                    [init.options.node.without_effect.notes(), init.options.without_effect.notes()].concat()
                 }
-                Command::Add(add) => [add.node.without_effect.notes(), add.without_effect.notes()].concat(),
+                Command::Add(add) => {
+                    [add.options.node.without_effect.notes(), add.options.without_effect.notes()].concat()
+                }
                 _ => panic!("another command"),
             };
             notes.retain(|note| {
@@ -369,11 +372,11 @@ mod tests {
         };
         assert!(matches!(
             parsed("cluster init -D /d --host h"),
-            Command::Cluster(ClusterCommand::Init(init)) if init.node.host == "h"
+            Command::Cluster(ClusterCommand::Init(init)) if init.options.node.host == "h"
         ));
         assert!(matches!(
             parsed("node add -I 2 -D /d --host h -s x"),
-            Command::Node(NodeCommand::Add(add)) if add.biha_node_id == 2
+            Command::Node(NodeCommand::Add(add)) if add.options.biha_node_id == 2
         ));
         assert!(matches!(
             parsed("cluster status --json"),

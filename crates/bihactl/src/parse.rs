@@ -1,6 +1,7 @@
 //! Parsers for values that several commands accept.
 
 use biha_core::{Level, WhenUnavailable, is_valid_site, not_a_site};
+use clap::ValueEnum;
 
 /// A level of durability, optionally followed by a comma and what commits do while it is unavailable.
 pub fn durability(text: &str) -> Result<(Level, WhenUnavailable), String> {
@@ -11,4 +12,13 @@ pub fn durability(text: &str) -> Result<(Level, WhenUnavailable), String> {
 /// The name of a site.
 pub fn site(text: &str) -> Result<String, String> {
     if !text.is_empty() && is_valid_site(text) { Ok(text.to_owned()) } else { Err(not_a_site().to_string()) }
+}
+
+/// On or off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum OnOff {
+    /// Begin.
+    On,
+    /// End.
+    Off,
 }

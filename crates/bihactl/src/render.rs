@@ -285,6 +285,17 @@ pub fn json(view: &ClusterView) -> Value {
     })
 }
 
+/// A table whose columns are as wide as their longest cells.
+pub fn aligned(rows: Vec<Vec<String>>) -> String {
+    let width = |at: usize| rows.iter().filter_map(|row| row.get(at)).map(|cell| cell.chars().count()).max();
+    let widths: Vec<usize> = (0..).map_while(width).collect();
+    let line = |row: &Vec<String>| {
+        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
+        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
+    };
+    rows.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;

@@ -3,19 +3,10 @@
 use std::path::Path;
 
 use super::Findings;
-use crate::conf::{BihaConf, MANAGED, Source, items, with_biha_first};
+use crate::conf::{BihaConf, MANAGED, RECOVERY_TARGETS, Source, items, with_biha_first};
 use crate::files;
 use crate::settings::ServerSettings;
 use crate::sql::os_user;
-
-/// Settings that ask for a recovery up to a certain point. biha does nothing on a server that has one of them.
-pub const RECOVERY_TARGETS: [&str; 5] = [
-    "recovery_target",
-    "recovery_target_lsn",
-    "recovery_target_name",
-    "recovery_target_time",
-    "recovery_target_xid",
-];
 
 /// Checks that the files can be changed that get or lose a line.
 pub fn can_be_edited(findings: &mut Findings, paths: &[&Path]) {

@@ -25,6 +25,19 @@ pub use parameters::{Change, Parameters, RULE_FILES, Role};
 pub use per_node::is_per_node;
 pub use sources::{Source, hba_rules, rule_lines, sources};
 
+/// Settings that ask for a recovery up to a certain point. biha does nothing on a server that has one of them.
+pub const RECOVERY_TARGETS: [&str; 5] = [
+    "recovery_target",
+    "recovery_target_lsn",
+    "recovery_target_name",
+    "recovery_target_time",
+    "recovery_target_xid",
+];
+
+/// The note for an operator who lowers one of the [`STANDBY_LIMITS`].
+pub const LOWERED_LIMITS: &str = "a rolling restart does not apply a lower max_connections or related limit, because a standby needs its \
+                                  leader's value. Stop all nodes, the leader last, and start them again; see docs/operate/maintenance.md";
+
 /// The limits that a standby needs at least as high as its primary: each name in pg_waldump and pg_controldata, and the setting.
 pub const STANDBY_LIMITS: [(&str, &str); 5] = [
     ("max_connections", "max_connections"),

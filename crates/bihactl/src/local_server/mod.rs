@@ -1,6 +1,7 @@
 //! The server of a data directory on this machine: its files and programs, clusters as Debian's packages keep them, and who starts
 //! and stops it.
 
+pub mod arguments;
 pub mod debian;
 pub mod service;
 mod user_objects;

@@ -11,7 +11,9 @@ use super::lossy_text::LossyText;
 use super::optional::{Answer, call, first, first_line, one, rows, why};
 
 use super::{Client, ClusterView, Configuration, READING, read_view};
-use crate::wal::check::EVENT;
+
+/// The event of a WAL check in `biha.history()` begins with this, and the result follows.
+pub const WAL_CHECK_EVENT: &str = "bihactl verify-wal: ";
 
 /// The answers of one server. Each question can fail independently: a user may lack a right, and an older cluster a function.
 #[derive(Clone, Debug)]
@@ -248,8 +250,8 @@ fn root_cause(error: &anyhow::Error) -> String {
 fn last_wal_check(client: &mut Client) -> Answer<Option<(String, String)>> {
     let query = format!(
         "SELECT to_char(at, 'YYYY-MM-DD HH24:MI'), substr(cause, {}) FROM biha.history() \
-         WHERE event = 'COMMAND' AND starts_with(cause, '{EVENT}') ORDER BY at DESC LIMIT 1",
-        EVENT.len() + 1
+         WHERE event = 'COMMAND' AND starts_with(cause, '{WAL_CHECK_EVENT}') ORDER BY at DESC LIMIT 1",
+        WAL_CHECK_EVENT.len() + 1
     );
     let checks = rows(client, &query, |row| Ok((row.try_get(0)?, row.try_get(1)?)))?;
     Ok(checks.into_iter().next())

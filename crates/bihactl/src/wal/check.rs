@@ -11,8 +11,6 @@ use tempfile::TempDir;
 
 use crate::tools::{Show, Tools, run};
 
-/// The event of a check in `biha.history()` begins with this, and the result follows.
-pub const EVENT: &str = "bihactl verify-wal: ";
 /// The result if there is no fault.
 pub const WHOLE: &str = "a recovery would find all WAL";
 /// The result if there is no fault, and no archive was checked.

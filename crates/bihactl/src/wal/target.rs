@@ -6,7 +6,7 @@ use anyhow::Result;
 use biha_core::Lsn;
 use serde::{Deserialize, Serialize};
 
-use crate::checks::configuration::RECOVERY_TARGETS;
+use crate::conf::RECOVERY_TARGETS;
 use crate::local_server::LocalServer;
 use crate::outcome::refused;
 use crate::tools::{self, Show, Tools};

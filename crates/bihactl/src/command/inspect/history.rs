@@ -5,10 +5,10 @@ use clap::Args;
 use postgres::Row;
 use serde_json::{Value, json};
 
-use super::show_config::aligned;
-use crate::command::connect::{self, Connect};
+use crate::connect::{self, Connect};
+use crate::render::{self, aligned};
 use crate::sql::describe;
-use crate::{render, ui};
+use crate::ui;
 
 /// The selected events in the function's order, each as JSON and as the columns of the table.
 const QUERY: &str = "\

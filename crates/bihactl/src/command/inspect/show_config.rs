@@ -4,7 +4,8 @@ use anyhow::{Result, anyhow};
 use clap::Args;
 use postgres::SimpleQueryMessage;
 
-use crate::command::connect::{self, Connect};
+use crate::connect::{self, Connect};
+use crate::render::aligned;
 use crate::sql::describe;
 use crate::ui;
 
@@ -66,17 +67,6 @@ fn text(rows: &[Vec<(String, String)>]) -> String {
     let common = first.iter().filter(|column| !of_node(column));
     let common = common.map(|(name, value)| vec![name.clone(), value.clone()]).collect();
     format!("{}\n\n{}", aligned(nodes), aligned(common))
-}
-
-/// A table whose columns are as wide as their longest cells.
-pub(super) fn aligned(rows: Vec<Vec<String>>) -> String {
-    let width = |at: usize| rows.iter().filter_map(|row| row.get(at)).map(|cell| cell.chars().count()).max();
-    let widths: Vec<usize> = (0..).map_while(width).collect();
-    let line = |row: &Vec<String>| {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
-        cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
-    };
-    rows.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]

@@ -14,14 +14,14 @@ use biha_core::{
 use biha_io::{ArchiveProgress, History};
 use clap::Args;
 
-use crate::command::connect::{self, Connect};
 use crate::conf::{BIHA_CONF_FILE, BihaConf, Source, sources};
+use crate::connect::{self, Connect};
 use crate::datadir::{self, DataDir};
 use crate::local_server::LocalServer;
 use crate::outcome::refused;
-use crate::sql::{Client, describe};
+use crate::sql::{Client, WAL_CHECK_EVENT, describe};
 use crate::wal::archive::Archive;
-use crate::wal::check::{EVENT, Report, WHOLE, WHOLE_WITHOUT_ARCHIVE, Wal, check};
+use crate::wal::check::{Report, WHOLE, WHOLE_WITHOUT_ARCHIVE, Wal, check};
 use crate::{files, ui};
 
 /// Has the system identifier and the number of the segment at which the next check of the archive begins.
@@ -126,7 +126,7 @@ fn record(dir: &DataDir, wal: &Wal, result: &str, took: Duration) -> Result<()> 
             term: Term(wal.timeline),
             leader: None,
             position: None,
-            cause: format!("{EVENT}{result}"),
+            cause: format!("{WAL_CHECK_EVENT}{result}"),
             steps: vec![total],
         },
     };

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use clap::Args;
 
-use crate::command::connect::{self, Connect};
+use crate::connect::{self, Connect};
 use crate::outcome::refused;
 use crate::sql::{describe, health};
 use crate::{report, ui};

@@ -8,9 +8,9 @@ use biha_core::Encryption as State;
 use clap::Args;
 use postgres::error::SqlState;
 
-use super::service_mode::OnOff;
-use crate::command::connect::{self, Connect};
+use crate::connect::{self, Connect};
 use crate::outcome::refused;
+use crate::parse::OnOff;
 use crate::sql::{Client, SqlError, describe};
 use crate::{report, ui};
 

@@ -3,14 +3,12 @@
 pub mod acknowledge;
 pub mod drill;
 pub mod encryption;
-mod member;
 pub mod off;
 pub mod reclone;
 pub mod reload;
 pub mod repair;
 pub mod restart;
 pub mod rotate;
-pub mod schedule;
 pub mod service_mode;
 pub mod settings;
 pub mod switchover;

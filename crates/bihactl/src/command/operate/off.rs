@@ -13,19 +13,18 @@ use clap::Args;
 
 use crate::checks::configuration::last_command_line;
 use crate::checks::{self, Findings};
-use crate::command::connect::{self, Connect};
-use crate::command::node_files::NodeFiles;
-use crate::command::plain_server::{self, STANDBY_NAMES, Tls};
-use crate::command::prompt;
 use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, items, setting_line, without_biha};
+use crate::connect::{self, Connect};
 use crate::datadir::{self, Content, DataDir, control};
 use crate::local_server::{LocalServer, debian, service};
+use crate::node_files::NodeFiles;
+use crate::ops::plain_member::{QUERY_TIMEOUT, Seen, ask};
+use crate::ops::plain_server::{self, STANDBY_NAMES, Tls};
 use crate::outcome::refused;
-use crate::sql::responsive::Dialer;
-use crate::sql::{Client, ClusterView, Login, NodeView, describe, read_view};
+use crate::sql::{ClusterView, Login, describe, read_view};
 use crate::tools::{plain_command, run_through};
 use crate::undo::Undo;
-use crate::{files, interrupt, report, steps, ui};
+use crate::{files, interrupt, prompt, report, steps, ui};
 
 /// postgresql.biha.conf as it was before `off`. It stays until `on` has done everything.
 const KEPT: &str = "pg_biha/before-off.conf";
@@ -34,8 +33,6 @@ const SERVICE_MODE: &str = "pg_biha/off-service-mode";
 const MARK: &str = "# Written by \"bihactl off\"; \"bihactl on\" takes it back.\n";
 /// PostgreSQL does not start with an include of a missing file, and names it.
 const KEEP_DOWN: &str = "include 'KEPT DOWN: \"bihactl on\" lets this server start'\n";
-/// Timeout for querying each other member.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Temporarily disable biha on the local server, or enable it again.
@@ -90,16 +87,6 @@ struct Place<'a> {
     node_files: NodeFiles,
     /// The systemd unit that ran the server when this command began.
     unit: Option<String>,
-}
-
-/// The state that another member reports.
-enum Seen {
-    /// Nothing, or it is a standby without biha.
-    Silent,
-    /// The server accepts writes without biha.
-    Plain,
-    /// It runs with biha, and knows this leader.
-    Member(Option<NodeId>),
 }
 
 impl<'a> Place<'a> {
@@ -290,28 +277,10 @@ impl<'a> Place<'a> {
     }
 }
 
-fn ask(client: &mut Client) -> Seen {
-    match read_view(client) {
-        Ok((view, _)) => Seen::Member(view.leader.map(|id| NodeId(id.unsigned_abs()))),
-        Err(_) => match client.query_one("SELECT pg_is_in_recovery()", &[]) {
-            Ok(row) if !row.get::<_, bool>(0) => Seen::Plain,
-            _ => Seen::Silent,
-        },
-    }
-}
-
 /// Has `bihactl off` taken biha out of this data directory?
 pub fn is_off(pgdata: &Path) -> bool {
     files::read_text(&pgdata.join(BIHA_CONF_FILE))
         .is_ok_and(|text| text.is_some_and(|text| text.starts_with(MARK)))
-}
-
-/// The member that accepts writes without biha, if there is one.
-pub fn plain_member<'a>(view: &'a ClusterView, login: &Login) -> Option<&'a NodeView> {
-    view.nodes.iter().find(|node| {
-        let client = Dialer::default().connect(&login.at(&node.host, node.port), QUERY_TIMEOUT);
-        client.is_ok_and(|mut client| matches!(ask(&mut client), Seen::Plain))
-    })
 }
 
 /// postgresql.biha.conf while biha is off. What the server needs to run as before stays.

@@ -5,12 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::Args;
 
-use super::member;
-use crate::command::connect::{self, Connect};
-use crate::command::prompt;
+use crate::connect::{self, Connect};
+use crate::ops::member;
 use crate::outcome::refused;
 use crate::sql::is_loss;
-use crate::{interrupt, report, ui};
+use crate::{interrupt, prompt, report, ui};
 
 /// How long the server may take to begin its shutdown, which a trial start precedes.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);

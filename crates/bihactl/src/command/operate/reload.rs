@@ -3,8 +3,8 @@
 use anyhow::{Result, anyhow};
 use clap::Args;
 
-use super::member;
-use crate::command::connect::{self, Connect};
+use crate::connect::{self, Connect};
+use crate::ops::member;
 use crate::outcome::refused;
 use crate::sql::{Login, NodeView};
 use crate::{interrupt, report, ui};

@@ -9,11 +9,10 @@ use biha_core::protocol_texts::NOT_DAMAGED;
 use clap::Args;
 use postgres::error::SqlState;
 
-use crate::command::connect::{self, Connect};
-use crate::command::prompt;
+use crate::connect::{self, Connect};
 use crate::outcome::refused;
 use crate::sql::{Client, Login, NodeView, SqlError, describe};
-use crate::{interrupt, report, ui};
+use crate::{interrupt, prompt, report, ui};
 
 /// How long a node may take to read all of its files: nearly the longest time that PostgreSQL knows.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(24 * 86400);

@@ -7,9 +7,10 @@ use anyhow::{Context, Result};
 use biha_core::{Contribution, NodeId, Operation, Shortfall, Task, WriteNeeds};
 use clap::Args;
 
-use super::schedule::When;
-use super::switchover;
-use crate::command::connect::{self, Connect};
+use crate::conf::LOWERED_LIMITS;
+use crate::connect::{self, Connect};
+use crate::ops::schedule::When;
+use crate::ops::switchover;
 use crate::outcome::refused;
 use crate::sql::{
     Client, ClusterView, Configuration, Login, NodeView, Scheduled, SqlError, describe, health, is_loss,
@@ -28,9 +29,6 @@ const TRIAL_START_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// How long a restarted server may fail the service test. Within this time it takes harmful cluster parameters back.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(30);
-
-pub const LOWERED_LIMITS: &str = "a rolling restart does not apply a lower max_connections or related limit, because a standby needs its \
-                                  leader's value. Stop all nodes, the leader last, and start them again; see docs/operate/maintenance.md";
 
 /// Perform a rolling restart of the cluster.
 ///

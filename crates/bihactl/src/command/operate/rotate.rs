@@ -9,7 +9,7 @@ use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use postgres::error::SqlState;
 
-use crate::command::connect::{self, Connect};
+use crate::connect::{self, Connect};
 use crate::outcome::refused;
 use crate::sql::{Client, Login, SqlError, describe, find_leader, is_loss, read_rotation};
 use crate::{interrupt, report, ui};

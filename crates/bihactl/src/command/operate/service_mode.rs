@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use clap::{Args, ValueEnum};
+use clap::Args;
 use postgres::error::SqlState;
 
-use super::off;
-use crate::command::connect::{self, Connect};
+use crate::connect::{self, Connect};
+use crate::ops::plain_member;
 use crate::outcome::refused;
+use crate::parse::OnOff;
 use crate::sql::{Client, Login, SqlError, describe, read_view};
 use crate::{render, report, ui};
 
@@ -35,15 +36,6 @@ pub struct ServiceMode {
     pub format: report::Format,
 }
 
-/// On or off.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum OnOff {
-    /// Begin.
-    On,
-    /// End.
-    Off,
-}
-
 /// Begins or ends service mode, through any member.
 pub fn run(args: &ServiceMode) -> Result<()> {
     let login = connect::login(&args.connect)?;
@@ -53,7 +45,7 @@ pub fn run(args: &ServiceMode) -> Result<()> {
         && let Ok((view, _)) = read_view(&mut client)
         && view.service_mode
         && !view.writable()
-        && let Some(node) = off::plain_member(&view, &login)
+        && let Some(node) = plain_member::find(&view, &login)
     {
         return Err(refused(format!(
             "node {} accepts writes without biha\nHINT:  {}",

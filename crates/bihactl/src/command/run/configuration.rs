@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 
-use super::arguments::Arguments;
 use super::client_rules::RuleCopy;
 use super::environment::Environment;
 use crate::checks::configuration::place;
@@ -18,6 +17,7 @@ use crate::conf::{
     lists_biha, replace_setting, setting_line, with_biha_first, without_biha,
 };
 use crate::local_server::LocalServer;
+use crate::local_server::arguments::Arguments;
 use crate::outcome::refused;
 use crate::{files, ui};
 

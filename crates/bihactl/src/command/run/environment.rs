@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use biha_core::{is_valid_site, not_a_site};
 use biha_io::ListenAddress;
 
-use crate::command::connect::quoted;
+use crate::connect::quoted;
 use crate::sql::os_user;
 
 const PASSWORD: &str = "POSTGRES_PASSWORD";

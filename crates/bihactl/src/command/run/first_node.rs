@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 
-use super::arguments::Arguments;
 use super::configuration::{check_data_directory, effective, is_writable, socket_directories};
 use super::environment::Environment;
 use super::init_scripts::InitScripts;
 use super::volume;
-use crate::command::connect::quoted;
-use crate::command::setup::init;
 use crate::conf::{
     self, BIHA_CONF_FILE, BihaConf, MANAGED, admits_members, clean_auto_conf, hba_block, insert_hba,
     insert_include, remove_include,
 };
+use crate::connect::quoted;
 use crate::datadir::{self, State};
 use crate::local_server::LocalServer;
+use crate::local_server::arguments::Arguments;
+use crate::ops::setup::init;
 use crate::sql::{Login, MEMBER_USER, describe, superuser_session};
 use crate::steps::{self, PrivateServer, staging};
 use crate::tools::Tools;
@@ -80,7 +80,7 @@ fn restore(environment: &Environment, arguments: &Arguments, command: &str) -> R
         arguments.clone().take("restore_command").map(|command| format!("--restore-command={command}")),
     );
     words.extend(environment.durability.iter().map(|level| format!("--durability={level}")));
-    let mut args: init::Init = super::parse(&words)?;
+    let mut args: init::InitOptions = super::parse(&words)?;
     args.node.by_run = true;
     init::run(&args)?;
     staging::move_in_node(&environment.pgdata)?;
@@ -101,7 +101,7 @@ fn initialize(environment: &Environment) -> Result<()> {
     let mut words = super::node_words("init", environment);
     words.extend([format!("--username={}", environment.user), format!("--options={}", options.join(" "))]);
     words.extend(environment.durability.iter().map(|level| format!("--durability={level}")));
-    let mut args: init::Init = super::parse(&words)?;
+    let mut args: init::InitOptions = super::parse(&words)?;
     args.node.by_run = true;
     args.no_encryption = !environment.encryption;
     init::run(&args)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::environment::Environment;
-use crate::command::integrate::proxy::service::{self, DEFAULT_WAIT_SECONDS, Nodes, Settings};
+use crate::ops::proxy::service::{self, DEFAULT_WAIT_SECONDS, Nodes, Settings};
 use crate::random;
 
 /// Forwards until the process ends. Returns the name of the socket at which the server must report; `None` if both ports are off.

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 
-use super::arguments::Arguments;
 use super::discovery::find_cluster;
 use super::environment::Environment;
 use super::no_data::{Key, NoData, has_no_data};
 use super::{first_node, volume};
-use crate::command::setup::add;
+use crate::local_server::arguments::Arguments;
+use crate::ops::setup::add;
 use crate::outcome::refused;
 use crate::sql::{Client, ClusterView, Login, NoAnswer, Refusal, describe};
 use crate::steps::staging;
@@ -158,7 +158,7 @@ fn enter(environment: &Environment, tools: &Tools, mut client: Client) -> Result
     let mut words = super::node_words("add", environment);
     words.push(format!("--magic-string={magic}"));
     words.extend(environment.wal_option().map(|option| format!("--backup-options={option}")));
-    let mut args: add::Add = super::parse(&words)?;
+    let mut args: add::AddOptions = super::parse(&words)?;
     args.node.by_run = true;
     add::run(&args)?;
     staging::finish(&environment.pgdata).context("the copy of the leader is complete")

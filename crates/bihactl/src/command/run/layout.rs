@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 
-use crate::files;
+use crate::files::{self, is_mount_point};
 
 /// The first major version with a directory of its own.
 const FIRST_VERSIONED: u32 = 18;
@@ -74,13 +74,6 @@ pub fn check(pgdata: &Path) -> Result<()> {
         );
     }
     Ok(())
-}
-
-/// A bind mount may have the device number of its parent, so the kernel's list is read (proc(5)).
-pub fn is_mount_point(path: &Path) -> bool {
-    let mounts = files::read_text("/proc/self/mountinfo".as_ref()).ok().flatten().unwrap_or_default();
-    let mut points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-    points.any(|point| Path::new(&point.replace("\\040", " ")) == path)
 }
 
 #[cfg(test)]

@@ -26,11 +26,8 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use clap::Args;
 
-pub use self::arguments::Arguments;
 use self::environment::Environment;
-pub use self::layout::is_mount_point;
 use self::server::Server;
-pub use self::server::own_server;
 use self::volume::Found;
 use crate::checks::{self, Findings};
 use crate::command::upgrade;
@@ -75,7 +72,7 @@ pub fn run(args: &Run) -> Result<()> {
     let mut environment = Environment::read()?;
     environment.pgdata = volume::data_directory(&environment.pgdata);
     account::assume(&environment)?;
-    let arguments = Arguments::read(options, &environment)?;
+    let arguments = arguments::read(options, &environment)?;
     let pgdata = &environment.pgdata;
     let mut findings = Findings::default();
     checks::user(&mut findings, pgdata);

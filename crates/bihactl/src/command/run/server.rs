@@ -19,14 +19,14 @@ use rustix::process::{
 };
 use signal_hook::consts::SIGHUP;
 
-use super::arguments::Arguments;
 use super::configuration::Configuration;
 use super::environment::Environment;
 use super::volume;
-use crate::command::connect::{self, Connect};
-use crate::command::operate::switchover;
 use crate::command::upgrade;
+use crate::connect::{self, own_server};
 use crate::local_server::LocalServer;
+use crate::local_server::arguments::Arguments;
+use crate::ops::switchover;
 use crate::sql::read_view;
 use crate::{datadir, files, interrupt, ui};
 
@@ -34,8 +34,8 @@ use crate::{datadir, files, interrupt, ui};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the operator's files are checked for changes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout of the switchover before a stop, in seconds. Kubernetes waits 30 s before it kills.
-const SWITCHOVER_TIMEOUT_SECONDS: u64 = 20;
+/// Timeout of the switchover before a stop. Kubernetes waits 30 s before it kills.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the local server may take to report whether it leads.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// A server that still runs after this time is told again to stop: it may have been restarting in place.
@@ -184,20 +184,8 @@ impl<'a> Server<'a> {
         // From here on nothing interrupts the rest.
         interrupt::ignore();
         if self.can_switch_over() {
-            let options = switchover::Switchover {
-                connect: own_server(&self.pgdata),
-                to: None,
-                to_site: None,
-                force: false,
-                if_needed: false,
-                reason: None,
-                timeout: SWITCHOVER_TIMEOUT_SECONDS,
-                format: Default::default(),
-                drain: Default::default(),
-                dry_run: false,
-                when: Default::default(),
-            };
-            if let Err(error) = switchover::run(&options) {
+            let request = switchover::Request { timeout: SWITCHOVER_TIMEOUT, ..Default::default() };
+            if let Err(error) = switchover::perform(&own_server(&self.pgdata), &request) {
                 ui::say(&format!("could not switch over before stopping: {error:#}"));
             }
         }
@@ -296,17 +284,6 @@ pub fn await_upgrade(pgdata: &Path) -> bool {
         while reap(None).is_some() {}
     }
     !interrupt::requested()
-}
-
-/// The options that lead to the server of this data directory.
-pub fn own_server(pgdata: &Path) -> Connect {
-    Connect {
-        host: None,
-        port: None,
-        username: None,
-        dbname: "biha_db".to_owned(),
-        pgdata: Some(pgdata.to_owned()),
-    }
 }
 
 /// Takes note of children that have ended, as the first process of a container has to for all orphans. Gives the status of `wanted`,

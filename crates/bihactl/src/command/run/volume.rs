@@ -14,15 +14,15 @@ use rustix::process::geteuid;
 use super::discovery::find_cluster;
 use super::environment::Environment;
 use super::layout;
-use crate::command::connect::quoted;
-use crate::command::node_files::NodeFiles;
 use crate::conf::{BIHA_CONF_FILE, BihaConf};
+use crate::connect::quoted;
 use crate::datadir::{Content, DataDir};
 use crate::local_server::LocalServer;
+use crate::node_files::NodeFiles;
 use crate::pid_file::{Owner, PidFile};
-use crate::steps::staging;
+use crate::steps::{self, staging};
 use crate::tools::Tools;
-use crate::{files, steps, ui};
+use crate::{files, ui};
 
 /// How long a server at the volume's recorded address has to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -276,7 +276,7 @@ pub fn rejoin(environment: &mut Environment, lock: Lock) -> Result<Lock> {
         );
         return Ok(lock);
     }
-    let aside = if layout::is_mount_point(pgdata) {
+    let aside = if files::is_mount_point(pgdata) {
         environment.pgdata = pgdata.join(SUBDIRECTORY);
         let aside = removed(&environment.pgdata);
         move_entries(pgdata, &aside)

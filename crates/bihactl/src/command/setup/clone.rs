@@ -13,16 +13,16 @@ use biha_core::{Mode, NodeId};
 use clap::Args;
 use serde_json::json;
 
-use super::existing_node::ExistingNode;
-use super::options::NodeOptions;
-use super::receipt::Receipt;
-use super::restore::{make_config_files, remove_settings, set_signal, write_settings};
-use super::{init, remove, shared};
-use crate::checks::configuration::RECOVERY_TARGETS;
 use crate::checks::{self, Findings};
-use crate::command::node_files::NodeFiles;
+use crate::conf::RECOVERY_TARGETS;
 use crate::datadir::{Content, DataDir};
 use crate::local_server::LocalServer;
+use crate::node_files::NodeFiles;
+use crate::ops::setup::existing_node::ExistingNode;
+use crate::ops::setup::options::NodeOptions;
+use crate::ops::setup::receipt::Receipt;
+use crate::ops::setup::restore::{make_config_files, remove_settings, set_signal, write_settings};
+use crate::ops::setup::{former_doubt, init, removal, shared};
 use crate::sql::os_user;
 use crate::steps::confinement::{self, Links};
 use crate::steps::inherited::Inherited;
@@ -90,7 +90,7 @@ pub fn run(args: &CloneCopy) -> Result<()> {
     let server = LocalServer::probe(&dir, node.config_file.as_deref(), node.bindir.as_deref())?;
     let dir = if node.dry_run { dir } else { shared::without_private_server(dir, &server)? };
     check(args, &dir, &server)?;
-    super::former_doubt::warn(&dir.path);
+    former_doubt::warn(&dir.path);
     if node.dry_run {
         ui::result("would be done:");
         ui::result("  removing the identity and the secrets of the original cluster from the copy");
@@ -110,8 +110,9 @@ pub fn run(args: &CloneCopy) -> Result<()> {
     pid_file::remove_from_copy(&dir.path)?;
     detach(&dir, &server, &args.username.clone().unwrap_or_else(os_user))?;
     recover(args, &dir, &server)?;
-    let conversion = init::Init::conversion(node.clone(), args.username.clone(), args.magic_file.clone());
-    let converted = init::run(&init::Init { no_encryption: args.no_encryption, ..conversion });
+    let conversion =
+        init::InitOptions::conversion(node.clone(), args.username.clone(), args.magic_file.clone());
+    let converted = init::run(&init::InitOptions { no_encryption: args.no_encryption, ..conversion });
     // The node is complete even if it has not taken its role in time.
     if DataDir::probe(&dir.path)?.biha {
         receipt.write()?;
@@ -186,7 +187,7 @@ fn detach(dir: &DataDir, server: &LocalServer, superuser: &str) -> Result<()> {
     remove_settings(dir, &RECOVERY_TARGETS)?;
     if dir.biha {
         ui::say("removing the identity and the secrets of the original cluster from the copy");
-        remove::out_of_copy(dir, server, dir.file(&server.setting("hba_file")?))?;
+        removal::out_of_copy(dir, server, dir.file(&server.setting("hba_file")?))?;
     }
     // Their consumers connect to the original, so the slots would retain WAL for ever.
     files::empty(&dir.file("pg_replslot"), false)

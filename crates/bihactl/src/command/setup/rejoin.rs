@@ -7,7 +7,7 @@ use biha_core::NodeState;
 use biha_io::certs::is_issued_by;
 use clap::Args;
 
-use crate::command::connect::{self, Connect};
+use crate::connect::{self, Connect};
 use crate::outcome::refused;
 use crate::sql::{
     Client, ClusterView, Login, NodeView, SqlError, describe, find_leader, read_view, require_leader,

@@ -9,7 +9,7 @@ use super::decision::Stage;
 use super::journal::pause_point;
 use super::session::{Session, named};
 use super::{archive, install, pg_upgrade};
-use crate::command::connect::quoted;
+use crate::connect::quoted;
 use crate::outcome::refused;
 use crate::sql::{NoAnswer, Refusal, describe, find_leader};
 use crate::tools::{Show, Tools, run_supervised};

@@ -7,7 +7,7 @@ use postgres_protocol::escape::escape_literal;
 
 use super::host::Host;
 use crate::checks::Findings;
-use crate::command::connect::quoted;
+use crate::connect::quoted;
 use crate::sql::{self, Client, describe};
 
 /// Transform modules need their language's library, whose name is shorter (`library_name_compare` in pg_upgrade).

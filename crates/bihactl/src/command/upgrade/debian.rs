@@ -10,8 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::host::{Host, entries};
 use super::journal::{Journal, pause_point};
 use crate::checks::Findings;
-use crate::command::run::is_mount_point;
-use crate::files;
+use crate::files::{self, is_mount_point};
 use crate::local_server::debian::DebianCluster;
 
 const DATA: &str = "/var/lib/postgresql";

@@ -13,8 +13,7 @@ use super::control_file::ControlFile;
 use super::host::{Host, entries};
 use super::journal::pause_point;
 use crate::checks::Findings;
-use crate::command::run::is_mount_point;
-use crate::files;
+use crate::files::{self, is_mount_point};
 
 /// The directories that are renamed. pg_wal and pg_stat_tmp may be on other file systems, and pg_tblspc is valid for both versions.
 const REPLACED: [&str; 14] = [

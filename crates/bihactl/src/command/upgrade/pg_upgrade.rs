@@ -8,11 +8,11 @@ use anyhow::{Context, Result, anyhow};
 use tempfile::TempDir;
 
 use super::host::{Host, Temporary, entries};
-use crate::command::connect::quoted;
-use crate::command::run::Arguments;
 use crate::conf::{include_line, setting_line};
+use crate::connect::quoted;
 use crate::datadir::PRIVATE_PREFIX;
 use crate::files;
+use crate::local_server::arguments::Arguments;
 use crate::sql::{self, Login};
 use crate::tools::{Show, run_supervised};
 

@@ -13,7 +13,7 @@ use super::journal::{Attempt, Checkpoint, Journal, Plan, pause_point};
 use super::session::{Session, named};
 use super::{archive, bundle, pg_upgrade, preflight};
 use crate::checks::Findings;
-use crate::command::connect::quoted;
+use crate::connect::quoted;
 use crate::sql::describe;
 use crate::{random, report, ui};
 

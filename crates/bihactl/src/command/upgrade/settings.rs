@@ -9,8 +9,8 @@ use super::databases::{self, Loader};
 use super::host::Host;
 use crate::checks::Findings;
 use crate::checks::configuration::place;
-use crate::command::run::Arguments;
 use crate::conf::{ARCHIVE_ACCESS, CLUSTER_CONF_FILE, Parameters, Role, items};
+use crate::local_server::arguments::Arguments;
 use crate::sql::Client;
 use crate::{interrupt, steps};
 

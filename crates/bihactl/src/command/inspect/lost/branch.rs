@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 use biha_core::wal::{SegmentSize, history};
 use biha_core::{HistoryEntry, Lsn, Position, Timeline, history_file_name};
 
-use crate::command::node_files::NodeFiles;
 use crate::local_server::LocalServer;
+use crate::node_files::NodeFiles;
 use crate::outcome::refused;
 use crate::sql::require_leader;
 use crate::steps::control_file::ControlData;

@@ -14,7 +14,6 @@ use tempfile::TempDir;
 
 use super::branch::Branch;
 use super::records::{Records, Wal};
-use crate::command::connect;
 use crate::conf::{self, STANDBY_LIMITS, setting_line, without_biha};
 use crate::local_server::LocalServer;
 use crate::outcome::refused;
@@ -24,7 +23,7 @@ use crate::steps::control_file::{self, ControlData};
 use crate::steps::{self, PrivateServer, Recovery};
 use crate::tools::{self, Show};
 use crate::wal::archive::{Archive, shell};
-use crate::{datadir, files, interrupt, ui};
+use crate::{connect, datadir, files, interrupt, ui};
 
 /// How long the private server may make no progress.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -37,14 +37,13 @@ use self::dependencies::Losses;
 use self::output::Summary;
 use self::sequences::Sequence;
 use crate::checks::{self, Findings};
-use crate::command::connect::{self, Connect};
-use crate::command::prompt;
+use crate::connect::{self, Connect};
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::outcome::{Incomplete, refused};
 use crate::sql::{Login, MEMBER_USER, os_user};
 use crate::undo::Undo;
-use crate::{files, interrupt, ui};
+use crate::{files, interrupt, prompt, ui};
 
 /// Show the rows that a failover has lost, as CSV and as SQL for review.
 ///

@@ -19,7 +19,7 @@ use super::script::{Script, Triggers};
 use super::sequences::Sequence;
 use super::statement::value;
 use super::table::Table;
-use crate::command::inspect::show_config::aligned;
+use crate::render::aligned;
 use crate::sql::Client;
 
 /// A longer name of a CSV file is replaced by the table's OID.

@@ -1,7 +1,6 @@
 //! `bihactl status`.
 
 mod output;
-pub mod settle;
 mod state;
 
 use std::io::IsTerminal;
@@ -11,8 +10,9 @@ use anyhow::{Error, Result, anyhow, bail};
 use clap::Args;
 
 use self::state::State;
-use crate::command::connect::{self, Connect};
 use crate::command::operate::off;
+use crate::connect::{self, Connect};
+use crate::ops::settle;
 use crate::outcome::refused;
 use crate::sql::Login;
 use crate::{datadir, interrupt, ui};

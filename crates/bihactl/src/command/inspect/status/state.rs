@@ -8,9 +8,9 @@ use biha_core::NodeState;
 use biha_health::{Code, Problem, Severity, merge};
 
 use super::QUERY_TIMEOUT;
-use crate::command::connect::Connect;
-use crate::command::node_files::NodeFiles;
-use crate::command::operate::off;
+use crate::connect::Connect;
+use crate::node_files::NodeFiles;
+use crate::ops::plain_member;
 use crate::sql::responsive::Dialer;
 use crate::sql::{
     Client, ClusterView, Login, NoAnswer, NodeView, Refusal, Scheduled, ask_members, health, read_view,
@@ -76,7 +76,7 @@ impl State {
             if args.pgdata.is_some() {
                 scope.spawn(|| ask_members(&mut view, login, &dialer.hung));
             }
-            off::plain_member(&candidates, login)
+            plain_member::find(&candidates, login)
         });
         for (problem, node) in problems.iter_mut().filter(|problem| problem.is(Code::NoLeader)).zip(plain) {
             problem.detail = format!(

@@ -7,9 +7,9 @@ use clap::Args;
 use postgres::error::SqlState;
 use serde_json::json;
 
-use crate::command::connect::{self, Connect};
-use crate::command::progress_bar::ProgressBar;
+use crate::connect::{self, Connect};
 use crate::outcome::{Incomplete, refused};
+use crate::progress_bar::ProgressBar;
 use crate::sql::verification::{Comparison, Finding, Progress, Request};
 use crate::sql::{Client, NodeView, SqlError, describe, read_view};
 use crate::ui;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json as object};
 
-use crate::command::inspect::show_config::aligned;
+use crate::render::aligned;
 use crate::sql::verification::{Comparison, Finding};
 
 /// The worst result. A comparison of nothing proves nothing.

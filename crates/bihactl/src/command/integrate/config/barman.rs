@@ -2,7 +2,7 @@
 
 use biha_core::NOBODY_LED;
 
-use crate::command::connect::{self, Connect};
+use crate::connect::{self, Connect};
 use crate::outcome::refused;
 use crate::sql::{NodeView, read_cluster};
 

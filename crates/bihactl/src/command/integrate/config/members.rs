@@ -9,7 +9,7 @@ use biha_io::ListenAddress;
 use clap::Args;
 
 use crate::checks::Findings;
-use crate::command::connect::{self, Connect};
+use crate::connect::{self, Connect};
 use crate::outcome::refused;
 use crate::render;
 use crate::sql::{

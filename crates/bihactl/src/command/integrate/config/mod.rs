@@ -19,7 +19,7 @@ use self::haproxy::ConfigHaproxy;
 use self::keepalived::{ConfigAddress, Programs};
 use self::members::{ConfigCluster, Wanted};
 use self::pgbouncer::ConfigPgbouncer;
-use crate::command::connect::Connect;
+use crate::connect::Connect;
 use crate::ui;
 
 /// Generate a configuration file for another program.

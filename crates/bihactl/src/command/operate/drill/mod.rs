@@ -8,13 +8,11 @@ use anyhow::{Context, Result};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::switchover;
-use crate::command::connect::{self, Connect};
-use crate::command::inspect::status::settle;
-use crate::command::prompt;
+use crate::connect::{self, Connect};
+use crate::ops::{settle, switchover};
 use crate::outcome::refused;
 use crate::sql::{Client, ClusterView, Login, NodeView, describe, require_leader};
-use crate::{render, report, ui};
+use crate::{prompt, render, report, ui};
 
 /// Rehearse a switchover to every node that can lead, and back.
 ///

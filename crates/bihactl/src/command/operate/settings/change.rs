@@ -8,13 +8,11 @@ use serde_json::Value;
 
 use super::nodes::{self, Report};
 use super::{Changing, Cluster, input, logins, show};
-use crate::command::connect;
-use crate::command::operate::restart::LOWERED_LIMITS;
-use crate::conf::{Change, Parameters};
+use crate::conf::{Change, LOWERED_LIMITS, Parameters};
 use crate::outcome::refused;
 use crate::sql::parameters::{self, Version};
 use crate::sql::{Client, Login, MEMBER_USER, find_leader, no_leader, os_user};
-use crate::{report, ui};
+use crate::{connect, report, ui};
 
 pub const SUPERUSER_HINT: &str = "Only a superuser may change cluster parameters. Run this command with -D on the leader's \
                               machine, or name a superuser with -U.";

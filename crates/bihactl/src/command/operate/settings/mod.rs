@@ -13,8 +13,8 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 
-use crate::command::connect::{self, Connect};
 use crate::conf::{Parameters, Role};
+use crate::connect::{self, Connect};
 use crate::report::Format;
 use crate::sql::{Client, ClusterView, Login, parameters};
 use crate::ui;

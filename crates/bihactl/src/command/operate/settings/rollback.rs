@@ -7,10 +7,9 @@ use biha_health::Code;
 
 use super::change::{self, SUPERUSER_HINT};
 use super::{Changing, show};
-use crate::command::connect;
 use crate::outcome::refused;
 use crate::sql::{Client, Login, MEMBER_USER, describe, find_leader, health, os_user, parameters, read_view};
-use crate::{interrupt, report, ui};
+use crate::{connect, interrupt, report, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

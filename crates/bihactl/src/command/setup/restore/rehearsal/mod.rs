@@ -1,0 +1,218 @@
+//! `bihactl restore --verify`: restores a backup as a real recovery would, and compares the result with the leader.
+//!
+//! **Architecture invariant:** the only change on the cluster is the record of the result.
+
+mod comparison;
+mod digests;
+mod rules;
+mod scratch;
+
+use std::path::Path;
+use std::time::{Instant, SystemTime};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use biha_core::Lsn;
+use biha_core::wal::history;
+use biha_health::backups::{BackupState, RehearsalResult};
+use serde_json::json;
+
+use self::comparison::Comparison;
+use self::digests::Server;
+use self::scratch::Scratch;
+use crate::connect::{self, Connect};
+use crate::node_files::NodeFiles;
+use crate::ops::setup::restore::{Place, Reached, duration};
+use crate::outcome::{Incomplete, refused};
+use crate::render::bytes;
+use crate::sql::{Client, Login, require_leader};
+use crate::steps::control_file::ControlData;
+use crate::steps::{PrivateServer, confinement};
+use crate::wal::timeline::history_of_primary;
+use crate::{interrupt, report, ui};
+
+/// A result, with its reason.
+type Conclusion = (RehearsalResult, String);
+
+pub fn run(place: Place<'_>, cluster: Option<&str>) -> Result<()> {
+    // Only the text is kept, because a refusal would have exit status 1, which means an unusable backup here.
+    let (result, detail) = rehearse_and_record(place, cluster).map_err(|error| {
+        report::set("result", "error");
+        anyhow!("{error:#}")
+    })?;
+    report::set("result", result.name());
+    report::set("detail", detail.as_str());
+    ui::result(&format!("{}: {detail}", result.name()));
+    match result {
+        RehearsalResult::Equal => Ok(()),
+        RehearsalResult::NotCompared => {
+            Err(Incomplete("no difference was found, but the comparison is incomplete").into())
+        }
+        RehearsalResult::Different => Err(refused(
+            "the restored data differs from the leader's\nHINT:  Run \"bihactl verify\", and check the named relations with amcheck. If \
+             the cluster is intact, take a new base backup. Keep this backup until then.",
+        )),
+        RehearsalResult::Failed => Err(refused(
+            "the restore has failed, or is incomplete\nHINT:  Correct the cause, or take a new base backup.",
+        )),
+    }
+}
+
+fn rehearse_and_record(place: Place<'_>, named: Option<&str>) -> Result<Conclusion> {
+    let mut cluster = named.map(Cluster::named).transpose()?;
+    let scratch = Scratch::create(place.pgdata, place.bindir)?;
+    let (result, detail) = rehearse(&Place { pgdata: &scratch.pgdata(), ..place }, &mut cluster)?;
+    interrupt::check()?;
+    let recorded = cluster.context("the cluster is not known; name it with --cluster").and_then(|cluster| {
+        Server::new(cluster.leader()?)?.ask::<()>(&json!({"Rehearsed": {"result": result, "detail": detail}}))
+    });
+    report::set("recorded", recorded.is_ok());
+    if let Err(error) = recorded {
+        ui::warn(&format!("the cluster has not recorded the result: {error:#}"), "");
+    }
+    Ok((result, detail))
+}
+
+/// An error says nothing about the backup.
+fn rehearse(place: &Place<'_>, cluster: &mut Option<Cluster>) -> Result<Conclusion> {
+    let (began, failed) =
+        (Instant::now(), |error: anyhow::Error| Ok((RehearsalResult::Failed, format!("{error:#}"))));
+    let copied = place.copy().and_then(|mark| {
+        let (_, server) = place.probe()?;
+        Ok((mark, ControlData::read(&server)?, server))
+    });
+    let (mark, control, server) = match copied {
+        Ok(copied) => copied,
+        Err(error) => return failed(error),
+    };
+    confinement::require_library(&server)?;
+    let found = cluster.take().map_or_else(|| Cluster::of_backup(place.pgdata), Ok)?;
+    let cluster = cluster.insert(found);
+    let before = Leader::read(&mut cluster.leader()?)?;
+    if before.system != control.value::<u64>("Database system identifier")? {
+        return failed(anyhow!("the backup belongs to another cluster, or was taken before a major upgrade"));
+    }
+    let (workers, none) = confinement::NO_WORKERS;
+    let recovered = place.recover_all(mark).and_then(|reached| {
+        let private = PrivateServer::start_recovery(&server, place.timeout, &[format!("{workers}={none}")])?;
+        let session = Login { dbname: "biha_db".to_owned(), ..private.login(&place.user)? }.connect()?;
+        Ok((reached, Server::new(session)?, private))
+    });
+    let (reached, restored, _private) = match recovered {
+        Ok(recovered) => recovered,
+        Err(error) => return failed(error),
+    };
+    let (seconds, mut leader) = (began.elapsed().as_secs_f64(), cluster.leader()?);
+    report::set("recovery_seconds", seconds);
+    let summary = format!(
+        "the restore took {}, and would lose {}",
+        duration(seconds),
+        loss(&reached, &Leader::read(&mut leader)?)
+    );
+    let end = reached.fork;
+    let lacking = before.archived.filter(|archived| *archived > reached.read_up_to);
+    let gap = lacking.map(|archived| {
+        format!("the recovery has ended at {}, but the cluster has archived up to {archived}", end.lsn)
+    });
+    if let Some(gap) = reached.missing.or(gap) {
+        return failed(anyhow!("{gap}; {summary}"));
+    }
+    if !history::contains(&history_of_primary(&mut leader)?, end) {
+        return failed(anyhow!(
+            "the recovery has ended at {end}, which is not in the cluster's history: the archive has WAL of another server, or lacks the \
+             leader's timeline"
+        ));
+    }
+    ui::say("comparing the restored data with the leader's");
+    let tally =
+        Comparison::new(restored, Server::new(leader)?, end.lsn, first_open_transaction(&control)?).run()?;
+    tally.print();
+    let (result, reason) = tally.conclusion();
+    Ok((result, format!("{reason}; {summary}")))
+}
+
+/// All earlier transactions had ended at the backup's checkpoint. Replay writes the status of the others.
+fn first_open_transaction(control: &ControlData) -> Result<u32> {
+    let next: String = control.value("Latest checkpoint's NextXID")?;
+    match control.value("Latest checkpoint's oldestActiveXID")? {
+        0 => Ok(next.rsplit(':').next().unwrap_or_default().parse()?),
+        oldest => Ok(oldest),
+    }
+}
+
+/// Describes what the leader has written after the end of the recovery.
+fn loss(reached: &Reached, leader: &Leader) -> String {
+    let lost = leader.position.0.saturating_sub(reached.fork.lsn.0);
+    let age =
+        reached.last_commit.map(|last| leader.now.duration_since(last).unwrap_or_default().as_secs_f64());
+    report::set("restored_lsn", reached.fork.lsn.to_string());
+    report::set("lost_bytes", lost);
+    report::set("lost_seconds", if lost == 0 { Some(0.0) } else { age });
+    match (lost, age) {
+        (0, _) => "nothing".to_owned(),
+        (_, None) => format!("{} of WAL, with all commits since the backup", bytes(lost.cast_signed())),
+        (_, Some(age)) => {
+            format!("{} of WAL, with the commits of at most {}", bytes(lost.cast_signed()), duration(age))
+        }
+    }
+}
+
+/// A restore can take hours, so each step finds the leader again.
+struct Cluster(Login);
+
+impl Cluster {
+    fn named(text: &str) -> Result<Cluster> {
+        let pgdata = Some(Path::new(text)).filter(|path| path.is_dir());
+        ensure!(
+            pgdata.is_some() || text.contains('=') || text.contains("://"),
+            "\"{text}\" is neither a directory nor a connection string\nHINT:  Use --cluster /data/pg, or --cluster 'host=db1 user=postgres'."
+        );
+        let dbname = if pgdata.is_some() { "biha_db" } else { text }.to_owned();
+        Cluster::checked(connect::login(&Connect {
+            host: None,
+            port: None,
+            username: None,
+            pgdata: pgdata.map(Path::to_owned),
+            dbname,
+        })?)
+    }
+
+    fn of_backup(pgdata: &Path) -> Result<Cluster> {
+        let found = NodeFiles::read(pgdata).context("the backup does not name a cluster").and_then(|files| {
+            Cluster::checked(files.login(
+                files.config.members.values().map(|member| (member.host.clone(), member.port)).collect(),
+            ))
+        });
+        found.map_err(|error| anyhow!("{error:#}\nHINT:  Name the cluster with --cluster."))
+    }
+
+    fn checked(login: Login) -> Result<Cluster> {
+        let cluster = Cluster(login);
+        Server::new(cluster.leader()?)?.overview().context("could not read the leader's digests")?;
+        Ok(cluster)
+    }
+
+    fn leader(&self) -> Result<Client> {
+        Ok(require_leader(&self.0).context("could not reach the cluster's leader")?.0)
+    }
+}
+
+/// The leader's state at one moment.
+struct Leader {
+    system: u64,
+    position: Lsn,
+    archived: Option<Lsn>,
+    now: SystemTime,
+}
+
+impl Leader {
+    fn read(client: &mut Client) -> Result<Leader> {
+        let row = client.query_one(
+            "SELECT system_identifier, (pg_current_wal_flush_lsn() - '0/0')::bigint, \
+             coalesce(current_setting('biha.backup_state', true), '{}'), now() FROM pg_control_system()",
+            &[],
+        )?;
+        let [system, position] = [0, 1].map(|column| row.get::<_, i64>(column).cast_unsigned());
+        let BackupState { archived, .. } = serde_json::from_str(row.get(2))?;
+        Ok(Leader { system, position: Lsn(position), archived, now: row.get(3) })
+    }
+}

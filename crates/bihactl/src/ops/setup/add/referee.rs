@@ -1,0 +1,54 @@
+//! What is different for a referee: it is a new server of its own, which votes and has none of the cluster's data.
+
+use std::path::Path;
+
+use anyhow::{Result, anyhow};
+use biha_core::Mode;
+
+use super::AddOptions;
+use crate::checks::Findings;
+use crate::outcome::refused;
+use crate::sql::{Client, Login, describe, os_user};
+
+/// Refuses options that make no sense for a referee.
+pub fn check_options(args: &AddOptions) -> Result<()> {
+    match args.mode {
+        Mode::Regular => Ok(()),
+        _ if args.convert_standby
+            || args.backup_options.is_some()
+            || args.from.is_some()
+            || args.backup.from_backup.is_some() =>
+        {
+            Err(refused(
+                "a referee holds no data: it cannot be used with --convert-standby, --from, \
+                 --from-backup or --backup-options\nHINT:  Specify a new data directory.",
+            ))
+        }
+        Mode::Referee | Mode::RefereeWithWal => Ok(()),
+    }
+}
+
+/// Checks that the leader knows referees. Version 0.1.0 does not, and lacks this setting.
+pub fn check_leader(findings: &mut Findings, client: &mut Client) -> Result<()> {
+    let row = client.query_one("SELECT current_setting('biha.waiting_settings', true) IS NULL", &[]);
+    if row.map_err(|e| anyhow!(describe(&e)))?.get(0) {
+        findings.error(
+            "the leader runs biha 0.1.0, which does not support referees",
+            "Update biha on every node and restart them (bihactl restart --rolling), then repeat this.",
+        );
+    }
+    Ok(())
+}
+
+/// Arguments of initdb. The databases hold a few names only, so any locale does.
+pub fn initdb_args(pgdata: &Path) -> Vec<String> {
+    let (pgdata, user) = (pgdata.display().to_string(), os_user());
+    let own = ["-D", &pgdata, "-U", &user, "--auth-local=peer", "--auth-host=scram-sha-256"];
+    let small = ["--data-checksums", "--encoding=UTF8", "--no-locale", "--wal-segsize=1"];
+    own.into_iter().chain(small).map(str::to_owned).collect()
+}
+
+/// The superuser of the new server, which does not run yet.
+pub fn superuser() -> Login {
+    Login::of_user(os_user())
+}

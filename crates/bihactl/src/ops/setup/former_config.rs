@@ -1,0 +1,192 @@
+//! What a restored cluster takes over from the configuration that its backup has stored.
+
+use std::path::Path;
+
+use biha_core::{ClusterConfig, Level, Lossless, Member, Mode, NodeId, Schedule, Settings};
+use postgres_protocol::escape::escape_literal;
+
+use crate::connect::quoted;
+use crate::sql::mode_name;
+use crate::{report, ui};
+
+/// The settings of the first node. Every field is named, so that a new setting does not compile until it is restored or an exception.
+pub fn restored(former: &Settings) -> Settings {
+    let Settings {
+        heartbeat_send_period,
+        heartbeat_max_lost,
+        nquorum,
+        minnodes,
+        no_wal_on_follower,
+        lossless,
+        encryption,
+        max_replay_lag,
+        durability,
+        // A single node could not commit with these. `statements` restores them later.
+        sync_standbys: _,
+        sync_standbys_min: _,
+        sync_sites: _,
+        max_loss: _,
+        voting_site: _,
+        // These are states of the lost cluster, and not settings.
+        sync_standbys_lowered_from: _,
+        sync_sites_now: _,
+        sync_sites_behind: _,
+        service_mode: _,
+        schedule: _,
+        switchover_from: _,
+        // This release cannot tell whether a single node would work with these.
+        unknown: _,
+    } = *former;
+    let mut settings = Settings {
+        heartbeat_send_period,
+        heartbeat_max_lost,
+        nquorum,
+        minnodes,
+        no_wal_on_follower,
+        // `require` refuses every configuration that could lose commits, such as that of a cluster that is still growing.
+        lossless: if lossless == Lossless::Require { Lossless::Warn } else { lossless },
+        encryption,
+        max_replay_lag,
+        ..Settings::default()
+    };
+    settings.choose_durability(durability.level, former.when_unavailable());
+    settings
+}
+
+/// The calls that restore the remaining synchronous settings.
+fn synchronous_calls(former: &Settings) -> Vec<String> {
+    if let Some(bound) = former.max_loss {
+        let continues = if former.sync_standbys_min < 0 { "" } else { ", 'continue'" };
+        return vec![format!("set_max_loss('{bound}'{continues})")];
+    }
+    let (first, standbys) = (restored(former), former.full_sync_standbys());
+    let is_derived = former.durability.level != Level::Async && !former.durability.standbys_overridden;
+    let is_chosen = !is_derived && (standbys > 0 || former.durability.standbys_overridden);
+    [
+        is_chosen.then(|| format!("set_sync_standbys({standbys})")),
+        (former.sync_standbys_min != first.sync_standbys_min)
+            .then(|| format!("set_sync_standbys_min({})", former.sync_standbys_min)),
+        (former.sync_sites != first.sync_sites).then(|| format!("set_sync_sites({})", former.sync_sites)),
+        (former.lossless != first.lossless).then(|| format!("set_lossless('{}')", former.lossless.name())),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
+}
+
+/// The statements that restore what needs the other nodes. `keeps_durability` is false if the options have chosen another level.
+pub fn statements(former: &ClusterConfig, keeps_durability: bool) -> Vec<String> {
+    let site = &former.settings.voting_site;
+    let mut calls =
+        Vec::from_iter((!site.is_empty()).then(|| format!("set_voting_site({})", escape_literal(site))));
+    for (id, member) in former.members.iter().filter(|(_, member)| member.mode == Mode::Regular) {
+        // The voting site decides the votes.
+        calls.extend((!member.can_vote && site.is_empty()).then(|| format!("set_can_vote({id}, false)")));
+        calls.extend((!member.can_be_leader).then(|| format!("set_can_be_leader({id}, false)")));
+    }
+    calls.extend(synchronous_calls(&former.settings).into_iter().filter(|_| keeps_durability));
+    calls.iter().map(|call| format!("SELECT biha.{call};")).collect()
+}
+
+/// The command that recreates a member in this directory.
+fn add_command(id: NodeId, member: &Member, pgdata: &Path) -> String {
+    let Member { host, port, biha_port, mode, priority, site, can_be_leader: _, can_vote: _, joining: _ } =
+        member;
+    let options = [
+        (port.checked_add(1) != Some(*biha_port)).then(|| format!(" -P {biha_port}")),
+        (*mode != Mode::Regular).then(|| format!(" --mode {}", mode_name(*mode))),
+        (!site.is_empty()).then(|| format!(" --site {}", quoted(site))),
+        (*priority >= 0).then(|| format!(" --priority {priority}")),
+    ];
+    format!(
+        "bihactl add -D {} -I {id} --host {} -p {port}{} --start --magic-string STRING",
+        quoted(&pgdata.to_string_lossy()),
+        quoted(host),
+        String::from_iter(options.into_iter().flatten())
+    )
+}
+
+/// Tells the operator what the new cluster has, and how to restore the rest. `first` is the node that exists.
+pub fn tell(former: &ClusterConfig, now: &Settings, first: NodeId, pgdata: &Path, keeps_durability: bool) {
+    ui::note(&format!(
+        "the cluster settings are those of the time of the backup, so repeat any later change. The new cluster has durability {}, \
+         encryption {} and an election timeout of {} ms; \"bihactl cluster show-config\" shows all settings",
+        now.durability.level.name(),
+        now.encryption.name(),
+        now.election_timeout()
+    ));
+    let settings = &former.settings;
+    for (was_set, what) in [
+        (settings.service_mode, "service mode"),
+        (settings.schedule != Schedule::default(), "scheduled operations"),
+        (!settings.unknown.is_empty(), "settings of a later version of biha"),
+    ] {
+        if was_set {
+            ui::note(&format!("the lost cluster had {what}, which the new cluster has not"));
+        }
+    }
+    let others = former.members.iter().chain(&former.given_up).filter(|(id, _)| **id != first);
+    let commands: Vec<String> = others.map(|(id, member)| add_command(*id, member, pgdata)).collect();
+    if !commands.is_empty() {
+        ui::say(
+            "the lost cluster had other nodes. To recreate each of them, on its machine, in an empty directory:",
+        );
+        commands.iter().for_each(|command| ui::say(&format!("  {command}")));
+    }
+    let statements = statements(former, keeps_durability);
+    if !statements.is_empty() {
+        ui::warn(
+            "some settings of the lost cluster need the other nodes, and are not in force yet",
+            &format!("When the other nodes are added, run in biha_db: {}", statements.join(" ")),
+        );
+    }
+    report::set("add_commands", commands);
+    report::set("statements", statements);
+}
+
+#[cfg(test)]
+mod tests {
+    use biha_core::{MaxLoss, WhenUnavailable};
+
+    use super::*;
+
+    fn cluster(settings: Settings) -> ClusterConfig {
+        ClusterConfig { settings, ..ClusterConfig::default() }
+    }
+
+    #[test]
+    fn a_level_and_the_timeouts_need_no_statement() {
+        let mut former = Settings { heartbeat_max_lost: 30, nquorum: Some(3), ..Settings::default() };
+        former.choose_durability(Level::Site, WhenUnavailable::Continue);
+        assert_eq!(restored(&former), former);
+        assert_eq!(statements(&cluster(Settings { sync_standbys: 1, ..former }), true), [""; 0]);
+    }
+
+    #[test]
+    fn what_a_single_node_cannot_have_becomes_a_statement() {
+        let lowered = Settings {
+            sync_standbys: 1,
+            sync_standbys_lowered_from: Some(2),
+            sync_standbys_min: 1,
+            lossless: Lossless::Require,
+            ..Settings::default()
+        };
+        assert_eq!(restored(&lowered), Settings::default());
+        assert_eq!(
+            statements(&cluster(lowered.clone()), true),
+            [
+                "SELECT biha.set_sync_standbys(2);",
+                "SELECT biha.set_sync_standbys_min(1);",
+                "SELECT biha.set_lossless('require');"
+            ]
+        );
+        assert_eq!(statements(&cluster(lowered), false), [""; 0]);
+        let mut bounded = Settings { voting_site: "north".into(), ..Settings::default() };
+        bounded.choose_max_loss(Some(MaxLoss::Time(2000)), WhenUnavailable::Continue);
+        assert_eq!(restored(&bounded), Settings::default());
+        assert_eq!(
+            statements(&cluster(bounded), true),
+            ["SELECT biha.set_voting_site('north');", "SELECT biha.set_max_loss('2s', 'continue');"]
+        );
+    }
+}

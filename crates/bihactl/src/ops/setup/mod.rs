@@ -1,0 +1,17 @@
+//! Creates a node or a standalone server in a data directory, and removes biha from one.
+
+pub mod add;
+mod default_encryption;
+pub mod existing_node;
+mod former_config;
+pub mod former_doubt;
+pub mod init;
+pub mod options;
+mod patroni;
+pub mod receipt;
+mod recovery_timeline;
+pub mod removal;
+pub mod restore;
+pub mod shared;
+mod upgraded;
+mod without_effect;

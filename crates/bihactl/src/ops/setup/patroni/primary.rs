@@ -1,0 +1,148 @@
+//! What only the conversion of Patroni's primary does: it creates the cluster's parameters and rules.
+
+use std::rc::Rc;
+
+use anyhow::Result;
+use biha_core::parameters::MAX_SIZE;
+
+use super::translation::{parameters_in, split_rules};
+use super::{Patroni, rules_in};
+use crate::checks::Findings;
+use crate::conf::{BihaConf, Parameters, RULE_FILES, Role, STANDBY_LIMITS};
+use crate::ops::setup::options::NodeOptions;
+use crate::plan::Step;
+use crate::steps::Addition;
+use crate::ui;
+
+/// From this version on PostgreSQL copies logical slots, and before it biha does.
+const FAILOVER_SLOTS: u32 = 17;
+
+impl Patroni {
+    pub fn is_synchronous(&self) -> bool {
+        self.config.synchronous().is_some()
+    }
+
+    /// Announces the conversion of a primary with this major version, and returns its further steps.
+    pub fn plan_primary(
+        self: &Rc<Self>,
+        node: &NodeOptions,
+        version: u32,
+        conf: &mut BihaConf,
+    ) -> Result<Vec<Addition>> {
+        let shared = self.shared_configuration(version, conf)?;
+        self.check_primary(version, conf, &shared).report()?;
+        let mut carried = vec![format!(
+            "cluster parameters: {}",
+            Vec::from_iter(shared.of_leader().into_keys()).join(", ")
+        )];
+        carried.extend(RULE_FILES.map(|file| match shared.rules(file).len() {
+            0 => format!("{file}.conf stays a file of each node"),
+            count => format!("{file}.conf: {count} lines become cluster rules"),
+        }));
+        carried.extend(self.slots.iter().filter(|slot| slot.is_permanent).map(|slot| {
+            format!(
+                "permanent slot {}, which survives a failover again once its consumer has caught up",
+                slot.name
+            )
+        }));
+        carried.extend(
+            self.is_synchronous()
+                .then(|| "synchronous replication, from the conversion of the first standby on".to_owned()),
+        );
+        let stored = shared.clone();
+        let mut steps =
+            vec![Addition::new(Some(Step::RememberServer), "storing the cluster parameters", move |work| {
+                work.store_parameters(&stored)
+            })];
+        steps.extend(self.takeover(conf, shared));
+        steps.push(Addition::new(None, "", |_| {
+            ui::warn(
+                "DO NOT RESUME PATRONI: it would promote a standby, which causes split brain",
+                "Convert each standby with: bihactl add --convert-standby --from-patroni FILE",
+            );
+            Ok(())
+        }));
+        self.announce(carried, node, conf);
+        Ok(steps)
+    }
+
+    fn shared_configuration(&self, version: u32, conf: &BihaConf) -> Result<Parameters> {
+        let mut shared = self.config.cluster_parameters(&self.written, &self.own_parameters(), conf);
+        if self.slots.iter().any(|slot| slot.is_permanent && slot.is_logical) {
+            // Patroni enforces the first setting on its standbys too.
+            shared.set(Role::All, "hot_standby_feedback", "on");
+            if version >= FAILOVER_SLOTS {
+                shared.set(Role::All, "sync_replication_slots", "on");
+            }
+        }
+        for (file, path) in &self.rule_files {
+            let content = rules_in(path)?;
+            if let Some((rules, _)) =
+                split_rules(file, &content).filter(|_| self.config.has_dynamic_rules(file, &content))
+            {
+                shared.set_rules(file, rules);
+            }
+            if shared.json().to_string().len() > MAX_SIZE {
+                shared.set_rules(file, Vec::new());
+            }
+        }
+        Ok(shared)
+    }
+
+    fn check_primary(&self, version: u32, conf: &BihaConf, shared: &Parameters) -> Findings {
+        let mut findings = Findings::default();
+        if shared.json().to_string().len() > MAX_SIZE {
+            findings.error(
+                format!("Patroni's dynamic parameters exceed {MAX_SIZE} bytes"),
+                "Move long values into each node's file.",
+            );
+        }
+        if !self.config.can_lead() {
+            findings.error(
+                "the tags of this primary say that it must not lead",
+                "Run \"patronictl switchover\" first.",
+            );
+        }
+        if self.is_synchronous() {
+            findings.warn(
+                "commits are asynchronous until the first standby is converted",
+                "Convert a standby right after this command.",
+            );
+            findings.warn("any follower may confirm a commit, so /sync and /async fail on all nodes unless commits wait for every follower",
+"If a load balancer checks one of these paths, change it to /replica first.");
+        }
+        for (name, running) in self
+            .server
+            .command_line
+            .iter()
+            .filter(|(name, _)| STANDBY_LIMITS.iter().any(|(_, limit)| limit == name))
+        {
+            let is_higher = |value: &&str| value.parse::<u32>().ok() > running.parse().ok();
+            if let Some(pending) =
+                parameters_in(&self.config.dynamic).get(name).map(String::as_str).filter(is_higher)
+            {
+                findings.error(format!("{name} = {pending} waits for a restart, after which the standbys would pause their replay"),
+ "Restart the standbys and then the primary with \"patronictl restart\", or undo the change.");
+            } else if let Some(next) = conf.get(name).or(self.written.get(name)).filter(is_higher) {
+                findings.warn(format!("{name} rises to {next}, so a standby with a lower value pauses its replay until it is converted"), "");
+            }
+        }
+        for slot in &self.slots {
+            if !slot.is_permanent && !slot.is_active {
+                findings.warn(
+                    format!("slot \"{}\" is not in use, and retains WAL", slot.name),
+                    "If its member will not be converted, drop it with pg_drop_replication_slot().",
+                );
+            } else if slot.is_logical && version >= FAILOVER_SLOTS {
+                findings.warn(
+                    format!(
+                        "logical slot \"{}\" survives a failover only if it has the option \"failover\"",
+                        slot.name
+                    ),
+                    "\"bihactl doctor\" checks that after the conversion.",
+                );
+            }
+        }
+        findings
+    }
+}

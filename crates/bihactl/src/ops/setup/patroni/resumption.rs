@@ -1,0 +1,58 @@
+//! Finishes a conversion that was killed, or that has stopped waiting for the node.
+//!
+//! The usual advice, a restart by the operator, would give the server Patroni's command line again.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+
+use super::Patroni;
+use crate::conf::remove_include;
+use crate::node_files::NodeFiles;
+use crate::ops::setup::options::NodeOptions;
+use crate::ops::setup::shared;
+use crate::sql::require_leader;
+use crate::{checks, files, interrupt, report, steps, ui};
+
+/// Exists from before the first file of biha is written until the conversion is complete.
+pub const UNFINISHED: &str = "from-patroni.unfinished";
+
+/// Returns true if the directory was a node whose conversion has now been finished.
+pub fn resume(path: &Path, node: &NodeOptions) -> Result<bool> {
+    if node.dry_run || !node.pgdata.join(UNFINISHED).exists() {
+        return Ok(false);
+    }
+    let mut findings = checks::Findings::default();
+    checks::user(&mut findings, &node.pgdata);
+    findings.report()?;
+    let (dir, server) = shared::probe(node)?;
+    let has_started = dir.file("pg_biha/server.conf").exists();
+    if !has_started && files::read(&server.config_file)?.is_none_or(|text| remove_include(&text) == text) {
+        // The include line is the last change, and the earlier steps can be repeated.
+        return files::empty(&dir.file("pg_biha"), true).map(|()| false);
+    }
+    ui::say("finishing an interrupted conversion");
+    report::record_change();
+    if checks::awaits_restart(&dir) {
+        steps::stop(&server, "fast")?;
+    }
+    if !has_started || dir.running.is_none() {
+        steps::start_server(&server, &shared::log_file(node, &dir.path), shared::timeout(node), &[])?;
+    }
+    let own = NodeFiles::read(&dir.path).context("the files in pg_biha are incomplete")?;
+    let members =
+        own.login(own.config.members.values().map(|member| (member.host.clone(), member.port)).collect());
+    let start = Instant::now();
+    while !require_leader(&members)
+        .is_ok_and(|(_, view)| view.member(own.id).is_some_and(|member| member.online && !member.joining))
+    {
+        ensure!(
+            start.elapsed() < shared::timeout(node),
+            "the node has not joined yet\nHINT:  Look at \"bihactl status\", and repeat this command."
+        );
+        interrupt::pause(Duration::from_millis(200))?;
+    }
+    Patroni::inspect(path, &mut node.clone(), None)?.complete_standby(&members)?;
+    files::remove(&dir.file(UNFINISHED)).map(|()| true)
+}

@@ -1,0 +1,154 @@
+//! What only the conversion of a Patroni standby does: it gives up Patroni's slots, and completes synchronous mode and the priorities.
+
+use std::rc::Rc;
+
+use anyhow::{Context, Result};
+
+use super::slots::{self, drop_slot};
+use super::translation::{DEFAULT_DELAY, Synchronous, split_rules};
+use super::{Patroni, rules_in};
+use crate::conf::BihaConf;
+use crate::ops::setup::options::NodeOptions;
+use crate::outcome::refused;
+use crate::plan::Step;
+use crate::sql::{Login, parameters, require_leader, superuser_session};
+use crate::steps::{Addition, Leader};
+use crate::ui;
+
+impl Patroni {
+    /// Announces the conversion of a standby, and returns its further steps.
+    pub fn plan_standby(
+        self: &Rc<Self>,
+        node: &NodeOptions,
+        leader: &Leader,
+        conf: &mut BihaConf,
+    ) -> Result<Vec<Addition>> {
+        let shared = parameters::current(&mut leader.client.borrow_mut())?.parameters;
+        for (file, path) in self.rule_files.iter().filter(|(file, _)| !shared.rules(file).is_empty()) {
+            if split_rules(file, &rules_in(path)?).is_none_or(|(rules, _)| rules != shared.rules(file)) {
+                if !self.config.local["postgresql"][file].is_null() {
+                    return Err(refused(format!(
+                        "this node has its own postgresql.{file}, which the cluster's rules would override\nHINT:  Compare \"{}\" with \"bihactl settings \
+                         show\". To accept the cluster's rules, remove that key from Patroni's file. To keep different rules, move the cluster's rules \
+                         into each node's file.",
+                        path.display()
+                    )));
+                }
+                ui::warn(
+                    &format!(
+                        "\"{}\" differs from the cluster's rules, which will precede its lines",
+                        path.display()
+                    ),
+                    "Compare it with: bihactl settings show",
+                );
+            }
+        }
+        let (mut steps, mut carried) = (Vec::new(), Vec::new());
+        if !self.config.can_lead() {
+            carried.push("this node never leads (can_be_leader is off)".to_owned());
+            let leader = leader.clone();
+            steps.push(Addition::new(Some(Step::CreateSlot), "", move |work| {
+                let id = i32::try_from(work.node.id.0)?;
+                leader
+                    .run(|client| client.execute("SELECT biha.set_can_be_leader($1, false)", &[&id]))
+                    .map(drop)
+            }));
+        }
+        steps.extend(self.takeover(conf, shared));
+        // Patroni would create them again, and biha makes its own copies of the leader's slots.
+        let copies: Vec<String> =
+            self.slots.iter().filter(|slot| !slot.is_active).map(|slot| slot.name.clone()).collect();
+        if !copies.is_empty() {
+            let login = self.login.clone();
+            steps.push(Addition::new(
+                Some(Step::WriteIdentity),
+                format!("dropping Patroni's copies of slots on this node: {}", copies.join(", ")),
+                move |_| {
+                    let mut session = superuser_session(&login)?;
+                    copies.iter().try_for_each(|name| drop_slot(&mut session, name))
+                },
+            ));
+        }
+        steps.push(self.completion(leader));
+        self.announce(carried, node, conf);
+        Ok(steps)
+    }
+
+    /// The step that needs a running member.
+    fn completion(self: &Rc<Self>, leader: &Leader) -> Addition {
+        let (patroni, leader) = (self.clone(), leader.clone());
+        let slot = slots::of_member(&self.name);
+        let mode = self.config.synchronous().map(|mode| {
+            format!(
+                "; setting {} synchronous replication (standbys: {})",
+                if mode.is_strict { "strict" } else { "relaxed" },
+                mode.standbys
+            )
+        });
+        Addition::new(
+            None,
+            format!("dropping the slot {slot} on the other nodes{}", mode.unwrap_or_default()),
+            move |_| patroni.complete_standby(&leader.login),
+        )
+    }
+
+    /// Completes the conversion of a standby that runs as a member. `members` is the members' login.
+    pub fn complete_standby(&self, members: &Login) -> Result<()> {
+        let (mut leader, view) = require_leader(members)?;
+        let followers =
+            view.nodes.iter().filter(|node| !node.is_referee() && !node.joining).count().saturating_sub(1);
+        let followers = i32::try_from(followers)?;
+        let mut statements = self
+            .config
+            .synchronous()
+            .filter(|_| followers > 0)
+            .map(|mode| mode.statements(followers))
+            .unwrap_or_default();
+        // Nodes without a priority would otherwise be preferred to all others.
+        statements.push(format!(
+            "SELECT biha.set_priority(id, {DEFAULT_DELAY}) FROM biha.config() WHERE priority < 0 AND can_be_leader AND EXISTS (SELECT FROM biha.config() WHERE priority >= 0)"
+        ));
+        for statement in statements {
+            leader.batch_execute(&statement).with_context(|| {
+                format!("the node is a member, but this statement has failed in biha_db: {statement}")
+            })?;
+        }
+        let slot = slots::of_member(&self.name);
+        drop_slot(&mut leader, &slot)
+            .with_context(|| format!("could not drop the slot \"{slot}\" on the leader"))?;
+        // A cascading standby has its slot on another standby.
+        for node in view.nodes.iter().filter(|node| !node.is_referee() && Some(node.id) != view.leader) {
+            if let Err(error) = members
+                .at(&node.host, node.port)
+                .connect()
+                .and_then(|mut session| drop_slot(&mut session, &slot))
+            {
+                ui::warn(
+                    &format!("node {} may still have the slot \"{slot}\": {error:#}", node.id),
+                    "Drop it with pg_drop_replication_slot().",
+                );
+            }
+        }
+        if view.nodes.len() == 2 {
+            ui::warn(
+                "with only two nodes, writes stop when either node stops",
+                "Convert the next standby, or add a referee.",
+            );
+        }
+        Ok(())
+    }
+}
+
+impl Synchronous {
+    /// Commits must not wait for more followers than have been converted.
+    fn statements(self, followers: i32) -> Vec<String> {
+        match (self.standbys.min(followers), self.is_strict) {
+            (1, true) => vec!["SELECT biha.set_durability('node', 'wait')".to_owned()],
+            (1, false) => vec!["SELECT biha.set_durability('node', 'continue')".to_owned()],
+            (count, is_strict) => vec![
+                format!("SELECT biha.set_sync_standbys({count})"),
+                format!("SELECT biha.set_sync_standbys_min({})", if is_strict { -1 } else { 0 }),
+            ],
+        }
+    }
+}

@@ -1,0 +1,675 @@
+//! Restores a backup, for `bihactl restore` and `--from-backup`: the backup's command fills the data directory, and
+//! PostgreSQL recovers it from the archive while only bihactl can connect.
+
+use std::fs::{self, DirBuilder, Permissions};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, anyhow, bail};
+use biha_core::confinement::NewTablespaces;
+use biha_core::wal::{RecoveryStart, SegmentSize, history};
+use biha_core::{Lsn, Position, Timeline, history_file_name};
+
+use super::options::Recovery;
+use super::receipt::Receipt;
+use super::{former_doubt, recovery_timeline, removal, shared};
+use crate::checks::Findings;
+use crate::conf::{RECOVERY_TARGETS, clean_auto_conf, setting_line};
+use crate::datadir::{Content, DataDir};
+use crate::local_server::{LocalServer, debian};
+use crate::node_files::NodeFiles;
+use crate::ops::plain_server::Tls;
+use crate::outcome::refused;
+use crate::sql::{Login, describe, os_user, parameters, superuser_session};
+use crate::steps::confinement::{self, ChangeTime, Links};
+use crate::steps::control_file::ControlData;
+use crate::steps::inherited::Inherited;
+use crate::steps::restore_mark::Mark;
+use crate::steps::{self, PrivateServer};
+use crate::tools::{self, Show};
+use crate::undo::Undo;
+use crate::wal::archive::{Archive, shell};
+use crate::wal::last_record;
+use crate::wal::target::{self, Target};
+use crate::wal::timeline::later_segments;
+use crate::{connect, files, interrupt, pid_file, prompt, report, ui};
+
+const SECRET: u32 = 0o600;
+/// How long a member of the lost cluster has to answer.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+const NEVER: &str = "9999-12-31 00:00:00+00";
+/// Where Barman puts the WAL of a restore without --get-wal.
+const BARMAN_WAL: &str = "barman_wal";
+const AUTO_CONF: &str = "postgresql.auto.conf";
+
+/// What the restored server is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// It becomes the first node of a new cluster in the place of the lost one. `force`: also if that is not lost.
+    Cluster { force: bool },
+    /// It becomes a further node of the cluster from which it was made.
+    Standby,
+    /// The server is used for point-in-time recovery.
+    Look,
+    /// The server is compared with the cluster, and deleted.
+    Rehearsal,
+}
+
+impl Purpose {
+    /// Whether the server never becomes a member.
+    fn is_standalone(self) -> bool {
+        matches!(self, Purpose::Look | Purpose::Rehearsal)
+    }
+}
+
+/// Where a backup is restored, and how.
+pub struct Place<'a> {
+    pub pgdata: &'a Path,
+    pub config_file: Option<&'a Path>,
+    pub bindir: Option<&'a Path>,
+    /// A superuser of the backup.
+    pub user: String,
+    pub timeout: Duration,
+    pub recovery: &'a Recovery,
+    pub purpose: Purpose,
+}
+
+impl Place<'_> {
+    pub fn probe(&self) -> Result<(DataDir, LocalServer)> {
+        let dir = DataDir::probe(self.pgdata)?;
+        let server = LocalServer::probe(&dir, self.config_file, self.bindir)?;
+        Ok((shared::without_private_server(dir, &server)?, server))
+    }
+
+    pub fn command(&self) -> &str {
+        self.recovery.backup.from_backup.as_deref().unwrap_or_default()
+    }
+
+    /// Shows what [`Place::bring_back`] would do.
+    pub fn show(&self) -> Result<()> {
+        let dir = std::path::absolute(self.pgdata)?;
+        ui::result("would be done:");
+        ui::result(&format!("  restoring the backup: {}", self.shell_command(&dir)));
+        ui::result("  recovering it from the archive, on a timeline that descends from it");
+        ui::result(match self.purpose {
+            Purpose::Standby => "  adding it to the cluster as a standby",
+            _ => "  turning it into the first node of a new cluster",
+        });
+        Ok(())
+    }
+
+    fn shell_command(&self, dir: &Path) -> String {
+        shell(self.command(), &[('d', &connect::quoted(&dir.display().to_string()))])
+    }
+
+    /// Prints that a later run need not restore the backup again, if that is so.
+    pub fn note_copy(&self) {
+        if Mark::read(self.pgdata).is_ok_and(|mark| mark.is_some()) {
+            ui::note(&format!(
+                "the restored copy stays in \"{}\": the same command resumes from it",
+                self.pgdata.display()
+            ));
+        }
+    }
+
+    /// Restores the backup and recovers it. Leaves a stopped server without biha. Returns what is known of the cluster that it was made
+    /// from.
+    pub fn bring_back(&self) -> Result<Mark> {
+        let mark = self.copy()?;
+        // The recovery also changes a copy that an earlier run has restored.
+        report::record_change();
+        self.recover(mark).inspect_err(|_| self.note_copy())
+    }
+
+    /// Checks the directory before anything is changed. Returns what an earlier run has left of the same restore.
+    pub fn check_directory(&self) -> Result<Option<Mark>> {
+        let (dir, server) = self.probe()?;
+        let path = dir.path.display();
+        let mut findings = Findings::default();
+        let Some(mark) = Mark::read(&dir.path)? else {
+            if !debian::is_unused(&dir, &server.tools)? {
+                shared::new_directory(&mut findings, &dir);
+            }
+            return findings.report().map(|()| None);
+        };
+        if dir.running.is_some() {
+            return Err(refused(format!(
+                "a server runs in \"{path}\"\nHINT:  Stop it, or name another directory."
+            )));
+        }
+        let timelines = mark.timeline.zip(self.recovery.target_timeline);
+        if mark.command == self.command()
+            && mark.target == self.recovery.target()
+            && timelines.is_none_or(|(begun, wanted)| begun == wanted)
+        {
+            return Ok(Some(mark));
+        }
+        if mark.begun && !dir.recovery {
+            return Err(refused(format!(
+                "\"{path}\" holds a server that was restored by another command, or up to another target\n\
+                 HINT:  Delete it, or name another directory."
+            )));
+        }
+        Ok(None)
+    }
+
+    /// Has the backup's command fill the directory, unless an earlier run has done so.
+    pub fn copy(&self) -> Result<Mark> {
+        let path = std::path::absolute(self.pgdata)?;
+        if let Some(mark) = self.check_directory()? {
+            ui::say(&format!(
+                "resuming with the copy that an earlier run has restored in \"{}\"",
+                path.display()
+            ));
+            return Ok(mark);
+        }
+        let (dir, server) = self.probe()?;
+        if !self.command().contains("%d") {
+            return Err(refused(
+                "the backup's command does not specify where to restore\n\
+                 HINT:  Write %d in place of the data directory: --from-backup 'barman restore \
+                 --get-wal pg latest %d'",
+            ));
+        }
+        let target = self.recovery.target();
+        target.iter().try_for_each(|target| target.check(&server.tools))?;
+        let mut undo = Undo::default();
+        if Mark::read(&path)?.is_some() {
+            ui::say(&format!(
+                "deleting the copy in \"{}\", which an earlier run has restored for another command or target",
+                path.display()
+            ));
+            report::record_change();
+            files::empty(&path, false)?;
+        } else if dir.content == Content::Unfinished {
+            report::record_change();
+            steps::wipe(&path, false)?;
+        } else if matches!(dir.content, Content::Cluster(_)) {
+            debian::set_aside(&path, &mut undo)?;
+        }
+        self.fill(&path, undo)?;
+        Receipt::remove(&path)?;
+        let mark = Mark { command: self.command().to_owned(), target, ..Mark::default() };
+        mark.write(&path)?;
+        Ok(mark)
+    }
+
+    fn fill(&self, path: &Path, mut undo: Undo) -> Result<()> {
+        let (missing, filled) = (!path.exists(), path.to_owned());
+        // Links may lead to the tablespaces of another server, so what they lead to is left alone.
+        undo.push(format!("empty \"{}\"", path.display()), move || files::empty(&filled, missing));
+        DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+        let (command, began) = (self.shell_command(path), ChangeTime::now(path)?);
+        ui::say(&format!("restoring the backup: {command}"));
+        let mut shell = Command::new("sh");
+        tools::run(shell.args(["-c", &command]).stdin(Stdio::null()), Show::All)
+            .with_context(|| format!("the backup's command has failed: {command}"))?;
+        let dir = DataDir::probe(path)?;
+        if !matches!(dir.content, Content::Cluster(_)) {
+            bail!(
+                "the backup's command has ended, but \"{}\" is not a PostgreSQL data directory",
+                path.display()
+            );
+        }
+        self.detach(path, began)?;
+        pid_file::remove_from_copy(path)?;
+        if !matches!(dir.mode, 0o700 | 0o750) {
+            fs::set_permissions(path, Permissions::from_mode(0o700))?;
+        }
+        undo.disarm();
+        report::record_change();
+        Ok(())
+    }
+
+    /// What the backup's command has linked, and not written, belongs to the backup or to another server.
+    fn detach(&self, path: &Path, began: ChangeTime) -> Result<()> {
+        let links = Links::of_copy(path)?;
+        links.refuse_shared(None)?;
+        for link in links.symbolic.iter().filter(|link| began.finds_older_file(link)) {
+            if self.purpose.is_standalone() {
+                ui::say(&format!("replacing the link \"{}\" by a copy", link.display()));
+                links.replace_by_copy(link)?;
+            } else if link.is_dir() {
+                self.doubt(
+                    &format!(
+                        "the recovery will change the files in \"{}\", which the backup's command has not written",
+                        fs::canonicalize(link)?.display()
+                    ),
+                    "nothing was changed\nHINT:  Let the backup's command copy that directory too, and correct the link.",
+                )?;
+            }
+        }
+        links.hard.iter().try_for_each(|link| links.replace_by_copy(link))
+    }
+
+    fn new_tablespaces(&self) -> NewTablespaces {
+        if self.purpose.is_standalone() { NewTablespaces::Relocated } else { NewTablespaces::IfUnoccupied }
+    }
+
+    /// Restores the backup and applies the archive's WAL to it. Leaves a stopped standby without biha. Gives the position that
+    /// it has reached. `check_copy` runs while the copy still has biha's files.
+    pub fn standby(&self, check_copy: impl FnOnce() -> Result<()>) -> Result<Lsn> {
+        let mut mark = self.copy()?;
+        check_copy().inspect_err(|_| self.note_copy())?;
+        self.follow(&mut mark).inspect_err(|_| self.note_copy())
+    }
+
+    fn follow(&self, mark: &mut Mark) -> Result<Lsn> {
+        let (dir, server) = self.take_biha_out(mark)?;
+        let begin = begin(&dir, &server)?;
+        let archive = self.archive(&dir, &server, &begin)?;
+        let timeline = recovery_timeline::search(&begin, &archive)?.newest();
+        set_signal(&dir, "recovery.signal")?;
+        ui::say(&format!("applying the archive's WAL on timeline {timeline}"));
+        remove_settings(&dir, &RECOVERY_TARGETS)?;
+        // With a time that never comes PostgreSQL stops at the end of the WAL, and the server can follow another one.
+        let mut settings =
+            vec![format!("recovery_target_timeline={timeline}"), format!("recovery_target_time={NEVER}")];
+        settings.extend(archive.instead());
+        let log = match PrivateServer::recover(&server, self.timeout, self.new_tablespaces(), &settings)? {
+            steps::Recovery::Broken(log) => log,
+            steps::Recovery::Done(private) => {
+                private.stop()?;
+                bail!("the server has ended its recovery at a target time that cannot be reached");
+            }
+        };
+        short_of_target(&log, "time")?;
+        let reached =
+            log.lines().rev().find_map(|line| line.split_once("redo done at ")?.1.split(' ').next());
+        let reached = reached.context("the server's log does not show how far recovery got")?;
+        set_signal(&dir, "standby.signal")?;
+        self.drop_removed_wal(&dir, &server)?;
+        reached.parse().map_err(|why: String| anyhow!(why))
+    }
+
+    /// Removes what the copy has of the member from which it was made.
+    fn take_biha_out(&self, mark: &mut Mark) -> Result<(DataDir, LocalServer)> {
+        let (dir, server) = self.probe()?;
+        make_config_files(&dir, &server, &self.user)?;
+        confinement::require_own_directory(&server)?;
+        if dir.biha {
+            former_doubt::warn(&dir.path);
+            if let Some(node_files) = NodeFiles::read(&dir.path) {
+                self.require_lost(&node_files)?;
+                mark.config = Some(node_files.config);
+            }
+            mark.inherited = Inherited::read(&dir)?;
+            mark.write(&dir.path)?;
+            // A file outside the copy may be that of a member on this host.
+            let hba_file = Some(dir.file(&server.setting("hba_file")?))
+                .filter(|file| !self.purpose.is_standalone() || file.starts_with(&dir.path));
+            // A new member gets a new certificate. A standalone server needs the old one for the same rules in pg_hba.conf.
+            let tls = if self.purpose.is_standalone() { Tls::decide(&server) } else { Tls::Unchanged };
+            tls.announce(&server);
+            let mut undo = Undo::default();
+            tls.copy_certificate(&dir.path, &mut undo)?;
+            if tls == Tls::Kept {
+                let settings = tls.settings().into_iter().map(|(name, value)| (name, value.to_owned()));
+                write_settings(&dir, &Vec::from_iter(settings))?;
+            }
+            undo.disarm();
+            removal::out_of_copy(&dir, &server, hba_file.unwrap_or_else(|| dir.file("pg_hba.conf")))?;
+        }
+        // Replay needs this setting, which may have come from the command line or from a file outside of the backup.
+        let (name, needed) = (
+            "max_prepared_transactions",
+            ControlData::read(&server)?.value::<u32>("max_prepared_xacts setting")?,
+        );
+        if needed > 0 && server.setting(name)?.parse::<u32>()? < needed {
+            write_settings(&dir, &[(name, needed.to_string())])?;
+        }
+        Ok((dir, server))
+    }
+
+    fn recover(&self, mut mark: Mark) -> Result<Mark> {
+        if mark.begun && !self.probe()?.0.recovery {
+            ui::say("it is recovered already");
+            return Ok(mark);
+        }
+        let (dir, server) = self.take_biha_out(&mut mark)?;
+        let reached = self.roll_forward(&dir, &server, &mut mark)?;
+        self.clean_up(&dir, &server, reached.timeline)?;
+        if let Some(missing) = reached.missing {
+            // What is there now is an ordinary server. A later run must not take it without this question.
+            Mark::remove(&dir.path)?;
+            self.doubt(
+                &missing,
+                &format!(
+                    "the restored server stays in \"{0}\", as plain PostgreSQL\nHINT:  If more WAL \
+                     becomes available: delete \"{0}\" and repeat the command. To use the data as it \
+                     is: bihactl init --convert.",
+                    dir.path.display()
+                ),
+            )?;
+            mark.write(&dir.path)?;
+        }
+        Ok(mark)
+    }
+
+    /// Recovers a new copy to the end of the archive, whatever target the backup's command has set.
+    pub fn recover_all(&self, mut mark: Mark) -> Result<Reached> {
+        let (dir, server) = self.take_biha_out(&mut mark)?;
+        remove_settings(&dir, &RECOVERY_TARGETS)?;
+        write_settings(&dir, &[("autovacuum", "off".to_owned())])?;
+        self.roll_forward(&dir, &server, &mut mark)
+    }
+
+    /// Asks whether to continue although something is missing.
+    fn doubt(&self, text: &str, otherwise: &str) -> Result<()> {
+        if self.purpose == Purpose::Rehearsal {
+            return Err(refused(text));
+        }
+        ui::warn(text, "");
+        if self.recovery.yes { Ok(()) } else { prompt::confirm(otherwise) }
+    }
+
+    /// No member of the cluster that the copy was made from may run: there would be two clusters with the same data, and applications
+    /// that write into both.
+    fn require_lost(&self, node_files: &NodeFiles) -> Result<()> {
+        for (id, member) in &node_files.config.members {
+            let (host, port) = (&member.host, member.port);
+            if self.purpose == (Purpose::Cluster { force: false })
+                && node_files.login(vec![(host.clone(), port)]).connect_within(QUERY_TIMEOUT).is_ok()
+            {
+                return Err(refused(format!(
+                    "the cluster is not lost: its node {id} answers at {host}:{port}\nHINT:  For \
+                     point-in-time recovery into a separate server: bihactl restore. To replace it, \
+                     stop all its servers, or repeat this with --force."
+                )));
+            }
+            interrupt::check()?;
+        }
+        Ok(())
+    }
+
+    /// Has PostgreSQL apply the archive's WAL.
+    fn roll_forward(&self, dir: &DataDir, server: &LocalServer, mark: &mut Mark) -> Result<Reached> {
+        let begin = begin(dir, server)?;
+        let archive = self.archive(dir, server, &begin)?;
+        let timeline = recovery_timeline::choose(server, self.recovery, &begin, &archive)?;
+        set_signal(dir, "recovery.signal")?;
+        (mark.begun, mark.timeline) = (true, Some(timeline));
+        mark.write(&dir.path)?;
+        let mut target = mark.target.as_ref();
+        if target.is_some() {
+            remove_settings(dir, &RECOVERY_TARGETS)?;
+        }
+        let noun = target.map_or("target", |target| target.point.noun());
+        let mut wants_all = target.is_none() && !target::is_configured(server)?;
+        ui::say(&format!("recovering the server on timeline {timeline}"));
+        let private = loop {
+            let mut settings = vec![
+                format!("recovery_target_timeline={timeline}"),
+                "recovery_target_action=promote".to_owned(),
+            ];
+            settings.extend(target.take().into_iter().flat_map(Target::settings));
+            settings.extend(archive.instead());
+            match PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &settings)? {
+                steps::Recovery::Done(private) => break private,
+                steps::Recovery::Broken(log) => {
+                    self.doubt(&short_of_target(&log, noun)?, "nothing was changed")?
+                }
+            }
+            remove_settings(dir, &RECOVERY_TARGETS)?;
+            // A gap may be the reason why the target was not reached.
+            wants_all = true;
+        };
+        let mut reached = self.recovery_result(dir, &private, self.recovery.target_time.as_deref())?;
+        // A node applies the table itself. The backup may also be that of a server without biha.
+        let session = Login { dbname: "biha_db".to_owned(), ..private.login(&self.user)? };
+        let version = (self.purpose == Purpose::Look).then(|| parameters::current(&mut session.connect()?));
+        private.stop()?;
+        if let Some(Ok(version)) = version {
+            mark.inherited.update(&server.config_file, &version.parameters)?;
+        }
+        if wants_all {
+            reached.read_up_to =
+                last_record::end_in_archive(reached.fork, reached.segment_size, |name| archive.read(name))?;
+            reached.missing = missing(&reached, timeline, &archive)?;
+        }
+        Ok(reached)
+    }
+
+    /// The archive, if the copy or the operator says how to reach it, and it has what the backup begins with.
+    fn archive(&self, dir: &DataDir, server: &LocalServer, begin: &RecoveryStart) -> Result<Archive> {
+        if let Some(command) = &self.recovery.backup.restore_command {
+            write_settings(dir, &[("restore_command", command.clone())])?;
+        }
+        let command = server.setting("restore_command")?;
+        let archive = Archive::new(&command, &dir.path, &begin.segment)?;
+        if self.purpose == Purpose::Standby {
+            // The leader may have what is missing.
+            return Ok(archive);
+        }
+        // If the leader changed within that segment, the next timeline repeats it, and the promotion has archived it as partial.
+        let has_first_segment = || -> Result<bool> {
+            Ok(archive.has(&begin.segment)? || archive.has(&format!("{}.partial", begin.segment))?)
+        };
+        let why = if command.is_empty() {
+            "no restore_command is known, so only the backup itself is restored, without what was written later".to_owned()
+        } else if !has_first_segment()? {
+            format!(
+                "the archive does not have {}, with which the backup begins, so what was written later may be missing: {command}",
+                begin.segment
+            )
+        } else {
+            return Ok(archive);
+        };
+        self.doubt(
+            &why,
+            "nothing was changed\nHINT:  Specify with --restore-command how to fetch a file from the \
+             archive.",
+        )?;
+        Ok(archive)
+    }
+
+    /// Prints the time up to which the data was restored.
+    fn recovery_result(
+        &self,
+        dir: &DataDir,
+        private: &PrivateServer,
+        target: Option<&str>,
+    ) -> Result<Reached> {
+        let login = private.login(&self.user)?;
+        let mut session = superuser_session(&login).with_context(|| {
+            format!("could not log in as \"{}\": name a superuser with --username", login.user)
+        })?;
+        let row = session.query_one(
+            "SELECT date_trunc('milliseconds', last)::text, extract(epoch FROM $1::text::timestamptz - last)::float8, \
+                    left(pg_walfile_name(pg_current_wal_insert_lsn()), 8), \
+                    (SELECT setting::bigint FROM pg_settings WHERE name = 'wal_segment_size'), last \
+             FROM pg_last_xact_replay_timestamp() last",
+            &[&target],
+        );
+        let row = row.map_err(|e| anyhow!(describe(&e)))?;
+        let (last, before): (Option<String>, Option<f64>) = (row.get(0), row.get(1));
+        let timeline = Timeline::from_str_radix(row.get(2), 16)?;
+        let history =
+            files::read_text(&dir.file("pg_wal").join(history_file_name(timeline)))?.unwrap_or_default();
+        let history = history::parse(timeline, &history).unwrap_or_default();
+        let fork = history::switch_points(&history)
+            .next_back()
+            .context("the server has not opened a new timeline")?;
+        let last = last.unwrap_or_else(|| "the end of the backup".to_owned());
+        let before = before.map(|seconds| format!("; {} before the time that you named", duration(seconds)));
+        ui::say(&format!("restored to {last} on timeline {}{}", fork.timeline, before.unwrap_or_default()));
+        let segment_size =
+            SegmentSize::new(row.get::<_, i64>(3).try_into()?).context("invalid wal_segment_size")?;
+        Ok(Reached {
+            timeline,
+            fork,
+            read_up_to: fork.lsn,
+            last_commit: row.get(4),
+            segment_size,
+            missing: None,
+        })
+    }
+
+    /// A tool that sets a recovery_end_command has put WAL beside the data, for this recovery alone. The command itself is not run,
+    /// because it could also be a member's, which acts on the cluster.
+    fn drop_removed_wal(&self, dir: &DataDir, server: &LocalServer) -> Result<()> {
+        if server.setting("recovery_end_command")?.is_empty() {
+            return Ok(());
+        }
+        if dir.file(BARMAN_WAL).is_dir() && self.purpose != Purpose::Standby {
+            files::empty(&dir.file(BARMAN_WAL), true)?;
+        }
+        remove_settings(dir, &["recovery_end_command"])?;
+        match self.recovery.backup.restore_command {
+            None => remove_settings(dir, &["restore_command"]),
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// What a restore leaves behind, and a server in normal operation must not have.
+    fn clean_up(&self, dir: &DataDir, server: &LocalServer, timeline: Timeline) -> Result<()> {
+        self.drop_removed_wal(dir, server)?;
+        if self.purpose.is_standalone() {
+            return Ok(());
+        }
+        // Nothing was archived during the recovery. Without this file no later restore would find the new timeline. A container
+        // turns archiving on with an argument, which the backup does not have.
+        let status = dir.file("pg_wal/archive_status");
+        files::replace(&status.join(format!("{}.ready", history_file_name(timeline))), b"", SECRET)?;
+        if server.setting("archive_mode")? != "off" && server.setting("archive_command")? == "false" {
+            ui::warn(
+                "archive_command is \"false\", as some tools set it in what they restore: WAL is not archived, and piles up",
+                "Set it in postgresql.conf as it was before.",
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Where a recovery has ended.
+pub struct Reached {
+    /// The new timeline.
+    timeline: Timeline,
+    /// Where it has left the one before.
+    pub fork: Position,
+    /// Later than the fork if the archive ends within a record.
+    pub read_up_to: Lsn,
+    /// The time of the last transaction that was replayed.
+    pub last_commit: Option<SystemTime>,
+    segment_size: SegmentSize,
+    /// What is missing, if all was wanted.
+    pub missing: Option<String>,
+}
+
+/// Is there WAL in the archive that should have been applied, and was not?
+fn missing(reached: &Reached, wanted: Timeline, archive: &Archive) -> Result<Option<String>> {
+    let Position { timeline: parent, lsn: at } = reached.fork;
+    if parent != wanted {
+        return Ok(Some(format!(
+            "WAL is missing in the archive: timeline {parent} ends at {at}, before the change to timeline {wanted}"
+        )));
+    }
+    for name in later_segments(parent, reached.read_up_to, reached.segment_size) {
+        if archive.has(&name)? {
+            return Ok(Some(format!(
+                "WAL is missing in the archive: recovery has ended at {at}, but there is {name}, too"
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// What PostgreSQL says when the WAL ends before the point that was asked for. Anything else is an error.
+fn short_of_target(log: &str, noun: &str) -> Result<String> {
+    if log.contains("requested recovery stop point is before consistent recovery point") {
+        return Err(refused(format!(
+            "the backup was not complete yet at the {noun} that you named\nHINT:  Name an older backup in --from-backup."
+        )));
+    }
+    if !log.contains("recovery ended before configured recovery target was reached") {
+        let lines: Vec<&str> = log.lines().filter(|line| !line.contains("LOG:  ")).collect();
+        bail!("the recovery failed; the server's log says:\n{}", lines.join("\n"));
+    }
+    let last =
+        log.lines().rev().find_map(|line| line.split_once("last completed transaction was at log time "));
+    let last = last.map_or("the end of the backup", |(_, time)| time);
+    Ok(match noun {
+        "time" => format!("the WAL ends at {last}, before the time that you named"),
+        _ => format!("the WAL from the backup to {last} does not have the {noun} that you named"),
+    })
+}
+
+pub fn duration(seconds: f64) -> String {
+    match seconds {
+        seconds if seconds < 120.0 => format!("{} s", (seconds * 10.0).round() / 10.0),
+        seconds if seconds < 7200.0 => format!("{:.0} min", seconds / 60.0),
+        seconds => format!("{:.0} h", seconds / 3600.0),
+    }
+}
+
+/// Where recovery begins, by the copy's own files.
+fn begin(dir: &DataDir, server: &LocalServer) -> Result<RecoveryStart> {
+    if let Some(label) = files::read_text(&dir.file("backup_label"))? {
+        return RecoveryStart::of_label(&label).context("unexpected content of backup_label");
+    }
+    let mut command = server.tools.command("pg_controldata");
+    let text = tools::run(command.arg("-D").arg(&dir.path), Show::Failure)?;
+    RecoveryStart::of_control(&text).context("unexpected output of pg_controldata")
+}
+
+/// Where the configuration was not in the data directory, the copy has none.
+pub fn make_config_files(dir: &DataDir, server: &LocalServer, superuser: &str) -> Result<()> {
+    if server.config_file.exists() {
+        return Ok(());
+    }
+    ui::warn(
+        &format!(
+            "the backup has no postgresql.conf, so \"{}\" is created, with PostgreSQL's defaults",
+            server.config_file.display()
+        ),
+        "Set again what the original had in that file, such as memory settings and archiving, and the clients' rules in \
+         pg_hba.conf and pg_ident.conf.",
+    );
+    files::replace(&server.config_file, b"", SECRET)?;
+    write_client_rules(dir, superuser)
+}
+
+/// Admits the operating system user as this superuser, unless the directory has its own rules.
+pub fn write_client_rules(dir: &DataDir, superuser: &str) -> Result<()> {
+    let (mut hba, mut ident) = ("local   all   all   peer\n".to_owned(), String::new());
+    if superuser != os_user() {
+        hba.insert_str(0, &format!("local   all   \"{superuser}\"   peer map=owner\n"));
+        ident = format!("owner   \"{}\"   \"{superuser}\"\n", os_user());
+    }
+    for (name, text) in [("pg_hba.conf", hba), ("pg_ident.conf", ident)] {
+        if !dir.file(name).exists() {
+            files::replace(&dir.file(name), text.as_bytes(), SECRET)?;
+        }
+    }
+    Ok(())
+}
+
+/// Has the server start with this one of PostgreSQL's two files alone. With standby.signal a recovery never ends.
+pub fn set_signal(dir: &DataDir, name: &str) -> Result<()> {
+    files::replace(&dir.file(name), b"", SECRET)?;
+    for other in ["standby.signal", "recovery.signal"] {
+        if other != name && dir.file(other).exists() {
+            fs::remove_file(dir.file(other))?;
+        }
+    }
+    Ok(files::sync_directory(&dir.path)?)
+}
+
+pub fn remove_settings(dir: &DataDir, names: &[&str]) -> Result<()> {
+    let path = dir.file(AUTO_CONF);
+    let (kept, removed) = clean_auto_conf(&files::read(&path)?.unwrap_or_default(), names);
+    if removed.is_empty() { Ok(()) } else { files::replace(&path, &kept, SECRET) }
+}
+
+/// Makes settings in postgresql.auto.conf, where they win over every other file.
+pub fn write_settings(dir: &DataDir, settings: &[(&str, String)]) -> Result<()> {
+    let path = dir.file(AUTO_CONF);
+    let names: Vec<&str> = settings.iter().map(|(name, _)| *name).collect();
+    let mut text = clean_auto_conf(&files::read(&path)?.unwrap_or_default(), &names).0;
+    for (name, value) in settings {
+        text.extend(setting_line(name, value).into_bytes());
+    }
+    files::replace(&path, &text, SECRET)
+}
