@@ -7,6 +7,7 @@ pub mod command;
 pub mod conf;
 pub mod connect;
 pub mod datadir;
+pub mod directory_state;
 pub mod files;
 pub mod http;
 pub mod interrupt;

@@ -3,7 +3,7 @@
 //! `off` replaces postgresql.biha.conf, and keeps the file as it was for `on`. Nothing else of the node changes. So a server that
 //! led continues on its own timeline, and leads again when biha is back: it has the newest WAL.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -16,6 +16,7 @@ use crate::checks::{self, Findings};
 use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, items, setting_line, without_biha};
 use crate::connect::{self, Connect};
 use crate::datadir::{self, Content, DataDir, control};
+use crate::directory_state::{DirectoryState, KEEP_DOWN, OFF_MARK, stopped_by_upgrade};
 use crate::local_server::{LocalServer, debian, service};
 use crate::node_files::NodeFiles;
 use crate::ops::plain_member::{QUERY_TIMEOUT, Seen, ask};
@@ -30,9 +31,6 @@ use crate::{files, interrupt, prompt, report, steps, ui};
 const KEPT: &str = "pg_biha/before-off.conf";
 /// With this file `off` has begun service mode, and `on` ends it.
 const SERVICE_MODE: &str = "pg_biha/off-service-mode";
-const MARK: &str = "# Written by \"bihactl off\"; \"bihactl on\" takes it back.\n";
-/// PostgreSQL does not start with an include of a missing file, and names it.
-const KEEP_DOWN: &str = "include 'KEPT DOWN: \"bihactl on\" lets this server start'\n";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Temporarily disable biha on the local server, or enable it again.
@@ -118,12 +116,6 @@ impl<'a> Place<'a> {
 
     fn id(&self) -> NodeId {
         self.node_files.id
-    }
-
-    /// The content of postgresql.biha.conf, if biha is off.
-    fn off(&self) -> Result<Option<String>> {
-        let text = files::read_text(&self.dir.file(BIHA_CONF_FILE))?;
-        Ok(text.filter(|text| text.starts_with(MARK)))
     }
 
     /// Has the server biha loaded?
@@ -277,15 +269,9 @@ impl<'a> Place<'a> {
     }
 }
 
-/// Has `bihactl off` taken biha out of this data directory?
-pub fn is_off(pgdata: &Path) -> bool {
-    files::read_text(&pgdata.join(BIHA_CONF_FILE))
-        .is_ok_and(|text| text.is_some_and(|text| text.starts_with(MARK)))
-}
-
 /// postgresql.biha.conf while biha is off. What the server needs to run as before stays.
 fn off_text(conf: &BihaConf, alone: bool) -> String {
-    let mut text = MARK.to_owned();
+    let mut text = OFF_MARK.to_owned();
     for name in conf.names() {
         let value = conf.get(name).unwrap_or_default();
         match name {
@@ -298,14 +284,21 @@ fn off_text(conf: &BihaConf, alone: bool) -> String {
 
 /// `bihactl off`: the server that leads continues as plain PostgreSQL; any other one is kept down.
 pub fn off(args: &OffOn) -> Result<()> {
-    crate::command::upgrade::refuse_if_blocked(&args.pgdata)?;
+    let mut was_alone = None;
+    for state in DirectoryState::of(&args.pgdata) {
+        match state {
+            DirectoryState::StoppedByUpgrade => return Err(stopped_by_upgrade()),
+            DirectoryState::Off { is_kept_down } => was_alone = Some(!is_kept_down),
+            DirectoryState::UnfinishedRestore(_) | DirectoryState::UpgradeInProgress => {}
+        }
+    }
     let place = Place::find(args)?;
-    let alone = match place.off()? {
+    let alone = match was_alone {
         Some(_) if args.dry_run => {
             ui::say("biha is off already; if that command was interrupted, this one would finish it");
             return Ok(());
         }
-        Some(text) => !text.contains(KEEP_DOWN),
+        Some(alone) => alone,
         None => {
             let others = place.others()?;
             let leads = leads(&place, &others)?;
@@ -442,12 +435,17 @@ fn begin_service_mode(place: &Place<'_>, undo: &mut Undo) -> Result<()> {
 pub fn on(args: &OffOn) -> Result<()> {
     let place = Place::find(args)?;
     let kept = place.dir.file(KEPT);
-    if let Some(text) = place.off()? {
+    let was_alone = DirectoryState::of(&place.dir.path).into_iter().find_map(|state| match state {
+        DirectoryState::Off { is_kept_down } => Some(!is_kept_down),
+        DirectoryState::UnfinishedRestore(_)
+        | DirectoryState::StoppedByUpgrade
+        | DirectoryState::UpgradeInProgress => None,
+    });
+    if let Some(alone) = was_alone {
         let before = files::read(&kept)?;
         let before = before
             .with_context(|| format!("\"{}\" is missing: it contains biha's settings", kept.display()))?;
         let others = place.others()?;
-        let alone = !text.contains(KEEP_DOWN);
         let what = if alone { back_as_leader(&place, &others)? } else { back_as_follower(&place, &others)? };
         if !place.confirm(&what)? {
             return Ok(());
@@ -555,7 +553,7 @@ mod tests {
         conf.set_identity(NodeId(1), "a", 5439, 5440, "*");
         conf.set_libraries("auto_explain");
         let text = off_text(&conf, true);
-        assert!(text.starts_with(MARK) && text.contains("port = '5439'\n"), "{text}");
+        assert!(text.starts_with(OFF_MARK) && text.contains("port = '5439'\n"), "{text}");
         assert!(text.contains("shared_preload_libraries = 'auto_explain'\n"), "{text}");
         assert!(!text.contains("include"), "what changes with the node's role is left out: {text}");
         assert!(off_text(&conf, false).ends_with(KEEP_DOWN));

@@ -11,11 +11,11 @@ use anyhow::{Context, Result, bail};
 use super::client_rules::RuleCopy;
 use super::environment::Environment;
 use crate::checks::configuration::place;
-use crate::command::operate::off;
 use crate::conf::{
     self, BIHA_CONF_FILE, BihaConf, Source, include_line, insert_before_includes, insert_include, items,
     lists_biha, replace_setting, setting_line, with_biha_first, without_biha,
 };
+use crate::directory_state::DirectoryState;
 use crate::local_server::LocalServer;
 use crate::local_server::arguments::Arguments;
 use crate::outcome::refused;
@@ -90,7 +90,12 @@ fn includes_biha(lines: &[Source]) -> bool {
 impl Configuration {
     /// Writes the generated files, and makes sure that the server will start with biha. No server may be running.
     pub fn prepare(server: &LocalServer, environment: &Environment, arguments: &Arguments) -> Result<Self> {
-        let is_off = off::is_off(&server.pgdata);
+        let is_off = DirectoryState::of(&server.pgdata).iter().any(|state| match state {
+            DirectoryState::Off { .. } => true,
+            DirectoryState::UnfinishedRestore(_)
+            | DirectoryState::StoppedByUpgrade
+            | DirectoryState::UpgradeInProgress => false,
+        });
         let mut command_line = arguments.clone();
         let moved = NOT_ON_COMMAND_LINE.into_iter().filter_map(|name| Some((name, command_line.take(name)?)));
         let moved = moved.collect();

@@ -30,8 +30,8 @@ use self::environment::Environment;
 use self::server::Server;
 use self::volume::Found;
 use crate::checks::{self, Findings};
-use crate::command::upgrade;
 use crate::datadir::DataDir;
+use crate::directory_state::DirectoryState;
 use crate::local_server::LocalServer;
 use crate::tools::Tools;
 use crate::ui;
@@ -93,8 +93,11 @@ pub fn run(args: &Run) -> Result<()> {
         let server = LocalServer::probe(&DataDir::probe(&environment.pgdata)?, None, None)?;
         let result =
             Server::new(&server, &environment, &arguments).reporting_at(routing_socket.clone()).run();
-        let is_upgrading = upgrade::blocks_start(&server.pgdata)
-            || result.is_ok() && upgrade::is_in_progress(&server.pgdata);
+        let is_upgrading = DirectoryState::of(&server.pgdata).iter().any(|state| match state {
+            DirectoryState::StoppedByUpgrade => true,
+            DirectoryState::UpgradeInProgress => result.is_ok(),
+            DirectoryState::UnfinishedRestore(_) | DirectoryState::Off { .. } => false,
+        });
         if !is_upgrading || !server::await_upgrade(&server.pgdata) {
             drop(lock);
             return result;

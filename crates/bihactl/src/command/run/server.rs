@@ -22,8 +22,8 @@ use signal_hook::consts::SIGHUP;
 use super::configuration::Configuration;
 use super::environment::Environment;
 use super::volume;
-use crate::command::upgrade;
 use crate::connect::{self, own_server};
+use crate::directory_state::DirectoryState;
 use crate::local_server::LocalServer;
 use crate::local_server::arguments::Arguments;
 use crate::ops::switchover;
@@ -276,14 +276,23 @@ impl Running {
 
 /// Keeps the container alive while `bihactl upgrade` keeps the server stopped. Returns false if a stop is requested.
 pub fn await_upgrade(pgdata: &Path) -> bool {
-    if upgrade::blocks_start(pgdata) {
+    if is_stopped_by_upgrade(pgdata) {
         ui::say("waiting for \"bihactl upgrade\"; if that command has ended, repeat it in this container");
     }
-    while upgrade::blocks_start(pgdata) && interrupt::pause(POLL_INTERVAL / 5).is_ok() {
+    while is_stopped_by_upgrade(pgdata) && interrupt::pause(POLL_INTERVAL / 5).is_ok() {
         // The temporary servers become children of a container's first process.
         while reap(None).is_some() {}
     }
     !interrupt::requested()
+}
+
+fn is_stopped_by_upgrade(pgdata: &Path) -> bool {
+    DirectoryState::of(pgdata).iter().any(|state| match state {
+        DirectoryState::StoppedByUpgrade => true,
+        DirectoryState::UnfinishedRestore(_)
+        | DirectoryState::UpgradeInProgress
+        | DirectoryState::Off { .. } => false,
+    })
 }
 
 /// Takes note of children that have ended, as the first process of a container has to for all orphans. Gives the status of `wanted`,

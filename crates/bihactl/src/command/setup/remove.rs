@@ -10,6 +10,7 @@ use crate::checks::{self, Findings, configuration};
 use crate::conf::remove_include;
 use crate::connect::{self, Connect, NO_DEFAULT};
 use crate::datadir::{Content, Control, DataDir, control};
+use crate::directory_state::{DirectoryState, stopped_by_upgrade};
 use crate::local_server::{LocalServer, debian};
 use crate::node_files::NodeFiles;
 use crate::ops::plain_server::{self, STANDBY_NAMES, Tls};
@@ -57,9 +58,7 @@ pub struct Remove {
 pub fn run(args: &Remove) -> Result<()> {
     match (args.id, &args.connect.pgdata) {
         (Some(id), _) => member(args, id),
-        (None, Some(pgdata)) => {
-            crate::command::upgrade::refuse_if_blocked(pgdata).and_then(|()| leave(args, pgdata))
-        }
+        (None, Some(pgdata)) => leave(args, pgdata),
         (None, None) => bail!("specify a member with --id, or remove biha from a stopped server with -D"),
     }
 }
@@ -129,6 +128,14 @@ fn check_member(view: &ClusterView, id: i32) -> Result<Option<&crate::sql::NodeV
 }
 
 fn leave(args: &Remove, pgdata: &Path) -> Result<()> {
+    for state in DirectoryState::of(pgdata) {
+        match state {
+            DirectoryState::StoppedByUpgrade => return Err(stopped_by_upgrade()),
+            DirectoryState::UnfinishedRestore(_)
+            | DirectoryState::UpgradeInProgress
+            | DirectoryState::Off { .. } => {}
+        }
+    }
     let mut findings = Findings::default();
     checks::user(&mut findings, pgdata);
     findings.report()?;

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use biha_core::Mode;
 
-use super::decision::Stage;
 use super::journal::pause_point;
 use super::session::{Session, named};
 use super::{archive, install, pg_upgrade};
 use crate::connect::quoted;
+use crate::directory_state::upgrade::Stage;
 use crate::outcome::refused;
 use crate::sql::{NoAnswer, Refusal, describe, find_leader};
 use crate::tools::{Show, Tools, run_supervised};

@@ -1,63 +1,9 @@
-//! The stages of a host, and the rules by which all hosts reach the same decision.
+//! The rules by which all hosts reach the same decision.
 //!
 //! Two-phase commit would block if the leader's host were lost. Therefore a prepared host votes once more, irrevocably, and a
 //! majority of these votes is the commit point.
 
-use serde::{Deserialize, Serialize};
-
-/// The last step that a host has completed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Stage {
-    /// The checks have passed, and there is no plan yet.
-    Checked,
-    /// The leader has proposed a plan, or a follower has adopted that plan.
-    Joined,
-    /// The leader has shut down cleanly.
-    Stopped,
-    /// The leader has run pg_upgrade, and offers the new catalogs.
-    Bundled,
-    /// A follower has started and checked its new database, and can no longer abort alone.
-    Prepared,
-    /// The vote for the new version.
-    Accepted,
-    /// The vote for the old version.
-    Renounced,
-    /// The decision is for the old version.
-    Aborted,
-    RolledBack,
-    /// The decision is for the new version, but this host keeps its old database.
-    HeldBack,
-    /// The decision is for the new version.
-    Committed,
-    /// The old database's files have left the data directory.
-    Cleared,
-    /// The new database's files are in the data directory.
-    Installed,
-    Done,
-    /// The new database never starts again, because the cluster returns to the node that was held back.
-    Abandoned,
-}
-
-impl Stage {
-    /// The name in the journal and in JSON output.
-    pub fn name(self) -> String {
-        serde_json::json!(self).as_str().unwrap_or_default().to_owned()
-    }
-
-    pub fn is_committed(self) -> bool {
-        self >= Stage::HeldBack
-    }
-
-    /// The stage of a host that no longer wants the upgrade, unless that host has voted already.
-    pub fn withdrawn(self) -> Option<Stage> {
-        match self {
-            Stage::Checked | Stage::Joined | Stage::Stopped | Stage::Bundled => Some(Stage::Aborted),
-            Stage::Prepared => Some(Stage::Renounced),
-            _ => None,
-        }
-    }
-}
+use crate::directory_state::upgrade::Stage;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {

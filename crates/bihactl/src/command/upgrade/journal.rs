@@ -10,12 +10,9 @@ use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};
 
 use super::archive::Commands;
-use super::decision::Stage;
 use super::host::Host;
+use crate::directory_state::upgrade::{JOURNAL_FILE, Stage};
 use crate::files;
-
-/// The file remains after the upgrade, because a host that was absent reads the decision there.
-pub const FILE: &str = "pg_biha/upgrade.json";
 
 /// A random number that distinguishes one attempt from the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,13 +73,13 @@ pub struct Journal {
 
 impl Journal {
     pub fn read(pgdata: &Path) -> Result<Option<Journal>> {
-        let path = pgdata.join(FILE);
+        let path = pgdata.join(JOURNAL_FILE);
         let parsed = files::read(&path)?.map(|bytes| serde_json::from_slice(&bytes)).transpose();
         parsed.with_context(|| format!("could not read \"{}\"", path.display()))
     }
 
     pub fn write(&self) -> Result<()> {
-        let path = self.host.pgdata.join(FILE);
+        let path = self.host.pgdata.join(JOURNAL_FILE);
         biha_io::durable_write(&path, &serde_json::to_vec_pretty(self)?)
             .with_context(|| format!("could not write \"{}\"", path.display()))
     }
@@ -93,7 +90,7 @@ impl Journal {
 
     /// Whether a repeated command continues this journal instead of beginning another attempt.
     pub fn is_open(&self) -> bool {
-        !matches!(self.stage, Stage::Checked | Stage::RolledBack | Stage::Done)
+        self.stage.is_open()
     }
 
     /// `None` if the host has not taken part in that attempt.

@@ -25,11 +25,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use clap::Args;
 
-use self::decision::Stage;
 use self::journal::Journal;
 use self::session::Session;
 use crate::checks::{self, Findings};
 use crate::datadir::{Content, DataDir};
+use crate::directory_state::upgrade::Stage;
 use crate::local_server::debian::usual_pgdata;
 use crate::outcome::refused;
 use crate::report::{self, Format};
@@ -187,11 +187,6 @@ fn list_tasks(journal: &Journal) {
     report::set("tasks", tasks);
 }
 
-/// Whether an upgrade has begun on this node and has not ended.
-pub fn is_in_progress(pgdata: &Path) -> bool {
-    Journal::read(pgdata).is_ok_and(|journal| journal.is_some_and(|journal| journal.is_open()))
-}
-
 /// The usual remedies, such as a start or a switchover, do not apply during an upgrade.
 pub fn warn_if_in_progress(pgdata: &Path) {
     let Some(journal) = Journal::read(pgdata).ok().flatten().filter(Journal::is_open) else { return };
@@ -206,19 +201,4 @@ pub fn warn_if_in_progress(pgdata: &Path) {
         &format!("a major upgrade of this node is unfinished, at stage \"{}\"", journal.stage.name()),
         hint,
     );
-}
-
-/// Whether an upgrade keeps this node's server stopped.
-pub fn blocks_start(pgdata: &Path) -> bool {
-    pgdata.join(biha_io::UPGRADE_LOCK).exists()
-}
-
-/// Refuses a command that would make a server of a partly upgraded directory.
-pub fn refuse_if_blocked(pgdata: &Path) -> Result<()> {
-    match blocks_start(pgdata) {
-        true => Err(refused(
-            "a major upgrade has stopped this node\nHINT:  Repeat \"bihactl upgrade\", or add --rollback or --finish.",
-        )),
-        false => Ok(()),
-    }
 }

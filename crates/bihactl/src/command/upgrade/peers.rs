@@ -19,9 +19,9 @@ use biha_io::TlsConfig;
 use rustls::{Connection, StreamOwned};
 
 use super::bundle;
-use super::decision::Stage;
 use super::host::Host;
-use super::journal::{self, Address, Attempt, Journal};
+use super::journal::{Address, Attempt, Journal};
+use crate::directory_state::upgrade::{JOURNAL_FILE, Stage};
 use crate::sql::Login;
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -207,7 +207,7 @@ impl Shared {
                 true => client.batch_execute("").map(|()| None)?,
                 false => {
                     let query = format!("SELECT pg_read_binary_file($1, 0, {MAX_JOURNAL_BYTES}, true)");
-                    client.query_one(&query, &[&journal::FILE])?.get(0)
+                    client.query_one(&query, &[&JOURNAL_FILE])?.get(0)
                 }
             };
             let journal = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());

@@ -11,7 +11,6 @@ use biha_health::Severity;
 
 use super::control_file::ControlFile;
 use super::debian::Relocation;
-use super::decision::Stage;
 use super::host::{Host, Temporary};
 use super::journal::{Address, Journal};
 use super::{BIHA_VERSION, Upgrade, archive, databases, install, peers, pg_upgrade, settings};
@@ -19,6 +18,7 @@ use crate::checks::{self, Findings};
 use crate::conf::{Parameters, without_biha};
 use crate::connect::{self, own_server};
 use crate::datadir::DataDir;
+use crate::directory_state::upgrade::Stage;
 use crate::local_server::arguments::Arguments;
 use crate::local_server::{LocalServer, service};
 use crate::node_files::NodeFiles;

@@ -8,12 +8,13 @@ use biha_core::{Mode, NodeId};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::control_file::ControlFile;
-use super::decision::{Stage, may_accept};
+use super::decision::may_accept;
 use super::journal::{Attempt, Checkpoint, Journal, Plan, pause_point};
 use super::session::{Session, named};
 use super::{archive, bundle, pg_upgrade, preflight};
 use crate::checks::Findings;
 use crate::connect::quoted;
+use crate::directory_state::upgrade::Stage;
 use crate::sql::describe;
 use crate::{random, report, ui};
 

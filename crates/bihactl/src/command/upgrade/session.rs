@@ -6,10 +6,11 @@ use anyhow::{Error, Result, anyhow, bail};
 use biha_core::NodeId;
 
 use super::Upgrade;
-use super::decision::{Decision, Stage, decide, may_accept};
+use super::decision::{Decision, decide, may_accept};
 use super::host::Host;
 use super::journal::{Journal, pause_point};
 use super::peers::{POLL_INTERVAL, Peer, Peers};
+use crate::directory_state::upgrade::Stage;
 use crate::outcome::refused;
 use crate::{interrupt, report, ui};
 

@@ -4,16 +4,14 @@ use std::path::Path;
 
 use super::checks::{Obstacle, missing_identity};
 use crate::checks::configuration::last_command_line;
-use crate::command::operate::off;
-use crate::conf;
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
-
 use crate::steps::start_errors;
+use crate::{conf, directory_state};
 
 /// What keeps the server in `pgdata` from running as a member; `None` if its files show no reason.
 pub fn fault(pgdata: &Path, options: &str) -> Option<Obstacle> {
-    if off::is_off(pgdata) {
+    if directory_state::is_off(pgdata) {
         return Some(Obstacle {
             text: "biha was turned off on this server".to_owned(),
             advice: format!(

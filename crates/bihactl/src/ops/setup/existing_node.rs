@@ -8,14 +8,13 @@ use biha_io::Magic;
 
 use super::options::NodeOptions;
 use crate::checks::{self, Findings};
-use crate::command::operate::off;
 use crate::conf::remove_include;
 use crate::datadir::DataDir;
+use crate::directory_state::DirectoryState;
 use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
 use crate::outcome::refused;
 use crate::sql::{find_leader, mode_name, read_view};
-use crate::steps::restore_mark::Mark;
 use crate::{files, interrupt, ui};
 
 /// The node in a data directory.
@@ -34,9 +33,17 @@ impl ExistingNode {
         checks::user(&mut findings, &options.pgdata);
         findings.report()?;
         let dir = DataDir::probe(&options.pgdata)?;
-        // An unfinished restore still has the files of the node from which the backup was taken.
-        if !dir.biha || Mark::read(&dir.path)?.is_some() {
+        if !dir.biha {
             return Ok(None);
+        }
+        let mut is_off = false;
+        for state in DirectoryState::of(&dir.path) {
+            match state {
+                // An unfinished restore still has the files of the node from which the backup was taken.
+                DirectoryState::UnfinishedRestore(mark) => return mark.map(|_| None),
+                DirectoryState::Off { .. } => is_off = true,
+                DirectoryState::StoppedByUpgrade | DirectoryState::UpgradeInProgress => {}
+            }
         }
         let path = dir.path.display();
         let inspect = format!("To inspect it: bihactl doctor -D \"{path}\"");
@@ -49,7 +56,7 @@ impl ExistingNode {
                 "\"{path}\" is a biha node whose files are incomplete or unreadable\nHINT:  {inspect}"
             )));
         };
-        if off::is_off(&dir.path) {
+        if is_off {
             return Err(refused(format!(
                 "biha is off in \"{path}\"\nHINT:  To turn it on again: bihactl on"
             )));

@@ -18,6 +18,7 @@ use super::{former_doubt, recovery_timeline, removal, shared};
 use crate::checks::Findings;
 use crate::conf::{RECOVERY_TARGETS, clean_auto_conf, setting_line};
 use crate::datadir::{Content, DataDir};
+use crate::directory_state::DirectoryState;
 use crate::local_server::{LocalServer, debian};
 use crate::node_files::NodeFiles;
 use crate::ops::plain_server::Tls;
@@ -128,7 +129,14 @@ impl Place<'_> {
         let (dir, server) = self.probe()?;
         let path = dir.path.display();
         let mut findings = Findings::default();
-        let Some(mark) = Mark::read(&dir.path)? else {
+        let mark = DirectoryState::of(&dir.path).into_iter().find_map(|state| match state {
+            DirectoryState::UnfinishedRestore(mark) => Some(mark),
+            // A directory without the mark must be unused, whatever its state.
+            DirectoryState::StoppedByUpgrade
+            | DirectoryState::UpgradeInProgress
+            | DirectoryState::Off { .. } => None,
+        });
+        let Some(mark) = mark.transpose()? else {
             if !debian::is_unused(&dir, &server.tools)? {
                 shared::new_directory(&mut findings, &dir);
             }
@@ -144,7 +152,7 @@ impl Place<'_> {
             && mark.target == self.recovery.target()
             && timelines.is_none_or(|(begun, wanted)| begun == wanted)
         {
-            return Ok(Some(mark));
+            return Ok(Some(*mark));
         }
         if mark.begun && !dir.recovery {
             return Err(refused(format!(

@@ -10,12 +10,11 @@ use anyhow::{Error, Result, anyhow, bail};
 use clap::Args;
 
 use self::state::State;
-use crate::command::operate::off;
 use crate::connect::{self, Connect};
 use crate::ops::settle;
 use crate::outcome::refused;
 use crate::sql::Login;
-use crate::{datadir, interrupt, ui};
+use crate::{datadir, directory_state, interrupt, ui};
 
 /// How long a member may take to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +48,8 @@ pub struct Status {
 pub fn run(args: &Status) -> Result<()> {
     let login = connect::login(&args.connect)?;
     let Some(seconds) = args.watch else {
-        if args.connect.host.is_none() && args.connect.pgdata.as_deref().is_some_and(off::is_off) {
+        if args.connect.host.is_none() && args.connect.pgdata.as_deref().is_some_and(directory_state::is_off)
+        {
             bail!(
                 "biha is off on this server\nHINT:  To turn it on again: bihactl on{}",
                 connect::typed(&args.connect)
