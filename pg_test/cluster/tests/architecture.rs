@@ -1,7 +1,7 @@
 //! What ARCHITECTURE.md says of the source's structure, as far as reading the files can show it.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -26,6 +26,9 @@ const ROOMS: [&str; 16] = [
     "sqlapi",
 ];
 
+/// The folders of bihactl's `command/` that hold several commands.
+const COMMAND_GROUPS: [&str; 4] = ["inspect", "integrate", "operate", "setup"];
+
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
@@ -44,7 +47,8 @@ fn collect(directory: &Path, found: &mut Vec<(PathBuf, String)>) {
         if path.is_dir() {
             collect(&path, found);
         } else if path.extension().is_some_and(|ending| ending == "rs") {
-            let text = fs::read_to_string(&path).unwrap();
+            // Code may follow the declaration of tests that have their own file.
+            let text = fs::read_to_string(&path).unwrap().replace("#[cfg(test)]\nmod tests;", "");
             let code = text.split("#[cfg(test)]").next().unwrap();
             let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
             found.push((path, lines.collect::<Vec<_>>().join("\n")));
@@ -142,4 +146,121 @@ fn the_core_has_no_clock_no_files_and_no_hash_maps() {
             assert!(!code.contains(word), "{} uses {word}", path.display());
         }
     }
+}
+
+/// The paths that `text` begins with: one, or those of a `use` list.
+fn leading_paths(text: &str) -> Vec<Vec<&str>> {
+    if let Some(list) = text.strip_prefix('{') {
+        let members = top_names(list).into_iter().filter(|member| !member.is_empty());
+        return members.flat_map(leading_paths).collect();
+    }
+    let (name, rest) =
+        text.split_at(text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len()));
+    match rest.strip_prefix("::") {
+        Some(rest) => leading_paths(rest).into_iter().map(|path| [vec![name], path].concat()).collect(),
+        None => vec![vec![name]],
+    }
+}
+
+/// What the code of a module names through `crate::` and `super::`, as paths from the crate's root.
+fn named_paths<'a>(module: &[&'a str], code: &'a str) -> Vec<Vec<&'a str>> {
+    let starts = code.match_indices("crate::").chain(code.match_indices("super::"));
+    let starts = starts.filter(|(at, _)| !code[..*at].ends_with("super::"));
+    let resolve = |path: Vec<&'a str>| {
+        let mut resolved = module.to_vec();
+        for name in path {
+            match name {
+                "crate" => resolved.clear(),
+                "super" => resolved.truncate(resolved.len().saturating_sub(1)),
+                "self" => {}
+                name => resolved.push(name),
+            }
+        }
+        resolved
+    };
+    starts.flat_map(|(at, _)| leading_paths(&code[at..])).map(resolve).collect()
+}
+
+/// The layers of bihactl, from the bottom.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Layer {
+    Base,
+    Operation,
+    Command,
+    Dispatch,
+}
+
+/// A module at the top of bihactl, an operation, or a command.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Part {
+    layer: Layer,
+    name: String,
+}
+
+impl Part {
+    fn of(path: &[&str]) -> Part {
+        let (layer, length) = match path {
+            ["cli" | "main", ..] => (Layer::Dispatch, 1),
+            ["command", group, ..] if COMMAND_GROUPS.contains(group) => (Layer::Command, 3),
+            ["command", ..] => (Layer::Command, 2),
+            ["ops", ..] => (Layer::Operation, 2),
+            _ => (Layer::Base, 1),
+        };
+        Part { layer, name: path[..length.min(path.len())].join("::") }
+    }
+}
+
+/// Each part of bihactl with each other part that it uses, and a file in which it does.
+fn uses_in_bihactl() -> BTreeMap<(Part, Part), String> {
+    let source = root().join("crates/bihactl/src");
+    let mut uses = BTreeMap::new();
+    for (path, code) in sources(&source).iter().filter(|(path, _)| !path.ends_with("tests.rs")) {
+        let file = path.strip_prefix(&source).unwrap().to_str().unwrap();
+        let module: Vec<&str> = file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
+        let user = Part::of(&module);
+        let used = named_paths(&module, code).into_iter().map(|path| Part::of(&path));
+        uses.extend(used.filter(|used| *used != user).map(|used| ((user.clone(), used), file.to_owned())));
+    }
+    assert!(uses.len() > 200, "only {} uses were found", uses.len());
+    uses
+}
+
+fn describe(uses: &BTreeMap<(Part, Part), String>) -> String {
+    let lines = uses.iter().map(|((_, used), file)| format!("{file} uses {}", used.name));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn no_part_of_bihactl_uses_a_higher_layer_and_no_command_uses_another() {
+    let mut wrong = uses_in_bihactl();
+    wrong.retain(|(user, used), _| {
+        used.layer > user.layer || used.layer == Layer::Command && user.layer == Layer::Command
+    });
+    assert!(wrong.is_empty(), "{}", describe(&wrong));
+}
+
+#[test]
+fn the_parts_of_bihactl_form_no_cycle() {
+    let mut uses = uses_in_bihactl();
+    // A part of a cycle both uses and is used. Removing all other parts repeatedly leaves only cycles.
+    loop {
+        let (users, used): (BTreeSet<Part>, BTreeSet<Part>) = uses.keys().cloned().unzip();
+        let before = uses.len();
+        uses.retain(|(from, to), _| used.contains(from) && users.contains(to));
+        if uses.len() == before {
+            break;
+        }
+    }
+    assert!(uses.is_empty(), "{}", describe(&uses));
+}
+
+#[test]
+fn relative_paths_and_nested_lists_are_resolved() {
+    let code = "use crate::{\n    ops::{self, settle::wait},\n    ui,\n};\npub(super) fn f() { super::super::off::on(); super::g() }";
+    let paths = named_paths(&["command", "operate", "drill", "load"], code);
+    let paths: Vec<String> = paths.iter().map(|path| path.join("::")).collect();
+    assert_eq!(
+        paths,
+        ["ops", "ops::settle::wait", "ui", "command::operate::off::on", "command::operate::drill::g"]
+    );
 }
