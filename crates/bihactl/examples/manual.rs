@@ -5,8 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use bihactl::cli::Cli;
-use clap::CommandFactory;
+use bihactl::cli;
 use clap_complete::{Shell, generate_to};
 
 fn main() -> Result<()> {
@@ -16,7 +15,7 @@ fn main() -> Result<()> {
         fs::create_dir_all(&directory)?;
         Ok(directory)
     };
-    let mut command = Cli::command();
+    let mut command = cli::definition();
     clap_mangen::generate_to(command.clone(), made("man/man1")?)?;
     generate_to(Shell::Zsh, &mut command, "bihactl", made("zsh/site-functions")?)?;
     generate_to(Shell::Fish, &mut command, "bihactl", made("fish/vendor_completions.d")?)?;

@@ -1,11 +1,17 @@
 //! The list of commands, and the dispatch to them. The doc comments of the types here are help texts.
 
+mod examples;
+mod help;
+mod suggestions;
+
+use std::ffi::OsString;
+
 use anyhow::{Error, Result, anyhow};
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::checks::awaits_restart;
 use crate::command::inspect::{bug_report, doctor, history, lost, show_config, status, verify, verify_wal};
-use crate::command::integrate::{balancer_check, config, proxy, vip};
+use crate::command::integrate::{balancer_check, generate, proxy, vip};
 use crate::command::operate::{
     acknowledge, drill, encryption, off, reclone, reload, repair, restart, rotate, service_mode, settings,
     switchover,
@@ -27,6 +33,7 @@ use crate::report::{self, Format};
 /// elected without WAL that is known to exist; 4 (verify and lost only) some data was not compared.
 #[derive(Debug, Parser)]
 #[command(name = "bihactl", version, max_term_width = 100)]
+#[command(after_help = "\"bihactl COMMAND --help\" describes a command, with its options and examples.")]
 pub struct Cli {
     /// What to do.
     #[command(subcommand)]
@@ -34,69 +41,69 @@ pub struct Cli {
 }
 
 /// The commands.
+// A doc comment on a variant would replace the whole help text of the command's struct. `about` replaces only the summary.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Create the first node of a new cluster, or convert an existing server.
+    #[command(about = "Create the first node of a cluster, or convert a server")]
     Init(Box<init::Init>),
-    /// Add a follower or a referee to a cluster.
+    #[command(about = "Add a follower or a referee to a cluster", override_usage = add::USAGE)]
     Add(add::Add),
-    /// Restore a backup into a standalone server, for point-in-time recovery.
+    #[command(about = "Restore a backup into a standalone server, to a point in time")]
     Restore(restore::Restore),
-    /// Turn a copy of a node's data directory into the first node of a new cluster.
+    #[command(about = "Turn a copy of a node's data directory into a new cluster")]
     Clone(clone::CloneCopy),
-    /// Show the members of a cluster.
+    #[command(about = "Show the members of a cluster and its problems")]
     Status(status::Status),
-    /// Show the failovers, switchovers and other events of a cluster.
+    #[command(about = "Show the failovers, switchovers and other events of a cluster")]
     History(history::History),
-    /// Check whether the cluster would survive its next failover.
+    #[command(about = "Check whether the cluster would survive its next failover")]
     Doctor(doctor::Doctor),
-    /// Show the rows that a failover has lost.
+    #[command(about = "Show the rows that a failover has lost")]
     Lost(lost::Lost),
-    /// End the reports of lost commits.
+    #[command(about = "End the reports of lost commits")]
     Acknowledge(acknowledge::Acknowledge),
-    /// Write an archive for a bug report, without secrets.
+    #[command(about = "Write an archive for a bug report, without secrets")]
     Report(bug_report::Report),
-    /// Make another node the leader, without data loss.
+    #[command(about = "Make another node the leader")]
     Switchover(switchover::Switchover),
-    /// Rehearse a switchover to every node, and report the write pauses.
+    #[command(about = "Rehearse a switchover to every node, and report the downtime")]
     Drill(drill::Drill),
-    /// Suspend or resume automatic failover (maintenance mode).
+    #[command(about = "Suspend or resume automatic failover (maintenance mode)")]
     ServiceMode(service_mode::ServiceMode),
-    /// Perform a rolling restart of the cluster.
+    #[command(about = "Perform a rolling restart of the cluster")]
     Restart(restart::Restart),
-    /// Upgrade all nodes to a later major version of PostgreSQL, in place.
+    #[command(about = "Upgrade all nodes to a later major version of PostgreSQL")]
     Upgrade(upgrade::Upgrade),
-    /// Reload the configuration files of all nodes.
+    #[command(about = "Reload the configuration files of all nodes")]
     Reload(reload::Reload),
-    /// Replace a follower's database with a new copy.
-    #[command(alias = "reinit")]
+    #[command(alias = "reinit", about = "Replace a follower's database with a new copy")]
     Reclone(reclone::Reclone),
-    /// Show or change PostgreSQL parameters and client rules for all nodes.
+    /// Show or change the parameters and client rules of all nodes.
     #[command(subcommand)]
     Settings(settings::Settings),
-    /// Encrypt replication and copies, or stop doing so.
+    #[command(about = "Encrypt replication and copies, or stop doing so")]
     Encryption(encryption::Encryption),
-    /// Replace the cluster's password, certificates or certificate authority.
+    #[command(about = "Replace the password, certificates or certificate authority")]
     Rotate(rotate::Rotate),
-    /// Repair corrupt pages from another node.
+    #[command(about = "Repair corrupt pages from another node")]
     Repair(repair::Repair),
-    /// Check that all nodes hold the same data.
+    #[command(about = "Check that all nodes hold the same data")]
     Verify(verify::Verify),
-    /// Verify the WAL of the local node and of the archive.
+    #[command(about = "Verify the WAL of the local node and of the archive")]
     VerifyWal(verify_wal::VerifyWal),
-    /// Remove a member from the cluster, or remove biha from a stopped server.
+    #[command(about = "Remove a member from the cluster, or biha from a stopped server")]
     Remove(remove::Remove),
-    /// Return a removed node to its cluster, keeping its data.
+    #[command(about = "Return a removed node to its cluster, keeping its data")]
     Rejoin(rejoin::Rejoin),
-    /// Disable biha in an emergency: run the leader as plain PostgreSQL, or stop any other node.
+    #[command(about = "Disable biha in an emergency, and run as plain PostgreSQL")]
     Off(off::OffOn),
-    /// Enable biha again after "bihactl off".
+    #[command(about = "Enable biha again after \"bihactl off\"")]
     On(off::OffOn),
-    /// Generate a configuration file for HAProxy or another program.
-    Config(config::Config),
-    /// Forward connections to the leader and to the followers.
+    #[command(alias = "config", about = "Generate a configuration file for HAProxy or another program")]
+    Generate(generate::Generate),
+    #[command(about = "Forward connections to the leader and to the followers")]
     Proxy(proxy::Proxy),
-    /// Hold a virtual IP address while the local server is the leader.
+    #[command(about = "Hold a virtual IP address while the local server is the leader")]
     Vip(vip::Vip),
     /// Report by the exit status whether the local server accepts writes. Keepalived runs this check.
     #[command(hide = true)]
@@ -104,31 +111,31 @@ pub enum Command {
     /// Report by the exit status whether a local balancer or pooler works. Keepalived runs this check.
     #[command(hide = true)]
     CheckBalancer(balancer_check::CheckBalancer),
-    /// Create or start the local node, as the first process of a container.
+    #[command(about = "Create or start the local node, as a container's first process")]
     Run(run::Run),
     /// BiHA-compatible names of the cluster commands.
-    #[command(subcommand)]
+    #[command(subcommand, hide = true)]
     Cluster(ClusterCommand),
     /// BiHA-compatible names of the node commands.
-    #[command(subcommand)]
+    #[command(subcommand, hide = true)]
     Node(NodeCommand),
 }
 
 /// `bihactl cluster ...`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Same as "bihactl init": create the first node of a new cluster.
+    #[command(about = "Same as \"bihactl init\": create the first node of a new cluster")]
     Init(Box<init::Init>),
-    /// Same as "bihactl status": show the members of a cluster.
+    #[command(about = "Same as \"bihactl status\": show the members of a cluster and its problems")]
     Status(status::Status),
-    /// Show the cluster settings, as biha.config() returns them.
+    #[command(about = "Show the cluster settings, as biha.config() returns them")]
     ShowConfig(show_config::ShowConfig),
 }
 
 /// `bihactl node ...`.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// Same as "bihactl add": add a node to a cluster.
+    #[command(about = "Same as \"bihactl add\": add a node to a cluster")]
     Add(Box<add::Add>),
 }
 
@@ -160,6 +167,21 @@ impl Command {
             _ => return None,
         })
     }
+}
+
+/// All commands and options, with their complete help.
+pub fn definition() -> clap::Command {
+    help::complete(Cli::command())
+}
+
+/// Parses a command line, whose first word is the program. A request for help is returned as an error.
+pub fn parse(words: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Cli, clap::Error> {
+    let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
+    let mut program = definition();
+    let matches = program
+        .try_get_matches_from_mut(&words)
+        .map_err(|error| suggestions::improve(error, words.get(1)))?;
+    Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut program))
 }
 
 /// Runs the command.
@@ -205,7 +227,7 @@ pub fn run(cli: &Cli) -> Result<()> {
         Command::Settings(args) => (settings::run(args), args.connect()),
         Command::Remove(args) => (remove::run(args), &args.connect),
         Command::Rejoin(args) => (rejoin::run(args), &args.connect),
-        Command::Config(args) => (config::run(args), args.program.connect()),
+        Command::Generate(args) => (generate::run(args), args.program.connect()),
     };
     connect.pgdata.as_deref().into_iter().for_each(upgrade::warn_if_in_progress);
     result.map_err(|error| explain(error, connect))
@@ -226,13 +248,11 @@ fn explain(error: Error, connect: &Connect) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]
     fn the_definition_is_sound() {
-        Cli::command().debug_assert();
+        definition().debug_assert();
     }
 
     #[test]
@@ -254,7 +274,8 @@ mod tests {
         assert!(options > 50, "only {options} options were found");
         assert!(missing.is_empty(), "docs/reference/bihactl.md does not have {missing:?}");
         for command in Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
-            assert!(page.contains(&format!("`bihactl {}", command.get_name())), "{}", command.get_name());
+            let mut names = command.get_all_aliases().chain([command.get_name()]);
+            assert!(names.any(|name| page.contains(&format!("`bihactl {name}"))), "{}", command.get_name());
         }
     }
 
@@ -382,6 +403,12 @@ mod tests {
             parsed("cluster status --json"),
             Command::Cluster(ClusterCommand::Status(status)) if status.json
         ));
+    }
+
+    #[test]
+    fn config_is_another_name_of_generate() {
+        let parsed = |name| format!("{:?}", parse(["bihactl", name, "haproxy", "-D", "/d"]).expect("parses"));
+        assert_eq!(parsed("config"), parsed("generate"));
     }
 
     #[test]

@@ -27,13 +27,13 @@ pub const NO_DEFAULT: Option<&str> = None;
 #[derive(Debug, Args)]
 pub struct Connect {
     /// Host, address or socket directory of any member; several separated by commas [default without -D: $PGHOST].
-    #[arg(long, value_name = "HOST")]
+    #[arg(long, value_name = "HOST", help_heading = "Connection options")]
     pub host: Option<String>,
     /// PostgreSQL port: one for all hosts, or one per host [default without -D: $PGPORT].
-    #[arg(short = 'p', long, value_name = "PORT")]
+    #[arg(short = 'p', long, value_name = "PORT", help_heading = "Connection options")]
     pub port: Option<String>,
     /// User [default: biha_replication_user with -D, otherwise $PGUSER or the operating system user].
-    #[arg(short = 'U', long, value_name = "NAME")]
+    #[arg(short = 'U', long, value_name = "NAME", help_heading = "Connection options")]
     pub username: Option<String>,
     /// Data directory of a local member, which supplies port, socket and password [default for its owner, unless an
     /// option or a variable such as PGHOST names a server: $PGDATA, or the default cluster on Debian and Ubuntu].
@@ -44,11 +44,18 @@ pub struct Connect {
         value_name = "DIR",
         default_value = debian::member_here(),
         hide_default_value = true,
-        default_value_ifs = ["host", "port", "username", "dbname"].map(|id| (id, ArgPredicate::IsPresent, NO_DEFAULT))
+        default_value_ifs = ["host", "port", "username", "dbname"].map(|id| (id, ArgPredicate::IsPresent, NO_DEFAULT)),
+        help_heading = "Connection options"
     )]
     pub pgdata: Option<PathBuf>,
     /// Database, or a connection string as for psql, such as "service=prod sslmode=verify-full".
-    #[arg(short = 'd', long, value_name = "DBNAME", default_value = "biha_db")]
+    #[arg(
+        short = 'd',
+        long,
+        value_name = "DBNAME",
+        default_value = "biha_db",
+        help_heading = "Connection options"
+    )]
     pub dbname: String,
 }
 

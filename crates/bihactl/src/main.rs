@@ -2,11 +2,9 @@
 
 use std::process::ExitCode;
 
-use bihactl::cli::{self, Cli};
-use bihactl::{interrupt, outcome};
-use clap::Parser;
+use bihactl::{cli, interrupt, outcome};
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = cli::parse(std::env::args_os()).unwrap_or_else(|error| error.exit());
     outcome::report(interrupt::install().and_then(|()| cli::run(&cli)))
 }

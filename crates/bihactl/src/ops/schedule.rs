@@ -22,10 +22,10 @@ FROM CAST($1::text AS timestamptz) at";
 pub struct When {
     /// Return at once, and let the cluster do this at TIME, such as "2030-01-31 03:00+01". A time without a zone is in the
     /// leader's time zone.
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", help_heading = "Scheduling options")]
     pub at: Option<String>,
     /// Cancel what was scheduled with --at.
-    #[arg(long)]
+    #[arg(long, help_heading = "Scheduling options")]
     pub cancel: bool,
 }
 

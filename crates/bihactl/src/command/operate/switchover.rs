@@ -14,8 +14,8 @@ use crate::{parse, report};
 /// Make another node the leader.
 ///
 /// The leader holds new transactions and lets the open ones finish, the followers receive its remaining WAL, the target
-/// is promoted, and the old leader becomes a follower. No acknowledged commit is lost. The command waits until the new
-/// leader accepts writes.
+/// is promoted, and the old leader becomes a follower. No acknowledged commit is lost, unless --force accepts a loss.
+/// The command waits until the new leader accepts writes.
 ///
 /// If there is no leader, the node named by --to starts an election immediately. Use this to choose a leader in service
 /// mode.

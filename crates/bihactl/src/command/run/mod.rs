@@ -17,6 +17,7 @@ mod join;
 mod layout;
 mod no_data;
 mod server;
+mod variables;
 mod volume;
 
 use std::os::unix::process::CommandExt;
@@ -39,16 +40,11 @@ use crate::ui;
 /// Create the local node or join it to its cluster, and run its server.
 ///
 /// The command is designed as the first process of a container, but also works outside one. Environment variables
-/// configure it:
-///
-/// PGDATA is the data directory. BIHA_NODES lists all nodes, such as "db1 db2 db3", and BIHA_NODE_ID is the ID of this
-/// node if its host name does not determine it. POSTGRES_PASSWORD, POSTGRES_USER, POSTGRES_DB and the other POSTGRES_
-/// variables work as in the official image. BIHA_LEADER_PORT (5000)
-/// forwards to the leader, and BIHA_FOLLOWER_PORT (5001) to a follower. BIHA_HTTP_LISTEN (*:8008) serves health checks.
-/// With BIHA_REJOIN=on, a removed node joins again.
+/// configure it.
 ///
 /// SIGTERM and SIGINT stop the server, after a switchover if this node is the leader.
 #[derive(Debug, Args)]
+#[command(after_help = variables::help())]
 pub struct Run {
     /// Server options, such as -c work_mem=64MB; or another command to run instead of the server.
     #[arg(value_name = "OPTIONS", trailing_var_arg = true, allow_hyphen_values = true)]

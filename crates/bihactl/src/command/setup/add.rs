@@ -5,6 +5,10 @@ use clap::Args;
 
 use crate::ops::setup::add::{self, AddOptions};
 
+/// clap does not wrap the usage line that it derives.
+pub const USAGE: &str = "bihactl add [OPTIONS] --pgdata <DIR> --host <HOST> --biha-node-id <N>
+           <--magic-string <STRING>|--magic-file <FILE>|--use-leader <CONNINFO>>";
+
 /// Add a node to a cluster.
 ///
 /// The data directory is cloned from a follower, to spare the leader, or from the leader if no follower qualifies.

@@ -53,13 +53,13 @@ pub struct CloneCopy {
     #[command(flatten)]
     pub node: NodeOptions,
     /// Name of a superuser of the copy [default: the operating system user].
-    #[arg(short = 'U', long, value_name = "NAME")]
+    #[arg(short = 'U', long, value_name = "NAME", help_heading = "Server options")]
     pub username: Option<String>,
     /// Do not encrypt replication and copies. "bihactl encryption on" can do so later.
-    #[arg(long)]
+    #[arg(long, help_heading = "Cluster options")]
     pub no_encryption: bool,
     /// Write the magic string to this file (mode 0600) instead of printing it.
-    #[arg(short = 'f', long, value_name = "FILE")]
+    #[arg(short = 'f', long, value_name = "FILE", help_heading = "Cluster options")]
     pub magic_file: Option<PathBuf>,
     /// Continue although the address is that of an original node, or the copy uses files outside of its directory.
     #[arg(long)]

@@ -56,28 +56,28 @@ pub struct Upgrade {
     #[arg(short = 'n', long, conflicts_with_all = ["rollback", "finish"])]
     pub dry_run: bool,
     /// The new version's archive_command, which must lead to another archive.
-    #[arg(long, value_name = "COMMAND")]
+    #[arg(long, value_name = "COMMAND", help_heading = "Archive options")]
     pub archive_command: Option<String>,
     /// The new version's restore_command.
-    #[arg(long, value_name = "COMMAND")]
+    #[arg(long, value_name = "COMMAND", help_heading = "Archive options")]
     pub restore_command: Option<String>,
     /// Upgrade although the versions of collations change. Their indexes must be rebuilt afterwards.
     #[arg(long)]
     pub accept_collation_changes: bool,
     /// Keep this follower stopped with the old version's data, for a rollback after the commit point.
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", help_heading = "Rollback options")]
     pub hold_back: Option<u32>,
     /// Start the new version read-only on this host, and ask before the commit point. Writes remain paused meanwhile.
-    #[arg(long)]
+    #[arg(long, help_heading = "Rollback options")]
     pub confirm: bool,
     /// Upgrade the node that was held back.
-    #[arg(long, conflicts_with = "rollback")]
+    #[arg(long, conflicts_with = "rollback", help_heading = "Rollback options")]
     pub finish: bool,
     /// Return to the old version instead of resuming.
-    #[arg(long)]
+    #[arg(long, help_heading = "Rollback options")]
     pub rollback: bool,
     /// After the commit point: return to the node that was held back, and discard all writes of the new version.
-    #[arg(long, requires = "rollback")]
+    #[arg(long, requires = "rollback", help_heading = "Rollback options")]
     pub accept_loss: bool,
     /// How long to wait for the other hosts' checks, while the cluster serves.
     #[arg(long, value_name = "SECONDS", default_value_t = 3600)]

@@ -44,13 +44,13 @@ pub struct InitOptions {
     #[command(flatten)]
     pub node: NodeOptions,
     /// ID of this node, unique in the cluster.
-    #[arg(short = 'I', long, value_name = "N", default_value_t = DEFAULT_NODE_ID, value_parser = clap::value_parser!(u32).range(1..=i32::MAX as i64))]
+    #[arg(short = 'I', long, value_name = "N", default_value_t = DEFAULT_NODE_ID, value_parser = clap::value_parser!(u32).range(1..=i32::MAX as i64), help_heading = "Node options")]
     pub biha_node_id: u32,
     /// Convert the existing server in the data directory into the first node.
-    #[arg(long, conflicts_with_all = ["options", "from_backup"])]
+    #[arg(long, conflicts_with_all = ["options", "from_backup"], help_heading = "Conversion options")]
     pub convert: bool,
     /// With --convert: take the running primary over from a paused Patroni that runs with this file or directory.
-    #[arg(long, value_name = "FILE", requires = "convert", conflicts_with_all = ["no_restart", "username", "durability", "sync_standbys", "sync_standbys_min"])]
+    #[arg(long, value_name = "FILE", requires = "convert", conflicts_with_all = ["no_restart", "username", "durability", "sync_standbys", "sync_standbys_min"], help_heading = "Conversion options")]
     pub from_patroni: Option<PathBuf>,
     /// If the data directory already is this node, succeed and only output the magic string again.
     #[arg(long)]
@@ -59,31 +59,31 @@ pub struct InitOptions {
     #[command(flatten)]
     pub recovery: Recovery,
     /// With --from-backup: continue although a member of the old cluster responds.
-    #[arg(long, requires = "from_backup")]
+    #[arg(long, requires = "from_backup", help_heading = "Backup options")]
     pub force: bool,
     /// With --convert: superuser connection string for the running server [default: the operating system user on the
     /// local socket].
-    #[arg(long, value_name = "CONNINFO", requires = "convert")]
+    #[arg(long, value_name = "CONNINFO", requires = "convert", help_heading = "Conversion options")]
     pub conninfo: Option<String>,
     /// With --convert of a running server: leave the restart to the operator.
-    #[arg(long, requires = "convert", conflicts_with = "start")]
+    #[arg(long, requires = "convert", conflicts_with = "start", help_heading = "Conversion options")]
     pub no_restart: bool,
     /// Name of the superuser [default: the operating system user].
-    #[arg(short = 'U', long, value_name = "NAME")]
+    #[arg(short = 'U', long, value_name = "NAME", help_heading = "Server options")]
     pub username: Option<String>,
     /// Votes needed to elect a leader; takes effect once the cluster has that many voters [default: the majority of
     /// voters].
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100), help_heading = "Cluster options")]
     pub nquorum: Option<u32>,
     /// Running nodes needed to accept writes; takes effect once the cluster has that many nodes [default: nquorum].
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100), help_heading = "Cluster options")]
     pub minnodes: Option<u32>,
     /// Durability level: async (the default), node (acknowledged commits survive the loss of any node) or site (of any
     /// site). While too few nodes or sites are available, commits wait, unless ",continue" is appended.
-    #[arg(long, value_name = "LEVEL[,continue]", value_parser = parse::durability, conflicts_with_all = ["sync_standbys", "sync_standbys_min"])]
+    #[arg(long, value_name = "LEVEL[,continue]", value_parser = parse::durability, conflicts_with_all = ["sync_standbys", "sync_standbys_min"], help_heading = "Cluster options")]
     pub durability: Option<(Level, WhenUnavailable)>,
     /// Synchronous replication: each commit waits for this many other nodes.
-    #[arg(long, value_name = "K", default_value_t = DEFAULT_SYNC_STANDBYS, value_parser = clap::value_parser!(u32).range(0..=100))]
+    #[arg(long, value_name = "K", default_value_t = DEFAULT_SYNC_STANDBYS, value_parser = clap::value_parser!(u32).range(0..=100), help_heading = "Cluster options")]
     pub sync_standbys: u32,
     /// Relaxed mode: the minimum number of nodes that a commit waits for while standbys are missing; -1 is strict.
     #[arg(
@@ -91,14 +91,15 @@ pub struct InitOptions {
         value_name = "K",
         default_value_t = STRICT,
         allow_negative_numbers = true,
-        value_parser = clap::value_parser!(i32).range(-1..=100)
+        value_parser = clap::value_parser!(i32).range(-1..=100),
+        help_heading = "Cluster options"
     )]
     pub sync_standbys_min: i32,
     /// Do not encrypt replication and copies. "bihactl encryption on" can do so later.
-    #[arg(long)]
+    #[arg(long, help_heading = "Cluster options")]
     pub no_encryption: bool,
     /// Write the magic string to this file (mode 0600) instead of printing it.
-    #[arg(short = 'f', long, value_name = "FILE")]
+    #[arg(short = 'f', long, value_name = "FILE", help_heading = "Cluster options")]
     pub magic_file: Option<PathBuf>,
     /// Additional options for initdb, quoted as in a shell.
     #[arg(
@@ -106,7 +107,8 @@ pub struct InitOptions {
         long,
         value_name = "OPTIONS",
         allow_hyphen_values = true,
-        conflicts_with = "from_backup"
+        conflicts_with = "from_backup",
+        help_heading = "Server options"
     )]
     pub options: Option<String>,
     /// Accepted for scripts that were written for BiHA.

@@ -24,30 +24,31 @@ pub struct NodeOptions {
         value_name = "DIR",
         default_value = debian::usual_pgdata(),
         hide_default_value = true,
-        required = debian::usual_pgdata().is_none()
+        required = debian::usual_pgdata().is_none(),
+        help_heading = "Node options"
     )]
     pub pgdata: PathBuf,
     /// Host name or address at which the other nodes and the clients reach this node.
-    #[arg(long, value_name = "HOST", value_parser = host)]
+    #[arg(long, value_name = "HOST", value_parser = host, help_heading = "Node options")]
     pub host: String,
     /// PostgreSQL port [default: that of the existing server, otherwise $PGPORT or 5432].
-    #[arg(short = 'p', long, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(short = 'p', long, value_parser = clap::value_parser!(u16).range(1..), help_heading = "Node options")]
     pub port: Option<u16>,
     /// Port of biha's control channel, which listens on all addresses [default: the PostgreSQL port + 1].
-    #[arg(short = 'P', long, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(short = 'P', long, value_parser = clap::value_parser!(u16).range(1..), help_heading = "Node options")]
     pub biha_port: Option<u16>,
     /// Addresses on which PostgreSQL listens (listen_addresses). The control channel is not affected.
-    #[arg(long, value_name = "LIST", default_value = "*")]
+    #[arg(long, value_name = "LIST", default_value = "*", help_heading = "Node options")]
     pub listen_addresses: String,
     /// Serve health checks and metrics over HTTP at this address, such as 10.0.0.1:8008 or *:8008 [default: off; an
     /// added node uses the leader's value if the leader listens on all addresses].
-    #[arg(long, value_name = "ADDRESS:PORT", value_parser = http_listen)]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = http_listen, help_heading = "Node options")]
     pub http_listen: Option<ListenAddress>,
     /// Directory of PostgreSQL's programs [default: found through PATH, pg_config or the standard locations].
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", help_heading = "Server options")]
     pub bindir: Option<PathBuf>,
     /// Path of postgresql.conf, if it is outside the data directory.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Server options")]
     pub config_file: Option<PathBuf>,
     /// Delay in ms before this node starts an election; among equal candidates the lowest value wins. -1 means no
     /// delay.
@@ -55,20 +56,21 @@ pub struct NodeOptions {
         long,
         value_name = "MS",
         allow_negative_numbers = true,
-        value_parser = clap::value_parser!(i32).range(-1..=60_000)
+        value_parser = clap::value_parser!(i32).range(-1..=60_000),
+        help_heading = "Node options"
     )]
     pub priority: Option<i32>,
     /// Site of this node, such as a data center. A failover prefers nodes at the leader's site.
-    #[arg(long, value_name = "NAME", value_parser = parse::site)]
+    #[arg(long, value_name = "NAME", value_parser = parse::site, help_heading = "Node options")]
     pub site: Option<String>,
     /// Start the server at the end, and wait until the node has a role.
-    #[arg(long)]
+    #[arg(long, help_heading = "Server options")]
     pub start: bool,
     /// Log file of a server started by this command [default: DIR.log beside the data directory].
-    #[arg(short = 'l', long, value_name = "FILE")]
+    #[arg(short = 'l', long, value_name = "FILE", help_heading = "Server options")]
     pub log: Option<PathBuf>,
     /// Timeout in seconds without progress, while the server starts and takes its role.
-    #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 60)]
+    #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 60, help_heading = "Server options")]
     pub timeout: u64,
     /// Check the prerequisites and show the planned steps, but change nothing.
     #[arg(short = 'n', long)]
@@ -125,25 +127,37 @@ pub struct Recovery {
     #[command(flatten)]
     pub backup: Backup,
     /// With --from-backup: recover to this time, such as '2026-12-23 23:06:14+00' [default: the end of the WAL].
-    #[arg(long, value_name = "TIME", requires = "from_backup", group = "target")]
+    #[arg(
+        long,
+        value_name = "TIME",
+        requires = "from_backup",
+        group = "target",
+        help_heading = "Backup options"
+    )]
     pub target_time: Option<String>,
     /// With --from-backup: recover to this WAL position.
-    #[arg(long, value_name = "LSN", requires = "from_backup", group = "target")]
+    #[arg(
+        long,
+        value_name = "LSN",
+        requires = "from_backup",
+        group = "target",
+        help_heading = "Backup options"
+    )]
     pub target_lsn: Option<Lsn>,
     /// With --from-backup: recover to the end of this transaction.
-    #[arg(long, value_name = "XID", requires = "from_backup", group = "target", value_parser = clap::value_parser!(u64).range(3..))]
+    #[arg(long, value_name = "XID", requires = "from_backup", group = "target", value_parser = clap::value_parser!(u64).range(3..), help_heading = "Backup options")]
     pub target_xid: Option<u64>,
     /// With --from-backup: recover to this restore point of pg_create_restore_point().
-    #[arg(long, value_name = "NAME", requires = "from_backup", group = "target", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "NAME", requires = "from_backup", group = "target", value_parser = NonEmptyStringValueParser::new(), help_heading = "Backup options")]
     pub target_name: Option<String>,
     /// Stop just before the target time, LSN or transaction, and not just after it.
-    #[arg(long, requires = "target", conflicts_with = "target_name")]
+    #[arg(long, requires = "target", conflicts_with = "target_name", help_heading = "Backup options")]
     pub target_exclusive: bool,
     /// With --from-backup: follow this timeline [default: the one that was current at the target time, or the newest].
-    #[arg(long, value_name = "N", requires = "from_backup", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "N", requires = "from_backup", value_parser = clap::value_parser!(u32).range(1..), help_heading = "Backup options")]
     pub target_timeline: Option<Timeline>,
     /// With --from-backup: do not ask for confirmation, even if WAL is missing.
-    #[arg(short = 'y', long, requires = "from_backup")]
+    #[arg(short = 'y', long, requires = "from_backup", help_heading = "Backup options")]
     pub yes: bool,
 }
 
@@ -162,11 +176,11 @@ impl Recovery {
 #[derive(Clone, Debug, Default, Args)]
 pub struct Backup {
     /// Start from a backup: a shell command that restores it into the directory %d.
-    #[arg(long, value_name = "COMMAND")]
+    #[arg(long, value_name = "COMMAND", help_heading = "Backup options")]
     pub from_backup: Option<String>,
     /// With --from-backup: command that fetches a WAL file %f from the archive to %p [default: the restored server's
     /// restore_command].
-    #[arg(long, value_name = "COMMAND", requires = "from_backup")]
+    #[arg(long, value_name = "COMMAND", requires = "from_backup", help_heading = "Backup options")]
     pub restore_command: Option<String>,
 }
 

@@ -23,10 +23,10 @@ const MAX_NAMED: usize = 20;
 #[group(id = "drain_options", conflicts_with = "when")]
 pub struct Options {
     /// Seconds that open transactions get to finish; 0 aborts them at once [default: 2].
-    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, allow_negative_numbers = true)]
+    #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, allow_negative_numbers = true, help_heading = "Drain options")]
     pub drain: Option<Duration>,
     /// If a transaction needs longer: "terminate" its session, or "cancel" the switchover [default: terminate].
-    #[arg(long, value_name = "ACTION")]
+    #[arg(long, value_name = "ACTION", help_heading = "Drain options")]
     pub on_drain_timeout: Option<OnDrainTimeout>,
 }
 

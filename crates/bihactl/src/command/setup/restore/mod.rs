@@ -29,39 +29,39 @@ use crate::{connect, datadir, report, ui};
 #[command(mut_arg("from_backup", |arg| arg.required_unless_present("from_replaced")))]
 pub struct Restore {
     /// Data directory of the new server, which must be missing or empty.
-    #[arg(short = 'D', long, value_name = "DIR")]
+    #[arg(short = 'D', long, value_name = "DIR", help_heading = "Server options")]
     pub pgdata: PathBuf,
     /// Port of the new server.
-    #[arg(short = 'p', long, value_parser = clap::value_parser!(u16).range(1..), required_unless_present = "verify")]
+    #[arg(short = 'p', long, value_parser = clap::value_parser!(u16).range(1..), required_unless_present = "verify", help_heading = "Server options")]
     pub port: Option<u16>,
     /// What it is made from.
     #[command(flatten)]
     pub recovery: Recovery,
     /// Instead of a backup, restore the data that a rewind or a re-clone has replaced: a directory in the node's pg_biha/pgsql_tmp.
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["from_backup", "restore_command", "target", "target_timeline", "if_not_exists"])]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["from_backup", "restore_command", "target", "target_timeline", "if_not_exists"], help_heading = "Backup options")]
     pub from_replaced: Option<PathBuf>,
     /// Rehearse the restore: recover the backup in DIR to the end of the archive, compare it with the cluster, and delete it.
     /// Exit status: 0 equal; 1 different, or the restore has failed; 2 the rehearsal could not run; 4 not all data was compared.
-    #[arg(long, conflicts_with_all = ["from_replaced", "target", "if_not_exists", "log"])]
+    #[arg(long, conflicts_with_all = ["from_replaced", "target", "if_not_exists", "log"], help_heading = "Rehearsal options")]
     pub verify: bool,
     /// With --verify: the data directory of a local member, or a superuser's connection string [default: the members and the
     /// password that the backup names].
-    #[arg(long, value_name = "DIR|CONNINFO", requires = "verify")]
+    #[arg(long, value_name = "DIR|CONNINFO", requires = "verify", help_heading = "Rehearsal options")]
     pub cluster: Option<String>,
     /// If this restore has already been completed in the data directory, succeed and change nothing.
     #[arg(long)]
     pub if_not_exists: bool,
     /// Name of a superuser of the backup [default: the operating system user].
-    #[arg(short = 'U', long, value_name = "NAME")]
+    #[arg(short = 'U', long, value_name = "NAME", help_heading = "Server options")]
     pub username: Option<String>,
     /// Directory of PostgreSQL's programs [default: found through PATH, pg_config or the standard locations].
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", help_heading = "Server options")]
     pub bindir: Option<PathBuf>,
     /// Log file of the server [default: DIR.log beside the data directory].
-    #[arg(short = 'l', long, value_name = "FILE")]
+    #[arg(short = 'l', long, value_name = "FILE", help_heading = "Server options")]
     pub log: Option<PathBuf>,
     /// Seconds to wait for the server to start. Recovery may take as long as it needs.
-    #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 60)]
+    #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 60, help_heading = "Server options")]
     pub timeout: u64,
     /// How to print the result.
     #[command(flatten)]

@@ -17,13 +17,13 @@ use crate::sql::{Client, Login, Parameters, SqlError, Variables, describe, os_us
 #[group(required = true, multiple = false)]
 pub struct Source {
     /// Magic string printed by "bihactl init" or biha.get_magic_string(); "-" reads it from standard input.
-    #[arg(short = 's', long, value_name = "STRING", value_parser = magic_string)]
+    #[arg(short = 's', long, value_name = "STRING", value_parser = magic_string, help_heading = "Connection options")]
     pub magic_string: Option<String>,
     /// File that contains the magic string.
-    #[arg(short = 'f', long, value_name = "FILE")]
+    #[arg(short = 'f', long, value_name = "FILE", help_heading = "Connection options")]
     pub magic_file: Option<PathBuf>,
     /// Connection string of any member, for a user that may call biha.get_magic_string().
-    #[arg(long, value_name = "CONNINFO")]
+    #[arg(long, value_name = "CONNINFO", help_heading = "Connection options")]
     pub use_leader: Option<String>,
 }
 

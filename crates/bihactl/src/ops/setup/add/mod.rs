@@ -44,28 +44,34 @@ pub struct AddOptions {
     #[command(flatten)]
     pub node: NodeOptions,
     /// ID of this node, unique in the cluster.
-    #[arg(short = 'I', long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i32::MAX as i64))]
+    #[arg(short = 'I', long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i32::MAX as i64), help_heading = "Node options")]
     pub biha_node_id: u32,
     /// How to reach the cluster.
     #[command(flatten)]
     pub source: magic::Source,
     /// Type of the node.
-    #[arg(short = 'r', long, value_parser = mode::parser(), default_value = mode_name(Mode::Regular))]
+    #[arg(short = 'r', long, value_parser = mode::parser(), default_value = mode_name(Mode::Regular), help_heading = "Node options")]
     pub mode: Mode,
     /// Use the existing standby in the data directory.
-    #[arg(short = 'c', long, conflicts_with = "from_backup")]
+    #[arg(short = 'c', long, conflicts_with = "from_backup", help_heading = "Conversion options")]
     pub convert_standby: bool,
     /// With --convert-standby: take the running standby over from a paused Patroni that runs with this file or directory.
-    #[arg(long, value_name = "FILE", requires = "convert_standby", conflicts_with = "no_restart")]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "convert_standby",
+        conflicts_with = "no_restart",
+        help_heading = "Conversion options"
+    )]
     pub from_patroni: Option<PathBuf>,
     /// ID of the member to clone [default: a follower, otherwise the leader].
-    #[arg(long, value_name = "N", conflicts_with = "convert_standby")]
+    #[arg(long, value_name = "N", conflicts_with = "convert_standby", help_heading = "Copy options")]
     pub from: Option<u32>,
     /// Another way to get the data.
     #[command(flatten)]
     pub backup: Backup,
     /// With --convert-standby of a running server: leave the restart to the operator.
-    #[arg(long, requires = "convert_standby", conflicts_with = "start")]
+    #[arg(long, requires = "convert_standby", conflicts_with = "start", help_heading = "Conversion options")]
     pub no_restart: bool,
     /// If the data directory already is this node of this cluster, succeed and change nothing.
     #[arg(long)]
@@ -82,7 +88,8 @@ pub struct AddOptions {
         long,
         value_name = "OPTIONS",
         allow_hyphen_values = true,
-        conflicts_with = "convert_standby"
+        conflicts_with = "convert_standby",
+        help_heading = "Copy options"
     )]
     pub backup_options: Option<String>,
     /// Accepted for scripts that were written for BiHA.

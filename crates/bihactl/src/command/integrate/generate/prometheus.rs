@@ -55,7 +55,7 @@ fn group(cluster: &ReachableMembers, tls: bool) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::integrate::config::members::tests::cluster;
+    use crate::command::integrate::generate::members::tests::cluster;
 
     #[test]
     fn all_members_are_asked_where_they_answer_http() {

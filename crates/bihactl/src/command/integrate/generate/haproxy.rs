@@ -15,10 +15,10 @@ const HEALTH_CONNECTIONS: u32 = 20;
 /// HAProxy's place among the other programs.
 #[derive(Debug, Default, Args)]
 pub struct ConfigHaproxy {
-    /// Answer /liveness and /health at this address, such as 127.0.0.1:8009, for "bihactl config keepalived --for haproxy".
+    /// Answer /liveness and /health at this address, such as 127.0.0.1:8009, for "bihactl generate keepalived --for haproxy".
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub http_listen: Option<SocketAddr>,
-    /// Route to a PgBouncer on each member, configured by "bihactl config pgbouncer --node", instead of to its server.
+    /// Route to a PgBouncer on each member, configured by "bihactl generate pgbouncer --node", instead of to its server.
     #[arg(long)]
     pub to_pgbouncer: bool,
 }
@@ -182,7 +182,7 @@ fn server(member: &Member, port: u16) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::integrate::config::members::tests::cluster;
+    use crate::command::integrate::generate::members::tests::cluster;
 
     #[test]
     fn every_part_has_all_members_with_their_health_checks() {

@@ -27,7 +27,7 @@ pub struct ConfigBalancers {
 /// The program that routes clients to the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Balancer {
-    /// HAProxy, configured by "bihactl config haproxy --http-listen".
+    /// HAProxy, configured by "bihactl generate haproxy --http-listen".
     Haproxy,
     /// "bihactl proxy".
     Proxy,

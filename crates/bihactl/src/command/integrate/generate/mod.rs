@@ -1,4 +1,4 @@
-//! `bihactl config`: prints complete files for the programs around a cluster, with its members as they are now.
+//! `bihactl generate`: prints complete files for the programs around a cluster, with its members as they are now.
 
 mod balancers;
 mod barman;
@@ -26,8 +26,10 @@ use crate::ui;
 ///
 /// The file is complete and lists the current members. Regenerate it when a member is added, removed or moved. Except
 /// for Barman and for clients without a proxy, every member must serve health checks (biha.http_listen).
+///
+/// "bihactl config" is another name of this command.
 #[derive(Debug, Args)]
-pub struct Config {
+pub struct Generate {
     /// Whose configuration.
     #[command(subcommand)]
     pub program: ConfigProgram,
@@ -103,7 +105,7 @@ impl ConfigProgram {
 }
 
 /// Prints the file. Nothing is printed if a member cannot be part of it.
-pub fn run(args: &Config) -> Result<()> {
+pub fn run(args: &Generate) -> Result<()> {
     let text = match &args.program {
         ConfigProgram::Haproxy { cluster, options } => {
             haproxy::file(&members::read(cluster, Wanted::Servers)?, options)

@@ -33,7 +33,7 @@ pub struct ConfigPgbouncer {
     /// How long a client keeps a server connection. By default "session" before version 1.21, and otherwise "transaction".
     #[arg(long, value_name = "MODE")]
     pub pool_mode: Option<PoolMode>,
-    /// PgBouncer runs on this member, behind "bihactl config haproxy --to-pgbouncer".
+    /// PgBouncer runs on this member, behind "bihactl generate haproxy --to-pgbouncer".
     #[arg(long, value_name = "ID")]
     pub node: Option<i32>,
 }
@@ -231,7 +231,7 @@ fn has_read_pool(name: &str, all: &[String]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::integrate::config::members::tests::cluster;
+    use crate::command::integrate::generate::members::tests::cluster;
 
     #[test]
     fn databases_have_a_pool_at_the_followers_if_pgbouncer_can_name_it() {

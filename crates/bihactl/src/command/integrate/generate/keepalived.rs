@@ -143,7 +143,7 @@ fn own_server(members: &[Member]) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::integrate::config::members::tests::cluster;
+    use crate::command::integrate::generate::members::tests::cluster;
 
     fn wanted(virtual_ip: &str) -> ConfigAddress {
         ConfigAddress { virtual_ip: virtual_ip.parse().expect("an address"), interface: "eth0".to_owned() }

@@ -1,4 +1,4 @@
-//! `bihactl config client`: how an application connects to this cluster with its driver.
+//! `bihactl generate client`: how an application connects to this cluster with its driver.
 
 mod quote;
 mod text;

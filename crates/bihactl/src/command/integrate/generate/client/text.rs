@@ -4,8 +4,8 @@ use biha_core::quote_conninfo_value;
 
 use super::Driver;
 use super::quote::{literal, url_component};
-use crate::command::integrate::config::members::Member;
-use crate::command::integrate::config::ports::WRITE_PORT;
+use crate::command::integrate::generate::members::Member;
+use crate::command::integrate::generate::ports::WRITE_PORT;
 use crate::render;
 
 /// With these options libpq finds the leader, skips a silent host after 2 s, and closes a connection to it after 8 s.
@@ -200,7 +200,7 @@ mod tests {
     use clap::ValueEnum;
 
     use super::*;
-    use crate::command::integrate::config::members::tests::cluster;
+    use crate::command::integrate::generate::members::tests::cluster;
 
     fn text(driver: Driver, members: &[Member], tls: bool) -> String {
         let servers = members.iter().map(|member| Server { host: member.host.clone(), port: member.port });
