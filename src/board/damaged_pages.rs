@@ -67,7 +67,8 @@ pub fn note_error(condition: Condition<'_>, text: &CStr) {
 
 /// Whether a buffer of this server may hold a page that was read in spite of a wrong checksum.
 pub fn checksum_failure_may_be_ignored() -> bool {
-    !log_hook::sees_warnings() || NOTED.get().is_none_or(|noted| noted.has_ignored_failure.load(SeqCst))
+    !log_hook::sees(pgrx::PgLogLevel::WARNING)
+        || NOTED.get().is_none_or(|noted| noted.has_ignored_failure.load(SeqCst))
 }
 
 impl Noted {

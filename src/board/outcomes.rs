@@ -52,50 +52,80 @@ impl<const N: usize> Text<N> {
     }
 }
 
-/// The outcomes of one kind of attempt. The times are CLOCK_BOOTTIME ms, or 0.
-pub struct Counter {
-    succeeded_at: AtomicU64,
-    /// The failures since then.
-    failures: AtomicU32,
-    first_failed_at: AtomicU64,
-    last_failed_at: AtomicU64,
+/// Failures without a success between them. The times are CLOCK_BOOTTIME ms.
+pub struct Series {
+    count: AtomicU32,
+    first_at: AtomicU64,
+    last_at: AtomicU64,
+    /// Empty if the error is not known.
     sqlstate: Text<5>,
     message: Text<256>,
+}
+
+impl Series {
+    pub fn count(&self, sqlstate: &[u8], message: &[u8]) {
+        let now = clock::boottime();
+        if self.is_empty() || now >= self.last_at.load(Relaxed) + FAILURE_LIFETIME {
+            self.count.store(0, Relaxed);
+            self.first_at.store(now, Relaxed);
+        }
+        self.last_at.store(now, Relaxed);
+        self.sqlstate.store(sqlstate);
+        self.message.store(message);
+        self.count.fetch_add(1, Release);
+    }
+
+    #[inline]
+    fn is_empty(&self) -> bool {
+        self.count.load(Relaxed) == 0
+    }
+
+    fn read(&self, now: Millis) -> Option<Failures> {
+        let count = self.count.load(Acquire);
+        (count > 0).then(|| Failures {
+            count,
+            first_age: now.saturating_sub(self.first_at.load(Relaxed)),
+            last_age: now.saturating_sub(self.last_at.load(Relaxed)),
+            error: match self.sqlstate.load().as_str() {
+                "" => self.message.load(),
+                sqlstate => format!("{} (SQLSTATE {sqlstate})", self.message.load()),
+            },
+        })
+    }
+}
+
+/// The outcomes of one kind of attempt, as in [`Attempts`].
+pub struct Counter {
+    /// CLOCK_BOOTTIME ms, or 0.
+    succeeded_at: AtomicU64,
+    pub failures: Series,
+    pub ambiguous: Series,
 }
 
 impl Counter {
     #[inline]
     pub fn count_success(&self) {
         let now = clock::boottime();
-        if self.failures.load(Relaxed) != 0 || now >= self.succeeded_at.load(Relaxed) + SUCCESS_RESOLUTION {
-            self.failures.store(0, Relaxed);
+        let has_failed = !self.failures.is_empty() || !self.ambiguous.is_empty();
+        if has_failed || now >= self.succeeded_at.load(Relaxed) + SUCCESS_RESOLUTION {
+            self.failures.count.store(0, Relaxed);
+            self.ambiguous.count.store(0, Relaxed);
             self.succeeded_at.store(now, Relaxed);
         }
     }
 
-    pub fn count_failure(&self, sqlstate: [u8; 5], message: &[u8]) {
-        let now = clock::boottime();
-        if self.failures.load(Relaxed) == 0 || now >= self.last_failed_at.load(Relaxed) + FAILURE_LIFETIME {
-            self.failures.store(0, Relaxed);
-            self.first_failed_at.store(now, Relaxed);
-        }
-        self.last_failed_at.store(now, Relaxed);
-        self.sqlstate.store(&sqlstate);
-        self.message.store(message);
-        self.failures.fetch_add(1, Release);
+    /// When the last attempt was counted, or 0.
+    fn used_at(&self) -> Millis {
+        let failed_at = self.failures.last_at.load(Relaxed).max(self.ambiguous.last_at.load(Relaxed));
+        self.succeeded_at.load(Relaxed).max(failed_at)
     }
 
     fn read(&self, now: Millis) -> Attempts {
-        let (count, age) =
-            (self.failures.load(Acquire), |time: &AtomicU64| now.saturating_sub(time.load(Relaxed)));
+        let succeeded_at = self.succeeded_at.load(Relaxed);
         Attempts {
-            success_age: (self.succeeded_at.load(Relaxed) != 0).then(|| age(&self.succeeded_at)),
-            failures: (count > 0).then(|| Failures {
-                count,
-                first_age: age(&self.first_failed_at),
-                last_age: age(&self.last_failed_at),
-                error: format!("{} (SQLSTATE {})", self.message.load(), self.sqlstate.load()),
-            }),
+            success_age: (succeeded_at != 0).then(|| now.saturating_sub(succeeded_at)),
+            failures: self.failures.read(now),
+            ambiguous: self.ambiguous.read(now),
         }
     }
 }
@@ -109,9 +139,8 @@ pub struct Slot {
 impl Slot {
     /// The outcomes in an idle slot no longer matter, so another database can take the slot as it is.
     fn is_idle(&self, now: Millis) -> bool {
-        let times = [&self.sessions, &self.writes]
-            .map(|counter| counter.succeeded_at.load(Relaxed).max(counter.last_failed_at.load(Relaxed)));
-        times.iter().all(|time| *time == 0 || now >= time + FAILURE_LIFETIME)
+        let used_at = self.sessions.used_at().max(self.writes.used_at());
+        used_at == 0 || now >= used_at + FAILURE_LIFETIME
     }
 }
 
@@ -119,9 +148,9 @@ struct Outcomes {
     /// The database of each slot. The keys are apart, so that a reader touches only the slots in use.
     keys: [AtomicU64; DATABASES],
     slots: [Slot; DATABASES],
-    /// Clients that have had a session.
+    /// The keys of clients that have had a session, inverted after a failed authentication.
     clients: [AtomicU64; CLIENTS],
-    /// A process has logged an error since the probe last looked.
+    /// A process has had an error since the probe last looked.
     has_error: AtomicBool,
 }
 // SAFETY: there are only atomics, and zero means that nothing was counted.
@@ -166,20 +195,34 @@ pub fn databases() -> Vec<Database> {
         .collect()
 }
 
-pub fn remember_client(client: Key) {
+/// What has happened to a client since the server's start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientHistory {
+    NeverAdmitted,
+    Admitted,
+    /// The client has had a session, and a later authentication has failed.
+    FailedAuthentication,
+}
+
+pub fn note_admission(client: Key) {
     if let Some(outcomes) = OUTCOMES.get() {
         outcomes.clients[client.index(CLIENTS)].store(client.0, Relaxed);
     }
 }
 
-pub fn forget_client(client: Key) {
+pub fn note_failed_authentication(client: Key) {
     if let Some(outcomes) = OUTCOMES.get() {
-        let _ = outcomes.clients[client.index(CLIENTS)].compare_exchange(client.0, 0, Relaxed, Relaxed);
+        let entry = &outcomes.clients[client.index(CLIENTS)];
+        let _ = entry.compare_exchange(client.0, !client.0, Relaxed, Relaxed);
     }
 }
 
-pub fn is_known_client(client: Key) -> bool {
-    OUTCOMES.get().is_some_and(|outcomes| outcomes.clients[client.index(CLIENTS)].load(Relaxed) == client.0)
+pub fn history(client: Key) -> ClientHistory {
+    match OUTCOMES.get().map(|outcomes| outcomes.clients[client.index(CLIENTS)].load(Relaxed)) {
+        Some(entry) if entry == client.0 => ClientHistory::Admitted,
+        Some(entry) if entry == !client.0 => ClientHistory::FailedAuthentication,
+        _ => ClientHistory::NeverAdmitted,
+    }
 }
 
 pub fn set_error_flag() {
@@ -188,7 +231,7 @@ pub fn set_error_flag() {
     }
 }
 
-/// Whether any process has logged an error since the last call. Any thread may call this.
+/// Whether any process has had an error since the last call. Any thread may call this.
 pub fn take_error_flag() -> bool {
     OUTCOMES.get().is_none_or(|outcomes| outcomes.has_error.swap(false, Relaxed))
 }

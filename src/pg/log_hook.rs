@@ -3,7 +3,7 @@
 use std::ffi::{CStr, c_char};
 
 use once_cell::sync::OnceCell;
-use pgrx::pg_sys;
+use pgrx::{PgLogLevel, pg_sys};
 
 use super::probe_session;
 
@@ -48,11 +48,13 @@ pub fn install(seen: Seen) {
     }
 }
 
-/// Whether this process writes warnings to the log. PostgreSQL calls the hook only for messages that it logs.
-pub fn sees_warnings() -> bool {
-    let level = super::compat::log_level();
-    // For the server log, LOG ranks above ERROR (`is_log_level_output`, elog.c).
-    level <= pg_sys::WARNING as i32 && level != pg_sys::LOG as i32
+/// Whether this process writes messages of this level, WARNING or worse, to the log. PostgreSQL calls the hook only for those messages.
+pub fn sees(level: PgLogLevel) -> bool {
+    // For the server log, LOG ranks between ERROR and FATAL (`is_log_level_output`, elog.c).
+    match super::compat::log_level() {
+        least if least == PgLogLevel::LOG as i32 => level as i32 >= PgLogLevel::FATAL as i32,
+        least => level as i32 >= least,
+    }
 }
 
 static IDLE_ORPHAN: OnceCell<fn()> = OnceCell::new();

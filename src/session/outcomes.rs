@@ -2,15 +2,17 @@
 //!
 //! A failure counts only if other clients would have it too. So the SQLSTATE must blame the server, or a setting that is not specific to
 //! this role or session. A rule that refuses a client counts only if that client was admitted before, which excludes port scanners.
+//! If the server and the client could equally be at fault, the failure counts as ambiguous.
 
 use std::ffi::{CStr, CString};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use once_cell::sync::OnceCell;
+use pgrx::PgLogLevel;
 
-use crate::board::outcomes::{self, Key, Slot};
+use crate::board::outcomes::{self, ClientHistory, Key, Slot};
 use crate::members::role;
-use crate::pg::log_hook::Condition;
+use crate::pg::log_hook::{self, Condition};
 use crate::pg::{client, recovery, settings};
 use crate::settings::shadows;
 
@@ -38,6 +40,10 @@ impl Client {
         (!is_own).then(|| Client { database_key: Key::of(&database), database, key })
     }
 
+    fn was_admitted(&self) -> bool {
+        outcomes::history(self.key) == ClientHistory::Admitted
+    }
+
     #[inline]
     fn slot(&self) -> Option<&'static Slot> {
         outcomes::slot(self.database_key, self.database.to_bytes())
@@ -48,7 +54,7 @@ pub(super) fn note_authentication(has_succeeded: bool) {
     let client = Client::of_this_process();
     // After a wrong password libpq tries again without TLS, which a rule may refuse.
     if let Some(client) = client.as_ref().filter(|_| !has_succeeded) {
-        outcomes::forget_client(client.key);
+        outcomes::note_failed_authentication(client.key);
     }
     IS_STARTING.store(AUTHENTICATED.get_or_init(|| client.filter(|_| has_succeeded)).is_some(), Relaxed);
 }
@@ -56,6 +62,29 @@ pub(super) fn note_authentication(has_succeeded: bool) {
 #[inline]
 pub fn note_writing_statement() {
     IS_WRITING.store(true, Relaxed);
+}
+
+/// Counts a failure whose error [`note_error`] cannot see. A rollback looks the same, so the failure is ambiguous.
+#[cold]
+pub(super) fn note_abort() {
+    let is_login = !client::has_started();
+    if log_hook::sees(if is_login { PgLogLevel::FATAL } else { PgLogLevel::ERROR }) {
+        return;
+    }
+    outcomes::set_error_flag();
+    let counter = match AUTHENTICATED.get() {
+        Some(None) => None,
+        _ if is_login => Client::of_this_process()
+            .filter(Client::was_admitted)
+            .and_then(|client| Some(&client.slot()?.sessions)),
+        Some(Some(client)) if IS_WRITING.load(Relaxed) && !recovery::in_progress() => {
+            client.slot().map(|slot| &slot.writes)
+        }
+        _ => None,
+    };
+    if let Some(counter) = counter {
+        counter.ambiguous.count(b"", b"log_min_messages hides the errors");
+    }
 }
 
 /// PostgreSQL has no hook for the end of a login, so the first transaction of the client stands for it.
@@ -69,7 +98,7 @@ pub(super) fn note_transaction_end(has_committed_write: bool) {
     {
         if is_first {
             IS_STARTING.store(false, Relaxed);
-            outcomes::remember_client(client.key);
+            outcomes::note_admission(client.key);
             slot.sessions.count_success();
         }
         if has_committed_write {
@@ -84,21 +113,32 @@ pub fn note_error(condition: Condition<'_>, template: &CStr, text: &CStr) {
         return;
     }
     outcomes::set_error_flag();
-    let counter = match AUTHENTICATED.get() {
+    let series = match AUTHENTICATED.get() {
         // pg_hba.conf and max_connections refuse a client before its authentication.
         None if matches!(&condition.code(), b"28000" | b"53300") => Client::of_this_process()
-            .filter(|client| outcomes::is_known_client(client.key))
-            .and_then(|client| Some(&client.slot()?.sessions)),
+            .filter(Client::was_admitted)
+            .and_then(|client| Some(&client.slot()?.sessions.failures)),
+        // A password that PostgreSQL itself rejects has the SQLSTATE 28P01. With the other methods, such as LDAP, an outage of the
+        // service looks like a wrong password. On a local socket the method is usually "peer", which needs no service.
+        Some(None) if &condition.code() == b"28000" && client::addresses().is_some() => {
+            Client::of_this_process()
+                .filter(|client| outcomes::history(client.key) == ClientHistory::FailedAuthentication)
+                .and_then(|client| Some(&client.slot()?.sessions.ambiguous))
+        }
         Some(Some(client)) if !client::has_started() && prevents_sessions(client, condition, template) => {
-            client.slot().map(|slot| &slot.sessions)
+            client.slot().map(|slot| &slot.sessions.failures)
         }
         Some(Some(client)) if IS_WRITING.load(Relaxed) && prevents_writes(condition, template) => {
-            client.slot().map(|slot| &slot.writes)
+            // One transaction can exhaust the memory or the lock table. If the server lacks either, new sessions fail too.
+            let is_ambiguous = &condition.code() == b"53200";
+            client
+                .slot()
+                .map(|slot| if is_ambiguous { &slot.writes.ambiguous } else { &slot.writes.failures })
         }
         _ => None,
     };
-    if let Some(counter) = counter {
-        counter.count_failure(condition.code(), text.to_bytes());
+    if let Some(series) = series {
+        series.count(&condition.code(), text.to_bytes());
     }
 }
 
@@ -108,7 +148,7 @@ fn prevents_sessions(client: &Client, condition: Condition<'_>, template: &CStr)
         b"InitializeSessionUserId" => false,
         // The database is closed to this client, which may be intended, as for template0.
         b"CheckMyDatabase" if matches!(&condition.code(), b"55000" | b"42501" | b"53300") => {
-            outcomes::is_known_client(client.key)
+            client.was_admitted()
         }
         // Its locale is missing.
         b"CheckMyDatabase" => true,

@@ -19,8 +19,10 @@ pub const IO_TIMEOUT: Millis = 10_000;
 #[derive(Clone, Debug, Default)]
 pub struct Attempts {
     pub success_age: Option<Millis>,
-    /// The failures since that success.
+    /// The failures since that success for which the server is responsible.
     pub failures: Option<Failures>,
+    /// The failures since that success for which either the server or the client is responsible.
+    pub ambiguous: Option<Failures>,
 }
 
 #[derive(Clone, Debug)]
@@ -44,42 +46,55 @@ impl Attempts {
     fn succeed_within(&self, period: Millis) -> bool {
         self.success_age.is_some_and(|age| age < period.min(SUCCESS_LIFETIME))
     }
+}
 
-    fn outage(&self) -> Option<&Failures> {
-        self.failures.as_ref().filter(|failures| {
-            failures.count >= MIN_FAILURES
-                && failures.first_age >= failures.last_age + MIN_DURATION
-                && failures.last_age < FAILURE_LIFETIME
-        })
+impl Failures {
+    fn is_outage(&self) -> bool {
+        self.count >= MIN_FAILURES
+            && self.first_age >= self.last_age + MIN_DURATION
+            && self.last_age < FAILURE_LIFETIME
     }
 }
+
+/// A kind of attempt.
+struct Kind {
+    name: &'static str,
+    code: Code,
+    /// The check whose result is unknown while the failures are ambiguous.
+    check: &'static str,
+}
+
+const SESSIONS: Kind = Kind { name: "new sessions", code: Code::DatabaseUnusable, check: "databases" };
+const WRITES: Kind = Kind { name: "writes", code: Code::WritesFailing, check: "writes" };
 
 impl Database {
     /// The problems of this database, each with its age.
     pub fn problems(&self, leads: bool) -> impl Iterator<Item = (Millis, Problem)> {
-        let problem = |code, severity, subject: &str, failures: &Failures| {
-            let detail = format!(
-                "{subject} in database \"{}\" fail, and none succeeds: {}",
-                self.name, failures.error
-            );
-            let remedy = "Correct the cause that the error names; this node's log has the details. If only the leader has that fault, run \
-                          \"bihactl switchover\".";
-            (failures.first_age, Problem::new(code, severity, detail, remedy).about(&self.name))
-        };
         // The sessions of a connection pool may continue.
         let severity = if self.writes.succeed_within(SUCCESS_LIFETIME) {
             Severity::Warning
         } else {
             Severity::of_fault(leads)
         };
-        let sessions = self
-            .sessions
-            .outage()
-            .map(|failures| problem(Code::DatabaseUnusable, severity, "new sessions", failures));
-        let writes = self.writes.outage().filter(|_| leads);
-        sessions.into_iter().chain(
-            writes.map(|failures| problem(Code::WritesFailing, Severity::Critical, "writes", failures)),
-        )
+        let writes = self.problem(&WRITES, &self.writes, Severity::Critical).filter(|_| leads);
+        self.problem(&SESSIONS, &self.sessions, severity).into_iter().chain(writes)
+    }
+
+    fn problem(&self, kind: &Kind, attempts: &Attempts, severity: Severity) -> Option<(Millis, Problem)> {
+        let detail = |failures: &Failures| {
+            format!("{} in database \"{}\" fail, and none succeeds: {}", kind.name, self.name, failures.error)
+        };
+        if let Some(failures) = attempts.failures.as_ref().filter(|failures| failures.is_outage()) {
+            let remedy = "Correct the cause that the error names; this node's log has the details. If only the leader has that fault, run \
+                          \"bihactl switchover\".";
+            let problem = Problem::new(kind.code, severity, detail(failures), remedy);
+            return Some((failures.first_age, problem.about(&self.name)));
+        }
+        let failures = attempts.ambiguous.as_ref().filter(|failures| failures.is_outage())?;
+        let remedy = "It is unknown whether the server or the clients cause these failures. Read this node's log and the clients' errors.";
+        let problem =
+            Problem::new(Code::CheckIncomplete, severity.min(Severity::Error), detail(failures), remedy);
+        Some((failures.first_age, problem.about(format!("{}/clients of {}", kind.check, self.name))))
     }
 }
 
@@ -120,8 +135,8 @@ mod tests {
     fn shop(last_commit: Option<Millis>, failures: Option<Failures>) -> Database {
         Database {
             name: "shop".to_owned(),
-            sessions: Attempts { success_age: None, failures },
-            writes: Attempts { success_age: last_commit, failures: None },
+            sessions: Attempts { failures, ..Attempts::default() },
+            writes: Attempts { success_age: last_commit, ..Attempts::default() },
         }
     }
 
@@ -142,6 +157,18 @@ mod tests {
                 "{database:?}"
             );
         }
+    }
+
+    #[test]
+    fn ambiguous_failures_neither_pass_nor_are_critical() {
+        let ambiguous = Some(Failures { count: 3, first_age: 3000, last_age: 0, error: String::new() });
+        let attempts = Attempts { ambiguous, ..Attempts::default() };
+        let database = Database { name: "shop".to_owned(), sessions: attempts.clone(), writes: attempts };
+        let verdicts: Vec<_> = database
+            .problems(true)
+            .map(|(_, problem)| (problem.severity, crate::checks::leaves_service_unknown(&problem)))
+            .collect();
+        assert_eq!(verdicts, [(Severity::Error, true); 2]);
     }
 
     #[test]

@@ -135,6 +135,9 @@ fn wait_until_open(reserve: Millis) -> Option<u64> {
 unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_void) {
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) {
         hold::after_transaction();
+        if event == XACT_EVENT_ABORT {
+            outcomes::note_abort();
+        }
         outcomes::note_transaction_end(event != XACT_EVENT_ABORT && PASSED.load(Relaxed) != 0);
         subscription::intercept_feedback();
         throttle::update_debt();

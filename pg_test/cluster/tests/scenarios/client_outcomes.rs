@@ -165,3 +165,52 @@ fn a_missing_library_is_an_outage_and_a_retry_after_a_wrong_password_is_not() {
         Ok(())
     });
 }
+
+#[test]
+fn failures_that_the_server_or_the_client_may_cause_are_unknown() {
+    scenario(test_name!(), |cluster, node| {
+        let expect_unknown = |sql: &str, cause: &str| {
+            wait_severity(node, Code::CheckIncomplete, "error", || {
+                expect_failure(attempt(node, "postgres", "shop", sql))
+            })?;
+            let status = expect_exit(cluster, node, &["status"], 1)?;
+            ensure!(status.contains(cause), "{status}");
+            ensure!(
+                node.biha_value("SELECT count(*) FROM biha.problems() WHERE severity = 'critical'")? == "0",
+                "{status}"
+            );
+            Ok(())
+        };
+        let recover = || {
+            wait_for("a write", LONG_ENOUGH, || attempt(node, "postgres", "shop", INSERT).is_ok())?;
+            wait_severity(node, Code::CheckIncomplete, "", || Ok(()))
+        };
+
+        // No ident server confirms this name, as during an outage of a directory service.
+        let rule = "host shop all all ident map=none\n";
+        node.prepend("pg_hba.conf", rule)?;
+        node.query("SELECT pg_reload_conf()")?;
+        wait_for("the new rule", LONG_ENOUGH, || attempt(node, "postgres", "shop", "SELECT").is_err())?;
+        expect_unknown("SELECT", "SQLSTATE 28000")?;
+        node.edit("pg_hba.conf", |rules| rules.replace(rule, ""))?;
+        node.query("SELECT pg_reload_conf()")?;
+        recover()?;
+
+        // The limit lets PostgreSQL refuse the allocation without exhausting anything that other sessions need.
+        let pooled = Session::open(&node.address, "shop", LONG_ENOUGH)?;
+        let pid = single(pooled.query("SELECT pg_backend_pid()")?)?;
+        shell(node, &format!("prlimit --pid {pid} --data=200000000"))?;
+        let large = "INSERT INTO t SELECT length(repeat('x', 900000000 + pg_backend_pid()))";
+        wait_severity(node, Code::CheckIncomplete, "error", || {
+            expect_failure(pooled.query(large).map(drop))
+        })?;
+        ensure!(listed_severity(node, Code::WritesFailing)?.is_empty());
+        recover()?;
+
+        node.query("ALTER DATABASE shop SET log_min_messages = panic")?;
+        expect_unknown("INSERT INTO t VALUES (1 / 0)", "log_min_messages")?;
+        recover()?;
+        node.query("ALTER ROLE postgres IN DATABASE shop SET session_preload_libraries = missing")?;
+        expect_unknown("SELECT", "new sessions in database")
+    });
+}

@@ -381,9 +381,11 @@ fn the_probe_pauses_on_an_idle_server_until_a_client_leaves_a_trace() {
         node.query("CREATE DATABASE shop IS_TEMPLATE true")?;
         let pooled = Session::open(&node.address, "shop", LONG_ENOUGH)?;
         pooled.query("ALTER DATABASE postgres IS_TEMPLATE true")?;
-        let traces: [&dyn Fn() -> bool; 2] = [&|| pooled.query("SELECT 1 / 0").is_err(), &|| {
-            Session::open(&node.address, "shop", LONG_ENOUGH).is_ok()
-        }];
+        let traces: [&dyn Fn() -> bool; 3] = [
+            &|| pooled.query("SELECT 1 / 0").is_err(),
+            &|| Session::open(&node.address, "shop", LONG_ENOUGH).is_ok(),
+            &|| pooled.query("SET log_min_messages = panic").is_ok() && pooled.query("SELECT 1 / 0").is_err(),
+        ];
         for leave_trace in traces {
             let before = await_pause(&pooled, 3 * PERIOD)?;
             ensure!(leave_trace());
