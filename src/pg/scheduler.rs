@@ -29,9 +29,9 @@ pub fn sample(pid: i32) -> Option<Sample> {
     parse(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?)
 }
 
-/// The kernel function in which a process sleeps. It is "0" if the process runs, or if the kernel does not disclose the function.
+/// The kernel function in which a process sleeps. `None` if the process runs, or if the kernel does not disclose the function.
 pub fn wait_channel(pid: i32) -> Option<String> {
-    fs::read_to_string(format!("/proc/{pid}/wchan")).ok()
+    fs::read_to_string(format!("/proc/{pid}/wchan")).ok().filter(|name| name != "0")
 }
 
 /// Does the process use or wait for a CPU or a disk?

@@ -1,6 +1,6 @@
 //! Spares an idle server the probe's logins, which would be most of its CPU time.
 //!
-//! A client cannot meet a fault without leaving a trace: the postmaster runs for its connection, or its session logs an error or waits.
+//! A client cannot meet a fault without leaving a trace: the postmaster runs for its connection, or its session has an error or waits.
 //! Any such trace resumes the logins, so the time from the first affected client to the detection does not grow.
 
 use std::thread::sleep;
@@ -24,6 +24,7 @@ pub struct Baseline {
     task: Task,
     at: Millis,
     /// Where the postmaster waited for connections. This reveals a hang that begins before `postmaster` is sampled.
+    /// If the kernel does not disclose that place, the probe does not pause.
     wait_channel: Option<String>,
     /// The postmaster after the login; `None` unless the login has succeeded.
     postmaster: Option<Sample>,
@@ -39,7 +40,9 @@ impl Baseline {
     pub fn note_success(&mut self) {
         sleep(REAP_DELAY);
         self.postmaster = scheduler::sample(postmaster::pid()).filter(|sample| {
-            sample.state == State::Sleeping && scheduler::wait_channel(postmaster::pid()) == self.wait_channel
+            sample.state == State::Sleeping
+                && self.wait_channel.is_some()
+                && scheduler::wait_channel(postmaster::pid()) == self.wait_channel
         });
     }
 

@@ -147,16 +147,16 @@ pub fn run(shared: &Shared, hosts: &str, port: u16) {
             baseline.note_success();
         }
         let mut due = ended + interval;
-        while baseline.is_current(&pause_until(shared, due)) {
+        while baseline.is_current(&pause_until(shared, &task, due)) {
             due = Instant::now() + interval;
         }
     }
 }
 
 /// Returns the task after the pause. If all nodes fail together, a follower must report that before the leader looks for a successor.
-fn pause_until(shared: &Shared, due: Instant) -> Task {
+fn pause_until(shared: &Shared, at_login: &Task, due: Instant) -> Task {
     let mut task = shared.task.lock();
-    shared.leader_is_failing.wait_until(&mut task, due);
+    shared.leader_is_failing.wait_while_until(&mut task, |task| !task.has_leader_failed_since(at_login), due);
     task.clone()
 }
 

@@ -54,6 +54,13 @@ struct Task {
     members: Vec<(NodeId, String, u16)>,
 }
 
+impl Task {
+    /// Whether the same leader has stopped passing its probe.
+    fn has_leader_failed_since(&self, earlier: &Task) -> bool {
+        self.may_take_over && !earlier.may_take_over && self.term == earlier.term && self.leader.is_some()
+    }
+}
+
 /// What the controller and the threads share. No lock is held during a system call.
 #[derive(Default)]
 struct Shared {
@@ -125,11 +132,7 @@ impl Controller {
         let (is_on, term) = (task.timeout > 0, task.term);
         let shared = &self.probe.shared;
         if let Some(mut current) = shared.task.try_lock() {
-            if task.may_take_over
-                && !current.may_take_over
-                && task.term == current.term
-                && task.leader.is_some()
-            {
+            if task.has_leader_failed_since(&current) {
                 shared.leader_is_failing.notify_one();
             }
             *current = task;
