@@ -45,15 +45,18 @@ impl Parts {
         for line in text.split_inclusive('\n').filter(|line| !line.starts_with('#')) {
             let part = match line.split(' ').next().unwrap_or_default() {
                 VERSION => continue,
-                name if CString::new(name).is_ok_and(|name| settings::needs_restart(&name)) => {
-                    &mut parts.at_restart
-                }
+                name if needs_restart(name) => &mut parts.at_restart,
                 _ => &mut parts.at_reload,
             };
             part.push_str(line);
         }
         parts
     }
+}
+
+/// Whether a new value of this parameter takes effect only at a restart.
+pub fn needs_restart(name: &str) -> bool {
+    CString::new(name).is_ok_and(|name| settings::needs_restart(&name))
 }
 
 /// The text with other lines in place of the lines `old`. The order is that of [`text`].

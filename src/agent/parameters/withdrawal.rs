@@ -2,16 +2,14 @@
 //!
 //! Values with which the leader runs stay, because applications may depend on them, and the failure is specific to the other node.
 
-use std::ffi::CString;
-
 use pgrx::{spi, warning};
 
 use super::restart_trial;
 use super::table::{self, Version};
 use crate::board::parameters as board;
-use crate::files::cluster_conf::{self, Parts};
+use crate::files::cluster_conf::{self, Parts, needs_restart};
 use crate::files::probation::{Probation, Stage};
-use crate::pg::{recovery, settings};
+use crate::pg::recovery;
 use crate::settings::parameters::Parameters;
 
 fn lines_at_restart(parameters: &Parameters) -> String {
@@ -41,7 +39,6 @@ pub fn due(newest: &Version) -> Option<Probation> {
 pub fn store() -> spi::Result<()> {
     let current = table::newest_for_update()?;
     let (Some(probation), Ok(mut parameters)) = (due(&current), current.parameters) else { return Ok(()) };
-    let needs_restart = |name: &str| CString::new(name).is_ok_and(|name| settings::needs_restart(&name));
     for number in (0..current.number).rev() {
         if let Ok(earlier) = table::numbered(number)?.parameters
             && lines_at_restart(&earlier) == probation.previous
@@ -55,5 +52,9 @@ pub fn store() -> spi::Result<()> {
             return table::insert(current.number.saturating_add(1), &parameters);
         }
     }
+    warning!(
+        "a server has failed with version {} of the cluster parameters, which cannot be rolled back because no stored version has the previous values",
+        current.number
+    );
     Ok(())
 }
