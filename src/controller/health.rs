@@ -38,7 +38,7 @@ struct Report {
 pub(super) struct Health {
     /// What this controller has found last.
     found: Vec<Problem>,
-    /// Each other member's last report, and when it was received.
+    /// Each other member's last report without its incidents, and when it was received.
     received: BTreeMap<NodeId, (Millis, Report)>,
     /// The last report, and when it was sent.
     sent: (Millis, Vec<u8>),
@@ -87,9 +87,10 @@ impl Controller {
         match &envelope.message {
             _ if !self.node.config().members.contains_key(&envelope.from) => {}
             Message::Health(bytes) => {
-                if let Ok(report) = serde_json::from_slice::<Report>(bytes) {
-                    self.incidents.merge(&report.incidents);
-                    self.merge_doubts(envelope.from, report.incidents.doubts.clone());
+                if let Ok(mut report) = serde_json::from_slice::<Report>(bytes) {
+                    let incidents = std::mem::take(&mut report.incidents);
+                    self.incidents.merge(&incidents);
+                    self.merge_doubts(envelope.from, incidents.doubts);
                     self.health.received.insert(envelope.from, (clock::boottime(), report));
                 }
             }
