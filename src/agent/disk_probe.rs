@@ -7,19 +7,25 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::sleep;
 use std::time::Duration;
 
+use biha_core::Millis;
 use pgrx::{log, warning};
 
 use super::space_watch::SpaceWatch;
 use crate::files::{free_bytes, paths};
 use crate::pg::{clock, worker};
+use crate::settings::guc;
 use crate::{board, wal};
 
-/// Pause between two writes.
-const PERIOD: Duration = Duration::from_millis(500);
+/// The leader's pause between two writes, in ms.
+const LEADER_PERIOD: Millis = 500;
+/// The longest pause of another node. Its disk decides only whether it may become the leader.
+const MAX_PERIOD: Millis = 1500;
+/// The current pause, which the agent tells the thread.
+static PERIOD: AtomicU64 = AtomicU64::new(LEADER_PERIOD);
 /// Name of the file that the thread writes.
 const FILE: &str = "biha.probe";
 
@@ -46,10 +52,12 @@ impl DiskProbe {
         DiskProbe { logged: 0, space: SpaceWatch::start() }
     }
 
-    /// Logs when a disk begins or ceases to accept writes, or is nearly full.
-    pub fn log_changes(&mut self) {
+    /// Adapts the pause to the node's role, and logs when a disk begins or ceases to accept writes, or is nearly full.
+    pub fn maintain(&mut self, leads: bool) {
         self.space.report();
         let error = board::disks().error.load(Ordering::SeqCst);
+        let longest = if leads || error != 0 { LEADER_PERIOD } else { MAX_PERIOD };
+        PERIOD.store((guc::fault_timeout() / 4).clamp(LEADER_PERIOD, longest), Ordering::Relaxed);
         if error == self.logged {
             return;
         }
@@ -73,7 +81,7 @@ fn probe_for_ever() {
                 disks.error.store(error.raw_os_error().unwrap_or(libc::EIO), Ordering::SeqCst);
             }
         }
-        sleep(PERIOD);
+        sleep(Duration::from_millis(PERIOD.load(Ordering::Relaxed)));
     }
 }
 

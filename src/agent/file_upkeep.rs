@@ -15,7 +15,10 @@ use crate::files::{self, paths, state_files};
 use crate::pg::directories::{self, OFTEN_EMPTY};
 use crate::settings::log_level::AGENT;
 
+/// How often the files are checked that can be restored only if their content was read before their removal.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// How often the permissions and the directories are checked, which needs about 50 system calls.
+const FULL_INTERVAL: Duration = Duration::from_secs(4);
 /// The disk space that lets a node with a full disk record its votes and follow another leader.
 const RESERVE: u64 = 1 << 20;
 
@@ -23,6 +26,7 @@ const RESERVE: u64 = 1 << 20;
 #[derive(Default)]
 pub struct FileUpkeep {
     checked_at: Option<Instant>,
+    fully_checked_at: Option<Instant>,
     /// The members' password file, as it was last read.
     passfile: Option<Vec<u8>>,
     histories: KeptHistories,
@@ -31,24 +35,28 @@ pub struct FileUpkeep {
 impl FileUpkeep {
     /// Checks the files if that is due.
     pub fn maintain(&mut self) {
-        if self.checked_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
+        if self.fully_checked_at.is_none_or(|at| at.elapsed() >= FULL_INTERVAL) {
             self.check();
             if let Err(error) = refill_reserve() {
                 AGENT.detail(|| format!("could not reserve disk space: {error}"));
             }
+        } else if self.checked_at.is_none_or(|at| at.elapsed() >= INTERVAL) {
+            self.restore_files();
         }
     }
 
-    /// Checks the files now. One failure does not keep the other files from being corrected.
+    /// Checks everything now. One failure does not keep the other files from being corrected.
     pub fn check(&mut self) {
+        self.fully_checked_at = Some(Instant::now());
+        log_failure(state_files::correct_modes());
+        self.restore_files();
+        directories::all().map(correct_directory).for_each(log_failure);
+    }
+
+    fn restore_files(&mut self) {
         self.checked_at = Some(Instant::now());
-        let directories = directories::all().map(correct_directory);
-        let results = [state_files::correct_modes(), self.restore_passfile(), self.histories.restore()]
-            .into_iter()
-            .chain(directories);
-        for error in results.filter_map(Result::err) {
-            AGENT.detail(|| format!("could not correct a file: {error}"));
-        }
+        log_failure(self.restore_passfile());
+        log_failure(self.histories.restore());
     }
 
     fn restore_passfile(&mut self) -> io::Result<()> {
@@ -61,6 +69,12 @@ impl FileUpkeep {
             (Err(error), _) => return Err(files::with_path(paths::PASSFILE.as_ref(), &error)),
         }
         Ok(())
+    }
+}
+
+fn log_failure(result: io::Result<()>) {
+    if let Err(error) = result {
+        AGENT.detail(|| format!("could not correct a file: {error}"));
     }
 }
 

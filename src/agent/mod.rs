@@ -183,7 +183,13 @@ impl Agent {
             slots::readiness::reset();
             self.seen = 0;
         }
-        if matches!(order, Order::Promote { .. }) {
+        if matches!(
+            order,
+            Order::Promote { .. }
+                | Order::Follow { .. }
+                | Order::PrepareHandover { .. }
+                | Order::Restart { .. }
+        ) {
             self.files.check();
         }
         if let Order::PrepareHandover { drain, .. } = order {
@@ -257,7 +263,7 @@ impl Agent {
         self.seen = status.published;
         self.maintained_at = Instant::now();
         self.events.maintain();
-        self.disks.log_changes();
+        self.disks.maintain(status.leader == Some(status.node));
         self.tls.maintain(status.config.settings.encryption);
         if referee::check_mode(&status.config).is_err() {
             // A node takes no part in the cluster if the configuration says that it is a referee and it is none, or the

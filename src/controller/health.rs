@@ -161,7 +161,7 @@ impl Controller {
     fn server_problems(&self, status: &Status) -> Vec<Problem> {
         let leads = status.leader == Some(status.node);
         let severity = Severity::of_fault(leads);
-        let disk = server::has_disk_failed(server::fault_timeout()).then(|| {
+        let disk = server::has_disk_failed(guc::fault_timeout()).then(|| {
             let fault = match board::disks().error.load(SeqCst) {
                 0 => "does not complete writes".to_owned(),
                 error => format!("is not writable: {}", io::Error::from_raw_os_error(error)),

@@ -115,15 +115,7 @@ fn received() -> ServerStatus {
 
 /// Whether no write has reached the disks for longer than `biha.watchdog_timeout`.
 fn is_disk_sick() -> bool {
-    guc::WATCHDOG_TIMEOUT.get() > 0 && has_disk_failed(fault_timeout())
-}
-
-/// After how many ms a failing disk is reported: `biha.watchdog_timeout`, or its default while the watchdog is off.
-pub(super) fn fault_timeout() -> Millis {
-    match guc::WATCHDOG_TIMEOUT.get() {
-        0 => 5000,
-        seconds => Millis::from(seconds.unsigned_abs()) * 1000,
-    }
+    guc::WATCHDOG_TIMEOUT.get() > 0 && has_disk_failed(guc::fault_timeout())
 }
 
 pub(super) fn has_disk_failed(limit: Millis) -> bool {

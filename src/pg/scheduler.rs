@@ -1,6 +1,7 @@
 //! The kernel's scheduler. The state of processes in /proc (see proc_pid_status(5)) distinguishes a server that hangs from one that is busy.
 
 use std::fs;
+use std::io::Read;
 
 /// The shortest time slice that Linux grants, in nanoseconds.
 const SHORTEST_SLICE: u64 = 100_000;
@@ -26,7 +27,10 @@ pub struct Sample {
 
 /// `None` if the process does not exist.
 pub fn sample(pid: i32) -> Option<Sample> {
-    parse(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?)
+    // The file reports no size, so an empty buffer would be filled in many small reads.
+    let mut status = String::with_capacity(4096);
+    fs::File::open(format!("/proc/{pid}/status")).ok()?.read_to_string(&mut status).ok()?;
+    parse(&status)
 }
 
 /// The kernel function in which a process sleeps. `None` if the process runs, or if the kernel does not disclose the function.

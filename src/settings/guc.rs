@@ -513,3 +513,11 @@ pub fn control_port() -> u16 {
     };
     u16::try_from(port).unwrap_or(0)
 }
+
+/// After how many ms a failing disk is reported: `biha.watchdog_timeout`, or its default while the watchdog is off.
+pub fn fault_timeout() -> biha_core::Millis {
+    match WATCHDOG_TIMEOUT.get() {
+        0 => 5000,
+        seconds => biha_core::Millis::from(seconds.unsigned_abs()) * 1000,
+    }
+}

@@ -21,7 +21,6 @@ use parking_lot::{Condvar, Mutex};
 use pgrx::{log, warning};
 
 use super::Controller;
-use super::server::fault_timeout;
 use crate::files::referee;
 use crate::lifecycle;
 use crate::pg::{clock, compat, postmaster, settings, worker};
@@ -123,7 +122,7 @@ impl Controller {
         let elapsed = (now - std::mem::replace(&mut self.probe.exchanged_at, now)).min(4 * SAMPLE_INTERVAL);
         if let Some(mut attempt) = self.probe.shared.tablespace.try_lock() {
             self.probe.tablespace =
-                attempt.as_mut().and_then(|attempt| attempt.after(elapsed, fault_timeout()));
+                attempt.as_mut().and_then(|attempt| attempt.after(elapsed, guc::fault_timeout()));
         }
         if let Some(stalled) = self.probe.shared.stalled.try_lock() {
             self.probe.stalled = *stalled;
