@@ -91,6 +91,10 @@ fn plan() -> Vec<(Builder, Vec<Repeated>)> {
             ],
         ),
         (
+            Cluster::builder().network(Network::Namespaces).nodes(4).setting("biha.rewind_max_rate", "8MB"),
+            vec![repeated("return of a lost site", 15_000.0, sites::return_of_lost_site)],
+        ),
+        (
             default_cluster().sync_standbys(1),
             vec![
                 repeated("switchover, one synchronous standby", 250.0, switchover),
