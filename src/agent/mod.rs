@@ -49,6 +49,8 @@ use crate::wal::{rate, report};
 
 /// How often the slots and settings are checked when nothing else happens.
 const MAINTENANCE: Duration = Duration::from_secs(1);
+/// How long the postmaster may take to pass a requested shutdown on to this worker, before maintenance resumes.
+const STOP_SIGNAL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Registers the worker. To be called in `_PG_init`, on a member of a cluster only.
 pub fn register() {
@@ -217,6 +219,10 @@ impl Agent {
         if matches!(result, OrderResult::Promoted { .. }) {
             // The slots are made at once: without them the followers cannot stream.
             self.seen = 0;
+        }
+        // The shutdown waits for this worker, and maintenance may wait for the disk.
+        if matches!((order, &result), (Order::Restart { .. }, OrderResult::Done)) {
+            wait::until(STOP_SIGNAL_TIMEOUT, || wait::stop_requested() || order::is_superseded(id));
         }
     }
 
