@@ -171,7 +171,7 @@ fn failures_that_the_server_or_the_client_may_cause_are_unknown() {
     scenario(test_name!(), |cluster, node| {
         let expect_unknown = |sql: &str, cause: &str| {
             wait_severity(node, Code::CheckIncomplete, "error", || {
-                expect_failure(attempt(node, "postgres", "shop", sql))
+                expect_failure(attempt(node, "app", "shop", sql))
             })?;
             let status = expect_exit(cluster, node, &["status"], 1)?;
             ensure!(status.contains(cause), "{status}");
@@ -182,15 +182,20 @@ fn failures_that_the_server_or_the_client_may_cause_are_unknown() {
             Ok(())
         };
         let recover = || {
-            wait_for("a write", LONG_ENOUGH, || attempt(node, "postgres", "shop", INSERT).is_ok())?;
+            wait_for("a write", LONG_ENOUGH, || attempt(node, "app", "shop", INSERT).is_ok())?;
             wait_severity(node, Code::CheckIncomplete, "", || Ok(()))
         };
 
+        node.query("CREATE ROLE app LOGIN")?;
+        node.prepend("pg_hba.conf", "host all app all trust\n")?;
+        node.query("SELECT pg_reload_conf()")?;
+        recover()?;
+
         // No ident server confirms this name, as during an outage of a directory service.
-        let rule = "host shop all all ident map=none\n";
+        let rule = "host shop app all ident map=none\n";
         node.prepend("pg_hba.conf", rule)?;
         node.query("SELECT pg_reload_conf()")?;
-        wait_for("the new rule", LONG_ENOUGH, || attempt(node, "postgres", "shop", "SELECT").is_err())?;
+        wait_for("the new rule", LONG_ENOUGH, || attempt(node, "app", "shop", "SELECT").is_err())?;
         expect_unknown("SELECT", "SQLSTATE 28000")?;
         node.edit("pg_hba.conf", |rules| rules.replace(rule, ""))?;
         node.query("SELECT pg_reload_conf()")?;
@@ -210,7 +215,7 @@ fn failures_that_the_server_or_the_client_may_cause_are_unknown() {
         node.query("ALTER DATABASE shop SET log_min_messages = panic")?;
         expect_unknown("INSERT INTO t VALUES (1 / 0)", "log_min_messages")?;
         recover()?;
-        node.query("ALTER ROLE postgres IN DATABASE shop SET session_preload_libraries = missing")?;
+        node.query("ALTER ROLE app SET session_preload_libraries = missing")?;
         expect_unknown("SELECT", "new sessions in database")
     });
 }

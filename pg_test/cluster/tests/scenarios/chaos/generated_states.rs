@@ -28,10 +28,11 @@ const WINDOW: usize = 3;
 const PAUSE: Duration = Duration::from_millis(400);
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Few of all settings can stop a client, so half of the settings are drawn from this list.
-const RISKY: [(&str, &str); 7] = [
+const RISKY: [(&str, &str); 8] = [
     ("default_transaction_read_only", "on"),
     ("default_transaction_read_only", "off"),
     ("statement_timeout", "5"),
+    ("log_min_messages", "panic"),
     ("session_preload_libraries", "missing"),
     ("session_preload_libraries", "plpgsql"),
     ("session_preload_libraries", "a,b"),
@@ -183,10 +184,11 @@ impl Subject<'_> {
         session.query("INSERT INTO t SELECT random() FROM pg_sleep(0.02)").map(drop)
     }
 
-    /// The details of the critical problems.
+    /// The details of the critical problems, and of the clients' failures whose origin is unknown.
     fn verdict(&self) -> Result<String> {
         single(self.admin.query(
-            "SELECT coalesce(string_agg(detail, '; '), '') FROM biha.problems() WHERE severity = 'critical'",
+            "SELECT coalesce(string_agg(detail, '; '), '') FROM biha.problems()
+             WHERE severity = 'critical' OR severity = 'error' AND subject LIKE '%/clients of shop'",
         )?)
     }
 
