@@ -67,7 +67,7 @@ impl StartWatch {
 fn configuration_files() -> BTreeSet<PathBuf> {
     let mut files =
         BTreeSet::from([postmaster::config_file(), postmaster::hba_file(), postmaster::ident_file()]);
-    files.extend([paths::AUTO_CONF, paths::NODE_CONF].map(PathBuf::from));
+    files.extend([paths::AUTO_CONF, paths::NODE_CONF, "PG_VERSION"].map(PathBuf::from));
     files.extend(config_files::parse(&postmaster::config_file(), true).into_iter().map(|line| line.file));
     if settings::get(c"ssl").as_deref() == Some("on") {
         files.extend(

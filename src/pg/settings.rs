@@ -142,8 +142,3 @@ pub fn is_individual(name: &CStr) -> bool {
     let setting = unsafe { compat::find_setting(name).as_ref() };
     setting.is_some_and(|setting| setting.source >= pg_sys::GucSource::PGC_S_USER)
 }
-
-pub fn has_statement_timeout() -> bool {
-    // SAFETY: this is a plain variable of this process.
-    unsafe { pg_sys::StatementTimeout > 0 }
-}

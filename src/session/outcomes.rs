@@ -30,6 +30,8 @@ static AUTHENTICATED: OnceCell<Option<Client>> = OnceCell::new();
 static IS_STARTING: AtomicBool = AtomicBool::new(false);
 /// The current transaction has begun a statement that writes.
 static IS_WRITING: AtomicBool = AtomicBool::new(false);
+/// The last such statement was a utility statement.
+static IS_UTILITY: AtomicBool = AtomicBool::new(false);
 
 impl Client {
     fn of_this_process() -> Option<Client> {
@@ -62,6 +64,12 @@ pub(super) fn note_authentication(has_succeeded: bool) {
 #[inline]
 pub fn note_writing_statement() {
     IS_WRITING.store(true, Relaxed);
+    IS_UTILITY.store(false, Relaxed);
+}
+
+pub fn note_writing_utility_statement() {
+    IS_WRITING.store(true, Relaxed);
+    IS_UTILITY.store(true, Relaxed);
 }
 
 /// Counts a failure whose error [`note_error`] cannot see. A rollback looks the same, so the failure is ambiguous.
@@ -114,9 +122,9 @@ pub fn note_error(condition: Condition<'_>, template: &CStr, text: &CStr) {
     }
     outcomes::set_error_flag();
     let series = match AUTHENTICATED.get() {
-        // pg_hba.conf and max_connections refuse a client before its authentication.
+        // max_connections and pg_hba.conf refuse a client before its authentication. A full server is an outage for any client.
         None if matches!(&condition.code(), b"28000" | b"53300") => Client::of_this_process()
-            .filter(Client::was_admitted)
+            .filter(|client| &condition.code() == b"53300" || client.was_admitted())
             .and_then(|client| Some(&client.slot()?.sessions.failures)),
         // A password that PostgreSQL itself rejects has the SQLSTATE 28P01. With the other methods, such as LDAP, an outage of the
         // service looks like a wrong password. On a local socket the method is usually "peer", which needs no service.
@@ -128,13 +136,11 @@ pub fn note_error(condition: Condition<'_>, template: &CStr, text: &CStr) {
         Some(Some(client)) if !client::has_started() && prevents_sessions(client, condition, template) => {
             client.slot().map(|slot| &slot.sessions.failures)
         }
-        Some(Some(client)) if IS_WRITING.load(Relaxed) && prevents_writes(condition, template) => {
-            // One transaction can exhaust the memory or the lock table. If the server lacks either, new sessions fail too.
-            let is_ambiguous = &condition.code() == b"53200";
-            client
-                .slot()
-                .map(|slot| if is_ambiguous { &slot.writes.ambiguous } else { &slot.writes.failures })
-        }
+        Some(Some(client)) => match blame_for_write(condition, template) {
+            Blame::Client => None,
+            Blame::Either => client.slot().map(|slot| &slot.writes.ambiguous),
+            Blame::Server => client.slot().map(|slot| &slot.writes.failures),
+        },
         _ => None,
     };
     if let Some(series) = series {
@@ -164,20 +170,44 @@ fn prevents_sessions(client: &Client, condition: Condition<'_>, template: &CStr)
     }
 }
 
-fn prevents_writes(condition: Condition<'_>, template: &CStr) -> bool {
+/// Who is responsible for an error.
+#[derive(Clone, Copy)]
+enum Blame {
+    Client,
+    Either,
+    Server,
+}
+
+fn blame_for_write(condition: Condition<'_>, template: &CStr) -> Blame {
+    let server_if = |is_true| if is_true { Blame::Server } else { Blame::Client };
+    // A limit counts only if it is set, and applies to other clients too.
+    let limit = |name, none, blame| match settings::get(name) {
+        Some(value) if value != none && !settings::is_individual(name) => blame,
+        _ => Blame::Client,
+    };
     match &condition.code() {
-        _ if recovery::in_progress() => false,
-        b"25006" => {
-            shadows::is_read_only_by_choice() && !settings::is_individual(c"default_transaction_read_only")
-        }
-        b"57014" => settings::has_statement_timeout() && !settings::is_individual(c"statement_timeout"),
+        _ if recovery::in_progress() => Blame::Client,
+        // Only a write has this error, even within a SELECT.
+        b"25006" => server_if(
+            shadows::is_read_only_by_choice() && !settings::is_individual(c"default_transaction_read_only"),
+        ),
+        _ if !IS_WRITING.load(Relaxed) => Blame::Client,
+        b"57014" => limit(c"statement_timeout", "0", Blame::Server),
+        b"25P04" => limit(c"transaction_timeout", "0", Blame::Server),
+        // These limits exist to stop clients that misbehave.
+        b"25P03" => limit(c"idle_in_transaction_session_timeout", "0", Blame::Either),
+        b"53400" => limit(c"temp_file_limit", "-1", Blame::Either),
+        // One transaction can exhaust the memory or the lock table. If the server lacks either, new sessions fail too.
+        b"53200" => Blame::Either,
         // The library of a trigger, a type or an index is missing or incompatible.
-        _ if condition.routine == c"internal_load_library" => true,
-        // Many extensions report invalid input as an internal error, and a configured limit concerns one statement.
-        b"XX000" | b"53400" => false,
+        _ if condition.routine == c"internal_load_library" => Blame::Server,
+        // Many extensions report invalid input as an internal error.
+        b"XX000" => Blame::Client,
         // A statement such as COPY or CREATE EXTENSION can name any file.
-        b"58P01" | b"58P02" | b"42501" => condition.is_from_storage,
-        _ => is_fault_of_server(condition, template),
+        b"58P01" | b"58P02" | b"42501" => server_if(condition.is_from_storage),
+        // So can CREATE TEXT SEARCH DICTIONARY, while an INSERT needs only the files of existing dictionaries.
+        b"F0000" if IS_UTILITY.load(Relaxed) => Blame::Client,
+        _ => server_if(is_fault_of_server(condition, template)),
     }
 }
 

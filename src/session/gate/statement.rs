@@ -176,7 +176,7 @@ pub unsafe fn admit_utility_statement(statement: *mut pg_sys::PlannedStmt) -> bo
     // SAFETY: a planned utility statement holds a valid node.
     let need = unsafe { need(node) };
     if matches!(need, Need::Open | Need::Lease) {
-        outcomes::note_writing_statement();
+        outcomes::note_writing_utility_statement();
         throttle::pace();
     }
     // Half of the lease, which is 9/10 of the election timeout.

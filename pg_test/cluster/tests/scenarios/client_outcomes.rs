@@ -2,6 +2,7 @@
 
 use std::fs::OpenOptions;
 use std::io::Write;
+use std::net::TcpStream;
 use std::{fs, thread};
 
 use anyhow::{Result, ensure};
@@ -57,6 +58,11 @@ fn failures_are_reported_unless_they_are_the_clients_own() {
             ("postgres", "postgres", "INSERT INTO t VALUES (0)"),
             ("postgres", "postgres", "BEGIN READ ONLY; INSERT INTO t VALUES (1)"),
             ("postgres", "postgres", "COPY t FROM '/missing'"),
+            (
+                "postgres",
+                "postgres",
+                "CREATE TEXT SEARCH DICTIONARY d (template = simple, stopwords = missing)",
+            ),
             ("postgres", "postgres", "DO $$ BEGIN INSERT INTO t VALUES (1); RAISE disk_full; END $$"),
         ];
         let make_mistakes = || {
@@ -116,6 +122,10 @@ fn a_read_only_default_is_judged_by_its_effect() {
         admin.query("ALTER SYSTEM RESET default_transaction_read_only")?;
         expect_failure(write())?;
         expect_exit(cluster, node, &["status"], 1)?;
+
+        wait_severity(node, Code::WritesFailing, "critical", || {
+            expect_failure(attempt(node, "postgres", "shop", "SELECT FROM t FOR UPDATE"))
+        })?;
 
         // No check knows the settings of roles, but the commits refute the prediction.
         admin.query("ALTER ROLE postgres SET default_transaction_read_only = off")?;
@@ -212,10 +222,44 @@ fn failures_that_the_server_or_the_client_may_cause_are_unknown() {
         ensure!(listed_severity(node, Code::WritesFailing)?.is_empty());
         recover()?;
 
+        node.query("ALTER DATABASE shop SET idle_in_transaction_session_timeout = 1")?;
+        wait_severity(node, Code::CheckIncomplete, "error", || {
+            let session = Session::open_as("app", &node.address, "shop", LONG_ENOUGH)?;
+            let pid = single(session.query("SELECT pg_backend_pid()")?)?;
+            session.query(&format!("BEGIN; {INSERT}"))?;
+            let remains = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {pid}");
+            node.wait_value("the timeout", &remains, "0", LONG_ENOUGH)
+        })?;
+        recover()?;
+
         node.query("ALTER DATABASE shop SET log_min_messages = panic")?;
         expect_unknown("INSERT INTO t VALUES (1 / 0)", "log_min_messages")?;
         recover()?;
         node.query("ALTER ROLE app SET session_preload_libraries = missing")?;
         expect_unknown("SELECT", "new sessions in database")
+    });
+}
+
+#[test]
+fn a_full_server_is_an_outage_also_for_clients_that_it_has_never_admitted() {
+    let builder = Cluster::builder().nodes(1).setting("max_connections", "20");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let node = cluster.leader()?;
+        let admin = Session::open(&node.address, "biha_db", LONG_ENOUGH)?;
+        // Connections that send nothing use up the postmaster's places for child processes.
+        let address = (node.address.host.as_str(), node.address.port);
+        let mut silent = Vec::new();
+        wait_for("the problem", LONG_ENOUGH, || {
+            if attempt(node, "newcomer", "template1", "SELECT")
+                .is_err_and(|error| sqlstate(&error).as_deref() != Some("53300"))
+            {
+                silent.extend((0..30).filter_map(|_| TcpStream::connect(address).ok()));
+            }
+            admin
+                .query(
+                    "SELECT FROM biha.problems() WHERE code = 'database_unusable' AND detail LIKE '%53300%'",
+                )
+                .is_ok_and(|rows| !rows.is_empty())
+        })
     });
 }
