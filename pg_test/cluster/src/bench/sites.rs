@@ -21,8 +21,13 @@ fn prepare(cluster: &Cluster) -> Result<()> {
     for node in cluster.nodes() {
         node.set("biha.site", if node.id < RELAY { "north" } else { "south" })?;
     }
+    let placed = "SELECT bool_and(coalesce(site, '') <> '') FROM biha.status_v";
+    cluster
+        .nodes()
+        .iter()
+        .try_for_each(|node| node.wait_biha_value("all sites", placed, "t", LONG_ENOUGH))?;
     let settings = "SELECT biha.set_sync_sites(1), biha.set_voting_site('north')";
-    wait_until("the sites to be known", LONG_ENOUGH, || cluster.leader()?.biha(settings))?;
+    wait_until("the votes to move", LONG_ENOUGH, || cluster.leader()?.biha(settings))?;
     let standbys = "SELECT count(*) FROM pg_stat_replication";
     cluster.node(RELAY).wait_value("a cascade", standbys, "1", LONG_ENOUGH)
 }
