@@ -109,7 +109,7 @@ demo: deps
 ## Testing
 
 # Every build for tests names all crates. cargo then selects the same features of their dependencies each time, and builds these once.
-CRATES = -p biha -p biha-core -p biha-health -p biha-io -p bihactl -p biha-cluster-tests -p biha-fuzz --no-default-features
+CRATES = -p biha -p biha-core -p biha-health -p biha-io -p biha-pgdata -p bihactl -p biha-cluster-tests -p biha-fuzz --no-default-features
 # With exec, the SIGTERM that make passes on reaches the script instead of a shell.
 TESTS  = exec env PG_CONFIG=$(PG_CONFIG) PG=$(PG) CARGO=$(CARGO) TARGET=$(TARGET) CRATES='$(CRATES)' SUITES='$(SUITES)'
 

@@ -27,7 +27,7 @@ const MAX_PERIOD: Millis = 1500;
 /// The current pause, which the agent tells the thread.
 static PERIOD: AtomicU64 = AtomicU64::new(LEADER_PERIOD);
 /// Name of the file that the thread writes.
-const FILE: &str = "biha.probe";
+const FILE: &str = paths::name(paths::DISK_PROBE);
 
 /// Logs what the thread finds.
 pub struct DiskProbe {

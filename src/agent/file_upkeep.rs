@@ -7,12 +7,12 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use biha_pgdata::directories::{self, OFTEN_EMPTY};
 use pgrx::{log, warning};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::kept_histories::KeptHistories;
 use crate::files::{self, paths, state_files};
-use crate::pg::directories::{self, OFTEN_EMPTY};
 use crate::settings::log_level::AGENT;
 
 /// How often the files are checked that can be restored only if their content was read before their removal.

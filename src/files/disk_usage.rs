@@ -6,6 +6,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
+use biha_pgdata::tablespaces;
+
 /// A file system is nearly full if less than this share is free.
 const LOW_RATIO: f64 = 0.1;
 
@@ -22,7 +24,7 @@ pub struct DiskUsage {
 impl DiskUsage {
     /// The file systems of the data, the WAL and the tablespaces. Missing directories are omitted. Any thread may call this, and may hang.
     pub fn of_server() -> Vec<DiskUsage> {
-        let tablespaces = fs::read_dir("pg_tblspc").into_iter().flatten().flatten().map(|entry| entry.path());
+        let tablespaces = tablespaces::readable("".as_ref());
         let mut devices = BTreeSet::new();
         let read = |path: PathBuf| {
             devices.insert(fs::metadata(&path).ok()?.dev()).then_some(())?;

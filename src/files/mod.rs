@@ -9,7 +9,6 @@ pub mod fallback_conf;
 pub mod fault;
 pub mod json;
 pub mod last_verification;
-pub mod paths;
 pub mod pause_point;
 pub mod probation;
 pub mod referee;
@@ -26,6 +25,8 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+
+pub use biha_pgdata::paths;
 
 /// Names of a directory's entries; none if there is no directory.
 pub fn entries(directory: &Path) -> io::Result<Vec<OsString>> {

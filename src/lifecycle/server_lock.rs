@@ -21,17 +21,12 @@ use crate::files::{paths, remove};
 use crate::pg::file_lock::FileLock;
 use crate::pg::postmaster;
 
-/// The file that is locked. Its text says who holds the lock.
-const FILE: &str = "pg_biha/server.lock";
-/// The link while it is being put in the place of the second server's file.
-const RESTORED: &str = "pg_biha/postmaster.pid.restored";
-
 static LOCK: OnceCell<FileLock> = OnceCell::new();
 
 /// Makes sure that no other server runs on this data directory. If one does, this process ends. To be called in `_PG_init`,
 /// before anything is changed in the data directory.
 pub fn take() {
-    match FileLock::take(Path::new(FILE)) {
+    match FileLock::take(Path::new(paths::SERVER_LOCK)) {
         Ok(mut lock) if lock.is_held => {
             // The text only helps to find this server.
             let _ = note_holder(&mut lock);
@@ -52,7 +47,7 @@ pub fn take() {
             );
         }
         Err(error) => log(
-            &format!("could not lock file \"{FILE}\": {error}"),
+            &format!("could not lock file \"{}\": {error}", paths::SERVER_LOCK),
             Some("Only postmaster.pid prevents a second server from using this data directory."),
         ),
     }
@@ -91,8 +86,8 @@ pub fn unlink_pid_file() {
 /// Ends this process before PostgreSQL removes postmaster.pid, which is to be the first server's again.
 #[pg_guard]
 unsafe extern "C-unwind" fn give_pid_file_back(code: i32, _argument: pg_sys::Datum) {
-    let _ = fs::hard_link(paths::PID_FILE_LINK, RESTORED);
-    if let Err(error) = fs::rename(RESTORED, paths::PID_FILE) {
+    let _ = fs::hard_link(paths::PID_FILE_LINK, paths::PID_FILE_RESTORED);
+    if let Err(error) = fs::rename(paths::PID_FILE_RESTORED, paths::PID_FILE) {
         log(
             &format!("could not restore file \"{}\" of the other server: {error}", paths::PID_FILE),
             Some("The other server may shut down because of that."),

@@ -19,7 +19,6 @@ pub mod control;
 pub mod database_check;
 pub mod database_worker;
 pub mod decoding;
-pub mod directories;
 pub mod exec;
 pub mod file_lock;
 pub mod fork;

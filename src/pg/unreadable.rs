@@ -6,15 +6,14 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
+use biha_pgdata::directories::{self, NOT_IN_BACKUP};
+use biha_pgdata::tablespaces;
 use pgrx::{pg_guard, pg_sys};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
-use super::directories::{self, NOT_IN_BACKUP};
 use super::postmaster::version_directory;
 
-/// The directory with the links to tablespaces, the only links that a base backup follows.
-const TABLESPACES: &str = "pg_tblspc";
 /// How many files are named at most.
 const MAX_NAMED: usize = 10;
 
@@ -38,7 +37,7 @@ fn in_directory(data: &Path) -> Vec<String> {
 /// Adds what this process cannot read in a directory of the data directory, and below.
 fn search(data: &Path, directory: &Path, found: &mut Vec<String>) {
     // Of a tablespace only the directory of this PostgreSQL version is copied, and not, say, a lost+found beside it.
-    let only = (directory.parent() == Some(Path::new(TABLESPACES)) && data.join(directory).is_symlink())
+    let only = (directory.parent() == Some(Path::new(tablespaces::DIR)) && data.join(directory).is_symlink())
         .then(version_directory);
     let entries = match fs::read_dir(data.join(directory)) {
         Ok(entries) => entries,
@@ -52,7 +51,8 @@ fn search(data: &Path, directory: &Path, found: &mut Vec<String>) {
             continue;
         }
         let Ok(kind) = entry.file_type() else { continue };
-        if kind.is_dir() || (kind.is_symlink() && directory == Path::new(TABLESPACES)) {
+        // A base backup follows no other links than those to tablespaces.
+        if kind.is_dir() || (kind.is_symlink() && directory == Path::new(tablespaces::DIR)) {
             if !directories::with(NOT_IN_BACKUP).any(|name| path == Path::new(name)) {
                 search(data, &path, found);
             }

@@ -6,6 +6,7 @@ use std::{env, fs};
 
 use biha_core::confinement::{NewTablespaces, RELOCATED, VARIABLE};
 use biha_io::replaced::RECOVERY_SIGNAL;
+use biha_pgdata::tablespaces;
 use pgrx::prelude::*;
 
 use super::place;
@@ -53,8 +54,7 @@ fn location(tablespace: u32, original: &Path) -> PathBuf {
 
 /// The same rule as on a primary, where CREATE TABLESPACE refuses a location that has the subdirectory of this version.
 fn refuse_if_occupied(data: &Path, location: &Path) {
-    let links = fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten();
-    let is_own = links.flat_map(|link| fs::read_link(link.path())).any(|target| target == location);
+    let is_own = tablespaces::readable(data).flat_map(fs::read_link).any(|target| target == location);
     if !is_own && location.join(version_directory()).exists() {
         let message = format!("directory \"{}\" is already in use as a tablespace", location.display());
         pg_sys::panic::ErrorReport::new(PgSqlErrorCode::ERRCODE_OBJECT_IN_USE, message, "refuse_if_occupied")

@@ -4,9 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use biha_core::{NodeId, Timeline};
-
-/// The file, relative to a data directory.
-pub const ARCHIVE_PROGRESS_FILE: &str = "pg_biha/archive.progress";
+use biha_pgdata::paths;
 
 /// A leader's report on the archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +22,7 @@ pub struct ArchiveProgress {
 impl ArchiveProgress {
     /// `None` if the data directory has no valid report.
     pub fn read(directory: &Path) -> Option<ArchiveProgress> {
-        ArchiveProgress::parse(&fs::read_to_string(directory.join(ARCHIVE_PROGRESS_FILE)).ok()?)
+        ArchiveProgress::parse(&fs::read_to_string(directory.join(paths::ARCHIVE_PROGRESS)).ok()?)
     }
 
     /// The text always has the same length, so that it can be overwritten in place.

@@ -5,8 +5,10 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use biha_pgdata::paths;
+
 /// The name of a file whose space [`durable_write`] takes for other files of that directory when the disk is full.
-pub const RESERVE_FILE: &str = "reserve";
+pub const RESERVE_FILE: &str = paths::name(paths::RESERVE);
 /// The reserve is released in steps of so many bytes, because other processes take whatever is free.
 const RESERVE_STEP: u64 = 32 << 10;
 

@@ -22,11 +22,12 @@ mod stored_doubts;
 pub mod unverified_tls;
 
 pub use amount::wal_amount;
-pub use archive_progress::{ARCHIVE_PROGRESS_FILE, ArchiveProgress};
+pub use archive_progress::ArchiveProgress;
+pub use biha_pgdata::paths::UPGRADE_LOCK;
 pub use durable::{RESERVE_FILE, durable_write};
 pub use history::{History, HistoryFile};
 pub use listen::ListenAddress;
 pub use magic::{Magic, MagicError};
 pub use net::*;
-pub use statefiles::{Identity, LoadError, StateFiles, UPGRADE_LOCK};
-pub use stored_doubts::{INCIDENTS_FILE, StoredDoubts};
+pub use statefiles::{Identity, LoadError, StateFiles};
+pub use stored_doubts::StoredDoubts;

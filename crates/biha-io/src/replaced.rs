@@ -4,19 +4,20 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use biha_core::{Lsn, Position};
+use biha_pgdata::paths;
 use serde::{Deserialize, Serialize};
 
 /// pg_basebackup, pgBackRest and Barman skip a directory of this name wherever it is. PostgreSQL empties it only in `base` and in a
 /// tablespace's version directory.
 pub const NOT_IN_BACKUPS: &str = "pgsql_tmp";
 /// The directory of the sets, relative to the data directory.
-pub const DIRECTORY: &str = "pg_biha/pgsql_tmp";
+pub const DIRECTORY: &str = paths::REPLACED;
 /// The file with the [`Manifest`], in the set of a rewind.
 pub const MANIFEST: &str = "manifest.json";
 /// The file in [`DIRECTORY`] with the number of the last repair. A repair without a set leaves a gap in the numbers of the sets.
 pub const LAST_REPAIR: &str = "last_repair";
 /// bihactl creates this file in a data directory for as long as it recovers the set of a rewind there.
-pub const RECOVERY_SIGNAL: &str = "biha_rewind_set.signal";
+pub const RECOVERY_SIGNAL: &str = paths::REWIND_SET_SIGNAL;
 
 /// The number of the last repair that has begun, whether or not its set exists.
 pub fn last_repair(data: &Path) -> io::Result<u32> {

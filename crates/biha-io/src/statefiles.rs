@@ -7,11 +7,9 @@ use std::path::{Path, PathBuf};
 
 use biha_core::image::{self, ImageError, MAX_IMAGE_BODY};
 use biha_core::{ClusterConfig, ClusterId, HardState, KnownWal, NodeId, WalMarks};
+use biha_pgdata::paths;
 
 use crate::durable_write;
-
-/// While this file exists in the data directory, a major upgrade keeps the server from starting.
-pub const UPGRADE_LOCK: &str = "pg_biha/upgrade.lock";
 
 /// No state file is larger than this, in bytes.
 const MAX_FILE: u64 = MAX_IMAGE_BODY as u64 + 1024;
@@ -86,10 +84,10 @@ impl StateFiles {
     /// The state files in this directory (`pg_biha`). Nothing is read yet.
     pub fn new(directory: &Path) -> StateFiles {
         StateFiles {
-            state: directory.join("biha.state"),
-            config: directory.join("biha.conf"),
-            stop: directory.join("biha.stop"),
-            marks: directory.join("biha.flushed"),
+            state: directory.join(paths::name(paths::STATE)),
+            config: directory.join(paths::name(paths::CONF)),
+            stop: directory.join(paths::name(paths::STOP)),
+            marks: directory.join(paths::name(paths::WAL_MARKS)),
         }
     }
 

@@ -4,10 +4,8 @@ use std::fs;
 use std::path::Path;
 
 use biha_core::{ClusterId, Doubts, NodeId};
+use biha_pgdata::paths;
 use serde::Deserialize;
-
-/// The file, relative to a data directory.
-pub const INCIDENTS_FILE: &str = "pg_biha/incidents.json";
 
 /// What a node knew about the members' data when it last wrote the file.
 #[derive(Debug)]
@@ -37,7 +35,7 @@ impl StoredDoubts {
     /// `None` if the directory has no valid file.
     pub fn read(directory: &Path) -> Option<StoredDoubts> {
         let File { owner: (cluster, node), shared } =
-            serde_json::from_slice(&fs::read(directory.join(INCIDENTS_FILE)).ok()?).ok()?;
+            serde_json::from_slice(&fs::read(directory.join(paths::INCIDENTS)).ok()?).ok()?;
         Some(StoredDoubts { cluster, node, doubts: shared.doubts })
     }
 }

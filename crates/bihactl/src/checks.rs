@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use biha_io::ListenAddress;
+use biha_pgdata::paths;
 
 use crate::datadir::{Content, Control, DataDir, State, UNFINISHED};
 use crate::files;
@@ -166,7 +167,7 @@ pub fn existing_directory(findings: &mut Findings, dir: &DataDir, tools: &Tools)
 /// Was the running server converted, and not restarted since? biha writes server.conf when it starts for the first
 /// time.
 pub fn awaits_restart(dir: &DataDir) -> bool {
-    dir.biha && dir.running.is_some() && !dir.file("pg_biha/server.conf").exists()
+    dir.biha && dir.running.is_some() && !dir.file(paths::SERVER_CONF).exists()
 }
 
 fn owner(findings: &mut Findings, dir: &DataDir) {

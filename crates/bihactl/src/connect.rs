@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use anyhow::{Context, Error, Result, anyhow, bail};
+use biha_pgdata::paths;
 use clap::Args;
 use clap::builder::ArgPredicate;
 
@@ -97,7 +98,7 @@ pub fn login(args: &Connect) -> Result<Login> {
 fn from_data_directory(args: &Connect, login: &mut Login) -> Result<()> {
     let Some(pgdata) = &args.pgdata else { return Ok(()) };
     if args.username.is_none() {
-        let passfile = files::read_text(&pgdata.join("pg_biha/pgpass"))?;
+        let passfile = files::read_text(&pgdata.join(paths::PASSFILE))?;
         let password = passfile.and_then(|text| biha_io::passfile::member_password(&text));
         if let Some(password) = password {
             login.user = MEMBER_USER.to_owned();
@@ -183,7 +184,7 @@ pub fn quoted(word: &str) -> String {
 
 /// Was the server started before it was made a node?
 fn waits_for_restart(pgdata: &Path) -> bool {
-    let made = fs::metadata(pgdata.join("pg_biha/node.crt")).and_then(|file| file.modified());
+    let made = fs::metadata(pgdata.join(paths::CERTIFICATE)).and_then(|file| file.modified());
     let since_1970 = made.ok().and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
     let pid_file = fs::read_to_string(pgdata.join("postmaster.pid")).unwrap_or_default();
     let started = pid_file.lines().nth(2).and_then(|line| line.trim().parse::<u64>().ok());

@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use biha_core::wal::SegmentSize;
 use biha_core::{Lsn, Timeline};
+use biha_pgdata::{ControlData, paths, tablespaces};
 use rustix::process::geteuid;
 
 use crate::files;
 use crate::pid_file::{Line, Owner, PidFile};
-use crate::tools::{Show, Tools, run};
+use crate::tools::Tools;
 
 /// File that marks a directory as made by a bihactl that did not finish. A later run may empty it.
-pub const UNFINISHED: &str = "pg_biha/bihactl.unfinished";
+pub const UNFINISHED: &str = paths::UNFINISHED;
 
 /// Begins the name of the directory that holds the socket of a server that only bihactl reaches.
 pub const PRIVATE_PREFIX: &str = "bihactl-";
@@ -106,8 +107,8 @@ impl DataDir {
             running: running(&path)?,
             standby: there("standby.signal"),
             recovery: there("recovery.signal"),
-            biha: there("pg_biha/biha.conf") && matches!(content, Content::Cluster(_)),
-            tablespaces: entries("pg_tblspc"),
+            biha: there(paths::CONF) && matches!(content, Content::Cluster(_)),
+            tablespaces: entries(tablespaces::DIR),
             path,
         })
     }
@@ -211,18 +212,16 @@ pub struct Control {
 
 /// Reads the control file with pg_controldata.
 pub fn control(tools: &Tools, pgdata: &Path) -> Result<Control> {
-    let text = run(tools.command("pg_controldata").arg("-D").arg(pgdata), Show::Failure)?;
-    parse_control(&text).context("unexpected output of pg_controldata")
+    parse_control(&tools.control_data(pgdata)?).context("unexpected output of pg_controldata")
 }
 
-fn parse_control(text: &str) -> Option<Control> {
-    let field =
-        |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':').map(str::trim));
+fn parse_control(data: &ControlData) -> Option<Control> {
+    let field = |name: &str| data.value::<String>(name).ok();
     Some(Control {
         system_identifier: field("Database system identifier")?.parse().ok()?,
-        state: State::parse(field("Database cluster state")?),
+        state: State::parse(&field("Database cluster state")?),
         checksums: field("Data page checksum version")? != "0",
-        wal_level: field("wal_level setting")?.to_owned(),
+        wal_level: field("wal_level setting")?,
         next_oid: field("Latest checkpoint's NextOID")?.parse().ok()?,
     })
 }
@@ -237,13 +236,11 @@ pub struct WalEnd {
 }
 
 pub fn wal_end(tools: &Tools, pgdata: &Path) -> Result<WalEnd> {
-    let text = run(tools.command("pg_controldata").arg("-D").arg(pgdata), Show::Failure)?;
-    parse_wal_end(&text).context("unexpected output of pg_controldata")
+    parse_wal_end(&tools.control_data(pgdata)?).context("unexpected output of pg_controldata")
 }
 
-fn parse_wal_end(text: &str) -> Option<WalEnd> {
-    let field =
-        |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':').map(str::trim));
+fn parse_wal_end(data: &ControlData) -> Option<WalEnd> {
+    let field = |name: &str| data.value::<String>(name).ok();
     let place = |lsn: &str, timeline: &str| {
         Some((field(lsn)?.parse::<Lsn>().ok()?, field(timeline)?.parse::<Timeline>().ok()?))
     };
@@ -252,12 +249,7 @@ fn parse_wal_end(text: &str) -> Option<WalEnd> {
     let replayed = place("Minimum recovery ending location", "Min recovery ending loc's timeline")?;
     let (end, timeline) = checkpoint.max(replayed);
     let system_identifier = field("Database system identifier")?.parse().ok()?;
-    Some(WalEnd {
-        system_identifier,
-        segment_size: SegmentSize::new(field("Bytes per WAL segment")?.parse().ok()?)?,
-        timeline,
-        end,
-    })
+    Some(WalEnd { system_identifier, segment_size: data.segment_size().ok()?, timeline, end })
 }
 
 #[cfg(test)]
@@ -320,7 +312,7 @@ mod tests {
                  Minimum recovery ending location:     {replayed}\nMin recovery ending loc's timeline:   3\n"
             )
         };
-        let end = |replayed| parse_wal_end(&text(replayed)).map(|found| (found.end, found.timeline));
+        let end = |replayed| parse_wal_end(&text(replayed).into()).map(|found| (found.end, found.timeline));
         assert_eq!(end("0/0"), Some((Lsn(0x300_0060), 2)));
         assert_eq!(end("0/4000000"), Some((Lsn(0x400_0000), 3)));
     }
@@ -333,7 +325,7 @@ mod tests {
                     Latest checkpoint's NextOID:          13761\n\
                     wal_level setting:                    replica\n\
                     Data page checksum version:           1\n";
-        let control = parse_control(text).expect("parses");
+        let control = parse_control(&text.to_owned().into()).expect("parses");
         assert_eq!(control.system_identifier, 7_300_000_000_000_000_001);
         assert_eq!(control.state, State::Standby);
         assert!(control.checksums);

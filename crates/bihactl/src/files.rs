@@ -188,13 +188,6 @@ pub fn free_name(base: &Path) -> PathBuf {
     path
 }
 
-/// A bind mount may have the device number of its parent, so the kernel's list is read (proc(5)).
-pub fn is_mount_point(path: &Path) -> bool {
-    let mounts = read_text("/proc/self/mountinfo".as_ref()).ok().flatten().unwrap_or_default();
-    let mut points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-    points.any(|point| Path::new(&point.replace("\\040", " ")) == path)
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::symlink;

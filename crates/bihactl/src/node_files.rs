@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use biha_core::{ClusterConfig, NodeId, image};
+use biha_pgdata::paths;
 
 use crate::conf::{BIHA_CONF_FILE, BihaConf};
 use crate::files;
@@ -21,9 +22,9 @@ pub struct NodeFiles {
 impl NodeFiles {
     /// Reads it from a data directory; `None` if that is no node's.
     pub fn read(pgdata: &Path) -> Option<NodeFiles> {
-        let config = image::decode_config(&fs::read(pgdata.join("pg_biha/biha.conf")).ok()?).ok()?;
+        let config = image::decode_config(&fs::read(pgdata.join(paths::CONF)).ok()?).ok()?;
         let conf = BihaConf::parse(&files::read_text(&pgdata.join(BIHA_CONF_FILE)).ok()??);
-        let passfile = files::read_text(&pgdata.join("pg_biha/pgpass")).ok()??;
+        let passfile = files::read_text(&pgdata.join(paths::PASSFILE)).ok()??;
         let password = biha_io::passfile::member_password(&passfile)?;
         Some(NodeFiles { id: NodeId(conf.get("biha.id")?.parse().ok()?), config, password })
     }

@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use biha_pgdata::paths;
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, Pid, fcntl_getlk, geteuid, test_kill_process};
 
@@ -135,7 +136,7 @@ impl PidFile {
     }
 
     fn is_locked_by_member(&self) -> bool {
-        File::open(self.pgdata.join("pg_biha/server.lock"))
+        File::open(self.pgdata.join(paths::SERVER_LOCK))
             .is_ok_and(|file| matches!(fcntl_getlk(file, &Flock::from(FlockType::WriteLock)), Ok(Some(_))))
     }
 }

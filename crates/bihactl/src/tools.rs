@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
 use anyhow::{Context, Result, bail};
+use biha_pgdata::ControlData;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, test_kill_process_group};
@@ -100,6 +101,11 @@ impl Tools {
     /// A command that runs one of the programs with English messages, and without PostgreSQL's environment variables.
     pub fn command(&self, program: &str) -> Command {
         plain_command(self.bindir.join(program))
+    }
+
+    /// Runs pg_controldata on a data directory.
+    pub fn control_data(&self, pgdata: &Path) -> Result<ControlData> {
+        run(self.command("pg_controldata").arg("-D").arg(pgdata), Show::Failure).map(ControlData::from)
     }
 
     /// Like [`Tools::command`], but in the operator's own locale, for programs that make databases in it.

@@ -10,7 +10,6 @@
 //! step may be cut short: the next start finishes it, undoes it, or copies the leader ([`super::repair::resume`]).
 //! Without biha, PostgreSQL does not start on a stub, as it lacks [`NEEDED_TO_START`].
 
-mod mounts;
 pub mod version_0_1;
 pub mod wal_and_tablespaces;
 
@@ -19,6 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use biha_io::replaced::Kind;
+use biha_pgdata::{Action, Procedure, directories, mounts, tablespaces};
 
 use super::messages::warn_could_not;
 use crate::files::pause_point;
@@ -26,7 +26,7 @@ use crate::files::{
     create_private_directory, entries, entry_exists, move_over, paths, remove, remove_contents, replaced,
     standby_signal, sync_directory, with_path,
 };
-use crate::pg::{directories, exec};
+use crate::pg::exec;
 
 /// PostgreSQL reads this directory when it makes shared memory, and does not start without it. It is the first to be
 /// moved out and the last to be moved back.
@@ -38,9 +38,9 @@ const VERSION: &str = "PG_VERSION";
 /// server.
 const BASE: &str = "base";
 
-/// The other entries of the database, each of which is moved with one rename.
+/// The other entries of the database, each of which is moved with one rename. They are the same for a re-clone.
 fn moved_as_a_whole() -> impl Iterator<Item = &'static str> {
-    directories::with(directories::MOVED_AS_A_WHOLE).chain(["backup_label", "tablespace_map"])
+    Procedure::Rewind.entries(Action::Replace)
 }
 
 /// The note of a repair's result, as long as it is among the files that were moved out.
@@ -104,8 +104,7 @@ impl DataDirectory {
     /// Fails if the database's files cannot be moved or replaced, as one is a link or a mount point. PostgreSQL's own
     /// programs allow that only for the WAL and for tablespaces, too.
     pub fn check_movable(&self) -> io::Result<()> {
-        let names =
-            [NEEDED_TO_START, GLOBAL, wal_and_tablespaces::TABLESPACES].into_iter().chain(moved_as_a_whole());
+        let names = [NEEDED_TO_START, GLOBAL, tablespaces::DIR].into_iter().chain(moved_as_a_whole());
         for name in names {
             if self.path.join(name).is_symlink() {
                 return Err(io::Error::other(format!(
@@ -179,7 +178,7 @@ impl DataDirectory {
         }
         // What needs disk space is created now, while a failure still leaves the database unchanged.
         let set = replaced::begin(&self.path)?;
-        for name in directories::all().filter(|name| !name.contains('/')) {
+        for name in directories::top_level() {
             replaced::create_directories(&set.join(name))?;
         }
         fs::copy(self.path.join(VERSION), set.join(VERSION))?;
@@ -244,7 +243,7 @@ impl DataDirectory {
             self.keep_old_database(&set)?;
         }
         remove_contents(&self.path.join(BASE))?;
-        for name in moved_as_a_whole().filter(|name| *name != BASE) {
+        for name in Procedure::Reclone.entries(Action::Replace).filter(|name| *name != BASE) {
             remove(&self.path.join(name))?;
         }
         let global = self.path.join(GLOBAL);
@@ -254,8 +253,7 @@ impl DataDirectory {
         wal_and_tablespaces::remove_old(&self.path)?;
         wal_and_tablespaces::remove_dropped(&self.path, &self.at(Stage::Copied))?;
         self.discard(Stage::Rewinding)?;
-        remove(&self.path.join(paths::UNVERIFIED))?;
-        remove(&self.path.join(paths::STUB))
+        Procedure::Reclone.entries(Action::Remove).try_for_each(|name| remove(&self.path.join(name)))
     }
 
     /// Moves all that is in [`Stage::Moved`] into its place. Can be repeated from any point.

@@ -11,6 +11,8 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use biha_pgdata::tablespaces;
+
 use crate::files::{
     create_private_directory, entries, entry_exists, move_over, remove, replaced, sync_directory,
     sync_parent, with_path,
@@ -18,8 +20,6 @@ use crate::files::{
 use crate::pg::postmaster::version_directory;
 use crate::wal;
 
-/// PostgreSQL's directory with the links to tablespaces.
-pub const TABLESPACES: &str = "pg_tblspc";
 /// In each place, the directory with the files that are being rewound.
 const REWINDING: &str = "biha.rewind";
 /// In each place, the directory with the copy of the leader's files.
@@ -110,16 +110,18 @@ fn is_of_this_version(name: &str) -> bool {
 
 /// All entries of pg_tblspc: links to tablespaces, and tablespaces that lie there themselves.
 fn tablespaces(data: &Path) -> io::Result<Vec<PathBuf>> {
-    let directory = data.join(TABLESPACES);
-    Ok(entries(&directory)?.iter().map(|name| directory.join(name)).collect())
+    match tablespaces::list(data) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        listed => listed.map_err(|error| with_path(&data.join(tablespaces::DIR), &error)),
+    }
 }
 
 /// Moves WAL and tablespaces out, so that `work` has them. WAL files that `stay` remain.
 pub fn move_out(data: &Path, work: &Path, stay: impl Fn(&str) -> bool) -> io::Result<()> {
     Place::of_wal(data)?.move_out(&work.join(wal::DIR), stay)?;
-    create_private_directory(&work.join(TABLESPACES))?;
+    create_private_directory(&work.join(tablespaces::DIR))?;
     for here in tablespaces(data)? {
-        let there = work.join(TABLESPACES).join(here.file_name().unwrap_or_default());
+        let there = work.join(tablespaces::DIR).join(here.file_name().unwrap_or_default());
         if here.is_symlink() {
             Place::of_tablespace(&here)?.move_out(&there, |_| false)?;
         } else {
@@ -135,11 +137,11 @@ pub fn move_back(data: &Path, work: &Path) -> io::Result<()> {
     if entry_exists(&wal) {
         Place::of_wal(data)?.move_back(&wal)?;
     }
-    if !entry_exists(&data.join(TABLESPACES)) {
-        create_private_directory(&data.join(TABLESPACES))?;
+    if !entry_exists(&data.join(tablespaces::DIR)) {
+        create_private_directory(&data.join(tablespaces::DIR))?;
     }
     for there in tablespaces(work)? {
-        let here = data.join(TABLESPACES).join(there.file_name().unwrap_or_default());
+        let here = data.join(tablespaces::DIR).join(there.file_name().unwrap_or_default());
         let target = fs::read_link(&there).ok();
         let is_bihas = |target: &PathBuf| {
             [REWINDING, COPYING].map(OsStr::new).contains(&target.file_name().unwrap_or_default())
@@ -163,7 +165,7 @@ pub fn move_back(data: &Path, work: &Path) -> io::Result<()> {
 pub fn move_into_set(data: &Path, set: &Path) -> io::Result<()> {
     Place::of_wal(data)?.move_into_set(set, wal::DIR.as_ref())?;
     for here in tablespaces(data)?.iter().filter(|here| here.is_dir()) {
-        let part = Path::new(TABLESPACES).join(here.file_name().unwrap_or_default());
+        let part = Path::new(tablespaces::DIR).join(here.file_name().unwrap_or_default());
         Place::of_tablespace(here)?.move_into_set(set, &part)?;
     }
     Ok(())
@@ -172,7 +174,7 @@ pub fn move_into_set(data: &Path, set: &Path) -> io::Result<()> {
 /// Removes the tablespaces that `work` does not have: the leader has dropped them.
 pub fn remove_dropped(data: &Path, work: &Path) -> io::Result<()> {
     for here in tablespaces(data)? {
-        if !entry_exists(&work.join(TABLESPACES).join(here.file_name().unwrap_or_default())) {
+        if !entry_exists(&work.join(tablespaces::DIR).join(here.file_name().unwrap_or_default())) {
             if let Ok(place) = Place::of_tablespace(&here) {
                 place.clear()?;
             }
@@ -225,7 +227,7 @@ pub fn wal_of_copy(data: &Path) -> io::Result<PathBuf> {
 /// Where a copy's tablespace with this OID is to be made: in this node's own directory for it, if there is one, else in
 /// the same directory that the leader has, `location`.
 pub fn tablespace_of_copy(data: &Path, oid: &str, location: &Path) -> PathBuf {
-    let here = fs::canonicalize(data.join(TABLESPACES).join(oid));
+    let here = fs::canonicalize(data.join(tablespaces::DIR).join(oid));
     here.unwrap_or_else(|_| location.into()).join(COPYING)
 }
 

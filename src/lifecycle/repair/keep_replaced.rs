@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use biha_core::{Position, RepairFailure};
 use biha_io::replaced::{Kind, MANIFEST, Manifest, Set};
+use biha_pgdata::directories::{self, TRANSACTION_STATE};
 use pgrx::pg_sys;
 
 use super::source_server::Source;
@@ -22,15 +23,12 @@ use crate::lifecycle::messages::{log, warn_could_not};
 use crate::lifecycle::restart::signals::operator_stop_came;
 use crate::pg::block::{self, Fork, Place};
 use crate::pg::control::ControlFile;
-use crate::pg::{directories, exec, page_scan, xlog};
+use crate::pg::{exec, page_scan, xlog};
 use crate::settings::guc;
 use crate::wal::footprint::Footprint;
 use crate::wal::lost_outcomes::Discarded;
 use crate::wal::{self, history};
 
-/// The directories with the state of transactions.
-const TRANSACTION_STATE: [&str; 5] =
-    ["pg_commit_ts", "pg_multixact/members", "pg_multixact/offsets", "pg_twophase", "pg_xact"];
 /// The files that are no relations, in `global` and in the directory of a database.
 const BESIDE_RELATIONS: [&str; 3] = ["PG_VERSION", "pg_control", "pg_filenode.map"];
 
@@ -125,7 +123,7 @@ impl Overwritten {
             .map(Path::to_owned)
             .collect();
         whole.extend(databases.iter().flat_map(|database| BESIDE_RELATIONS.map(|name| database.join(name))));
-        for directory in TRANSACTION_STATE.map(Path::new) {
+        for directory in directories::with(TRANSACTION_STATE).map(Path::new) {
             whole.extend(entries(directory)?.iter().map(|name| directory.join(name)));
         }
         let own = history::read(end.timeline)?;

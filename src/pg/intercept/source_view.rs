@@ -13,6 +13,7 @@
 use std::ffi::{CStr, c_int};
 
 use biha_core::wal::SegmentSize;
+use biha_pgdata::directories;
 use once_cell::sync::OnceCell;
 use pgrx::list::old_list::PgList;
 use pgrx::pg_sys::{NodeTag, RTEKind};
@@ -47,21 +48,29 @@ pub fn wal_from(number: u64, segment_size: SegmentSize) -> String {
     format!("-c {}={}", WAL_FROM.to_string_lossy(), segment_size.number_text(number))
 }
 
-/// Matches the paths of the database's files, relative to the data directory. What begins with a dot or is called
+/// Matches the paths of the database's files, relative to the data directory, if it follows a `^`. What begins with a dot or is called
 /// lost+found belongs to a file system, wherever it lies.
-const OF_THE_DATABASE: &str = "^(?!.*/(?:[.]|lost[+]found))(?:\
-    PG_VERSION\
-    |base(?:/(?:[0-9]+|pgsql_tmp)(?:/.*)?)?\
-    |pg_tblspc(?:/[0-9]+(?:/PG_[^/]+(?:/.*)?)?)?\
-    |pg_wal(?:/(?:archive_status|summaries))?(?:/[0-9A-F]{8}[0-9A-Za-z.]*)?\
-    |(?:global|pg_(?:commit_ts|dynshmem|logical|multixact|notify|replslot|serial|snapshots|stat|stat_tmp\
-    |subtrans|twophase|xact))(?:/.*)?\
-    )$";
+fn of_the_database() -> String {
+    // The pattern describes the content of these three in detail.
+    let whole = directories::top_level().filter(|name| !["base", "pg_tblspc", "pg_wal"].contains(name));
+    format!(
+        "(?!.*/(?:[.]|lost[+]found))(?:\
+         PG_VERSION\
+         |base(?:/(?:[0-9]+|pgsql_tmp)(?:/.*)?)?\
+         |pg_tblspc(?:/[0-9]+(?:/PG_[^/]+(?:/.*)?)?)?\
+         |pg_wal(?:/(?:archive_status|summaries))?(?:/[0-9A-F]{{8}}[0-9A-Za-z.]*)?\
+         |(?:{})(?:/.*)?\
+         )$",
+        whole.collect::<Vec<_>>().join("|")
+    )
+}
 
 /// The pattern for what this session's rewind may see.
 fn visible() -> String {
     let is_number = |text: &String| text.len() == 16 && text.bytes().all(|c| HEX.contains(&c));
-    let Some(from) = settings::get(WAL_FROM).filter(is_number) else { return OF_THE_DATABASE.to_owned() };
+    let Some(from) = settings::get(WAL_FROM).filter(is_number) else {
+        return format!("^{}", of_the_database());
+    };
     let end = match recovery::in_progress().then(recovery::replayed).flatten() {
         Some(replayed) => replayed.lsn.max(walreceiver::received().lsn),
         None => xlog::inserted(),
@@ -71,7 +80,7 @@ fn visible() -> String {
     let hidden =
         [beyond(&from, |digit, limit| digit < limit), beyond(&written, |digit, limit| digit > limit)];
     let hidden: Vec<String> = hidden.into_iter().flatten().collect();
-    format!("^(?!pg_wal/[0-9A-F]{{8}}(?:{})){}", hidden.join("|"), &OF_THE_DATABASE[1..])
+    format!("^(?!pg_wal/[0-9A-F]{{8}}(?:{})){}", hidden.join("|"), of_the_database())
 }
 
 const HEX: &[u8; 16] = b"0123456789ABCDEF";

@@ -5,22 +5,23 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use biha_core::{ClusterId, NodeId};
+use biha_pgdata::paths;
 
 use super::record::{Authorities, Stage, State};
 use crate::certs::{self, Certificate};
 use crate::{TlsConfig, durable_write};
 
 /// The password that each member's server accepts, in libpq's format. The last line is for the local server.
-pub const LOGIN_FILE: &str = "pgpass.members";
+pub const LOGIN_FILE: &str = paths::name(paths::LOGINS);
 /// A new certificate and its key, until both are in their own files. Two files cannot be replaced atomically.
-pub const STAGED_FILE: &str = "node.staged";
+pub const STAGED_FILE: &str = paths::name(paths::STAGED_CERTIFICATE);
 /// The cluster's password, which an operator may edit.
-pub(super) const PASSFILE: &str = "pgpass";
-const STATE_FILE: &str = "biha.secrets";
-const CA: &str = "ca.crt";
-const CA_KEY: &str = "ca.key";
-const CERTIFICATE: &str = "node.crt";
-const KEY: &str = "node.key";
+pub(super) const PASSFILE: &str = paths::name(paths::PASSFILE);
+const STATE_FILE: &str = paths::name(paths::SECRETS);
+const CA: &str = paths::name(paths::CA);
+const CA_KEY: &str = paths::name(paths::CA_KEY);
+const CERTIFICATE: &str = paths::name(paths::CERTIFICATE);
+const KEY: &str = paths::name(paths::KEY);
 /// Ends the certificate in the staged file.
 const CERTIFICATE_END: &str = "-----END CERTIFICATE-----\n";
 

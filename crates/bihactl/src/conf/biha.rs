@@ -1,16 +1,15 @@
 //! postgresql.biha.conf: the settings that make a PostgreSQL server a biha node and stay as they are.
 
 use biha_core::NodeId;
+use biha_pgdata::paths::{self, SERVER_CONF};
 
 use super::{directive, lines, setting, setting_line, with_biha_first, without_biha};
 
 /// Its name; it lies in the data directory.
-pub const FILE: &str = "postgresql.biha.conf";
+pub const FILE: &str = paths::NODE_CONF;
 
 /// The node's copy of the cluster parameters, beside it. The extension writes it, and adds the line that includes it.
-pub const CLUSTER_FILE: &str = "postgresql.cluster.conf";
-
-const SERVER_CONF: &str = "pg_biha/server.conf";
+pub const CLUSTER_FILE: &str = paths::CLUSTER_CONF;
 
 /// Settings that tell one node from another.
 const IDENTITY: [&str; 6] = ["biha.id", "biha.host", "biha.port", "port", "cluster_name", "listen_addresses"];

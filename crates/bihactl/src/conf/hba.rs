@@ -1,9 +1,11 @@
 //! The block that pg_hba.conf gets. It stands first, because the first line that matches decides.
 
+use biha_pgdata::paths;
+
 use super::lines;
 
 /// Copy of the block in the data directory, for the operator to see.
-pub const FILE: &str = "pg_hba.biha.conf";
+pub const FILE: &str = paths::HBA_LINES;
 
 const BEGIN: &str = "# BEGIN biha";
 const END: &str = "# END biha";

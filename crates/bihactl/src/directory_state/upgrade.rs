@@ -2,12 +2,13 @@
 
 use std::path::Path;
 
+use biha_pgdata::paths;
 use serde::{Deserialize, Serialize};
 
 use crate::files;
 
 /// The file remains after the upgrade, because a host that was absent reads the decision there.
-pub const JOURNAL_FILE: &str = "pg_biha/upgrade.json";
+pub const JOURNAL_FILE: &str = paths::UPGRADE_JOURNAL;
 
 /// The last step that a host has completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

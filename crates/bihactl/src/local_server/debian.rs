@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use anyhow::{Context, Result};
+use biha_pgdata::paths;
 
 use super::user_objects;
 use crate::conf::setting;
@@ -99,7 +100,7 @@ pub fn member_here() -> Option<&'static str> {
     let told = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGSERVICE", "PGUSER"]
         .into_iter()
         .any(|name| std::env::var_os(name).is_some());
-    let is_member = |pgdata: &&str| fs::File::open(Path::new(pgdata).join("pg_biha/pgpass")).is_ok();
+    let is_member = |pgdata: &&str| fs::File::open(Path::new(pgdata).join(paths::PASSFILE)).is_ok();
     [NAMED.as_deref(), usual_pgdata()].into_iter().flatten().find(is_member).filter(|_| !told)
 }
 

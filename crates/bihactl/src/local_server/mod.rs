@@ -11,6 +11,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use biha_pgdata::ControlData;
 
 use self::debian::DebianCluster;
 use crate::conf::{self, Source};
@@ -47,6 +48,11 @@ impl LocalServer {
             None => Tools::find(bindir, version).or_else(|error| last_used().ok_or(error))?,
         };
         Ok(LocalServer { tools, pgdata: dir.path.clone(), config_file })
+    }
+
+    /// Reads the control file with pg_controldata.
+    pub fn control_data(&self) -> Result<ControlData> {
+        self.tools.control_data(&self.pgdata)
     }
 
     /// Its cluster, if it is one of Debian's.

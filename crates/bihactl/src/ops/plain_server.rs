@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use biha_pgdata::paths;
 
 use crate::conf::{BIHA_CONF_FILE, CLUSTER_CONF_FILE, hba_rules, is_true, replace_setting};
 use crate::local_server::LocalServer;
@@ -16,8 +17,8 @@ pub const STANDBY_NAMES: &str = "synchronous_standby_names";
 
 /// Each setting, biha's file, and the copy. The copies lie outside of pg_biha, which a removal and a restore take away.
 const CERTIFICATE: [(&str, &str, &str); 2] = [
-    ("ssl_cert_file", "pg_biha/node.crt", "server.biha.crt"),
-    ("ssl_key_file", "pg_biha/node.key", "server.biha.key"),
+    ("ssl_cert_file", paths::CERTIFICATE, "server.biha.crt"),
+    ("ssl_key_file", paths::KEY, "server.biha.key"),
 ];
 
 /// What becomes of the TLS that a member offers.

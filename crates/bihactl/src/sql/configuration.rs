@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use biha_core::{RunningSetting, StartSettings};
+use biha_pgdata::paths;
 use postgres::{Error, Row};
 
 use super::Client;
@@ -120,7 +121,7 @@ impl Configuration {
 
     /// The cluster parameters for which this node has another value of its own, each with the place of that value.
     pub fn overrides(&self) -> Vec<(&str, String)> {
-        let lines = || self.lines.iter().flatten().filter(|line| !line.file.ends_with("pg_biha/server.conf"));
+        let lines = || self.lines.iter().flatten().filter(|line| !line.file.ends_with(paths::SERVER_CONF));
         let place = |wanted: &Source| match self.settings.as_ref().ok()?.get(&wanted.name) {
             Some(setting) if setting.origin == Origin::CommandLine => Some("the command line".to_owned()),
             _ => {

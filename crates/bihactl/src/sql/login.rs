@@ -7,6 +7,7 @@ use std::{fmt, io};
 
 use anyhow::{Context, Error, Result, bail};
 use biha_io::passfile;
+use biha_pgdata::paths;
 use postgres::config::{ChannelBinding, SslMode};
 use postgres::error::SqlState;
 use tokio_postgres::Config;
@@ -289,11 +290,11 @@ impl Login {
     /// A running member notes which password each server accepts. Otherwise only `pgpass` may be current.
     fn accepted_password(&self, host: &str, port: u16) -> Option<String> {
         let pgdata = self.options.member_directory.as_ref().filter(|_| self.user == MEMBER_USER)?;
-        let read = |name: &str| files::read_text(&pgdata.join("pg_biha").join(name)).ok().flatten();
+        let read = |name: &str| files::read_text(&pgdata.join(name)).ok().flatten();
         let is_running = matches!(crate::datadir::running(pgdata), Ok(Some(_)));
-        match is_running.then(|| read(biha_io::secrets::LOGIN_FILE)).flatten() {
+        match is_running.then(|| read(paths::LOGINS)).flatten() {
             Some(logins) => passfile::member_password_at(&logins, host, port),
-            None => passfile::member_password(&read("pgpass")?),
+            None => passfile::member_password(&read(paths::PASSFILE)?),
         }
     }
 

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use biha_pgdata::paths;
+
 use super::lossy_text::LossyText;
 use super::{Client, SqlError};
 
@@ -56,7 +58,7 @@ impl ServerFiles {
                 line: row.try_get(3)?,
             });
         }
-        settings.retain(|line| !line.file.ends_with("pg_biha/server.conf"));
+        settings.retain(|line| !line.file.ends_with(paths::SERVER_CONF));
         let mut rules = Vec::new();
         for row in client.query(RULES, &[])? {
             rules.push(RuleLine {

@@ -1,14 +1,11 @@
 //! The control file of a temporary copy.
 
 use std::fs;
-use std::str::FromStr;
 
 use anyhow::{Context, Result, ensure};
-use biha_core::wal::SegmentSize;
-use biha_core::{Lsn, Position, Timeline};
+use biha_core::{Lsn, Position};
 
 use crate::local_server::LocalServer;
-use crate::tools::{self, Show};
 
 /// Offsets in `ControlFileData` (pg_control.h) on 64-bit machines.
 const STATE: usize = 16;
@@ -16,35 +13,9 @@ const MIN_RECOVERY_POINT: usize = 136;
 const MIN_RECOVERY_POINT_SINCE_19: usize = 144;
 const DB_IN_ARCHIVE_RECOVERY: u32 = 5;
 
-/// The output of pg_controldata.
-pub struct ControlData(pub String);
-
-impl ControlData {
-    pub fn read(server: &LocalServer) -> Result<ControlData> {
-        tools::run(server.tools.command("pg_controldata").arg("-D").arg(&server.pgdata), Show::Failure)
-            .map(ControlData)
-    }
-
-    pub fn value<T: FromStr>(&self, name: &str) -> Result<T> {
-        let value =
-            self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.trim().parse().ok());
-        value.with_context(|| format!("pg_controldata does not show \"{name}\""))
-    }
-
-    pub fn segment_size(&self) -> Result<SegmentSize> {
-        SegmentSize::new(self.value("Bytes per WAL segment")?).context("invalid WAL segment size")
-    }
-
-    /// The newest timeline whose WAL was replayed or written.
-    pub fn timeline(&self) -> Result<Timeline> {
-        let of_checkpoint: Timeline = self.value("Latest checkpoint's TimeLineID")?;
-        Ok(of_checkpoint.max(self.value("Min recovery ending loc's timeline")?))
-    }
-}
-
 /// Turns a copy into a base backup, whose recovery begins with an earlier checkpoint, and is consistent at `end`.
 pub fn replay_from(server: &LocalServer, checkpoint: Lsn, redo: Position, end: Position) -> Result<()> {
-    let file = ControlData::read(server)?.segment_size()?.file_containing(redo.timeline, redo.lsn);
+    let file = server.control_data()?.segment_size()?.file_containing(redo.timeline, redo.lsn);
     let label = format!(
         "START WAL LOCATION: {} (file {file})\nCHECKPOINT LOCATION: {checkpoint}\nBACKUP METHOD: pg_rewind\nBACKUP FROM: standby\n",
         redo.lsn
@@ -71,7 +42,7 @@ fn set_consistent_at(server: &LocalServer, position: Position) -> Result<()> {
     bytes[end..][..4].copy_from_slice(&checksum.to_ne_bytes());
     fs::write(path, bytes)?;
     ensure!(
-        ControlData::read(server)?.value::<Lsn>("Minimum recovery ending location")? == position.lsn,
+        server.control_data()?.value::<Lsn>("Minimum recovery ending location")? == position.lsn,
         UNKNOWN
     );
     Ok(())

@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result, bail};
 use biha_core::{HardState, Incarnation, Mode, image};
+use biha_pgdata::{Action, Procedure, paths, tablespaces};
 
 use super::restore_mark::Mark;
 use super::{Work, staging};
@@ -24,8 +25,6 @@ use crate::tools::{Show, run};
 use crate::{certs, files, report, ui};
 
 pub(super) const SECRET: u32 = 0o600;
-/// With this file in pg_biha the data directory is a referee's, for as long as it exists.
-const REFEREE: &str = "referee";
 
 /// Settings that a restore, or a life as a standby, leaves in postgresql.auto.conf, where they would win over biha's.
 const ONLY_BEFORE_BIHA: [&str; 10] = [
@@ -97,7 +96,7 @@ impl Work {
     pub(super) fn remove_copied(&mut self) -> Result<()> {
         let pgdata = self.server.pgdata.clone();
         remove_biha_of_source(&pgdata)?;
-        for name in [BIHA_CONF_FILE, HBA_COPY_FILE, "postmaster.opts"] {
+        for name in Procedure::Add.entries(Action::Remove) {
             if pgdata.join(name).exists() {
                 fs::remove_file(pgdata.join(name))?;
             }
@@ -130,7 +129,7 @@ impl Work {
     }
 
     pub(super) fn write_identity(&mut self) -> Result<()> {
-        let directory = self.file("pg_biha");
+        let directory = self.file(paths::DIR);
         if !directory.exists() {
             make_private_directory(&directory)?;
             let path = directory.clone();
@@ -144,31 +143,31 @@ impl Work {
         let certificate = certs::node(&secrets.authority, secrets.cluster, node)?;
         let pgpass = biha_io::passfile::for_member(&secrets.password);
         let config = self.config_image()?;
-        self.mark_referee(&directory)?;
+        self.mark_referee()?;
         for (name, content) in [
-            ("ca.crt", secrets.authority.certificate.as_bytes()),
-            ("ca.key", secrets.authority.key.as_bytes()),
-            ("node.crt", certificate.certificate.as_bytes()),
-            ("node.key", certificate.key.as_bytes()),
-            ("pgpass", pgpass.as_bytes()),
-            ("biha.state", &image::encode_state(&state)?),
+            (paths::CA, secrets.authority.certificate.as_bytes()),
+            (paths::CA_KEY, secrets.authority.key.as_bytes()),
+            (paths::CERTIFICATE, certificate.certificate.as_bytes()),
+            (paths::KEY, certificate.key.as_bytes()),
+            (paths::PASSFILE, pgpass.as_bytes()),
+            (paths::STATE, &image::encode_state(&state)?),
             // This file comes last, because with it the directory counts as a node's.
-            ("biha.conf", &config),
+            (paths::CONF, &config),
         ] {
-            files::edit(&directory.join(name), content, SECRET, &mut self.undo)?;
+            files::edit(&self.file(name), content, SECRET, &mut self.undo)?;
         }
         Ok(())
     }
 
     /// Marks a referee's directory, and notes where its WAL begins if it receives any: where the leader is now. The
     /// leader keeps the WAL from there on by the node's slot.
-    fn mark_referee(&mut self, directory: &Path) -> Result<()> {
+    fn mark_referee(&mut self) -> Result<()> {
         let mark = match self.node.mode {
             Mode::Regular => return Ok(()),
             Mode::Referee => "",
             Mode::RefereeWithWal => "with WAL\n",
         };
-        files::edit(&directory.join(REFEREE), mark.as_bytes(), SECRET, &mut self.undo)?;
+        files::edit(&self.file(paths::REFEREE), mark.as_bytes(), SECRET, &mut self.undo)?;
         if self.node.mode == Mode::Referee {
             return Ok(());
         }
@@ -180,7 +179,7 @@ impl Work {
                 &[],
             )
         })?;
-        let wal = directory.join("wal");
+        let wal = self.file(paths::RECEIVED_WAL);
         make_private_directory(&wal)?;
         let text = format!("{}\n", now.get::<_, &str>(0));
         files::edit(&wal.join("start"), text.as_bytes(), SECRET, &mut self.undo)
@@ -339,7 +338,7 @@ fn mark_unfinished(pgdata: &Path) -> Result<()> {
     if staging::is_unfinished(pgdata) && pgdata.join(UNFINISHED).exists() {
         return Ok(());
     }
-    make_private_directory(&pgdata.join("pg_biha"))?;
+    make_private_directory(&pgdata.join(paths::DIR))?;
     files::replace(&pgdata.join(UNFINISHED), b"", SECRET)
 }
 
@@ -352,7 +351,7 @@ fn remove_biha_of_source(pgdata: &Path) -> Result<()> {
 
 fn empty_but_mark(pgdata: &Path) -> Result<()> {
     files::empty_but(
-        &pgdata.join("pg_biha"),
+        &pgdata.join(paths::DIR),
         Path::new(UNFINISHED).file_name().and_then(|name| name.to_str()),
     )
 }
@@ -364,7 +363,7 @@ fn remove_mark(pgdata: &Path) -> Result<bool> {
         return Ok(false);
     }
     fs::remove_file(&mark)?;
-    files::sync_directory(&pgdata.join("pg_biha"))?;
+    files::sync_directory(&pgdata.join(paths::DIR))?;
     Ok(true)
 }
 
@@ -393,15 +392,13 @@ pub fn wipe(pgdata: &Path, itself: bool) -> Result<()> {
     let mut links = Vec::new();
     for directory in [pgdata, &pgdata.join(staging::STAGE)] {
         links.push(directory.join("pg_wal"));
-        if let Ok(entries) = fs::read_dir(directory.join("pg_tblspc")) {
-            links.extend(entries.flatten().map(|entry| entry.path()));
-        }
+        links.extend(tablespaces::readable(directory));
     }
     for link in links.iter().filter(|link| link.is_symlink() && link.exists()) {
         files::empty(&fs::canonicalize(link)?, false)?;
     }
     // The mark is removed last, so that a later run can finish this if it is interrupted.
-    files::empty_but(pgdata, Some("pg_biha"))?;
+    files::empty_but(pgdata, Some(paths::DIR))?;
     empty_but_mark(pgdata)?;
     files::empty(pgdata, itself)
 }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use biha_core::{ClusterConfig, Level, Member, Mode, NodeId, Timeline, WhenUnavailable};
+use biha_pgdata::paths;
 use serde::{Deserialize, Serialize};
 
 use super::inherited::Inherited;
@@ -14,7 +15,7 @@ use crate::sql::mode_name;
 use crate::wal::target::{Point, Target};
 use crate::{files, parse};
 
-const FILE: &str = "bihactl.restore";
+const FILE: &str = paths::RESTORE_MARK;
 
 /// What a copy was made for. It is no node yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

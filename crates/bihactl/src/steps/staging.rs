@@ -9,19 +9,19 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use biha_pgdata::paths;
 
 use crate::datadir::UNFINISHED;
 use crate::files;
 
 /// Where initdb and pg_basebackup write.
-pub const STAGE: &str = "pg_biha/data.new";
-const OWN: &str = "pg_biha";
+pub const STAGE: &str = paths::DATA_NEW;
 /// The content of the mark. Other commands leave it empty, and `bihactl run` removes nothing of theirs.
 const MARK: &[u8] = b"bihactl run\n";
 
 /// Marks an empty data directory, and returns the directory that the program is to fill.
 pub fn begin(pgdata: &Path) -> Result<PathBuf> {
-    DirBuilder::new().recursive(true).mode(0o700).create(pgdata.join(OWN))?;
+    DirBuilder::new().recursive(true).mode(0o700).create(pgdata.join(paths::DIR))?;
     files::sync_directory(pgdata)?;
     files::replace(&pgdata.join(UNFINISHED), MARK, 0o600)?;
     Ok(pgdata.join(STAGE))
@@ -29,7 +29,7 @@ pub fn begin(pgdata: &Path) -> Result<PathBuf> {
 
 /// Moves the program's files into the data directory. A copy's pg_biha belongs to another node, and is discarded.
 pub(super) fn move_in(pgdata: &Path) -> Result<()> {
-    files::empty(&pgdata.join(STAGE).join(OWN), true)?;
+    files::empty(&pgdata.join(STAGE).join(paths::DIR), true)?;
     move_in_node(pgdata)
 }
 
@@ -59,7 +59,7 @@ fn merge(from: &Path, to: &Path) -> std::io::Result<()> {
 /// The node is complete.
 pub fn finish(pgdata: &Path) -> Result<()> {
     files::remove(&pgdata.join(UNFINISHED))?;
-    Ok(files::sync_directory(&pgdata.join(OWN))?)
+    Ok(files::sync_directory(&pgdata.join(paths::DIR))?)
 }
 
 /// Whether the directory has only what an interrupted `bihactl run` has put there.
@@ -71,8 +71,8 @@ pub fn is_unfinished(pgdata: &Path) -> bool {
     };
     // The second condition holds just before the mark is written, and just after it is removed with everything else.
     fs::read(pgdata.join(UNFINISHED)).is_ok_and(|mark| mark == MARK)
-        || has_only(pgdata, |name| name == OWN)
-            && has_only(&pgdata.join(OWN), |name| name.starts_with(".bihactl-"))
+        || has_only(pgdata, |name| name == paths::DIR)
+            && has_only(&pgdata.join(paths::DIR), |name| name.starts_with(".bihactl-"))
 }
 
 #[cfg(test)]
@@ -84,10 +84,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("directory");
         let pgdata = dir.path();
         assert!(!is_unfinished(pgdata));
-        fs::create_dir(pgdata.join(OWN)).expect("made");
+        fs::create_dir(pgdata.join(paths::DIR)).expect("made");
         assert!(is_unfinished(pgdata));
         let stage = begin(pgdata).expect("marked");
-        for directory in [stage.join(OWN), stage.join("space"), pgdata.join("space/PG_15")] {
+        for directory in [stage.join(paths::DIR), stage.join("space"), pgdata.join("space/PG_15")] {
             fs::create_dir_all(directory).expect("made");
         }
         for name in ["PG_VERSION", "pg_biha/biha.state"] {
@@ -100,7 +100,7 @@ mod tests {
                 && pgdata.join("space/PG_15").exists()
         );
         finish(pgdata).expect("finished");
-        assert!(!is_unfinished(pgdata) && files::is_empty(&pgdata.join(OWN)));
+        assert!(!is_unfinished(pgdata) && files::is_empty(&pgdata.join(paths::DIR)));
         fs::write(pgdata.join(UNFINISHED), "").expect("written");
         assert!(!is_unfinished(pgdata), "the mark of another command");
     }

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Error, Result};
+use biha_pgdata::paths;
 
 use crate::checks::configuration::{BYTE_ORDER_MARK, has_byte_order_mark, place};
 use crate::conf::{BihaConf, Source};
@@ -129,8 +130,8 @@ fn load_libraries(
         }
     }
     // It does that on a member only, which it knows by this file.
-    fs::create_dir(stage.path().join("pg_biha"))?;
-    fs::write(stage.path().join("pg_biha/biha.conf"), "")?;
+    fs::create_dir(stage.path().join(paths::DIR))?;
+    fs::write(stage.path().join(paths::CONF), "")?;
     let mut settings = vec![
         "biha.id=1".to_owned(),
         format!("config_file={}", server.config_file.display()),

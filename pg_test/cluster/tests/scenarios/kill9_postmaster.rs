@@ -136,6 +136,11 @@ fn diverged_leader_is_rewound() {
         old.restart(biha_cluster_tests::node::StopMode::Fast)?;
         ensure!(old.postmaster() != pid, "the restart did not happen");
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == new.id, "a follower's restart changed the leader");
+        // The nodes have now led, followed and been repaired, so they have most of the files that biha writes.
+        for node in cluster.nodes() {
+            let unknown = biha_pgdata::unknown_entries(&node.data)?;
+            ensure!(unknown.is_empty(), "crates/biha-pgdata/src/table.rs has no row for {unknown:?}");
+        }
         Ok(())
     });
 }

@@ -12,6 +12,7 @@ use biha_core::{
     Event, EventKind, EventRecord, Incarnation, NodeId, Step, Term, Timeline, history_file_name,
 };
 use biha_io::{ArchiveProgress, History};
+use biha_pgdata::paths;
 use clap::Args;
 
 use crate::conf::{BIHA_CONF_FILE, BihaConf, Source, sources};
@@ -25,7 +26,7 @@ use crate::wal::check::{Report, WHOLE, WHOLE_WITHOUT_ARCHIVE, Wal, check};
 use crate::{files, ui};
 
 /// Has the system identifier and the number of the segment at which the next check of the archive begins.
-const NEXT_CHECK: &str = "pg_biha/archive.checked";
+const NEXT_CHECK: &str = paths::NEXT_ARCHIVE_CHECK;
 const ARCHIVE: &str = "the archive";
 
 /// What a node knows about the copies of its WAL.
@@ -130,7 +131,7 @@ fn record(dir: &DataDir, wal: &Wal, result: &str, took: Duration) -> Result<()> 
             steps: vec![total],
         },
     };
-    Ok(History::append_to_shared(&dir.file("pg_biha/biha.commands"), &record)?)
+    Ok(History::append_to_shared(&dir.file(paths::COMMAND_RUNS), &record)?)
 }
 
 /// Checks the files that the node keeps. Returns the oldest segment and the faults.
@@ -306,7 +307,7 @@ fn restore_command(args: &VerifyWal, dir: &DataDir, server: &LocalServer) -> Opt
         BihaConf::parse(&text).get("restore_command").map(str::to_owned)
     };
     let is_own =
-        |source: &Source| source.name == "restore_command" && !source.file.ends_with("pg_biha/server.conf");
+        |source: &Source| source.name == "restore_command" && !source.file.ends_with(paths::SERVER_CONF);
     let of_files =
         || sources(&server.config_file, &server.pgdata).into_iter().rfind(is_own).map(|source| source.value);
     let command = args.restore_command.clone().or_else(of_files).or_else(of_biha);

@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use biha_pgdata::paths;
 
 use crate::conf::{admits_members, hba_block};
 use crate::{files, ui};
 
-const COPY: &str = "pg_biha/pg_hba.conf";
+const COPY: &str = paths::RUN_HBA;
 /// The extension holds a lock on this file while it changes the cluster's rules in the copy.
-const LOCK: &str = "pg_biha/rules.lock";
+const LOCK: &str = paths::RULES_LOCK;
 /// The operator's lines follow this one.
 const MARK: &[u8] = b"# Copied by \"bihactl run\" from hba_file; changes below this line are lost.\n";
 /// A file that was modified more recently may still be incomplete.

@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use biha_pgdata::paths;
 
 use super::client_rules::RuleCopy;
 use super::environment::Environment;
@@ -22,9 +23,9 @@ use crate::outcome::refused;
 use crate::{files, ui};
 
 /// The generated file. It lies in pg_biha, so that a new node does not inherit it.
-const GENERATED: &str = "pg_biha/run.conf";
+const GENERATED: &str = paths::RUN_CONF;
 /// The same while `bihactl off` is in effect. `bihactl on` restores the postgresql.biha.conf that includes the other one.
-const GENERATED_WHILE_OFF: &str = "pg_biha/run-off.conf";
+const GENERATED_WHILE_OFF: &str = paths::RUN_CONF_WHILE_OFF;
 /// Settings that biha overrides at times, which it can do only if they are in a file.
 const NOT_ON_COMMAND_LINE: [&str; 3] =
     ["restore_command", "wal_retrieve_retry_interval", "default_transaction_read_only"];
@@ -189,8 +190,7 @@ impl Configuration {
 
     /// Without one of these files biha would be inactive.
     fn check_member_files(&self) -> Result<()> {
-        let mut needed =
-            [BIHA_CONF_FILE, "pg_biha/biha.conf"].into_iter().map(|name| self.server.pgdata.join(name));
+        let mut needed = [BIHA_CONF_FILE, paths::CONF].into_iter().map(|name| self.server.pgdata.join(name));
         match needed.find(|file| !file.exists()) {
             Some(file) => bail!(
                 "\"{}\" is missing, so the server would run without biha\nHINT:  If the cluster still runs, empty this volume, \

@@ -11,8 +11,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
+use biha_pgdata::mounts::is_mount_point;
 
-use crate::files::{self, is_mount_point};
+use crate::files;
 
 /// The first major version with a directory of its own.
 const FIRST_VERSIONED: u32 = 18;
@@ -109,6 +110,5 @@ mod tests {
                 "{data}: {error:?}"
             );
         }
-        assert!(is_mount_point("/proc".as_ref()) && !is_mount_point("/proc/self".as_ref()));
     }
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use biha_pgdata::{mounts, paths, tablespaces};
 use rustix::process::geteuid;
 
 use super::discovery::find_cluster;
@@ -46,7 +47,7 @@ pub fn inspect(environment: &Environment) -> Result<Found> {
         return Ok(Found::Nothing);
     }
     // While a node is rewound or re-cloned, its directory has little more than these files.
-    if ["pg_biha/biha.state", BIHA_CONF_FILE].iter().any(|name| dir.file(name).exists()) {
+    if [paths::STATE, BIHA_CONF_FILE].iter().any(|name| dir.file(name).exists()) {
         return Ok(Found::Node);
     }
     let shown = dir.path.display();
@@ -205,8 +206,7 @@ fn stop_server(pgdata: &Path, tools: &Tools) -> Result<()> {
 fn remove_tablespaces(pgdata: &Path, tools: &Tools) -> Result<()> {
     let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
     let prefix = format!("PG_{}_", tools.version);
-    for link in entries(&pgdata.join("pg_tblspc")).map(|entry| entry.path()).filter(|path| path.is_symlink())
-    {
+    for link in tablespaces::readable(pgdata).filter(|path| path.is_symlink()) {
         for own in entries(&link).filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix)) {
             files::empty(&own.path(), true)?;
         }
@@ -276,7 +276,7 @@ pub fn rejoin(environment: &mut Environment, lock: Lock) -> Result<Lock> {
         );
         return Ok(lock);
     }
-    let aside = if files::is_mount_point(pgdata) {
+    let aside = if mounts::is_mount_point(pgdata) {
         environment.pgdata = pgdata.join(SUBDIRECTORY);
         let aside = removed(&environment.pgdata);
         move_entries(pgdata, &aside)
@@ -302,7 +302,7 @@ fn move_entries(volume: &Path, aside: &Path) -> std::io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(aside)?;
     let mut entries = fs::read_dir(volume)?.collect::<Result<Vec<_>, _>>()?;
     entries.retain(|entry| entry.path() != aside && entry.file_name() != "lost+found");
-    entries.sort_by_key(|entry| entry.file_name() == "pg_biha" || entry.file_name() == BIHA_CONF_FILE);
+    entries.sort_by_key(|entry| entry.file_name() == paths::DIR || entry.file_name() == BIHA_CONF_FILE);
     for entry in entries {
         let target = aside.join(entry.file_name());
         if target.exists() {
@@ -316,7 +316,7 @@ fn move_entries(volume: &Path, aside: &Path) -> std::io::Result<()> {
 /// The data directory for this value of PGDATA. After [`rejoin`] in the root of a volume, it is a subdirectory.
 pub fn data_directory(pgdata: &Path) -> PathBuf {
     let inner = pgdata.join(SUBDIRECTORY);
-    let has_server = ["PG_VERSION", "pg_biha", BIHA_CONF_FILE].iter().any(|name| pgdata.join(name).exists());
+    let has_server = ["PG_VERSION", paths::DIR, BIHA_CONF_FILE].iter().any(|name| pgdata.join(name).exists());
     if !has_server && was_removed(&inner) { inner } else { pgdata.to_owned() }
 }
 

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use anyhow::{Result, bail};
 use biha_core::confinement::NewTablespaces;
 use biha_core::{Mode, NodeId};
+use biha_pgdata::{Action, Procedure, paths, tablespaces};
 use clap::Args;
 use serde_json::json;
 
@@ -133,7 +134,7 @@ fn check(args: &CloneCopy, dir: &DataDir, server: &LocalServer) -> Result<()> {
             format!("a server is running in \"{path}\""),
             "If it is the copy, stop it and repeat the command.",
         );
-    } else if dir.file("pg_biha/referee").exists() {
+    } else if dir.file(paths::REFEREE).exists() {
         findings.error(format!("\"{path}\" is a copy of a referee, which has no data"), "Copy another node.");
     }
     findings.report()?;
@@ -172,9 +173,9 @@ fn check(args: &CloneCopy, dir: &DataDir, server: &LocalServer) -> Result<()> {
 
 /// The entries of a data directory that may be symbolic links to data. A copy of a link still leads to the original.
 fn links(dir: &DataDir) -> Result<Vec<PathBuf>> {
-    let tablespaces = fs::read_dir(dir.file("pg_tblspc"))?.map(|entry| Ok(entry?.path()));
-    let mapped = confinement::mapped_tablespaces(&dir.path)?.into_iter().map(|(_, location)| Ok(location));
-    tablespaces.chain(mapped).chain([Ok(dir.file("pg_wal"))]).collect()
+    let tablespaces = tablespaces::list(&dir.path)?.into_iter();
+    let mapped = confinement::mapped_tablespaces(&dir.path)?.into_iter().map(|(_, location)| location);
+    Ok(tablespaces.chain(mapped).chain([dir.file("pg_wal")]).collect())
 }
 
 /// Removes everything with which the copy would act as a part of the original cluster.
@@ -187,10 +188,10 @@ fn detach(dir: &DataDir, server: &LocalServer, superuser: &str) -> Result<()> {
     remove_settings(dir, &RECOVERY_TARGETS)?;
     if dir.biha {
         ui::say("removing the identity and the secrets of the original cluster from the copy");
-        removal::out_of_copy(dir, server, dir.file(&server.setting("hba_file")?))?;
+        removal::out_of_copy(Procedure::Clone, dir, server, dir.file(&server.setting("hba_file")?))?;
     }
-    // Their consumers connect to the original, so the slots would retain WAL for ever.
-    files::empty(&dir.file("pg_replslot"), false)
+    // The consumers of the copied slots connect to the original, so the slots would retain WAL for ever.
+    Procedure::Clone.entries(Action::Empty).try_for_each(|name| files::empty(&dir.file(name), false))
 }
 
 /// Applies the WAL that the copy contains. A snapshot of a running server needs that, and a follower must leave recovery.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use biha_core::NodeState;
 use biha_io::certs::is_issued_by;
+use biha_pgdata::paths;
 use clap::Args;
 
 use crate::connect::{self, Connect};
@@ -150,10 +151,10 @@ fn check_certificate(own: &mut Client, leader: &mut Client, id: i32) -> Result<(
         let content: Option<Vec<u8>> = client.query_opt(query, &[&file])?.and_then(|row| row.get(0));
         Ok(content.map(|pem| String::from_utf8_lossy(&pem).into_owned()))
     };
-    let (Some(current), Some(known)) = (read(leader, "pg_biha/ca.crt")?, read(own, "pg_biha/ca.crt")?) else {
+    let (Some(current), Some(known)) = (read(leader, paths::CA)?, read(own, paths::CA)?) else {
         return Ok(());
     };
-    if current != known && read(own, "pg_biha/node.crt")?.is_some_and(|own| !is_issued_by(&own, &current)) {
+    if current != known && read(own, paths::CERTIFICATE)?.is_some_and(|own| !is_issued_by(&own, &current)) {
         return Err(refused(format!(
             "the certificate authority was replaced after node {id} was removed\nHINT:  Recreate the node with a new magic string: \
              bihactl remove -D, then bihactl add"

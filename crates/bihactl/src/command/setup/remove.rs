@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use biha_pgdata::Procedure;
 use clap::Args;
 
 use crate::checks::{self, Findings, configuration};
@@ -224,7 +225,7 @@ fn take_out(args: &Remove, leaving: &Leaving) -> Result<()> {
     }
     let mut undo = Undo::default();
     tls.copy_certificate(&dir.path, &mut undo)?;
-    leaving.edit(&aside, &mut undo)?;
+    leaving.edit(Procedure::Removal, &aside, &mut undo)?;
     for (name, value) in tls.settings().into_iter().chain([(STANDBY_NAMES, "")]) {
         plain_server::impose(server, name, value, &mut undo)?;
     }

@@ -3,27 +3,26 @@
 use std::path::Path;
 use std::str::FromStr;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use biha_core::Position;
+use biha_pgdata::ControlData;
 
 use super::journal::Checkpoint;
 use crate::conf::{STANDBY_LIMITS, setting_line};
-use crate::tools::{Show, Tools, run};
+use crate::tools::Tools;
 
 /// An upper bound for a checkpoint record together with the header of a page that it crosses into.
 const CHECKPOINT_BYTES: u64 = 160;
 
-pub struct ControlFile(String);
+pub struct ControlFile(ControlData);
 
 impl ControlFile {
     pub fn read(tools: &Tools, pgdata: &Path) -> Result<ControlFile> {
-        run(tools.command("pg_controldata").arg("-D").arg(pgdata), Show::Failure).map(ControlFile)
+        tools.control_data(pgdata).map(ControlFile)
     }
 
     pub fn field<T: FromStr>(&self, name: &str) -> Result<T> {
-        let text = self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        text.and_then(|text| text.trim().parse().ok())
-            .with_context(|| format!("pg_controldata does not show \"{name}\""))
+        Ok(self.0.value(name)?)
     }
 
     pub fn checkpoint(&self) -> Result<Checkpoint> {
@@ -90,7 +89,7 @@ mod tests {
 
     #[test]
     fn only_a_standby_at_exactly_the_checkpoint_is_accepted() {
-        let exact = ControlFile(STANDBY.to_owned());
+        let exact = ControlFile(STANDBY.to_owned().into());
         let wanted = exact.checkpoint().unwrap();
         exact.expect_stopped_at(wanted).unwrap();
         for (from, to) in [
@@ -101,7 +100,7 @@ mod tests {
             ("0/30000A0", "0/3000118"),
             ("timeline: 4", "timeline: 5"),
         ] {
-            assert!(ControlFile(STANDBY.replace(from, to)).expect_stopped_at(wanted).is_err(), "{to}");
+            assert!(ControlFile(STANDBY.replace(from, to).into()).expect_stopped_at(wanted).is_err(), "{to}");
         }
     }
 }

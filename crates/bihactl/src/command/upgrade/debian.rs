@@ -5,12 +5,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use biha_pgdata::mounts::is_mount_point;
 use serde::{Deserialize, Serialize};
 
 use super::host::{Host, entries};
 use super::journal::{Journal, pause_point};
 use crate::checks::Findings;
-use crate::files::{self, is_mount_point};
+use crate::files;
 use crate::local_server::debian::DebianCluster;
 
 const DATA: &str = "/var/lib/postgresql";

@@ -4,60 +4,29 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::{Context, Result};
 use biha_core::{HardState, Mode, Position, image};
+use biha_pgdata::Action::{Remove, Replace};
+use biha_pgdata::Procedure::Upgrade;
+use biha_pgdata::mounts::is_mount_point;
+use biha_pgdata::paths;
 
 use super::control_file::ControlFile;
 use super::host::{Host, entries};
 use super::journal::pause_point;
 use crate::checks::Findings;
-use crate::files::{self, is_mount_point};
+use crate::files;
 
-/// The directories that are renamed. pg_wal and pg_stat_tmp may be on other file systems, and pg_tblspc is valid for both versions.
-const REPLACED: [&str; 14] = [
-    "global",
-    "base",
-    "pg_commit_ts",
-    "pg_dynshmem",
-    "pg_logical",
-    "pg_multixact",
-    "pg_notify",
-    "pg_replslot",
-    "pg_serial",
-    "pg_snapshots",
-    "pg_stat",
-    "pg_subtrans",
-    "pg_twophase",
-    "pg_xact",
-];
 /// The old WAL waits here, because its removal would prolong the pause.
 const OLD_WAL: &str = "pg_wal/pgsql_tmp.upgrade";
-
-/// The files in pg_biha that describe the old WAL or the old replication slots.
-const OUTDATED: [&str; 14] = [
-    "archive.progress",
-    "archived.history",
-    "biha.flushed",
-    "biha.stop",
-    "has_led",
-    "last_verification.json",
-    "local_slots",
-    "logical_slots",
-    "removed_wal.json",
-    "replay_failure",
-    "rewind.result",
-    "slots",
-    "timeline",
-    "wal",
-];
 
 /// Refuses a layout in which the files could not be linked or renamed.
 pub fn check(findings: &mut Findings, host: &Host) -> Result<()> {
     let pgdata = fs::canonicalize(&host.pgdata)?;
     let device = fs::metadata(&pgdata)?.dev();
-    let directories = REPLACED.iter().chain(&["pg_biha"]).map(|name| pgdata.join(name));
+    let directories = Upgrade.entries(Replace).chain([paths::DIR]).map(|name| pgdata.join(name));
     for path in directories.chain(entries(&pgdata.join("base"))?) {
         let metadata = path.symlink_metadata()?;
         if metadata.is_symlink() || metadata.is_dir() && metadata.dev() != device || is_mount_point(&path) {
@@ -98,8 +67,7 @@ pub fn clear(host: &Host) -> Result<()> {
     let (aside, wal_aside) = (host.work("old"), host.pgdata.join(OLD_WAL));
     host.create_directory(&aside)?;
     host.create_directory(&wal_aside)?;
-    let outdated = OUTDATED.iter().map(|name| Path::new("pg_biha").join(name));
-    for name in REPLACED.iter().map(PathBuf::from).chain(outdated) {
+    for name in Upgrade.entries(Replace).chain(Upgrade.entries(Remove)) {
         move_into(&host.pgdata.join(name), &aside)?;
         pause_point(&host.pgdata, "clearing");
     }
@@ -129,7 +97,7 @@ pub fn fill(host: &Host, start: Position) -> Result<()> {
         }
     }
     // The control file comes last, so that no server starts with a part of the files.
-    for name in REPLACED.iter().chain(&["PG_VERSION"]).rev() {
+    for name in Upgrade.entries(Replace).chain(["PG_VERSION"]).rev() {
         move_into(&staged.join(name), &host.pgdata)?;
         pause_point(&host.pgdata, "filling");
     }

@@ -5,6 +5,7 @@ use std::fs;
 use anyhow::{Context, Result};
 use biha_core::{ClusterId, Member, Mode, NodeId, image};
 use biha_io::Magic;
+use biha_pgdata::paths;
 
 use super::options::NodeOptions;
 use crate::checks::{self, Findings};
@@ -47,7 +48,7 @@ impl ExistingNode {
         }
         let path = dir.path.display();
         let inspect = format!("To inspect it: bihactl doctor -D \"{path}\"");
-        let state = fs::read(dir.file("pg_biha/biha.state")).ok();
+        let state = fs::read(dir.file(paths::STATE)).ok();
         let state = state.and_then(|bytes| image::decode_state(&bytes).ok());
         let server = LocalServer::probe(&dir, options.config_file.as_deref(), options.bindir.as_deref())?;
         let loads_biha = files::read(&server.config_file)?.is_some_and(|text| remove_include(&text) != text);
@@ -116,8 +117,8 @@ impl ExistingNode {
             cluster: self.cluster,
             host: self.member.host.clone(),
             port: self.member.port,
-            ca_certificate: read("pg_biha/ca.crt")?,
-            ca_key: read("pg_biha/ca.key")?,
+            ca_certificate: read(paths::CA)?,
+            ca_key: read(paths::CA_KEY)?,
             password: self.files.password.clone(),
             requires_encryption: self.files.config.settings.encryption.is_required(),
         })

@@ -6,11 +6,12 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::Result;
+use biha_pgdata::paths;
 use serde_json::{Value, json};
 
 use crate::files;
 
-const FILE: &str = "bihactl.done";
+const FILE: &str = paths::RECEIPT;
 
 /// A request, by the options that determine its result.
 pub struct Receipt<'a> {

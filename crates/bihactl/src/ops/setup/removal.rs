@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use biha_core::NodeId;
+use biha_pgdata::{Action, Procedure, paths};
 
 use crate::conf::{
-    BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, HBA_COPY_FILE, items, keep_setting, remove_hba,
-    remove_include,
+    BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, items, keep_setting, remove_hba, remove_include,
 };
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
@@ -16,7 +16,7 @@ use crate::undo::Undo;
 use crate::{files, interrupt, ui};
 
 /// Where the files of a server that left biha are kept.
-pub const KEPT_DIRECTORY: &str = "pg_biha.removed";
+pub const KEPT_DIRECTORY: &str = paths::REMOVED_NODE;
 
 /// A server that biha is taken out of.
 pub struct Leaving {
@@ -37,24 +37,29 @@ struct Kept {
 }
 
 /// Removes biha from a copy of a member. The copy is not in use yet, so the member's state in it is deleted.
-pub fn out_of_copy(dir: &DataDir, server: &LocalServer, hba_file: PathBuf) -> Result<()> {
+pub fn out_of_copy(
+    procedure: Procedure,
+    dir: &DataDir,
+    server: &LocalServer,
+    hba_file: PathBuf,
+) -> Result<()> {
     let aside = files::free_name(&dir.file(KEPT_DIRECTORY));
     let leaving = Leaving { dir: dir.clone(), server: server.clone(), hba_file, writable: true };
     let mut undo = Undo::default();
     leaving.keep_unread_parameters(&mut undo)?;
-    leaving.edit(&aside, &mut undo)?;
+    leaving.edit(procedure, &aside, &mut undo)?;
     undo.disarm();
     files::empty(&aside, true)
 }
 
 impl Leaving {
     /// Removes biha from the configuration files, and moves its own files into the directory `aside`.
-    pub fn edit(&self, aside: &Path, undo: &mut Undo) -> Result<()> {
+    pub fn edit(&self, procedure: Procedure, aside: &Path, undo: &mut Undo) -> Result<()> {
         self.edit_config(undo)?;
         if let Some(text) = files::read(&self.hba_file)? {
             files::edit(&self.hba_file, &remove_hba(&text), 0o600, undo)?;
         }
-        put_aside(&self.dir, aside, undo)
+        put_aside(procedure, &self.dir, aside, undo)
     }
 
     /// A postgresql.conf that was not part of the backup does not include the cluster parameters. The recovery needs their limits,
@@ -130,14 +135,14 @@ impl Leaving {
 
 /// Moves biha's files into the directory `aside`, together with the replication slots for the other members, which
 /// would keep WAL without end.
-fn put_aside(dir: &DataDir, aside: &Path, undo: &mut Undo) -> Result<()> {
+fn put_aside(procedure: Procedure, dir: &DataDir, aside: &Path, undo: &mut Undo) -> Result<()> {
     let slots = fs::read_dir(dir.file("pg_replslot")).into_iter().flatten().flatten();
     let slots = slots.map(|entry| entry.file_name().to_string_lossy().into_owned());
     let mut moves: Vec<(PathBuf, PathBuf)> = slots
         .filter(|name| name.starts_with(NodeId::SERVER_NAME_PREFIX))
         .map(|name| (dir.file("pg_replslot").join(&name), aside.join("pg_replslot").join(name)))
         .collect();
-    for name in ["pg_biha", BIHA_CONF_FILE, CLUSTER_CONF_FILE, HBA_COPY_FILE] {
+    for name in procedure.entries(Action::Remove) {
         moves.push((dir.file(name), aside.join(name)));
     }
     for directory in [aside.to_owned(), aside.join("pg_replslot")] {

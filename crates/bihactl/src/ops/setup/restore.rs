@@ -11,6 +11,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use biha_core::confinement::NewTablespaces;
 use biha_core::wal::{RecoveryStart, SegmentSize, history};
 use biha_core::{Lsn, Position, Timeline, history_file_name};
+use biha_pgdata::Procedure;
 
 use super::options::Recovery;
 use super::receipt::Receipt;
@@ -25,7 +26,6 @@ use crate::ops::plain_server::Tls;
 use crate::outcome::refused;
 use crate::sql::{Login, describe, os_user, parameters, superuser_session};
 use crate::steps::confinement::{self, ChangeTime, Links};
-use crate::steps::control_file::ControlData;
 use crate::steps::inherited::Inherited;
 use crate::steps::restore_mark::Mark;
 use crate::steps::{self, PrivateServer};
@@ -318,13 +318,16 @@ impl Place<'_> {
                 write_settings(&dir, &Vec::from_iter(settings))?;
             }
             undo.disarm();
-            removal::out_of_copy(&dir, &server, hba_file.unwrap_or_else(|| dir.file("pg_hba.conf")))?;
+            removal::out_of_copy(
+                Procedure::Restore,
+                &dir,
+                &server,
+                hba_file.unwrap_or_else(|| dir.file("pg_hba.conf")),
+            )?;
         }
         // Replay needs this setting, which may have come from the command line or from a file outside of the backup.
-        let (name, needed) = (
-            "max_prepared_transactions",
-            ControlData::read(&server)?.value::<u32>("max_prepared_xacts setting")?,
-        );
+        let (name, needed) =
+            ("max_prepared_transactions", server.control_data()?.value::<u32>("max_prepared_xacts setting")?);
         if needed > 0 && server.setting(name)?.parse::<u32>()? < needed {
             write_settings(&dir, &[(name, needed.to_string())])?;
         }
@@ -617,9 +620,7 @@ fn begin(dir: &DataDir, server: &LocalServer) -> Result<RecoveryStart> {
     if let Some(label) = files::read_text(&dir.file("backup_label"))? {
         return RecoveryStart::of_label(&label).context("unexpected content of backup_label");
     }
-    let mut command = server.tools.command("pg_controldata");
-    let text = tools::run(command.arg("-D").arg(&dir.path), Show::Failure)?;
-    RecoveryStart::of_control(&text).context("unexpected output of pg_controldata")
+    server.tools.control_data(&dir.path)?.recovery_start().context("unexpected output of pg_controldata")
 }
 
 /// Where the configuration was not in the data directory, the copy has none.

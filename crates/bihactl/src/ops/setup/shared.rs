@@ -37,7 +37,7 @@ pub fn without_private_server(dir: DataDir, server: &LocalServer) -> Result<Data
 /// Checks a data directory that will be made or filled. A mount point that has only lost+found is refused, because
 /// neither initdb nor pg_basebackup accepts it, and no base backup of it would succeed later.
 pub fn new_directory(findings: &mut Findings, dir: &DataDir) {
-    if dir.content != Content::Other || !is_mount_point(&dir.path) {
+    if dir.content != Content::Other || !has_only_lost_and_found(&dir.path) {
         return checks::new_directory(findings, dir);
     }
     let path = dir.path.display();
@@ -50,7 +50,7 @@ pub fn new_directory(findings: &mut Findings, dir: &DataDir) {
     );
 }
 
-fn is_mount_point(path: &Path) -> bool {
+fn has_only_lost_and_found(path: &Path) -> bool {
     let names = std::fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.file_name());
     names.eq(["lost+found"])
 }

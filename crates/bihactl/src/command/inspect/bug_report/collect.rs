@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use biha_health::Problem;
 use biha_health::text::utc;
+use biha_pgdata::paths;
 use serde_json::{Value, json};
 
 use super::filter::{Filter, HIDDEN};
@@ -21,7 +22,7 @@ use crate::tools::{self, Show, Tools};
 use crate::{conf, render};
 
 pub const SERVER_LOG: &str = "server.log";
-const REPAIR_LOGS: [&str; 3] = ["rewind.log", "reclone.log", "receive.log"];
+const REPAIR_LOGS: [&str; 3] = [paths::REWIND_LOG, paths::RECLONE_LOG, paths::RECEIVE_LOG];
 /// How many bytes are taken from the end of each log.
 const LOG_BYTES: u32 = 2 << 20;
 /// A program's messages precede its debugging information, which can be far larger than this.
@@ -123,7 +124,7 @@ impl Collected {
         let current = read("current_logfiles")
             .and_then(|list| Some(list.lines().next()?.split_once(' ')?.1.to_owned()));
         let logs = REPAIR_LOGS
-            .map(|name| (name, format!("pg_biha/{name}")))
+            .map(|path| (paths::name(path), path.to_owned()))
             .into_iter()
             .chain(current.map(|path| (SERVER_LOG, path)));
         self.logs.extend(logs.filter_map(|(name, path)| Some((name.to_owned(), read(&path)?))));
@@ -148,7 +149,7 @@ impl Collected {
             self.note_value(&source.name, &source.value);
         }
         if self.events.is_empty() {
-            self.events.extend(biha_io::History::read(&pgdata.join("pg_biha/biha.history")).into_iter().flatten().map(|record| {
+            self.events.extend(biha_io::History::read(&pgdata.join(paths::HISTORY)).into_iter().flatten().map(|record| {
                 let event = record.event;
                 json!({ "at": utc(record.at), "node_id": record.node, "term": event.term, "event": event.kind.name(), "cause": event.cause })
             }));

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use biha_core::wal::{SegmentSize, history};
 use biha_core::{HistoryEntry, Lsn, Position, Timeline, history_file_name};
+use biha_pgdata::paths;
 
 use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
 use crate::outcome::refused;
 use crate::sql::require_leader;
-use crate::steps::control_file::ControlData;
 use crate::tools::{self, Show};
 use crate::wal::timeline::history_of_primary;
 use crate::{files, ui};
@@ -32,7 +32,7 @@ pub struct Branch {
 
 impl Branch {
     pub fn find(node: &LocalServer, saved: Option<&Path>) -> Result<Branch> {
-        let control = ControlData::read(node)?;
+        let control = node.control_data()?;
         let segment_size = control.segment_size()?;
         let found = leader(node)
             .inspect_err(|error| ui::note(&format!("the leader could not be queried: {error:#}")));
@@ -106,7 +106,7 @@ fn parse_name(directory: &Path) -> Option<(Timeline, Lsn)> {
 }
 
 fn newest_saved(pgdata: &Path) -> Result<PathBuf> {
-    let places = [fs::canonicalize(pgdata)?.with_added_extension("biha-lost"), pgdata.join("pg_biha/lost")];
+    let places = [fs::canonicalize(pgdata)?.with_added_extension("biha-lost"), pgdata.join(paths::LOST)];
     let entries = places.iter().flat_map(fs::read_dir).flatten().flatten().map(|entry| entry.path());
     let mut sets: Vec<PathBuf> = entries.filter(|path| parse_name(path).is_some()).collect();
     sets.sort_by_key(|path| parse_name(path));

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use biha_core::confinement::NewTablespaces;
 use biha_core::wal::{RecoveryStart, history};
 use biha_core::{Lsn, Position, history_file_name};
+use biha_pgdata::{ControlData, paths, tablespaces};
 use tempfile::TempDir;
 
 use super::branch::Branch;
@@ -19,7 +20,7 @@ use crate::local_server::LocalServer;
 use crate::outcome::refused;
 use crate::sql::{Login, NoAnswer, Refusal};
 use crate::steps::confinement::{Links, copy_tree};
-use crate::steps::control_file::{self, ControlData};
+use crate::steps::control_file;
 use crate::steps::{self, PrivateServer, Recovery};
 use crate::tools::{self, Show};
 use crate::wal::archive::{Archive, shell};
@@ -32,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const OMITTED: [&str; 10] = [
     "log",
     "lost+found",
-    "pg_biha",
+    paths::DIR,
     "pg_replslot",
     "pg_wal",
     "postgresql.auto.conf",
@@ -129,8 +130,7 @@ impl<'a> WorkingCopy<'a> {
     fn forget_lost_commits(&self) -> Result<()> {
         const PAGES_PER_FILE: u32 = 32;
         const XIDS_PER_BYTE: u32 = 4;
-        let file_size =
-            PAGES_PER_FILE * ControlData::read(&self.server)?.value::<u32>("Database block size")?;
+        let file_size = PAGES_PER_FILE * self.server.control_data()?.value::<u32>("Database block size")?;
         let mut xids: Vec<u32> = self.records.committed.keys().copied().collect();
         xids.sort_unstable();
         let file_of = |xid: &u32| xid / XIDS_PER_BYTE / file_size;
@@ -193,16 +193,16 @@ impl<'a> WorkingCopy<'a> {
     }
 
     fn check_backup(&self, node: &LocalServer) -> Result<RecoveryStart> {
-        let control = ControlData::read(&self.server)
-            .context("the backup's command has not restored a data directory")?;
+        let control =
+            self.server.control_data().context("the backup's command has not restored a data directory")?;
         let start = match files::read_text(&self.server.pgdata.join("backup_label"))? {
             Some(label) => RecoveryStart::of_label(&label),
-            None => RecoveryStart::of_control(&control.0),
+            None => control.recovery_start(),
         };
         let start = start.context("the backup does not show where its recovery begins")?;
         let system = |control: &ControlData| control.value::<u64>("Database system identifier");
         let Branch { history, fork, .. } = self.branch;
-        let fault = if system(&control)? != system(&ControlData::read(node)?)? {
+        let fault = if system(&control)? != system(&node.control_data()?)? {
             "belongs to another cluster"
         } else if start.checkpoint >= fork.lsn
             || !history::contains(history, Position { timeline: start.timeline, lsn: start.checkpoint })
@@ -307,7 +307,7 @@ impl<'a> WorkingCopy<'a> {
             self.branch.timeline
         );
         text += &setting_line("shared_preload_libraries", &without_biha(libraries));
-        let control = ControlData::read(&self.server)?;
+        let control = self.server.control_data()?;
         for ((name, setting), in_wal) in STANDBY_LIMITS.into_iter().zip(self.records.limits) {
             text += &format!("{setting} = {}\n", in_wal.max(control.value(&format!("{name} setting"))?));
         }
@@ -338,7 +338,5 @@ impl<'a> WorkingCopy<'a> {
 
 /// The directories of the tablespaces outside of a data directory.
 pub fn tablespaces(pgdata: &Path) -> Vec<PathBuf> {
-    let entries =
-        fs::read_dir(pgdata.join("pg_tblspc")).into_iter().flatten().flatten().map(|entry| entry.path());
-    entries.filter(|path| path.is_symlink()).flat_map(fs::canonicalize).collect()
+    tablespaces::readable(pgdata).filter(|path| path.is_symlink()).flat_map(fs::canonicalize).collect()
 }

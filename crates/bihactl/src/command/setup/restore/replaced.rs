@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use biha_core::Lsn;
 use biha_core::confinement::NewTablespaces;
 use biha_io::replaced::{DIRECTORY, Kind, MANIFEST, Manifest, RECOVERY_SIGNAL, Set, last_repair};
+use biha_pgdata::paths;
 
 use crate::checks::Findings;
 use crate::conf::{STANDBY_LIMITS, setting_line, without_biha};
@@ -19,7 +20,7 @@ use crate::ops::setup::restore::{Place, set_signal, write_client_rules};
 use crate::ops::setup::shared;
 use crate::outcome::refused;
 use crate::steps::confinement::copy_tree;
-use crate::steps::control_file::{self, ControlData};
+use crate::steps::control_file;
 use crate::steps::{PrivateServer, Recovery};
 use crate::tools::{self, Show};
 use crate::undo::Undo;
@@ -134,7 +135,7 @@ struct Base {
 
 impl Base {
     fn of(rewind: &Set, node: &Path) -> Result<Base> {
-        let unfinished = Some(node.join("pg_biha/data.rewinding")).filter(|path| path.exists());
+        let unfinished = Some(node.join(paths::DATA_REWINDING)).filter(|path| path.exists());
         let (mut directory, mut last) = (unfinished.unwrap_or_else(|| node.to_owned()), last_repair(node)?);
         let (mut overwritten, mut found) = (BTreeSet::new(), 0);
         for later in Set::all(node)?.into_iter().filter(|set| set > rewind) {
@@ -173,7 +174,7 @@ fn complete(server: &LocalServer, Base { directory: base, overwritten }: &Base) 
     let version = |directory: &Path| fs::read(directory.join("PG_VERSION"));
     ensure!(version(base)? == version(&server.pgdata)?, "the node has been upgraded since this rewind");
     let manifest = read_manifest(&server.pgdata)?;
-    let mut page = vec![0; ControlData::read(server)?.value("Database block size")?];
+    let mut page = vec![0; server.control_data()?.value("Database block size")?];
     let mut changes = LaterChanges::default();
     for (file, length) in &manifest.shared {
         interrupt::check()?;
@@ -225,7 +226,7 @@ fn prepend(from: &Path, length: u64, to: &Path, page: &mut [u8]) -> io::Result<(
 }
 
 fn configure(server: &LocalServer, node: Option<&Path>, changes: &LaterChanges) -> Result<()> {
-    let (mut text, control) = (SETTINGS.to_owned(), ControlData::read(server)?);
+    let (mut text, control) = (SETTINGS.to_owned(), server.control_data()?);
     if !changes.files.is_empty() {
         text += WITHOUT_INDEXES;
     }
@@ -248,7 +249,7 @@ fn configure(server: &LocalServer, node: Option<&Path>, changes: &LaterChanges) 
 }
 
 fn recover(server: &LocalServer, place: &Place<'_>, newest_page: Lsn) -> Result<()> {
-    let timeline = ControlData::read(server)?.timeline()?;
+    let timeline = server.control_data()?.timeline()?;
     ui::say(&format!("recovering the server on timeline {timeline}"));
     // The WAL mentions pages that the cluster has removed since.
     let settings =
@@ -265,7 +266,7 @@ fn recover(server: &LocalServer, place: &Place<'_>, newest_page: Lsn) -> Result<
         }
     }
     // PostgreSQL cannot write a page whose LSN is beyond the end of the WAL.
-    let control = ControlData::read(server)?;
+    let control = server.control_data()?;
     if newest_page > control.value("Latest checkpoint location")? {
         let size = control.segment_size()?;
         let next = size.file_name(control.timeline()?, size.containing(newest_page) + 1);

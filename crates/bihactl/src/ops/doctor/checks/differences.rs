@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use biha_pgdata::paths;
+
 use super::{Code, Judged, Problem, Subject, parameters};
 use crate::conf::{is_per_node, items};
 use crate::sql::{Answer, Configuration, MEMBER_USER, Origin};
@@ -73,8 +75,7 @@ pub(super) fn settings(
 
 /// The value in the operator's files, if they have one; `None` if the files are not known.
 fn in_file<'a>(node: &'a Configuration, name: &str) -> Option<Option<&'a str>> {
-    let mut lines =
-        node.lines.as_ref().ok()?.iter().filter(|line| !line.file.ends_with("pg_biha/server.conf"));
+    let mut lines = node.lines.as_ref().ok()?.iter().filter(|line| !line.file.ends_with(paths::SERVER_CONF));
     Some(lines.rfind(|line| line.name == name).map(|line| line.value.as_str()))
 }
 

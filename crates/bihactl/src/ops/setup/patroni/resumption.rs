@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use biha_pgdata::paths;
 
 use super::Patroni;
 use crate::conf::remove_include;
@@ -16,7 +17,7 @@ use crate::sql::require_leader;
 use crate::{checks, files, interrupt, report, steps, ui};
 
 /// Exists from before the first file of biha is written until the conversion is complete.
-pub const UNFINISHED: &str = "from-patroni.unfinished";
+pub const UNFINISHED: &str = paths::CONVERSION_MARK;
 
 /// Returns true if the directory was a node whose conversion has now been finished.
 pub fn resume(path: &Path, node: &NodeOptions) -> Result<bool> {
@@ -27,10 +28,10 @@ pub fn resume(path: &Path, node: &NodeOptions) -> Result<bool> {
     checks::user(&mut findings, &node.pgdata);
     findings.report()?;
     let (dir, server) = shared::probe(node)?;
-    let has_started = dir.file("pg_biha/server.conf").exists();
+    let has_started = dir.file(paths::SERVER_CONF).exists();
     if !has_started && files::read(&server.config_file)?.is_none_or(|text| remove_include(&text) == text) {
         // The include line is the last change, and the earlier steps can be repeated.
-        return files::empty(&dir.file("pg_biha"), true).map(|()| false);
+        return files::empty(&dir.file(paths::DIR), true).map(|()| false);
     }
     ui::say("finishing an interrupted conversion");
     report::record_change();

@@ -14,6 +14,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use biha_core::Lsn;
 use biha_core::wal::history;
 use biha_health::backups::{BackupState, RehearsalResult};
+use biha_pgdata::ControlData;
 use serde_json::json;
 
 use self::comparison::Comparison;
@@ -25,7 +26,6 @@ use crate::ops::setup::restore::{Place, Reached, duration};
 use crate::outcome::{Incomplete, refused};
 use crate::render::bytes;
 use crate::sql::{Client, Login, require_leader};
-use crate::steps::control_file::ControlData;
 use crate::steps::{PrivateServer, confinement};
 use crate::wal::timeline::history_of_primary;
 use crate::{interrupt, report, ui};
@@ -78,7 +78,7 @@ fn rehearse(place: &Place<'_>, cluster: &mut Option<Cluster>) -> Result<Conclusi
         (Instant::now(), |error: anyhow::Error| Ok((RehearsalResult::Failed, format!("{error:#}"))));
     let copied = place.copy().and_then(|mark| {
         let (_, server) = place.probe()?;
-        Ok((mark, ControlData::read(&server)?, server))
+        Ok((mark, server.control_data()?, server))
     });
     let (mark, control, server) = match copied {
         Ok(copied) => copied,

@@ -1,5 +1,5 @@
 //! The names of biha's files in the data directory. They are relative to it, because it is the working directory of all
-//! of the server's processes.
+//! of the server's processes. Each of biha's files needs a row in the table of [`Procedure`](crate::Procedure).
 
 /// biha's own directory.
 pub const DIR: &str = "pg_biha";
@@ -32,7 +32,7 @@ pub const RULES_LOCK: &str = "pg_biha/rules.lock";
 /// The settings of ALTER SYSTEM.
 pub const AUTO_CONF: &str = "postgresql.auto.conf";
 /// The newest report of a leader on how much WAL is archived.
-pub const ARCHIVE_PROGRESS: &str = biha_io::ARCHIVE_PROGRESS_FILE;
+pub const ARCHIVE_PROGRESS: &str = "pg_biha/archive.progress";
 /// Receives the archive's copy of a file that is being verified, and whatever else `restore_command` puts beside it.
 pub const ARCHIVE_VERIFICATION: &str = "pg_biha/archive.verify";
 /// The same for a segment that this node no longer has.
@@ -94,8 +94,7 @@ pub const SAVED_SLOTS: &str = "pg_biha/saved_slots";
 pub const REPLAY_FAILURE: &str = "pg_biha/replay_failure";
 /// Which logical replication slots are good, and on which timeline.
 pub const LOGICAL_SLOTS: &str = "pg_biha/logical_slots";
-/// With this file the data directory is a referee's. `bihactl add` writes it. It is empty, or contains
-/// [`WITH_WAL`](crate::files::referee::WITH_WAL).
+/// With this file the data directory is a referee's. `bihactl add` writes it. It is empty, unless the referee receives WAL.
 pub const REFEREE: &str = "pg_biha/referee";
 /// The cluster's WAL that a referee receives.
 pub const RECEIVED_WAL: &str = "pg_biha/wal";
@@ -106,7 +105,7 @@ pub const ARCHIVED_HISTORY: &str = "pg_biha/archived.history";
 /// A copy of the current timeline's history file.
 pub const HISTORY_COPY: &str = "pg_biha/timeline";
 /// This node's copy of what all nodes remember of incidents, as JSON.
-pub const INCIDENTS: &str = biha_io::INCIDENTS_FILE;
+pub const INCIDENTS: &str = "pg_biha/incidents.json";
 /// The commits that repairs have discarded, until the controller has stored them with the incidents.
 pub const NEW_LOSSES: &str = "pg_biha/losses.json";
 /// On a referee: the position before which it has removed WAL that a follower may still need.
@@ -119,3 +118,70 @@ pub const PROBATION: &str = "pg_biha/parameters.probation";
 pub const DAMAGED_PAGES: &str = "pg_biha/damaged_pages.json";
 /// The databases in which this server could not start a session.
 pub const UNUSABLE_DATABASES: &str = "pg_biha/unusable_databases.json";
+/// What this node knew about the leader's WAL when it last stopped.
+pub const STOP: &str = "pg_biha/biha.stop";
+/// How far this node has flushed its WAL.
+pub const WAL_MARKS: &str = "pg_biha/biha.flushed";
+/// Occupies space that is released when the disk is full, so that the state files can still be written.
+pub const RESERVE: &str = "pg_biha/reserve";
+/// The file to which the agent writes to test the disk.
+pub const DISK_PROBE: &str = "pg_biha/biha.probe";
+/// The running server has a lock on this file. Its text says who holds the lock.
+pub const SERVER_LOCK: &str = "pg_biha/server.lock";
+/// [`PID_FILE_LINK`] while it is being put in the place of a second server's lock file.
+pub const PID_FILE_RESTORED: &str = "pg_biha/postmaster.pid.restored";
+/// The sets of data that repairs have replaced.
+pub const REPLACED: &str = "pg_biha/pgsql_tmp";
+/// The key of [`CA`].
+pub const CA_KEY: &str = "pg_biha/ca.key";
+/// This node's certificate.
+pub const CERTIFICATE: &str = "pg_biha/node.crt";
+/// The key of [`CERTIFICATE`].
+pub const KEY: &str = "pg_biha/node.key";
+/// A new certificate and its key, until both are in their own files.
+pub const STAGED_CERTIFICATE: &str = "pg_biha/node.staged";
+/// The password that each member's server accepts.
+pub const LOGINS: &str = "pg_biha/pgpass.members";
+/// The state of the members' agreement on their secrets.
+pub const SECRETS: &str = "pg_biha/biha.secrets";
+/// A copy of the members' lines of pg_hba.conf, for the operator.
+pub const HBA_LINES: &str = "pg_hba.biha.conf";
+/// The system identifier, and the number of the segment at which the next check of the archive begins.
+pub const NEXT_ARCHIVE_CHECK: &str = "pg_biha/archive.checked";
+/// Where initdb and pg_basebackup write for `bihactl run`.
+pub const DATA_NEW: &str = "pg_biha/data.new";
+/// The settings that `bihactl run` generates.
+pub const RUN_CONF: &str = "pg_biha/run.conf";
+/// The same while `bihactl off` is in effect.
+pub const RUN_CONF_WHILE_OFF: &str = "pg_biha/run-off.conf";
+/// The copy that `bihactl run` makes of `hba_file`.
+pub const RUN_HBA: &str = "pg_biha/pg_hba.conf";
+/// postgresql.biha.conf as it was before `bihactl off`.
+pub const BEFORE_OFF: &str = "pg_biha/before-off.conf";
+/// Exists if `bihactl off` has begun service mode.
+pub const OFF_SERVICE_MODE: &str = "pg_biha/off-service-mode";
+/// The journal of a major upgrade.
+pub const UPGRADE_JOURNAL: &str = "pg_biha/upgrade.json";
+/// While this file exists, a major upgrade keeps the server from starting.
+pub const UPGRADE_LOCK: &str = "pg_biha/upgrade.lock";
+/// The working directory of a major upgrade. Base backups and pg_rewind skip names that begin with pgsql_tmp.
+pub const UPGRADE_WORK: &str = "pg_biha/pgsql_tmp.upgrade";
+/// Marks a restored copy that is no node yet.
+pub const RESTORE_MARK: &str = "bihactl.restore";
+/// The request with which `bihactl restore` or `bihactl clone` has made the directory.
+pub const RECEIPT: &str = "bihactl.done";
+/// Exists until a conversion from Patroni is complete.
+pub const CONVERSION_MARK: &str = "from-patroni.unfinished";
+/// Exists while bihactl recovers the set of a rewind in this directory.
+pub const REWIND_SET_SIGNAL: &str = "biha_rewind_set.signal";
+/// Where the files of a server that left biha are kept. A number is appended if the name is taken.
+pub const REMOVED_NODE: &str = "pg_biha.removed";
+
+/// The name of an entry of [`DIR`] within that directory.
+///
+/// # Panics
+/// If the path is not in [`DIR`].
+pub const fn name(path: &str) -> &str {
+    assert!(matches!(path.as_bytes(), [b'p', b'g', b'_', b'b', b'i', b'h', b'a', b'/', ..]));
+    path.split_at(DIR.len() + 1).1
+}

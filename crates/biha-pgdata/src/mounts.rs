@@ -8,10 +8,19 @@ use std::path::{Path, PathBuf};
 
 /// Mount points below a directory, relative to it. Its path must have no symbolic links.
 pub fn below(directory: &Path) -> io::Result<Vec<PathBuf>> {
-    let lines = fs::read("/proc/self/mountinfo")?;
-    let points = lines.split(|byte| *byte == b'\n').filter_map(mount_point);
     let inside = |point: PathBuf| point.strip_prefix(directory).map(Path::to_path_buf).ok();
-    Ok(points.filter_map(inside).filter(|point| !point.as_os_str().is_empty()).collect())
+    Ok(all()?.into_iter().filter_map(inside).filter(|point| !point.as_os_str().is_empty()).collect())
+}
+
+/// Whether a file system is known to be mounted at this path, which must have no symbolic links. A bind mount may have the device
+/// number of its parent, so the kernel's list is read.
+pub fn is_mount_point(path: &Path) -> bool {
+    all().is_ok_and(|points| points.iter().any(|point| point == path))
+}
+
+fn all() -> io::Result<Vec<PathBuf>> {
+    let lines = fs::read("/proc/self/mountinfo")?;
+    Ok(lines.split(|byte| *byte == b'\n').filter_map(mount_point).collect())
 }
 
 /// The mount point in a line of /proc/self/mountinfo, which is the fifth field (proc(5)). Some characters are written
@@ -44,6 +53,7 @@ mod tests {
     fn mounts_are_found_below_and_by_their_true_names() {
         assert!(below("/".as_ref()).unwrap().contains(&"proc".into()));
         assert_eq!(below("/proc/self/nothing".as_ref()).unwrap(), Vec::<PathBuf>::new());
+        assert!(is_mount_point("/proc".as_ref()) && !is_mount_point("/proc/self".as_ref()));
         let line = br"36 35 98:0 /a /mnt\0402/a\134b rw,noatime master:1 - ext3 /dev/root rw";
         assert_eq!(mount_point(line).unwrap(), Path::new(r"/mnt 2/a\b"));
         assert_eq!(mount_point(b""), None);
