@@ -105,7 +105,7 @@ pub fn promote(
     if let Err(error) = archive_placeholders(timeline, first_placeholder) {
         pgrx::warning!("could not have the history files before timeline {timeline} archived: {error}");
     }
-    let history = newest_timelines(history::read(timeline).map_err(|e| e.to_string())?);
+    let history = newest_timelines(history::read(timeline).map_err(|e| e.to_string())?.or_no_ancestors());
     steps.done("finish");
     AGENT.log(&format!("opened timeline {timeline} ({steps})"));
     Ok(OrderResult::Promoted { history })

@@ -301,8 +301,9 @@ pub fn check(claims: &Claims) -> Vec<Objection> {
     if let Some(fork) = claims.fork.filter(|_| !objections.is_empty()) {
         // A truncation is logged before the file is changed. A standby publishes its position only afterwards, so all WAL is read.
         let timeline = xlog::timeline_in_production().inspect(|_| _ = xlog::flush());
-        let history =
-            timeline.or_else(|| Some(recovery::replayed()?.timeline)).and_then(|own| history::read(own).ok());
+        let history = timeline
+            .or_else(|| Some(recovery::replayed()?.timeline))
+            .and_then(|own| history::read(own).map(history::Stored::or_no_ancestors).ok());
         if let Some(reader) = history.and_then(|history| WalReader::new(Files::of_server(wal::DIR), history))
         {
             remove_explained(&mut objections, reader, fork, || {

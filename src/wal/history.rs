@@ -30,20 +30,44 @@ pub fn timelines_in(directory: &Path) -> io::Result<Vec<Timeline>> {
     Ok(found)
 }
 
-/// The history of a timeline: its ancestors, oldest first, and last the timeline itself. Timeline 1, or one whose file
-/// is missing or empty, has no ancestors, as for PostgreSQL (`readTimeLineHistory` in timeline.c).
-pub fn read(timeline: Timeline) -> io::Result<Vec<HistoryEntry>> {
+/// What a directory has of a timeline's history.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stored {
+    /// The timeline's ancestors, oldest first, and last the timeline itself. Timeline 1 has no ancestors and needs no file.
+    Present(Vec<HistoryEntry>),
+    /// This timeline has no history file, so its ancestors are unknown.
+    Missing(Timeline),
+}
+
+impl Stored {
+    /// The history as PostgreSQL sees it, for which a timeline without a file has no ancestors (`readTimeLineHistory` in timeline.c).
+    pub fn or_no_ancestors(self) -> Vec<HistoryEntry> {
+        match self {
+            Stored::Present(history) => history,
+            Stored::Missing(timeline) => without_ancestors(timeline),
+        }
+    }
+}
+
+fn without_ancestors(timeline: Timeline) -> Vec<HistoryEntry> {
+    vec![HistoryEntry { timeline, fork: Lsn(0) }]
+}
+
+/// The history of a timeline. A placeholder has no ancestors.
+pub fn read(timeline: Timeline) -> io::Result<Stored> {
     read_in(DIR.as_ref(), timeline)
 }
 
 /// [`read`], of the history files in another directory.
-pub fn read_in(directory: &Path, timeline: Timeline) -> io::Result<Vec<HistoryEntry>> {
+pub fn read_in(directory: &Path, timeline: Timeline) -> io::Result<Stored> {
     let path = directory.join(file_name(timeline));
     match fs::read_to_string(&path) {
         Ok(text) => parse(timeline, &text)
+            .map(Stored::Present)
             .ok_or_else(|| io::Error::other(format!("file \"{}\" is not valid", path.display()))),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(vec![HistoryEntry { timeline, fork: Lsn(0) }]),
-        Err(e) => Err(e),
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+        Err(_) if timeline == 1 => Ok(Stored::Present(without_ancestors(timeline))),
+        Err(_) => Ok(Stored::Missing(timeline)),
     }
 }
 
@@ -56,5 +80,21 @@ pub fn remove_unreached_parents(timeline: Timeline) -> io::Result<()> {
     match without_unreached_parents(&fs::read_to_string(&path)?) {
         Some(text) => biha_io::durable_write(path.as_ref(), text.as_bytes()),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_file_differs_from_a_placeholder_and_from_the_first_timeline() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        fs::write(directory.path().join(file_name(2)), "")?;
+        for timeline in [1, 2] {
+            assert_eq!(read_in(directory.path(), timeline)?, Stored::Present(without_ancestors(timeline)));
+        }
+        assert_eq!(read_in(directory.path(), 3)?, Stored::Missing(3));
+        Ok(())
     }
 }

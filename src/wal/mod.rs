@@ -28,7 +28,7 @@ pub const DIR: &str = "pg_wal";
 
 /// A reader of this node's WAL along the history of `timeline`. It needs no shared memory.
 pub fn own_reader(control: &ControlFile, timeline: Timeline) -> Result<WalReader, String> {
-    let own = history::read(timeline).map_err(|error| error.to_string())?;
+    let own = history::read(timeline).map_err(|error| error.to_string())?.or_no_ancestors();
     WalReader::new(Files::of_system(DIR, control.system_identifier), own)
         .ok_or_else(|| "out of memory".to_owned())
 }

@@ -100,7 +100,7 @@ fn plan(status: &Status, unarchived: Option<Lsn>, gaps: &BTreeSet<u64>) -> Optio
     if from.is_none() && gaps.is_empty() {
         return None;
     }
-    let own = history::read(end.timeline).ok()?;
+    let own = history::read(end.timeline).ok()?.or_no_ancestors();
     let retained = from.into_iter().flat_map(|from| history::files_for_sender(&own, from, complete, size));
     let names: BTreeSet<String> =
         retained.chain(gaps.iter().filter_map(|number| history::file_of(&own, *number, size))).collect();

@@ -37,7 +37,7 @@ pub fn copy(
     };
     let chain = match &text {
         Some(text) => history::parse(until.timeline, &String::from_utf8_lossy(text)),
-        None => history::read(until.timeline).ok(),
+        None => history::read(until.timeline).map(history::Stored::or_no_ancestors).ok(),
     };
     let chain = chain.ok_or_else(|| format!("file {name} of node {from} is not valid"))?;
     if !history::contains(&chain, end) {
@@ -151,7 +151,7 @@ impl Segment<'_> {
         let length = end.lsn.0.saturating_sub(self.size.start(self.number).0) / PAGE * PAGE;
         let mut beginning = vec![0; usize::try_from(length).unwrap_or(0)];
         if length > 0 {
-            let own = history::read(end.timeline)?;
+            let own = history::read(end.timeline)?.or_no_ancestors();
             let name = history::file_of(&own, self.number, self.size).unwrap_or_default();
             File::open(Path::new(wal::DIR).join(name))?.read_exact_at(&mut beginning, 0)?;
         }

@@ -56,7 +56,9 @@ pub fn remove_unneeded(kept: Option<&Kept>) {
 
 fn keep(what: &str, data: &Path, timeline: Timeline, fork: Position) -> Result<Option<Kept>, Stopped> {
     let keeper = Keeper { data, segment_size: xlog::segment_size(), limit: limit() };
-    let own = history::read_in(&data.join(wal::DIR), timeline).map_err(|e| e.to_string());
+    let own = history::read_in(&data.join(wal::DIR), timeline)
+        .map(history::Stored::or_no_ancestors)
+        .map_err(|e| e.to_string());
     match own.and_then(|own| keeper.copy_after(&own, fork)) {
         Ok(kept) => {
             for path in kept.removed() {

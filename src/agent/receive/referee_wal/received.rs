@@ -71,7 +71,7 @@ impl ReceivedWal {
         segments: &[SegmentName],
         timeline: Timeline,
     ) -> Result<Option<End>, String> {
-        let chain = history::read_in(&self.directory, timeline).map_err(|e| e.to_string())?;
+        let chain = history::read_in(&self.directory, timeline).map_err(|e| e.to_string())?.or_no_ancestors();
         let mut reader = WalReader::new(files.clone(), chain.clone()).ok_or("out of memory")?;
         let last = segments.iter().filter(|segment| segment.timeline == timeline).map(|s| s.number).max();
         // The last record may begin in an earlier segment than the one in which the WAL ends.
@@ -202,7 +202,7 @@ impl ReceivedWal {
     /// Where this history has diverged from the position in the file `start`; `None` if it has not, or if a history file is missing.
     fn fork_before_start(&self, history: &[HistoryEntry]) -> io::Result<Option<Position>> {
         let start = self.start().map_err(io::Error::other)?;
-        let own = history::read_in(&self.directory, start.timeline)?;
+        let own = history::read_in(&self.directory, start.timeline)?.or_no_ancestors();
         Ok(history::fork(&own, start.lsn, history).filter(|_| own.first() == history.first()))
     }
 
