@@ -12,20 +12,19 @@ use std::time::{Duration, Instant};
 
 use pgrx::warning;
 
+use crate::pg::message_texts::server::NO_HBA_LINE;
 use crate::pg::{settings, xlog};
 use crate::{board, files};
 
 /// Copy of the lines in the data directory, from `bihactl`.
-const LINES: &str = "pg_hba.biha.conf";
+const LINES: &str = files::paths::HBA_LINES;
 const ROLE: &str = biha_io::passfile::MEMBER_ROLE;
-/// The beginning of PostgreSQL's message, in English. A line that rejects the role has another one, and is respected.
-const NO_LINE: &[u8] = b"no pg_hba.conf entry";
 /// How often the file is checked, at most.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Takes up that this server refuses a member. Called for messages that are about to be logged.
+/// Takes up that this server refuses a member. Called for messages that are about to be logged. A line that rejects the role is respected.
 pub fn note_refusal(id: &CStr, text: &CStr) {
-    if id.to_bytes().starts_with(NO_LINE) && names_role(text.to_bytes()) {
+    if id.to_bytes().starts_with(NO_HBA_LINE) && names_role(text.to_bytes()) {
         board::agent().refused_by_hba.store(true, SeqCst);
     }
 }

@@ -30,6 +30,7 @@ pub mod libpq_errors;
 pub mod live_pages;
 pub mod log_hook;
 pub mod mappings;
+pub mod message_texts;
 pub mod mutex;
 pub mod overview;
 pub mod owner_privileges;

@@ -12,6 +12,7 @@ pub mod files;
 pub mod http;
 pub mod interrupt;
 pub mod local_server;
+mod message_texts;
 pub mod node_files;
 pub mod ops;
 pub mod outcome;

@@ -15,6 +15,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open, test_kill_process_group};
 
+use crate::message_texts::PG_CTL_TIMEOUTS;
 use crate::{interrupt, ui};
 
 /// The oldest and the newest major version of PostgreSQL that biha knows.
@@ -199,8 +200,7 @@ impl Failed {
     /// Has pg_ctl only stopped waiting for a server that needs longer to start or to end? Its exit status does not tell. Other
     /// programs, which call it, pass on what it says.
     pub fn has_stopped_waiting(&self) -> bool {
-        let texts = ["server did not start in time", "server does not shut down"];
-        texts.iter().any(|text| self.said.contains(text))
+        PG_CTL_TIMEOUTS.iter().any(|text| self.said.contains(text))
     }
 }
 

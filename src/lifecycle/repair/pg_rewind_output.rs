@@ -7,6 +7,7 @@ use biha_core::{Position, RepairFailure};
 
 use crate::files::secrets;
 use crate::pg::libpq_errors;
+use crate::pg::message_texts::{ERROR_LABELS, pg_rewind};
 
 /// How pg_rewind ended.
 #[derive(Clone, Debug)]
@@ -60,7 +61,7 @@ impl Ending {
     /// May pg_rewind have changed anything? It writes this message right before it changes the first file (`main` in
     /// pg_rewind.c).
     pub fn changes_begun(log: &str) -> bool {
-        log.contains("need to copy")
+        log.contains(pg_rewind::CHANGES_BEGIN)
     }
 
     /// Why it was killed, or else its own error messages.
@@ -89,8 +90,7 @@ pub fn is_transient(error: &str) -> bool {
 
 /// A program's error messages, or its exit status if it has written none.
 pub fn error_messages(log: &str, program: &str, status: &str) -> String {
-    let words = ["error:", "fatal:", "detail:", "hint:"];
-    let is_error = |line: &str| words.iter().any(|word| line.to_ascii_lowercase().contains(word));
+    let is_error = |line: &str| ERROR_LABELS.iter().any(|word| line.to_ascii_lowercase().contains(word));
     let prefix = format!("{program}: ");
     let messages: Vec<&str> =
         log.lines().filter(|line| is_error(line)).map(|line| line.trim_start_matches(&prefix)).collect();
@@ -106,19 +106,19 @@ pub fn error_messages(log: &str, program: &str, status: &str) -> String {
 /// Where the WAL of the two servers has diverged, on the timeline that both have there. `None` if pg_rewind has not
 /// written that yet (`main` in pg_rewind.c).
 pub fn fork(log: &str) -> Option<Position> {
-    position_after("servers diverged at WAL location ", log)
+    position_after(pg_rewind::DIVERGED_AT, log)
 }
 
 /// The last checkpoint before that, of which it says next.
 pub fn common_checkpoint(log: &str) -> Option<Position> {
-    position_after("rewinding from last common checkpoint at ", log)
+    position_after(pg_rewind::COMMON_CHECKPOINT_AT, log)
 }
 
 fn position_after(words: &str, log: &str) -> Option<Position> {
     let (_, rest) = log.split_once(words)?;
     // Without its end the line may lack digits.
     let (place, _) = rest.split_once('\n')?;
-    let (lsn, timeline) = place.split_once(" on timeline ")?;
+    let (lsn, timeline) = place.split_once(pg_rewind::ON_TIMELINE)?;
     Some(Position { timeline: timeline.trim().parse().ok()?, lsn: lsn.parse().ok()? })
 }
 
@@ -127,13 +127,13 @@ pub fn verdict(ending: &Ending) -> Verdict {
     match (ending.success, Ending::changes_begun(&ending.log)) {
         (true, true) => Verdict::Rewound,
         // pg_rewind of PostgreSQL 15 compares no more than the timelines of the two last checkpoints.
-        (true, false) if ending.log.contains("on the same timeline") => Verdict::Failed(RepairFailure {
+        (true, false) if ending.log.contains(pg_rewind::SAME_TIMELINE) => Verdict::Failed(RepairFailure {
             text: "pg_rewind saw source and target on the same timeline: the source has made no checkpoint since its promotion, \
                  or two histories have the same number"
                 .into(),
             transient: false,
         }),
-        (true, false) if ending.log.contains("no rewind required") => Verdict::NotNeeded,
+        (true, false) if ending.log.contains(pg_rewind::NOT_NEEDED) => Verdict::NotNeeded,
         // If nothing says that the files are untouched, no server may start on them.
         (true, false) => Verdict::Broken("pg_rewind did not report its result".into()),
         (false, true) => Verdict::Broken(ending.reason()),

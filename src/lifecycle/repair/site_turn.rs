@@ -17,6 +17,7 @@ use crate::lifecycle::messages::log;
 use crate::lifecycle::restart::signals::{operator_stop_came, wait_for_stop};
 use crate::members::{conninfo, rows};
 use crate::pg::intercept::source_view;
+use crate::pg::message_texts::server::STARTING;
 use crate::settings::guc;
 
 /// The first key of the lock: "biha" in ASCII. The second one is made of the site's name.
@@ -160,8 +161,7 @@ fn fitness(neighbor: &Follower, timeline: Timeline) -> Fitness {
          WHERE status = 'streaming' AND received_tli = {timeline} \
            AND NOT pg_is_wal_replay_paused() AND current_setting('recovery_min_apply_delay') = '0'"
     ));
-    let is_starting =
-        |text: &str| ["is starting up", "not yet accepting"].iter().any(|words| text.contains(words));
+    let is_starting = |text: &str| STARTING.iter().any(|words| text.contains(words));
     match asked.map(|mut rows| rows.pop().map(|Value { value }| value)) {
         Ok(Some(true)) => match source.standings().map(|standings| standings.own()) {
             Ok(standing) if standing.allows(Use::SupplyCopy) => Fitness::Now,

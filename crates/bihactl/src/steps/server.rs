@@ -19,6 +19,7 @@ use crate::conf::{Parameters, without_biha};
 use crate::datadir::{self, PRIVATE_PREFIX};
 use crate::local_server::debian::DebianCluster;
 use crate::local_server::{LocalServer, service};
+use crate::message_texts::server::FATAL;
 use crate::outcome::refused;
 use crate::sql::{
     Client, Created, Login, Objects, create_objects, drop_objects, find_leader, hba_mistakes, os_user,
@@ -145,7 +146,7 @@ impl PrivateServer {
                 undo.disarm();
                 interrupt::check()?;
                 let log = files::read_text(&private.log())?.unwrap_or_default();
-                if log.contains("FATAL:  ") {
+                if log.contains(FATAL) {
                     return Ok(Recovery::Broken(log));
                 }
                 started?;

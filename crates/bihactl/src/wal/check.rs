@@ -9,6 +9,7 @@ use biha_core::wal::{SegmentSize, history};
 use biha_core::{HistoryEntry, Lsn, Timeline};
 use tempfile::TempDir;
 
+use crate::message_texts::PG_WALDUMP_ERRORS;
 use crate::tools::{Show, Tools, run};
 
 /// The result if there is no fault.
@@ -183,8 +184,8 @@ impl Window<'_> {
 
 /// What pg_waldump says is wrong, and the position that it names last.
 fn fault_and_place(said: &str) -> (String, Option<Lsn>) {
-    let prefixes = ["pg_waldump: error: ", "pg_waldump: fatal: "];
-    let line = said.lines().find_map(|line| prefixes.iter().find_map(|prefix| line.strip_prefix(prefix)));
+    let line =
+        said.lines().find_map(|line| PG_WALDUMP_ERRORS.iter().find_map(|prefix| line.strip_prefix(prefix)));
     let fault = line.unwrap_or(said).trim();
     let place = fault.split([' ', ',', ':']).rev().find_map(|word| word.parse().ok());
     (fault.to_owned(), place)

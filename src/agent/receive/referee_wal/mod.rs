@@ -26,6 +26,7 @@ use crate::files::paths;
 use crate::members::conninfo;
 use crate::members::query;
 use crate::pg::exec::OwnedChild;
+use crate::pg::message_texts::pg_receivewal;
 use crate::pg::{postmaster, wait, xlog};
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
@@ -33,8 +34,6 @@ use crate::wal::end::{self, End};
 use crate::wal::{self, history};
 use crate::{board, lifecycle};
 
-/// What pg_receivewal says when its stream begins.
-const STREAMS: &str = "starting log streaming at";
 /// How soon a stream that has ended is requested again.
 const RETRY: Duration = Duration::from_secs(1);
 /// How often the agent checks a stream that has not begun yet.
@@ -339,7 +338,7 @@ impl Program {
 
     /// Does WAL come, and not just a refusal?
     fn is_streaming(&mut self) -> bool {
-        if self.streams_since.is_none() && log_text().contains(STREAMS) {
+        if self.streams_since.is_none() && log_text().contains(pg_receivewal::STREAMS) {
             self.streams_since = Some(Instant::now());
         }
         let is_streaming =
@@ -352,7 +351,7 @@ impl Program {
     /// Why it has ended. Its last error only says that it was disconnected.
     fn first_error(&self) -> Option<String> {
         let text = log_text();
-        let first = text.lines().find(|line| line.contains("error: "))?;
+        let first = text.lines().find(|line| line.contains(pg_receivewal::ERROR))?;
         Some(first.trim_start_matches("pg_receivewal: error: ").to_owned())
     }
 

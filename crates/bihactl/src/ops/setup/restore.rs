@@ -21,6 +21,7 @@ use crate::conf::{RECOVERY_TARGETS, clean_auto_conf, setting_line};
 use crate::datadir::{Content, DataDir};
 use crate::directory_state::DirectoryState;
 use crate::local_server::{LocalServer, debian};
+use crate::message_texts::server as logged;
 use crate::node_files::NodeFiles;
 use crate::ops::plain_server::Tls;
 use crate::outcome::refused;
@@ -285,7 +286,7 @@ impl Place<'_> {
         };
         short_of_target(&log, "time")?;
         let reached =
-            log.lines().rev().find_map(|line| line.split_once("redo done at ")?.1.split(' ').next());
+            log.lines().rev().find_map(|line| line.split_once(logged::REDO_DONE_AT)?.1.split(' ').next());
         let reached = reached.context("the server's log does not show how far recovery got")?;
         set_signal(&dir, "standby.signal")?;
         self.drop_removed_wal(&dir, &server)?;
@@ -589,17 +590,16 @@ fn missing(reached: &Reached, wanted: Timeline, archive: &Archive) -> Result<Opt
 
 /// What PostgreSQL says when the WAL ends before the point that was asked for. Anything else is an error.
 fn short_of_target(log: &str, noun: &str) -> Result<String> {
-    if log.contains("requested recovery stop point is before consistent recovery point") {
+    if log.contains(logged::TARGET_BEFORE_CONSISTENCY) {
         return Err(refused(format!(
             "the backup was not complete yet at the {noun} that you named\nHINT:  Name an older backup in --from-backup."
         )));
     }
-    if !log.contains("recovery ended before configured recovery target was reached") {
-        let lines: Vec<&str> = log.lines().filter(|line| !line.contains("LOG:  ")).collect();
+    if !log.contains(logged::TARGET_NOT_REACHED) {
+        let lines: Vec<&str> = log.lines().filter(|line| !line.contains(logged::LOG)).collect();
         bail!("the recovery failed; the server's log says:\n{}", lines.join("\n"));
     }
-    let last =
-        log.lines().rev().find_map(|line| line.split_once("last completed transaction was at log time "));
+    let last = log.lines().rev().find_map(|line| line.split_once(logged::LAST_TRANSACTION_AT));
     let last = last.map_or("the end of the backup", |(_, time)| time);
     Ok(match noun {
         "time" => format!("the WAL ends at {last}, before the time that you named"),
