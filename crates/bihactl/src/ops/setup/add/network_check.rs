@@ -51,7 +51,15 @@ pub fn check_members_reachable(findings: &mut Findings, view: &ClusterView) -> R
     Ok(())
 }
 
-const NO_NAME: &str = "it cannot resolve that name";
+/// The state in which a member's connection stays while the member cannot resolve the name.
+const RESOLVING: &str = "INIT";
+
+/// Whether the members that do not reach this machine can at least resolve its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Name {
+    Resolved,
+    Unresolved,
+}
 
 /// The reason why a member does not reach this machine, and what to do. `state` is how the member describes its
 /// connection.
@@ -61,8 +69,8 @@ fn remedy(state: Option<&str>, member: u32, host: &str, port: u16) -> (&'static 
          127.0.1.1"
     );
     match state {
-        Some("INIT") => (
-            NO_NAME,
+        Some(RESOLVING) => (
+            "it cannot resolve that name",
             format!("Make \"{host}\" resolvable there, in DNS or /etc/hosts, or give --host an address."),
         ),
         Some("SSLCONNECT" | "ACTIVE") => {
@@ -99,17 +107,14 @@ impl Listening<'_> {
     /// Checks the control port, and the server's port unless a server uses it already.
     pub fn run(&self, findings: &mut Findings, server_runs: bool) -> Result<()> {
         let swapped = NodeSpec { port: self.node.biha_port, biha_port: self.node.port, ..self.node.clone() };
-        if !server_runs {
-            self.port(findings, "server's", &swapped)?;
-        }
         // A member that does not know the name of this machine does not reach the other port either.
-        if findings.errors.iter().any(|(text, _)| text.ends_with(NO_NAME)) {
+        if !server_runs && self.port(findings, "server's", &swapped)? == Name::Unresolved {
             return Ok(());
         }
-        self.port(findings, "control", self.node)
+        self.port(findings, "control", self.node).map(drop)
     }
 
-    fn port(&self, findings: &mut Findings, what: &str, entry: &NodeSpec) -> Result<()> {
+    fn port(&self, findings: &mut Findings, what: &str, entry: &NodeSpec) -> Result<Name> {
         let NodeSpec { id, host, biha_port: port, .. } = entry;
         ui::say(&format!(
             "checking whether the members reach this machine at \"{host}\", {what} port {port}"
@@ -124,6 +129,7 @@ impl Listening<'_> {
         let states: Vec<_> = missing.iter().map(|member| (member, self.connection(*member))).collect();
         self.leader.remove_node_and_wait(*id)?;
         undo.disarm();
+        let is_unresolved = states.iter().any(|(_, state)| state.as_deref() == Some(RESOLVING));
         for (member, state) in states {
             let (why, hint) = remedy(state.as_deref(), member.0, host, *port);
             findings.error(
@@ -134,7 +140,7 @@ impl Listening<'_> {
         for refused in &listener.refused {
             findings.warn(format!("port {port} of this machine refused {refused}"), "");
         }
-        Ok(())
+        Ok(if is_unresolved { Name::Unresolved } else { Name::Resolved })
     }
 
     /// How a member sees its connection to the new node.
