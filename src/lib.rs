@@ -7,25 +7,20 @@ mod board;
 mod controller;
 mod files;
 mod health;
-#[allow(unsafe_code)]
 mod hooks;
 #[allow(unsafe_code)]
 mod lifecycle;
-#[allow(unsafe_code)]
 mod members;
 #[allow(unsafe_code)]
 mod pg;
-#[allow(unsafe_code)]
 mod replay;
 #[allow(unsafe_code)]
 mod session;
 #[allow(unsafe_code)]
 mod settings;
-#[allow(unsafe_code)]
 mod sqlapi;
 mod verify;
 mod wal;
-#[allow(unsafe_code)]
 mod web;
 
 use pgrx::prelude::*;

@@ -63,6 +63,7 @@ impl Launcher {
 
 /// The worker's main function.
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_events_main(_argument: pg_sys::Datum) {
     worker::handle_signals();

@@ -10,9 +10,10 @@ use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
 use pgrx::{Spi, log, pg_guard, pg_sys, spi};
 use postgres_protocol::password::scram_sha_256;
 
-use super::role::{DATABASE, ROLE, is_verifier_of};
+use super::role::{DATABASE, ROLE};
 use crate::board;
 use crate::files::referee;
+use crate::pg::scram::is_verifier_of;
 use crate::pg::worker::is_active;
 use crate::pg::{database_worker, recovery, role_password};
 
@@ -59,6 +60,7 @@ impl Checker {
 
 /// The worker's main function.
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_password_main(_argument: pg_sys::Datum) {
     let Some(login) = board::secrets::login() else { return };

@@ -6,10 +6,10 @@
 //! rights, when this node becomes leader, and once in a while.
 
 use std::cell::RefCell;
-use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::ffi::c_void;
+use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
-use std::{mem, ptr};
 
 use once_cell::sync::OnceCell;
 use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
@@ -17,7 +17,8 @@ use pgrx::{Spi, log, pg_guard, pg_sys, spi};
 
 use crate::board;
 use crate::files::secrets;
-use crate::pg::sharedpage::{self, Shareable};
+use crate::pg::scram::{is_verifier_of, verifier};
+use crate::pg::sharedpage;
 use crate::pg::utility::UtilityStatement;
 use crate::pg::worker::is_active;
 use crate::pg::{database_worker, recovery, xact};
@@ -35,18 +36,14 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const WORKER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a transaction has changed roles or rights since the last check. All sessions share it.
-struct Changed(AtomicBool);
-// SAFETY: it is an atomic, and zero is `false`.
-unsafe impl Shareable for Changed {}
-
-static CHANGED: OnceCell<&'static Changed> = OnceCell::new();
+static CHANGED: OnceCell<&'static AtomicBool> = OnceCell::new();
 /// The same of this session's transaction, which others do not see yet.
 static CHANGES: AtomicBool = AtomicBool::new(false);
 
 /// To be called in `_PG_init` of a member.
 pub fn init() {
     // Without the page the role is still checked once in a while.
-    if let Ok(page) = sharedpage::map::<Changed>() {
+    if let Ok(page) = sharedpage::map::<AtomicBool>() {
         let _ = CHANGED.set(page);
     }
     xact::register(on_transaction);
@@ -60,8 +57,9 @@ pub fn note(statement: &UtilityStatement) {
 }
 
 /// Runs at the end of each transaction. It raises no ERROR and has no destructors.
+#[allow(unsafe_code, reason = "for the section only")]
 #[unsafe(link_section = ".text.hot")]
-unsafe extern "C-unwind" fn on_transaction(event: xact::Event, _argument: *mut c_void) {
+extern "C-unwind" fn on_transaction(event: xact::Event, _argument: *mut c_void) {
     use pg_sys::XactEvent::{XACT_EVENT_ABORT, XACT_EVENT_COMMIT, XACT_EVENT_PREPARE};
     if !matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) || !CHANGES.load(SeqCst) {
         return;
@@ -75,7 +73,7 @@ unsafe extern "C-unwind" fn on_transaction(event: xact::Event, _argument: *mut c
 /// Has the leader's agent check the role without waiting for the next period.
 pub fn check_soon() {
     if let Some(changed) = CHANGED.get() {
-        changed.0.store(true, SeqCst);
+        changed.store(true, SeqCst);
         board::latches().wake_agent();
     }
 }
@@ -106,7 +104,7 @@ fn maintain_since(last: &mut Last) {
     if last.worker.as_ref().is_some_and(is_active) {
         return;
     }
-    let changed = CHANGED.get().is_some_and(|changed| changed.0.load(SeqCst));
+    let changed = CHANGED.get().is_some_and(|changed| changed.load(SeqCst));
     if !changed && last.due.is_some_and(|due| Instant::now() < due) {
         return;
     }
@@ -116,7 +114,7 @@ fn maintain_since(last: &mut Last) {
     }
     // The mark is removed before the worker checks: what is changed meanwhile is checked once more.
     if let Some(changed) = CHANGED.get() {
-        changed.0.store(false, SeqCst);
+        changed.store(false, SeqCst);
     }
     last.started = Some(Instant::now());
     last.worker = database_worker::start("biha own role", "biha_own_role_main");
@@ -128,6 +126,7 @@ fn maintain_since(last: &mut Last) {
 
 /// The worker's main function.
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_own_role_main(_argument: pg_sys::Datum) {
     let wanted = board::secrets::login().map(|login| login.wanted);
@@ -214,43 +213,4 @@ fn carry_out(query: &str) -> spi::Result<Vec<String>> {
     let statements: Vec<String> = statements.into_iter().flatten().collect();
     statements.iter().try_for_each(|statement| Spi::run(statement))?;
     Ok(statements)
-}
-
-unsafe extern "C-unwind" {
-    /// Makes the SCRAM verifier of a password (libpq/scram.h). `encrypt_password` would return a password that looks like a hash as it is.
-    fn pg_be_scram_build_secret(password: *const c_char) -> *mut c_char;
-    /// Compares a password with what is stored of it.
-    fn plain_crypt_verify(
-        role: *const c_char,
-        stored: *const c_char,
-        password: *const c_char,
-        why: *mut *const c_char,
-    ) -> c_int;
-}
-
-/// How a SCRAM verifier begins. biha's rules in pg_hba.conf ask for one, whatever `password_encryption` says.
-const SCRAM_PREFIX: &str = "SCRAM-SHA-256$";
-/// PostgreSQL's `STATUS_OK` (c.h).
-const STATUS_OK: c_int = 0;
-
-pub(super) fn is_verifier_of(stored: &str, password: &str) -> bool {
-    let (Ok(stored_text), Ok(password)) = (CString::new(stored), CString::new(password)) else {
-        return false;
-    };
-    let mut why = ptr::null();
-    // SAFETY: all texts are NUL-terminated, and only read.
-    stored.starts_with(SCRAM_PREFIX)
-        && unsafe { plain_crypt_verify(c"".as_ptr(), stored_text.as_ptr(), password.as_ptr(), &mut why) }
-            == STATUS_OK
-}
-
-/// Only the verifier goes into a statement, so that no log and no statistics can have the password.
-fn verifier(password: &str) -> String {
-    let Ok(password) = CString::new(password) else { return String::new() };
-    // SAFETY: the text is NUL-terminated. The function returns a new one, or raises an ERROR.
-    unsafe {
-        let stored =
-            pg_sys::submodules::ffi::pg_guard_ffi_boundary(|| pg_be_scram_build_secret(password.as_ptr()));
-        CStr::from_ptr(stored).to_string_lossy().into_owned()
-    }
 }

@@ -86,3 +86,9 @@ pub fn has_started() -> bool {
     // SAFETY: this is a plain variable of this process.
     !unsafe { pg_sys::MessageContext }.is_null()
 }
+
+/// Whether the current role is a superuser, which SET ROLE and SECURITY DEFINER change. To be called in a transaction.
+pub fn acts_as_superuser() -> bool {
+    // SAFETY: the function only reads the catalog.
+    unsafe { pg_sys::superuser() }
+}

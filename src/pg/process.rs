@@ -127,3 +127,9 @@ pub fn group_id(name: &str) -> Option<u32> {
     // SAFETY: the name is NUL-terminated. The result is null, or valid until the next call.
     unsafe { libc::getgrnam(name.as_ptr()).as_ref().map(|group| group.gr_gid) }
 }
+
+/// The operating system user as which this process runs. Any thread may call this.
+pub fn user_id() -> u32 {
+    // SAFETY: the call has no arguments and cannot fail.
+    unsafe { libc::geteuid() }
+}

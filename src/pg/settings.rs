@@ -1,6 +1,8 @@
 //! PostgreSQL's settings: reading and changing them, and reading the configuration files again.
 
-use std::ffi::{CStr, CString};
+use std::collections::BTreeMap;
+use std::ffi::{CStr, CString, c_char};
+use std::ptr;
 use std::time::{Duration, SystemTime};
 
 use pgrx::pg_sys;
@@ -141,4 +143,58 @@ pub fn is_individual(name: &CStr) -> bool {
     // SAFETY: the pointer is null, or leads to a record that stays valid until a setting is defined.
     let setting = unsafe { compat::find_setting(name).as_ref() };
     setting.is_some_and(|setting| setting.source >= pg_sys::GucSource::PGC_S_USER)
+}
+
+/// Whether every role may read this setting.
+pub fn is_public(name: &CStr) -> bool {
+    // SAFETY: the name is NUL-terminated. For an unknown one the call returns 0.
+    let flags = unsafe { pg_sys::GetConfigOptionFlags(name.as_ptr(), true) };
+    flags & pg_sys::GUC_SUPERUSER_ONLY as i32 == 0
+}
+
+/// All settings in the configuration files, without those that a later line replaces.
+pub fn in_files() -> BTreeMap<String, CString> {
+    let mut found = BTreeMap::new();
+    // SAFETY: the path is that of the running server. The list belongs to this function, and its texts are copied before it is freed.
+    // With this level an error in the files is only written to the log where somebody debugs the server.
+    unsafe {
+        let (mut first, mut last) = (ptr::null_mut(), ptr::null_mut());
+        for file in [pg_sys::ConfigFileName.cast_const(), c"postgresql.auto.conf".as_ptr()] {
+            pg_sys::ParseConfigFile(
+                file,
+                false,
+                ptr::null(),
+                0,
+                0,
+                pg_sys::DEBUG5 as i32,
+                &raw mut first,
+                &raw mut last,
+            );
+        }
+        let mut item: *mut pg_sys::ConfigVariable = first;
+        while !item.is_null() {
+            if !(*item).name.is_null() && !(*item).value.is_null() {
+                let name = CStr::from_ptr((*item).name).to_string_lossy().to_ascii_lowercase();
+                found.insert(name, CStr::from_ptr((*item).value).to_owned());
+            }
+            item = (*item).next;
+        }
+        pg_sys::FreeConfigVariables(first);
+    }
+    found
+}
+
+/// Does it need a restart to give the setting this value, or its default?
+pub fn needs_restart_for(name: &str, value: Option<&CString>) -> bool {
+    let Ok(name) = CString::new(name) else { return false };
+    let text: *const c_char = value.map_or(ptr::null(), |value| value.as_ptr());
+    let source =
+        if value.is_some() { pg_sys::GucSource::PGC_S_FILE } else { pg_sys::GucSource::PGC_S_DEFAULT };
+    // SAFETY: the texts are NUL-terminated, and outlive the calls. These only check the value. With this level nothing raises an ERROR.
+    let is_refused = |context| unsafe {
+        let action = pg_sys::GucAction::GUC_ACTION_SET;
+        let level = pg_sys::DEBUG5 as i32;
+        pg_sys::set_config_option(name.as_ptr(), text, context, source, action, false, level, true) == 0
+    };
+    is_refused(pg_sys::GucContext::PGC_SIGHUP) && !is_refused(pg_sys::GucContext::PGC_POSTMASTER)
 }

@@ -2,6 +2,7 @@
 //! there when PostgreSQL's is not: in the postmaster's last moments, and while it restarts after the crash of one
 //! process.
 
+use std::sync::atomic::{AtomicBool, AtomicU8};
 use std::{io, ptr};
 
 /// Types whose values may lie in such memory.
@@ -10,6 +11,11 @@ use std::{io, ptr};
 /// A value whose bytes are all zero must be valid. Several processes use it at the same time, so concurrent accesses must be
 /// atomic, and no process may follow a pointer that another process has stored.
 pub unsafe trait Shareable: Sync + 'static {}
+
+// SAFETY: it is an atomic, and zero is `false`.
+unsafe impl Shareable for AtomicBool {}
+// SAFETY: it has atomics only, for which zero is valid.
+unsafe impl<const N: usize> Shareable for [AtomicU8; N] {}
 
 /// Maps a value whose bytes are all zero, and shares it with all children that are forked from now on. It is never
 /// unmapped. A process loses it with `execv`.

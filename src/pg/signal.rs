@@ -147,3 +147,9 @@ pub fn take(signals: &[c_int], timeout: Duration) -> Option<c_int> {
     let signal = unsafe { libc::sigtimedwait(&set, ptr::null_mut(), &timeout) };
     (signal > 0).then_some(signal)
 }
+
+/// Makes this process ignore a signal.
+pub fn ignore(signo: c_int) {
+    // SAFETY: this installs no function, and touches no memory of this process.
+    unsafe { libc::signal(signo, libc::SIG_IGN) };
+}

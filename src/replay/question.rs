@@ -1,15 +1,15 @@
 //! The setting with which the leader asks this server whether it could replay something. It is a setting, and no SQL
 //! function, so that a member answers whichever version of the extension's objects the cluster has.
 
-use std::ffi::{CStr, CString, c_char, c_void};
+use std::ffi::CStr;
 use std::fs;
 use std::path::Path;
 
 use biha_core::NodeId;
-use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, pg_guard, pg_sys};
 
 use super::{Need, missing_disk_space, own_user, unusable};
 use crate::members::psql::PsqlError;
+use crate::pg::checked_setting::Checked;
 use crate::pg::client::Client;
 use crate::pg::postmaster::version_directory;
 use crate::pg::settings;
@@ -23,7 +23,8 @@ const NO: &str = "this node could not replay that: ";
 /// The leader makes a file with this name and its number in a directory while it asks for it.
 const MARK: &str = "biha.node-";
 
-static QUESTION: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(Some(c""));
+/// The setting's type.
+struct Question;
 
 /// What a member has answered.
 #[derive(Debug, PartialEq, Eq)]
@@ -51,20 +52,10 @@ impl Answer {
 
 /// Defines the setting.
 pub(super) fn register() {
-    // SAFETY: the function has the signature of a check hook. PostgreSQL never unloads the library, so it stays valid.
-    unsafe {
-        GucRegistry::define_string_guc_with_hooks(
-            SETTING,
-            c"Internal: used by the leader to ask whether this server could replay a statement.",
-            c"",
-            &QUESTION,
-            GucContext::Userset,
-            GucFlags::NO_SHOW_ALL | GucFlags::DISALLOW_IN_FILE,
-            Some(check),
-            None,
-            None,
-        );
-    }
+    Question::define(
+        SETTING,
+        c"Internal: used by the leader to ask whether this server could replay a statement.",
+    );
 }
 
 /// Name of the file with which a leader marks its own directory.
@@ -72,35 +63,18 @@ pub fn mark(node: NodeId) -> String {
     format!("{MARK}{node}")
 }
 
-#[pg_guard]
-unsafe extern "C-unwind" fn check(
-    value: *mut *mut c_char,
-    _extra: *mut *mut c_void,
-    source: pg_sys::GucSource::Type,
-) -> bool {
-    // SAFETY: ParallelWorkerNumber is a plain variable of this process. PostgreSQL passes a pointer to the new value.
-    let asked = unsafe {
-        // Only SET asks. A parallel worker copies the values of its leader.
-        if source != pg_sys::GucSource::PGC_S_SESSION
-            || pg_sys::ParallelWorkerNumber >= 0
-            || (*value).is_null()
-        {
-            return true;
+impl Checked for Question {
+    fn refusal(asked: &str) -> Option<String> {
+        // Others must not learn which directories there are.
+        let may_ask =
+            Client::of_this_session().is_some_and(|client| client.is_superuser() || client.is_member());
+        match Need::parse(asked) {
+            _ if !may_ask => Some("permission denied".to_owned()),
+            _ if asked.is_empty() => None,
+            None => Some("the question is not understood".to_owned()),
+            Some(need) => missing(&need).map(|missing| format!("{NO}{missing}")),
         }
-        CStr::from_ptr(*value).to_string_lossy().into_owned()
-    };
-    // Others must not learn which directories there are.
-    let may_ask = Client::of_this_session().is_some_and(|client| client.is_superuser() || client.is_member());
-    let answer = match Need::parse(&asked) {
-        _ if !may_ask => Some("permission denied".to_owned()),
-        _ if asked.is_empty() => None,
-        None => Some("the question is not understood".to_owned()),
-        Some(need) => missing(&need).map(|missing| format!("{NO}{missing}")),
-    };
-    let Some(text) = answer.and_then(|text| CString::new(text).ok()) else { return true };
-    // SAFETY: PostgreSQL reports this text when the hook returns false, and the copy lives until then.
-    unsafe { pg_sys::GUC_check_errmsg_string = pg_sys::pstrdup(text.as_ptr()) };
-    false
+    }
 }
 
 /// What of this need this server does not have, as a sentence without its full stop.

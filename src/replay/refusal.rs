@@ -13,6 +13,7 @@ use super::{DEFAULT_TABLESPACE, Need};
 use crate::board::{self, Status};
 use crate::files;
 use crate::members::psql::{self, Psql, PsqlError};
+use crate::pg::client::acts_as_superuser;
 use crate::pg::place::database_directory;
 use crate::pg::utility::{NewPlace, UtilityStatement};
 use crate::pg::{recovery, settings, xact};
@@ -50,8 +51,7 @@ pub fn refuse_what_others_cannot_replay(statement: &UtilityStatement) {
 /// What every member needs for this; `None` if that goes without saying, or if PostgreSQL refuses the statement.
 fn need(place: &NewPlace) -> Option<Need> {
     match place {
-        // SAFETY: the function only reads the catalog.
-        NewPlace::Directory(_) | NewPlace::InPlace if !unsafe { pg_sys::superuser() } => None,
+        NewPlace::Directory(_) | NewPlace::InPlace if !acts_as_superuser() => None,
         NewPlace::Directory(location) => {
             let location = PathBuf::from(location.trim_end_matches('/'));
             location.is_dir().then_some(Need::Directory(location))

@@ -13,7 +13,7 @@ use super::{RESERVE, missing_disk_space, own_user, unusable};
 use crate::files;
 use crate::pg::intercept::redo::{self, Record};
 use crate::pg::recovery;
-use crate::pg::sharedpage::{self, Shareable};
+use crate::pg::sharedpage;
 use crate::pg::shown_setting::Shown;
 
 /// How often the startup process checks its signals, and after how many such checks it checks the disk.
@@ -22,12 +22,11 @@ const SIGNAL_POLLS_PER_DISK_POLL: u32 = 10;
 /// How many bytes of a sentence the others can read.
 const LENGTH: usize = 512;
 
-/// What the startup process waits for: a text that ends with the first 0.
-struct Obstacle([AtomicU8; LENGTH]);
-// SAFETY: it has atomics only, and zeros are an empty text.
-unsafe impl Shareable for Obstacle {}
+/// The setting that shows what the startup process waits for.
+struct Obstacle;
 
-static SHOWN: OnceCell<&'static Obstacle> = OnceCell::new();
+/// Its value: a text that ends with the first 0.
+static SHOWN: OnceCell<&'static [AtomicU8; LENGTH]> = OnceCell::new();
 
 /// Defines the setting that shows it.
 pub(super) fn register() {
@@ -42,7 +41,7 @@ impl Shown for Obstacle {
 
 /// What the startup process waits for; empty if it does not wait.
 fn waits_for() -> String {
-    let bytes = SHOWN.get().map(|shown| shown.0.iter().map(|byte| byte.load(Relaxed)));
+    let bytes = SHOWN.get().map(|shown| shown.iter().map(|byte| byte.load(Relaxed)));
     let text: Vec<u8> = bytes.into_iter().flatten().take_while(|byte| *byte != 0).collect();
     String::from_utf8_lossy(&text).into_owned()
 }
@@ -58,13 +57,13 @@ pub fn may_lead() -> Result<(), String> {
 fn publish(text: &str) {
     let Some(shown) = SHOWN.get() else { return };
     let bytes = text.bytes().take(LENGTH - 1).chain(std::iter::repeat(0));
-    shown.0.iter().zip(bytes).for_each(|(place, byte)| place.store(byte, Relaxed));
+    shown.iter().zip(bytes).for_each(|(place, byte)| place.store(byte, Relaxed));
 }
 
 /// Has the startup process of this server wait where it lacks something. Called in `_PG_init` of a member.
 pub(super) fn install() {
     // Without the page nothing is shown, and the log still has it.
-    if let Ok(page) = sharedpage::map::<Obstacle>() {
+    if let Ok(page) = sharedpage::map() {
         let _ = SHOWN.set(page);
     }
     redo::install(before);

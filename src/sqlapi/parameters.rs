@@ -17,6 +17,7 @@ use crate::files::probation::Probation;
 use crate::files::{cluster_rules, rule_lines};
 use crate::health::service_test;
 use crate::members::role::DATABASE;
+use crate::pg::client::acts_as_superuser;
 use crate::pg::text::{JsonText, Text};
 use crate::pg::{recovery, settings};
 use crate::settings::client_rules::RuleFile;
@@ -253,8 +254,7 @@ fn parameter_status() -> TableIterator<
 
 /// EXECUTE does not suffice, because the managers of the cluster have it on all functions.
 fn require_superuser() {
-    // SAFETY: the function only reads the catalog.
-    if !unsafe { pg_sys::superuser() } {
+    if !acts_as_superuser() {
         error_with_detail(
             PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
             "permission denied to change cluster parameters",

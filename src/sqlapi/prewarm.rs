@@ -57,8 +57,10 @@ fn prewarm(timeout: Option<Interval>, call: pg_sys::FunctionCallInfo) {
             "Omit it to use the default.",
         )
     };
+    #[allow(unsafe_code, reason = "only the entry point knows that the pointer is valid")]
     // SAFETY: PostgreSQL has called this procedure with it.
-    if !unsafe { procedure::may_commit(call) } {
+    let may_commit = unsafe { procedure::may_commit(call) };
+    if !may_commit {
         error_with_detail(
             PgSqlErrorCode::ERRCODE_ACTIVE_SQL_TRANSACTION,
             "biha.prewarm() cannot run inside a transaction block or a function",

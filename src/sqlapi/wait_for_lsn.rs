@@ -32,8 +32,10 @@ fn wait_for_lsn(lsn: Option<i64>, timeout: Option<Interval>, call: pg_sys::Funct
         invalid("timeout must not be negative", "");
     };
     // This is checked on the leader as well, so that an application does not first fail on followers.
+    #[allow(unsafe_code, reason = "only the entry point knows that the pointer is valid")]
     // SAFETY: PostgreSQL has called this procedure with it.
-    if !unsafe { procedure::may_commit(call) } {
+    let may_commit = unsafe { procedure::may_commit(call) };
+    if !may_commit {
         error_with_hint(
             PgSqlErrorCode::ERRCODE_ACTIVE_SQL_TRANSACTION,
             "biha.wait_for_lsn() cannot run inside a transaction block or a function",

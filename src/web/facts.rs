@@ -1,12 +1,10 @@
 //! What changes only when the server is started or its configuration is read again.
 
 use std::collections::BTreeMap;
-use std::ffi::{CStr, CString, c_char};
-use std::ptr;
+use std::ffi::CString;
 
 use biha_core::ClusterId;
 use biha_io::ListenAddress;
-use pgrx::pg_sys;
 
 use crate::files::state_files;
 use crate::pg::{compat, settings, status};
@@ -65,7 +63,7 @@ impl Finder {
     /// Reads what does not change. Main thread only.
     pub fn new() -> Self {
         let state = state_files::load_state(status::system_identifier());
-        Finder { cluster: state.ok().map(|state| state.cluster), first: in_files() }
+        Finder { cluster: state.ok().map(|state| state.cluster), first: settings::in_files() }
     }
 
     /// Looks now. Main thread only.
@@ -87,12 +85,14 @@ impl Finder {
     /// The settings that `pg_settings` shows as `pending_restart`. PostgreSQL keeps that for each process, and shows it only in SQL.
     /// So this asks for each setting in the files whether a reload can give it that value.
     fn pending(&self) -> Vec<Pending> {
-        let now = in_files();
-        let changed = now.iter().filter(|(name, value)| needs_restart(name, Some(value)));
+        let now = settings::in_files();
+        let changed = now.iter().filter(|(name, value)| settings::needs_restart_for(name, Some(value)));
         let changed = changed.map(|(name, value)| (name, Some(value.to_string_lossy().into_owned())));
         // A setting that is not in the files any more gets its default, unless its value was never that of the files.
         let removed = self.first.iter().filter(|(name, first)| {
-            !now.contains_key(*name) && !needs_restart(name, Some(first)) && needs_restart(name, None)
+            !now.contains_key(*name)
+                && !settings::needs_restart_for(name, Some(first))
+                && settings::needs_restart_for(name, None)
         });
         changed
             .chain(removed.map(|(name, _)| (name, None)))
@@ -100,59 +100,10 @@ impl Finder {
                 // The command line overrides the files after a restart, too.
                 let known =
                     CString::new(name.as_str()).ok().filter(|name| !settings::is_from_command_line(name))?;
-                // SAFETY: the name is NUL-terminated. For an unknown one the call returns 0.
-                let flags = unsafe { pg_sys::GetConfigOptionFlags(known.as_ptr(), true) };
-                let is_public = flags & pg_sys::GUC_SUPERUSER_ONLY as i32 == 0;
+                let is_public = settings::is_public(&known);
                 let shown = |value: Option<String>| value.filter(|_| is_public);
                 Some(Pending { name: name.clone(), old: shown(settings::get(&known)), new: shown(new) })
             })
             .collect()
     }
-}
-
-/// All settings in the configuration files, without those that a later line replaces.
-fn in_files() -> BTreeMap<String, CString> {
-    let mut found = BTreeMap::new();
-    // SAFETY: the path is that of the running server. The list belongs to this function, and its texts are copied before it is freed.
-    // With this level an error in the files is only written to the log where somebody debugs the server.
-    unsafe {
-        let (mut first, mut last) = (ptr::null_mut(), ptr::null_mut());
-        for file in [pg_sys::ConfigFileName.cast_const(), c"postgresql.auto.conf".as_ptr()] {
-            pg_sys::ParseConfigFile(
-                file,
-                false,
-                ptr::null(),
-                0,
-                0,
-                pg_sys::DEBUG5 as i32,
-                &raw mut first,
-                &raw mut last,
-            );
-        }
-        let mut item: *mut pg_sys::ConfigVariable = first;
-        while !item.is_null() {
-            if !(*item).name.is_null() && !(*item).value.is_null() {
-                let name = CStr::from_ptr((*item).name).to_string_lossy().to_ascii_lowercase();
-                found.insert(name, CStr::from_ptr((*item).value).to_owned());
-            }
-            item = (*item).next;
-        }
-        pg_sys::FreeConfigVariables(first);
-    }
-    found
-}
-
-/// Does it need a restart to give the setting this value, or its default?
-fn needs_restart(name: &str, value: Option<&CString>) -> bool {
-    let Ok(name) = CString::new(name) else { return false };
-    let text: *const c_char = value.map_or(ptr::null(), |value| value.as_ptr());
-    let source =
-        if value.is_some() { pg_sys::GucSource::PGC_S_FILE } else { pg_sys::GucSource::PGC_S_DEFAULT };
-    // SAFETY: the texts are NUL-terminated, and outlive the calls. These only check the value. With this level nothing raises an ERROR.
-    let is_refused = |context| unsafe {
-        let action = pg_sys::GucAction::GUC_ACTION_SET;
-        let level = pg_sys::DEBUG5 as i32;
-        pg_sys::set_config_option(name.as_ptr(), text, context, source, action, false, level, true) == 0
-    };
-    is_refused(pg_sys::GucContext::PGC_SIGHUP) && !is_refused(pg_sys::GucContext::PGC_POSTMASTER)
 }

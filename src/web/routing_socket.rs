@@ -46,9 +46,7 @@ fn listen(name: &str) -> io::Result<UnixListener> {
 
 /// An abstract socket has no file permissions.
 fn is_own_user(stream: &UnixStream) -> bool {
-    // SAFETY: the call has no arguments and cannot fail.
-    let own = unsafe { libc::geteuid() };
-    stream.peer_cred().is_ok_and(|peer| peer.uid() == own)
+    stream.peer_cred().is_ok_and(|peer| peer.uid() == crate::pg::process::user_id())
 }
 
 async fn send(mut subscription: Subscription, mut stream: UnixStream) {

@@ -28,6 +28,7 @@ use super::route::{self, Subject};
 use super::tls::{Files, ReloadingAcceptor};
 use super::{address, server};
 use crate::pg::fork::Fork;
+use crate::pg::signal;
 use crate::settings::guc;
 
 /// Pause between two attempts to listen.
@@ -65,8 +66,8 @@ impl StandIn {
 
 /// Answers until the process is killed. With `biha.http_ssl` it has the certificate's files.
 fn serve(value: &str, files: Option<Files>, reason: &'static str) {
-    // SAFETY: ignores a signal in this process, which has one thread. Otherwise a client that is gone would end it.
-    unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
+    // Otherwise a client that is gone would end this process.
+    signal::ignore(libc::SIGPIPE);
     let postmaster = Postmaster::new(parent_id());
     server::block_on(async {
         let greeter = files.map(|files| {

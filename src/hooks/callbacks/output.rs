@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::io::{self, PipeReader, Read, Write, pipe};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
@@ -53,12 +53,7 @@ pub fn redirect() -> io::Result<()> {
     )?;
     *REDIRECTED.lock() = Some(Redirected { log, output, copied });
     worker::before_shmem_exit(put_back);
-    for standard in [libc::STDOUT_FILENO, libc::STDERR_FILENO] {
-        // SAFETY: both are open descriptors of this process.
-        if unsafe { libc::dup2(printed.as_raw_fd(), standard) } < 0 {
-            return Err(io::Error::last_os_error());
-        }
-    }
+    exec::redirect_output(printed.as_fd())?;
     exec::close_others_on_exec()
 }
 

@@ -20,6 +20,7 @@ const READING: Duration = Duration::from_secs(2);
 
 /// The worker's main function.
 #[pg_guard]
+#[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_callbacks_main(_argument: pg_sys::Datum) {
     match callbacks::get() {
