@@ -1,4 +1,4 @@
-//! Stores the positions by which the next controller detects a loss of WAL. A thread writes them, because the disk may hang.
+//! Stores in `biha.flushed` the positions by which the next controller detects a loss of WAL. A thread writes them, because the disk may hang.
 
 use std::io;
 use std::sync::mpsc::{self, SyncSender};
