@@ -2,12 +2,15 @@
 //! So fuzzing needs no C++ compiler and no tool. With `BIHA_FUZZ_SECONDS` each target goes on for that time.
 #![allow(clippy::print_stdout, reason = "says how far it came")]
 
-use std::fs;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Read;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use biha_core::wire;
 use biha_fuzz::TARGETS;
+use flate2::read::GzDecoder;
 
 /// Numbers at which formats and limits change.
 const NUMBERS: [u64; 12] =
@@ -46,7 +49,7 @@ fn magic() {
 /// Runs a target with the corpus and so many inputs made from it.
 fn fuzz(name: &str, usual: u64) {
     let (_, target) = TARGETS.into_iter().find(|(known, _)| *known == name).expect("a target");
-    let mut corpus = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name));
+    let mut corpus = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("corpus/{name}.tar.gz")));
     assert!(!corpus.is_empty(), "the corpus is part of the repository");
     corpus.extend(written_now(name));
     let mut trial = Trial { target, input: Vec::new(), name };
@@ -65,11 +68,17 @@ fn fuzz(name: &str, usual: u64) {
 }
 
 /// The corpus of a target, in the order of the files' names.
-fn read(directory: &Path) -> Vec<Vec<u8>> {
-    let entries = fs::read_dir(directory).expect("the corpus");
-    let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
-    paths.sort();
-    paths.iter().map(|path| fs::read(path).expect("an input")).collect()
+fn read(archive: &Path) -> Vec<Vec<u8>> {
+    let mut archive = tar::Archive::new(GzDecoder::new(File::open(archive).expect("the corpus")));
+    let mut inputs = BTreeMap::new();
+    for entry in archive.entries().expect("an archive") {
+        let (mut entry, mut input) = (entry.expect("an entry"), Vec::new());
+        if entry.header().entry_type().is_file() {
+            entry.read_to_end(&mut input).expect("an input");
+            inputs.insert(entry.path_bytes().into_owned(), input);
+        }
+    }
+    inputs.into_values().collect()
 }
 
 /// What biha writes now, from the examples of its own tests. The corpus has older formats, too.
