@@ -11,7 +11,7 @@ use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_for;
 
-use crate::common::{LONG_ENOUGH, failover_lines, fault_lines};
+use crate::common::{LONG_ENOUGH, expect_exit, failover_lines, fault_lines};
 use crate::manual;
 
 fn lines() -> Vec<Expected> {
@@ -199,5 +199,26 @@ fn applications_commit_after_every_exit() {
         manual::recipe("remove-traces").text.lines().try_for_each(|line| leader.query(line).map(drop))?;
         expect_plain(leader)?;
         application_commits().map(drop)
+    });
+}
+
+/// `ssl = off` in postgresql.auto.conf ends TLS together with biha, although a rule requires TLS.
+#[test]
+fn an_exit_that_locks_applications_out_is_no_success() {
+    run(test_name!(), Cluster::builder().nodes(1).encrypted(), &fault_lines(), |cluster, _| {
+        let node = cluster.node(1);
+        node.prepend("pg_hba.conf", "hostssl postgres app all trust\n")?;
+        node.set("ssl", "off")?;
+        let said = expect_exit(cluster, node, &["off", "--yes", "--json"], 1)?;
+        ensure!(
+            said.contains(r#""changed":true"#) && said.contains("requires TLS, but ssl is off"),
+            "{said}"
+        );
+        expect_plain(node)?;
+        done(cluster, node, &["on", "--yes"])?;
+        node.stop(StopMode::Fast)?;
+        let said = expect_exit(cluster, node, &["remove"], 1)?;
+        ensure!(said.contains("biha is removed, BUT the rule"), "{said}");
+        Ok(())
     });
 }

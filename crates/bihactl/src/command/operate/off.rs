@@ -343,7 +343,7 @@ pub fn off(args: &OffOn) -> Result<()> {
     check_result(&place)
 }
 
-/// Tests the running server, and reports whether applications can use it.
+/// Tests the running server, and fails if applications cannot use it.
 fn check_result(place: &Place<'_>) -> Result<()> {
     let mut client = place.login()?.connect()?;
     if client.query_one("SELECT pg_is_in_recovery()", &[])?.get(0) {
@@ -355,12 +355,15 @@ fn check_result(place: &Place<'_>) -> Result<()> {
     let obstacles = plain_server::obstacles(&place.server, |name| {
         Ok(client.query_one("SELECT current_setting($1)", &[&name])?.get(0))
     })?;
-    let state = match obstacles.is_empty() {
-        true => "accepts writes as plain PostgreSQL".to_owned(),
-        false => format!("runs as plain PostgreSQL, BUT {}", obstacles.join("; ")),
-    };
-    report::set("obstacles", obstacles);
-    ui::result(&format!("the server {state}. To turn biha on again: bihactl on"));
+    report::set("obstacles", obstacles.clone());
+    if !obstacles.is_empty() {
+        return Err(refused(format!(
+            "the server runs as plain PostgreSQL, BUT {}\nHINT:  Correct the configuration, reload it, and repeat this \
+             command. To turn biha on again: bihactl on",
+            obstacles.join("; ")
+        )));
+    }
+    ui::result("the server accepts writes as plain PostgreSQL. To turn biha on again: bihactl on");
     Ok(())
 }
 

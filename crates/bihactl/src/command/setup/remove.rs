@@ -240,11 +240,11 @@ fn take_out(args: &Remove, leaving: &Leaving) -> Result<()> {
     interrupt::check()?;
     undo.disarm();
     report::record_change();
-    tell(dir, *writable || !dir.standby, obstacles);
-    Ok(())
+    tell(dir, *writable || !dir.standby, obstacles)
 }
 
-fn tell(dir: &DataDir, writable: bool, obstacles: Vec<String>) {
+/// Fails if applications could not use the server.
+fn tell(dir: &DataDir, writable: bool, obstacles: Vec<String>) -> Result<()> {
     if !writable {
         ui::say(&format!(
             "the server starts as a standby without a primary: set primary_conninfo, or remove \"{}\" \
@@ -254,18 +254,19 @@ fn tell(dir: &DataDir, writable: bool, obstacles: Vec<String>) {
     } else if obstacles.is_empty() {
         ui::say("the server starts as plain PostgreSQL, and accepts writes immediately");
     }
-    if !obstacles.is_empty() {
-        ui::warn(
-            &format!("biha is removed, BUT {}", obstacles.join("; ")),
-            "Correct the configuration before you start the server.",
-        );
-    }
-    report::set("obstacles", obstacles);
+    report::set("obstacles", obstacles.clone());
     ui::say(
         "database biha_db and the roles of biha remain. When no member needs them any more, as superuser: DROP DATABASE biha_db; \
          DROP OWNED BY \"BIHA_REPLICATION_ROLE\", \"BIHA_CLUSTER_MANAGEMENT_ROLE\", biha_monitoring, biha_callbacks_user, \
          biha_replication_user; and DROP ROLE with the same names",
     );
+    match obstacles.is_empty() {
+        true => Ok(()),
+        false => Err(refused(format!(
+            "biha is removed, BUT {}\nHINT:  Correct the configuration before you start the server.",
+            obstacles.join("; ")
+        ))),
+    }
 }
 
 #[cfg(test)]
