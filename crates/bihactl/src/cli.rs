@@ -78,7 +78,7 @@ pub enum Command {
     Reload(reload::Reload),
     #[command(alias = "reinit", about = "Replace a follower's database with a new copy")]
     Reclone(reclone::Reclone),
-    /// Show or change the parameters and client rules of all nodes.
+    /// Show or change parameters, client rules and cluster settings.
     #[command(subcommand)]
     Settings(settings::Settings),
     #[command(about = "Encrypt replication and copies, or stop doing so")]

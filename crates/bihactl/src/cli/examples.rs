@@ -165,14 +165,20 @@ pub(super) const EXAMPLES: &[(&str, [Example; 2])] = &[
         "bihactl settings",
         [
             ("Show the cluster parameters", "bihactl settings show -D /data/pg"),
-            ("Set a parameter on all nodes", "bihactl settings set -D /data/pg work_mem=64MB"),
+            (
+                "Make commits survive the loss of a node",
+                "bihactl settings set -D /data/pg biha.durability=node",
+            ),
         ],
     ),
     (
         "bihactl settings show",
         [
             ("Show the cluster parameters", "bihactl settings show -D /data/pg"),
-            ("Save them for \"bihactl settings apply\"", "bihactl settings show -D /data/pg >cluster.conf"),
+            (
+                "Save all settings for \"bihactl settings apply\"",
+                "bihactl settings show -D /data/pg --all >cluster.conf",
+            ),
         ],
     ),
     (
@@ -182,10 +188,7 @@ pub(super) const EXAMPLES: &[(&str, [Example; 2])] = &[
                 "Set two parameters on all nodes",
                 "bihactl settings set -D /data/pg work_mem=64MB max_connections=200",
             ),
-            (
-                "Test a value without storing it",
-                "bihactl settings set -D /data/pg shared_buffers=8GB --dry-run",
-            ),
+            ("Prefer node 2 in elections", "bihactl settings set -D /data/pg --node 2 biha.node_priority=0"),
         ],
     ),
     (

@@ -11,10 +11,7 @@ const SUGGESTIONS: [(&str, &str); 5] = [
     ("problems", "\"bihactl status\" shows the problems, and \"bihactl doctor\" runs further checks"),
     ("pause", "\"bihactl service-mode on\" suspends automatic failover"),
     ("resume", "\"bihactl service-mode off\" resumes automatic failover"),
-    (
-        "show-config",
-        "\"bihactl settings show\" shows PostgreSQL's parameters, and \"bihactl cluster show-config\" biha's settings",
-    ),
+    ("show-config", "\"bihactl settings show --all\" shows the parameters and the cluster settings"),
 ];
 
 /// Replaces clap's suggestion if the error is about one of those names, as the first argument.
@@ -50,7 +47,7 @@ mod tests {
             ("bihactl problems -D /d", "bihactl status"),
             ("bihactl pause", "bihactl service-mode on"),
             ("bihactl resume", "bihactl service-mode off"),
-            ("bihactl show-config", "bihactl cluster show-config"),
+            ("bihactl show-config", "bihactl settings show --all"),
         ] {
             let text = refusal(line);
             assert!(text.contains(wanted) && !text.contains("similar"), "{text}");

@@ -21,7 +21,7 @@ pub use hba::{FILE as HBA_COPY_FILE, admits_members, block as hba_block, insert_
 pub use include::{include_line, insert_include, remove_include};
 pub use kept::{copy_setting, forget_setting, keep_setting, replace_setting};
 pub use libraries::{items, lists_biha, with_biha_first, without_biha};
-pub use parameters::{Change, Parameters, RULE_FILES, Role};
+pub use parameters::{Change, NodeValue, Parameters, RULE_FILES, Role};
 pub use per_node::is_per_node;
 pub use sources::{Source, hba_rules, rule_lines, sources};
 

@@ -1,13 +1,14 @@
 //! The cluster parameters, as JSON for the server and as text for the operator.
 //!
 //! The text has the syntax of postgresql.conf without include directives. A line `[leader]`, `[follower]` or `[all]` begins the
-//! values for that role, and `[pg_hba]` or `[pg_ident]` the lines for that file.
+//! values for that role, and `[pg_hba]` or `[pg_ident]` the lines for that file. `[node ID]` begins that node's cluster settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::Chars;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use biha_core::NodeId;
 use clap::ValueEnum;
 use serde_json::{Value, json};
 
@@ -25,7 +26,7 @@ pub enum Role {
 }
 
 impl Role {
-    const EACH: [Role; 3] = [Role::All, Role::Leader, Role::Follower];
+    pub const EACH: [Role; 3] = [Role::All, Role::Leader, Role::Follower];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -56,6 +57,9 @@ impl Section {
         Role::named(name).map(Section::Values).or(file.map(Section::Rules))
     }
 }
+
+/// A line of a section `[node ID]`: the node, the name and the value.
+pub type NodeValue = (NodeId, String, String);
 
 /// One version of the cluster parameters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -140,7 +144,9 @@ impl Parameters {
     }
 
     /// Reads the operator's text. Of several lines for one parameter the last counts, as in postgresql.conf.
-    pub fn parse(text: &str) -> Result<Parameters> {
+    /// The lines for single nodes are returned separately, because they are no parameters.
+    pub fn parse_with_nodes(text: &str) -> Result<(Parameters, Vec<NodeValue>)> {
+        let (mut node, mut of_nodes) = (None, Vec::new());
         let (mut parameters, mut section) = (Parameters::default(), Section::Values(Role::All));
         let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
         let lines = text.split(['\n', '\r']).map(str::trim).zip(1..);
@@ -148,9 +154,12 @@ impl Parameters {
             let place = || format!("line {number}");
             match (line.strip_prefix('['), section) {
                 (Some(rest), _) => {
-                    let name = rest.split_once(']').filter(|(_, rest)| is_blank(rest));
-                    section = (name.and_then(|(name, _)| Section::named(name)))
-                        .context("a section is [all], [leader], [follower], [pg_hba] or [pg_ident]")
+                    let name = rest.split_once(']').filter(|(_, rest)| is_blank(rest)).map(|(name, _)| name);
+                    node = name.and_then(|name| name.strip_prefix("node ")?.trim().parse().ok()).map(NodeId);
+                    section = (node.map(|_| Section::Values(Role::All)).or(name.and_then(Section::named)))
+                        .context(
+                            "a section is [all], [leader], [follower], [pg_hba], [pg_ident] or [node ID]",
+                        )
                         .with_context(place)?;
                 }
                 // Such a line has three words, as a user name map has.
@@ -162,11 +171,14 @@ impl Parameters {
                 (None, Section::Rules(file)) => parameters.add_rule(file, line.to_owned()),
                 (None, Section::Values(role)) => {
                     let (name, value) = assignment(line).with_context(place)?;
-                    parameters.set(role, name, &value);
+                    match node {
+                        Some(id) => of_nodes.push((id, name.to_owned(), value)),
+                        None => parameters.set(role, name, &value),
+                    }
                 }
             }
         }
-        Ok(parameters)
+        Ok((parameters, of_nodes))
     }
 
     pub fn text(&self) -> String {
@@ -300,13 +312,26 @@ fn escaped(chars: &mut Chars<'_>) -> Vec<u8> {
 mod tests {
     use super::*;
 
+    fn parse(text: &str) -> Result<Parameters> {
+        Ok(Parameters::parse_with_nodes(text)?.0)
+    }
+
+    #[test]
+    fn the_lines_for_a_node_are_no_parameters() {
+        let text = "[pg_hba]\nhost a\n[node 2]\nbiha.site = north\n[all]\nx = 1";
+        let (parameters, of_nodes) = Parameters::parse_with_nodes(text).expect("valid");
+        assert_eq!(parameters, parse("x = 1\n[pg_hba]\nhost a").expect("valid"));
+        assert_eq!(of_nodes, [(NodeId(2), "biha.site".to_owned(), "north".to_owned())]);
+        assert!(parse("[node two]").is_err());
+    }
+
     #[test]
     fn text_and_json_read_back() {
         let text = "\u{feff}# c\r\nWork_Mem 4MB#x\rapp.a = 'it''s \\'#\\\\ \\303\\244\\t' # c\n[leader] # c\nwork_mem=8MB";
-        let parameters = Parameters::parse(text).expect("valid");
+        let parameters = parse(text).expect("valid");
         let all = json!({"work_mem": "4MB", "app.a": "it's '#\\ \u{e4}\t"});
         assert_eq!(parameters.json(), json!({"all": all, "leader": {"work_mem": "8MB"}, "follower": {}}));
-        assert_eq!(Parameters::parse(&parameters.text()).expect("valid"), parameters);
+        assert_eq!(parse(&parameters.text()).expect("valid"), parameters);
         assert_eq!(Parameters::from_json(&parameters.json().to_string()).expect("valid"), parameters);
     }
 
@@ -315,7 +340,7 @@ mod tests {
         for line in
             ["a", "a =", "a = 64 MB", "a = b,c", "a = 'b", "a = 'b\\'", "a: b", "include 'x'", "[referee]"]
         {
-            let error = Parameters::parse(&format!("b = 1\r\n{line}")).expect_err(line);
+            let error = parse(&format!("b = 1\r\n{line}")).expect_err(line);
             assert_eq!(error.to_string(), "line 2", "{line}");
         }
     }
@@ -323,9 +348,9 @@ mod tests {
     #[test]
     fn rules_keep_their_order() {
         let [old, new] = ["[pg_hba]\n a \n# c\nb\nc\nd\n[all]\nx=1", "x=1\n[pg_hba]\na\nc\nb\nd"]
-            .map(|text| Parameters::parse(text).expect("valid"));
+            .map(|text| parse(text).expect("valid"));
         assert_eq!(old.json()["pg_hba"], json!(["a", "b", "c", "d"]));
-        assert_eq!(Parameters::parse(&old.text()).expect("valid"), old);
+        assert_eq!(parse(&old.text()).expect("valid"), old);
         assert_eq!(Parameters::from_json(&old.json().to_string()).expect("valid"), old);
         let changes: Vec<String> = old.changes_to(&new).iter().map(Change::to_string).collect();
         assert_eq!(changes, ["- [pg_hba] b\n- [pg_hba] c\n+ [pg_hba] c\n+ [pg_hba] b"]);
@@ -333,15 +358,14 @@ mod tests {
 
     #[test]
     fn changes_look_like_a_diff() {
-        let [old, new] =
-            ["a=1\nb=1\nc=1", "a=1\nb=2\n[leader]\nc=1"].map(|text| Parameters::parse(text).expect("valid"));
+        let [old, new] = ["a=1\nb=1\nc=1", "a=1\nb=2\n[leader]\nc=1"].map(|text| parse(text).expect("valid"));
         let changes: Vec<String> = old.changes_to(&new).iter().map(Change::to_string).collect();
         assert_eq!(changes, ["- b = '1'\n+ b = '2'", "- c = '1'", "+ [leader] c = '1'"]);
     }
 
     #[test]
     fn a_parameter_is_not_taken_for_a_user_name_map() {
-        assert!(Parameters::parse("[pg_ident]\nwork_mem = '64MB'").is_err());
-        assert!(Parameters::parse("[pg_ident]\nops CN=alice app\n[all]\nwork_mem = '64MB'").is_ok());
+        assert!(parse("[pg_ident]\nwork_mem = '64MB'").is_err());
+        assert!(parse("[pg_ident]\nops CN=alice app\n[all]\nwork_mem = '64MB'").is_ok());
     }
 }

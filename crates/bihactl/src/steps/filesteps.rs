@@ -202,6 +202,8 @@ impl Work {
         let mut names = self.conf.names();
         names.extend(MANAGED);
         names.extend(ONLY_BEFORE_BIHA);
+        // "bihactl settings" sets a node's site in this file, and a copy may be at another site.
+        names.extend(self.is_copy().then_some("biha.site"));
         // With an empty value "bihactl clone" hides the original's command in other files.
         if clean_auto_conf(&text, &["restore_command"]).1.iter().all(|(_, value)| value.is_empty()) {
             names.retain(|name| *name != "restore_command");

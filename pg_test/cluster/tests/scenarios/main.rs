@@ -35,6 +35,7 @@ mod chaos;
 mod client_config;
 mod client_outcomes;
 mod cluster_parameters;
+mod cluster_settings;
 mod coming_from;
 mod common;
 mod configuration_files;

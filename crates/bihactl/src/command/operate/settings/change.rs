@@ -1,24 +1,73 @@
-//! Stores a new version of the cluster parameters, and waits until the nodes have applied it.
+//! Stores a new version of the cluster parameters, waits until the nodes have applied it, and changes the cluster settings.
 
 use std::io::Write;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Error, Result, anyhow};
 use serde_json::Value;
 
+use super::cluster_settings::{Difference, Setters, Wanted};
 use super::nodes::{self, Report};
-use super::{Changing, Cluster, input, logins, show};
+use super::{Changing, Cluster, input, logins, show, superuser};
 use crate::conf::{Change, LOWERED_LIMITS, Parameters};
-use crate::outcome::refused;
+use crate::outcome::{Refused, refused};
 use crate::sql::parameters::{self, Version};
-use crate::sql::{Client, Login, MEMBER_USER, find_leader, no_leader, os_user};
+use crate::sql::{Client, Login};
 use crate::{connect, report, ui};
 
-pub const SUPERUSER_HINT: &str = "Only a superuser may change cluster parameters. Run this command with -D on the leader's \
-                              machine, or name a superuser with -U.";
-
-/// Stores what `make` makes of the current version. It gets the session on the leader, in which other changes are locked out.
+/// Changes only the parameters; see [`store`].
 pub fn run(args: &Changing, make: impl FnOnce(&mut Client, Version) -> Result<Parameters>) -> Result<()> {
+    store(args, make).map(drop)
+}
+
+/// Checks the settings, changes the parameters if there is a `make`, and then changes the settings. The parameters come first,
+/// because their change is tested on all nodes, and is a transaction.
+pub fn with_settings(
+    args: &Changing,
+    settings: &Wanted,
+    make: Option<impl FnOnce(&mut Client, Version) -> Result<Parameters>>,
+) -> Result<()> {
+    let setters = (!settings.is_empty()).then(|| Setters::prepare(&args.connect, settings)).transpose()?;
+    let stored = make.map(|make| store(args, make)).transpose();
+    let Some(mut setters) = setters else { return stored.map(drop) };
+    let parameters =
+        stored.inspect_err(|_| ui::note("the cluster settings were not changed"))?.unwrap_or_default();
+    let result = if args.dry_run { Ok(()) } else { setters.run(Duration::from_secs(args.timeout)) };
+    let changes = if args.dry_run { setters.plan.differences() } else { setters.applied() };
+    report::set("dry_run", args.dry_run);
+    report::set("changes", show::all_changes_json(&parameters, &changes));
+    changes.iter().for_each(|change| ui::result(&change.to_string()));
+    result.map_err(|error| with_progress(&error, !parameters.is_empty(), &setters))?;
+    ui::result(match (changes.is_empty(), args.dry_run) {
+        (true, _) => "the cluster settings remain as they are",
+        (false, false) => "the cluster settings are changed",
+        (false, true) => {
+            "the cluster settings would be changed, unless the leader refuses that in the cluster's present state"
+        }
+    });
+    Ok(())
+}
+
+/// Adds to the error of a setting how far the command has come.
+fn with_progress(error: &Error, has_new_parameters: bool, setters: &Setters) -> Error {
+    let list = |items: Vec<String>| if items.is_empty() { "nothing".to_owned() } else { items.join(", ") };
+    let parameters = has_new_parameters.then(|| "the cluster parameters".to_owned());
+    let applied =
+        list(parameters.into_iter().chain(setters.applied().iter().map(Difference::assignment)).collect());
+    let remaining = list(setters.remaining().iter().map(Difference::assignment).collect());
+    let text = format!(
+        "{error:#}\nApplied before this error: {applied}.\nStill to be applied: {remaining}.\nHINT:  \"bihactl settings show --all\" \
+         shows the present values. The command can be repeated."
+    );
+    if error.is::<Refused>() { refused(text) } else { anyhow!(text) }
+}
+
+/// Stores what `make` makes of the current version, and returns the changes. `make` gets the session on the leader, in which other
+/// changes are locked out.
+fn store(
+    args: &Changing,
+    make: impl FnOnce(&mut Client, Version) -> Result<Parameters>,
+) -> Result<Vec<Change>> {
     let (mut cluster, superuser) = reach_as_superuser(args)?;
     let current = parameters::begin(&mut cluster.leader)?;
     let wanted = make(&mut cluster.leader, current.clone())?;
@@ -71,7 +120,7 @@ pub fn run(args: &Changing, make: impl FnOnce(&mut Client, Version) -> Result<Pa
         (true, false) => format!("the cluster parameters are now at version {version}"),
         (true, true) => "would be changed: no node has refused the parameters".to_owned(),
     });
-    Ok(())
+    Ok(changes)
 }
 
 /// No session stays open while the operator edits. The file is kept if its content cannot be applied.
@@ -85,14 +134,15 @@ pub fn edit(args: &Changing) -> Result<()> {
         edited.parameters.text()
     )?;
     input::run_editor(file.path())?;
-    let result = input::read(file.path()).and_then(|wanted| {
-        run(args, |_, current| match current == edited {
+    let result = input::read(file.path()).and_then(|(wanted, settings)| {
+        let make = |_: &mut Client, current: Version| match current == edited {
             true => Ok(wanted),
             false => Err(refused(format!(
                 "{} has changed the cluster parameters meanwhile\nHINT:  \"bihactl settings history\" shows the change.",
                 current.author
             ))),
-        })
+        };
+        with_settings(args, &settings, Some(make))
     });
     if result.is_err() {
         ui::note(&format!("the edited file is kept as \"{}\"", file.keep()?.1.display()));
@@ -100,23 +150,9 @@ pub fn edit(args: &Changing) -> Result<()> {
     result
 }
 
-/// With `-D` alone bihactl logs in as the members' role, which is no superuser. The session on the leader is then opened as the
-/// operating system user, as psql would open it. Also returns the login of that session.
+/// The cluster with a superuser's session on its leader, and the login of that session.
 fn reach_as_superuser(args: &Changing) -> Result<(Cluster, Login)> {
-    let mut cluster = Cluster::reach(&args.connect)?;
-    let mut login = cluster.login.clone();
-    if args.connect.username.is_none() && login.user == MEMBER_USER {
-        (login.user, login.password) = (os_user(), None);
-        let found =
-            find_leader(&login).map_err(|error| refused(format!("{error:#}\nHINT:  {SUPERUSER_HINT}")))?;
-        (cluster.leader, _) = found.ok_or_else(no_leader)?;
-    }
-    let row =
-        cluster.leader.query_one("SELECT current_setting('is_superuser')::bool, current_user::text", &[])?;
-    match row.get(0) {
-        true => Ok((cluster, login)),
-        false => {
-            Err(refused(format!("\"{}\" is not a superuser\nHINT:  {SUPERUSER_HINT}", row.get::<_, &str>(1))))
-        }
-    }
+    let cluster = Cluster::reach(&args.connect)?;
+    let (leader, login) = superuser::on_leader(&args.connect, &cluster.login)?;
+    Ok((Cluster { leader, ..cluster }, login))
 }

@@ -1,4 +1,4 @@
-//! Where new parameters come from: the command line, a file, or an editor.
+//! Where new parameters and settings come from: the command line, a file, or an editor.
 
 use std::env;
 use std::fs::File;
@@ -8,7 +8,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::conf::Parameters;
+use super::cluster_settings::{Wanted, is_cluster_setting};
+use crate::conf::{NodeValue, Parameters, Role};
 use crate::outcome::refused;
 
 /// The largest file, in bytes. Most of it may be comments.
@@ -20,9 +21,9 @@ pub fn assignment(text: &str) -> Result<(String, String), String> {
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 
-/// Reads a file; `-` is standard input.
-pub fn read(file: &Path) -> Result<Parameters> {
-    let parse = || -> Result<Parameters> {
+/// Reads a file, which has all parameters and may have cluster settings; `-` is standard input.
+pub fn read(file: &Path) -> Result<(Parameters, Wanted)> {
+    let parse = || -> Result<(Parameters, Vec<NodeValue>)> {
         let source: Box<dyn Read> =
             if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file)?) };
         let mut bytes = Vec::new();
@@ -30,9 +31,21 @@ pub fn read(file: &Path) -> Result<Parameters> {
         ensure!(bytes.len() as u64 <= MAX_FILE_SIZE, "it is larger than {} MB", MAX_FILE_SIZE >> 20);
         // UTF-16 has NUL bytes, and may be valid UTF-8 with them.
         let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
-        Parameters::parse(&text.context("it is not encoded in UTF-8")?)
+        Parameters::parse_with_nodes(&text.context("it is not encoded in UTF-8")?)
     };
-    parse().with_context(|| format!("could not read \"{}\"", file.display()))
+    let (mut parameters, of_nodes) =
+        parse().with_context(|| format!("could not read \"{}\"", file.display()))?;
+    let mut settings = Wanted::default();
+    for role in Role::EACH {
+        for (name, value) in parameters.of(role).filter(|(name, _)| is_cluster_setting(name)) {
+            settings.set(role, None, name, Some(value))?;
+        }
+    }
+    for (id, name, value) in &of_nodes {
+        settings.set(Role::All, Some(*id), name, Some(value))?;
+    }
+    parameters.retain(|name, _| !is_cluster_setting(name));
+    Ok((parameters, settings))
 }
 
 /// Lets the operator edit a file. The variable may contain options, so a shell runs it.

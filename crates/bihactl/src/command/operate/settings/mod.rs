@@ -1,48 +1,67 @@
-//! `bihactl settings`: PostgreSQL parameters and client rules for all nodes.
+//! `bihactl settings`: PostgreSQL parameters, client rules and biha's cluster settings for all nodes.
 
 mod change;
+mod cluster_settings;
 mod import;
 mod input;
 mod logins;
 mod nodes;
 mod rollback;
 mod show;
+mod superuser;
 
 use std::path::PathBuf;
 
 use anyhow::Result;
+use biha_core::NodeId;
 use clap::{Args, Subcommand};
 
+use self::cluster_settings::{Wanted, is_cluster_setting};
 use crate::conf::{Parameters, Role};
 use crate::connect::{self, Connect};
 use crate::report::Format;
-use crate::sql::{Client, ClusterView, Login, parameters};
+use crate::sql::parameters::{self, Version};
+use crate::sql::{Client, ClusterView, Login, NodeView};
 use crate::ui;
 
 /// `bihactl settings ...`.
 #[derive(Debug, Subcommand)]
 pub enum Settings {
     /// Show the cluster parameters, and the nodes that do not run with them.
-    Show(Reading),
-    /// Set parameters on all nodes.
+    Show {
+        /// Also show biha's cluster settings, such as the durability and each node's priority and site.
+        #[arg(short = 'a', long)]
+        all: bool,
+        #[command(flatten)]
+        options: Reading,
+    },
+    /// Set parameters on all nodes, or biha's cluster settings.
     Set {
-        /// A parameter with its value, without the quotes of postgresql.conf.
+        /// A parameter or cluster setting with its value, without the quotes of postgresql.conf.
         #[arg(required = true, value_name = "NAME=VALUE", value_parser = input::assignment)]
         assignments: Vec<(String, String)>,
         /// The nodes that the values are for.
         #[arg(long, value_enum, default_value = "all")]
         role: Role,
+        /// The node whose biha.node_priority, biha.site, biha.can_be_leader or biha.can_vote is meant.
+        #[arg(long, value_name = "ID", conflicts_with = "role")]
+        node: Option<u32>,
         #[command(flatten)]
         options: Changing,
     },
     /// Remove cluster parameters, so that each node's own files apply again.
+    ///
+    /// A cluster setting returns to its default.
     Reset {
-        /// A parameter.
+        /// A parameter or cluster setting.
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
         /// The role for which the values were set.
         #[arg(long, value_enum, default_value = "all")]
         role: Role,
+        /// The node whose biha.node_priority, biha.site, biha.can_be_leader or biha.can_vote is meant.
+        #[arg(long, value_name = "ID", conflicts_with = "role")]
+        node: Option<u32>,
         #[command(flatten)]
         options: Changing,
     },
@@ -58,6 +77,8 @@ pub enum Settings {
         options: Reading,
     },
     /// Replace all cluster parameters and client rules with those of a file.
+    ///
+    /// The cluster settings that the file names are set too. All other cluster settings keep their values.
     Apply {
         /// A file in the format that "show" prints; "-" is standard input.
         #[arg(short = 'f', long, value_name = "FILE")]
@@ -115,7 +136,7 @@ impl Settings {
     /// The output option, if the command changes the parameters.
     pub fn format(&self) -> Option<Format> {
         match self {
-            Settings::Show(_) | Settings::History(_) | Settings::Diff { .. } => None,
+            Settings::Show { .. } | Settings::History(_) | Settings::Diff { .. } => None,
             Settings::Set { options, .. }
             | Settings::Reset { options, .. }
             | Settings::Apply { options, .. }
@@ -128,7 +149,7 @@ impl Settings {
     /// How the cluster is reached.
     pub fn connect(&self) -> &Connect {
         match self {
-            Settings::Show(options) | Settings::History(options) | Settings::Diff { options, .. } => {
+            Settings::Show { options, .. } | Settings::History(options) | Settings::Diff { options, .. } => {
                 &options.connect
             }
             Settings::Set { options, .. }
@@ -155,31 +176,34 @@ impl Cluster {
         parameters::require_support(&mut leader)?;
         Ok(Cluster { login, leader, view })
     }
+
+    fn leader_id(&self) -> Option<NodeId> {
+        self.view.leader().map(NodeView::node_id)
+    }
 }
 
 /// Runs one of the commands.
 pub fn run(command: &Settings) -> Result<()> {
     match command {
-        Settings::Show(options) => show::current(options),
+        Settings::Show { all, options } => show::current(options, *all),
         Settings::History(options) => show::history(options),
         Settings::Diff { file, version, options } => show::diff(options, file.as_deref(), *version),
-        Settings::Set { assignments, role, options } => change::run(options, |_, mut current| {
-            assignments.iter().for_each(|(name, value)| current.parameters.set(*role, name, value));
-            Ok(current.parameters)
-        }),
-        Settings::Reset { names, role, options } => change::run(options, |_, mut current| {
-            names.iter().for_each(|name| current.parameters.reset(*role, name));
-            Ok(current.parameters)
-        }),
+        Settings::Set { assignments, role, node, options } => {
+            let values = assignments.iter().map(|(name, value)| (name.as_str(), Some(value.as_str())));
+            set(options, *role, *node, values)
+        }
+        Settings::Reset { names, role, node, options } => {
+            set(options, *role, *node, names.iter().map(|name| (name.as_str(), None)))
+        }
         Settings::Apply { file, options } => {
-            let wanted = input::read(file)?;
-            if wanted == Parameters::default() {
+            let (wanted, settings) = input::read(file)?;
+            if wanted == Parameters::default() && settings.is_empty() {
                 ui::warn(
                     "the file is empty, so all cluster parameters and client rules are removed",
                     "\"bihactl settings rollback\" restores them.",
                 );
             }
-            change::run(options, |_, _| Ok(wanted))
+            change::with_settings(options, &settings, Some(|_: &mut Client, _: Version| Ok(wanted)))
         }
         Settings::Rollback { version, options } => rollback::run(options, *version),
         Settings::Import(options) => {
@@ -187,4 +211,27 @@ pub fn run(command: &Settings) -> Result<()> {
         }
         Settings::Edit(options) => change::edit(options),
     }
+}
+
+/// Sets the names that have a value, and resets the others.
+fn set<'a>(
+    args: &Changing,
+    role: Role,
+    node: Option<u32>,
+    values: impl Iterator<Item = (&'a str, Option<&'a str>)>,
+) -> Result<()> {
+    let (own, parameters): (Vec<_>, Vec<_>) =
+        values.partition(|(name, _)| node.is_some() || is_cluster_setting(name));
+    let mut settings = Wanted::default();
+    own.into_iter().try_for_each(|(name, value)| settings.set(role, node.map(NodeId), name, value))?;
+    let make = |_: &mut Client, mut current: Version| {
+        for (name, value) in &parameters {
+            match value {
+                Some(value) => current.parameters.set(role, name, value),
+                None => current.parameters.reset(role, name),
+            }
+        }
+        Ok(current.parameters)
+    };
+    change::with_settings(args, &settings, (!parameters.is_empty()).then_some(make))
 }

@@ -5,24 +5,19 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use biha_health::Code;
 
-use super::change::{self, SUPERUSER_HINT};
-use super::{Changing, show};
+use super::{Changing, change, show, superuser};
 use crate::outcome::refused;
-use crate::sql::{Client, Login, MEMBER_USER, describe, find_leader, health, os_user, parameters, read_view};
+use crate::sql::{Client, Login, describe, find_leader, health, parameters, read_view};
 use crate::{connect, interrupt, report, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub fn run(args: &Changing, version: i32) -> Result<()> {
-    let mut login = connect::login(&args.connect)?;
+    let login = connect::login(&args.connect)?;
     if args.dry_run || can_commit(&login) {
         return change::run(args, |leader, _| Ok(parameters::numbered(leader, version)?.parameters));
     }
-    if args.connect.username.is_none() && login.user == MEMBER_USER {
-        (login.user, login.password) = (os_user(), None);
-    }
-    let mut client =
-        login.connect().map_err(|error| refused(format!("{error:#}\nHINT:  {SUPERUSER_HINT}")))?;
+    let (mut client, _) = superuser::open(&args.connect, &login, superuser::HINT, Login::connect)?;
     if client.query_one("SELECT to_regproc('biha.rollback_parameters') IS NULL", &[])?.get(0) {
         return change::run(args, |leader, _| Ok(parameters::numbered(leader, version)?.parameters));
     }

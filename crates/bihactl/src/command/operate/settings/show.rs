@@ -6,27 +6,47 @@ use std::time::Duration;
 use anyhow::Result;
 use serde_json::{Value, json};
 
+use super::cluster_settings::{Difference, Plan, Shown, Wanted, read_config};
 use super::nodes::{self, Report};
 use super::{Cluster, Reading, input};
 use crate::conf::{Change, Parameters};
 use crate::sql::parameters;
 use crate::ui;
 
-/// Prints a text that `apply` accepts.
-pub fn current(args: &Reading) -> Result<()> {
-    let Cluster { login, mut leader, view } = Cluster::reach(&args.connect)?;
-    let current = parameters::current(&mut leader)?;
-    let reports = nodes::ask(&login, &view, current.number, Duration::ZERO);
+/// Prints a text that `apply` accepts. `all` adds the cluster settings.
+pub fn current(args: &Reading, all: bool) -> Result<()> {
+    let mut cluster = Cluster::reach(&args.connect)?;
+    let config = all.then(|| read_config(&mut cluster.leader)).transpose()?;
+    let current = parameters::current(&mut cluster.leader)?;
+    let reports = nodes::ask(&cluster.login, &cluster.view, current.number, Duration::ZERO);
     if args.json {
         let nodes: Vec<Value> = reports.iter().map(Report::json).collect();
-        let shown =
+        let mut shown =
             json!({"version": current.number, "parameters": current.parameters.json(), "nodes": nodes});
+        if let Some(config) = &config {
+            let settings = Shown::of(config);
+            shown["settings"] = settings.json(None);
+            shown["node_settings"] =
+                config.members.keys().map(|id| (id.to_string(), settings.json(Some(*id)))).collect();
+        }
         ui::result(&shown.to_string());
-    } else {
-        let notes: String =
-            reports.iter().flat_map(Report::deviations).map(|line| format!("# {line}\n")).collect();
-        ui::result(format!("# version {}\n{notes}{}", current.number, current.parameters.text()).trim_end());
+        return Ok(());
     }
+    let mut text = format!("# version {}\n", current.number);
+    text.extend(reports.iter().flat_map(Report::deviations).map(|line| format!("# {line}\n")));
+    match &config {
+        None => text += &current.parameters.text(),
+        Some(config) => {
+            let settings = Shown::of(config);
+            text += if config.settings.service_mode { "# service mode is on\n" } else { "" };
+            text += format!("{}\n{}", settings.text(None), current.parameters.text()).trim_end();
+            text.push('\n');
+            text.extend(
+                config.members.keys().map(|id| format!("\n[node {id}]\n{}", settings.text(Some(*id)))),
+            );
+        }
+    }
+    ui::result(text.trim_end());
     Ok(())
 }
 
@@ -57,17 +77,33 @@ pub fn history(args: &Reading) -> Result<()> {
 /// Prints what `apply` would change with this file, or `rollback` with this version.
 pub fn diff(args: &Reading, file: Option<&Path>, version: Option<i32>) -> Result<()> {
     let from_file = file.map(input::read).transpose()?;
-    let mut leader = Cluster::reach(&args.connect)?.leader;
-    let wanted = match from_file {
+    let mut cluster = Cluster::reach(&args.connect)?;
+    let (wanted, settings) = match from_file {
         Some(wanted) => wanted,
-        None => parameters::numbered(&mut leader, version.unwrap_or_default())?.parameters,
+        None => (
+            parameters::numbered(&mut cluster.leader, version.unwrap_or_default())?.parameters,
+            Wanted::default(),
+        ),
     };
-    let changes = parameters::current(&mut leader)?.parameters.changes_to(&wanted);
-    match args.json {
-        true => ui::result(&changes_json(&changes).to_string()),
-        false => print_changes(&changes),
+    let changes = parameters::current(&mut cluster.leader)?.parameters.changes_to(&wanted);
+    let differences = match settings.is_empty() {
+        true => Vec::new(),
+        false => {
+            let config = read_config(&mut cluster.leader)?;
+            Plan::new(config, cluster.leader_id(), &settings)?.differences()
+        }
+    };
+    if args.json {
+        ui::result(&all_changes_json(&changes, &differences).to_string());
+    } else {
+        print_changes(&changes);
+        differences.iter().for_each(|difference| ui::result(&difference.to_string()));
     }
     Ok(())
+}
+
+pub fn all_changes_json(parameters: &[Change], settings: &[Difference]) -> Value {
+    parameters.iter().map(Change::json).chain(settings.iter().map(Difference::json)).collect()
 }
 
 pub fn changes_json(changes: &[Change]) -> Value {
