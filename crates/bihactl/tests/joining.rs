@@ -118,6 +118,9 @@ fn a_node_waits_for_its_turn() {
     let refused = leader.added("n2", &["--no-wait"]);
     assert_eq!(refused.status.code(), Some(1));
     assert!(text(&refused).contains("node 9 is still joining") && text(&refused).contains("remove --id 9"));
+    let timed_out = leader.added("n2", &["--timeout", "1"]);
+    assert_eq!(timed_out.status.code(), Some(1));
+    assert!(text(&timed_out).contains("timed out without progress: node 9"), "{}", text(&timed_out));
     assert!(!leader.world.path("n2").exists());
 
     let mut child = leader.add("n2", &ports(), &[]);

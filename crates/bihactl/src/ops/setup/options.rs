@@ -69,7 +69,7 @@ pub struct NodeOptions {
     /// Log file of a server started by this command [default: DIR.log beside the data directory].
     #[arg(short = 'l', long, value_name = "FILE", help_heading = "Server options")]
     pub log: Option<PathBuf>,
-    /// Timeout in seconds without progress, while the server starts and takes its role.
+    /// Timeout in seconds without progress, while another node joins, and while the server starts and takes its role.
     #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 60, help_heading = "Server options")]
     pub timeout: u64,
     /// Check the prerequisites and show the planned steps, but change nothing.

@@ -1,12 +1,14 @@
 //! Nodes are added one at a time: a further `bihactl add` waits for its turn.
 
 use std::collections::BTreeSet;
+use std::mem;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use biha_core::NodeId;
 
 use super::AddOptions;
+use crate::ops::setup::shared;
 use crate::outcome::refused;
 use crate::sql::{Client, ClusterView, Login, find_leader, read_cluster};
 use crate::{interrupt, ui};
@@ -21,13 +23,16 @@ const LOCK: &str = "SELECT pg_try_advisory_lock(hashtext('bihactl add'))";
 
 /// Waits until no other node is joining, and returns the leader. No other run can begin to add a node as long as the
 /// connection lives.
+///
+/// A run that is adding a node has its own timeout. Without such a run, `--timeout` limits the time in which no node advances.
 pub fn wait_for_turn(args: &AddOptions, login: &Login) -> Result<(Client, ClusterView)> {
     let mut told = BTreeSet::new();
     let mut seen = Instant::now();
+    let (mut progress, mut stalled) = (Vec::new(), Duration::ZERO);
     loop {
         let (why, hint) = match find_leader(login)? {
             Some((mut client, _)) => {
-                seen = Instant::now();
+                let since_last_poll = mem::replace(&mut seen, Instant::now()).elapsed();
                 let locked = client.query_one(LOCK, &[])?.get(0);
                 let view = read_cluster(&mut client, login)?;
                 let Some(why) = blocked_by(NodeId(args.biha_node_id), &view, locked) else {
@@ -36,6 +41,17 @@ pub fn wait_for_turn(args: &AddOptions, login: &Login) -> Result<(Client, Cluste
                 if args.node.dry_run {
                     ui::warn(&why.0, "This node would wait for its turn.");
                     return Ok((client, view));
+                }
+                // Another waiting run has the lock for a moment too, so a busy lock only pauses the clock.
+                let now = progress_of(&view);
+                if now != progress {
+                    (progress, stalled) = (now, Duration::ZERO);
+                } else if locked {
+                    stalled += since_last_poll;
+                }
+                if stalled >= shared::timeout(&args.node) {
+                    let (why, hint) = why;
+                    return Err(refused(format!("timed out without progress: {why}\nHINT:  {hint}")));
                 }
                 why
             }
@@ -56,6 +72,12 @@ pub fn wait_for_turn(args: &AddOptions, login: &Login) -> Result<(Client, Cluste
         }
         interrupt::pause(POLL_INTERVAL)?;
     }
+}
+
+/// The joining nodes, with what changes while they catch up.
+fn progress_of(view: &ClusterView) -> Vec<(i32, Option<String>, [Option<i64>; 2])> {
+    let joining = view.nodes.iter().filter(|node| node.joining);
+    joining.map(|node| (node.id, node.state.clone(), [node.lag, node.replay_lag])).collect()
 }
 
 /// The reason why this node has to wait, and what to do if the wait never ends.
