@@ -1,13 +1,17 @@
 //! What a failover would do to backups and subscribers, and what stands in the way of a rewind.
 
+use std::collections::BTreeSet;
+
 use biha_core::NodeId;
 
 use super::{Code, Judged, Subject};
-use crate::sql::{Answer, Slot};
+use crate::sql::{Answer, Configuration, Slot};
 use crate::wal::check::{WHOLE, WHOLE_WITHOUT_ARCHIVE};
 
 /// From this version on PostgreSQL itself copies logical slots to the followers, and before it biha does.
 const FAILOVER_SLOTS: i32 = 170_000;
+const WITH_FAILOVER: &str = "The subscriber misses what is written after a failover. On the subscriber, with the \
+                             subscription temporarily disabled: ALTER SUBSCRIPTION name SET (failover = true)";
 
 /// pg_receivewal fetches only the newest history file, and a restore to the latest timeline ends at the first one that is missing.
 pub(super) fn timelines(subject: &Subject<'_>) -> Answer<Judged> {
@@ -34,12 +38,44 @@ pub(super) fn timelines(subject: &Subject<'_>) -> Answer<Judged> {
 
 pub(super) fn logical_slots(subject: &Subject<'_>) -> Answer<Judged> {
     let version = subject.facts.versions.as_ref()?.number;
-    let others = subject.cluster.with_data().filter(|(node, _)| node.id != subject.node.id);
-    let others: Vec<_> = others.filter_map(|(_, facts)| facts.slots.as_deref().ok()).collect();
-    Ok(judge_logical_slots(subject.facts.slots.as_ref()?, &others, version >= FAILOVER_SLOTS))
+    let others = || subject.cluster.with_data().filter(|(node, _)| node.id != subject.node.id);
+    let copies: Vec<_> = others().filter_map(|(_, facts)| facts.slots.as_deref().ok()).collect();
+    let advice = match version >= FAILOVER_SLOTS {
+        true => WITH_FAILOVER.to_owned(),
+        false => {
+            advice_on_copies(&Vec::from_iter(others().map(|(node, facts)| (node.id, &facts.configuration))))
+        }
+    };
+    Ok(judge_logical_slots(subject.facts.slots.as_ref()?, &copies, &advice))
 }
 
-fn judge_logical_slots(slots: &[Slot], others: &[&[Slot]], can_fail_over: bool) -> Judged {
+/// Names only what the other nodes lack. A converted server has a logical slot, and so `wal_level`, before it has any follower.
+fn advice_on_copies(others: &[(i32, &Configuration)]) -> String {
+    let needed = [("wal_level", "logical"), ("hot_standby_feedback", "on")];
+    let lacking = others.iter().flat_map(|(id, configuration)| {
+        let value = |name: &str| Some(configuration.settings.as_ref().ok()?.get(name)?.value.as_str());
+        let lacking = needed.into_iter().filter(move |(name, wanted)| value(name) != Some(wanted));
+        lacking.map(move |(name, wanted)| (*id, format!("{name}={wanted}")))
+    });
+    let (nodes, assignments): (BTreeSet<i32>, BTreeSet<String>) = lacking.unzip();
+    let remedy = if others.is_empty() {
+        "No other node with data answers. A follower with hot_standby_feedback = on keeps a copy of the slot."
+            .to_owned()
+    } else if nodes.is_empty() {
+        "The other nodes have the settings that a copy of the slot needs. On each of them, biha.keep_slots must select the slot, \
+         and biha.kept_slots() shows the state of the copy."
+            .to_owned()
+    } else {
+        format!(
+            "Node {} cannot keep a copy of the slot. Run: bihactl settings set {}; then: bihactl restart --rolling --if-pending",
+            Vec::from_iter(nodes.iter().map(i32::to_string)).join(", "),
+            Vec::from_iter(assignments).join(" ")
+        )
+    };
+    format!("After a failover the subscriber's tables must be copied again. {remedy}")
+}
+
+fn judge_logical_slots(slots: &[Slot], others: &[&[Slot]], advice: &str) -> Judged {
     let mut judged = Judged::seen("none would be lost in a failover");
     let is_copied = |name: &str| {
         let has_copy =
@@ -48,14 +84,6 @@ fn judge_logical_slots(slots: &[Slot], others: &[&[Slot]], can_fail_over: bool) 
     };
     let ends = |slot: &&Slot| slot.logical && !slot.failover && !slot.is_lost && !is_copied(&slot.name);
     for slot in slots.iter().filter(ends) {
-        let advice = if can_fail_over {
-            "The subscriber misses what is written after a failover. On the subscriber, with the \
-             subscription temporarily disabled: ALTER SUBSCRIPTION name SET (failover = true)"
-        } else {
-            "After a failover the subscriber's tables must be copied again. The other nodes keep a copy of the slot with wal_level = \
-             logical in postgresql.biha.conf, and hot_standby_feedback = on in postgresql.conf, on every node. Then: bihactl restart \
-             --rolling"
-        };
         judged.warn(
             Code::SlotWithoutFailover,
             format!("logical slot \"{}\" is lost when another node leads", slot.name),
@@ -127,7 +155,9 @@ fn judge_rights(missing: &[String]) -> Judged {
 #[cfg(test)]
 mod tests {
     use super::super::Verdict;
+    use super::super::differences::tests::server;
     use super::*;
+    use crate::sql::Origin;
 
     fn slot(name: &str) -> Slot {
         Slot { name: name.to_owned(), ..Slot::default() }
@@ -149,13 +179,31 @@ mod tests {
     fn logical_slots_that_end_with_the_leader_are_named() {
         let logical = Slot { logical: true, ..slot("subscriber") };
         let failover = Slot { failover: true, ..logical.clone() };
-        assert_eq!(judge_logical_slots(&[slot("physical"), failover], &[], true).problems, []);
+        assert_eq!(judge_logical_slots(&[slot("physical"), failover], &[], "").problems, []);
         let copy = [Slot { copy: true, ..logical.clone() }];
         let slots = [logical];
-        assert!(judge_logical_slots(&slots, &[], true).problems[0].advice.contains("failover = true"));
-        let advised = |others: &[&[Slot]]| judge_logical_slots(&slots, others, false).problems;
-        assert!(advised(&[&copy, &[]])[0].advice.contains("hot_standby_feedback"), "one node has no copy");
+        let advised = |others: &[&[Slot]]| judge_logical_slots(&slots, others, "").problems;
+        assert_eq!(advised(&[]).len(), 1, "there is no other node");
+        assert_eq!(advised(&[&copy, &[]]).len(), 1, "one node has no copy");
         assert_eq!(advised(&[&copy, &copy]), []);
+    }
+
+    #[test]
+    fn only_missing_settings_are_advised_for_a_logical_slot() {
+        let advice = |level, feedback| {
+            let settings =
+                [("wal_level", level, Origin::File), ("hot_standby_feedback", feedback, Origin::File)];
+            advice_on_copies(&[(2, &server(&settings, &[]))])
+        };
+        assert!(
+            advice("replica", "on").contains(
+                "Node 2 cannot keep a copy of the slot. Run: bihactl settings set wal_level=logical;"
+            )
+        );
+        assert!(advice("logical", "off").contains("settings set hot_standby_feedback=on;"));
+        for advice in [advice("logical", "on"), advice_on_copies(&[])] {
+            assert!(!advice.contains("wal_level") && !advice.contains("restart"), "{advice}");
+        }
     }
 
     #[test]
