@@ -118,6 +118,9 @@ impl Patroni {
                 );
             }
         }
+        for mistake in self.config.tag_mistakes() {
+            findings.error(mistake, "Correct Patroni's file.");
+        }
         let sessions =
             "SELECT FROM pg_stat_activity WHERE application_name IN ('Patroni', 'Patroni heartbeat') LIMIT 1";
         match &self.daemon {

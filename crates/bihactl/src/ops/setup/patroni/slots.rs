@@ -41,7 +41,7 @@ pub fn managed(session: &mut Client, config: &Config) -> Result<Vec<Slot>> {
         };
         if !config.dynamic["ignore_slots"].as_array().is_some_and(|patterns| patterns.iter().any(matches)) {
             let name: String = row.get("name");
-            let is_permanent = config.dynamic["slots"].get(&name).is_some();
+            let is_permanent = is_permanent(config, &name);
             slots.push(Slot {
                 name,
                 is_logical: row.get::<_, &str>("type") == "logical",
@@ -53,8 +53,27 @@ pub fn managed(session: &mut Client, config: &Config) -> Result<Vec<Slot>> {
     Ok(slots)
 }
 
+fn is_permanent(config: &Config, name: &str) -> bool {
+    config.dynamic["slots"].get(name).is_some()
+}
+
+/// What becomes of the slot that has a converted member's name.
+#[derive(Debug, PartialEq, Eq)]
+pub enum MemberSlot {
+    Dropped(String),
+    /// The operator has declared it permanent, and may have another consumer for it.
+    Kept(String),
+}
+
+impl MemberSlot {
+    pub fn of(config: &Config, member: &str) -> MemberSlot {
+        let name = of_member(member);
+        if is_permanent(config, &name) { MemberSlot::Kept(name) } else { MemberSlot::Dropped(name) }
+    }
+}
+
 /// The name of a member's slot.
-pub fn of_member(member: &str) -> String {
+fn of_member(member: &str) -> String {
     let spell = |character: char| match character {
         'a'..='z' | '0'..='9' => character.to_string(),
         '_' | '-' | '.' => "_".to_owned(),
@@ -85,6 +104,15 @@ pub fn drop_slot(session: &mut Client, name: &str) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use super::{Config, MemberSlot};
+
+    #[test]
+    fn a_permanent_slot_with_a_members_name_is_kept() {
+        let config = Config { dynamic: serde_json::json!({"slots": {"db_2": null}}), ..Config::default() };
+        assert_eq!(MemberSlot::of(&config, "db-2"), MemberSlot::Kept("db_2".to_owned()));
+        assert_eq!(MemberSlot::of(&config, "db-3"), MemberSlot::Dropped("db_3".to_owned()));
+    }
+
     #[test]
     fn a_members_slot_is_named_as_by_patroni() {
         assert_eq!(super::of_member("DB-1.east:ä"), "db_1_eastu0058u0228");

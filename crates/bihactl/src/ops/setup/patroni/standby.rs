@@ -4,14 +4,14 @@ use std::rc::Rc;
 
 use anyhow::{Context, Result};
 
-use super::slots::{self, drop_slot};
+use super::slots::{MemberSlot, drop_slot};
 use super::translation::{DEFAULT_DELAY, Synchronous, split_rules};
 use super::{Patroni, rules_in};
 use crate::conf::BihaConf;
 use crate::ops::setup::options::NodeOptions;
 use crate::outcome::refused;
 use crate::plan::Step;
-use crate::sql::{Login, parameters, require_leader, superuser_session};
+use crate::sql::{Client, ClusterView, Login, parameters, require_leader, superuser_session};
 use crate::steps::{Addition, Leader};
 use crate::ui;
 
@@ -77,7 +77,10 @@ impl Patroni {
     /// The step that needs a running member.
     fn completion(self: &Rc<Self>, leader: &Leader) -> Addition {
         let (patroni, leader) = (self.clone(), leader.clone());
-        let slot = slots::of_member(&self.name);
+        let slot = match MemberSlot::of(&self.config, &self.name) {
+            MemberSlot::Dropped(slot) => format!("dropping the slot {slot} on the other nodes"),
+            MemberSlot::Kept(slot) => format!("keeping the permanent slot {slot}"),
+        };
         let mode = self.config.synchronous().map(|mode| {
             format!(
                 "; setting {} synchronous replication (standbys: {})",
@@ -85,11 +88,9 @@ impl Patroni {
                 mode.standbys
             )
         });
-        Addition::new(
-            None,
-            format!("dropping the slot {slot} on the other nodes{}", mode.unwrap_or_default()),
-            move |_| patroni.complete_standby(&leader.login),
-        )
+        Addition::new(None, format!("{slot}{}", mode.unwrap_or_default()), move |_| {
+            patroni.complete_standby(&leader.login)
+        })
     }
 
     /// Completes the conversion of a standby that runs as a member. `members` is the members' login.
@@ -113,21 +114,16 @@ impl Patroni {
                 format!("the node is a member, but this statement has failed in biha_db: {statement}")
             })?;
         }
-        let slot = slots::of_member(&self.name);
-        drop_slot(&mut leader, &slot)
-            .with_context(|| format!("could not drop the slot \"{slot}\" on the leader"))?;
-        // A cascading standby has its slot on another standby.
-        for node in view.nodes.iter().filter(|node| !node.is_referee() && Some(node.id) != view.leader) {
-            if let Err(error) = members
-                .at(&node.host, node.port)
-                .connect()
-                .and_then(|mut session| drop_slot(&mut session, &slot))
-            {
-                ui::warn(
-                    &format!("node {} may still have the slot \"{slot}\": {error:#}", node.id),
-                    "Drop it with pg_drop_replication_slot().",
-                );
-            }
+        match MemberSlot::of(&self.config, &self.name) {
+            MemberSlot::Dropped(slot) => drop_everywhere(&slot, &mut leader, members, &view)?,
+            MemberSlot::Kept(slot) => ui::warn(
+                &format!(
+                    "the permanent slot \"{slot}\" is kept and retains WAL, although this node no longer uses it"
+                ),
+                &format!(
+                    "Unless it has another consumer, run on the leader: SELECT pg_drop_replication_slot('{slot}')"
+                ),
+            ),
         }
         if view.nodes.len() == 2 {
             ui::warn(
@@ -137,6 +133,22 @@ impl Patroni {
         }
         Ok(())
     }
+}
+
+fn drop_everywhere(slot: &str, leader: &mut Client, members: &Login, view: &ClusterView) -> Result<()> {
+    drop_slot(leader, slot).with_context(|| format!("could not drop the slot \"{slot}\" on the leader"))?;
+    // A cascading standby has its slot on another standby.
+    for node in view.nodes.iter().filter(|node| !node.is_referee() && Some(node.id) != view.leader) {
+        if let Err(error) =
+            members.at(&node.host, node.port).connect().and_then(|mut session| drop_slot(&mut session, slot))
+        {
+            ui::warn(
+                &format!("node {} may still have the slot \"{slot}\": {error:#}", node.id),
+                "Drop it with pg_drop_replication_slot().",
+            );
+        }
+    }
+    Ok(())
 }
 
 impl Synchronous {

@@ -89,6 +89,31 @@ impl Config {
             .collect()
     }
 
+    /// The tags whose meaning is unclear. Ignoring one could let a node lead that must not.
+    pub fn tag_mistakes(&self) -> Vec<String> {
+        let tags = &self.local["tags"];
+        if !tags.is_null() && !tags.is_object() {
+            return vec!["Patroni's tags are not a mapping".to_owned()];
+        }
+        let is_boolean = |value: &Value| {
+            let words = ["on", "true", "yes", "1", "off", "false", "no", "0"];
+            text(value).is_some_and(|text| words.contains(&text.to_ascii_lowercase().as_str()))
+        };
+        let has_control = |text: &str| text.contains(char::is_control);
+        let mistakes = entries(tags).filter(|(_, value)| !value.is_null()).filter_map(|(name, value)| {
+            let mistake = match name.as_str() {
+                "nofailover" | "noloadbalance" if !is_boolean(value) => "is neither true nor false",
+                "failover_priority" if integer(value).is_none() => "is not an integer",
+                _ if has_control(name) || text(value).is_some_and(|text| has_control(&text)) => {
+                    "contains a control character"
+                }
+                _ => return None,
+            };
+            Some(format!("Patroni's tag {name:?} {mistake}"))
+        });
+        mistakes.collect()
+    }
+
     pub fn can_lead(&self) -> bool {
         match self.tag("nofailover") {
             Value::Null => integer(self.tag("failover_priority")).is_none_or(|priority| priority > 0),
@@ -211,6 +236,26 @@ mod tests {
         let keys: Vec<_> = lines.iter().filter_map(|line| line.split(':').next()).collect();
         assert_eq!(keys, ["future", "postgresql.callbacks", "tags.list", "tags.nosync"]);
         assert_eq!(config.labels(), [("zone", "x".to_owned())]);
+    }
+
+    #[test]
+    fn unclear_tags_are_mistakes() {
+        let mistakes =
+            |tags| Config { local: json!({"tags": tags}), ..Config::default() }.tag_mistakes().len();
+        for tags in [
+            json!(["nofailover"]),
+            json!({"nofailover": "never"}),
+            json!({"noloadbalance": []}),
+            json!({"failover_priority": "low"}),
+            json!({"zone": "a\0b"}),
+        ] {
+            assert_eq!(mistakes(tags.clone()), 1, "{tags}");
+        }
+        assert_eq!(
+            mistakes(json!({"nofailover": "No", "noloadbalance": true, "failover_priority": "2", "zone": 1})),
+            0
+        );
+        assert_eq!(mistakes(Value::Null), 0);
     }
 
     #[test]
