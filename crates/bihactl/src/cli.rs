@@ -2,6 +2,8 @@
 
 mod examples;
 mod help;
+#[cfg(test)]
+mod reference;
 mod suggestions;
 
 use std::ffi::OsString;
@@ -253,30 +255,6 @@ mod tests {
     #[test]
     fn the_definition_is_sound() {
         definition().debug_assert();
-    }
-
-    #[test]
-    fn every_command_and_option_is_in_the_reference() {
-        let page = include_str!("../../../docs/reference/bihactl.md");
-        let mut commands = vec![Cli::command()];
-        let (mut options, mut missing) = (0, Vec::new());
-        while let Some(command) = commands.pop() {
-            let visible = command.get_arguments().filter(|option| !option.is_hide_set());
-            for long in visible.filter_map(clap::Arg::get_long) {
-                options += 1;
-                if !page.contains(&format!("--{long}")) {
-                    missing.push(format!("--{long} of {}", command.get_name()));
-                }
-            }
-            let below = command.get_subcommands().filter(|command| !command.is_hide_set());
-            commands.extend(below.cloned());
-        }
-        assert!(options > 50, "only {options} options were found");
-        assert!(missing.is_empty(), "docs/reference/bihactl.md does not have {missing:?}");
-        for command in Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
-            let mut names = command.get_all_aliases().chain([command.get_name()]);
-            assert!(names.any(|name| page.contains(&format!("`bihactl {name}"))), "{}", command.get_name());
-        }
     }
 
     /// What a page shows to be typed: after a prompt such as `$` or `db1$`, and in the tables of runbooks.md.

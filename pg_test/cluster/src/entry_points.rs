@@ -1,5 +1,5 @@
 //! The ways in which clients find the leader: a list of hosts, HAProxy, PgBouncer and the virtual address. Programs get the files that
-//! `bihactl config` prints.
+//! `bihactl generate` prints.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -24,7 +24,7 @@ pub const HAPROXY: u16 = 5000;
 pub const PGBOUNCER: u16 = 6432;
 /// Where a balancer answers Keepalived's checks.
 pub const BALANCER_HTTP: &str = "127.0.0.1:8009";
-/// What `bihactl config pgbouncer` needs for clients that prepare no statements, whatever the version of PgBouncer.
+/// What `bihactl generate pgbouncer` needs for clients that prepare no statements, whatever the version of PgBouncer.
 pub const TRANSACTION_POOLING: [&str; 2] = ["--pool-mode", "transaction"];
 /// The virtual address.
 pub const VIRTUAL_IP: &str = "192.0.2.100";
@@ -49,7 +49,7 @@ pub fn expect_behind(port: u16, in_recovery: &str) -> Result<()> {
     Ok(())
 }
 
-/// What `bihactl config` prints on a member's machine.
+/// What `bihactl generate` prints on a member's machine.
 fn config(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
     let node = cluster.leader()?;
     let mut command = node.runner.command(&cluster.bihactl);
@@ -85,7 +85,7 @@ impl Host<'_> {
         Ok(command)
     }
 
-    /// Runs HAProxy with the file of `bihactl config haproxy OPTIONS`.
+    /// Runs HAProxy with the file of `bihactl generate haproxy OPTIONS`.
     pub fn haproxy(&self, program: &Path, options: &[&str]) -> Result<Running> {
         let file = self.file("haproxy.cfg");
         // HAProxy's package creates its user, but the tests only unpack the program.
@@ -107,7 +107,7 @@ impl Host<'_> {
         Running::start(self.command(&self.cluster.bihactl)?.args(options), &self.file("proxy.log"))
     }
 
-    /// Runs PgBouncer with the file of `bihactl config pgbouncer OPTIONS`.
+    /// Runs PgBouncer with the file of `bihactl generate pgbouncer OPTIONS`.
     pub fn pgbouncer(&self, program: &Path, options: &[&str]) -> Result<Running> {
         let (users, file) = (self.file("users"), self.file("pgbouncer.ini"));
         fs::write(&users, "\"postgres\" \"\"\n")?;
@@ -118,7 +118,7 @@ impl Host<'_> {
         Running::start(self.command(program)?.arg(file), &self.file("pgbouncer.log"))
     }
 
-    /// Runs Keepalived with the file of `bihactl config keepalived OPTIONS`, for [`VIRTUAL_IP`].
+    /// Runs Keepalived with the file of `bihactl generate keepalived OPTIONS`, for [`VIRTUAL_IP`].
     pub fn keepalived(&self, program: &Path, options: &[&str]) -> Result<Running> {
         let [_, address, _, interface] = VIP_OPTIONS;
         let arguments =

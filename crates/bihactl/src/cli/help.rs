@@ -1,4 +1,4 @@
-//! Adds to the help what clap cannot derive: the groups of commands, and the examples.
+//! Adds to the help what clap cannot derive: the groups of commands, the examples, and the pages of the manual.
 
 use clap::Command;
 
@@ -14,10 +14,33 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Recover", &["lost", "acknowledge", "reclone", "rejoin", "repair", "restore", "off", "on"]),
 ];
 
+/// The pages that describe the tasks, each with its commands.
+const PAGES: &[(&str, &[&str])] = &[
+    ("docs/recover/troubleshooting.md", &["status"]),
+    ("docs/recover/problems.md", &["doctor", "report"]),
+    ("docs/recover/after-a-failover.md", &["history", "lost", "acknowledge"]),
+    ("docs/operate/verification.md", &["verify"]),
+    ("docs/operate/backups.md", &["verify-wal"]),
+    ("docs/install/install.md", &["init"]),
+    ("docs/operate/nodes.md", &["add", "remove", "clone"]),
+    ("docs/install/containers.md", &["run"]),
+    ("docs/operate/maintenance.md", &["switchover", "restart", "service-mode"]),
+    ("docs/install/checklist.md", &["drill"]),
+    ("docs/operate/major-upgrade.md", &["upgrade"]),
+    ("docs/configure/parameters.md", &["settings", "reload"]),
+    ("docs/configure/security.md", &["encryption", "rotate"]),
+    ("docs/configure/connect.md", &["generate", "vip"]),
+    ("docs/configure/proxy.md", &["proxy"]),
+    ("docs/recover/node-errors.md", &["reclone", "rejoin"]),
+    ("docs/recover/corrupt-pages.md", &["repair"]),
+    ("docs/recover/restoring.md", &["restore"]),
+    ("docs/operate/leaving.md", &["off", "on"]),
+];
+
 /// Completes the help of the program and of all its commands.
 pub(super) fn complete(program: Command) -> Command {
     let template = template(&program);
-    program.help_template(template).mut_subcommands(|command| add_examples(command, "bihactl"))
+    program.help_template(template).mut_subcommands(|command| add_closing_sections(command, "bihactl"))
 }
 
 /// clap's default template, with the groups in place of the single list of commands.
@@ -36,7 +59,8 @@ fn template(program: &Command) -> String {
     text + &format!("{header}Options:{header:#}\n{{options}}{{after-help}}")
 }
 
-fn add_examples(mut command: Command, parent: &str) -> Command {
+/// Appends the examples and the pages of the manual.
+fn add_closing_sections(mut command: Command, parent: &str) -> Command {
     let path = format!("{parent} {}", command.get_name());
     if let Some((_, examples)) = EXAMPLES.iter().find(|(name, _)| *name == path) {
         let header = command.get_styles().get_header();
@@ -45,9 +69,15 @@ fn add_examples(mut command: Command, parent: &str) -> Command {
         for (purpose, line) in examples {
             text += &format!("\n  {purpose}:\n    {}", line.replace('\n', " \\\n      "));
         }
+        text += &format!("\n\n{header}Manual:{header:#}");
+        let name = path.split(' ').nth(1).unwrap_or_default();
+        text.extend(
+            PAGES.iter().filter(|(_, names)| names.contains(&name)).map(|(page, _)| format!("\n  {page}")),
+        );
+        text += &format!("\n  docs/reference/bihactl.md#{}", path.replace(' ', "-"));
         command = command.after_help(text);
     }
-    command.mut_subcommands(|below| add_examples(below, &path))
+    command.mut_subcommands(|below| add_closing_sections(below, &path))
 }
 
 #[cfg(test)]
@@ -115,6 +145,20 @@ mod tests {
             }
         }
         assert_eq!(EXAMPLES.len(), commands.len(), "some examples belong to no command");
+    }
+
+    #[test]
+    fn every_command_names_a_page_that_mentions_it() {
+        for (path, _) in visible() {
+            let text = help(&path);
+            let page = text.split_once("\nManual:\n").and_then(|(_, pages)| pages.split_whitespace().next());
+            let file = format!("{}/../../{}", env!("CARGO_MANIFEST_DIR"), page.expect(&path));
+            let command = Vec::from_iter(path.split(' ').take(2)).join(" ");
+            assert!(
+                std::fs::read_to_string(&file).expect(&file).contains(&command),
+                "{file} lacks {command}"
+            );
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `bihactl config client` takes hosts, database and role from the cluster, and says what it cannot know.
+//! `bihactl generate client` takes hosts, database and role from the cluster, and says what it cannot know.
 
 use anyhow::ensure;
 use biha_cluster_tests::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! Each driver of docs/configure/drivers.md, with the text that `bihactl config client` prints, writes again after every kind of change of
+//! Each driver of docs/configure/drivers.md, with the text that `bihactl generate client` prints, writes again after every kind of change of
 //! leader and loses no acknowledged row. `make test EXTRA=drivers` runs this, with the programs in pg_test/drivers.
 
 use std::os::unix::fs::symlink;

@@ -1,4 +1,4 @@
-//! Keepalived on each node, with the file of `bihactl config keepalived` as it is, keeps an address at the leader.
+//! Keepalived on each node, with the file of `bihactl generate keepalived` as it is, keeps an address at the leader.
 
 use std::time::Instant;
 

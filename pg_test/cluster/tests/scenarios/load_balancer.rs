@@ -1,4 +1,4 @@
-//! Clients that know only HAProxy, with the file of `bihactl config haproxy` as it is, write again soon after each change of
+//! Clients that know only HAProxy, with the file of `bihactl generate haproxy` as it is, write again soon after each change of
 //! leader.
 
 use std::time::{Duration, Instant};

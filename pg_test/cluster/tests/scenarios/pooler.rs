@@ -1,4 +1,4 @@
-//! Clients of PgBouncer, with the file of `bihactl config pgbouncer`, see a pause and no error at a switchover, and each pause
+//! Clients of PgBouncer, with the file of `bihactl generate pgbouncer`, see a pause and no error at a switchover, and each pause
 //! ends.
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! Two balancers share a virtual IP address, with the files of `bihactl config`: clients of that address survive the loss of each part.
+//! Two balancers share a virtual IP address, with the files of `bihactl generate`: clients of that address survive the loss of each part.
 
 use std::collections::BTreeMap;
 use std::fs;

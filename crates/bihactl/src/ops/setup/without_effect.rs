@@ -76,7 +76,7 @@ impl WithoutEffect {
             (
                 self.enable_proxima,
                 "enable-proxima",
-                "\"bihactl vip\" and \"bihactl config haproxy\" route clients to the leader",
+                "\"bihactl vip\" and \"bihactl generate haproxy\" route clients to the leader",
             ),
             (self.no_password, "no-password", "the nodes' password is generated and never prompted for"),
             (self.node_name.is_some(), "node-name", "nodes have numeric IDs"),

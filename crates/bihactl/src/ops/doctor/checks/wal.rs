@@ -26,7 +26,7 @@ pub(super) fn timelines(subject: &Subject<'_>) -> Answer<Judged> {
             format!(
                 "A backup server that streams WAL restores older backups only up to the gap, unless it \
                  is given the timeline's number: barman restore --target-tli {}. bihactl finds the \
-                 timeline automatically, and Barman with the pre_archive_script of \"bihactl config \
+                 timeline automatically, and Barman with the pre_archive_script of \"bihactl generate \
                  barman\" does not need the option. Take a new base backup, unless you have taken one \
                  since the gap.",
                 subject.cluster.view.term
