@@ -544,7 +544,12 @@ fn init_existing(
         steps::warn_of_unlogged_tables(&facts.login)?;
     }
     let additions = match patroni {
-        Some(patroni) => patroni.plan_primary(&args.node, facts.server.tools.version, &mut conf)?,
+        Some(patroni) => patroni.plan_primary(
+            &args.node,
+            args.magic_file.as_deref(),
+            facts.server.tools.version,
+            &mut conf,
+        )?,
         None => upgraded::additions(args),
     };
     let steps = plan::convert(dir.running.is_some(), finish);

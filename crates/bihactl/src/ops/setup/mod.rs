@@ -7,7 +7,7 @@ mod former_config;
 pub mod former_doubt;
 pub mod init;
 pub mod options;
-mod patroni;
+pub mod patroni;
 pub mod receipt;
 mod recovery_timeline;
 pub mod removal;

@@ -21,6 +21,7 @@ use anyhow::{Context, Result, anyhow};
 
 use self::config::{Config, is_on, text};
 use self::daemon::Daemon;
+pub use self::primary::standby_command;
 pub use self::resumption::resume;
 use self::slots::Slot;
 use super::options::NodeOptions;
@@ -33,6 +34,8 @@ use crate::{files, report, steps, ui};
 
 /// A member of a Patroni cluster on this machine.
 pub struct Patroni {
+    /// The file or directory of `--from-patroni`.
+    path: PathBuf,
     config: Config,
     /// `None` if Patroni has been stopped already.
     daemon: Option<Daemon>,
@@ -89,6 +92,7 @@ impl Patroni {
                 .zip(0..)
                 .map(|(file, column): (_, usize)| (file, paths.get::<_, &str>(column).into()))
                 .collect(),
+            path: path.to_owned(),
             config,
             daemon,
             login,

@@ -1,5 +1,6 @@
 //! What only the conversion of Patroni's primary does: it creates the cluster's parameters and rules.
 
+use std::path::Path;
 use std::rc::Rc;
 
 use anyhow::Result;
@@ -9,6 +10,7 @@ use super::translation::{parameters_in, split_rules};
 use super::{Patroni, rules_in};
 use crate::checks::Findings;
 use crate::conf::{BihaConf, Parameters, RULE_FILES, Role, STANDBY_LIMITS};
+use crate::connect::quoted;
 use crate::ops::setup::options::NodeOptions;
 use crate::plan::Step;
 use crate::steps::Addition;
@@ -16,6 +18,18 @@ use crate::ui;
 
 /// From this version on PostgreSQL copies logical slots, and before it biha does.
 const FAILOVER_SLOTS: u32 = 17;
+
+/// The command that converts a standby whose paths are those of the primary, and which has a copy of the magic file.
+pub fn standby_command(patroni: &Path, pgdata: &Path, magic_file: Option<&Path>) -> String {
+    let word = |path: &Path| quoted(&path.to_string_lossy());
+    let magic =
+        magic_file.map_or("--magic-string STRING".to_owned(), |file| format!("--magic-file {}", word(file)));
+    format!(
+        "bihactl add --convert-standby --from-patroni {} -D {} -I NUMBER --host HOST {magic}",
+        word(patroni),
+        word(pgdata)
+    )
+}
 
 impl Patroni {
     pub fn is_synchronous(&self) -> bool {
@@ -26,6 +40,7 @@ impl Patroni {
     pub fn plan_primary(
         self: &Rc<Self>,
         node: &NodeOptions,
+        magic_file: Option<&Path>,
         version: u32,
         conf: &mut BihaConf,
     ) -> Result<Vec<Addition>> {
@@ -55,10 +70,11 @@ impl Patroni {
                 work.store_parameters(&stored)
             })];
         steps.extend(self.takeover(conf, shared));
-        steps.push(Addition::new(None, "", |_| {
+        let command = standby_command(&self.path, &node.pgdata, magic_file);
+        steps.push(Addition::new(None, "", move |_| {
             ui::warn(
                 "DO NOT RESUME PATRONI: it would promote a standby, which causes split brain",
-                "Convert each standby with: bihactl add --convert-standby --from-patroni FILE",
+                &format!("Convert each standby on its host, with its own NUMBER and HOST: {command}"),
             );
             Ok(())
         }));
