@@ -31,6 +31,7 @@ pub use conninfo::{Parameters, Variables};
 pub use facts::*;
 pub use http::{HttpSetting, HttpSettings, read_http_settings};
 pub use login::{CLOSED_STANDBY, Login, MEMBER_USER, NoAnswer, Refusal, os_user};
+pub use lossy_text::LossyText;
 pub use objects::*;
 pub use optional::Answer;
 pub use rotation::read_rotation;

@@ -2,6 +2,7 @@
 
 pub mod commands;
 mod faults;
+mod losses;
 
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};

@@ -47,10 +47,6 @@ pub fn replacement(findings: &mut Findings, old: &Commands, args: &Upgrade) -> C
             Some(value) if value.chars().any(char::is_control) => {
                 findings.error(format!("the new {name} contains a control character"), "Write the command on one line.");
             }
-            Some(value) if old.get(name) == Some(value) => findings.warn(
-                format!("{name} is the same for both versions"),
-                "That is safe only with a tool that separates the versions, such as pgBackRest after stanza-upgrade.",
-            ),
             _ => {}
         }
         new.extend(given.clone().map(|value| (name.to_owned(), value)));

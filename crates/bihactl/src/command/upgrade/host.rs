@@ -199,18 +199,6 @@ impl Host {
         Temporary::start(&staged, &[])
     }
 
-    /// Opens every database with the new version, and makes the new files durable. Afterwards the control file is that of a standby,
-    /// so biha does not take the new timeline 1 for a promotion without an election.
-    pub fn verify_staged(&self) -> Result<()> {
-        let private = self.start_staged()?;
-        let login = private.login(self)?;
-        for dbname in sql::databases(&mut superuser_session(&login)?)? {
-            Login { dbname, ..login.clone() }.connect()?;
-        }
-        private.stop()?;
-        self.sync()
-    }
-
     pub fn sync(&self) -> Result<()> {
         let places = [self.pgdata.clone(), self.pgdata.join("pg_wal")].into_iter().chain(self.tablespaces()?);
         for place in places {

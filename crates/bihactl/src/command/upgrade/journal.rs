@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::archive::Commands;
 use super::host::Host;
+use super::inventory::Inventory;
+use super::losses::Loss;
 use crate::directory_state::upgrade::{JOURNAL_FILE, Stage};
 use crate::files;
 
@@ -27,6 +29,9 @@ pub struct Plan {
     /// The operator had enabled service mode, so the upgrade leaves that mode enabled.
     pub keeps_service_mode: bool,
     pub archive: Commands,
+    /// The names of the losses that the operator has accepted.
+    #[serde(default)]
+    pub accepted: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +70,12 @@ pub struct Journal {
     pub bundle: Option<Bundle>,
     /// This node was held back, and all other nodes have been abandoned.
     pub is_sole_survivor: bool,
+    /// The old server's last inventory; `None` on a referee.
+    #[serde(default)]
+    pub inventory: Option<Inventory>,
+    /// What a follower has found when it joined, for the leader to judge.
+    #[serde(default)]
+    pub losses: Vec<Loss>,
     /// What remains for the operator to do after the upgrade.
     pub tasks: Vec<String>,
     /// The data directory's path when the upgrade began.
@@ -109,5 +120,29 @@ pub fn pause_point(pgdata: &Path, name: &str) {
     {
         // The test fails if the process does not stop.
         let _ = kill_process(getpid(), Signal::STOP);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_journal_of_0_5_0_is_readable() {
+        let tools = |version: u32| serde_json::json!({"bindir": "/bin", "version": version});
+        let host = serde_json::json!({
+            "id": 1, "mode": biha_core::Mode::Regular, "pgdata": "/d", "config_file": "/d/postgresql.conf", "log": "/log",
+            "old": tools(15), "new": tools(18), "superuser": "postgres", "options": [], "library_settings": [], "archive": {},
+            "is_supervised": false, "relocation": null, "old_tablespace_directory": "PG_15_1", "new_tablespace_directory": "PG_18_2",
+        });
+        let text = serde_json::json!({
+            "stage": "stopped", "biha_version": "0.5.0", "host": host, "members": {"1": ["db1", 5432, 5433]},
+            "plan": {"attempt": 7, "leader": 1, "held_back": null, "keeps_service_mode": false, "archive": {}},
+            "aborted": null, "failure": null, "global_defaults": null, "checkpoint": null, "bundle": null,
+            "is_sole_survivor": false, "tasks": [], "first_pgdata": "/d",
+        });
+        let journal: Journal = serde_json::from_str(&text.to_string()).unwrap();
+        assert_eq!(journal.stage_in(Attempt(7)), Some(Stage::Stopped));
+        assert!(journal.inventory.is_none() && journal.plan().unwrap().accepted.is_empty());
     }
 }

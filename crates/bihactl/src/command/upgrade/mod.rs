@@ -3,6 +3,7 @@
 //! The command runs on every host. `decision.rs` has the protocol, and `session.rs` executes it.
 
 mod archive;
+mod archive_trial;
 mod bundle;
 mod conclude;
 mod control_file;
@@ -11,11 +12,14 @@ mod debian;
 mod decision;
 mod host;
 mod install;
+mod inventory;
 mod journal;
+mod losses;
 mod peers;
 mod pg_upgrade;
 mod preflight;
 mod prepare;
+mod proof;
 mod session;
 mod settings;
 
@@ -61,6 +65,9 @@ pub struct Upgrade {
     /// The new version's restore_command.
     #[arg(long, value_name = "COMMAND", help_heading = "Archive options")]
     pub restore_command: Option<String>,
+    /// Upgrade despite the loss that a refusal has named so. Can be repeated, and is given on the leader's host.
+    #[arg(long, value_name = "NAME")]
+    pub accept: Vec<String>,
     /// Upgrade although the versions of collations change. Their indexes must be rebuilt afterwards.
     #[arg(long)]
     pub accept_collation_changes: bool,
@@ -139,7 +146,7 @@ pub fn run(args: &Upgrade) -> Result<()> {
         ui::result(&format!("node {} has passed its checks", journal.host.id));
         match leads {
             true => list_tasks(&journal),
-            false => ui::note("the rehearsal and the check of the archive run only on the leader's host"),
+            false => ui::note("a dry run rehearses and tries the archive only on the leader's host"),
         }
         return Ok(());
     }

@@ -7,13 +7,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use biha_core::{ClusterConfig, Mode, NodeId, Use};
-use biha_health::Severity;
+use biha_health::{Code, Problem, Severity};
 
 use super::control_file::ControlFile;
 use super::debian::Relocation;
 use super::host::{Host, Temporary};
+use super::inventory::Inventory;
 use super::journal::{Address, Journal};
-use super::{BIHA_VERSION, Upgrade, archive, databases, install, peers, pg_upgrade, settings};
+use super::losses::{self, Loss, MANUAL};
+use super::{BIHA_VERSION, Upgrade, archive, archive_trial, databases, install, peers, pg_upgrade, settings};
 use crate::checks::{self, Findings};
 use crate::conf::{Parameters, without_biha};
 use crate::connect::{self, own_server};
@@ -38,14 +40,29 @@ const FIXED_SPACE: u64 = 256 << 20;
 const CATALOG_BYTES: &str = "\
 SELECT sum(pg_total_relation_size(oid))::bigint FROM pg_class WHERE oid < 16384 AND relkind = 'r' AND relname <> 'pg_largeobject'";
 
-/// Queries that return a refusal and its hint.
+/// Problems that end with the old WAL, slots or files, although the harm remains.
+const FORGOTTEN: [Code; 6] = [
+    Code::ArchiveGap,
+    Code::CorruptPages,
+    Code::LossUnknown,
+    Code::RehearsalFailed,
+    Code::RepairUnverified,
+    Code::SlotDestroyed,
+];
+
+/// Queries that return a refusal and its hint. $1 is the manual's page. Before PostgreSQL 17, pg_upgrade keeps a subscription without its
+/// position and its tables, so that the subscription skips rows as soon as it is enabled.
 const OBSTACLES: &str = "\
 SELECT format('logical replication slot \"%s\" would be lost', slot_name),
-       'Let its consumer catch up, drop the slot, and create it again after the upgrade.'
+       format('Its consumer misses every write between the drop of the slot and its creation after the upgrade, so writes must stop first. Follow \"Logical slots\" in %s.', $1::text)
 FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary
 UNION ALL
-SELECT format('subscription \"%s\" is enabled', subname), 'Disable it first, and see \"Upgrade\" under \"Logical Replication\" in the manual of PostgreSQL.'
-FROM pg_subscription WHERE subenabled
+SELECT format('subscription \"%s\" would lose its position and its tables, and skip rows', subname),
+       format('Follow \"Subscriptions\" in %s, which keeps the slot on the publisher.', $1::text)
+FROM pg_subscription WHERE current_setting('server_version_num')::int < 170000
+UNION ALL
+SELECT format('subscription \"%s\" is enabled', subname), 'Disable it, and enable it again after the upgrade. It keeps its position.'
+FROM pg_subscription WHERE subenabled AND current_setting('server_version_num')::int >= 170000
 UNION ALL
 SELECT format('transaction \"%s\" is prepared', gid), 'Commit it or roll it back.' FROM pg_prepared_xacts
 UNION ALL
@@ -54,15 +71,6 @@ WHERE last_failed_wal || '.ready' IN (SELECT name FROM pg_ls_archive_statusdir()
 UNION ALL
 SELECT 'replay is delayed or paused on this node', 'Set recovery_min_apply_delay to 0 for the upgrade, and call pg_wal_replay_resume().'
 WHERE CASE WHEN pg_is_in_recovery() THEN current_setting('recovery_min_apply_delay') <> '0' OR pg_is_wal_replay_paused() END";
-
-const LOSSES: &str = "\
-SELECT format('create physical replication slot \"%s\" again', slot_name) FROM pg_replication_slots
-WHERE slot_type = 'physical' AND NOT temporary AND slot_name !~ '^biha_node_'
-UNION ALL
-SELECT format('create replication origin \"%s\" again, before its client resumes', roname) FROM pg_replication_origin WHERE roname !~ '^pg_'
-UNION ALL
-SELECT format('subscription \"%s\" loses its position and the states of its tables; refresh it before it resumes', subname)
-FROM pg_subscription WHERE current_setting('server_version_num')::int < 170000";
 
 pub fn addresses(config: &ClusterConfig) -> BTreeMap<NodeId, Address> {
     config
@@ -92,6 +100,8 @@ pub fn run(args: &Upgrade, dir: &DataDir, new: Tools) -> Result<(Journal, bool)>
         bundle: None,
         global_defaults: None,
         is_sole_survivor: false,
+        inventory: None,
+        losses: Vec::new(),
         tasks,
         first_pgdata: dir.path.clone(),
         host,
@@ -169,7 +179,8 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<String>, bool)> {
         host.id, host.old.version, host.new.version
     ));
     let mut findings = Findings::default();
-    let (_, view) = check_cluster(&mut findings, host, args.hold_back.map(NodeId))?;
+    let mut losses = Vec::new();
+    let (_, view) = check_cluster(&mut findings, &mut losses, host, args.hold_back.map(NodeId))?;
     let leads = view.leader().is_some_and(|leader| leader.node_id() == host.id);
     check_host(&mut findings, host)?;
     let has_data = host.mode == Mode::Regular;
@@ -177,11 +188,12 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<String>, bool)> {
     if has_data {
         let mut session = host.superuser_session("biha_db")?;
         check_obstacles(&mut findings, &mut session)?;
-        tasks.extend(session.query(LOSSES, &[])?.iter().map(|row| row.get::<_, String>(0)));
+        losses.extend(Inventory::of_old_server(host)?.losses(host.id));
         cluster = parameters::current(&mut session)?.parameters;
         host.archive = archive::in_use(&host.server(&host.old), &cluster);
     }
     if leads {
+        let errors = findings.errors.len();
         let replacement = archive::replacement(&mut findings, &host.archive, args);
         let cleared =
             replacement.iter().filter(|(name, value)| value.is_empty() && host.archive.contains_key(*name));
@@ -189,6 +201,14 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<String>, bool)> {
             cleared.map(|(name, _)| format!("set {name} for the new archive with \"bihactl settings set\"")),
         );
         steps::warn_of_unlogged_tables(&host.superuser_login()?)?;
+        // Commands that are refused already must not run.
+        if findings.errors.len() == errors {
+            losses.extend(archive_trial::run(host, &replacement, &args.accept)?);
+        }
+        tasks.extend(losses::judge(&mut findings, &losses, &args.accept));
+    } else if args.dry_run {
+        // Only the leader's command knows what is accepted.
+        losses.iter().for_each(|loss| findings.warn(&loss.text, loss.hint()));
     }
 
     let scratch = host.rehearsal();
@@ -236,6 +256,18 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<String>, bool)> {
     Ok((tasks, leads))
 }
 
+fn forgotten(problem: Problem) -> Loss {
+    Loss {
+        name: format!("problem:{}", problem.code),
+        text: format!("the upgrade could hide an open problem: {}", problem.detail),
+        advice: format!("{}.", problem.remedy.trim_end_matches('.')),
+        task: Some(format!(
+            "resolve the problem {}, which may no longer be listed: {}",
+            problem.code, problem.detail
+        )),
+    }
+}
+
 pub fn check_obstacles(findings: &mut Findings, session: &mut Client) -> Result<()> {
     for name in sql::Configuration::read(session).pending_restart().map_err(anyhow::Error::msg)? {
         findings.error(
@@ -244,7 +276,7 @@ pub fn check_obstacles(findings: &mut Findings, session: &mut Client) -> Result<
         );
     }
     session
-        .query(OBSTACLES, &[])?
+        .query(OBSTACLES, &[&MANUAL])?
         .iter()
         .for_each(|row| findings.error(row.get::<_, &str>(0), row.get::<_, &str>(1)));
     Ok(())
@@ -253,6 +285,7 @@ pub fn check_obstacles(findings: &mut Findings, session: &mut Client) -> Result<
 /// Requires that all members are present and current. Returns a session on the leader, and the leader's view.
 pub fn check_cluster(
     findings: &mut Findings,
+    losses: &mut Vec<Loss>,
     host: &Host,
     held_back: Option<NodeId>,
 ) -> Result<(Client, ClusterView)> {
@@ -265,6 +298,8 @@ pub fn check_cluster(
         // The rows of lost commits cannot be recovered with the new version.
         if problem.code == "lost_commits" {
             findings.error(problem.detail, problem.remedy);
+        } else if FORGOTTEN.iter().any(|code| code.name() == problem.code) {
+            losses.push(forgotten(problem));
         } else if problem.severity == Severity::Critical {
             findings.warn(problem.detail, problem.remedy);
         }

@@ -9,9 +9,10 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::control_file::ControlFile;
 use super::decision::may_accept;
+use super::inventory::Inventory;
 use super::journal::{Attempt, Checkpoint, Journal, Plan, pause_point};
 use super::session::{Session, named};
-use super::{archive, bundle, pg_upgrade, preflight};
+use super::{archive, archive_trial, bundle, losses, pg_upgrade, preflight, proof};
 use crate::checks::Findings;
 use crate::connect::quoted;
 use crate::directory_state::upgrade::Stage;
@@ -58,8 +59,8 @@ impl Session<'_> {
             held_back: self.args.hold_back.map(NodeId),
             keeps_service_mode: self.host().node_files()?.config.settings.service_mode,
             archive: archive::replacement(&mut findings, &old, self.args),
+            accepted: self.args.accept.clone(),
         });
-        findings.warnings.clear();
         findings.report()?;
         Ok(Stage::Joined)
     }
@@ -92,24 +93,49 @@ impl Session<'_> {
         ensure!(
             args.hold_back.is_none_or(|id| plan.held_back == Some(NodeId(id)))
                 && agrees("archive_command", &args.archive_command)
-                && agrees("restore_command", &args.restore_command),
-            "--hold-back, --archive-command or --restore-command differs from the command on the leader's host"
+                && agrees("restore_command", &args.restore_command)
+                && args.accept.iter().all(|name| plan.accepted.contains(name)),
+            "--hold-back, --accept, --archive-command or --restore-command differs from the command on the leader's host"
         );
+        if self.host().mode == Mode::Regular {
+            let inventory = Inventory::of_old_server(self.host())?;
+            let trial = archive_trial::run(self.host(), &plan.archive, &plan.accepted)?;
+            self.journal.losses = [inventory.losses(self.host().id), trial].concat();
+            self.journal.inventory = Some(inventory);
+        }
         Ok(Stage::Joined)
     }
 
-    /// Repeats the checks whose results may have changed, and suspends elections.
-    fn freeze(&self) -> Result<()> {
-        let (host, begin) = (self.host(), Instant::now());
+    /// Repeats the checks whose results may have changed, compares all nodes' inventories, and suspends elections.
+    fn freeze(&mut self) -> Result<()> {
+        let (host, begin) = (&self.host().clone(), Instant::now());
         while let Some(id) = self.lacking(|stage| stage == Stage::Joined).first() {
             self.expect_alive(*id, begin)?;
             self.poll()?;
         }
         host.checkpoint()?;
-        let mut findings = Findings::default();
+        let (mut findings, mut losses) = (Findings::default(), Vec::new());
         let (mut client, view) =
-            preflight::check_cluster(&mut findings, host, self.journal.plan()?.held_back)?;
+            preflight::check_cluster(&mut findings, &mut losses, host, self.journal.plan()?.held_back)?;
         preflight::check_obstacles(&mut findings, &mut host.superuser_session("biha_db")?)?;
+        let inventory = Inventory::of_old_server(host)?;
+        losses.extend(inventory.losses(host.id));
+        for journal in self.peers.all().into_values().filter_map(|peer| peer.journal) {
+            if let Some(other) = &journal.inventory {
+                inventory.check_format(&mut findings, &named(&[host.id]), other, &named(&[journal.host.id]));
+            }
+            // A follower repeats what is replicated, and has copies of the leader's slots.
+            for loss in journal.losses {
+                if losses.iter().all(|known| known.name != loss.name) {
+                    losses.push(loss);
+                }
+            }
+        }
+        for task in losses::judge(&mut findings, &losses, &self.journal.plan()?.accepted) {
+            if !self.journal.tasks.contains(&task) {
+                self.journal.tasks.push(task);
+            }
+        }
         findings.report()?;
         ensure!(
             view.leader().is_some_and(|leader| leader.node_id() == host.id),
@@ -119,7 +145,29 @@ impl Session<'_> {
         pause_point(&host.pgdata, "frozen");
         host.checkpoint()?;
         host.sync()?;
+        self.take_last_inventory()?;
+        pause_point(&host.pgdata, "surveyed");
         self.poll()
+    }
+
+    /// Takes the inventory with which the staged server is compared. Clients may have added something since the leader has judged.
+    fn take_last_inventory(&mut self) -> Result<()> {
+        let inventory = Inventory::of_old_server(self.host())?;
+        self.require_accepted(&inventory)?;
+        self.journal.inventory = Some(inventory);
+        self.journal.write()
+    }
+
+    fn require_accepted(&self, inventory: &Inventory) -> Result<()> {
+        losses::require_accepted(&inventory.losses(self.host().id), &self.journal.plan()?.accepted)
+    }
+
+    /// A plan of version 0.5.0 has no inventory, and could not accept anything.
+    fn check_last_slots(&self) -> Result<()> {
+        match self.journal.inventory {
+            Some(_) => self.require_accepted(&Inventory::of_stopped_server(self.host())?),
+            None => Ok(()),
+        }
     }
 
     pub fn stop_leader(&mut self) -> Result<Stage> {
@@ -144,6 +192,7 @@ impl Session<'_> {
             !archive::is_incomplete(host)?,
             "the old version's last WAL was not archived; see the server's log"
         );
+        self.check_last_slots()?;
         self.journal.checkpoint = Some(checkpoint);
         Ok(Stage::Stopped)
     }
@@ -218,6 +267,9 @@ impl Session<'_> {
         ui::say("the leader has stopped, and runs pg_upgrade");
         if has_data && !self.host().is_locked() {
             self.replay_to(checkpoint)?;
+            if self.host().is_running()? {
+                self.take_last_inventory()?;
+            }
         } else if !has_data && !self.is_fresh {
             self.host().remove_work()?;
             self.host().initdb(&self.host().staged())?;
@@ -231,6 +283,7 @@ impl Session<'_> {
         if has_data {
             ui::say("linking this node's files to the new catalogs");
             ControlFile::read(&host.old, &host.pgdata)?.expect_stopped_at(checkpoint)?;
+            self.check_last_slots()?;
             host.discard_staged()?;
             host.create_directory(&host.staged().pgdata)?;
             let file = host.work(bundle::FILE);
@@ -251,7 +304,7 @@ impl Session<'_> {
         if self.args.confirm {
             self.confirm()?;
         }
-        self.host().verify_staged().context("the new version has failed its trial start")
+        proof::verify_staged(&self.journal, self.leads)
     }
 
     fn confirm(&self) -> Result<()> {

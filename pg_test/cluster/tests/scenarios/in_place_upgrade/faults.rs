@@ -102,7 +102,7 @@ fn a_command_that_is_killed_at_every_step_resumes() {
 }
 
 /// Causes a fault while a node's command is stopped at a step. All commands must roll back and name the cause.
-fn expect_rollback(
+pub(super) fn expect_rollback(
     cluster: &Cluster,
     id: u32,
     step: &str,
