@@ -111,6 +111,10 @@ fn a_read_only_default_is_judged_by_its_effect() {
         let check = || admin.query("SELECT biha.run_checks(0)").map(drop);
         let write = || attempt(node, "postgres", "shop", INSERT);
 
+        // biha reloads the files half a second after it has changed server.conf, which would apply the reset below.
+        let is_loaded = "SELECT pg_conf_load_time() >= modification AND now() > modification + interval '2 s'
+                         FROM pg_stat_file('pg_biha/server.conf')";
+        node.wait_value("the reload after the promotion", is_loaded, "t", LONG_ENOUGH)?;
         admin.query("ALTER SYSTEM SET default_transaction_read_only = on")?;
         admin.query("SELECT pg_reload_conf()")?;
         wait_severity(node, Code::ReadOnly, "critical", check)?;
