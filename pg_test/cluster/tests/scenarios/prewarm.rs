@@ -137,6 +137,10 @@ fn replay_truncates_and_drops_what_is_being_loaded() {
             "FATAL:  terminating connection due to conflict with recovery",
             "the worker's database is dropped",
         ),
+        expect(
+            "FATAL:  cannot connect to invalid database",
+            "the next worker starts before the drop has committed",
+        ),
         expect("FATAL:  database * does not exist", "the next worker's database is gone"),
     ]);
     run(test_name!(), slow().nodes(2).setting("biha.prewarm_max_rate", "512kB"), &expected, |cluster, _| {
