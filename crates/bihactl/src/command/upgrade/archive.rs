@@ -11,7 +11,7 @@ use anyhow::Result;
 use super::Upgrade;
 use super::host::{Host, entries};
 use crate::checks::Findings;
-use crate::conf::{self, ARCHIVE_ACCESS, CLUSTER_CONF_FILE, Parameters, Role, clean_auto_conf, setting_line};
+use crate::conf::{ARCHIVE_ACCESS, Parameters, Role, clean_auto_conf, setting_line};
 use crate::files;
 use crate::local_server::LocalServer;
 use crate::sql::parameters;
@@ -75,15 +75,18 @@ pub fn suspend(host: &Host, new: &Commands) -> Result<()> {
 
 /// Ends the suspension if the new values have arrived, and otherwise stores them if this node leads. Returns whether it has ended.
 pub fn resume(host: &Host, new: &Commands) -> Result<bool> {
-    let text = files::read_text(&host.pgdata.join(CLUSTER_CONF_FILE))?.unwrap_or_default();
-    let present: Commands = text.lines().filter_map(conf::setting).collect();
+    let mut session = host.superuser_session("biha_db")?;
+    // The node's file also has the new values during their trial, after which the old values return for a moment.
+    let applied = session.query_one("SELECT version FROM biha.parameter_status()", &[])?.get(0);
+    let applied = parameters::numbered(&mut session, applied)?.parameters;
+    let present: Commands =
+        applied.of_leader().into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     // The operator may have changed a value again before a node that was held back is upgraded.
     let has_arrived = |(name, wanted)| {
         present.get(name).is_some_and(|value| {
             value == wanted || !value.is_empty() && Some(value) != host.archive.get(name)
         })
     };
-    let mut session = host.superuser_session("biha_db")?;
     if new.iter().all(has_arrived) {
         replace_in_auto_conf(host, new, "")?;
         session.batch_execute("SELECT pg_reload_conf()")?;
