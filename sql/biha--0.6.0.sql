@@ -1077,6 +1077,19 @@ FROM (SELECT parameters FROM biha.parameter_versions ORDER BY version DESC LIMIT
      pg_catalog.unnest(ARRAY['all', 'leader', 'follower']) r (key), pg_catalog.jsonb_each_text(newest.parameters -> r.key) p;
 COMMENT ON VIEW biha.parameters_v IS 'the current cluster parameters';
 
+-- What remains to be done after a major upgrade. The WAL carries the table to every node that may lead later.
+
+CREATE TABLE biha.upgrade_tasks (
+    major_version integer,
+    name text,
+    task text NOT NULL,
+    evidence jsonb NOT NULL,
+    done_at timestamptz,
+    PRIMARY KEY (major_version, name)
+);
+COMMENT ON TABLE biha.upgrade_tasks IS 'the tasks that bihactl upgrade has left; each is a problem until done_at is set';
+COMMENT ON COLUMN biha.upgrade_tasks.evidence IS 'how the leader recognizes that the task is done';
+
 CREATE FUNCTION "try_client_rules"() RETURNS void
 STRICT VOLATILE PARALLEL UNSAFE
 LANGUAGE c
@@ -1147,6 +1160,7 @@ GRANT USAGE ON SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE", "BIHA_REPLICATION_
 -- The managers: everything.
 GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 GRANT SELECT ON ALL TABLES IN SCHEMA biha TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
+GRANT INSERT, UPDATE (done_at) ON biha.upgrade_tasks TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 GRANT biha_monitoring TO "BIHA_CLUSTER_MANAGEMENT_ROLE";
 -- ALL FUNCTIONS does not include procedures.
 REVOKE ALL ON PROCEDURE biha.prewarm(interval) FROM PUBLIC;

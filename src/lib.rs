@@ -124,6 +124,7 @@ extension_sql_file!(
 extension_sql_file!("../sql/callbacks.sql", name = "callbacks", requires = ["views"]);
 extension_sql_file!("../sql/checks.sql", name = "checks", requires = ["callbacks"]);
 extension_sql_file!("../sql/parameters.sql", name = "parameters", requires = ["checks"]);
+extension_sql_file!("../sql/upgrade_tasks.sql", name = "upgrade_tasks", requires = ["parameters"]);
 extension_sql_file!("../sql/grants.sql", name = "grants", finalize);
 
 #[cfg(feature = "pg_test")]

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use biha_core::{Millis, NodeId};
 use biha_health::Code;
 use biha_health::checks::{self, Depth, Results, Server};
+use pgrx::Spi;
 use pgrx::bgworkers::DynamicBackgroundWorker;
 
 use super::database_record::DatabaseRecord;
@@ -18,7 +19,9 @@ use crate::board::checks_worker::shared;
 use crate::board::health::Checks;
 use crate::board::{self, Status};
 use crate::members::role::DATABASE;
-use crate::pg::{backends, clock, database_worker, process, quiet_session, recovery, wait, worker};
+use crate::pg::{
+    backends, clock, database_check, database_worker, process, quiet_session, recovery, wait, worker,
+};
 
 /// How often all checks run.
 const INTERVAL: Duration = Duration::from_secs(15);
@@ -170,6 +173,15 @@ impl Server for OwnServer {
 
     fn pause(&mut self, time: Duration) {
         wait::latch(time);
+    }
+
+    fn text_in(&mut self, database: u32, query: &str) -> Result<String, String> {
+        shared().note_progress();
+        quiet_session::transaction(|| database_check::text(database.into(), query))
+    }
+
+    fn write(&mut self, statement: &str) -> Result<(), String> {
+        quiet_session::transaction(|| Spi::run(statement).map_err(|error| error.to_string()))
     }
 
     fn is_read_only_by_default(&self) -> Option<bool> {

@@ -1,6 +1,6 @@
-//! Finds out whether a session can start in a database, by starting a background worker in it.
+//! Finds out whether a session can start in a database, by starting a background worker in it. The worker can also answer a query.
 //!
-//! The worker reports through a segment of dynamic shared memory. Most failures are FATAL and cannot be caught, so the worker learns of
+//! The worker gets its query and reports through a segment of dynamic shared memory. Most failures are FATAL and cannot be caught, so the worker learns of
 //! them from the hook for log messages.
 
 use std::ffi::{CStr, CString};
@@ -14,6 +14,7 @@ use once_cell::sync::OnceCell;
 use pgrx::bgworkers::{BackgroundWorker, BackgroundWorkerStatus};
 use pgrx::prelude::*;
 
+use super::text::Text;
 use super::{database_worker, settings, wait};
 
 /// How long the check waits for a free background worker.
@@ -27,13 +28,13 @@ const PLUGINS: &str = "$libdir/plugins/";
 const ELF_MAGIC: [u8; 4] = *b"\x7FELF";
 
 /// Planning and running this statement reads the catalogs that every statement needs.
-const STATEMENT: &str = "SELECT relname FROM pg_catalog.pg_class WHERE oid = 1259";
+const STATEMENT: &str = "SELECT relname::pg_catalog.text FROM pg_catalog.pg_class WHERE oid = 1259";
 
 /// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A session has started and has read the catalog.
-    Usable,
+    /// A session has started, and its query has returned this text.
+    Usable(String),
     /// The session has ended with this error.
     Failed(String),
     /// A library that this setting names would not load, for this reason.
@@ -67,7 +68,14 @@ enum Kind {
     LocalLibrary,
 }
 
-/// The content of the shared segment. A value whose bytes are all zero is valid.
+/// Whether the worker also looks for the libraries that a client's session would load.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Libraries {
+    Ignore,
+    Check,
+}
+
+/// The beginning of the shared segment, which a NUL-terminated query follows. A value whose bytes are all zero is valid.
 #[repr(C)]
 struct Report {
     kind: AtomicU8,
@@ -92,7 +100,7 @@ impl Report {
         // The message has the encoding of the other database.
         let text = bytes.iter().map(|byte| if byte.is_ascii() { char::from(*byte) } else { '?' }).collect();
         match kind {
-            _ if kind == Kind::Usable as u8 => Some(Outcome::Usable),
+            _ if kind == Kind::Usable as u8 => Some(Outcome::Usable(text)),
             _ if kind == Kind::Failed as u8 => Some(Outcome::Failed(text)),
             _ if kind == Kind::SessionLibrary as u8 => Some(Outcome::LibraryFailed(Preload::Session, text)),
             _ if kind == Kind::LocalLibrary as u8 => Some(Outcome::LibraryFailed(Preload::Local, text)),
@@ -103,17 +111,35 @@ impl Report {
 
 /// Checks a database. `None` if there is no such database, or if it was dropped during the check.
 pub fn check(database: pg_sys::Oid) -> Option<Outcome> {
+    run(database, STATEMENT, Libraries::Check)
+}
+
+/// The text that a query returns in a database, as ASCII and cut to a kilobyte. A database that does not exist returns an empty text.
+pub fn text(database: pg_sys::Oid, query: &str) -> Result<String, String> {
+    match run(database, query, Libraries::Ignore) {
+        None => Ok(String::new()),
+        Some(Outcome::Usable(text)) => Ok(text),
+        Some(Outcome::Failed(error) | Outcome::LibraryFailed(_, error) | Outcome::Unknown(error)) => {
+            Err(error)
+        }
+    }
+}
+
+fn run(database: pg_sys::Oid, query: &str, libraries: Libraries) -> Option<Outcome> {
     if !exists(database) {
         return None;
     }
+    let size = size_of::<Report>() + query.len() + 1;
     // SAFETY: the segment is large enough and aligned to a page. It stays mapped until it is detached here, or by the resource owner
     // after an ERROR, and `report` is not used after that.
     let outcome = unsafe {
-        let segment = pg_sys::dsm_create(size_of::<Report>(), 0);
+        let segment = pg_sys::dsm_create(size, 0);
         let report = pg_sys::dsm_segment_address(segment).cast::<Report>();
-        report.write_bytes(0, 1);
-        let outcome =
-            run_worker(&format!("{} {}", database.to_u32(), pg_sys::dsm_segment_handle(segment)), &*report);
+        report.cast::<u8>().write_bytes(0, size);
+        report.add(1).cast::<u8>().copy_from_nonoverlapping(query.as_ptr(), query.len());
+        let task =
+            format!("{} {} {}", database.to_u32(), pg_sys::dsm_segment_handle(segment), libraries as u32);
+        let outcome = run_worker(&task, &*report);
         pg_sys::dsm_detach(segment);
         outcome
     };
@@ -164,36 +190,43 @@ static WORKER: OnceCell<(&'static Report, pg_sys::emit_log_hook_type)> = OnceCel
 #[unsafe(no_mangle)]
 pub extern "C-unwind" fn biha_database_check_main(_argument: pg_sys::Datum) {
     let mut numbers = BackgroundWorker::get_extra().split(' ').map(str::parse::<u32>);
-    let (Some(Ok(database)), Some(Ok(handle))) = (numbers.next(), numbers.next()) else { return };
+    let [Some(Ok(database)), Some(Ok(handle)), Some(Ok(libraries))] = [(); 3].map(|()| numbers.next()) else {
+        return;
+    };
     // SAFETY: the session has initialized the segment. There is no resource owner yet, so the segment stays mapped until this process
     // exits, and `dsm_backend_shutdown` unmaps it only after `forget_report` has run.
-    let report = unsafe {
+    let (report, query) = unsafe {
         let segment = pg_sys::dsm_attach(handle);
         if segment.is_null() {
             // The session no longer waits.
             return;
         }
-        let report: &'static Report = &*pg_sys::dsm_segment_address(segment).cast();
+        let start = pg_sys::dsm_segment_address(segment).cast::<Report>();
+        let report: &'static Report = &*start;
         let _ = WORKER.set((report, pg_sys::emit_log_hook));
         pg_sys::emit_log_hook = Some(on_message);
         pg_sys::before_shmem_exit(Some(forget_report), pg_sys::Datum::from(0));
-        report
+        (report, CStr::from_ptr(start.add(1).cast()).to_string_lossy().into_owned())
     };
     // PostgreSQL calls the hook only for messages that it logs.
     settings::set_for_session(c"log_min_messages", c"warning");
     database_worker::connect_by_number(database, START_TIMEOUT);
     database_worker::use_own_settings();
-    if let Err(error) =
-        BackgroundWorker::transaction(|| Spi::connect(|spi| spi.select(STATEMENT, None, &[]).map(drop)))
-    {
-        report.store(Kind::Failed, error.to_string().as_bytes());
-    }
-    for (setting, kind) in [(Preload::Session, Kind::SessionLibrary), (Preload::Local, Kind::LocalLibrary)] {
-        if let Some(error) = library_error(setting) {
-            report.store(kind, error.as_bytes());
+    let select = || Spi::connect(|spi| spi.select(&query, None, &[])?.first().get_one::<Text>());
+    let answer = match BackgroundWorker::transaction(select) {
+        Ok(answer) => answer.unwrap_or_default(),
+        Err(error) => return report.store(Kind::Failed, error.to_string().as_bytes()),
+    };
+    if libraries == Libraries::Check as u32 {
+        for (setting, kind) in
+            [(Preload::Session, Kind::SessionLibrary), (Preload::Local, Kind::LocalLibrary)]
+        {
+            if let Some(error) = library_error(setting) {
+                report.store(kind, error.as_bytes());
+            }
         }
     }
-    report.store(Kind::Usable, b"");
+    report.store(Kind::Usable, answer.0.as_bytes());
 }
 
 unsafe extern "C-unwind" fn forget_report(_code: i32, _argument: pg_sys::Datum) {

@@ -33,7 +33,7 @@ pub struct Plans(HashMap<String, OwnedPreparedStatement>);
 
 /// Runs a query with one column of text, in a transaction of its own.
 pub fn texts(Plans(plans): &mut Plans, query: &str) -> Result<Vec<String>, String> {
-    let select = AssertUnwindSafe(|| -> spi::Result<Vec<String>> {
+    let mut select = || -> spi::Result<Vec<String>> {
         pgrx::check_for_interrupts!();
         if plans.len() >= MAX_PLANS {
             plans.clear();
@@ -45,8 +45,14 @@ pub fn texts(Plans(plans): &mut Plans, query: &str) -> Result<Vec<String>, Strin
             };
             spi.select(&*plan, None, &[])?.map(|row| Ok(row.get::<Text>(1)?.unwrap_or_default().0)).collect()
         })
-    });
-    PgTryBuilder::new(|| BackgroundWorker::transaction(select).map_err(|error: spi::Error| error.to_string()))
+    };
+    transaction(|| select().map_err(|error| error.to_string()))
+}
+
+/// Runs a transaction, and returns the message of its ERROR.
+pub fn transaction<T>(body: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    let body = AssertUnwindSafe(body);
+    PgTryBuilder::new(|| BackgroundWorker::transaction(body))
         .catch_others(|cause| match cause {
             CaughtError::PostgresError(report) | CaughtError::ErrorReport(report) => {
                 // SAFETY: `PostgresMain` recovers from an ERROR in the same way.

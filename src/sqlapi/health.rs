@@ -59,7 +59,7 @@ fn check_database(
     database: Option<pg_sys::Oid>,
 ) -> TableIterator<'static, (name!(result, &'static str), name!(detail, Option<String>))> {
     TableIterator::new(database_check::check(require("database", database)).map(|outcome| match outcome {
-        Outcome::Usable => ("usable", None),
+        Outcome::Usable(_) => ("usable", None),
         Outcome::Failed(error) => ("failed", Some(error)),
         Outcome::LibraryFailed(setting, error) => (setting.name(), Some(error)),
         Outcome::Unknown(reason) => ("unknown", Some(reason)),

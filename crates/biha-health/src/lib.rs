@@ -12,6 +12,7 @@ pub mod losses;
 mod problem;
 pub mod text;
 pub mod transfer;
+pub mod upgrade_tasks;
 
 pub use problem::{Code, Problem, Severity, keep_start_times, merge};
 

@@ -108,6 +108,7 @@ codes! {
     ArchiveBehind "archive_behind" "archiver",
     ArchiveGap "archive_gap" "archiver",
     RehearsalFailed "rehearsal_failed" "rehearsal",
+    UpgradeTask "upgrade_task" "upgrade_tasks",
     CertificateExpiring "certificate_expiring" "certificate",
     ConfigurationError "configuration_error" "configuration_files",
     ParametersRefused "parameters_refused" "cluster_parameters",

@@ -295,6 +295,7 @@ impl Source<'_> {
         command.env("LC_ALL", "C").stdin(Stdio::null());
         command.arg("-D").arg(to).arg("-d").arg(conninfo::for_transfer(&self.conninfo()));
         command.args(["-X", "stream", "-c", "fast", "--status-interval=1", "--no-sync", "-w", "-v"]);
+        command.args(["--label", biha_health::upgrade_tasks::COPY_LABEL]);
         if slot == CopySlot::Own {
             command.args(["-S", &own_slot()]);
         }

@@ -9,6 +9,7 @@ mod resources;
 mod server;
 mod settings;
 mod slots;
+mod upgrade_tasks;
 
 use std::collections::BTreeMap;
 
@@ -96,7 +97,7 @@ const WRITE_CHECKS: [(&str, Scope, Check); 3] = [
     ("wraparound", Scope::Leader, resources::wraparound),
     ("writes", Scope::Leader, commits::check),
 ];
-const OTHER_CHECKS: [(&str, Scope, Check); 14] = [
+const OTHER_CHECKS: [(&str, Scope, Check); 15] = [
     ("replication", Scope::Followers, replication::check),
     ("connections", Scope::WithData, resources::connections),
     ("prepared_transactions", Scope::Leader, resources::prepared_transactions),
@@ -104,6 +105,7 @@ const OTHER_CHECKS: [(&str, Scope, Check); 14] = [
     ("vacuum", Scope::Leader, slots::vacuum),
     ("archiver", Scope::WithData, archive::check),
     ("rehearsal", Scope::Leader, archive::rehearsal),
+    ("upgrade_tasks", Scope::Leader, upgrade_tasks::check),
     ("verification", Scope::Leader, data::last_verification),
     ("repair_verification", Scope::WithData, data::repair),
     ("corrupt_pages", Scope::WithData, data::corrupt_pages),

@@ -16,6 +16,16 @@ pub trait Server {
 
     fn pause(&mut self, time: Duration);
 
+    /// Runs a query with one value of text in another database. Only the server's own processes can do so.
+    fn text_in(&mut self, _database: u32, _query: &str) -> Result<String, String> {
+        Err("only the server can query its other databases".to_owned())
+    }
+
+    /// Runs a statement that writes, in a transaction of its own.
+    fn write(&mut self, _statement: &str) -> Result<(), String> {
+        Err("only the server changes biha's tables".to_owned())
+    }
+
     /// Whether the server's settings in force turn on `default_transaction_read_only`. Only the server's own processes can tell.
     fn is_read_only_by_default(&self) -> Option<bool> {
         None

@@ -226,7 +226,10 @@ impl Work {
         let mut command = self.server.tools.command("pg_basebackup");
         // The password is passed in the environment, which only the owner can read. A file with it would stay if
         // bihactl were killed.
-        command.args(args).env("PGPASSWORD", &self.secrets.password);
+        command
+            .args(args)
+            .args(["--label", biha_health::upgrade_tasks::COPY_LABEL])
+            .env("PGPASSWORD", &self.secrets.password);
         self.fill_directory(&mut command, Show::All)
     }
 

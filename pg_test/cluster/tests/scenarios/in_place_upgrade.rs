@@ -3,6 +3,7 @@
 pub mod commands;
 mod faults;
 mod losses;
+mod tasks;
 
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};

@@ -4,10 +4,12 @@ use std::fs;
 use std::process::{Command, Stdio};
 
 use anyhow::Result;
+use biha_health::upgrade_tasks::Evidence;
 
 use super::archive::Commands;
 use super::host::Host;
 use super::losses::Loss;
+use super::tasks::Task;
 use crate::tools::{Show, run_supervised};
 use crate::wal::archive::{Archive, shell};
 use crate::{interrupt, random};
@@ -39,7 +41,7 @@ fn shared(host: &Host, evidence: &str) -> Loss {
         advice: "Its files would break the restore of earlier backups. Specify another archive, unless your tool separates the versions, as \
                  pgBackRest does after stanza-upgrade."
             .to_owned(),
-        task: Some("make the archive's tool separate the versions, as with pgbackrest stanza-upgrade".to_owned()),
+        task: Some(Task::shown_by(SHARED, "make the archive's tool separate the versions, as with pgbackrest stanza-upgrade", Evidence::Operator)),
     }
 }
 
@@ -57,7 +59,11 @@ fn untested(host: &Host, failure: &str) -> Loss {
         name: UNTESTED.to_owned(),
         text: format!("on node {}, the new archive has failed its trial: {}", host.id, failure.trim_end()),
         advice: "Create the archive, or correct --archive-command and --restore-command.".to_owned(),
-        task: Some("check that the new version archives its WAL".to_owned()),
+        task: Some(Task::shown_by(
+            UNTESTED,
+            "check that the new version archives its WAL",
+            Evidence::ArchivedWal,
+        )),
     }
 }
 

@@ -4,9 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use biha_core::Mode;
+use biha_health::upgrade_tasks::Evidence;
 
 use super::journal::pause_point;
 use super::session::{Session, named};
+use super::tasks::{self, Task};
 use super::{archive, install, pg_upgrade};
 use crate::connect::quoted;
 use crate::directory_state::upgrade::Stage;
@@ -150,6 +152,10 @@ impl Session<'_> {
             leads = view.leader == Some(own.id);
             Ok(leads || own.online && own.follows())
         })?;
+        // By the time that a held-back node returns, its catalog may be far behind.
+        if host.mode == Mode::Regular && !self.args.finish {
+            self.store_tasks(&[self.journal.tasks.as_slice(), &[Task::base_backup()]].concat())?;
+        }
         let commands = &self.journal.plan()?.archive;
         if host.mode == Mode::Regular && !commands.is_empty() {
             self.retry("the new archive's commands; WAL is not archived yet", || {
@@ -164,9 +170,17 @@ impl Session<'_> {
             vacuumdb.args((host.new.version >= 18).then_some("--missing-stats-only"));
             if let Err(error) = run_supervised(&mut vacuumdb, Show::Failure) {
                 ui::warn(&format!("{error:#}"), "Run: vacuumdb --all --analyze-in-stages");
+                let text = "collect statistics for the planner with vacuumdb --all --analyze-in-stages";
+                self.store_tasks(&[Task::shown_by("statistics", text, Evidence::Operator)])?;
             }
         }
         Ok(Stage::Done)
+    }
+
+    fn store_tasks(&self, tasks: &[Task]) -> Result<()> {
+        self.retry("the leader to store the remaining tasks", || {
+            tasks::store(self.host(), tasks).map(|()| true)
+        })
     }
 
     pub fn report_success(&self) -> Result<()> {
@@ -180,7 +194,7 @@ impl Session<'_> {
             host.pgdata.display()
         ));
         if self.leads {
-            super::list_tasks(&self.journal);
+            tasks::list(&self.journal);
         }
         Ok(())
     }

@@ -6,8 +6,8 @@ use anyhow::Result;
 use postgres_protocol::escape::escape_literal;
 
 use super::host::Host;
+use super::tasks::{Goal, Task};
 use crate::checks::Findings;
-use crate::connect::quoted;
 use crate::sql::{self, Client, describe};
 
 /// Transform modules need their language's library, whose name is shorter (`library_name_compare` in pg_upgrade).
@@ -25,7 +25,7 @@ WITH used AS (SELECT indexrelid AS relation, unnest(indcollation) AS id FROM pg_
                SELECT 100, datlocprovider, datcollversion, pg_database_collation_actual_version(oid),
                       coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale', datcollate)
                FROM pg_database d WHERE datname = current_database())
-SELECT provider = 'i', locale, recorded, actual, string_agg(relation::regclass::text, ', ' ORDER BY relation)
+SELECT provider = 'i', locale, recorded, actual, string_agg(relation::regclass::text, ', ' ORDER BY relation), array_agg(DISTINCT relation)
 FROM known JOIN used USING (id) WHERE recorded IS NOT NULL AND relation >= 16384 GROUP BY 1, 2, 3, 4";
 
 /// `new` is a session on a server of the new version. Returns the operator's tasks after the upgrade.
@@ -34,7 +34,7 @@ pub fn check(
     host: &Host,
     new: &mut Client,
     accepts_collations: bool,
-) -> Result<Vec<String>> {
+) -> Result<Vec<Task>> {
     let available = new.query("SELECT name::text, default_version FROM pg_available_extensions", &[])?;
     let available: BTreeMap<String, Option<String>> =
         available.iter().map(|row| (row.get(0), row.get(1))).collect();
@@ -68,11 +68,14 @@ pub fn check(
                 }
                 Some(Some(newest)) if newest != installed => {
                     let statement = format!("ALTER EXTENSION {identifier} UPDATE");
-                    tasks.push(format!(
-                        "update an extension: PGDATABASE={} psql -c {}",
-                        quoted(&database),
-                        quoted(&statement)
-                    ));
+                    let text = format!("in database \"{database}\", run {statement}");
+                    let goal = Goal::Updated {
+                        database: database.clone(),
+                        extension: name.to_owned(),
+                        version: installed.to_owned(),
+                        statement,
+                    };
+                    tasks.push(Task::new(format!("extension:{database}/{name}"), text, goal));
                 }
                 Some(_) => {}
             }
@@ -90,7 +93,11 @@ pub fn check(
                 "in database \"{database}\", collation \"{locale}\" changes from version {recorded} to {next}, which affects {relations}"
             );
             if accepts_collations {
-                tasks.push(format!("rebuild indexes with REINDEX, and check partition bounds: {text}"));
+                tasks.push(Task::new(
+                    format!("collation:{database}/{locale}/{recorded}"),
+                    format!("rebuild indexes with REINDEX, and check partition bounds: {text}"),
+                    Goal::Rebuilt { database: database.clone(), relations: row.get(5) },
+                ));
             } else {
                 findings.error(text, "These indexes may return wrong results until they are rebuilt. To rebuild them after the upgrade, add --accept-collation-changes.");
             }

@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use biha_core::NodeId;
+use biha_health::upgrade_tasks::Evidence;
 use serde::{Deserialize, Serialize};
 
 use super::control_file::ControlFile;
 use super::host::{Host, entries};
 use super::losses::Loss;
+use super::tasks::{Goal, Task};
 use crate::checks::Findings;
 use crate::local_server::LocalServer;
 use crate::sql::{self, Client, Login, LossyText};
@@ -49,20 +51,31 @@ const OF_DATABASE: [(Kind, &str); 2] = [
     ),
 ];
 
-/// The indexes that a version's release notes invalidate, as one row for the database.
+/// The indexes that a version's release notes invalidate.
 ///
 /// From 18 on, text search and pg_trgm fold case with the database's provider instead of the C library. The types 3614 and 3615 are
 /// tsvector and tsquery. pg_get_indexdef() would wait for locks.
 const INVALIDATED: [(u32, &str); 1] = [(
     18,
-    "SELECT current_database()::text, string_agg(indexrelid::regclass::text, ', ' ORDER BY indexrelid)
-     FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+    "SELECT indexrelid FROM pg_index JOIN pg_class c ON c.oid = indexrelid
      WHERE relkind = 'i' AND relpersistence <> 't' AND indisvalid AND indisready
        AND (SELECT datlocprovider <> 'c' FROM pg_database WHERE datname = current_database())
        AND (concat(indexprs, indpred) ~ ':funcresulttype 361[45] '
-            OR EXISTS (SELECT FROM pg_opclass o WHERE o.oid = ANY (indclass) AND (opcintype IN (3614, 3615) OR opcname ~ '_trgm_ops$')))
-     HAVING count(*) > 0",
+            OR EXISTS (SELECT FROM pg_opclass o WHERE o.oid = ANY (indclass) AND (opcintype IN (3614, 3615) OR opcname ~ '_trgm_ops$')))",
 )];
+
+/// A query for the indexes of a database that this host's upgrade invalidates.
+fn invalidated(host: &Host) -> String {
+    let crossed = INVALIDATED
+        .into_iter()
+        .filter(|(version, _)| (host.old.version + 1..=host.new.version).contains(version));
+    crossed
+        .fold("SELECT 0::oid AS indexrelid WHERE false".to_owned(), |all, (_, query)| all + " UNION " + query)
+}
+
+pub fn invalidated_indexes(host: &Host, session: &mut Client) -> Result<Vec<u32>> {
+    Ok(session.query(&invalidated(host), &[])?.iter().map(|row| row.get(0)).collect())
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -115,11 +128,11 @@ impl Inventory {
         let open = |dbname: &str| Login { dbname: dbname.to_owned(), ..login.clone() }.connect();
         let mut first = open("biha_db")?;
         OF_SERVER.into_iter().try_for_each(|(kind, query)| inventory.read(&mut first, kind, query))?;
-        let crossed = INVALIDATED
-            .into_iter()
-            .filter(|(version, _)| (host.old.version + 1..=host.new.version).contains(version));
-        let queries =
-            Vec::from_iter(OF_DATABASE.into_iter().chain(crossed.map(|(_, query)| (Kind::Indexes, query))));
+        let indexes = format!(
+            "SELECT current_database()::text, string_agg(indexrelid::regclass::text, ', ' ORDER BY indexrelid) FROM ({}) i HAVING count(*) > 0",
+            invalidated(host)
+        );
+        let queries = Vec::from_iter(OF_DATABASE.into_iter().chain([(Kind::Indexes, indexes.as_str())]));
         for database in sql::databases(&mut first)? {
             let mut session = open(&database)?;
             queries.iter().try_for_each(|(kind, query)| inventory.read(&mut session, *kind, query))?;
@@ -166,15 +179,21 @@ impl Inventory {
                 Kind::Slot => (
                     format!("replication slot \"{name}\" on node {node} would be lost"),
                     "Its consumer cannot continue with the new version's WAL, and needs a new slot and a new base backup.",
-                    Some(format!(
-                        "create replication slot \"{name}\" again, and give its consumer a new base backup"
+                    Some((
+                        format!(
+                            "create replication slot \"{name}\" again, and give its consumer a new base backup"
+                        ),
+                        Goal::Shown(Evidence::Slot(name.to_owned())),
                     )),
                 ),
                 Kind::Origin => (
                     format!("replication origin \"{name}\" would be lost"),
                     "Stop its client, and note its position in pg_replication_origin_status.",
-                    Some(format!(
-                        "create replication origin \"{name}\" again, and advance it before its client resumes"
+                    Some((
+                        format!(
+                            "create replication origin \"{name}\" again, and advance it before its client resumes"
+                        ),
+                        Goal::Shown(Evidence::Origin(name.to_owned())),
                     )),
                 ),
                 Kind::Commits => (
@@ -187,12 +206,16 @@ impl Inventory {
                         "in database \"{name}\", the new version changes text search, which invalidates {value}"
                     ),
                     "These indexes may miss rows until they are rebuilt.",
-                    Some(format!(
-                        "in database \"{name}\", compute stored tsvector values again, and rebuild with REINDEX INDEX: {value}"
+                    Some((
+                        format!(
+                            "in database \"{name}\", compute stored tsvector values again, and rebuild with REINDEX INDEX: {value}"
+                        ),
+                        Goal::Revalidated(name.to_owned()),
                     )),
                 ),
                 Kind::Setting | Kind::Extension | Kind::Subscription | Kind::Position => return None,
             };
+            let task = task.map(|(text, goal)| Task::new(kind.name_of(name), text, goal));
             Some(Loss { name: kind.name_of(name), text, advice: advice.to_owned(), task })
         };
         self.all().filter_map(loss).collect()

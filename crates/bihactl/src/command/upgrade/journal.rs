@@ -13,6 +13,7 @@ use super::archive::Commands;
 use super::host::Host;
 use super::inventory::Inventory;
 use super::losses::Loss;
+use super::tasks::Task;
 use crate::directory_state::upgrade::{JOURNAL_FILE, Stage};
 use crate::files;
 
@@ -77,7 +78,7 @@ pub struct Journal {
     #[serde(default)]
     pub losses: Vec<Loss>,
     /// What remains for the operator to do after the upgrade.
-    pub tasks: Vec<String>,
+    pub tasks: Vec<Task>,
     /// The data directory's path when the upgrade began.
     pub first_pgdata: PathBuf,
 }

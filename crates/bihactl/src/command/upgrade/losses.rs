@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::tasks::Task;
 use crate::checks::Findings;
 use crate::connect::quoted;
 
@@ -16,7 +17,7 @@ pub struct Loss {
     /// How to avoid the loss, or what its acceptance means.
     pub advice: String,
     /// What remains to be done after the upgrade.
-    pub task: Option<String>,
+    pub task: Option<Task>,
 }
 
 impl Loss {
@@ -34,7 +35,7 @@ impl Loss {
 }
 
 /// Adds an error for each loss that is not accepted. Returns the tasks that the other losses leave.
-pub fn judge(findings: &mut Findings, losses: &[Loss], accepted: &[String]) -> Vec<String> {
+pub fn judge(findings: &mut Findings, losses: &[Loss], accepted: &[String]) -> Vec<Task> {
     let mut tasks = Vec::new();
     for loss in losses {
         if loss.is_among(accepted) {
@@ -55,6 +56,8 @@ pub fn require_accepted(losses: &[Loss], accepted: &[String]) -> anyhow::Result<
 
 #[cfg(test)]
 mod tests {
+    use biha_health::upgrade_tasks::Evidence;
+
     use super::*;
 
     #[test]
@@ -63,11 +66,11 @@ mod tests {
             name: name.to_owned(),
             text: format!("{name} is lost"),
             advice: "Drop it.".to_owned(),
-            task: Some(format!("restore {name}")),
+            task: Some(Task::shown_by(name, "restore", Evidence::Operator)),
         });
         let mut findings = Findings::default();
         let tasks = judge(&mut findings, &losses, &["origin:a".to_owned(), "origin".to_owned()]);
-        assert_eq!(tasks, ["restore origin:a"]);
+        assert_eq!(tasks, Vec::from_iter(losses[0].task.clone()));
         let [(text, hint)] = findings.errors.as_slice() else { panic!("{findings:?}") };
         assert_eq!(text, "origin:a b is lost");
         assert!(hint.ends_with("--accept 'origin:a b'"), "{hint}");

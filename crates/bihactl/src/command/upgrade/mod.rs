@@ -22,6 +22,7 @@ mod prepare;
 mod proof;
 mod session;
 mod settings;
+mod tasks;
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -36,7 +37,7 @@ use crate::datadir::{Content, DataDir};
 use crate::directory_state::upgrade::Stage;
 use crate::local_server::debian::usual_pgdata;
 use crate::outcome::refused;
-use crate::report::{self, Format};
+use crate::report::Format;
 use crate::tools::Tools;
 use crate::ui;
 
@@ -145,7 +146,7 @@ pub fn run(args: &Upgrade) -> Result<()> {
     if args.dry_run {
         ui::result(&format!("node {} has passed its checks", journal.host.id));
         match leads {
-            true => list_tasks(&journal),
+            true => tasks::list(&journal),
             false => ui::note("a dry run rehearses and tries the archive only on the leader's host"),
         }
         return Ok(());
@@ -181,17 +182,6 @@ fn try_lock(pgdata: &Path) -> Result<Option<File>> {
     let directory = File::open(pgdata.join("pg_biha")).context("could not open directory pg_biha")?;
     // Some network file systems cannot lock a directory.
     Ok((!matches!(directory.try_lock(), Err(TryLockError::WouldBlock))).then_some(directory))
-}
-
-fn list_tasks(journal: &Journal) {
-    let mut tasks = [journal.tasks.as_slice(), &["take a new base backup".to_owned()]].concat();
-    let held_back = journal.plan.as_ref().and_then(|plan| plan.held_back);
-    tasks.extend(
-        held_back
-            .map(|id| format!("node {id} is offline until you run on its host: bihactl upgrade --finish")),
-    );
-    ui::result(&format!("after the upgrade:\n  {}", tasks.join("\n  ")));
-    report::set("tasks", tasks);
 }
 
 /// The usual remedies, such as a start or a switchover, do not apply during an upgrade.

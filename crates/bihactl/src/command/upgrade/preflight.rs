@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use biha_core::{ClusterConfig, Mode, NodeId, Use};
+use biha_health::upgrade_tasks::Evidence;
 use biha_health::{Code, Problem, Severity};
 
 use super::control_file::ControlFile;
@@ -15,6 +16,7 @@ use super::host::{Host, Temporary};
 use super::inventory::Inventory;
 use super::journal::{Address, Journal};
 use super::losses::{self, Loss, MANUAL};
+use super::tasks::Task;
 use super::{BIHA_VERSION, Upgrade, archive, archive_trial, databases, install, peers, pg_upgrade, settings};
 use crate::checks::{self, Findings};
 use crate::conf::{Parameters, without_biha};
@@ -173,7 +175,7 @@ fn describe(args: &Upgrade, dir: &DataDir, new: Tools) -> Result<Host> {
 }
 
 /// Completes `host` as well.
-fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<String>, bool)> {
+fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<Task>, bool)> {
     ui::say(&format!(
         "checking node {} for the upgrade from PostgreSQL {} to {}",
         host.id, host.old.version, host.new.version
@@ -182,9 +184,9 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<String>, bool)> {
     let mut losses = Vec::new();
     let (_, view) = check_cluster(&mut findings, &mut losses, host, args.hold_back.map(NodeId))?;
     let leads = view.leader().is_some_and(|leader| leader.node_id() == host.id);
-    check_host(&mut findings, host)?;
-    let has_data = host.mode == Mode::Regular;
     let (mut tasks, mut cluster) = (Vec::new(), Parameters::default());
+    check_host(&mut findings, &mut tasks, host)?;
+    let has_data = host.mode == Mode::Regular;
     if has_data {
         let mut session = host.superuser_session("biha_db")?;
         check_obstacles(&mut findings, &mut session)?;
@@ -197,9 +199,10 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<String>, bool)> {
         let replacement = archive::replacement(&mut findings, &host.archive, args);
         let cleared =
             replacement.iter().filter(|(name, value)| value.is_empty() && host.archive.contains_key(*name));
-        tasks.extend(
-            cleared.map(|(name, _)| format!("set {name} for the new archive with \"bihactl settings set\"")),
-        );
+        tasks.extend(cleared.map(|(name, _)| {
+            let text = format!("set {name} for the new archive with \"bihactl settings set\"");
+            Task::shown_by(format!("parameter:{name}"), text, Evidence::Parameter(name.clone()))
+        }));
         steps::warn_of_unlogged_tables(&host.superuser_login()?)?;
         // Commands that are refused already must not run.
         if findings.errors.len() == errors {
@@ -257,14 +260,14 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<String>, bool)> {
 }
 
 fn forgotten(problem: Problem) -> Loss {
+    let name = format!("problem:{}", problem.code);
+    let task =
+        format!("resolve the problem {}, which may no longer be listed: {}", problem.code, problem.detail);
     Loss {
-        name: format!("problem:{}", problem.code),
+        task: Some(Task::shown_by(&name, task, Evidence::Operator)),
+        name,
         text: format!("the upgrade could hide an open problem: {}", problem.detail),
         advice: format!("{}.", problem.remedy.trim_end_matches('.')),
-        task: Some(format!(
-            "resolve the problem {}, which may no longer be listed: {}",
-            problem.code, problem.detail
-        )),
     }
 }
 
@@ -343,7 +346,7 @@ pub fn check_cluster(
     Ok((leader, view))
 }
 
-fn check_host(findings: &mut Findings, host: &mut Host) -> Result<()> {
+fn check_host(findings: &mut Findings, tasks: &mut Vec<Task>, host: &mut Host) -> Result<()> {
     if let Err(error) = peers::credentials(host) {
         findings.error(
             format!("the node's certificate in pg_biha cannot be used: {error:#}"),
@@ -364,10 +367,17 @@ fn check_host(findings: &mut Findings, host: &mut Host) -> Result<()> {
     let unit = crate::datadir::running(&host.pgdata)?.and_then(|server| service::service_of(server.pid));
     match (host.server(&host.old).debian(), unit) {
         (Some(cluster), _) => host.relocation = Some(Relocation::plan(findings, host, &cluster)?),
-        (None, Some(unit)) => findings.warn(
-            format!("unit {unit} runs the old programs, so the upgraded server will run outside of systemd"),
-            "Afterwards, change the unit to the new programs, and restart the nodes with it one at a time.",
-        ),
+        (None, Some(unit)) => {
+            findings.warn(
+                format!("unit {unit} runs the old programs, so the upgraded server will run outside of systemd"),
+                "Afterwards, change the unit to the new programs, and restart the nodes with it one at a time.",
+            );
+            let text = format!(
+                "on node {}, change unit {unit} to the new programs, and restart the server with it",
+                host.id
+            );
+            tasks.push(Task::shown_by(format!("unit:{}", host.id), text, Evidence::Operator));
+        }
         (None, None) => {}
     }
     check_space(host)

@@ -12,7 +12,7 @@ use super::decision::may_accept;
 use super::inventory::Inventory;
 use super::journal::{Attempt, Checkpoint, Journal, Plan, pause_point};
 use super::session::{Session, named};
-use super::{archive, archive_trial, bundle, losses, pg_upgrade, preflight, proof};
+use super::{archive, archive_trial, bundle, losses, pg_upgrade, preflight, proof, tasks};
 use crate::checks::Findings;
 use crate::connect::quoted;
 use crate::directory_state::upgrade::Stage;
@@ -121,6 +121,7 @@ impl Session<'_> {
         let inventory = Inventory::of_old_server(host)?;
         losses.extend(inventory.losses(host.id));
         for journal in self.peers.all().into_values().filter_map(|peer| peer.journal) {
+            tasks::merge(&mut self.journal.tasks, journal.tasks);
             if let Some(other) = &journal.inventory {
                 inventory.check_format(&mut findings, &named(&[host.id]), other, &named(&[journal.host.id]));
             }
@@ -131,11 +132,10 @@ impl Session<'_> {
                 }
             }
         }
-        for task in losses::judge(&mut findings, &losses, &self.journal.plan()?.accepted) {
-            if !self.journal.tasks.contains(&task) {
-                self.journal.tasks.push(task);
-            }
-        }
+        let left = losses::judge(&mut findings, &losses, &self.journal.plan()?.accepted);
+        // The last findings replace those of the first checks.
+        let earlier = std::mem::replace(&mut self.journal.tasks, left);
+        tasks::merge(&mut self.journal.tasks, earlier);
         findings.report()?;
         ensure!(
             view.leader().is_some_and(|leader| leader.node_id() == host.id),
@@ -275,7 +275,10 @@ impl Session<'_> {
             self.host().initdb(&self.host().staged())?;
             self.host().build_referee()?;
         }
-        let bundle = self.await_leader(Stage::Bundled)?.bundle.context("the leader has no bundle")?;
+        let leaders = self.await_leader(Stage::Bundled)?;
+        let bundle = leaders.bundle.context("the leader has no bundle")?;
+        // The tasks must outlast the leader's host.
+        self.journal.tasks = leaders.tasks;
         self.peers.serve()?;
         let (host, leader) = (self.host(), self.journal.plan()?.leader);
         host.lock_and_stop()?;

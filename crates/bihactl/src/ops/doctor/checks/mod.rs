@@ -214,7 +214,7 @@ enum Judge {
 }
 
 /// All checks, in the order in which they are shown. The names are those of `--json`, so they stay.
-const CHECKS: [(&str, Judge); 48] = [
+const CHECKS: [(&str, Judge); 49] = [
     ("leader", Judge::Cluster(members::leader)),
     ("writes", Judge::ByLeader),
     ("service_mode", Judge::Cluster(|_| Ok(Judged::seen("off")))),
@@ -227,6 +227,7 @@ const CHECKS: [(&str, Judge); 48] = [
     ("election_timeout", Judge::Cluster(election_timeout::check)),
     ("verification", Judge::ByLeader),
     ("rehearsal", Judge::ByLeader),
+    ("upgrade_tasks", Judge::ByLeader),
     ("server", Judge::Member(members::server)),
     ("control_channel", Judge::Member(members::control_channel)),
     ("state", Judge::Server(Of::All, members::state)),

@@ -1,0 +1,188 @@
+//! What remains for the operator to do after an upgrade. The cluster lists each task as a problem until the task is done.
+
+use anyhow::{Result, anyhow};
+use biha_health::upgrade_tasks::{Evidence, Relation};
+use serde::{Deserialize, Serialize};
+
+use super::host::Host;
+use super::inventory::invalidated_indexes;
+use super::journal::Journal;
+use crate::connect::quoted;
+use crate::sql::{Client, describe, require_leader};
+use crate::{report, ui};
+
+/// Every host stores its own tasks, so another host may have been first.
+const INSERT: &str = "\
+INSERT INTO biha.upgrade_tasks (major_version, name, task, evidence) VALUES ($1::bigint, $2, $3, $4::text::jsonb) ON CONFLICT DO NOTHING";
+
+/// Temporary and unlogged indexes are empty after the upgrade, and partitioned indexes have no contents.
+const RELATIONS: &str = "\
+SELECT oid, relfilenode, reltablespace, relpersistence = 'p' AND relkind <> 'I' FROM pg_class WHERE oid = ANY ($1)";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Recorded")]
+pub struct Task {
+    /// Identifies the task within one upgrade.
+    name: String,
+    text: String,
+    goal: Goal,
+}
+
+/// When a task is done. The files of indexes are looked up after the commit point, because the old version can still replace them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Goal {
+    Shown(Evidence),
+    /// `statement` updates the extension from this version.
+    Updated {
+        database: String,
+        extension: String,
+        version: String,
+        statement: String,
+    },
+    /// The relations with these OIDs are rebuilt.
+    Rebuilt {
+        database: String,
+        relations: Vec<u32>,
+    },
+    /// The indexes of this database are rebuilt that the new version's release notes invalidate.
+    Revalidated(String),
+}
+
+/// A task in a journal. Version 0.5.0 has recorded only the text.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Recorded {
+    Whole { name: String, text: String, goal: Goal },
+    Text(String),
+}
+
+impl From<Recorded> for Task {
+    fn from(recorded: Recorded) -> Task {
+        match recorded {
+            Recorded::Whole { name, text, goal } => Task { name, text, goal },
+            Recorded::Text(text) => {
+                Task::shown_by(String::from_iter(text.chars().take(200)), text, Evidence::Operator)
+            }
+        }
+    }
+}
+
+impl Task {
+    pub fn new(name: impl Into<String>, text: impl Into<String>, goal: Goal) -> Task {
+        Task { name: name.into(), text: text.into(), goal }
+    }
+
+    pub fn shown_by(name: impl Into<String>, text: impl Into<String>, evidence: Evidence) -> Task {
+        Task::new(name, text, Goal::Shown(evidence))
+    }
+
+    pub fn base_backup() -> Task {
+        Task::shown_by("backup", "take a new base backup", Evidence::BaseBackup)
+    }
+
+    /// The line in the command's output.
+    fn line(&self) -> String {
+        match &self.goal {
+            Goal::Updated { database, statement, .. } => {
+                format!("update an extension: PGDATABASE={} psql -c {}", quoted(database), quoted(statement))
+            }
+            _ => self.text.clone(),
+        }
+    }
+}
+
+/// Adds the tasks whose names are new.
+pub fn merge(tasks: &mut Vec<Task>, more: impl IntoIterator<Item = Task>) {
+    for task in more {
+        if tasks.iter().all(|known| known.name != task.name) {
+            tasks.push(task);
+        }
+    }
+}
+
+pub fn list(journal: &Journal) {
+    let mut lines = Vec::from_iter(journal.tasks.iter().chain([&Task::base_backup()]).map(Task::line));
+    let held_back = journal.plan.as_ref().and_then(|plan| plan.held_back);
+    lines.extend(
+        held_back
+            .map(|id| format!("node {id} is offline until you run on its host: bihactl upgrade --finish")),
+    );
+    ui::result(&format!("after the upgrade:\n  {}", lines.join("\n  ")));
+    report::set("tasks", lines);
+}
+
+/// Stores the tasks on the present leader. This host's server must run the new version.
+pub fn store(host: &Host, tasks: &[Task]) -> Result<()> {
+    let (mut leader, _) = require_leader(&host.member_login()?)?;
+    let query = "SELECT to_regclass('biha.upgrade_tasks') IS NOT NULL, getdatabaseencoding() IN ('UTF8', 'SQL_ASCII')";
+    let (has_table, takes_any_text) =
+        leader.query_one(query, &[]).map(|row| (row.get::<_, bool>(0), row.get::<_, bool>(1)))?;
+    // An upgrade that version 0.5.0 has begun has no such table.
+    for task in tasks.iter().filter(|_| has_table) {
+        let storable = |text: &str| match takes_any_text {
+            true => text.to_owned(),
+            false => text
+                .chars()
+                .map(|c| if c.is_ascii() { c.to_string() } else { c.escape_unicode().to_string() })
+                .collect(),
+        };
+        let mut evidence = serde_json::to_string(&evidence(host, &task.goal)?)?;
+        if storable(&evidence) != evidence {
+            evidence = serde_json::to_string(&Evidence::Operator)?;
+        }
+        leader
+            .execute(
+                INSERT,
+                &[&i64::from(host.new.version), &storable(&task.name), &storable(&task.text), &evidence],
+            )
+            .map_err(|error| anyhow!(describe(&error)))?;
+    }
+    Ok(())
+}
+
+/// Objects that have been replaced or renamed since the checks are left to the operator.
+fn evidence(host: &Host, goal: &Goal) -> Result<Evidence> {
+    let name = match goal {
+        Goal::Shown(evidence) => return Ok(evidence.clone()),
+        Goal::Updated { database, .. } | Goal::Rebuilt { database, .. } | Goal::Revalidated(database) => {
+            database
+        }
+    };
+    let query = "SELECT oid FROM pg_database WHERE datname = $1 AND datallowconn";
+    let Some(row) = host.superuser_session("biha_db")?.query_opt(query, &[name])? else {
+        return Ok(Evidence::Operator);
+    };
+    let database = row.get(0);
+    if let Goal::Updated { extension, version, .. } = goal {
+        return Ok(Evidence::Extension { database, name: extension.clone(), version: version.clone() });
+    }
+    let mut session = host.superuser_session(name)?;
+    let oids = match goal {
+        Goal::Rebuilt { relations, .. } => relations.clone(),
+        _ => invalidated_indexes(host, &mut session)?,
+    };
+    Ok(relations(&mut session, &oids)?
+        .map_or(Evidence::Operator, |relations| Evidence::Indexes { database, relations }))
+}
+
+/// `None` if a relation is missing.
+fn relations(session: &mut Client, oids: &[u32]) -> Result<Option<Vec<Relation>>> {
+    let rows = session.query(RELATIONS, &[&oids])?;
+    let with_contents = rows.iter().filter(|row| row.get(3));
+    let found =
+        with_contents.map(|row| Relation { oid: row.get(0), filenode: row.get(1), tablespace: row.get(2) });
+    Ok((rows.len() == oids.len()).then(|| found.collect()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_survives_the_journal_and_one_of_0_5_0_is_left_to_the_operator() {
+        let task = Task::new("indexes:shop", "rebuild", Goal::Revalidated("shop".to_owned()));
+        let tasks: Vec<Task> = serde_json::from_value(serde_json::json!([task, "update"])).unwrap();
+        assert_eq!(tasks, [task, Task::shown_by("update", "update", Evidence::Operator)]);
+    }
+}
