@@ -7,9 +7,10 @@ mod reference;
 mod suggestions;
 
 use std::ffi::OsString;
+use std::path::PathBuf;
 
 use anyhow::{Error, Result, anyhow};
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::checks::awaits_restart;
 use crate::command::inspect::{bug_report, doctor, history, lost, show_config, status, verify, verify_wal};
@@ -20,8 +21,9 @@ use crate::command::operate::{
 };
 use crate::command::setup::{add, clone, init, rejoin, remove, restore};
 use crate::command::{run, upgrade};
-use crate::connect::Connect;
+use crate::connect::{self, Connect};
 use crate::datadir::DataDir;
+use crate::hint;
 use crate::local_server::service::service_of;
 use crate::outcome::exit_status;
 use crate::report::{self, Format};
@@ -40,6 +42,9 @@ pub struct Cli {
     /// What to do.
     #[command(subcommand)]
     pub command: Command,
+    /// The server that the command's options name, which hints name again.
+    #[arg(skip)]
+    pub target: hint::Target,
 }
 
 /// The commands.
@@ -183,11 +188,29 @@ pub fn parse(words: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Cli
     let matches = program
         .try_get_matches_from_mut(&words)
         .map_err(|error| suggestions::improve(error, words.get(1)))?;
-    Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut program))
+    let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut program))?;
+    let target = match cli.command {
+        Command::Add(_) | Command::Node(_) | Command::Restore(_) => hint::Target::Elsewhere,
+        _ => target(&program, &matches)?,
+    };
+    Ok(Cli { target, ..cli })
+}
+fn target(command: &clap::Command, matches: &ArgMatches) -> Result<hint::Target, clap::Error> {
+    if let Some((name, below)) = matches.subcommand()
+        && let Some(command) = command.find_subcommand(name)
+    {
+        return target(command, below);
+    }
+    if hint::takes_connection(command) {
+        return Ok(connect::target(&Connect::from_arg_matches(matches)?));
+    }
+    let pgdata = matches.try_get_one::<PathBuf>("pgdata").ok().flatten();
+    Ok(pgdata.cloned().map(hint::Target::directory).unwrap_or_default())
 }
 
 /// Runs the command.
 pub fn run(cli: &Cli) -> Result<()> {
+    hint::begin(cli.target.clone(), definition);
     if let Some(format) = cli.command.format() {
         report::begin(format);
     }
@@ -242,9 +265,9 @@ fn explain(error: Error, connect: &Connect) -> Error {
     let Some(dir) = DataDir::probe(pgdata).ok().filter(awaits_restart) else { return error };
     let unit = dir.running.and_then(|server| service_of(server.pid));
     anyhow!(
-        "the server in \"{}\" is a biha node, but was not restarted since: biha is not loaded yet\nHINT:  Restart it{}.",
+        "the server in \"{}\" is a biha node, but was not restarted since: biha is not loaded yet\nHINT:  Restart it{}",
         dir.path.display(),
-        unit.map(|unit| format!(": systemctl restart {unit}")).unwrap_or_default()
+        unit.map_or(".".to_owned(), |unit| format!(": {}", hint::systemctl("restart", &unit)))
     )
 }
 

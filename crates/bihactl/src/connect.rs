@@ -12,7 +12,6 @@ use clap::builder::ArgPredicate;
 use super::node_files::NodeFiles;
 use crate::conf::BihaConf;
 use crate::datadir::{self, is_ready};
-use crate::files;
 use crate::local_server::debian;
 use crate::outcome::refused;
 use crate::pid_file::{Owner, PidFile};
@@ -20,6 +19,7 @@ use crate::sql::{
     CLOSED_STANDBY, Client, ClusterView, Login, MEMBER_USER, NoAnswer, Parameters, Refusal, Variables,
     find_leader, no_leader, os_user,
 };
+use crate::{files, hint};
 
 /// Tells clap that an option has no default.
 pub const NO_DEFAULT: Option<&str> = None;
@@ -73,7 +73,7 @@ pub fn own_server(pgdata: &Path) -> Connect {
 
 /// The login that the options describe. With `-D` it is that of the member on this machine, over its socket.
 pub fn login(args: &Connect) -> Result<Login> {
-    let is_conninfo = args.dbname.contains('=') || args.dbname.contains("://");
+    let is_conninfo = is_conninfo(&args.dbname);
     let mut parameters = if is_conninfo { Parameters::parse(&args.dbname)? } else { Parameters::default() };
     let port = args.port.as_ref().filter(|_| args.pgdata.is_none() || args.host.is_some());
     for (keyword, value) in [("host", args.host.as_ref()), ("port", port), ("user", args.username.as_ref())] {
@@ -93,6 +93,10 @@ pub fn login(args: &Connect) -> Result<Login> {
         (Some(_), _) => Variables::Ignored,
     };
     Login::resolve(parameters, variables, &defaults)
+}
+
+fn is_conninfo(dbname: &str) -> bool {
+    dbname.contains('=') || dbname.contains("://")
 }
 
 fn from_data_directory(args: &Connect, login: &mut Login) -> Result<()> {
@@ -119,7 +123,7 @@ fn from_data_directory(args: &Connect, login: &mut Login) -> Result<()> {
         bail!(
             "no server runs in \"{}\": its postmaster.pid is a copy from another running server\nHINT:  To reach that server: -D {}",
             pgdata.display(),
-            quoted(&original.display().to_string())
+            hint::quoted(&original)
         );
     } else {
         let text = files::read_text(&pgdata.join(crate::conf::BIHA_CONF_FILE))?;
@@ -163,7 +167,8 @@ pub fn explain(args: &Connect, error: Error) -> Error {
 /// The options with which the cluster was reached, to be typed again. Passwords are omitted.
 pub fn typed(args: &Connect) -> String {
     let pgdata = args.pgdata.as_ref().map(|dir| dir.display().to_string());
-    let dbname = Parameters::parse(&args.dbname).ok().and_then(|parameters| parameters.without_passwords());
+    let dbname =
+        Parameters::parse(&args.dbname).ok().and_then(|parameters| parameters.without_passwords(&[]));
     let dbname =
         dbname.or(Some(args.dbname.clone())).filter(|name| !["", "biha_db"].contains(&name.as_str()));
     let options = [
@@ -180,6 +185,37 @@ pub fn typed(args: &Connect) -> String {
 /// A word as a shell reads it back.
 pub fn quoted(word: &str) -> String {
     shlex::try_quote(word).map_or_else(|_| word.to_owned(), |quoted| quoted.into_owned())
+}
+
+/// The options with which hints reach the cluster again.
+pub fn target(args: &Connect) -> hint::Target {
+    let dbname =
+        |omitted| Some(shown_dbname(args, omitted)).filter(|name| !["", "biha_db"].contains(&name.as_str()));
+    hint::Target::Connection(hint::Connection {
+        pgdata: args.pgdata.clone(),
+        host: args.host.clone(),
+        port: args.port.clone(),
+        user: args.username.clone(),
+        dbname: dbname(&[]),
+        dbname_for_others: dbname(&["host", "hostaddr", "port"]),
+    })
+}
+
+/// The command line of this process, without the passwords of its connection string.
+pub fn again(args: &Connect) -> hint::CommandLine {
+    let shown = shown_dbname(args, &[]);
+    let mut words = std::env::args().map(|word| word.replace(&args.dbname, &shown));
+    hint::program(words.next().unwrap_or_default()).args(words)
+}
+
+/// The value of `-d` without passwords and without the parameters `omitted`.
+fn shown_dbname(args: &Connect, omitted: &[&str]) -> String {
+    match is_conninfo(&args.dbname).then(|| Parameters::parse(&args.dbname)) {
+        None => args.dbname.clone(),
+        Some(Ok(parameters)) => parameters.without_passwords(omitted).unwrap_or_else(|| args.dbname.clone()),
+        // Any part of an invalid string could be a password.
+        Some(Err(_)) => String::new(),
+    }
 }
 
 /// Was the server started before it was made a node?
@@ -265,17 +301,5 @@ mod tests {
         let login = login(&args).expect("login");
         assert_eq!((login.user.as_str(), login.password.as_deref()), (MEMBER_USER, Some("secret")));
         assert_eq!(login.hosts, [("localhost".to_owned(), 5439)]);
-    }
-
-    #[test]
-    fn hints_repeat_no_password() {
-        for conninfo in [
-            "postgresql://boss:Secret@db1/x",
-            "postgres://boss@db1?password=Secret",
-            "user=boss password = 'a Secret'",
-        ] {
-            let text = typed(&args("db1", "5432", conninfo));
-            assert!(text.contains("boss") && !text.contains("Secret"), "{text}");
-        }
     }
 }

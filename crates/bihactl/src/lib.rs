@@ -9,6 +9,7 @@ pub mod connect;
 pub mod datadir;
 pub mod directory_state;
 pub mod files;
+pub mod hint;
 pub mod http;
 pub mod interrupt;
 pub mod local_server;

@@ -108,11 +108,12 @@ impl Parameters {
         self.0.get(keyword).map(String::as_str).filter(|value| !value.is_empty())
     }
 
-    /// The connection string without its passwords; `None` if it has none.
-    pub fn without_passwords(&self) -> Option<String> {
+    /// The connection string without its passwords and without the parameters `omitted`; `None` if it has none of them.
+    pub fn without_passwords(&self, omitted: &[&str]) -> Option<String> {
         let is_secret =
             |keyword: &str| ["password", "_secret", "_key"].iter().any(|end| keyword.ends_with(end));
-        let others = self.0.iter().filter(|(keyword, _)| !is_secret(keyword));
+        let others =
+            self.0.iter().filter(|(keyword, _)| !is_secret(keyword) && !omitted.contains(&keyword.as_str()));
         let others: Vec<_> = others
             .map(|(keyword, value)| format!("{keyword}={}", biha_core::quote_conninfo_value(value)))
             .collect();

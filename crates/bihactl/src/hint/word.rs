@@ -1,0 +1,132 @@
+//! The words of a command line, and their quoting.
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+use biha_core::NodeId;
+
+/// A value that only the operator knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placeholder {
+    Dir,
+    File,
+    Host,
+    Port,
+    Id,
+    Name,
+    Version,
+    Assignment,
+    Command,
+    Reason,
+    MagicString,
+    /// The assignment of a shell command to this parameter.
+    CommandFor(&'static str),
+}
+
+impl Placeholder {
+    fn name(self) -> String {
+        match self {
+            Placeholder::Dir => "DIRECTORY",
+            Placeholder::File => "FILE",
+            Placeholder::Host => "HOST",
+            Placeholder::Port => "PORT",
+            Placeholder::Id => "NUMBER",
+            Placeholder::Name => "NAME",
+            Placeholder::Version => "VERSION",
+            Placeholder::Assignment => "NAME=VALUE",
+            Placeholder::Command => "COMMAND",
+            Placeholder::Reason => "'WHY'",
+            Placeholder::MagicString => "STRING",
+            Placeholder::CommandFor(parameter) => return format!("{parameter}=COMMAND"),
+        }
+        .to_owned()
+    }
+}
+
+/// One argument of a program.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Word {
+    Text(OsString),
+    Placeholder(Placeholder),
+}
+
+impl Word {
+    /// A word that the parser accepts in this place.
+    pub(super) fn example(&self) -> OsString {
+        match self {
+            Word::Text(text) => text.clone(),
+            Word::Placeholder(Placeholder::Id | Placeholder::Port | Placeholder::Version) => "2".into(),
+            Word::Placeholder(other) => other.name().into(),
+        }
+    }
+
+    /// In the first word of a command line, an equals sign could make an assignment.
+    pub(super) fn as_program(&self) -> String {
+        match self {
+            Word::Text(text) if text.as_bytes().contains(&b'=') => in_quotes(text),
+            word => join([word]),
+        }
+    }
+}
+
+macro_rules! words_from {
+    ($convert:expr => $($type:ty),+) => {
+        $(impl From<$type> for Word {
+            fn from(value: $type) -> Word {
+                Word::Text($convert(&value).into())
+            }
+        })+
+    };
+}
+
+words_from!(OsStr::new => &str, String, &String, &Path, PathBuf, &PathBuf, OsString);
+words_from!(ToString::to_string => u16, u32, i32, NodeId);
+
+impl From<Placeholder> for Word {
+    fn from(placeholder: Placeholder) -> Word {
+        Word::Placeholder(placeholder)
+    }
+}
+
+impl From<&Word> for Word {
+    fn from(word: &Word) -> Word {
+        word.clone()
+    }
+}
+
+pub(super) fn is_option(word: &OsStr) -> bool {
+    word.len() > 1 && word.as_bytes().starts_with(b"-")
+}
+
+/// Arguments as a shell reads them back.
+pub fn join(words: impl IntoIterator<Item = impl Into<Word>>) -> String {
+    let texts = words.into_iter().map(|word| match word.into() {
+        Word::Text(text) => quoted(text),
+        Word::Placeholder(placeholder) => placeholder.name(),
+    });
+    texts.collect::<Vec<_>>().join(" ")
+}
+
+/// An argument as a shell reads it back.
+pub fn quoted(word: impl AsRef<OsStr>) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "+,-./:=@_".contains(c);
+    match word.as_ref().to_str() {
+        // zsh expands a leading equals sign.
+        Some(text) if !text.is_empty() && !text.starts_with('=') && text.chars().all(is_plain) => {
+            text.to_owned()
+        }
+        _ => in_quotes(word.as_ref()),
+    }
+}
+
+fn in_quotes(word: &OsStr) -> String {
+    let mut text = String::new();
+    for chunk in word.as_bytes().utf8_chunks() {
+        // Only a NUL cannot be quoted, and no argument can contain one.
+        text += &shlex::Quoter::new().allow_nul(true).quote(chunk.valid()).unwrap_or_default();
+        // A path may have bytes that the message cannot contain.
+        text.extend(chunk.invalid().iter().map(|byte| format!("\"$(printf '\\{byte:o}')\"")));
+    }
+    if text.is_empty() { "''".to_owned() } else { text }
+}
