@@ -12,6 +12,7 @@ use biha_pgdata::paths;
 
 use crate::datadir::{Content, Control, DataDir, State, UNFINISHED};
 use crate::files;
+use crate::hint::{self, Placeholder, bihactl};
 use crate::local_server::service;
 use crate::outcome::refused;
 use crate::plan::NodeSpec;
@@ -98,21 +99,20 @@ pub fn new_directory(findings: &mut Findings, dir: &DataDir) {
             findings.error(
                 format!("\"{path}\" is a biha node already"),
                 format!(
-                    "To check its status: bihactl status -D \"{path}\". For another node, specify another \
-                     directory."
+                    "For another node, specify another directory. To check this one: {}",
+                    bihactl("status").on(&dir.path)
                 ),
             );
         }
         Content::Cluster(version) if dir.standby => findings.error(
             format!("\"{path}\" holds a standby of PostgreSQL {version}"),
-            "To use it as it is, convert its primary with \"bihactl init --convert\", and this standby \
-             with \"bihactl add --convert-standby\".",
+            convert_primary_first(&dir.path),
         ),
         Content::Cluster(version) => findings.error(
             format!("\"{path}\" holds a server of PostgreSQL {version} already, with databases of its own"),
             format!(
-                "To make it the first node of a new cluster: bihactl init --convert. If it is not \
-                 needed{}",
+                "To make it the first node of a new cluster: {}. If it is not needed{}",
+                hint::first_node("init --convert", &dir.path),
                 service::if_not_needed(dir)
             ),
         ),
@@ -120,6 +120,14 @@ pub fn new_directory(findings: &mut Findings, dir: &DataDir) {
             .error(format!("directory \"{path}\" is not empty"), "Empty it, or specify another directory."),
     }
     owner(findings, dir);
+}
+
+fn convert_primary_first(standby: impl Into<hint::Word>) -> String {
+    format!(
+        "To use it as it is, convert its primary with \"{}\", and then this standby: {}",
+        hint::first_node("init --convert", Placeholder::Dir),
+        hint::add_node(standby).words("--convert-standby")
+    )
 }
 
 /// Checks a data directory whose server will become a node.
@@ -145,7 +153,7 @@ pub fn existing_directory(findings: &mut Findings, dir: &DataDir, tools: &Tools)
     } else if dir.biha {
         findings.error(
             format!("\"{path}\" is a biha node already"),
-            "To remove biha from it, stop the server and use \"bihactl remove -D\".",
+            format!("To remove biha from it, stop the server and run: {}", bihactl("remove").on(&dir.path)),
         );
     }
     if dir.recovery {
@@ -282,11 +290,7 @@ pub fn host(findings: &mut Findings, host: &str) {
 /// Checks the settings of the server that becomes the first node.
 pub fn convert(findings: &mut Findings, now: &ServerSettings, control: &Control, standby: bool) {
     if standby || control.state == State::Standby {
-        findings.error(
-            "this server is a standby",
-            "Convert its primary with \"bihactl init --convert\", and this standby with \"bihactl add \
-             --convert-standby\".",
-        );
+        findings.error("this server is a standby", convert_primary_first(Placeholder::Dir));
     }
     // A stopped server runs once more with its own settings before it becomes a node. So both the wal_level of its
     // last run and that of its next one count.

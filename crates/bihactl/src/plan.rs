@@ -1,11 +1,11 @@
 //! What a command is going to do, decided before anything is done.
 
-use std::fmt;
 use std::path::PathBuf;
 
 use biha_core::{Mode, NodeId};
 
 use crate::datadir::Content;
+use crate::hint;
 
 /// The node that is made.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,14 +107,15 @@ impl Step {
         match self {
             Step::ClearUnfinished => format!("emptying \"{pgdata}\", where an earlier run was interrupted"),
             Step::SetAside => format!("moving the unused server in \"{pgdata}\" aside"),
-            Step::Initdb(args) => format!("creating a new PostgreSQL cluster: initdb {}", Words(args)),
+            Step::Initdb(args) => format!("creating a new PostgreSQL cluster: {}", hint::program("initdb").args(args)),
             Step::AddMember => format!("adding node {id} to the cluster's configuration"),
             Step::CreateSlot => format!("waiting for replication slot {} on the leader", id.server_name()),
             Step::BaseBackup(CopyOf { follower: Some(follower), .. }) => {
                 let Follower { id, host, port, args, .. } = follower;
-                format!("copying node {id} ({host}:{port}), to reduce the load on the leader: pg_basebackup {}", Words(args))
+                let command = hint::program("pg_basebackup").args(args);
+                format!("copying node {id} ({host}:{port}), to reduce the load on the leader: {command}")
             }
-            Step::BaseBackup(copy) => format!("copying the leader: pg_basebackup {}", Words(&copy.leader)),
+            Step::BaseBackup(copy) => format!("copying the leader: {}", hint::program("pg_basebackup").args(&copy.leader)),
             Step::RemoveCopied => "removing the other node's own files from the copy".to_owned(),
             Step::CopyConfiguration => {
                 format!("copying the leader's settings to \"{}\", and its client rules", config_file.display())
@@ -135,19 +136,6 @@ impl Step {
             Step::Restart => "restarting the server".to_owned(),
             Step::WaitFor(states) => format!("waiting until node {id} is {states}"),
         }
-    }
-}
-
-struct Words<'a>(&'a [String]);
-
-impl fmt::Display for Words<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let words: Vec<_> = self
-            .0
-            .iter()
-            .map(|w| shlex::try_quote(w).map_or_else(|_| w.clone(), |q| q.into_owned()))
-            .collect();
-        f.write_str(&words.join(" "))
     }
 }
 

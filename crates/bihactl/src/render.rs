@@ -8,6 +8,7 @@ use biha_health::text::utc;
 pub use biha_health::text::{bytes, failover_estimate, lost_in, numbers, period, time};
 use serde_json::{Value, json};
 
+use crate::hint::{Placeholder, bihactl};
 use crate::sql::{ClusterView, Durability, KeptSlot, LossBound, MissingWal, NodeView, Scheduled};
 
 /// Host and port; an IPv6 address in brackets, as it is written with a port.
@@ -151,7 +152,11 @@ fn summary(view: &ClusterView) -> String {
     let discarded = view.missing_wal.as_ref().filter(|wal| wal.is_discarded());
     let missing = discarded.map_or(String::new(), |wal| format!("\n{}", missing_wal(wal)));
     let scheduled = view.scheduled.iter().map(|job| {
-        format!("\n{}. To cancel it: bihactl {} --cancel", job.describe(), job.task.operation().name())
+        format!(
+            "\n{}. To cancel it: {}",
+            job.describe(),
+            bihactl(job.task.operation().name()).words("--cancel")
+        )
     });
     let scheduled: String = scheduled.collect();
     format!(
@@ -175,22 +180,25 @@ pub fn durability_advice(durability: &Durability) -> Option<String> {
 /// The advice while node `id` accepts writes without biha.
 pub fn way_back(id: i32) -> String {
     format!(
-        "To turn biha on again, on its machine: bihactl on. Until then, do not choose another leader \
-         and do not end service mode: two servers would accept writes, and what node {id} has written \
-         would be lost."
+        "To turn biha on again, on its machine: {}. Until then, do not choose another leader and do not \
+         end service mode: two servers would accept writes, and what node {id} has written would be lost.",
+        bihactl("on").elsewhere()
     )
 }
 
 /// What an election waits for or did without, and what the operator can do.
 pub fn missing_wal(wal: &MissingWal) -> String {
-    const FORCE: &str = "To elect a leader without that WAL: bihactl switchover --force --reason 'WHY'";
     let MissingWal { node, detail, .. } = wal;
     match wal.state.as_str() {
         "discarded" => format!(
             "the leader was elected without WAL that is known to exist: {detail}. When node {node} has been rewound, \
              biha.lost_transactions() lists them there"
         ),
-        "blocked" => format!("the election waits: {detail}. Start node {node}, and nothing is lost. {FORCE}"),
+        "blocked" => format!(
+            "the election waits: {detail}. Start node {node}, and nothing is lost. To elect a leader without \
+             that WAL: {}",
+            bihactl("switchover --force").option("--reason", Placeholder::Reason)
+        ),
         _ => format!("the election waits: {detail}"),
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use super::Findings;
 use crate::conf::{BihaConf, MANAGED, RECOVERY_TARGETS, Source, items, with_biha_first};
 use crate::files;
+use crate::hint;
 use crate::settings::ServerSettings;
 use crate::sql::os_user;
 
@@ -15,9 +16,8 @@ pub fn can_be_edited(findings: &mut Findings, paths: &[&Path]) {
             findings.error(
                 format!("\"{}\" cannot be changed: {reason}", path.display()),
                 format!(
-                    "biha adds a line to it. As root: chown {} \"{}\" (or mount it writable), then repeat this.",
-                    os_user(),
-                    path.display()
+                    "biha adds a line to it. Mount it writable, or run as root: {}",
+                    hint::program("chown").arg(os_user()).arg(*path)
                 ),
             );
         }

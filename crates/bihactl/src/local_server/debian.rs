@@ -13,7 +13,7 @@ use crate::conf::setting;
 use crate::datadir::{Content, DataDir, State, control};
 use crate::tools::Tools;
 use crate::undo::Undo;
-use crate::{files, ui};
+use crate::{files, hint, ui};
 
 const CONFIGURATIONS: &str = "/etc/postgresql";
 
@@ -32,6 +32,10 @@ impl DebianCluster {
         DebianCluster::find(Path::new(CONFIGURATIONS), pgdata)
     }
 
+    /// The command that starts, stops or restarts (`action`) the cluster without systemd.
+    pub fn command(&self, action: &'static str) -> hint::CommandLine {
+        hint::program("pg_ctlcluster").arg(&self.version).arg(&self.name).words(action)
+    }
     /// As [`DebianCluster::of`], if the server also reads the cluster's postgresql.conf, and not another.
     pub fn with(pgdata: &Path, config_file: &Path) -> Option<DebianCluster> {
         DebianCluster::of(pgdata).filter(|cluster| same(&cluster.config_file(), config_file))
@@ -115,8 +119,10 @@ pub fn warn_if_taken_at_boot(port: u16) {
         &format!("port {port} is also the port of cluster {version}/{name}, which starts at each boot"),
         &format!(
             "Only one of the two servers can run. Write \"manual\" into {}/start.conf, or choose another port with --port. If that \
-             cluster is unused, the node can replace it instead: \"sudo systemctl stop {unit}\", and -D {pgdata}.",
-            directory.display()
+             cluster is unused, the node can replace it instead, with -D {} after: {}",
+            directory.display(),
+            hint::quoted(pgdata),
+            hint::systemctl("stop", &unit)
         ),
     );
 }

@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail};
 use super::LocalServer;
 use super::debian::DebianCluster;
 use crate::datadir::{self, DataDir};
+use crate::hint;
 use crate::tools::{Show, plain_command, run, run_through};
 use crate::ui;
 
@@ -51,10 +52,24 @@ pub fn is_child_of_bihactl_run(server: u32) -> bool {
 }
 
 impl LocalServer {
-    /// The command with which an operator starts, stops or restarts (`action`) the server. `None` if that is done with
-    /// pg_ctl.
-    pub fn command(&self, action: &str) -> Option<String> {
-        command(&self.pgdata, self.debian().as_ref(), action)
+    /// The command with which an operator starts the server. `log` is its log file, unless a service manager decides that.
+    pub fn start_command(&self, log: &Path) -> hint::CommandLine {
+        // pg_ctl passes these options through a shell.
+        let options = self.has_external_config().then(|| hint::join(self.options()));
+        command(&self.pgdata, self.debian().as_ref(), "start")
+            .unwrap_or_else(|| self.pg_ctl().option("-l", log).optional("-o", options).words("start"))
+    }
+    /// The command with which an operator stops the server.
+    pub fn stop_command(&self) -> hint::CommandLine {
+        command(&self.pgdata, self.debian().as_ref(), "stop").unwrap_or_else(|| self.pg_ctl().words("stop"))
+    }
+    /// The command that starts the server, if systemd or pg_ctlcluster does that.
+    pub fn managed_start(&self) -> Option<hint::CommandLine> {
+        command(&self.pgdata, self.debian().as_ref(), "start")
+    }
+    /// pg_ctl for this server, still without an action.
+    pub fn pg_ctl(&self) -> hint::CommandLine {
+        hint::program(self.tools.bindir.join("pg_ctl")).on(&self.pgdata)
     }
 
     /// Warns if systemd does not start the server again after its postmaster was killed, and shows the settings that its
@@ -71,7 +86,10 @@ impl LocalServer {
                     "systemd does not restart {unit} if its postmaster is killed: the node would stay \
                      down"
                 ),
-                &format!("As root, write {file} and run \"systemctl daemon-reload\":\n{text}"),
+                &format!(
+                    "As root, write {file} and run \"{}\":\n{text}",
+                    hint::program("systemctl").words("daemon-reload")
+                ),
             );
         }
     }
@@ -83,14 +101,13 @@ fn unit_of(pgdata: &Path, cluster: Option<&DebianCluster>) -> Option<String> {
     running.or_else(|| cluster.filter(|_| has_systemd()).map(DebianCluster::unit))
 }
 
-fn command(pgdata: &Path, cluster: Option<&DebianCluster>, action: &str) -> Option<String> {
-    match (unit_of(pgdata, cluster), cluster) {
-        (Some(unit), _) => Some(format!("sudo systemctl {action} {unit}")),
-        (None, Some(DebianCluster { version, name, .. })) => {
-            Some(format!("pg_ctlcluster {version} {name} {action}"))
-        }
-        (None, None) => None,
-    }
+fn command(
+    pgdata: &Path,
+    cluster: Option<&DebianCluster>,
+    action: &'static str,
+) -> Option<hint::CommandLine> {
+    let by_systemd = unit_of(pgdata, cluster).map(|unit| hint::systemctl(action, &unit));
+    by_systemd.or_else(|| Some(cluster?.command(action)))
 }
 
 /// The end of a sentence that says what to do with a server that is not needed.
@@ -122,8 +139,9 @@ pub fn start(cluster: &DebianCluster, pgdata: &Path, timeout: Duration) -> Resul
                  unsupervised"
             ),
             &format!(
-                "To run it under systemd: pg_ctlcluster {} {} stop, then sudo systemctl start {unit}",
-                cluster.version, cluster.name
+                "To run it under systemd: {} && {}",
+                cluster.command("stop"),
+                hint::systemctl("start", &unit)
             ),
         );
     }
@@ -162,9 +180,8 @@ pub fn as_owner(pgdata: &Path, arguments: impl Iterator<Item = String>) -> Strin
     let owner = holders.ancestors().find_map(|path| fs::metadata(path).ok()).map_or(0, |found| found.uid());
     let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
     let owner = if owner == 0 { "postgres" } else { user_name(&passwd, owner).unwrap_or("postgres") };
-    let words: Vec<String> = arguments.collect();
-    let words = shlex::try_join(words.iter().map(String::as_str)).unwrap_or_else(|_| "bihactl …".to_owned());
-    format!("Run it as the owner of the data directory: sudo -u {owner} {words}")
+    let command = hint::program("sudo").option("-u", owner).args(arguments);
+    format!("Run it as the owner of the data directory: {command}")
 }
 
 fn user_name(passwd: &str, uid: u32) -> Option<&str> {

@@ -4,6 +4,7 @@ use anyhow::Result;
 use postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
+use crate::hint::bihactl;
 use crate::outcome::refused;
 use crate::sql::{ClusterView, Login, NodeView, SqlError, describe, read_view};
 
@@ -16,7 +17,9 @@ pub fn view(args: &Connect, login: &Login) -> Result<ClusterView> {
 /// The member with this ID.
 pub fn find(view: &ClusterView, id: u32) -> Result<&NodeView> {
     let node = i32::try_from(id).ok().and_then(|id| view.node(id));
-    node.ok_or_else(|| refused(format!("node {id} is not a member of the cluster; see \"bihactl status\"")))
+    node.ok_or_else(|| {
+        refused(format!("node {id} is not a member of the cluster; see: {}", bihactl("status")))
+    })
 }
 
 /// Describes the error of a function that was added in version 0.4.0.

@@ -6,6 +6,7 @@ use clap::Args;
 use postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
+use crate::hint::bihactl;
 use crate::outcome::refused;
 use crate::sql::{Client, Scheduled, SqlError, describe, is_loss};
 use crate::{report, ui};
@@ -74,11 +75,10 @@ fn schedule(connect: &Connect, task: Task, time: &str) -> Result<()> {
     answer.map_err(|error| explain(&error))?;
     report::set("scheduled", wanted.json());
     ui::result(&format!(
-        "{}, in {}. To cancel it: bihactl {} --cancel{}",
+        "{}, in {}. To cancel it: {}",
         wanted.describe(),
         wait.unwrap_or_default(),
-        task.operation().name(),
-        connect::typed(connect)
+        bihactl(task.operation().name()).words("--cancel")
     ));
     Ok(())
 }

@@ -11,6 +11,7 @@ use biha_health::{Problem, Severity, keep_start_times, merge};
 use super::lossy_text::LossyText;
 use super::optional::{call, why};
 use super::{Client, ClusterView};
+use crate::hint;
 
 /// The SQL objects are replicated, so a server with an older library may have a function that it cannot run.
 const IS_SUPPORTED: &str = "\
@@ -91,8 +92,11 @@ pub fn checked(client: &mut Client, view: &ClusterView, databases: u16) -> Resul
 }
 
 /// The remedy, with the options that its command needs to reach the cluster.
-pub fn remedy(problem: &Problem, options: &str) -> String {
-    format!("{}{}", problem.remedy, if problem.command.is_some() { options } else { "" })
+pub fn remedy(problem: &Problem) -> String {
+    match problem.command {
+        Some(_) => hint::with_options(&problem.remedy),
+        None => hint::with_route(&problem.remedy),
+    }
 }
 
 fn now() -> i64 {

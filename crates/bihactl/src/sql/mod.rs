@@ -21,6 +21,8 @@ pub mod verification;
 
 use postgres::error::SqlState;
 
+use crate::hint;
+
 pub use client::{Client, STATEMENT_TIMEOUT, SqlError};
 pub use cluster::{
     ClusterView, Durability, KeptSlot, LossBound, MissingWal, NodeView, ask_members, find_leader, mode_name,
@@ -53,7 +55,7 @@ pub fn describe(error: &SqlError) -> String {
             "\nHINT:  It may have waited for a lock: pg_stat_activity and pg_locks show who holds it.",
         );
     }
-    text
+    hint::with_route(&text)
 }
 
 /// Did the server go away, rather than answer the request?

@@ -7,6 +7,7 @@ use postgres::Row;
 
 use super::{Client, SqlError, describe, is_loss};
 use crate::conf::Parameters;
+use crate::hint::bihactl;
 use crate::outcome::refused;
 
 /// How long the trial starts on all nodes may take, and the wait for another change.
@@ -47,7 +48,8 @@ pub fn numbered(client: &mut Client, number: i32) -> Result<Version> {
         Some(row) => version(&row),
         None if number == 0 => Ok(Version::default()),
         None => Err(refused(format!(
-            "there is no version {number} of the cluster parameters\nHINT:  \"bihactl settings history\" lists the versions."
+            "there is no version {number} of the cluster parameters\nHINT:  To list the versions: {}",
+            bihactl("settings history")
         ))),
     }
 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::lossy_text::LossyText;
 use super::optional::call;
 use super::{Client, SqlError};
+use crate::hint::bihactl;
 
 /// The result of a comparison, from the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -116,5 +117,8 @@ pub fn known_difference(client: &mut Client) -> Option<String> {
         .ok()?
         .pop()?
         .unwrap_or_default();
-    Some(format!("the last verification found different data, so run \"bihactl verify\": {detail}"))
+    Some(format!(
+        "the last verification found different data: {detail}. To compare again: {}",
+        bihactl("verify")
+    ))
 }

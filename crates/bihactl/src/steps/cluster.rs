@@ -7,6 +7,7 @@ use biha_core::{NodeId, Standing, Use, image};
 use postgres::error::SqlState;
 
 use super::{Leader, Work};
+use crate::hint::bihactl;
 use crate::outcome::refused;
 use crate::plan::{CopyOf, Follower, NodeSpec};
 use crate::sql::{Client, SqlError, describe, find_leader, is_loss, mode_name};
@@ -199,8 +200,10 @@ impl Work {
             return Ok(());
         }
         Err(refused(format!(
-            "node {id} must not be copied: {}\nHINT:  Follow the remedy that \"bihactl status\" gives, and repeat the command.",
-            standing.describe(NodeId(id.cast_unsigned()))
+            "node {id} must not be copied: {}\nHINT:  Follow the remedy that \"{}\" gives on a member's host, \
+             and repeat the command.",
+            standing.describe(NodeId(id.cast_unsigned())),
+            bihactl("status").elsewhere()
         )))
     }
 

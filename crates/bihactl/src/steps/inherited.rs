@@ -11,6 +11,7 @@ use crate::conf::{
     without_biha,
 };
 use crate::datadir::DataDir;
+use crate::hint::{Placeholder, bihactl};
 use crate::{files, report, ui};
 
 /// biha's settings for which the new node gets values of its own, whatever the options are.
@@ -90,13 +91,15 @@ impl Inherited {
                 "postgresql.auto.conf overrides these settings, to keep the server apart from the original cluster: {}",
                 disabled.join(", ")
             ));
-            ui::note(match is_node && self.parameters.iter().any(|name| name == "archive_command") {
-                true => {
-                    "before you turn archiving on, name another archive: bihactl settings set archive_command=COMMAND. The \
-                     cluster parameter still names that of the original"
-                }
+            ui::note(&match is_node && self.parameters.iter().any(|name| name == "archive_command") {
+                true => format!(
+                    "the cluster parameter still names the archive of the original; before you turn archiving on, \
+                     name another archive: {}",
+                    bihactl("settings set").arg(Placeholder::CommandFor("archive_command"))
+                ),
                 false => {
                     "before you remove an override, make sure that no command or subscription still uses the original's resources"
+                        .to_owned()
                 }
             });
         }

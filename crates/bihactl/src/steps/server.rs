@@ -17,6 +17,7 @@ use super::progress::{ProgressMonitor, await_end, await_ready};
 use super::{CommandLine, Work};
 use crate::conf::{Parameters, without_biha};
 use crate::datadir::{self, PRIVATE_PREFIX};
+use crate::hint::{self, bihactl};
 use crate::local_server::debian::DebianCluster;
 use crate::local_server::{LocalServer, service};
 use crate::message_texts::server::FATAL;
@@ -291,7 +292,7 @@ fn pg_ctl_start(
     let mut command = server.tools.command("pg_ctl");
     command.envs(recovery.map(|tablespaces| (VARIABLE, tablespaces.name())));
     command.args(["start", "-w", "-t", &timeout.as_secs().to_string(), "-D"]).arg(pgdata).arg("-l").arg(log);
-    command.args(["-o", &quoted(options, &[])?]);
+    command.args(["-o", &hint::join(options)]);
     let result = unless_slow(run_through(&mut command).map(drop), pgdata);
     result.with_context(|| format!("the server did not start; its log says:\n{}", tail(log)))
 }
@@ -461,9 +462,10 @@ impl Work {
         self.standby_signal()?;
         self.commit()?;
         ui::note(&format!(
-            "the copy is complete and stays, and node {0} is a member. Fix the following, then start \
-             its server; nothing has to be copied again. To abandon the node: bihactl remove --id {0}",
-            self.node.id
+            "the copy is complete and stays, and node {} is a member. Fix the following, then start \
+             its server; nothing has to be copied again. To abandon the node, on a member's host: {}",
+            self.node.id,
+            bihactl("remove --id").arg(self.node.id).elsewhere()
         ));
         Err(error)
     }
@@ -495,7 +497,7 @@ impl Work {
         command.arg("-l").arg(&self.log);
         let CommandLine { given, kept } = &self.command_line;
         if given != kept {
-            command.args(["-o", &quoted(&self.server.options(), kept)?]);
+            command.args(["-o", &hint::join(self.server.options().iter().chain(kept))]);
         }
         run_through(&mut command).map(drop)
     }
@@ -523,9 +525,10 @@ impl Work {
         };
         Err(refused(format!(
             "node {} is not {wanted} but {last}, and has shown no progress for {} s\nHINT:  The server \
-             runs; look at its log and at \"bihactl status\".",
+             runs; look at its log and at: {}",
             self.node.id,
-            self.timeout.as_secs()
+            self.timeout.as_secs(),
+            bihactl("status").on(&self.server.pgdata)
         )))
     }
 
@@ -593,13 +596,6 @@ pub fn start_server(server: &LocalServer, log: &Path, timeout: Duration, more: &
             pg_ctl_start(server, log, timeout, &options, None)
         }
     }
-}
-
-/// Options as pg_ctl takes them: in one word, for a shell.
-fn quoted(options: &[String], more: &[String]) -> Result<String> {
-    let words =
-        options.iter().chain(more).map(|word| shlex::try_quote(word)).collect::<Result<Vec<_>, _>>()?;
-    Ok(words.join(" "))
 }
 
 /// The server's cluster, if it is one of Debian's; pg_ctlcluster knows no other log than the cluster's own.

@@ -12,6 +12,7 @@ use crate::conf::remove_include;
 use crate::connect::{self, Connect, NO_DEFAULT};
 use crate::datadir::{Content, Control, DataDir, control};
 use crate::directory_state::{DirectoryState, stopped_by_upgrade};
+use crate::hint::bihactl;
 use crate::local_server::{LocalServer, debian};
 use crate::node_files::NodeFiles;
 use crate::ops::plain_server::{self, STANDBY_NAMES, Tls};
@@ -84,17 +85,24 @@ fn member(args: &Remove, id: u32) -> Result<()> {
     }
     remove()?;
     ui::say(&format!("node {id} is no longer a member"));
-    ui::say(match node.is_referee() {
-        true => "on its machine: stop the server and delete its data directory, which has nothing to keep",
-        false => {
-            "on its machine: stop the server, then \"bihactl remove -D DIRECTORY\" makes it a plain \
-             PostgreSQL server"
-        }
+    ui::say(&match node.is_referee() {
+        true => "on its machine: stop the server and delete its data directory, which has nothing to keep"
+            .to_owned(),
+        false => format!(
+            "on its machine: stop the server, then \"{}\" makes it a plain PostgreSQL server",
+            bihactl("remove").elsewhere()
+        ),
     });
+    // The removed node no longer leads to the cluster.
+    let is_local =
+        args.connect.pgdata.as_deref().and_then(NodeFiles::read).is_some_and(|own| own.id == node.node_id());
+    let (place, rotate) = match is_local {
+        true => (", on a member's host", bihactl("rotate all").elsewhere()),
+        false => ("", bihactl("rotate all")),
+    };
     ui::note(&format!(
         "node {id} still has the cluster's secrets: the password and the key of the certificate authority. To make them \
-         useless: bihactl rotate all{}",
-        connect::typed(&args.connect)
+         useless{place}: {rotate}"
     ));
     Ok(())
 }
@@ -117,8 +125,10 @@ fn with_usual_member(given: &Connect) -> Connect {
 fn check_member(view: &ClusterView, id: i32) -> Result<Option<&crate::sql::NodeView>> {
     if view.leader == Some(id) {
         return Err(refused(format!(
-            "node {id} is the leader\nHINT:  Switch over first: bihactl switchover. To remove biha \
-             from the last node, stop it and use \"bihactl remove -D\"."
+            "node {id} is the leader\nHINT:  Switch over first: {}\nHINT:  To remove biha from the last node, \
+             stop it and run on its host: {}",
+            bihactl("switchover"),
+            bihactl("remove").elsewhere()
         )));
     }
     let node = view.node(id);
@@ -156,9 +166,10 @@ fn leave(args: &Remove, pgdata: &Path) -> Result<()> {
         return Ok(());
     }
     if dir.running.is_some() {
-        let stop = server.command("stop");
-        let stop = stop.map_or_else(String::new, |command| format!(": {command}"));
-        return Err(refused(format!("the server is running\nHINT:  Stop it first{stop}")));
+        return Err(refused(format!(
+            "the server is running\nHINT:  Stop it first: {}",
+            server.stop_command()
+        )));
     }
     if !dir.own {
         return Err(refused(format!("\"{}\" does not belong to you", dir.path.display())));
@@ -190,17 +201,25 @@ fn still_member(dir: &DataDir) -> Result<()> {
     let number = i32::try_from(id.0)?;
     let view = login.connect().and_then(|mut client| read_cluster(&mut client, &login));
     interrupt::check()?;
+    let remove = bihactl("remove --id").arg(id);
     match view {
-        Ok(view) if view.node(number).is_some() => Err(refused(format!(
-            "this node is still a member of its cluster\nHINT:  Remove it first, on another member: bihactl remove --id {id}."
-        ))),
+        Ok(view) if view.node(number).is_some() => {
+            let remove = match view.nodes.iter().find(|other| other.id != number && other.online) {
+                Some(other) => remove.at(&other.host, other.port),
+                None => remove.elsewhere(),
+            };
+            Err(refused(format!(
+                "this node is still a member of its cluster\nHINT:  Remove it first, through another member: {remove}"
+            )))
+        }
         Ok(_) => Ok(()),
         // The node had learned of its removal before it was stopped.
         Err(_) if !node_files.config.members.contains_key(&id) => Ok(()),
         Err(error) => Err(refused(format!(
             "no other member can be asked whether this node is still a member: {error:#}\nHINT:  While \
-             the others run, remove it there: bihactl remove --id {id}. If they are stopped or \
-             permanently lost, or this is a copy of the node, use --force."
+             the others run, remove it there: {}. If they are stopped or \
+             permanently lost, or this is a copy of the node, use --force.",
+            remove.elsewhere()
         ))),
     }
 }

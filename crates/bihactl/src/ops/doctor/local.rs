@@ -5,17 +5,19 @@ use std::path::Path;
 use super::checks::{Obstacle, missing_identity};
 use crate::checks::configuration::last_command_line;
 use crate::datadir::DataDir;
+use crate::hint::bihactl;
 use crate::local_server::LocalServer;
 use crate::steps::start_errors;
 use crate::{conf, directory_state};
 
 /// What keeps the server in `pgdata` from running as a member; `None` if its files show no reason.
-pub fn fault(pgdata: &Path, options: &str) -> Option<Obstacle> {
+pub fn fault(pgdata: &Path) -> Option<Obstacle> {
     if directory_state::is_off(pgdata) {
         return Some(Obstacle {
             text: "biha was turned off on this server".to_owned(),
             advice: format!(
-                "To turn it on again, starting on the machine of the last leader: bihactl on{options}"
+                "To turn it on again, starting on the machine of the last leader: {}",
+                bihactl("on").on(pgdata)
             ),
         });
     }
@@ -35,7 +37,7 @@ pub fn fault(pgdata: &Path, options: &str) -> Option<Obstacle> {
     if dir.running.is_some() || !dir.own || !server.config_file.exists() {
         return None;
     }
-    let start = server.command("start").map_or(".".to_owned(), |command| format!(": {command}"));
+    let start = server.managed_start().map_or(".".to_owned(), |command| format!(": {command}"));
     if let Some(full) = [dir.path.clone(), dir.path.join("pg_wal")].iter().find(|path| is_full(path)) {
         return Some(Obstacle {
             text: format!("the server is down, and the disk of \"{}\" is full", full.display()),

@@ -33,8 +33,7 @@ pub fn findings(args: &Connect) -> Result<serde_json::Value> {
 /// Asks the cluster through the server that the options name. If that is the one of a data directory, and it is down or has
 /// lost biha, the other members are tried that its files name.
 pub fn ask_any(args: &Connect) -> Result<Answers> {
-    let options = connect::typed(args);
-    let error = match connect::login(args).and_then(|login| ask(&login, &options)) {
+    let error = match connect::login(args).and_then(|login| ask(&login)) {
         Ok(cluster) => return Ok(cluster),
         Err(error) => connect::explain(args, error),
     };
@@ -44,8 +43,8 @@ pub fn ask_any(args: &Connect) -> Result<Answers> {
     let Some((pgdata, files)) = pgdata.and_then(|pgdata| Some((pgdata, NodeFiles::read(pgdata)?))) else {
         return Err(error);
     };
-    let fault = local::fault(pgdata, &options);
-    match (files.others().map(|others| ask(&others, &options)), fault) {
+    let fault = local::fault(pgdata);
+    match (files.others().map(|others| ask(&others)), fault) {
         (Some(Ok(cluster)), fault) => {
             let id = i32::try_from(files.id.0)?;
             Ok(Answers { local_fault: fault.map(|fault| (id, fault)), ..cluster })
@@ -63,7 +62,7 @@ pub fn ask_any(args: &Connect) -> Result<Answers> {
 
 /// Asks all members at the same time. The first that answers is asked over that connection: the user may not be able to log in
 /// to it in another way.
-fn ask(login: &Login, options: &str) -> Result<Answers> {
+fn ask(login: &Login) -> Result<Answers> {
     let mut client = login.connect()?;
     client.set_timeout(QUERY_TIMEOUT)?;
     let (view, _) = read_view(&mut client)?;
@@ -88,7 +87,6 @@ fn ask(login: &Login, options: &str) -> Result<Answers> {
         servers,
         local_fault: None,
         user: login.user.clone(),
-        options: options.to_owned(),
     })
 }
 

@@ -8,6 +8,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
 use crate::conf::{Source, is_true};
+use crate::hint::bihactl;
 use crate::local_server::LocalServer;
 use crate::sql::supports_channel_binding;
 use crate::ui;
@@ -32,7 +33,8 @@ fn unless(server: &LocalServer, obstacle: Option<String>, wanted: Encryption) ->
     let lacking = lacks_tls(server).then(|| "PostgreSQL was built without TLS".to_owned());
     let Some(why) = lacking.or(obstacle) else { return wanted };
     ui::note(&format!(
-        "replication will not be encrypted, because {why}. To turn encryption on later: bihactl encryption on"
+        "replication will not be encrypted, because {why}. To turn encryption on later: {}",
+        bihactl("encryption on").on(&server.pgdata)
     ));
     Encryption::Off
 }
@@ -53,13 +55,14 @@ fn unusable_certificate(pgdata: &Path, settings: &[Source]) -> Option<String> {
 }
 
 /// Tells the operator of an existing server without TLS that its applications will begin to use TLS.
-pub fn announce_cost(settings: &[Source]) {
+pub fn announce_cost(server: &LocalServer, settings: &[Source]) {
     if !has_own_tls(settings) {
-        ui::note(
+        ui::note(&format!(
             "encrypting replication also offers TLS to applications, and most drivers then use it, which can cost a quarter of the throughput of \
-             short queries. To avoid that, give the applications sslmode=disable. On a trusted network, --no-encryption or \"bihactl encryption \
-             off\" turns TLS off for replication too",
-        );
+             short queries. To avoid that, give the applications sslmode=disable. On a trusted network, --no-encryption turns TLS off for \
+             replication too, as does later: {}",
+            bihactl("encryption off").on(&server.pgdata)
+        ));
     }
 }
 

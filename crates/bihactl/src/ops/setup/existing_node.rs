@@ -12,6 +12,7 @@ use crate::checks::{self, Findings};
 use crate::conf::remove_include;
 use crate::datadir::DataDir;
 use crate::directory_state::DirectoryState;
+use crate::hint::bihactl;
 use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
 use crate::outcome::refused;
@@ -47,7 +48,7 @@ impl ExistingNode {
             }
         }
         let path = dir.path.display();
-        let inspect = format!("To inspect it: bihactl doctor -D \"{path}\"");
+        let inspect = format!("To inspect it: {}", bihactl("doctor").on(&dir.path));
         let state = fs::read(dir.file(paths::STATE)).ok();
         let state = state.and_then(|bytes| image::decode_state(&bytes).ok());
         let server = LocalServer::probe(&dir, options.config_file.as_deref(), options.bindir.as_deref())?;
@@ -59,7 +60,8 @@ impl ExistingNode {
         };
         if is_off {
             return Err(refused(format!(
-                "biha is off in \"{path}\"\nHINT:  To turn it on again: bihactl on"
+                "biha is off in \"{path}\"\nHINT:  To turn it on again: {}",
+                bihactl("on").on(&dir.path)
             )));
         }
         let Some(member) = files.config.members.get(&files.id).cloned() else {
@@ -128,7 +130,7 @@ impl ExistingNode {
 fn removed(dir: &DataDir, id: NodeId) -> anyhow::Error {
     let path = dir.path.display();
     refused(format!(
-        "node {id} in \"{path}\" was removed from its cluster\nHINT:  To return it with its data, start its server and run: bihactl \
-         rejoin -D \"{path}\""
+        "node {id} in \"{path}\" was removed from its cluster\nHINT:  To return it with its data, start its server and run: {}",
+        bihactl("rejoin").on(&dir.path)
     ))
 }

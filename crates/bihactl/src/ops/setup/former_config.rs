@@ -5,7 +5,7 @@ use std::path::Path;
 use biha_core::{ClusterConfig, Level, Lossless, Member, Mode, NodeId, Schedule, Settings};
 use postgres_protocol::escape::escape_literal;
 
-use crate::connect::quoted;
+use crate::hint::{Placeholder, bihactl};
 use crate::sql::mode_name;
 use crate::{report, ui};
 
@@ -92,28 +92,29 @@ pub fn statements(former: &ClusterConfig, keeps_durability: bool) -> Vec<String>
 fn add_command(id: NodeId, member: &Member, pgdata: &Path) -> String {
     let Member { host, port, biha_port, mode, priority, site, can_be_leader: _, can_vote: _, joining: _ } =
         member;
-    let options = [
-        (port.checked_add(1) != Some(*biha_port)).then(|| format!(" -P {biha_port}")),
-        (*mode != Mode::Regular).then(|| format!(" --mode {}", mode_name(*mode))),
-        (!site.is_empty()).then(|| format!(" --site {}", quoted(site))),
-        (*priority >= 0).then(|| format!(" --priority {priority}")),
-    ];
-    format!(
-        "bihactl add -D {} -I {id} --host {} -p {port}{} --start --magic-string STRING",
-        quoted(&pgdata.to_string_lossy()),
-        quoted(host),
-        String::from_iter(options.into_iter().flatten())
-    )
+    bihactl("add")
+        .on(pgdata)
+        .option("-I", id)
+        .option("--host", host)
+        .option("-p", *port)
+        .optional("-P", (port.checked_add(1) != Some(*biha_port)).then_some(*biha_port))
+        .optional("--mode", (*mode != Mode::Regular).then(|| mode_name(*mode)))
+        .optional("--site", (!site.is_empty()).then_some(site))
+        .optional("--priority", (*priority >= 0).then_some(*priority))
+        .words("--start")
+        .option("--magic-string", Placeholder::MagicString)
+        .to_string()
 }
 
 /// Tells the operator what the new cluster has, and how to restore the rest. `first` is the node that exists.
 pub fn tell(former: &ClusterConfig, now: &Settings, first: NodeId, pgdata: &Path, keeps_durability: bool) {
     ui::note(&format!(
         "the cluster settings are those of the time of the backup, so repeat any later change. The new cluster has durability {}, \
-         encryption {} and an election timeout of {} ms; \"bihactl cluster show-config\" shows all settings",
+         encryption {} and an election timeout of {} ms; to show all settings: {}",
         now.durability.level.name(),
         now.encryption.name(),
-        now.election_timeout()
+        now.election_timeout(),
+        bihactl("cluster show-config").on(pgdata)
     ));
     let settings = &former.settings;
     for (was_set, what) in [

@@ -8,6 +8,7 @@ use biha_core::{ClusterId, Standing, Use};
 use biha_io::StoredDoubts;
 
 use super::removal::KEPT_DIRECTORY;
+use crate::hint::{self, Placeholder};
 use crate::outcome::refused;
 use crate::sql::ClusterView;
 use crate::ui;
@@ -36,7 +37,8 @@ pub fn refuse(pgdata: &Path, cluster: ClusterId, view: &ClusterView) -> Result<(
         let present = view.node(stored.node.0.cast_signed()).map(|node| node.standing).unwrap_or_default();
         if let Some(why) = describe(pgdata, &stored, present) {
             return Err(refused(format!(
-                "{why}\nHINT:  Let \"bihactl add\" copy a member into an empty directory."
+                "{why}\nHINT:  Copy a member into an empty directory: {}",
+                hint::add_node(Placeholder::Dir)
             )));
         }
     }

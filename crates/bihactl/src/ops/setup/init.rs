@@ -21,6 +21,7 @@ use super::{default_encryption, former_config, shared, upgraded};
 use crate::checks::{self, Findings, configuration};
 use crate::conf::{self, Source};
 use crate::datadir::{Control, DataDir, Running, control};
+use crate::hint::{self, Placeholder};
 use crate::local_server::LocalServer;
 use crate::local_server::debian::{self, DebianCluster};
 use crate::node_files::NodeFiles;
@@ -211,7 +212,7 @@ fn check_durability(findings: &mut Findings, args: &InitOptions) {
         let needed = if level == Level::Site { "a node at another site" } else { "a follower" };
         findings.warn(
             format!("with durability {} commits wait until the cluster has {needed}", level.name()),
-            "Add it with \"bihactl add\".",
+            format!("Add it with: {}", hint::add_node(Placeholder::Dir)),
         );
     }
     if matches!(args.durability, Some((Level::Site, _))) && args.node.site.is_none() {
@@ -237,7 +238,7 @@ fn common_settings(findings: &mut Findings, args: &InitOptions) {
     if args.sync_standbys > 0 {
         findings.warn(
             "with --sync-standbys commits wait until the cluster has followers",
-            "Add them with \"bihactl add\".",
+            format!("Add them with: {}", hint::add_node(Placeholder::Dir)),
         );
     }
 }
@@ -671,10 +672,10 @@ fn carry_out(args: &InitOptions, target: Target, steps: &[Step], by_hand: Option
         None => default_encryption::choose(&server, &settings, hba_file.as_deref()),
     };
     if args.convert && encryption.is_offered() {
-        default_encryption::announce_cost(&settings);
+        default_encryption::announce_cost(&server, &settings);
     }
     let log = shared::log_file(&args.node, &server.pgdata);
-    let start_command = shared::start_command(&server, &log);
+    let start_command = server.start_command(&log).to_string();
     let magic = Magic {
         cluster: secrets.cluster,
         host: node.host.clone(),
@@ -716,7 +717,7 @@ fn carry_out(args: &InitOptions, target: Target, steps: &[Step], by_hand: Option
         ui::say(&format!("to start it:    {}", by_hand.unwrap_or(start_command)));
     }
     server.advise();
-    ui::say("to add a node:  bihactl add -D DIRECTORY -I NUMBER --host HOST --magic-string STRING");
+    ui::say(&format!("to add a node:  {}", hint::add_node(Placeholder::Dir)));
     shared::give_magic(&magic.encode()?, args.magic_file.as_deref(), late.as_ref())?;
     late.map_or(Ok(()), Err)
 }

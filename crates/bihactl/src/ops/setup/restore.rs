@@ -20,6 +20,7 @@ use crate::checks::Findings;
 use crate::conf::{RECOVERY_TARGETS, clean_auto_conf, setting_line};
 use crate::datadir::{Content, DataDir};
 use crate::directory_state::DirectoryState;
+use crate::hint::{self, Placeholder, bihactl};
 use crate::local_server::{LocalServer, debian};
 use crate::message_texts::server as logged;
 use crate::node_files::NodeFiles;
@@ -36,7 +37,7 @@ use crate::wal::archive::{Archive, shell};
 use crate::wal::last_record;
 use crate::wal::target::{self, Target};
 use crate::wal::timeline::later_segments;
-use crate::{connect, files, interrupt, pid_file, prompt, report, ui};
+use crate::{files, interrupt, pid_file, prompt, report, ui};
 
 const SECRET: u32 = 0o600;
 /// How long a member of the lost cluster has to answer.
@@ -103,7 +104,7 @@ impl Place<'_> {
     }
 
     fn shell_command(&self, dir: &Path) -> String {
-        shell(self.command(), &[('d', &connect::quoted(&dir.display().to_string()))])
+        shell(self.command(), &[('d', &hint::quoted(dir))])
     }
 
     /// Prints that a later run need not restore the backup again, if that is so.
@@ -351,8 +352,9 @@ impl Place<'_> {
                 &format!(
                     "the restored server stays in \"{0}\", as plain PostgreSQL\nHINT:  If more WAL \
                      becomes available: delete \"{0}\" and repeat the command. To use the data as it \
-                     is: bihactl init --convert.",
-                    dir.path.display()
+                     is: {1}",
+                    dir.path.display(),
+                    hint::first_node("init --convert", &dir.path)
                 ),
             )?;
             mark.write(&dir.path)?;
@@ -386,9 +388,13 @@ impl Place<'_> {
                 && node_files.login(vec![(host.clone(), port)]).connect_within(QUERY_TIMEOUT).is_ok()
             {
                 return Err(refused(format!(
-                    "the cluster is not lost: its node {id} answers at {host}:{port}\nHINT:  For \
-                     point-in-time recovery into a separate server: bihactl restore. To replace it, \
-                     stop all its servers, or repeat this with --force."
+                    "the cluster is not lost: its node {id} answers at {host}:{port}\nHINT:  To replace it, \
+                     stop all its servers, or repeat this with --force. For point-in-time recovery into a \
+                     separate server: {}",
+                    bihactl("restore")
+                        .elsewhere()
+                        .option("-p", Placeholder::Port)
+                        .option("--from-backup", Placeholder::Command)
                 )));
             }
             interrupt::check()?;

@@ -13,8 +13,9 @@ use crate::datadir::{Content, DataDir, Running};
 use crate::local_server::debian::DebianCluster;
 use crate::local_server::{LocalServer, service};
 use crate::plan::Finish;
+use crate::sql::os_user;
 use crate::steps::CommandLine;
-use crate::{files, report, steps, ui};
+use crate::{files, hint, report, steps, ui};
 
 /// Inspects the data directory and finds the programs of its version. A server that a killed bihactl left is stopped.
 pub fn probe(node: &NodeOptions) -> Result<(DataDir, LocalServer)> {
@@ -40,12 +41,13 @@ pub fn new_directory(findings: &mut Findings, dir: &DataDir) {
     if dir.content != Content::Other || !has_only_lost_and_found(&dir.path) {
         return checks::new_directory(findings, dir);
     }
-    let path = dir.path.display();
+    let (path, data) = (dir.path.display(), dir.path.join("data"));
     findings.error(
         format!("\"{path}\" is the root of a file system: it holds lost+found"),
         format!(
-            "Use a directory in it: -D {path}/data. If you may not create one, as root: install -d -m 700 \
-             -o USER {path}/data"
+            "Use a directory in it: -D {}\nHINT:  If you may not create one, as root: {}",
+            hint::quoted(&data),
+            hint::program("install").words("-d -m 700").option("-o", os_user()).arg(&data)
         ),
     );
 }
@@ -106,7 +108,7 @@ pub fn finish_existing(dir: &DataDir, start: bool, no_restart: bool) -> (Finish,
     };
     match service::service_of(server.pid) {
         _ if no_restart => (Finish::Nothing, Some("restart the server".to_owned())),
-        Some(unit) => (Finish::Nothing, Some(format!("sudo systemctl restart {unit}"))),
+        Some(unit) => (Finish::Nothing, Some(hint::systemctl("restart", &unit).to_string())),
         None => (Finish::Restart, None),
     }
 }
@@ -130,29 +132,6 @@ pub fn command_line(
 ) -> CommandLine {
     let kept = configuration::command_line(findings, given, conf, starter);
     if starter == Starter::Unknown { CommandLine::default() } else { CommandLine::new(given, &kept) }
-}
-
-/// The command that starts the node's server.
-pub fn start_command(server: &LocalServer, log: &Path) -> String {
-    if let Some(command) = server.command("start") {
-        return command;
-    }
-    let mut words = vec![
-        server.tools.bindir.join("pg_ctl").display().to_string(),
-        "-D".to_owned(),
-        server.pgdata.display().to_string(),
-        "-l".to_owned(),
-        log.display().to_string(),
-    ];
-    if server.has_external_config() {
-        words.extend(["-o".to_owned(), server.options().join(" ")]);
-    }
-    words.push("start".to_owned());
-    words
-        .iter()
-        .map(|w| shlex::try_quote(w).map_or_else(|_| w.clone(), |q| q.into_owned()))
-        .collect::<Vec<_>>()
-        .join(" ")
 }
 
 /// Writes the magic string to its file, or prints it. This ends the command's text output.
@@ -200,12 +179,16 @@ mod tests {
         let command = |pgdata: &str, config_file: &str| {
             let tools = Tools { bindir: "/b".into(), version: 15 };
             let server = LocalServer { tools, pgdata: pgdata.into(), config_file: config_file.into() };
-            start_command(&server, "/l".as_ref())
+            server.start_command("/l".as_ref()).to_string()
         };
         assert_eq!(command("/d e", "/d e/postgresql.conf"), "/b/pg_ctl -D '/d e' -l /l start");
         assert_eq!(
             command("/d", "/etc/p.conf"),
             "/b/pg_ctl -D /d -l /l -o '-c config_file=/etc/p.conf' start"
+        );
+        assert_eq!(
+            command("/d", "/my etc/p.conf"),
+            "/b/pg_ctl -D /d -l /l -o \"-c 'config_file=/my etc/p.conf'\" start"
         );
     }
 }

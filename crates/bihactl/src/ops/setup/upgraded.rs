@@ -6,6 +6,7 @@ use anyhow::Result;
 
 use super::init::InitOptions;
 use crate::conf::{ARCHIVE_ACCESS, CLUSTER_CONF_FILE, Parameters, Role, setting_line};
+use crate::hint::{Placeholder, bihactl};
 use crate::plan::Step;
 use crate::sql::{READING, parameters, superuser_session};
 use crate::steps::{self, Addition, Work};
@@ -78,8 +79,13 @@ fn adapt_parameters(work: &mut Work, mut parameters: Parameters) -> Result<()> {
                 "these cluster parameters are removed, because the old archive must not be used any more: {}",
                 archive.join(", ")
             ),
-            "WAL accumulates until you name a new archive: bihactl settings set archive_command=COMMAND restore_command=COMMAND. \
-             \"bihactl settings history\" shows the old values. Then take a new base backup.",
+            &format!(
+                "WAL accumulates until you name a new archive: {}\nHINT:  Then take a new base backup. To show the old values: {}",
+                bihactl("settings set")
+                    .args(["archive_command", "restore_command"].map(Placeholder::CommandFor))
+                    .on(&work.server.pgdata),
+                bihactl("settings history").on(&work.server.pgdata)
+            ),
         );
     }
     if !invalid.is_empty() {
@@ -113,7 +119,11 @@ fn apply_at_start(work: &mut Work, text: &str) -> Result<()> {
     let Some(errors) = steps::start_errors(&work.server) else { return Ok(()) };
     ui::warn(
         &format!("NO cluster parameter is in force, because the server would not start with them:\n{errors}"),
-        "Correct them with \"bihactl settings\", then run: bihactl restart --rolling",
+        &format!(
+            "Correct them: {} && {}",
+            bihactl("settings set").arg(Placeholder::Assignment).on(&work.server.pgdata),
+            bihactl("restart --rolling").on(&work.server.pgdata)
+        ),
     );
     files::edit(&file, b"", 0o600, &mut work.undo)
 }

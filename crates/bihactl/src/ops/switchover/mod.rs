@@ -14,6 +14,7 @@ use postgres::error::SqlState;
 use self::readiness::{ready_soonest, to_receive, to_replay};
 use super::{doctor, plain_member};
 use crate::connect::{self, Connect};
+use crate::hint::bihactl;
 use crate::outcome::{CommitsLost, refused};
 use crate::sql::verification::known_difference;
 use crate::sql::{
@@ -73,16 +74,10 @@ pub fn perform(connect: &Connect, request: &Request) -> Result<()> {
     let (mut client, view) = match found {
         Some(found) => found,
         None if request.to_site.is_some() => {
-            return Err(refused(
-                "the cluster has no leader now\nHINT:  Start the nodes that are down, and a leader \
-                 will be elected. If the other sites are permanently lost, this site can continue \
-                 without them: --force --reason 'WHY'",
-            ));
-        }
-        None if request.to.is_none() && request.reason.is_none() => {
-            return Err(refused(
-                "the cluster has no leader now\nHINT:  To have a node elected, name it with --to. \"bihactl status\" shows the nodes.",
-            ));
+            return Err(refused(format!(
+                "the cluster has no leader now\nHINT:  To have a node elected, name it with --to. To list the nodes: {}",
+                bihactl("status")
+            )));
         }
         None => {
             let mut client = login.connect()?;
@@ -159,8 +154,9 @@ fn refuse_second_primary(view: &ClusterView, login: &Login) -> Result<()> {
     let Some(NodeView { id, .. }) = plain_member::find(view, login) else { return Ok(()) };
     Err(refused(format!(
         "node {id} accepts writes without biha\nDETAIL:  With a new leader two servers would accept \
-         writes, and those of node {id} would be lost.\nHINT:  Run \"bihactl on\" on the machine of \
-         node {id}. To discard its writes instead, stop its server and repeat this command."
+         writes, and those of node {id} would be lost.\nHINT:  Run \"{}\" on the machine of \
+         node {id}. To discard its writes instead, stop its server and repeat this command.",
+        bihactl("on").elsewhere()
     )))
 }
 
@@ -220,7 +216,9 @@ fn best_candidate<'a>(client: &mut Client, view: &'a ClusterView) -> Result<&'a 
     let can_lead =
         |node: &&NodeView| node.online && !node.is_referee() && node.can_be_leader && node.can_vote;
     let best = rows.iter().filter_map(|row| view.node(row.get(0))).find(can_lead);
-    best.ok_or_else(|| refused("no node that answers can lead\nHINT:  \"bihactl status\" shows the nodes."))
+    best.ok_or_else(|| {
+        refused(format!("no node that answers can lead\nHINT:  To list the nodes: {}", bihactl("status")))
+    })
 }
 
 /// Makes the target the leader, and waits until it accepts writes. If that takes longer than `timeout`, or a signal comes,

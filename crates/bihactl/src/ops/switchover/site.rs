@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 
 use super::readiness::ready_soonest;
+use crate::hint::{Placeholder, bihactl};
 use crate::outcome::refused;
 use crate::sql::{Client, ClusterView, Login, NodeView, describe, read_cluster, read_view};
 use crate::{interrupt, render, report, ui};
@@ -27,7 +28,7 @@ pub fn target<'a>(view: &'a ClusterView, site: &str) -> Result<Option<&'a NodeVi
     let commands: Vec<String> =
         kept.map(|node| format!("SELECT biha.set_can_be_leader({}, true)", node.id)).collect();
     let hint = match commands.is_empty() {
-        true => "\"bihactl status\" shows its nodes.".to_owned(),
+        true => format!("To list its nodes: {}", bihactl("status")),
         false => format!("To let its nodes lead: {}", commands.join("; ")),
     };
     Err(refused(format!("no node at site \"{site}\" could lead now\nHINT:  {hint}")))
@@ -84,10 +85,10 @@ pub fn give_votes(
             break;
         }
         if let Err(signal) = interrupt::pause(POLL_INTERVAL) {
-            ui::say(
-                "the cluster continues the switchover. To revert it: bihactl switchover --to-site, \
-                 with the other site's name",
-            );
+            ui::say(&format!(
+                "the cluster continues the switchover. To revert it, with the other site's name: {}",
+                bihactl("switchover --to-site").arg(Placeholder::Name)
+            ));
             return Err(signal);
         }
     }
@@ -231,8 +232,9 @@ pub fn force(login: &Login, site: &str, reason: &str, timeout: Duration, dry_run
             }
             if !manual.is_empty() {
                 ui::say(&format!(
-                    "when node {} is back, run \"bihactl rejoin\" on its machine",
-                    numbers(&manual)
+                    "when node {} is back, run \"{}\" on its machine",
+                    numbers(&manual),
+                    bihactl("rejoin").elsewhere()
                 ));
             }
             return Ok(());
@@ -241,9 +243,10 @@ pub fn force(login: &Login, site: &str, reason: &str, timeout: Duration, dry_run
         thread::sleep(POLL_INTERVAL);
     }
     Err(anyhow!(
-        "no node accepts writes after {} s\nHINT:  The other nodes have been evicted. \"bihactl \
-         status\" shows why none of the remaining nodes leads.",
-        timeout.as_secs()
+        "no node accepts writes after {} s\nHINT:  The other nodes have been evicted. To see \
+         why none of the remaining nodes leads: {}",
+        timeout.as_secs(),
+        bihactl("status")
     ))
 }
 

@@ -11,6 +11,7 @@ use clap::Args;
 
 use self::state::State;
 use crate::connect::{self, Connect};
+use crate::hint::bihactl;
 use crate::ops::settle;
 use crate::outcome::refused;
 use crate::sql::Login;
@@ -50,17 +51,14 @@ pub fn run(args: &Status) -> Result<()> {
     let Some(seconds) = args.watch else {
         if args.connect.host.is_none() && args.connect.pgdata.as_deref().is_some_and(directory_state::is_off)
         {
-            bail!(
-                "biha is off on this server\nHINT:  To turn it on again: bihactl on{}",
-                connect::typed(&args.connect)
-            );
+            bail!("biha is off on this server\nHINT:  To turn it on again: {}", bihactl("on"));
         }
         if let Some(seconds) = args.wait {
             wait(args, &login, seconds)?;
         }
         let state = State::read(&args.connect, &login).map_err(|e| explain(args, e))?;
         ui::result(&text(args, &state));
-        return output::conclude(&state, &connect::typed(&args.connect));
+        return output::conclude(&state);
     };
     if !(0.05..=86_400.0).contains(&seconds) {
         bail!("the interval of --watch must be between 0.05 and 86400 seconds");
@@ -80,10 +78,9 @@ fn wait(args: &Status, login: &Login, seconds: u32) -> Result<()> {
         ui::result(&text(args, &state));
     }
     Err(refused(format!(
-        "the cluster has not settled within {seconds} s\nDETAIL:  {}\nHINT:  Wait longer with --wait=SECONDS, or find the cause: \
-         bihactl doctor{}",
+        "the cluster has not settled within {seconds} s\nDETAIL:  {}\nHINT:  Wait longer with --wait=SECONDS, or find the cause: {}",
         unmet.join("\n         "),
-        connect::typed(&args.connect)
+        bihactl("doctor")
     )))
 }
 
@@ -92,19 +89,15 @@ fn explain(args: &Status, error: Error) -> Error {
     let pgdata = args.connect.pgdata.as_deref().filter(|_| args.connect.host.is_none());
     match pgdata.filter(|pgdata| matches!(datadir::running(pgdata), Ok(None))) {
         Some(_) => anyhow!(
-            "{error:#}\nHINT:  The server is not running. To check its configuration and the other nodes: bihactl doctor{}",
-            connect::typed(&args.connect)
+            "{error:#}\nHINT:  The server is not running. To check its configuration and the other nodes: {}",
+            bihactl("doctor")
         ),
         None => connect::explain(&args.connect, error),
     }
 }
 
 fn text(args: &Status, state: &State) -> String {
-    if args.json {
-        output::json(state).to_string()
-    } else {
-        output::text(state, &connect::typed(&args.connect))
-    }
+    if args.json { output::json(state).to_string() } else { output::text(state) }
 }
 
 /// Shows the state again and again. After an error it connects again, maybe to the next host, because failures are

@@ -24,30 +24,24 @@ pub fn json(State { view, problems }: &State) -> Value {
     value
 }
 
-/// `options` reach the cluster again.
-pub fn text(State { view, problems }: &State, options: &str) -> String {
+pub fn text(State { view, problems }: &State) -> String {
     let entries = problems.iter().map(|problem| {
         let since = problem.since.map(|since| format!(", since {}", utc(since))).unwrap_or_default();
         let severity = problem.severity.name().to_uppercase();
-        format!(
-            "\n\n{severity} {}{since}\n{}\nHINT:  {}",
-            problem.code,
-            with_node(problem),
-            remedy(problem, options)
-        )
+        format!("\n\n{severity} {}{since}\n{}\nHINT:  {}", problem.code, with_node(problem), remedy(problem))
     });
     render::table(view) + &entries.collect::<String>()
 }
 
 /// Fails with exit status 1 if there is a critical problem, or if a check that could find one has no result.
-pub fn conclude(state: &State, options: &str) -> Result<()> {
+pub fn conclude(state: &State) -> Result<()> {
     let is_on_leader = |problem: &Problem| problem.node.map(|id| id.0.cast_signed()) == state.view.leader;
     let critical = state
         .problems
         .iter()
         .filter(|problem| problem.is_critical() || is_on_leader(problem) && leaves_service_unknown(problem));
     let lines: Vec<String> =
-        critical.map(|problem| format!("{}\nHINT:  {}", problem.detail, remedy(problem, options))).collect();
+        critical.map(|problem| format!("{}\nHINT:  {}", problem.detail, remedy(problem))).collect();
     if lines.is_empty() { Ok(()) } else { Err(refused(lines.join("\nbihactl: "))) }
 }
 

@@ -9,6 +9,7 @@ use biha_health::{Code, Problem, Severity, merge};
 
 use super::QUERY_TIMEOUT;
 use crate::connect::Connect;
+use crate::hint::bihactl;
 use crate::node_files::NodeFiles;
 use crate::ops::plain_member;
 use crate::sql::responsive::Dialer;
@@ -144,5 +145,6 @@ fn unreachable(leader: &NodeView, error: &Error, has_route: bool) -> Problem {
             format!("node {id}, the leader, was not checked: {reason}"),
         ),
     };
-    Problem::new(code, severity, detail, "To find the cause").with_command("bihactl doctor").on(id)
+    let doctor = bihactl("doctor").without_target().to_string();
+    Problem::new(code, severity, detail, "To find the cause").with_command(doctor).on(id)
 }

@@ -6,6 +6,7 @@ use biha_pgdata::paths;
 
 use super::{Code, Judged, Problem, Subject, parameters};
 use crate::conf::{is_per_node, items};
+use crate::hint::{Placeholder, bihactl};
 use crate::sql::{Answer, Configuration, MEMBER_USER, Origin};
 
 /// How many lines a finding quotes at most.
@@ -67,7 +68,10 @@ pub(super) fn settings(
         problems.push(Problem::warning(
             Code::SettingsDiffer,
             text,
-            "The value changes at a failover. Unless that is intended, set the same value on all nodes: bihactl settings set",
+            format!(
+                "The value changes at a failover. Unless that is intended, set the same value on all nodes: {}",
+                bihactl("settings set").arg(Placeholder::Assignment)
+            ),
         ));
     }
     Ok(problems)

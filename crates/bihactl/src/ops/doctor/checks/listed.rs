@@ -101,7 +101,7 @@ pub(super) fn add(cluster: &Answers, findings: &mut Vec<Finding>) {
                 || !contradicts(finding)
                 || finding.verdict == Verdict::NotChecked && finding.check != check
         });
-        let advice = Some(health::remedy(&problem, &cluster.options));
+        let advice = Some(health::remedy(&problem));
         findings.push(Finding { check, node, verdict, value: Some(problem.detail), advice, code, since });
     }
 }

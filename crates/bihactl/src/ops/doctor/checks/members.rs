@@ -3,6 +3,7 @@
 use biha_core::NodeState;
 
 use super::{Answers, Code, Endpoint, Judged, Silence, Subject, listed, numbers, own_state};
+use crate::hint::bihactl;
 use crate::render;
 use crate::sql::{Answer, CLOSED_STANDBY, ClusterView, MEMBER_USER, NodeView, Refusal};
 
@@ -48,9 +49,8 @@ pub(super) fn encryption(cluster: &Answers) -> Answer<Judged> {
             Code::EncryptionOptional,
             "replication and copies do not require encryption",
             format!(
-                "Others on the network may read or intercept the data, and the cluster's secrets in a copy. To require it: bihactl \
-                 encryption on{}",
-                cluster.options
+                "Others on the network may read or intercept the data, and the cluster's secrets in a copy. To require it: {}",
+                bihactl("encryption on")
             ),
         );
     }
@@ -159,8 +159,8 @@ fn judge_silence(
         ),
         None => format!(
             "The cluster has one vote fewer without this node. Start it on its machine, with systemctl \
-             or pg_ctl; if it does not start, run bihactl doctor there. If it runs, open port {port} \
-             for this machine."
+             or pg_ctl; if it does not start, run \"{}\" there. If it runs, open port {port} for this machine.",
+             bihactl("doctor").elsewhere()
         ),
     };
     judged.fail(Code::ServerUnreachable, why, advice);
@@ -239,7 +239,7 @@ pub(super) fn state(subject: &Subject<'_>) -> Answer<Judged> {
     {
         return Err("the last leader runs without biha".to_owned());
     }
-    let (options, mut judged) = (&subject.cluster.options, Judged::seen(state));
+    let (watch, mut judged) = (bihactl("status --watch"), Judged::seen(state));
     if state == NodeState::NodeError.name() && subject.facts.health.is_ok() {
         return Err("the servers' list has its error".to_owned());
     } else if ![NodeState::LeaderRw, NodeState::Follower, NodeState::Referee]
@@ -248,14 +248,10 @@ pub(super) fn state(subject: &Subject<'_>) -> Answer<Judged> {
     {
         let advice =
             "It neither accepts writes nor follows a leader now. If this persists, its log shows why";
-        judged.fail(Code::NodeNotReady, state, format!("{advice}: bihactl status --watch{options}"));
+        judged.fail(Code::NodeNotReady, state, format!("{advice}: {watch}"));
     } else if subject.node.joining {
         let advice = "It does not count toward the quorum until it has caught up and nquorum is a majority with it included. Watch it";
-        judged.warn(
-            Code::NodeNotReady,
-            "it is still joining",
-            format!("{advice}: bihactl status --watch{options}"),
-        );
+        judged.warn(Code::NodeNotReady, "it is still joining", format!("{advice}: {watch}"));
     }
     Ok(judged)
 }

@@ -89,8 +89,6 @@ pub struct Answers {
     pub local_fault: Option<(i32, Obstacle)>,
     /// The user as whom they were asked.
     pub user: String,
-    /// The options with which the cluster was reached, to be typed again.
-    pub options: String,
 }
 
 impl Answers {

@@ -1,6 +1,7 @@
 //! Whether a node runs with the cluster parameters.
 
 use super::{Code, Judged, Problem, Subject};
+use crate::hint::{Placeholder, bihactl};
 use crate::sql::{Answer, Configuration};
 
 pub(super) fn check(subject: &Subject<'_>) -> Answer<Judged> {
@@ -20,8 +21,11 @@ pub(super) fn compare(own: &Configuration, leaders: &Configuration) -> Answer<Ve
         problems.push(Problem::warning(
             Code::ParametersRefused,
             format!("version {version} of the cluster parameters is not applied: {reason}"),
-            "This node keeps its previous parameters. Change the parameter with \"bihactl settings\", or override it here with \
-             ALTER SYSTEM; then: SELECT pg_reload_conf()",
+            format!(
+                "This node keeps its previous parameters. Override the parameter here with ALTER SYSTEM and \
+                 SELECT pg_reload_conf(), or change it: {}",
+                bihactl("settings set").arg(Placeholder::Assignment)
+            ),
         ));
     } else if status.version < wanted {
         problems.push(Problem::warning(

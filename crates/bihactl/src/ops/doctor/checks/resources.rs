@@ -1,6 +1,7 @@
 //! Whether a background worker is free. The server cannot check that, because its checks need a worker themselves.
 
 use super::{Code, Judged, Subject};
+use crate::hint::bihactl;
 use crate::sql::{Answer, Settings};
 
 /// The controller and the agent. They have no database connection, so `pg_stat_activity` does not show them.
@@ -17,14 +18,10 @@ pub(super) fn number(settings: &Settings, name: &str) -> Answer<i32> {
 }
 
 pub(super) fn worker_processes(subject: &Subject<'_>) -> Answer<Judged> {
-    judge_workers(
-        subject.facts.visible_workers.clone()?,
-        subject.facts.settings.as_ref()?,
-        &subject.cluster.options,
-    )
+    judge_workers(subject.facts.visible_workers.clone()?, subject.facts.settings.as_ref()?)
 }
 
-fn judge_workers(visible: i32, settings: &Settings, options: &str) -> Answer<Judged> {
+fn judge_workers(visible: i32, settings: &Settings) -> Answer<Judged> {
     let is_set = |name: &str| settings.values.get(name).is_some_and(|value| !value.is_empty());
     let used = visible
         + PERMANENT_WORKERS
@@ -37,8 +34,9 @@ fn judge_workers(visible: i32, settings: &Settings, options: &str) -> Answer<Jud
             format!("all {limit} worker processes are in use"),
             format!(
                 "Callbacks, page repairs, subscriptions and parallel queries find no worker. As superuser on each node: ALTER SYSTEM SET \
-                 max_worker_processes = {}; then: bihactl restart --rolling{options}",
-                limit + 8
+                 max_worker_processes = {}; then: {}",
+                 limit + 8,
+                 bihactl("restart --rolling")
             ),
         );
     }
@@ -55,7 +53,7 @@ mod tests {
         let problems = |http: &str| {
             let values = [("max_worker_processes", "8"), ("biha.http_listen", http)];
             let values = values.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-            judge_workers(5, &Settings { values, waiting: Vec::new() }, "").expect("judged").problems.len()
+            judge_workers(5, &Settings { values, waiting: Vec::new() }).expect("judged").problems.len()
         };
         assert_eq!((problems(""), problems("*:8008")), (0, 1));
     }

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::{Code, Judged, Obstacle, Subject, differences};
 use crate::conf::{BIHA_CONF_FILE, insert_include};
+use crate::hint::bihactl;
 use crate::render;
 use crate::sql::{Answer, Clock, Collation, Settings};
 
@@ -81,18 +82,18 @@ pub(super) fn biha_version(subject: &Subject<'_>) -> Answer<Judged> {
     let leads = subject.cluster.leader().is_ok_and(|(leader, _)| leader.id == subject.node.id);
     // The SQL objects are replicated, so it is enough to check the leader's.
     let objects = leads.then_some(own.objects.as_str());
-    Ok(judge_biha(&own.installed, objects, newest, &subject.cluster.options))
+    Ok(judge_biha(&own.installed, objects, newest))
 }
 
-fn judge_biha(installed: &str, objects: Option<&str>, newest: Option<(i32, &str)>, options: &str) -> Judged {
+fn judge_biha(installed: &str, objects: Option<&str>, newest: Option<(i32, &str)>) -> Judged {
     let mut judged = Judged::seen(installed);
     if let Some((node, newest)) = newest.filter(|(_, newest)| parts(newest) > parts(installed)) {
         judged.warn(
             Code::VersionOutdated,
             format!("biha {installed} is installed, and {newest} on node {node}"),
             format!(
-                "A failover would change the leader's version. Install {newest} here, too; then: \
-                 bihactl restart --rolling{options}"
+                "A failover would change the leader's version. Install {newest} here, too; then: {}",
+                bihactl("restart --rolling")
             ),
         );
     } else if let Some(objects) = objects.filter(|objects| parts(objects) < parts(installed)) {
@@ -122,8 +123,9 @@ pub(super) fn postgresql_version(subject: &Subject<'_>) -> Answer<Judged> {
             format!("it runs {}, and node {node} runs {}", own.postgresql, newest.postgresql),
             format!(
                 "A failover could bring back bugs that are fixed in the newer version. Install {} \
-                 here, too; then: bihactl restart --rolling{}",
-                newest.postgresql, subject.cluster.options
+                 here, too; then: {}",
+                newest.postgresql,
+                bihactl("restart --rolling")
             ),
         );
     }
@@ -255,11 +257,11 @@ mod tests {
 
     #[test]
     fn versions_are_compared_as_numbers() {
-        let of = |installed, objects, newest| judge_biha(installed, objects, Some((2, newest)), " -D /d");
+        let of = |installed, objects, newest| judge_biha(installed, objects, Some((2, newest)));
         assert_eq!(of("0.10.0", Some("0.10.0"), "0.9.0").problems, []);
         let judged = of("0.9.0", Some("0.9.0"), "0.10.0");
         assert_eq!(judged.problems[0].value, "biha 0.9.0 is installed, and 0.10.0 on node 2");
-        assert!(judged.problems[0].advice.ends_with("bihactl restart --rolling -D /d"));
+        assert!(judged.problems[0].advice.ends_with("bihactl restart --rolling"));
         let judged = of("0.2.0", Some("0.1.0"), "0.2.0");
         assert!(judged.problems[0].advice.ends_with("ALTER EXTENSION biha UPDATE"), "{judged:?}");
         assert_eq!(of("0.2.0", None, "0.2.0").problems, []);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{Code, Judged, Problem, Subject, differences};
 use crate::conf::items;
+use crate::hint::bihactl;
 use crate::sql::{Answer, Settings};
 
 /// How a setting is changed.
@@ -75,7 +76,7 @@ pub(super) fn same(subject: &Subject<'_>) -> Answer<Judged> {
     let (leader, facts) = subject.cluster.leader()?;
     let nodes = (subject.node.id, leader.id);
     let (own, leaders) = (subject.facts.settings.as_ref()?, facts.settings.as_ref()?);
-    let specific = judge_settings(own, leaders, nodes, &subject.cluster.options).into_iter();
+    let specific = judge_settings(own, leaders, nodes).into_iter();
     let (own, leaders) = (&subject.facts.configuration, &facts.configuration);
     // Their advice would override a cluster parameter.
     let (reported, mut problems): (Vec<String>, Vec<Problem>) = specific
@@ -87,18 +88,13 @@ pub(super) fn same(subject: &Subject<'_>) -> Answer<Judged> {
 }
 
 /// The differences for which there is specific advice, each with its setting. `nodes` are the numbers of this node and of the leader.
-fn judge_settings(
-    own: &Settings,
-    leaders: &Settings,
-    nodes: (i32, i32),
-    options: &str,
-) -> Vec<(&'static str, Problem)> {
+fn judge_settings(own: &Settings, leaders: &Settings, nodes: (i32, i32)) -> Vec<(&'static str, Problem)> {
     let mut problems = Vec::new();
     let mut warn = |name, text: String, advice: &str| {
         problems.push((name, Problem::warning(Code::SettingsDiffer, text, advice)))
     };
     let (node, leader) = nodes;
-    let restart = format!("bihactl restart --id {node}{options}");
+    let restart = bihactl("restart --id").arg(node);
     for (name, change, why) in SAME {
         let (here, there) = (value(own, name), value(leaders, name));
         if here == there {
@@ -106,7 +102,7 @@ fn judge_settings(
         }
         let is_more = is_stronger(name, here, there);
         let (place, wanted, restart) = match is_more {
-            true => (format!("on node {leader}"), here, format!("bihactl restart --rolling{options}")),
+            true => (format!("on node {leader}"), here, bihactl("restart --rolling")),
             false => ("here".to_owned(), there, restart.clone()),
         };
         let alter = format!("As superuser {place}: ALTER SYSTEM SET {name} = '{wanted}'; ");
@@ -190,10 +186,10 @@ pub(super) fn waiting(subject: &Subject<'_>) -> Answer<Judged> {
         .retain(|name| !configuration.only_seems_pending(name) && !configuration.is_from_command_line(name));
     let held_back = configuration.still_held_back().join(", ");
     settings.values.insert("biha.waiting_settings".to_owned(), held_back);
-    Ok(judge_waiting(&settings, &subject.cluster.options))
+    Ok(judge_waiting(&settings))
 }
 
-fn judge_waiting(settings: &Settings, options: &str) -> Judged {
+fn judge_waiting(settings: &Settings) -> Judged {
     let mut judged = Judged::seen("none");
     // biha holds a lowered value back. PostgreSQL takes it for one that the next restart brings into force.
     let held = value(settings, "biha.waiting_settings");
@@ -213,8 +209,8 @@ fn judge_waiting(settings: &Settings, options: &str) -> Judged {
             Code::SettingPending,
             format!("new values wait for a restart: {}", waiting.join(", ")),
             format!(
-                "Otherwise they take effect in the middle of a failover. Choose the moment yourself: \
-                 bihactl restart --rolling{options}"
+                "Otherwise they take effect in the middle of a failover. Choose the moment yourself: {}",
+                bihactl("restart --rolling")
             ),
         );
     }
@@ -279,8 +275,8 @@ mod tests {
         Settings { values: values.collect(), waiting: Vec::new() }
     }
 
-    fn judge(own: &Settings, leaders: &Settings, options: &str) -> Judged {
-        let problems = judge_settings(own, leaders, (2, 1), options).into_iter().map(|(_, problem)| problem);
+    fn judge(own: &Settings, leaders: &Settings) -> Judged {
+        let problems = judge_settings(own, leaders, (2, 1)).into_iter().map(|(_, problem)| problem);
         Judged { problems: problems.collect(), ..Judged::seen("") }
     }
 
@@ -297,7 +293,7 @@ mod tests {
             ("archive_command", "cp %p /archive/%f"),
             ("shared_buffers", "16384"),
         ]);
-        assert_eq!(judge(&leader, &leader, "").problems, []);
+        assert_eq!(judge(&leader, &leader).problems, []);
         let mut other = leader.clone();
         for (name, value) in [
             ("max_connections", "100"),
@@ -308,7 +304,7 @@ mod tests {
         ] {
             other.values.insert(name.to_owned(), value.to_owned());
         }
-        let judged = judge(&other, &leader, " -D /d");
+        let judged = judge(&other, &leader);
         assert_eq!(
             values(&judged),
             [
@@ -320,11 +316,10 @@ mod tests {
         );
         let advice = |judged: &Judged| judged.problems[0].advice.clone();
         assert!(
-            advice(&judged).ends_with(
-                "here: ALTER SYSTEM SET max_connections = '200'; then: bihactl restart --id 2 -D /d"
-            )
+            advice(&judged)
+                .ends_with("here: ALTER SYSTEM SET max_connections = '200'; then: bihactl restart --id 2")
         );
-        let judged = judge(&leader, &other, "");
+        let judged = judge(&leader, &other);
         assert!(advice(&judged).ends_with(
             "on node 1: ALTER SYSTEM SET max_connections = '200'; then: bihactl restart --rolling"
         ));
@@ -339,7 +334,7 @@ mod tests {
             ("synchronous_commit", "local", "on"),
         ] {
             for (here, there) in [(weak, strong), (strong, weak)] {
-                let judged = judge(&settings(&[(name, here)]), &settings(&[(name, there)]), "");
+                let judged = judge(&settings(&[(name, here)]), &settings(&[(name, there)]));
                 let advice = judged.problems[0].advice.replace('\'', "");
                 assert!(advice.contains(&format!("{name} = {strong}")), "{advice}");
                 assert_eq!(advice.contains("on node 1"), here == strong, "{advice}");
@@ -349,15 +344,15 @@ mod tests {
 
     #[test]
     fn a_value_that_biha_holds_back_does_not_wait_for_the_next_restart() {
-        assert_eq!(judge_waiting(&settings(&[]), "").problems, []);
+        assert_eq!(judge_waiting(&settings(&[])).problems, []);
         let mut own = settings(&[("biha.waiting_settings", "max_connections = 50 (runs with 100)")]);
         own.waiting = vec!["max_connections".to_owned()];
         assert_eq!(
-            values(&judge_waiting(&own, "")),
+            values(&judge_waiting(&own)),
             ["lower values are not applied yet: max_connections = 50 (runs with 100)"]
         );
         own.waiting.push("shared_buffers".to_owned());
-        assert_eq!(values(&judge_waiting(&own, ""))[0], "new values wait for a restart: shared_buffers");
+        assert_eq!(values(&judge_waiting(&own))[0], "new values wait for a restart: shared_buffers");
     }
 
     #[test]

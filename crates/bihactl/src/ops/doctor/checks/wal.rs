@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use biha_core::NodeId;
 
 use super::{Code, Judged, Subject};
+use crate::hint::bihactl;
 use crate::sql::{Answer, Configuration, Slot};
 use crate::wal::check::{WHOLE, WHOLE_WITHOUT_ARCHIVE};
 
@@ -67,9 +68,10 @@ fn advice_on_copies(others: &[(i32, &Configuration)]) -> String {
             .to_owned()
     } else {
         format!(
-            "Node {} cannot keep a copy of the slot. Run: bihactl settings set {}; then: bihactl restart --rolling --if-pending",
+            "Node {} cannot keep a copy of the slot. Run: {} && {}",
             Vec::from_iter(nodes.iter().map(i32::to_string)).join(", "),
-            Vec::from_iter(assignments).join(" ")
+            bihactl("settings set").args(assignments),
+            bihactl("restart --rolling --if-pending")
         )
     };
     format!("After a failover the subscriber's tables must be copied again. {remedy}")
@@ -124,8 +126,11 @@ fn judge_wal_files(check: Option<&(String, String)>) -> Judged {
         judged.fail(
             Code::WalCheckFailed,
             text,
-            "Run bihactl verify-wal on that node again. If it still finds a problem, restores of older \
-             backups end at that point: take a new backup",
+            format!(
+                "Run \"{}\" on that node again. If it still finds a problem, restores of older backups end at \
+                 that point: take a new backup",
+                bihactl("verify-wal").elsewhere()
+            ),
         );
     }
     judged
@@ -195,12 +200,10 @@ mod tests {
                 [("wal_level", level, Origin::File), ("hot_standby_feedback", feedback, Origin::File)];
             advice_on_copies(&[(2, &server(&settings, &[]))])
         };
-        assert!(
-            advice("replica", "on").contains(
-                "Node 2 cannot keep a copy of the slot. Run: bihactl settings set wal_level=logical;"
-            )
-        );
-        assert!(advice("logical", "off").contains("settings set hot_standby_feedback=on;"));
+        assert!(advice("replica", "on").contains(
+            "Node 2 cannot keep a copy of the slot. Run: bihactl settings set wal_level=logical &&"
+        ));
+        assert!(advice("logical", "off").contains("settings set hot_standby_feedback=on &&"));
         for advice in [advice("logical", "on"), advice_on_copies(&[])] {
             assert!(!advice.contains("wal_level") && !advice.contains("restart"), "{advice}");
         }

@@ -8,6 +8,7 @@ use biha_io::Magic;
 use clap::Args;
 
 use crate::certs;
+use crate::hint::{self, Placeholder};
 use crate::local_server::LocalServer;
 use crate::outcome::{Refused, refused};
 use crate::sql::{Client, Login, Parameters, SqlError, Variables, describe, os_user};
@@ -77,6 +78,11 @@ pub fn login(magic: &Magic, standby: Option<&LocalServer>) -> Login {
     if magic.requires_encryption { login.requiring_encryption() } else { login }
 }
 
+fn query_command() -> hint::CommandLine {
+    let psql = hint::client("psql", Placeholder::Host, Placeholder::Port).database("biha_db");
+    psql.option("-Atc", "SELECT biha.get_magic_string()")
+}
+
 /// Refuses a string from before a rotation of the certificate authority, with which the members would not accept the new node.
 pub fn check_authority(leader: &mut Client, magic: &Magic) -> Result<()> {
     // Releases without this function do not rotate.
@@ -86,10 +92,10 @@ pub fn check_authority(leader: &mut Client, magic: &Magic) -> Result<()> {
     match current.is_some_and(|pem| {
         certs::are_outdated(&magic.ca_certificate, &String::from_utf8_lossy(&pem), magic.cluster)
     }) {
-        true => Err(refused(
-            "the magic string has a certificate authority that was replaced\nHINT:  Get a new string from any running member: psql \
-             -h MEMBER -d biha_db -Atc 'SELECT biha.get_magic_string()'",
-        )),
+        true => Err(refused(format!(
+            "the magic string has a certificate authority that was replaced\nHINT:  Get a new string from any running member: {}",
+            query_command()
+        ))),
         false => Ok(()),
     }
 }
@@ -102,8 +108,9 @@ pub fn explain(error: Error, magic: &Magic) -> Error {
     let encryption = if magic.requires_encryption { ", or encryption was turned off" } else { "" };
     refused(format!(
         "{error:#}\nHINT:  The magic string points to \"{}\", port {}. If that node is gone or has \
-         moved, or the password was rotated{encryption}, get a new string from any running member: psql -h MEMBER -d biha_db -Atc 'SELECT \
-         biha.get_magic_string()'",
-        magic.host, magic.port
+         moved, or the password was rotated{encryption}, get a new string from any running member: {}",
+        magic.host,
+        magic.port,
+        query_command()
     ))
 }

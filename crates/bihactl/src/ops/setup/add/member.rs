@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow};
 use biha_core::{NodeId, NodeState, Standing, Use};
 
+use crate::hint::bihactl;
 use crate::outcome::refused;
 use crate::render::bytes;
 use crate::sql::{Client, ClusterView, Login, NodeView, describe};
@@ -36,9 +37,10 @@ pub fn to_copy(
     let is_leader_fit = leader.standing.allows_leader(Use::SupplyCopy);
     let leader_in_doubt = |reasons: &[String]| {
         refused(format!(
-            "the leader must not be copied: {}\nHINT:  Run \"bihactl status\" for the remedy. If the leader's data is right \
+            "the leader must not be copied: {}\nHINT:  Run \"{}\" on its host for the remedy. If the leader's data is right \
              nevertheless, call biha.declare_intact({}).",
             [&[leader.standing.describe(leader.node_id())], reasons].concat().join("; "),
+            bihactl("status").elsewhere(),
             leader.id
         ))
     };

@@ -28,6 +28,7 @@ use crate::checks::configuration::{Starter, last_command_line};
 use crate::checks::{self, Findings};
 use crate::conf::BihaConf;
 use crate::datadir::DataDir;
+use crate::hint::bihactl;
 use crate::local_server::{LocalServer, debian};
 use crate::plan::{self, CopyOf, Finish, Follower, NodeSpec, Step};
 use crate::reachability::NewNode;
@@ -437,8 +438,8 @@ fn check_member(findings: &mut Findings, view: &ClusterView, node: &NodeSpec) {
                     format!("node {} is already a member, and has taken part in elections", other.id),
                     format!(
                         "The votes that it has cast were lost with its data directory. Remove it \
-                         first: bihactl remove --id {}",
-                        other.id
+                         first, on a member's host: {}",
+                        bihactl("remove --id").arg(other.id).elsewhere()
                     ),
                 );
             }
@@ -470,7 +471,7 @@ fn carry_out(args: &AddOptions, prepared: Prepared, steps: &[Step], by_hand: Opt
         false => String::new(),
     };
     let log = shared::log_file(&args.node, &server.pgdata);
-    let start_command = shared::start_command(&server, &log);
+    let start_command = server.start_command(&log).to_string();
     let id = node.id;
     let new_slot = id.server_name();
     let work = Work {
@@ -506,8 +507,9 @@ fn carry_out(args: &AddOptions, prepared: Prepared, steps: &[Step], by_hand: Opt
     server.advise();
     if origin == FilesOrigin::Own {
         ui::note(&format!(
-            "\"{}\" and pg_hba.conf were not copied from the leader. Before this node may lead, compare them: bihactl doctor",
-            server.config_file.display()
+            "\"{}\" and pg_hba.conf were not copied from the leader. Before this node may lead, compare them: {}",
+            server.config_file.display(),
+            bihactl("doctor").on(&server.pgdata)
         ));
     }
     if !old_slot.is_empty() && old_slot != new_slot {

@@ -7,6 +7,7 @@ use biha_core::Mode;
 
 use super::AddOptions;
 use crate::checks::Findings;
+use crate::hint::bihactl;
 use crate::outcome::refused;
 use crate::sql::{Client, Login, describe, os_user};
 
@@ -34,7 +35,10 @@ pub fn check_leader(findings: &mut Findings, client: &mut Client) -> Result<()> 
     if row.map_err(|e| anyhow!(describe(&e)))?.get(0) {
         findings.error(
             "the leader runs biha 0.1.0, which does not support referees",
-            "Update biha on every node and restart them (bihactl restart --rolling), then repeat this.",
+            format!(
+                "Update biha on every node and restart them (on a member's host: {}), then repeat this.",
+                bihactl("restart --rolling").elsewhere()
+            ),
         );
     }
     Ok(())

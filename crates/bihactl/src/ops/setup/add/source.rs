@@ -12,6 +12,7 @@ use rustix::process::geteuid;
 use crate::checks::Findings;
 use crate::conf::{BIHA_CONF_FILE, BihaConf};
 use crate::datadir::{DataDir, control};
+use crate::hint::{self, bihactl};
 use crate::render::bytes;
 use crate::sql::{Client, SqlError, describe};
 use crate::tools::{Show, Tools, run};
@@ -97,7 +98,10 @@ impl LeaderFacts {
         for (setting, least) in self.capacity.missing() {
             findings.error(
                 format!("{setting} of the leader is too low for one more node: it must be at least {least}"),
-                "Raise it in postgresql.biha.conf on every node, then run: bihactl restart --rolling",
+                format!(
+                    "Raise it in postgresql.biha.conf on every node, then run on one of them: {}",
+                    bihactl("restart --rolling").elsewhere()
+                ),
             );
         }
         if self.slot_in_use {
@@ -148,9 +152,10 @@ impl LeaderFacts {
                         location.display()
                     ),
                     format!(
-                        "Create \"{0}\" as an empty directory that you own, or specify another: \
-                         --backup-options=\"--tablespace-mapping={0}=/other/place\"",
-                        location.display()
+                        "Create \"{}\" as an empty directory that you own, or specify another: --backup-options={}",
+                        location.display(),
+                        // The value is split into words once more.
+                        hint::quoted(hint::quoted(format!("--tablespace-mapping={}=/other/place", location.display())))
                     ),
                 );
             }

@@ -8,6 +8,7 @@ use anyhow::Result;
 use biha_core::NodeId;
 
 use super::AddOptions;
+use crate::hint::bihactl;
 use crate::ops::setup::shared;
 use crate::outcome::refused;
 use crate::sql::{Client, ClusterView, Login, find_leader, read_cluster};
@@ -85,9 +86,9 @@ fn blocked_by(id: NodeId, view: &ClusterView, locked: bool) -> Option<(String, S
     let other = view.nodes.iter().find(|node| node.joining && node.node_id() != id);
     if let Some(node) = other {
         let hint = format!(
-            "If node {} is complete but stopped, start it; if it is no longer being added: bihactl \
-             remove --id {}",
-            node.id, node.id
+            "If node {} is complete but stopped, start it; if it is no longer being added, on a member's host: {}",
+            node.id,
+            bihactl("remove --id").arg(node.id).elsewhere()
         );
         return Some((format!("node {} is still joining, and nodes are added one at a time", node.id), hint));
     }
