@@ -164,24 +164,6 @@ pub fn explain(args: &Connect, error: Error) -> Error {
     refused(format!("{text}\nHINT:  {hint}"))
 }
 
-/// The options with which the cluster was reached, to be typed again. Passwords are omitted.
-pub fn typed(args: &Connect) -> String {
-    let pgdata = args.pgdata.as_ref().map(|dir| dir.display().to_string());
-    let dbname =
-        Parameters::parse(&args.dbname).ok().and_then(|parameters| parameters.without_passwords(&[]));
-    let dbname =
-        dbname.or(Some(args.dbname.clone())).filter(|name| !["", "biha_db"].contains(&name.as_str()));
-    let options = [
-        ("-D", &pgdata),
-        ("--host", &args.host),
-        ("-p", &args.port),
-        ("-U", &args.username),
-        ("-d", &dbname),
-    ];
-    let given = options.into_iter().filter_map(|(option, value)| Some((option, value.as_deref()?)));
-    given.map(|(option, value)| format!(" {option} {}", quoted(value))).collect()
-}
-
 /// A word as a shell reads it back.
 pub fn quoted(word: &str) -> String {
     shlex::try_quote(word).map_or_else(|_| word.to_owned(), |quoted| quoted.into_owned())

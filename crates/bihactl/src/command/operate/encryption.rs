@@ -12,7 +12,7 @@ use crate::connect::{self, Connect};
 use crate::outcome::refused;
 use crate::parse::OnOff;
 use crate::sql::{Client, SqlError, describe};
-use crate::{report, ui};
+use crate::{hint, report, ui};
 
 /// The server waits for each member in turn, and limits each wait itself.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -70,7 +70,7 @@ pub fn run(args: &Encryption) -> Result<()> {
     if let Some(kept) =
         warnings.try_iter().find(|warning| *warning.code() == SqlState::DEPENDENT_OBJECTS_STILL_EXIST)
     {
-        ui::warn(kept.detail().unwrap_or_default(), kept.hint().unwrap_or_default());
+        ui::warn(kept.detail().unwrap_or_default(), &hint::with_route(kept.hint().unwrap_or_default()));
         ui::result(kept.message());
         return Ok(());
     }

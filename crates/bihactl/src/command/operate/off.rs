@@ -17,6 +17,7 @@ use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, items, setting_li
 use crate::connect::{self, Connect};
 use crate::datadir::{self, Content, DataDir, control};
 use crate::directory_state::{DirectoryState, KEEP_DOWN, OFF_MARK, stopped_by_upgrade};
+use crate::hint::{self, bihactl};
 use crate::local_server::{LocalServer, debian, service};
 use crate::node_files::NodeFiles;
 use crate::ops::plain_member::{QUERY_TIMEOUT, Seen, ask};
@@ -206,19 +207,23 @@ impl<'a> Place<'a> {
                     "systemd did not start {unit} for this user: the server is started outside of \
                      systemd, unsupervised"
                 ),
-                &format!("To run it under systemd: pg_ctl stop, then sudo systemctl start {unit}"),
+                &format!(
+                    "To run it under systemd: {} && {}",
+                    self.server.pg_ctl().words("stop"),
+                    hint::systemctl("start", unit)
+                ),
             );
         }
         let ours = BihaConf::parse(&files::read_text(&self.dir.file(BIHA_CONF_FILE))?.unwrap_or_default());
         let mut options = Vec::new();
         for (name, value) in last_command_line(&self.dir.path) {
             if ours.get(&name).is_none() {
-                options.extend(["-c".to_owned(), connect::quoted(&format!("{name}={value}"))]);
+                options.extend(["-c".to_owned(), hint::quoted(format!("{name}={value}"))]);
             }
         }
         if self.server.has_external_config() && !options.iter().any(|word| word.starts_with("config_file=")) {
             let file = format!("config_file={}", self.server.config_file.display());
-            options.extend(["-c".to_owned(), connect::quoted(&file)]);
+            options.extend(["-c".to_owned(), hint::quoted(file)]);
         }
         let mut command = self.server.tools.command("pg_ctl");
         command.args(["start", "-w", "-t", &limit.as_secs().to_string(), "-D"]).arg(&self.dir.path);
@@ -322,7 +327,7 @@ pub fn off(args: &OffOn) -> Result<()> {
     // From here on the command is finished by repeating it.
     if !alone {
         place.stop()?;
-        ui::result("the server is down, and does not start before \"bihactl on\"");
+        ui::result(&format!("the server is down, and does not start before: {}", bihactl("on")));
         return Ok(());
     }
     let mut undo = Undo::default();
@@ -359,11 +364,15 @@ fn check_result(place: &Place<'_>) -> Result<()> {
     if !obstacles.is_empty() {
         return Err(refused(format!(
             "the server runs as plain PostgreSQL, BUT {}\nHINT:  Correct the configuration, reload it, and repeat this \
-             command. To turn biha on again: bihactl on",
-            obstacles.join("; ")
+             command. To turn biha on again: {}",
+            obstacles.join("; "),
+            bihactl("on")
         )));
     }
-    ui::result("the server accepts writes as plain PostgreSQL. To turn biha on again: bihactl on");
+    ui::result(&format!(
+        "the server accepts writes as plain PostgreSQL. To turn biha on again: {}",
+        bihactl("on")
+    ));
     Ok(())
 }
 
@@ -384,8 +393,9 @@ fn plan(place: &Place<'_>, leads: bool, others: &[(NodeId, Seen)]) -> String {
     if !leads {
         return format!(
             "node {id} does not lead: its server is stopped, and does not start before \"bihactl on\". \
-             To continue with this server instead, first make it the leader: bihactl switchover --to \
-             {id}; or, if too few other nodes are left, biha.force_quorum()"
+             To continue with this server instead, first make it the leader, with biha.force_quorum() if \
+              too few other nodes are left, or else with: {}",
+            bihactl("switchover --to").arg(id)
         );
     }
     let mut text = format!(
@@ -404,8 +414,9 @@ fn plan(place: &Place<'_>, leads: bool, others: &[(NodeId, Seen)]) -> String {
     if !silent.is_empty() {
         text += &format!(
             ". These nodes do not answer: node {}. If they elect a leader, two servers accept writes: \
-             keep them down, with \"bihactl off\" on their machines",
-            names(silent)
+             keep them down, with \"{}\" on their machines",
+            names(silent),
+            bihactl("off").elsewhere()
         );
     }
     text
@@ -422,12 +433,13 @@ fn begin_service_mode(place: &Place<'_>, undo: &mut Undo) -> Result<()> {
     files::edit(&place.dir.file(SERVICE_MODE), b"", 0o600, undo)?;
     client.execute("SELECT biha.service_mode(true, true)", &[]).map_err(|error| {
         refused(format!(
-            "the other nodes cannot be prevented from taking over: {}\nHINT:  First run \"bihactl \
-             off\" on their machines, which keeps them down.",
-            describe(&error)
+            "the other nodes cannot be prevented from taking over: {}\nHINT:  First run \"{}\" on their \
+             machines, which keeps them down.",
+            describe(&error),
+            bihactl("off").elsewhere()
         ))
     })?;
-    undo.push("end service mode (bihactl service-mode off)", move || {
+    undo.push(format!("end service mode ({})", bihactl("service-mode off")), move || {
         login.connect()?.execute("SELECT biha.service_mode(false)", &[])?;
         Ok(())
     });
@@ -512,7 +524,8 @@ fn back_as_follower(place: &Place<'_>, others: &[(NodeId, Seen)]) -> Result<Stri
     if let Some((id, _)) = others.iter().find(|(_, seen)| matches!(seen, Seen::Plain)) {
         return Err(refused(format!(
             "node {id} is running without biha: what it has written would be lost if the other nodes \
-             elected a leader now\nHINT:  Run \"bihactl on\" there first."
+             elected a leader now\nHINT:  Run \"{}\" there first.",
+            bihactl("on").elsewhere()
         )));
     }
     let silent = others.iter().filter(|(_, seen)| matches!(seen, Seen::Silent)).map(|(id, _)| id.to_string());
@@ -521,8 +534,9 @@ fn back_as_follower(place: &Place<'_>, others: &[(NodeId, Seen)]) -> Result<Stri
     if !silent.is_empty() && place.other_leader(others).is_none() {
         text += &format!(
             ". These nodes do not answer: node {}. If one of them continued without biha, run \
-             \"bihactl on\" there first, or what it has written may be lost",
-            silent.join(", ")
+             \"{}\" there first, or what it has written may be lost",
+            silent.join(", "),
+            bihactl("on").elsewhere()
         );
     }
     Ok(text)
@@ -540,10 +554,11 @@ fn wait_for_leader(place: &Place<'_>) -> Result<ClusterView> {
         }
         interrupt::pause(POLL_INTERVAL)?;
     }
-    Err(refused(
+    Err(refused(format!(
         "the server runs with biha, but there is no leader yet\nHINT:  Too few nodes may be running. \
-         Run \"bihactl on\" on the other machines, then repeat this command here.",
-    ))
+         Run \"{}\" on the other machines, then repeat this command here.",
+        bihactl("on").elsewhere()
+    )))
 }
 
 #[cfg(test)]

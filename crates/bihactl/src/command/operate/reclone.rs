@@ -6,6 +6,7 @@ use anyhow::{Context, Result};
 use clap::Args;
 
 use crate::connect::{self, Connect};
+use crate::hint::bihactl;
 use crate::ops::member;
 use crate::outcome::refused;
 use crate::sql::is_loss;
@@ -53,15 +54,13 @@ pub fn run(args: &Reclone) -> Result<()> {
         _ => {}
     }
     // A script that continues with "status --wait" must not find the node still running.
-    let (end, options) = (Instant::now() + SHUTDOWN_TIMEOUT, connect::typed(&args.connect));
+    let (end, history) = (Instant::now() + SHUTDOWN_TIMEOUT, bihactl("history"));
     while !client.batch_execute("SELECT").is_err_and(|error| is_loss(&error)) {
         if Instant::now() > end {
-            return Err(refused(format!(
-                "node {id} has not stopped\nHINT:  For the reason, run: bihactl history{options}"
-            )));
+            return Err(refused(format!("node {id} has not stopped\nHINT:  For the reason, run: {history}")));
         }
         interrupt::pause(POLL_INTERVAL).context("the re-clone was not canceled")?;
     }
-    ui::result(&format!("node {id} is being re-cloned. For the outcome, run: bihactl history{options}"));
+    ui::result(&format!("node {id} is being re-cloned. For the outcome, run: {history}"));
     Ok(())
 }

@@ -9,6 +9,7 @@ use clap::Args;
 
 use crate::conf::LOWERED_LIMITS;
 use crate::connect::{self, Connect};
+use crate::hint::{Placeholder, bihactl};
 use crate::ops::schedule::When;
 use crate::ops::switchover;
 use crate::outcome::refused;
@@ -140,8 +141,9 @@ fn refuse_beside_scheduled(mut leader: Client) -> Result<()> {
     match Scheduled::read(&mut leader)?.into_iter().find(is_in_the_way) {
         None => Ok(()),
         Some(job) => Err(refused(format!(
-            "{}\nHINT:  Wait for it, or cancel it: bihactl restart --cancel",
-            job.describe()
+            "{}\nHINT:  Wait for it, or cancel it: {}",
+            job.describe(),
+            bihactl("restart --cancel")
         ))),
     }
 }
@@ -163,16 +165,18 @@ fn followers(view: &ClusterView, id: Option<u32>) -> Result<Vec<&NodeView>> {
         return match follows(node) {
             true => Ok(vec![node]),
             false if Some(node.id) == view.leader => Err(refused(format!(
-                "node {id} is the leader\nHINT:  \"bihactl switchover\" makes another node the leader and restarts this one."
+                "node {id} is the leader\nHINT:  To make another node the leader and restart this one: {}",
+                bihactl("switchover")
             ))),
-            false => Err(refused(format!("node {id} is not a running follower; see \"bihactl status\""))),
+            false => Err(refused(format!("node {id} is not a running follower; see: {}", bihactl("status")))),
         };
     }
     if let Some(node) = others().find(|node| !follows(node) || node.lag.is_none() && node.receives_wal()) {
         return Err(refused(format!(
-            "node {} does not follow the leader now; see \"bihactl status\"\nHINT:  Wait for it, or remove it from the cluster. \
+            "node {} does not follow the leader now; see: {}\nHINT:  Wait for it, or remove it from the cluster. \
              A single follower is restarted with --id.",
-            node.id
+            node.id,
+            bihactl("status")
         )));
     }
     if others().next().is_none() {
@@ -291,9 +295,10 @@ impl Rolling<'_> {
             interrupt::pause(5 * POLL_INTERVAL)?;
         };
         Err(refused(format!(
-            "node {} has failed the test after its restart: {reason}\nHINT:  No further server was restarted. Correct the setting, or run \
-             \"bihactl settings rollback\"; then repeat the command.",
-            node.id
+            "node {} has failed the test after its restart: {reason}\nHINT:  No further server was restarted. Before you repeat \
+             the command, correct the setting, or run: {}",
+            node.id,
+            bihactl("settings rollback").arg(Placeholder::Version)
         )))
     }
 

@@ -10,6 +10,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
+use crate::hint::{self, bihactl};
 use crate::outcome::refused;
 use crate::sql::{Client, Login, SqlError, describe, find_leader, is_loss, read_rotation};
 use crate::{interrupt, report, ui};
@@ -62,10 +63,13 @@ pub fn run(args: &Rotate) -> Result<()> {
     let members = view.nodes.iter().map(|node| (node.host.clone(), node.port));
     let login = Login { hosts: login.hosts.iter().cloned().chain(members).collect(), ..login };
     let unfinished = wait(leader, &login, Duration::from_secs(args.timeout))
-        .context("the rotation continues, and \"bihactl status\" shows its progress")?;
+        .with_context(|| format!("the rotation continues ({} shows its progress)", bihactl("status")))?;
     report::set("waiting_for", unfinished.as_ref().map_or(&[][..], |rotation| &rotation.waiting_for));
     if let Some(rotation) = unfinished {
-        return Err(refused(format!("timed out: {rotation}\nHINT:  {}", rotation.advice())));
+        return Err(refused(format!(
+            "timed out: {rotation}\nHINT:  {}",
+            hint::with_route(&rotation.advice())
+        )));
     }
     ui::result(&format!("the rotation of {noun} is finished"));
     if args.secret != Secret::Certificates {

@@ -7,6 +7,7 @@ use clap::Args;
 use postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
+use crate::hint::bihactl;
 use crate::ops::plain_member;
 use crate::outcome::refused;
 use crate::parse::OnOff;
@@ -58,7 +59,7 @@ pub fn run(args: &ServiceMode) -> Result<()> {
     match call(&mut client, "SELECT biha.service_mode($1, $2)", &[&on, &args.force]) {
         Ok(_) => {}
         Err(SqlError::Interrupted) => {
-            bail!("interrupted: \"bihactl status\" shows whether the change was made")
+            bail!("interrupted. To see whether the change was made: {}", bihactl("status"))
         }
         Err(e) if e.code() == Some(&SqlState::UNDEFINED_FUNCTION) => {
             return Err(refused(
@@ -68,7 +69,7 @@ pub fn run(args: &ServiceMode) -> Result<()> {
         }
         Err(e) => return Err(refused(describe(&e))),
     }
-    let end = format!("bihactl service-mode off{}", connect::typed(&args.connect));
+    let end = bihactl("service-mode off");
     ui::result(&match args.state {
         OnOff::On => {
             format!("service mode is on: if the leader fails, no other node takes over. To end it: {end}")

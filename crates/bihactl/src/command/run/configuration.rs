@@ -17,6 +17,7 @@ use crate::conf::{
     lists_biha, replace_setting, setting_line, with_biha_first, without_biha,
 };
 use crate::directory_state::DirectoryState;
+use crate::hint::{self, bihactl};
 use crate::local_server::LocalServer;
 use crate::local_server::arguments::Arguments;
 use crate::outcome::refused;
@@ -119,7 +120,10 @@ impl Configuration {
         this.restore_include()?;
         check_data_directory(server, &this.command_line)?;
         if is_off {
-            ui::warn("biha is turned off on this server", "To turn it on again: bihactl on");
+            ui::warn(
+                "biha is turned off on this server",
+                &format!("To turn it on again: {}", bihactl("on").on(&server.pgdata)),
+            );
         } else {
             this.keep_biha()?;
             this.enable_health_checks(environment)?;
@@ -194,8 +198,9 @@ impl Configuration {
         match needed.find(|file| !file.exists()) {
             Some(file) => bail!(
                 "\"{}\" is missing, so the server would run without biha\nHINT:  If the cluster still runs, empty this volume, \
-                 and the node joins again. To make a new cluster of this data, use \"bihactl clone\".",
-                file.display()
+                 and the node joins again. To make a new cluster of this data: {}",
+                file.display(),
+                hint::first_node("clone", &self.server.pgdata)
             ),
             None => Ok(()),
         }
@@ -326,7 +331,7 @@ impl Configuration {
             let other = std::env::temp_dir().display().to_string();
             ui::warn(
                 &format!("\"{closed}\" cannot be written: the server's socket is in \"{other}\""),
-                &format!("For psql in this container, set PGHOST={other}"),
+                &format!("For psql in this container, set PGHOST={}", hint::quoted(&other)),
             );
             self.command_line.set(SOCKETS, &other);
         }

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use biha_core::{is_valid_site, not_a_site};
 use biha_io::ListenAddress;
 
-use crate::connect::quoted;
+use crate::hint;
 use crate::sql::os_user;
 
 const PASSWORD: &str = "POSTGRES_PASSWORD";
@@ -191,7 +191,7 @@ impl Environment {
 
     /// The option of initdb and pg_basebackup for the WAL directory, quoted as in a shell.
     pub fn wal_option(&self) -> Option<String> {
-        self.wal_directory.as_ref().map(|directory| quoted(&format!("--waldir={}", directory.display())))
+        self.wal_directory.as_ref().map(|directory| hint::quoted(format!("--waldir={}", directory.display())))
     }
 
     /// The variables whose values may come from files, with these values.

@@ -16,7 +16,7 @@ use crate::conf::{
     self, BIHA_CONF_FILE, BihaConf, MANAGED, admits_members, clean_auto_conf, hba_block, insert_hba,
     insert_include, remove_include,
 };
-use crate::connect::quoted;
+
 use crate::datadir::{self, State};
 use crate::local_server::LocalServer;
 use crate::local_server::arguments::Arguments;
@@ -24,7 +24,7 @@ use crate::ops::setup::init;
 use crate::sql::{Login, MEMBER_USER, describe, superuser_session};
 use crate::steps::{self, PrivateServer, staging};
 use crate::tools::Tools;
-use crate::{files, ui};
+use crate::{files, hint, ui};
 
 /// How long the private server may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -94,7 +94,7 @@ fn initialize(environment: &Environment) -> Result<()> {
     if let Some(password) = &environment.password {
         let file = secrets.path().join("password");
         files::replace_secret(&file, password.as_bytes())?;
-        options.push(quoted(&format!("--pwfile={}", file.display())));
+        options.push(hint::quoted(format!("--pwfile={}", file.display())));
     }
     options.push(environment.initdb_args.clone());
     options.extend(environment.wal_option());

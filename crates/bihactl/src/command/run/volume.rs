@@ -16,7 +16,8 @@ use super::discovery::find_cluster;
 use super::environment::Environment;
 use super::layout;
 use crate::conf::{BIHA_CONF_FILE, BihaConf};
-use crate::connect::quoted;
+use crate::hint::{self, Placeholder, bihactl};
+
 use crate::datadir::{Content, DataDir};
 use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
@@ -54,8 +55,8 @@ pub fn inspect(environment: &Environment) -> Result<Found> {
     if let Content::Cluster(_) = dir.content {
         bail!(
             "\"{shown}\" has a PostgreSQL server without biha\nHINT:  To make it the first node of a cluster, run this once, here or in \
-             another container with the same volume: bihactl init --convert {} --host HOST. HOST is its name in BIHA_NODES: {}.",
-            conversion_options(environment),
+             another container with the same volume: {}. HOST is its name in BIHA_NODES: {}.",
+            conversion(environment),
             environment.own().host
         );
     }
@@ -70,19 +71,18 @@ pub fn inspect(environment: &Environment) -> Result<Found> {
     }
 }
 
-/// The options with which a converted server becomes the node that the environment describes.
-fn conversion_options(environment: &Environment) -> String {
-    let options = [
-        ("-D", Some(environment.pgdata.display().to_string())),
-        ("-I", Some(environment.id.to_string()).filter(|_| environment.id != 1)),
-        ("--port", Some(environment.own().port.to_string())),
-        ("--username", Some(environment.user.clone())),
-        ("--http-listen", Some(environment.http_listen.to_string())),
-        ("--site", environment.site.clone()),
-        ("--durability", environment.durability.clone()),
-    ];
-    let words = options.into_iter().filter_map(|(name, value)| Some(format!("{name} {}", quoted(&value?))));
-    words.chain((!environment.encryption).then(|| "--no-encryption".to_owned())).collect::<Vec<_>>().join(" ")
+/// The command with which a server becomes the node that the environment describes.
+fn conversion(environment: &Environment) -> hint::CommandLine {
+    bihactl("init --convert")
+        .on(&environment.pgdata)
+        .optional("-I", Some(environment.id).filter(|id| *id != 1))
+        .option("--port", environment.own().port)
+        .option("--username", &environment.user)
+        .option("--http-listen", environment.http_listen.to_string())
+        .optional("--site", environment.site.as_ref())
+        .optional("--durability", environment.durability.as_ref())
+        .args((!environment.encryption).then_some("--no-encryption"))
+        .option("--host", Placeholder::Host)
 }
 
 /// While this value exists, no other `bihactl run` changes the data directory.
@@ -239,11 +239,10 @@ pub fn check_owner(environment: &Environment) -> Result<()> {
     if is_running(&node, (member.host.clone(), member.port)) {
         bail!(
             "\"{shown}\" is a copy of node {id}, which is running at {}:{}\nHINT:  To use the copy as a separate cluster, run this \
-             once: bihactl clone -D {shown} --host {} --port {}",
+             once: {}",
             member.host,
             member.port,
-            here.host,
-            here.port
+            bihactl("clone").on(&environment.pgdata).option("--host", &here.host).option("--port", here.port)
         );
     }
     Ok(())
@@ -271,8 +270,11 @@ pub fn rejoin(environment: &mut Environment, lock: Lock) -> Result<Lock> {
                  leader",
                 node.id
             ),
-            "To rejoin with its data, run in its container: bihactl rejoin. With BIHA_REJOIN=on it is \
-             re-cloned, and its old data is saved next to the new directory.",
+            &format!(
+                "With BIHA_REJOIN=on it is re-cloned, and its old data is saved next to the new directory. To \
+                 rejoin with its data, run in its container: {}",
+                bihactl("rejoin").on(pgdata)
+            ),
         );
         return Ok(lock);
     }

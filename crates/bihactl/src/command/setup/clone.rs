@@ -17,6 +17,7 @@ use serde_json::json;
 use crate::checks::{self, Findings};
 use crate::conf::RECOVERY_TARGETS;
 use crate::datadir::{Content, DataDir};
+use crate::hint::{self, Placeholder};
 use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
 use crate::ops::setup::existing_node::ExistingNode;
@@ -209,7 +210,8 @@ fn recover(args: &CloneCopy, dir: &DataDir, server: &LocalServer) -> Result<()> 
         Recovery::Done(private) => private.stop(),
         Recovery::Broken(log) => bail!(
             "the copy could not be recovered; its server's log says:\n{log}\nHINT:  A copy must be an atomic snapshot or a base backup \
-             with its WAL. For a backup that needs the archive, use \"bihactl init --from-backup\"."
+             with its WAL. For a backup that needs the archive: {}",
+            hint::first_node("init", Placeholder::Dir).option("--from-backup", Placeholder::Command)
         ),
     }
 }

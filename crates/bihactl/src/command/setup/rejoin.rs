@@ -9,6 +9,7 @@ use biha_pgdata::paths;
 use clap::Args;
 
 use crate::connect::{self, Connect};
+use crate::hint::{self, Placeholder, bihactl};
 use crate::outcome::refused;
 use crate::sql::{
     Client, ClusterView, Login, NodeView, SqlError, describe, find_leader, read_view, require_leader,
@@ -80,8 +81,8 @@ pub fn run(args: &Rejoin) -> Result<()> {
     let is_refused = node.error == "MEMORY_OLDER";
     if node.error != "NODE_REMOVED" && !is_refused {
         return Err(refused(format!(
-            "node {id} was not removed from its cluster\nHINT:  bihactl doctor{} shows its state.",
-            connect::typed(&args.connect)
+            "node {id} was not removed from its cluster\nHINT:  To check its state: {}",
+            bihactl("doctor")
         )));
     }
     // It was told who the members are when it was told of its removal.
@@ -120,9 +121,10 @@ pub fn run(args: &Rejoin) -> Result<()> {
     if let Err(error) = end_removal(&mut own, id, is_refused) {
         // It would count as a member that is away.
         let undone = leader.change("SELECT biha.remove_node($1)", &[&id]);
+        let remove = bihactl("remove --id").arg(id).elsewhere();
         let left = undone
             .err()
-            .map(|e| format!("\nHINT:  Remove it again: bihactl remove --id {id} ({})", describe(&e)));
+            .map(|e| format!("\nHINT:  Remove it again, on a member's host: {remove} ({})", describe(&e)));
         return Err(refused(format!("node {id} does not rejoin: {error:#}{}", left.unwrap_or_default())));
     }
     ui::say(&format!("waiting until node {id} follows; it is rewound or re-cloned if necessary"));
@@ -156,11 +158,20 @@ fn check_certificate(own: &mut Client, leader: &mut Client, id: i32) -> Result<(
     };
     if current != known && read(own, paths::CERTIFICATE)?.is_some_and(|own| !is_issued_by(&own, &current)) {
         return Err(refused(format!(
-            "the certificate authority was replaced after node {id} was removed\nHINT:  Recreate the node with a new magic string: \
-             bihactl remove -D, then bihactl add"
+            "the certificate authority was replaced after node {id} was removed\nHINT:  Recreate the node with a new magic string. \
+             {}",
+            recreation()
         )));
     }
     Ok(())
+}
+
+fn recreation() -> String {
+    format!(
+        "Stop its server, and run: {}\nHINT:  Then, with an empty directory: {}",
+        bihactl("remove").local(),
+        hint::add_node(Placeholder::Dir)
+    )
 }
 
 /// Has an earlier run entered this node? Fails if another server has its number by now.
@@ -170,9 +181,11 @@ fn is_entered(view: &ClusterView, node: &Removed) -> Result<bool> {
         return Ok(true);
     }
     Err(refused(format!(
-        "the cluster has another node {}, at {}:{}\nHINT:  Recreate this node with an unused number: \
-         bihactl remove -D, then bihactl add -I",
-        node.id, member.host, member.port
+        "the cluster has another node {}, at {}:{}\nHINT:  Recreate this node with an unused number. {}",
+        node.id,
+        member.host,
+        member.port,
+        recreation()
     )))
 }
 
@@ -183,16 +196,19 @@ fn check_replacement(view: &ClusterView, node: &Removed) -> Result<()> {
     let is_running = |member: &&NodeView| member.online && !member.is_in(NodeState::NodeError);
     if let Some(member) = view.node(id).filter(is_running) {
         return Err(refused(format!(
-            "node {id} is running at {}:{}, and this server is a copy of it\nHINT:  To use the copy as a separate cluster, stop it \
-             and run \"bihactl clone\". To replace the node with it, stop the node and repeat this command.",
-            member.host, member.port
+            "node {id} is running at {}:{}, and this server is a copy of it\nHINT:  To replace the node with it, stop the node \
+             and repeat this command. To use the copy as a separate cluster, stop it and run: {}",
+            member.host,
+            member.port,
+            bihactl("clone").option("--host", Placeholder::Host)
         )));
     }
     match view.nodes.iter().find(|other| other.id != id && !other.online) {
         None => Ok(()),
         Some(other) => Err(refused(format!(
-            "node {0} is not online, and would refuse node {id} later\nHINT:  Start it, or remove it first: bihactl remove --id {0}",
-            other.id
+            "node {} is not online, and would refuse node {id} later\nHINT:  Start it, or remove it first, on a member's host: {}",
+            other.id,
+            bihactl("remove --id").arg(other.id).elsewhere()
         ))),
     }
 }
@@ -242,9 +258,10 @@ fn wait_until_it_follows(members: &Login, id: i32, timeout: Duration) -> Result<
         interrupt::pause(POLL_INTERVAL)?;
     }
     Err(refused(format!(
-        "node {id} does not follow after {} s\nHINT:  The node keeps trying: bihactl status shows its \
-         state, and its server log shows its progress.",
-        timeout.as_secs()
+        "node {id} does not follow after {} s\nHINT:  The node keeps trying, and its server log shows \
+         its progress. To show its state: {}",
+        timeout.as_secs(),
+        bihactl("status")
     )))
 }
 

@@ -8,6 +8,7 @@ use biha_core::wal::{SegmentSize, history};
 use biha_core::{HistoryEntry, Lsn, Position, Timeline, history_file_name};
 use biha_pgdata::paths;
 
+use crate::hint::{self, bihactl};
 use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
 use crate::outcome::refused;
@@ -111,8 +112,12 @@ fn newest_saved(pgdata: &Path) -> Result<PathBuf> {
     let mut sets: Vec<PathBuf> = entries.filter(|path| parse_name(path).is_some()).collect();
     sets.sort_by_key(|path| parse_name(path));
     let newest = sets.pop().ok_or_else(|| {
-        refused("this node is not known to have diverged, and has no saved WAL\nHINT:  \"bihactl status\" names the node that has lost commits.")
+        refused(format!(
+            "this node is not known to have diverged, and has no saved WAL\nHINT:  To find the node that has lost commits: {}",
+            bihactl("status")
+        ))
     })?;
-    sets.iter().for_each(|older| ui::note(&format!("for an earlier failover: --wal {}", older.display())));
+    sets.iter()
+        .for_each(|older| ui::note(&format!("for an earlier failover: --wal {}", hint::quoted(older))));
     Ok(newest)
 }

@@ -24,7 +24,7 @@ use crate::steps::control_file;
 use crate::steps::{self, PrivateServer, Recovery};
 use crate::tools::{self, Show};
 use crate::wal::archive::{Archive, shell};
-use crate::{connect, datadir, files, interrupt, ui};
+use crate::{datadir, files, hint, interrupt, ui};
 
 /// How long the private server may make no progress.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -166,7 +166,7 @@ impl<'a> WorkingCopy<'a> {
         let (mut copy, size) = (WorkingCopy::new(node, branch, output, true)?, branch.segment_size);
         let pgdata = copy.server.pgdata.clone();
         ui::say("restoring the backup");
-        let command = shell(command, &[('d', &connect::quoted(&pgdata.display().to_string()))]);
+        let command = shell(command, &[('d', &hint::quoted(&pgdata))]);
         tools::run(Command::new("sh").args(["-c", &command]).stdin(Stdio::null()), Show::All)
             .context("the backup's command has failed")?;
         let start = copy.check_backup(node)?;

@@ -8,6 +8,7 @@ use postgres::error::SqlState;
 use serde_json::json;
 
 use crate::connect::{self, Connect};
+use crate::hint::{self, bihactl};
 use crate::outcome::{Incomplete, refused};
 use crate::progress_bar::ProgressBar;
 use crate::sql::verification::{Comparison, Finding, Progress, Request};
@@ -110,7 +111,7 @@ fn connect_to_data_node(args: &Connect) -> Result<Client> {
         "biha_db" => error,
         name => anyhow!(
             "{error:#}\nHINT:  -d names the database of the connection. To compare a database: --database {}",
-            connect::quoted(name)
+            hint::quoted(name)
         ),
     })
 }
@@ -124,7 +125,8 @@ fn check_function(client: &mut Client) -> Result<()> {
         ),
         None => bail!(
             "the cluster's extension is older than biha 0.5.0, and cannot compare the nodes\nHINT:  Install the new version on all \
-             nodes, and run \"bihactl restart\". Then, in biha_db on the leader: ALTER EXTENSION biha UPDATE"
+             nodes, and run: {}\nHINT:  Then, in biha_db on the leader: ALTER EXTENSION biha UPDATE",
+            bihactl("restart --rolling")
         ),
     }
 }

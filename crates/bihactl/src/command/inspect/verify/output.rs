@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json as object};
 
+use crate::hint;
 use crate::render::aligned;
 use crate::sql::verification::{Comparison, Finding};
 
@@ -51,7 +52,9 @@ pub fn text(findings: &[Finding]) -> String {
     }
     let mut text = String::new();
     for ((_, _, hint), lines) in groups {
-        for line in lines.into_iter().chain(hint.as_ref().map(|hint| format!("HINT:  {hint}"))) {
+        for line in
+            lines.into_iter().chain(hint.as_ref().map(|hint| format!("HINT:  {}", hint::with_route(hint))))
+        {
             // Any user can name a table, and that name must not control the terminal.
             text += &(line.replace(char::is_control, " ") + "\n");
         }

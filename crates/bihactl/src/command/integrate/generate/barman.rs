@@ -3,6 +3,7 @@
 use biha_core::NOBODY_LED;
 
 use crate::connect::{self, Connect};
+use crate::hint::bihactl;
 use crate::outcome::refused;
 use crate::sql::{NodeView, read_cluster};
 
@@ -20,7 +21,8 @@ pub fn read(args: &Connect, site: Option<&str>) -> anyhow::Result<String> {
     }
     if let Some(site) = site.filter(|site| site.is_empty() || servers.iter().all(|node| node.site != *site)) {
         return Err(refused(format!(
-            "no member with data is at site \"{site}\"\nHINT:  \"bihactl status\" shows the sites."
+            "no member with data is at site \"{site}\"\nHINT:  To list the sites: {}",
+            bihactl("status")
         )));
     }
     Ok(file(&servers, site))

@@ -10,6 +10,7 @@ use clap::Args;
 
 use super::members::{Member, ReachableMembers};
 use crate::address::{IpAndLength, interface};
+use crate::hint::bihactl;
 use crate::outcome::refused;
 
 /// Where an installed bihactl is.
@@ -133,11 +134,12 @@ fn own_server(members: &[Member]) -> Result<String> {
     {
         return Ok(format!("--http 127.0.0.1:{port}{}", if tls { " --https" } else { "" }));
     }
-    Err(refused(
+    Err(refused(format!(
         "the members answer health checks in different ways, or not on all their addresses\nHINT:  Keepalived's file is the \
          same for all members. Write biha.http_listen = '*:8008' and the same biha.http_ssl into postgresql.conf of each of them, \
-         and restart them: bihactl restart --rolling",
-    ))
+         and restart them: {}",
+        bihactl("restart --rolling")
+    )))
 }
 
 #[cfg(test)]

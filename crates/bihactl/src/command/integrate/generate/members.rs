@@ -10,6 +10,7 @@ use clap::Args;
 
 use crate::checks::Findings;
 use crate::connect::{self, Connect};
+use crate::hint::bihactl;
 use crate::outcome::refused;
 use crate::render;
 use crate::sql::{
@@ -168,7 +169,7 @@ fn judge(
                     format!("node {} did not report its HTTP port: {why}", node.id),
                     format!(
                         "If you know the port, such as 8008, add it to the command: {}",
-                        again("--http-port 8008")
+                        connect::again(&args.connect).words("--http-port 8008")
                     ),
                 );
                 continue;
@@ -182,7 +183,7 @@ fn judge(
             Err(why) => closed.push((why, node.id)),
         }
     }
-    explain(findings, &closed, &args.connect);
+    explain(findings, &closed);
     // A member that was not asked is most likely as the others are.
     let tls = settings.values().flatten().any(|setting| setting.tls);
     for member in &mut members {
@@ -220,8 +221,8 @@ fn listens(setting: &HttpSetting, host: &str) -> Result<(Option<String>, u16), C
 }
 
 /// One error for all members with the same trouble, with what to type.
-fn explain(findings: &mut Findings, closed: &[(Closed, i32)], options: &Connect) {
-    let restart = format!("bihactl restart --rolling{}", connect::typed(options));
+fn explain(findings: &mut Findings, closed: &[(Closed, i32)]) {
+    let restart = bihactl("restart --rolling");
     let set = format!(
         "Write biha.http_listen = '*:8008' into postgresql.conf of each of these nodes, and restart them: {restart}"
     );
@@ -258,12 +259,6 @@ pub fn is_plain(host: &str) -> bool {
 
 fn is_local(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-}
-
-/// This command with one more option.
-fn again(option: &str) -> String {
-    let words = std::env::args().skip(1).map(|word| connect::quoted(&word)).collect::<Vec<_>>();
-    format!("bihactl {} {option}", words.join(" "))
 }
 
 #[cfg(test)]
@@ -338,10 +333,7 @@ pub mod tests {
     fn members_without_http_are_told_at_once_with_what_to_type() {
         let off = judged([says(""), says(" ")], Some(8008)).expect_err("a refusal");
         assert!(off.starts_with("node 1, 2: health checks over HTTP are turned off\nHINT:"), "{off}");
-        assert!(
-            off.contains("'*:8008'") && off.ends_with("bihactl restart --rolling -D '/my data'"),
-            "{off}"
-        );
+        assert!(off.contains("'*:8008'") && off.ends_with("bihactl restart --rolling"), "{off}");
         let waits = Ok(HttpSetting { value: Some(String::new()), waits: true, tls: false });
         let old = Ok(HttpSetting { value: None, waits: false, tls: false });
         let both = judged([waits, old], None).expect_err("a refusal");

@@ -30,7 +30,7 @@ use self::netlink::{Assigned, Interface, Netlink};
 use self::server::Server;
 use crate::address::{IpAndLength, interface};
 use crate::outcome::refused;
-use crate::{interrupt, ui};
+use crate::{hint, interrupt, ui};
 
 /// Interval at which the server is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -84,9 +84,9 @@ fn lock(args: &Vip) -> Result<UnixDatagram> {
     let name = UnixAddress::from_abstract_name(format!("bihactl vip {}", args.address.address))?;
     UnixDatagram::bind_addr(&name).map_err(|error| match error.kind() {
         ErrorKind::AddrInUse => refused(format!(
-            "another \"bihactl vip\" manages {} on this machine\nHINT:  systemctl list-units \
-             'biha-vip@*'",
-            args.address.address
+            "another \"bihactl vip\" manages {} on this machine\nHINT:  {}",
+            args.address.address,
+            hint::program("systemctl").words("list-units biha-vip@*")
         )),
         _ => error.into(),
     })

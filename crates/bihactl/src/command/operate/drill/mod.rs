@@ -9,6 +9,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::connect::{self, Connect};
+use crate::hint::bihactl;
 use crate::ops::{settle, switchover};
 use crate::outcome::refused;
 use crate::sql::{Client, ClusterView, Login, NodeView, describe, require_leader};
@@ -74,9 +75,10 @@ pub fn run(args: &Drill) -> Result<()> {
 /// The successive leaders: the present one, every other node that can lead, and the present one again.
 fn route(view: &ClusterView) -> Result<Vec<&NodeView>> {
     if view.service_mode {
-        return Err(refused(
-            "service mode is on\nHINT:  When the maintenance is over: bihactl service-mode off",
-        ));
+        return Err(refused(format!(
+            "service mode is on\nHINT:  When the maintenance is over: {}",
+            bihactl("service-mode off")
+        )));
     }
     let leader = view.leader().context("the cluster has no leader now")?;
     let can_lead = |node: &NodeView| !node.is_referee() && node.can_be_leader && node.can_vote;
@@ -85,9 +87,10 @@ fn route(view: &ClusterView) -> Result<Vec<&NodeView>> {
     }
     let others: Vec<_> = view.nodes.iter().filter(|node| node.id != leader.id && can_lead(node)).collect();
     if others.is_empty() {
-        return Err(refused(
-            "there is no follower that could lead\nHINT:  \"bihactl status\" shows the nodes.",
-        ));
+        return Err(refused(format!(
+            "there is no follower that could lead\nHINT:  To list the nodes: {}",
+            bihactl("status")
+        )));
     }
     Ok([vec![leader], others, vec![leader]].concat())
 }
@@ -97,9 +100,10 @@ fn settled(login: &Login, timeout: Duration) -> Result<(Client, ClusterView)> {
     let unmet = settle::wait(login, timeout)?;
     if !unmet.is_empty() {
         return Err(refused(format!(
-            "the cluster has not settled within {} s\nDETAIL:  {}\nHINT:  To find the cause: bihactl doctor",
+            "the cluster has not settled within {} s\nDETAIL:  {}\nHINT:  To find the cause: {}",
             timeout.as_secs(),
-            unmet.join("\n         ")
+            unmet.join("\n         "),
+            bihactl("doctor")
         )));
     }
     require_leader(login)

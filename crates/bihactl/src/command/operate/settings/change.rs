@@ -10,10 +10,11 @@ use super::cluster_settings::{Difference, Setters, Wanted};
 use super::nodes::{self, Report};
 use super::{Changing, Cluster, input, logins, show, superuser};
 use crate::conf::{Change, LOWERED_LIMITS, Parameters};
+use crate::hint::bihactl;
 use crate::outcome::{Refused, refused};
 use crate::sql::parameters::{self, Version};
 use crate::sql::{Client, Login};
-use crate::{connect, report, ui};
+use crate::{report, ui};
 
 /// Changes only the parameters; see [`store`].
 pub fn run(args: &Changing, make: impl FnOnce(&mut Client, Version) -> Result<Parameters>) -> Result<()> {
@@ -56,8 +57,9 @@ fn with_progress(error: &Error, has_new_parameters: bool, setters: &Setters) -> 
         list(parameters.into_iter().chain(setters.applied().iter().map(Difference::assignment)).collect());
     let remaining = list(setters.remaining().iter().map(Difference::assignment).collect());
     let text = format!(
-        "{error:#}\nApplied before this error: {applied}.\nStill to be applied: {remaining}.\nHINT:  \"bihactl settings show --all\" \
-         shows the present values. The command can be repeated."
+        "{error:#}\nApplied before this error: {applied}.\nStill to be applied: {remaining}.\nHINT:  The command can be repeated. \
+         To show the present values: {}",
+        bihactl("settings show --all")
     );
     if error.is::<Refused>() { refused(text) } else { anyhow!(text) }
 }
@@ -112,8 +114,7 @@ fn store(
         ui::note(LOWERED_LIMITS);
     }
     if reports.iter().any(|report| !report.pending_restart.is_empty()) {
-        let options = connect::typed(&args.connect);
-        ui::note(&format!("to apply the pending settings: bihactl restart --rolling --if-pending{options}"));
+        ui::note(&format!("to apply the pending settings: {}", bihactl("restart --rolling --if-pending")));
     }
     ui::result(&match (changed, args.dry_run) {
         (false, _) => format!("the cluster parameters remain at version {version}"),
@@ -138,8 +139,9 @@ pub fn edit(args: &Changing) -> Result<()> {
         let make = |_: &mut Client, current: Version| match current == edited {
             true => Ok(wanted),
             false => Err(refused(format!(
-                "{} has changed the cluster parameters meanwhile\nHINT:  \"bihactl settings history\" shows the change.",
-                current.author
+                "{} has changed the cluster parameters meanwhile\nHINT:  To show the change: {}",
+                current.author,
+                bihactl("settings history")
             ))),
         };
         with_settings(args, &settings, Some(make))

@@ -6,6 +6,7 @@ use anyhow::Result;
 use biha_core::parameters::exclusion;
 
 use crate::conf::{CLUSTER_CONF_FILE, Parameters, RULE_FILES, Role, is_per_node};
+use crate::hint::bihactl;
 use crate::outcome::refused;
 use crate::sql::{Client, ServerFiles, describe};
 use crate::ui;
@@ -38,7 +39,8 @@ pub fn from_leader(leader: &mut Client, mut parameters: Parameters) -> Result<Pa
         // The lines do not show a rule as it was written if it names a file.
         if !current.iter().filter(|rule| !rule.contains('@')).all(is_loaded) {
             return Err(refused(format!(
-                "the leader's {file}.conf does not have the cluster's current rules\nHINT:  \"bihactl settings show\" gives the reason."
+                "the leader's {file}.conf does not have the cluster's current rules\nHINT:  For the reason, run: {}",
+                bihactl("settings show")
             )));
         }
         parameters.set_rules(file, rules);

@@ -19,6 +19,7 @@ use clap::{Args, Subcommand};
 use self::cluster_settings::{Wanted, is_cluster_setting};
 use crate::conf::{Parameters, Role};
 use crate::connect::{self, Connect};
+use crate::hint::{Placeholder, bihactl};
 use crate::report::Format;
 use crate::sql::parameters::{self, Version};
 use crate::sql::{Client, ClusterView, Login, NodeView};
@@ -200,7 +201,7 @@ pub fn run(command: &Settings) -> Result<()> {
             if wanted == Parameters::default() && settings.is_empty() {
                 ui::warn(
                     "the file is empty, so all cluster parameters and client rules are removed",
-                    "\"bihactl settings rollback\" restores them.",
+                    &format!("To restore them: {}", bihactl("settings rollback").arg(Placeholder::Version)),
                 );
             }
             change::with_settings(options, &settings, Some(|_: &mut Client, _: Version| Ok(wanted)))

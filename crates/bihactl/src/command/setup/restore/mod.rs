@@ -19,7 +19,7 @@ use crate::sql::os_user;
 use crate::steps::inherited::Successor;
 use crate::steps::restore_mark::Mark;
 use crate::steps::{self, confinement};
-use crate::{connect, datadir, report, ui};
+use crate::{datadir, hint, report, ui};
 
 /// Restore a backup into a standalone server, for point-in-time recovery.
 ///
@@ -123,17 +123,17 @@ pub fn run(args: &Restore) -> Result<()> {
     if let Some(former) = former {
         former.inherited.tell(Successor::Standalone, &disabled);
     }
-    let path = connect::quoted(&dir.path.display().to_string());
-    let program = server.tools.bindir.join("pg_ctl");
     // The pg_hba.conf that is made for a backup without one admits only the socket.
     let (host, port) = datadir::running(&dir.path)?.context("the server has stopped")?.address();
     ui::say(&format!(
-        "the server runs separately from the cluster, and archives nothing. To connect: psql -h {} -p \
-         {port} -U {} -d postgres",
-        connect::quoted(&host),
-        connect::quoted(&place.user)
+        "the server runs separately from the cluster, and archives nothing. To connect: {}",
+        hint::client("psql", host, port).option("-U", &place.user).database("postgres")
     ));
-    ui::say(&format!("to remove it: {} -D {path} stop && rm -r {path}", program.display()));
+    ui::say(&format!(
+        "to remove it: {} && {}",
+        server.pg_ctl().words("stop"),
+        hint::program("rm").option("-r", &dir.path)
+    ));
     if is_exact {
         Ok(())
     } else {

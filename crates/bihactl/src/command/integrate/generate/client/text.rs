@@ -6,6 +6,7 @@ use super::Driver;
 use super::quote::{literal, url_component};
 use crate::command::integrate::generate::members::Member;
 use crate::command::integrate::generate::ports::WRITE_PORT;
+use crate::hint::bihactl;
 use crate::render;
 
 /// With these options libpq finds the leader, skips a silent host after 2 s, and closes a connection to it after 8 s.
@@ -74,9 +75,7 @@ impl Target {
     fn proxy_comment(&self, marker: &str) -> String {
         let Route::LocalProxy(members) = &self.route else { return String::new() };
         let nodes = members.iter().map(Member::http).collect::<Vec<_>>().join(",");
-        // A shell takes the brackets of an IPv6 address for a pattern.
-        let quote = if nodes.contains('[') { "'" } else { "" };
-        format!("{marker} Run on the application's host: bihactl proxy --nodes {quote}{nodes}{quote}\n")
+        format!("{marker} Run on the application's host: {}\n", bihactl("proxy --nodes").arg(nodes))
     }
 }
 

@@ -12,6 +12,7 @@ use biha_core::{
 use serde_json::{Value, json};
 
 use crate::conf::{Role, setting_line};
+use crate::hint::bihactl;
 use crate::outcome::refused;
 
 pub const DURABILITY: &str = "biha.durability";
@@ -237,7 +238,11 @@ impl Wanted {
         let Some(default) = default_value(&name, node.is_some()) else {
             return Err(refused(match node {
                 _ if name == SERVICE_MODE => {
-                    format!("{name} is a state, and not a setting\nHINT:  Use \"bihactl service-mode\".")
+                    format!(
+                        "{name} is a state, and not a setting\nHINT:  To begin it: {}\nHINT:  To end it: {}",
+                        bihactl("service-mode on"),
+                        bihactl("service-mode off")
+                    )
                 }
                 None => format!(
                     "each node has its own value of {name}\nHINT:  Name the node with --node ID, or in a file with a line [node ID]."

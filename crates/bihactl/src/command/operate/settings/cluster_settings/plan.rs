@@ -15,6 +15,7 @@ use super::names::{
     Commits, DURABILITY, Difference, LOSSLESS, MAX_LOSS, SYNC_SITES, SYNC_STANDBYS, SYNC_STANDBYS_MIN, Shown,
     Wanted,
 };
+use crate::hint::bihactl;
 use crate::outcome::refused;
 
 /// One change of the configuration.
@@ -214,7 +215,8 @@ fn obstacle(old: &ClusterConfig, step: &Step, new: &ClusterConfig, leader: Optio
             if Some(*id) == leader && !new.members.get(id).is_some_and(Member::is_electable) =>
         {
             Some(format!(
-                "node {id} leads the cluster and must stay electable: run \"bihactl switchover\" first"
+                "node {id} leads the cluster and must stay electable; first run: {}",
+                bihactl("switchover")
             ))
         }
         Step::Node(..) if new.disjoint_quorums() && !old.disjoint_quorums() => Some(format!(

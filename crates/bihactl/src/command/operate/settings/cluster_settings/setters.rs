@@ -14,7 +14,7 @@ use crate::connect::Connect;
 use crate::node_files::NodeFiles;
 use crate::outcome::refused;
 use crate::sql::{Client, SqlError, describe, is_loss};
-use crate::{interrupt, ui};
+use crate::{hint, interrupt, ui};
 
 /// `biha.set_encryption()` waits for each member in turn, and limits each wait itself.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -43,7 +43,9 @@ impl Setters {
         }
         let Cluster { mut leader, .. } = cluster;
         leader.set_timeout(CHANGE_TIMEOUT)?;
-        leader.on_notice(|notice| ui::warn(notice.message(), notice.hint().unwrap_or_default()))?;
+        leader.on_notice(|notice| {
+            ui::warn(notice.message(), &hint::with_route(notice.hint().unwrap_or_default()))
+        })?;
         Ok(Setters { reached: plan.before.clone(), plan, leader, nodes })
     }
 

@@ -21,6 +21,7 @@ use self::comparison::Comparison;
 use self::digests::Server;
 use self::scratch::Scratch;
 use crate::connect::{self, Connect};
+use crate::hint::bihactl;
 use crate::node_files::NodeFiles;
 use crate::ops::setup::restore::{Place, Reached, duration};
 use crate::outcome::{Incomplete, refused};
@@ -47,10 +48,11 @@ pub fn run(place: Place<'_>, cluster: Option<&str>) -> Result<()> {
         RehearsalResult::NotCompared => {
             Err(Incomplete("no difference was found, but the comparison is incomplete").into())
         }
-        RehearsalResult::Different => Err(refused(
-            "the restored data differs from the leader's\nHINT:  Run \"bihactl verify\", and check the named relations with amcheck. If \
-             the cluster is intact, take a new base backup. Keep this backup until then.",
-        )),
+        RehearsalResult::Different => Err(refused(format!(
+            "the restored data differs from the leader's\nHINT:  Run \"{}\" on a member's host, and check the named relations with \
+             amcheck. If the cluster is intact, take a new base backup. Keep this backup until then.",
+            bihactl("verify").elsewhere()
+        ))),
         RehearsalResult::Failed => Err(refused(
             "the restore has failed, or is incomplete\nHINT:  Correct the cause, or take a new base backup.",
         )),
