@@ -49,6 +49,7 @@ fn collect(directory: &Path, found: &mut Vec<(PathBuf, String)>) {
         } else if path.extension().is_some_and(|ending| ending == "rs") {
             // Code may follow the declaration of tests that have their own file.
             let text = fs::read_to_string(&path).unwrap().replace("#[cfg(test)]\nmod tests;", "");
+            let text = text.replace("#[cfg(test)]\nmod reference;", "");
             let code = text.split("#[cfg(test)]").next().unwrap();
             let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
             found.push((path, lines.collect::<Vec<_>>().join("\n")));
@@ -263,4 +264,159 @@ fn relative_paths_and_nested_lists_are_resolved() {
         paths,
         ["ops", "ops::settle::wait", "ui", "command::operate::off::on", "command::operate::drill::g"]
     );
+}
+
+/// The help, whose examples have their own test, and the type that builds command lines.
+const MAY_SPELL_COMMANDS: [&str; 2] = ["cli/", "hint/"];
+
+/// Sources that still format their hints by hand.
+const NOT_CONVERTED: [&str; 2] = ["command/upgrade/", "ops/setup/patroni/"];
+
+/// Other programs that hints name.
+const PROGRAMS: [&str; 12] = [
+    "chmod",
+    "chown",
+    "install",
+    "pg_ctl",
+    "pg_ctlcluster",
+    "pg_dump",
+    "psql",
+    "reindexdb",
+    "rm",
+    "sudo",
+    "systemctl",
+    "vacuumdb",
+];
+
+/// Phrases that name a command without asking the operator to type it as it stands.
+const MENTIONS: &[&str] = &[
+    "\"bihactl run\"",
+    "\"bihactl vip\"",
+    "\"bihactl proxy\"",
+    "\"bihactl generate ",
+    "since \"bihactl off\"",
+    "does not start before \"bihactl on\"",
+    "Until \"bihactl on\"",
+    "an interrupted \"bihactl on\"",
+    "Repeat \"bihactl upgrade\"",
+    "waiting for \"bihactl upgrade\"",
+    "another bihactl add has begun",
+    "bihactl proxy could not",
+    "bihactl verify-wal was not run",
+    "See the log of the proxy, and \"bihactl status\"",
+    // In files and in SQL.
+    "\"bihactl on\" lets this server start",
+    "'Run bihactl lost again.'",
+    "hashtext('bihactl add')",
+    "bihactl add [OPTIONS]",
+];
+
+/// Whole lines that are names, and no commands.
+const NAMES: [&str; 5] =
+    ["bihactl run", "bihactl proxy", "bihactl vip {}", "bihactl {name}", "bihactl verify-wal: "];
+
+/// The string literals of Rust code, with their continuation lines joined and their quotation marks unescaped.
+fn literals(code: &str) -> Vec<String> {
+    let (mut found, mut rest) = (Vec::new(), code);
+    while let Some(at) = rest.find(['"', '\'', '/']) {
+        let (before, from) = rest.split_at(at);
+        rest = &from[1..];
+        if from.starts_with("//") {
+            rest = rest.split_once('\n').map_or("", |(_, next)| next);
+        } else if let Some(next) = ["'\"'", "'\\\"'", "'\\''"].iter().find_map(|c| from.strip_prefix(c)) {
+            rest = next;
+        } else if from.starts_with('"') && before.ends_with("r#") {
+            let (text, next) = rest.split_once("\"#").unwrap();
+            found.push(text.to_owned());
+            rest = next;
+        } else if from.starts_with('"') {
+            let (mut text, mut chars) = (String::new(), rest.chars());
+            loop {
+                match chars.next().unwrap() {
+                    '"' => break,
+                    '\\' => match chars.next().unwrap() {
+                        '\n' => chars = chars.as_str().trim_start().chars(),
+                        'n' => text.push('\n'),
+                        other => text.push(other),
+                    },
+                    other => text.push(other),
+                }
+            }
+            found.push(text);
+            rest = chars.as_str();
+        }
+    }
+    found
+}
+
+/// Whether a line of text has one of bihactl's `commands`, or another program with an argument.
+fn spells_command(line: &str, commands: &BTreeSet<&str>) -> bool {
+    let is_comment_in_file = line.trim_start().starts_with(['#', ';']);
+    if is_comment_in_file || NAMES.contains(&line) {
+        return false;
+    }
+    let line = MENTIONS.iter().fold(line.to_owned(), |line, mention| line.replace(mention, "…"));
+    let words: Vec<&str> = line.split(' ').collect();
+    words.windows(2).any(|pair| {
+        let program = pair[0].rsplit(['"', '(', '/']).next().unwrap();
+        let name = pair[1].trim_end_matches(|c: char| !c.is_alphanumeric());
+        let name = name.split(['{', '"']).next().unwrap();
+        let is_value = pair[1].starts_with(['-', '{']);
+        match program {
+            "bihactl" => is_value || commands.contains(name),
+            "sudo" => true,
+            _ => {
+                let is_action = ["start", "stop", "restart", "reload", "promote"].contains(&name);
+                PROGRAMS.contains(&program) && (is_value || is_action)
+            }
+        }
+    })
+}
+
+/// The names of bihactl's commands, from its reference page.
+fn commands(reference: &str) -> BTreeSet<&str> {
+    let headings = reference.lines().filter_map(|line| line.strip_prefix("## bihactl "));
+    let names = headings
+        .flat_map(|heading| heading.split([' ', ',']))
+        .filter(|word| !["", "and", "bihactl"].contains(word));
+    names.chain(["cluster", "node"]).collect()
+}
+
+#[test]
+fn no_text_of_bihactl_spells_out_a_command_line() {
+    let reference = fs::read_to_string(root().join("docs/reference/bihactl.md")).unwrap();
+    let (commands, source) = (commands(&reference), root().join("crates/bihactl/src"));
+    assert!(["status", "off", "on"].iter().all(|name| commands.contains(name)), "{commands:?}");
+    let mut wrong = Vec::new();
+    for (path, code) in sources(&source).iter().filter(|(path, _)| !path.ends_with("tests.rs")) {
+        let file = path.strip_prefix(&source).unwrap().to_str().unwrap();
+        if MAY_SPELL_COMMANDS.iter().chain(&NOT_CONVERTED).any(|exempt| file.starts_with(exempt)) {
+            continue;
+        }
+        let is_help = |line: &&str| line.trim_start().starts_with("#[command(") && line.ends_with(")]");
+        for text in literals(&code.lines().filter(|line| !is_help(line)).collect::<Vec<_>>().join("\n")) {
+            let lines = text.lines().filter(|line| spells_command(line, &commands));
+            wrong.extend(lines.map(|line| format!("{file}: {line}")));
+        }
+    }
+    assert!(wrong.is_empty(), "build these with bihactl's module \"hint\":\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn a_command_line_is_found_in_a_literal() {
+    let spells = |code: &str| {
+        let texts = literals(code);
+        texts.iter().flat_map(|text| text.lines()).any(|line| spells_command(line, &BTreeSet::from(["on"])))
+    };
+    for code in [
+        "f('\"', \"Run \\\"bihactl \\\n    on\\\".\")",
+        r#"format!("Type: bihactl on{options}")"#,
+        r#"format!("{}/pg_ctl -D {dir} stop")"#,
+        r##"r#"psql -c "SELECT""#"##,
+    ] {
+        assert!(spells(code), "{code}");
+    }
+    for code in [r#"bihactl("on") // "bihactl on""#, r#""bihactl turns it on, with pg_ctl or systemctl.""#] {
+        assert!(!spells(code), "{code}");
+    }
 }

@@ -65,6 +65,7 @@ mod freeze_of_leader;
 mod harness_faults;
 mod harness_on_plain_servers;
 mod heartbeat_gaps;
+mod hints;
 mod history_survives_failover;
 mod hostile_sql;
 mod http_admin;
