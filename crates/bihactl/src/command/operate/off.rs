@@ -221,7 +221,7 @@ impl<'a> Place<'a> {
                 options.extend(["-c".to_owned(), hint::quoted(format!("{name}={value}"))]);
             }
         }
-        if self.server.has_external_config() && !options.iter().any(|word| word.starts_with("config_file=")) {
+        if self.server.has_external_config() {
             let file = format!("config_file={}", self.server.config_file.display());
             options.extend(["-c".to_owned(), hint::quoted(file)]);
         }
@@ -394,7 +394,7 @@ fn plan(place: &Place<'_>, leads: bool, others: &[(NodeId, Seen)]) -> String {
         return format!(
             "node {id} does not lead: its server is stopped, and does not start before \"bihactl on\". \
              To continue with this server instead, first make it the leader, with biha.force_quorum() if \
-              too few other nodes are left, or else with: {}",
+             too few other nodes are left, or else with: {}",
             bihactl("switchover --to").arg(id)
         );
     }

@@ -16,7 +16,6 @@ use crate::conf::{
     self, BIHA_CONF_FILE, BihaConf, MANAGED, admits_members, clean_auto_conf, hba_block, insert_hba,
     insert_include, remove_include,
 };
-
 use crate::datadir::{self, State};
 use crate::local_server::LocalServer;
 use crate::local_server::arguments::Arguments;

@@ -16,9 +16,8 @@ use super::discovery::find_cluster;
 use super::environment::Environment;
 use super::layout;
 use crate::conf::{BIHA_CONF_FILE, BihaConf};
-use crate::hint::{self, Placeholder, bihactl};
-
 use crate::datadir::{Content, DataDir};
+use crate::hint::{self, Placeholder, bihactl};
 use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
 use crate::pid_file::{Owner, PidFile};
