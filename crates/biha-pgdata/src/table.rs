@@ -139,6 +139,7 @@ pub(crate) const TABLE: &[Entry] = &[
     entry(paths::UNFINISHED, [Keep, Keep, Step, Parent, Parent, Keep, Parent]),
     entry(paths::CA, OF_THE_NODE),
     entry(paths::CA_KEY, OF_THE_NODE),
+    // An upgrade keeps the tables' files with their damage, and each reader of the list examines the pages again.
     entry(paths::DAMAGED_PAGES, OF_THE_NODE),
     entry(paths::DATA_COPIED, OF_A_REPAIR),
     entry(paths::DATA_COPYING, OF_A_REPAIR),
@@ -146,6 +147,7 @@ pub(crate) const TABLE: &[Entry] = &[
     entry(paths::DATA_NEW, OF_THE_NODE),
     entry(paths::DATA_REMOVED, OF_A_REPAIR),
     entry(paths::DATA_REWINDING, OF_A_REPAIR),
+    // Only the operator reads it.
     entry(paths::EVIDENCE, OF_THE_NODE),
     entry(paths::FALLBACK_CONF, OF_THE_NODE),
     entry(paths::HAS_LED, OF_THE_WAL),
@@ -185,13 +187,16 @@ pub(crate) const TABLE: &[Entry] = &[
     entry(paths::RULES_LOCK, OF_THE_NODE),
     entry(paths::RUN_CONF_WHILE_OFF, OF_THE_NODE),
     entry(paths::RUN_CONF, OF_THE_NODE),
+    // Each start restores the saved slots, so an upgrade finds only the names of lost slots, which are still to be reported.
     entry(paths::SAVED_SLOTS, OF_THE_NODE),
     entry(paths::SERVER_CONF, OF_THE_NODE),
     entry(paths::SERVER_LOCK, OF_THE_NODE),
     entry(paths::SLOTS, OF_THE_WAL),
     entry(paths::HISTORY_COPY, OF_THE_WAL),
+    // These databases are tried again first.
     entry(paths::UNUSABLE_DATABASES, OF_THE_NODE),
-    entry(paths::UNVERIFIED, [Keep, Remove, Parent, Parent, Parent, Keep, Parent]),
+    // It describes the old version's WAL and catalogs. An upgrade requires that the operator accepts the problem repair_unverified.
+    entry(paths::UNVERIFIED, [Keep, Remove, Parent, Parent, Parent, Remove, Parent]),
     entry(paths::UPGRADE_JOURNAL, OF_AN_UPGRADE),
     entry(paths::UPGRADE_LOCK, OF_AN_UPGRADE),
     entry(paths::RECEIVED_WAL, OF_THE_WAL),
@@ -211,7 +216,8 @@ pub(crate) const TABLE: &[Entry] = &[
     entry(paths::RECEIPT, [Keep, Keep, Keep, Step, Step, Keep, Keep]),
     entry(paths::CONVERSION_MARK, [Keep; 7]),
     entry(paths::REWIND_SET_SIGNAL, [Keep, Keep, Keep, Step, Keep, Keep, Keep]),
-    entry(paths::REMOVED_NODE, [Keep, Keep, Keep, Keep, Keep, Keep, Step]),
+    // It has the secrets of a former cluster.
+    entry(paths::REMOVED_NODE, [Keep, Keep, Keep, Remove, Remove, Keep, Step]),
     entry("pg_biha.removed.*", [Keep, Keep, Keep, Keep, Keep, Keep, Step]),
     // Copies that bihactl leaves for the operator, and candidates for pg_hba.conf and pg_ident.conf during a trial.
     entry("server.biha.*", [Keep; 7]),
