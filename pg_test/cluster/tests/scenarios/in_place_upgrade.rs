@@ -2,6 +2,7 @@
 
 pub mod commands;
 mod faults;
+mod logical;
 mod losses;
 mod tasks;
 

@@ -3,15 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
-use biha_core::NodeId;
+use biha_core::{Lsn, NodeId};
 use biha_health::upgrade_tasks::Evidence;
 use serde::{Deserialize, Serialize};
 
 use super::control_file::ControlFile;
 use super::host::{Host, entries};
 use super::losses::Loss;
+use super::slots::{self, State};
 use super::tasks::{Goal, Task};
 use crate::checks::Findings;
+use crate::conf::items;
 use crate::local_server::LocalServer;
 use crate::sql::{self, Client, Login, LossyText};
 
@@ -21,15 +23,23 @@ const FORMAT: [&str; 4] =
     [CHECKSUMS, "Database block size", "Blocks per segment of large relation", "Bytes per WAL segment"];
 const MEMBER_SLOT_PREFIX: &str = "biha_node_";
 
+/// The settings whose items a dump quotes again (`variable_is_guc_list_quote` in dumputils.c), and whether an item is an identifier. The
+/// other such settings cannot be defaults of a role or a database.
+const QUOTED_LISTS: [(&str, bool); 4] = [
+    ("local_preload_libraries", false),
+    ("search_path", true),
+    ("session_preload_libraries", false),
+    ("temp_tablespaces", true),
+];
+
 /// Queries that return a name and a value, in any one database.
-const OF_SERVER: [(Kind, &str); 5] = [
-    (Kind::Slot, "SELECT slot_name::text, '' FROM pg_replication_slots WHERE NOT temporary"),
+const OF_SERVER: [(Kind, &str); 4] = [
     (Kind::Origin, "SELECT roname, '' FROM pg_replication_origin WHERE roname !~ '^pg_'"),
     (Kind::Commits, "SELECT 'timestamps', '' WHERE current_setting('track_commit_timestamp')::bool"),
-    // A dump may quote a list differently, so the values are not compared.
     (
         Kind::Setting,
-        "SELECT concat_ws('/', coalesce(datname, 'all'), coalesce(rolname, 'all'), lower(split_part(entry, '=', 1))), ''
+        "SELECT concat_ws('/', coalesce(datname, 'all'), coalesce(rolname, 'all'), lower(split_part(entry, '=', 1))),
+                substr(entry, strpos(entry, '=') + 1)
          FROM pg_db_role_setting LEFT JOIN pg_database d ON d.oid = setdatabase LEFT JOIN pg_roles r ON r.oid = setrole, unnest(setconfig) AS entry
          WHERE setdatabase = 0 OR datallowconn AND datconnlimit <> -2",
     ),
@@ -45,7 +55,7 @@ const OF_DATABASE: [(Kind, &str); 2] = [
     (Kind::Extension, "SELECT current_database() || '/' || extname, extversion FROM pg_extension WHERE extname <> 'plpgsql'"),
     (
         Kind::Subscription,
-        "SELECT datname || '/' || subname, format('slot %s, tables (%s)', subslotname,
+        "SELECT datname || '/' || subname, format('%s, slot %s, tables (%s)', CASE WHEN subenabled THEN 'enabled' ELSE 'disabled' END, subslotname,
                 (SELECT string_agg(srrelid || ' ' || srsubstate::text, ', ' ORDER BY srrelid) FROM pg_subscription_rel WHERE srsubid = s.oid))
          FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid WHERE datname = current_database()",
     ),
@@ -80,11 +90,16 @@ pub fn invalidated_indexes(host: &Host, session: &mut Client) -> Result<Vec<u32>
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Kind {
+    /// A slot that pg_upgrade does not keep.
     Slot,
+    /// A logical slot that pg_upgrade keeps on the leader.
+    LogicalSlot,
+    /// A follower's copy of such a slot.
+    SlotCopy,
     /// A replication origin that belongs to no subscription.
     Origin,
     Commits,
-    /// A default of a role or a database.
+    /// A default of a role or a database. Its value may be a secret, so the inventory has a digest.
     Setting,
     Extension,
     Subscription,
@@ -128,6 +143,15 @@ impl Inventory {
         let open = |dbname: &str| Login { dbname: dbname.to_owned(), ..login.clone() }.connect();
         let mut first = open("biha_db")?;
         OF_SERVER.into_iter().try_for_each(|(kind, query)| inventory.read(&mut first, kind, query))?;
+        for slot in slots::list(&mut first)? {
+            match slot.state {
+                State::Own => inventory.add(Kind::LogicalSlot, &slot.name, &slot.definition),
+                State::Synchronized => inventory.add(Kind::SlotCopy, &slot.name, &slot.definition),
+                State::Physical | State::TooOld | State::Invalidated => {
+                    inventory.add(Kind::Slot, &slot.name, "")
+                }
+            }
+        }
         let indexes = format!(
             "SELECT current_database()::text, string_agg(indexrelid::regclass::text, ', ' ORDER BY indexrelid) FROM ({}) i HAVING count(*) > 0",
             invalidated(host)
@@ -151,19 +175,39 @@ impl Inventory {
     fn add(&mut self, kind: Kind, name: &str, value: &str) {
         // biha creates its members' slots again.
         if kind != Kind::Slot || !name.starts_with(MEMBER_SLOT_PREFIX) {
-            self.items.entry(kind).or_default().insert(name.to_owned(), value.to_owned());
+            let value = if kind == Kind::Setting { setting_digest(name, value) } else { value.to_owned() };
+            self.items.entry(kind).or_default().insert(name.to_owned(), value);
         }
     }
 
-    /// The slots of the stopped old server, which include those that were created at the last moment.
-    pub fn of_stopped_server(host: &Host) -> Result<Inventory> {
+    fn get(&self, kind: Kind, name: &str) -> Option<&str> {
+        Some(self.items.get(&kind)?.get(name)?)
+    }
+
+    /// The stopped old server's slots that are not known to be kept. They include those that were created at the last moment.
+    pub fn other_slots(&self, host: &Host) -> Result<Inventory> {
         let mut inventory = Inventory::default();
-        for path in entries(&host.pgdata.join("pg_replslot"))? {
-            if path.extension().is_none() && path.join("state").exists() {
-                inventory.add(Kind::Slot, &path.file_name().unwrap_or_default().to_string_lossy(), "");
+        for path in entries(&host.pgdata.join(slots::DIRECTORY))? {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            let is_kept = self.get(Kind::LogicalSlot, &name).or(self.get(Kind::SlotCopy, &name)).is_some();
+            if !is_kept && path.extension().is_none() && path.join("state").exists() {
+                inventory.add(Kind::Slot, &name, "");
             }
         }
         Ok(inventory)
+    }
+
+    /// The leader's logical slots of which this follower has copies.
+    pub fn slot_copies(&self) -> Vec<&str> {
+        self.all().filter(|(kind, ..)| *kind == Kind::SlotCopy).map(|(_, name, _)| name).collect()
+    }
+
+    /// An enabled subscription applies further changes between the inventory and the leader's stop.
+    fn has_advanced(&self, staged: &Inventory, subscription: &str) -> bool {
+        let [old, new] =
+            [self, staged].map(|inventory| inventory.get(Kind::Position, subscription)?.parse::<Lsn>().ok());
+        self.get(Kind::Subscription, subscription).is_some_and(|state| state.starts_with("enabled"))
+            && old.zip(new).is_some_and(|(old, new)| old < new)
     }
 
     fn all(&self) -> impl Iterator<Item = (Kind, &str, &str)> {
@@ -213,7 +257,12 @@ impl Inventory {
                         Goal::Revalidated(name.to_owned()),
                     )),
                 ),
-                Kind::Setting | Kind::Extension | Kind::Subscription | Kind::Position => return None,
+                Kind::LogicalSlot
+                | Kind::SlotCopy
+                | Kind::Setting
+                | Kind::Extension
+                | Kind::Subscription
+                | Kind::Position => return None,
             };
             let task = task.map(|(text, goal)| Task::new(kind.name_of(name), text, goal));
             Some(Loss { name: kind.name_of(name), text, advice: advice.to_owned(), task })
@@ -244,10 +293,14 @@ impl Inventory {
     pub fn differences(&self, staged: &Inventory, leads: bool) -> Vec<Loss> {
         let keys: BTreeSet<_> = self.all().chain(staged.all()).map(|(kind, name, _)| (kind, name)).collect();
         let difference = |(kind, item): (Kind, &str)| {
-            let [old, new] = [self, staged].map(|inventory| inventory.items.get(&kind)?.get(item));
+            let [old, new] = [self, staged].map(|inventory| inventory.get(kind, item));
             let name = kind.name_of(item);
             let text = match (old, new) {
-                _ if old == new || kind == Kind::Position && !leads => return None,
+                _ if old == new => return None,
+                _ if kind == Kind::Position && (!leads || self.has_advanced(staged, item)) => return None,
+                (Some(_), Some(_)) if kind == Kind::Setting => {
+                    format!("{name} has another value in the new version")
+                }
                 (Some(old), Some(new)) => {
                     format!("{name} has changed from \"{old}\" to \"{new}\" in the new version")
                 }
@@ -259,6 +312,24 @@ impl Inventory {
         };
         keys.into_iter().filter_map(difference).collect()
     }
+}
+
+/// `name` ends with the parameter's name. Lists with the same meaning have the same digest.
+fn setting_digest(name: &str, value: &str) -> String {
+    let parameter = name.rsplit('/').next().unwrap_or_default();
+    let parts = match QUOTED_LISTS.into_iter().find(|(list, _)| *list == parameter) {
+        None => vec![value.to_owned()],
+        Some((_, are_identifiers)) => {
+            let unquoted = |item: &str| match item.strip_prefix('"').and_then(|item| item.strip_suffix('"')) {
+                Some(inner) => inner.replace("\"\"", "\""),
+                None if are_identifiers => item.to_ascii_lowercase(),
+                None => item.to_owned(),
+            };
+            items(value).into_iter().map(unquoted).filter(|item| !item.is_empty()).collect()
+        }
+    };
+    let digest = ring::digest::digest(&ring::digest::SHA256, parts.join("\0").as_bytes());
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]
@@ -299,6 +370,37 @@ mod tests {
         assert_eq!(names(old.differences(&subscribed("16384 r", "0/0"), true)), ["position:shop/s"]);
         assert!(old.differences(&subscribed("16384 r", "0/0"), false).is_empty());
         assert_eq!(names(Inventory::default().differences(&old, false)), ["subscription:shop/s"]);
+    }
+
+    #[test]
+    fn only_an_enabled_subscription_may_advance() {
+        for (state, position, differences) in
+            [("enabled", "1/0", 0), ("enabled", "0/900", 1), ("disabled", "1/0", 1)]
+        {
+            let [old, new] = ["0/5000", position].map(|position| {
+                inventory(&[(Kind::Subscription, "shop/s", state), (Kind::Position, "shop/s", position)])
+            });
+            assert_eq!(old.differences(&new, true).len(), differences, "{state} at {position}");
+        }
+    }
+
+    #[test]
+    fn a_default_may_change_only_the_quoting_of_a_list() {
+        for (parameter, old, new, is_same) in [
+            ("search_path", "$user,json , Public", "\"$user\", \"json\", public", true),
+            ("search_path", "", "\"\"", true),
+            ("search_path", "Shop", "\"Shop\"", false),
+            ("search_path", "\"a,b\"", "a, b", false),
+            ("search_path", "a, b", "b, a", false),
+            ("session_preload_libraries", "$libdir/Audit", "\"$libdir/Audit\"", true),
+            ("app.secret", "one,two", "one, two", false),
+        ] {
+            let name = format!("all/app/{parameter}");
+            let [before, after] = [old, new].map(|value| inventory(&[(Kind::Setting, &name, value)]));
+            let differences = before.differences(&after, true);
+            assert_eq!(differences.is_empty(), is_same, "{old} and {new}");
+            assert!(!format!("{before:?} {differences:?}").contains("one,"), "a value is shown");
+        }
     }
 
     #[test]

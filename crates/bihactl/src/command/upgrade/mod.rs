@@ -22,6 +22,7 @@ mod prepare;
 mod proof;
 mod session;
 mod settings;
+mod slots;
 mod tasks;
 
 use std::fs::{File, TryLockError};

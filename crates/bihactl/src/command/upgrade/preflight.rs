@@ -17,7 +17,9 @@ use super::inventory::Inventory;
 use super::journal::{Address, Journal};
 use super::losses::{self, Loss, MANUAL};
 use super::tasks::Task;
-use super::{BIHA_VERSION, Upgrade, archive, archive_trial, databases, install, peers, pg_upgrade, settings};
+use super::{
+    BIHA_VERSION, Upgrade, archive, archive_trial, databases, install, peers, pg_upgrade, settings, slots,
+};
 use crate::checks::{self, Findings};
 use crate::conf::{Parameters, without_biha};
 use crate::connect::{self, own_server};
@@ -55,16 +57,9 @@ const FORGOTTEN: [Code; 6] = [
 /// Queries that return a refusal and its hint. $1 is the manual's page. Before PostgreSQL 17, pg_upgrade keeps a subscription without its
 /// position and its tables, so that the subscription skips rows as soon as it is enabled.
 const OBSTACLES: &str = "\
-SELECT format('logical replication slot \"%s\" would be lost', slot_name),
-       format('Its consumer misses every write between the drop of the slot and its creation after the upgrade, so writes must stop first. Follow \"Logical slots\" in %s.', $1::text)
-FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary
-UNION ALL
 SELECT format('subscription \"%s\" would lose its position and its tables, and skip rows', subname),
        format('Follow \"Subscriptions\" in %s, which keeps the slot on the publisher.', $1::text)
 FROM pg_subscription WHERE current_setting('server_version_num')::int < 170000
-UNION ALL
-SELECT format('subscription \"%s\" is enabled', subname), 'Disable it, and enable it again after the upgrade. It keeps its position.'
-FROM pg_subscription WHERE subenabled AND current_setting('server_version_num')::int >= 170000
 UNION ALL
 SELECT format('transaction \"%s\" is prepared', gid), 'Commit it or roll it back.' FROM pg_prepared_xacts
 UNION ALL
@@ -146,10 +141,13 @@ fn describe(args: &Upgrade, dir: &DataDir, new: Tools) -> Result<Host> {
         Ok::<String, anyhow::Error>(session.query_one("SELECT current_setting($1)", &[&name])?.get(0))
     };
     let server = LocalServer::probe(dir, Some(setting("config_file")?.as_ref()), None)?;
-    let library_settings = vec![
+    let mut library_settings = vec![
         ("shared_preload_libraries".to_owned(), without_biha(&setting("shared_preload_libraries")?)),
         ("dynamic_library_path".to_owned(), setting("dynamic_library_path")?),
     ];
+    // Only later minor versions have this parameter.
+    let plugins = "SELECT name, setting FROM pg_settings WHERE name = 'output_plugin_libraries' AND setting <> boot_val";
+    library_settings.extend(session.query_opt(plugins, &[])?.map(|row| (row.get(0), row.get(1))));
     let present_log = fs::read_link(process.join("fd/2"))
         .ok()
         .filter(|path| path.is_absolute() && path.is_file() && files::why_not_writable(path).is_none());
@@ -231,6 +229,8 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<Task>, bool)> {
     );
     if has_data {
         let mut new = superuser_session(&private.login(host)?)?;
+        slots::check_plugins(&mut findings, host, &mut new)?;
+        check_origins(&mut findings, host, &mut new)?;
         tasks.extend(databases::check(&mut findings, host, &mut new, args.accept_collation_changes)?);
     }
     findings.report()?;
@@ -259,6 +259,25 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<Task>, bool)> {
     Ok((tasks, leads))
 }
 
+/// PostgreSQL 18 has its own limit for the origins of subscriptions, which the old version's configuration cannot raise. A server with more
+/// origins does not start.
+fn check_origins(findings: &mut Findings, host: &Host, new: &mut Client) -> Result<()> {
+    const LIMIT: &str =
+        "SELECT boot_val::bigint FROM pg_settings WHERE name = 'max_active_replication_origins'";
+    if host.old.version == 17 {
+        let limit: i64 = new.query_one(LIMIT, &[])?.get(0);
+        let count: i64 =
+            host.superuser_session("biha_db")?.query_one("SELECT count(*) FROM pg_subscription", &[])?.get(0);
+        if count > limit {
+            findings.error(
+                format!("there are {count} subscriptions, but the new version starts with max_active_replication_origins = {limit}"),
+                format!("Follow \"Subscriptions\" in {MANUAL} for {} of them, and raise that parameter before you create them again.", count - limit),
+            );
+        }
+    }
+    Ok(())
+}
+
 fn forgotten(problem: Problem) -> Loss {
     let name = format!("problem:{}", problem.code);
     let task =
@@ -282,7 +301,7 @@ pub fn check_obstacles(findings: &mut Findings, session: &mut Client) -> Result<
         .query(OBSTACLES, &[&MANUAL])?
         .iter()
         .for_each(|row| findings.error(row.get::<_, &str>(0), row.get::<_, &str>(1)));
-    Ok(())
+    slots::check(findings, session)
 }
 
 /// Requires that all members are present and current. Returns a session on the leader, and the leader's view.

@@ -12,7 +12,7 @@ use super::decision::may_accept;
 use super::inventory::Inventory;
 use super::journal::{Attempt, Checkpoint, Journal, Plan, pause_point};
 use super::session::{Session, named};
-use super::{archive, archive_trial, bundle, losses, pg_upgrade, preflight, proof, tasks};
+use super::{archive, archive_trial, bundle, losses, pg_upgrade, preflight, proof, slots, tasks};
 use crate::checks::Findings;
 use crate::connect::quoted;
 use crate::directory_state::upgrade::Stage;
@@ -114,6 +114,7 @@ impl Session<'_> {
             self.poll()?;
         }
         host.checkpoint()?;
+        slots::await_consumers(host, self.timeout(), || self.poll())?;
         let (mut findings, mut losses) = (Findings::default(), Vec::new());
         let (mut client, view) =
             preflight::check_cluster(&mut findings, &mut losses, host, self.journal.plan()?.held_back)?;
@@ -164,8 +165,8 @@ impl Session<'_> {
 
     /// A plan of version 0.5.0 has no inventory, and could not accept anything.
     fn check_last_slots(&self) -> Result<()> {
-        match self.journal.inventory {
-            Some(_) => self.require_accepted(&Inventory::of_stopped_server(self.host())?),
+        match &self.journal.inventory {
+            Some(inventory) => self.require_accepted(&inventory.other_slots(self.host())?),
             None => Ok(()),
         }
     }
@@ -283,6 +284,7 @@ impl Session<'_> {
         let (host, leader) = (self.host(), self.journal.plan()?.leader);
         host.lock_and_stop()?;
         pause_point(&host.pgdata, "locked");
+        let copies = self.journal.inventory.as_ref().map(Inventory::slot_copies).unwrap_or_default();
         if has_data {
             ui::say("linking this node's files to the new catalogs");
             ControlFile::read(&host.old, &host.pgdata)?.expect_stopped_at(checkpoint)?;
@@ -296,9 +298,13 @@ impl Session<'_> {
             })?;
             self.poll()?;
             bundle::unpack(host, &bundle)?;
+            slots::keep_copies(host, &copies)?;
         }
         pause_point(&host.pgdata, "linked");
         self.verify()?;
+        if self.journal.plan()?.held_back == Some(host.id) {
+            slots::drop_old_copies(&host.pgdata, &copies)?;
+        }
         self.journal.bundle = Some(bundle);
         Ok(Stage::Prepared)
     }

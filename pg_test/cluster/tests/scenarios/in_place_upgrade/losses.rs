@@ -12,11 +12,12 @@ use biha_cluster_tests::provision::plain_primary;
 use biha_cluster_tests::run::pg_major;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
+use biha_health::Code;
 
 use super::commands::{Commands, allow_earlier_release, expect_version};
 use super::faults::expect_rollback;
 use super::{PAGE, typed};
-use crate::common::{LONG_ENOUGH, fault_lines, make_leader};
+use crate::common::{LONG_ENOUGH, fault_lines, make_leader, wait_severity};
 use crate::manual;
 
 fn expect_named(said: &[String], names: &[&str]) -> Result<()> {
@@ -83,10 +84,49 @@ fn what_appears_after_the_checks_rolls_back() {
             node.query("SELECT pg_create_physical_replication_slot('late')").map(drop)
         })?;
         node.query("SELECT pg_drop_replication_slot('late')")?;
+        node.query("CREATE ROLE app; ALTER ROLE app SET work_mem = '5MB'")?;
         expect_rollback(cluster, 1, "surveyed", "subscription:postgres/late has appeared", |_| {
+            node.query("ALTER ROLE app SET work_mem = '6MB'")?;
             node.query("CREATE SUBSCRIPTION late CONNECTION '' PUBLICATION p WITH (connect = false)")
                 .map(drop)
-        })
+        })?;
+        let said = fs::read_to_string(cluster.directory.join("upgrade1.out"))?;
+        expect_named(&[said], &["setting:all/app/work_mem has another value"])
+    });
+}
+
+#[test]
+fn origins_timestamps_and_open_problems_need_an_acceptance() {
+    require(Need::LaterPostgres);
+    let builder = Cluster::builder().nodes(1).small_segments().setting("track_commit_timestamp", "on");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let node = cluster.settle()?;
+        node.set("max_slot_wal_keep_size", "1MB")?;
+        node.set("wal_keep_size", "0")?;
+        node.query(
+            "SELECT pg_replication_origin_create('etl'), pg_create_physical_replication_slot('idle', true)",
+        )?;
+        wait_severity(node, Code::SlotDestroyed, "warning", || {
+            node.query("SELECT pg_logical_emit_message(false, '', ''), pg_switch_wal(); CHECKPOINT").map(drop)
+        })?;
+        node.query("SELECT pg_drop_replication_slot('idle')")?;
+        // A dump writes this list with other quotes and spaces, which is no difference.
+        node.query("CREATE ROLE app; SELECT set_config('search_path', '$user,\"public\"', true); ALTER ROLE app SET search_path FROM CURRENT")?;
+        allow_earlier_release(node)?;
+
+        let names = ["origin:etl", "commits:timestamps", "problem:slot_destroyed"];
+        let said = Commands::everywhere(cluster, &[])?.expect(1, "To upgrade anyway")?;
+        names.iter().try_for_each(|name| expect_named(&said, &[&format!("--accept {name}")]))?;
+        // The footprint of a repair would restrict the node again at each start.
+        fs::write(node.data.join("pg_biha/unverified.json"), "")?;
+        let accepted = names.map(|name| ["--accept", name]).concat();
+        let said = Commands::everywhere(cluster, &accepted)?.expect(0, "runs PostgreSQL")?;
+        expect_named(&said, &["origin \"etl\"", "slot_destroyed"])?;
+        let path = expect_version(cluster, true)?
+            .value("SELECT rolconfig[1] FROM pg_roles WHERE rolname = 'app'")?;
+        ensure!(node.biha_value("SELECT state FROM biha.repair_verification()")? == "not needed");
+        ensure!(path == "search_path=\"$user\", public", "{path}");
+        Ok(())
     });
 }
 
@@ -207,11 +247,11 @@ fn the_documented_procedures_replicate_every_row_once() {
         wait_rows(node, "orders", 3)?;
         type_all(&unsubscribe[..1])?;
         publish(4)?;
-        let said = Commands::everywhere(cluster, &[])?.expect(1, "writes must stop")?;
+        let said = Commands::everywhere(cluster, &[])?.expect(1, "--accept indexes:shop")?;
         if pg_major()? < 17 {
-            expect_named(&said, &["subscription \"orders\" would lose"])?;
+            expect_named(&said, &["subscription \"orders\" would lose", "writes must stop"])?;
         }
-        expect_named(&said, &["words_index", "--accept indexes:shop"])?;
+        expect_named(&said, &["words_index"])?;
         type_all(&unsubscribe[1..])?;
         write(3)?;
         type_all(&lock_out)?;
