@@ -51,6 +51,19 @@ impl Procedure {
     pub fn entries(self, action: Action) -> impl DoubleEndedIterator<Item = &'static str> {
         TABLE.iter().filter(move |entry| entry.actions[self as usize] == action).map(|entry| entry.path)
     }
+
+    /// Those of [`entries`](Self::entries) that exist directly in a data directory, with each pattern expanded.
+    pub fn present(self, action: Action, pgdata: &Path) -> io::Result<Vec<String>> {
+        let mut names = Vec::new();
+        for found in fs::read_dir(pgdata)? {
+            names.extend(found?.file_name().into_string());
+        }
+        let matches = |name: &str, path: &str| {
+            path.strip_suffix('*').map_or(name == path, |start| name.starts_with(start))
+        };
+        names.retain(|name| self.entries(action).any(|path| matches(name, path)));
+        Ok(names)
+    }
 }
 
 /// An action for each [`Procedure`]: rewind, re-clone, add, restore, clone, upgrade and removal.
@@ -216,9 +229,9 @@ pub(crate) const TABLE: &[Entry] = &[
     entry(paths::RECEIPT, [Keep, Keep, Keep, Step, Step, Keep, Keep]),
     entry(paths::CONVERSION_MARK, [Keep; 7]),
     entry(paths::REWIND_SET_SIGNAL, [Keep, Keep, Keep, Step, Keep, Keep, Keep]),
-    // It has the secrets of a former cluster.
-    entry(paths::REMOVED_NODE, [Keep, Keep, Keep, Remove, Remove, Keep, Step]),
-    entry("pg_biha.removed.*", [Keep, Keep, Keep, Keep, Keep, Keep, Step]),
+    // These have the secrets of a former cluster.
+    entry(paths::REMOVED_NODE, [Keep, Keep, Remove, Remove, Remove, Keep, Step]),
+    entry("pg_biha.removed.*", [Keep, Keep, Remove, Remove, Remove, Keep, Step]),
     // Copies that bihactl leaves for the operator, and candidates for pg_hba.conf and pg_ident.conf during a trial.
     entry("server.biha.*", [Keep; 7]),
     entry("postgresql.conf.before-biha*", [Keep; 7]),

@@ -134,6 +134,7 @@ fn add_second(world: &World, leader: &str, magic: &str, two: &(String, String)) 
 
     add_to_configuration(world, "n1", 2);
     world.run("mkdir", &[world.path("n1/log").to_str().expect("a path")]);
+    world.run("mkdir", &["-p", world.path("n1/pg_biha.removed.1/pg_biha").to_str().expect("a path")]);
     world.run("touch", &[world.path("n1/log/old").to_str().expect("a path")]);
     let added = world.bihactl(&args);
     assert!(added.status.success());
@@ -146,6 +147,7 @@ fn add_second(world: &World, leader: &str, magic: &str, two: &(String, String)) 
     }
     assert!(world.path("n2/standby.signal").exists());
     assert!(!world.path("n2/log/old").exists(), "logs are the leader's own");
+    assert!(!world.path("n2/pg_biha.removed.1").exists(), "a former cluster's secrets are not copied");
     let keys = ["n1", "n2"].map(|node| fs::read(world.path(node).join("pg_biha/node.key")).expect("read"));
     assert_ne!(keys[0], keys[1], "the identity is the node's own");
 }

@@ -63,6 +63,21 @@ fn only_entries_of_biha_without_a_row_are_unknown() -> io::Result<()> {
 }
 
 #[test]
+fn a_copy_loses_the_secrets_of_former_clusters_and_a_removal_keeps_them() -> io::Result<()> {
+    let data = tempfile::tempdir()?;
+    ["base", "pg_biha.removed", "pg_biha.removed.2"]
+        .iter()
+        .try_for_each(|name| fs::create_dir(data.path().join(name)))?;
+    for procedure in [Procedure::Add, Procedure::Restore, Procedure::Clone] {
+        let mut removed = procedure.present(Remove, data.path())?;
+        removed.sort();
+        assert_eq!(removed, ["pg_biha.removed", "pg_biha.removed.2"]);
+    }
+    assert!(Procedure::Removal.present(Remove, data.path())?.is_empty());
+    Ok(())
+}
+
+#[test]
 fn no_row_contradicts_another() {
     for (at, entry) in TABLE.iter().enumerate() {
         let path = entry.path;
@@ -76,7 +91,13 @@ fn no_row_contradicts_another() {
                 Some(Replace | Remove | Empty) => assert_eq!(action, Parent, "{path}"),
                 Some(_) => {}
             }
-            assert!(!path.ends_with('*') || matches!(action, Keep | Parent | Step), "{path} is no name");
+            // These procedures use `present`, which expands patterns but reads no subdirectory.
+            let procedures = [Procedure::Add, Procedure::Restore, Procedure::Clone, Procedure::Removal];
+            if action == Remove && procedures.iter().any(|procedure| *procedure as usize == column) {
+                assert!(!path.contains('/'), "{path} is in a subdirectory");
+            } else {
+                assert!(!path.ends_with('*') || matches!(action, Keep | Parent | Step), "{path} is no name");
+            }
         }
     }
 }

@@ -96,10 +96,9 @@ impl Work {
     pub(super) fn remove_copied(&mut self) -> Result<()> {
         let pgdata = self.server.pgdata.clone();
         remove_biha_of_source(&pgdata)?;
-        for name in Procedure::Add.entries(Action::Remove) {
-            if pgdata.join(name).exists() {
-                fs::remove_file(pgdata.join(name))?;
-            }
+        for name in Procedure::Add.present(Action::Remove, &pgdata)? {
+            let path = pgdata.join(name);
+            if path.symlink_metadata()?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
         }
         if !self.server.config_file.exists() {
             self.make_config_files()?;

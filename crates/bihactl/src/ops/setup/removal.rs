@@ -142,8 +142,8 @@ fn put_aside(procedure: Procedure, dir: &DataDir, aside: &Path, undo: &mut Undo)
         .filter(|name| name.starts_with(NodeId::SERVER_NAME_PREFIX))
         .map(|name| (dir.file("pg_replslot").join(&name), aside.join("pg_replslot").join(name)))
         .collect();
-    for name in procedure.entries(Action::Remove) {
-        moves.push((dir.file(name), aside.join(name)));
+    for name in procedure.present(Action::Remove, &dir.path)? {
+        moves.push((dir.file(&name), aside.join(name)));
     }
     for directory in [aside.to_owned(), aside.join("pg_replslot")] {
         fs::create_dir(&directory)
