@@ -270,7 +270,7 @@ fn relative_paths_and_nested_lists_are_resolved() {
 const MAY_SPELL_COMMANDS: [&str; 2] = ["cli/", "hint/"];
 
 /// Sources that still format their hints by hand.
-const NOT_CONVERTED: [&str; 2] = ["command/upgrade/", "ops/setup/patroni/"];
+const NOT_CONVERTED: [&str; 1] = ["ops/setup/patroni/"];
 
 /// Other programs that hints name.
 const PROGRAMS: [&str; 12] = [
@@ -300,6 +300,7 @@ const MENTIONS: &[&str] = &[
     "an interrupted \"bihactl on\"",
     "Repeat \"bihactl upgrade\"",
     "waiting for \"bihactl upgrade\"",
+    "another \"bihactl upgrade\"",
     "another bihactl add has begun",
     "bihactl proxy could not",
     "bihactl verify-wal was not run",
@@ -307,6 +308,7 @@ const MENTIONS: &[&str] = &[
     // In files and in SQL.
     "\"bihactl on\" lets this server start",
     "'Run bihactl lost again.'",
+    "trial of bihactl upgrade",
     "hashtext('bihactl add')",
     "bihactl add [OPTIONS]",
 ];

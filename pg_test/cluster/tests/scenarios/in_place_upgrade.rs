@@ -269,10 +269,9 @@ fn a_held_back_node_joins_later() {
             "change_password{3}",
             LONG_ENOUGH,
         )?;
-        ensure!(
-            typed(cluster, cluster.node(3), "! bihactl status -D /data/pg")?.contains("upgrade --finish")
-        );
-        expect_exit(cluster, cluster.node(3), &["upgrade", "--finish"], 0)?;
+        let said = typed(cluster, cluster.node(3), "! bihactl status -D /data/pg")?;
+        let hint = said.lines().find_map(|line| line.split_once("To upgrade it: ")).context("no hint")?;
+        typed(cluster, cluster.node(3), hint.1)?;
         cluster.node(3).wait_value(
             "the new archive",
             "SELECT reset_val FROM pg_settings WHERE name = 'archive_command'",

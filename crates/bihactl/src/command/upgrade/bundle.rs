@@ -17,6 +17,7 @@ use flate2::write::GzEncoder;
 use super::control_file::ControlFile;
 use super::host::{Host, entries};
 use super::journal::Bundle;
+use crate::hint::bihactl;
 
 pub const FILE: &str = "bundle.tar.gz";
 /// The first entry of the bundle. It maps the first file of each old relation to that of the new relation.
@@ -140,8 +141,9 @@ pub fn unpack(host: &Host, bundle: &Bundle) -> Result<()> {
     }
     if let Some(missing) = manifest.keys().find(|relation| !host.pgdata.join(relation).exists()) {
         anyhow::bail!(
-            "the leader's file \"{}\" is missing here\nHINT:  Re-clone this node first: bihactl reclone",
-            missing.display()
+            "the leader's file \"{}\" is missing here\nHINT:  Re-clone this node first: {}",
+            missing.display(),
+            bihactl("reclone --id").arg(host.id).on(&host.pgdata)
         );
     }
     for (path, _) in old_files(host)? {

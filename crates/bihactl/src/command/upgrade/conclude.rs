@@ -10,8 +10,8 @@ use super::journal::pause_point;
 use super::session::{Session, named};
 use super::tasks::{self, Task};
 use super::{archive, install, pg_upgrade};
-use crate::connect::quoted;
 use crate::directory_state::upgrade::Stage;
+use crate::hint::{self, bihactl};
 use crate::outcome::refused;
 use crate::sql::{NoAnswer, Refusal, describe, find_leader};
 use crate::tools::{Show, Tools, run_supervised};
@@ -107,7 +107,10 @@ impl Session<'_> {
             if self.journal.is_sole_survivor {
                 ui::warn(
                     "this node is now the only member; with a durability level, COMMITS WAIT until it has a follower",
-                    "Add the other nodes again, or run: SELECT biha.set_durability('async'). Then run: bihactl acknowledge",
+                    &format!(
+                        "Add the other nodes again, or run: SELECT biha.set_durability('async'). Then run: {}",
+                        bihactl("acknowledge")
+                    ),
                 );
             }
             return Ok(());
@@ -169,8 +172,9 @@ impl Session<'_> {
             vacuumdb.args(["--all", "--analyze-in-stages", "--no-password"]);
             vacuumdb.args((host.new.version >= 18).then_some("--missing-stats-only"));
             if let Err(error) = run_supervised(&mut vacuumdb, Show::Failure) {
-                ui::warn(&format!("{error:#}"), "Run: vacuumdb --all --analyze-in-stages");
-                let text = "collect statistics for the planner with vacuumdb --all --analyze-in-stages";
+                let again = host.client_line("vacuumdb").words("--all --analyze-in-stages");
+                ui::warn(&format!("{error:#}"), &format!("Run: {again}"));
+                let text = "collect statistics for the planner in all databases with ANALYZE";
                 self.store_tasks(&[Task::shown_by("statistics", text, Evidence::Operator)])?;
             }
         }
@@ -204,10 +208,10 @@ impl Session<'_> {
         self.retry("the other hosts to commit", || Ok(self.lacking(Stage::is_committed).is_empty()))?;
         let host = self.host();
         ui::result(&format!(
-            "node {} is held back: it is stopped, and keeps the data of PostgreSQL {}. To upgrade it: bihactl upgrade --finish -D {}",
+            "node {} is held back: it is stopped, and keeps the data of PostgreSQL {}. To upgrade it: {}",
             host.id,
             host.old.version,
-            quoted(&host.pgdata.to_string_lossy())
+            bihactl("upgrade --finish").on(&host.pgdata)
         ));
         Ok(())
     }
@@ -247,7 +251,8 @@ impl Session<'_> {
                     host.node_files()?.config.members.keys().find(|id| !self.journal.members.contains_key(id))
                 {
                     return Err(refused(format!(
-                        "node {id} was added after the upgrade, and would keep running\nHINT:  Remove it first: bihactl remove --id {id}"
+                        "node {id} was added after the upgrade, and would keep running\nHINT:  Remove it first: {}",
+                        bihactl("remove --id").arg(*id).on(&host.pgdata)
                     )));
                 }
                 self.retry(
@@ -262,8 +267,9 @@ impl Session<'_> {
                 Ok(matches!(survivors_stage(self), Some(Stage::Aborted | Stage::RolledBack)))
             })?;
             ui::result(&format!(
-                "node {} is disabled. Empty its data directory, and add it to node {survivor} with \"bihactl add\"",
-                host.id
+                "node {} is disabled. Empty its data directory, and add it to node {survivor}: {}",
+                host.id,
+                hint::add_node(&host.pgdata)
             ));
             return Ok(());
         }

@@ -12,6 +12,7 @@ use super::host::{Host, entries};
 use super::journal::{Journal, pause_point};
 use crate::checks::Findings;
 use crate::files;
+use crate::hint;
 use crate::local_server::debian::DebianCluster;
 
 const DATA: &str = "/var/lib/postgresql";
@@ -65,7 +66,10 @@ impl Relocation {
             if target.exists() {
                 findings.error(
                     format!("\"{}\" already exists", target.display()),
-                    format!("If that is the empty cluster of the new package, remove it: sudo pg_dropcluster --stop {new} {name}"),
+                    format!(
+                        "If that is the empty cluster of the new package, remove it: {}",
+                        hint::program("sudo").words("pg_dropcluster --stop").arg(new).arg(name)
+                    ),
                 );
             }
             let holders =

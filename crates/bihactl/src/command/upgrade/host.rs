@@ -15,6 +15,7 @@ use super::control_file::ControlFile;
 use super::debian::Relocation;
 use crate::conf::setting_line;
 use crate::connect::{self, own_server};
+use crate::hint::{self, CommandLine, Placeholder};
 use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
 use crate::sql::{self, Client, Created, Login, Objects, superuser_session};
@@ -90,6 +91,15 @@ impl Host {
     pub fn superuser_login(&self) -> Result<Login> {
         let server = datadir::running(&self.pgdata)?.context("the server is not running")?;
         Ok(steps::local_login(&server, Some(&self.superuser)))
+    }
+
+    /// The beginning of a command line with which the operator reaches this server as its superuser.
+    pub fn client_line(&self, program: &str) -> CommandLine {
+        let line = match self.superuser_login().ok().and_then(|login| login.hosts.into_iter().next()) {
+            Some((address, port)) => hint::client(program, address, port),
+            None => hint::client(program, Placeholder::Host, Placeholder::Port),
+        };
+        line.option("-U", &self.superuser)
     }
 
     pub fn superuser_session(&self, database: &str) -> Result<Client> {

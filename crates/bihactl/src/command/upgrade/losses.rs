@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::tasks::Task;
 use crate::checks::Findings;
-use crate::connect::quoted;
+use crate::hint::quoted;
 
 /// The page with the procedures that avoid a loss.
 pub const MANUAL: &str = "docs/operate/major-upgrade.md";

@@ -36,6 +36,7 @@ use self::session::Session;
 use crate::checks::{self, Findings};
 use crate::datadir::{Content, DataDir};
 use crate::directory_state::upgrade::Stage;
+use crate::hint::bihactl;
 use crate::local_server::debian::usual_pgdata;
 use crate::outcome::refused;
 use crate::report::Format;
@@ -188,11 +189,13 @@ fn try_lock(pgdata: &Path) -> Result<Option<File>> {
 /// The usual remedies, such as a start or a switchover, do not apply during an upgrade.
 pub fn warn_if_in_progress(pgdata: &Path) {
     let Some(journal) = Journal::read(pgdata).ok().flatten().filter(Journal::is_open) else { return };
+    let finish =
+        format!("This node is stopped on purpose. To upgrade it: {}", bihactl("upgrade --finish").on(pgdata));
     let hint = match journal.stage {
-        Stage::HeldBack => "This node is stopped on purpose. To upgrade it: bihactl upgrade --finish",
+        Stage::HeldBack => &finish,
         Stage::Abandoned => "Empty this data directory, and add the node again.",
         _ => {
-            "Do not start servers or switch over. If \"bihactl upgrade\" no longer runs on a host, repeat it there, or add --rollback."
+            "Do not start servers or switch over. If the upgrade's command no longer runs on a host, repeat it there, or add --rollback."
         }
     };
     ui::warn(

@@ -9,9 +9,9 @@ use tempfile::TempDir;
 
 use super::host::{Host, Temporary, entries};
 use crate::conf::{include_line, setting_line};
-use crate::connect::quoted;
 use crate::datadir::PRIVATE_PREFIX;
 use crate::files;
+use crate::hint::quoted;
 use crate::local_server::arguments::Arguments;
 use crate::sql::{self, Login};
 use crate::tools::{Show, run_supervised};

@@ -25,6 +25,7 @@ use crate::conf::{Parameters, without_biha};
 use crate::connect::{self, own_server};
 use crate::datadir::DataDir;
 use crate::directory_state::upgrade::Stage;
+use crate::hint::{self, bihactl};
 use crate::local_server::arguments::Arguments;
 use crate::local_server::{LocalServer, service};
 use crate::node_files::NodeFiles;
@@ -198,7 +199,7 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<Task>, bool)> {
         let cleared =
             replacement.iter().filter(|(name, value)| value.is_empty() && host.archive.contains_key(*name));
         tasks.extend(cleared.map(|(name, _)| {
-            let text = format!("set {name} for the new archive with \"bihactl settings set\"");
+            let text = format!("set {name} for the new archive as a cluster parameter");
             Task::shown_by(format!("parameter:{name}"), text, Evidence::Parameter(name.clone()))
         }));
         steps::warn_of_unlogged_tables(&host.superuser_login()?)?;
@@ -294,7 +295,7 @@ pub fn check_obstacles(findings: &mut Findings, session: &mut Client) -> Result<
     for name in sql::Configuration::read(session).pending_restart().map_err(anyhow::Error::msg)? {
         findings.error(
             format!("parameter \"{name}\" waits for a restart"),
-            "Apply it first: bihactl restart --rolling",
+            format!("Apply it first: {}", bihactl("restart --rolling")),
         );
     }
     session
@@ -319,11 +320,11 @@ pub fn check_cluster(
     for problem in health::listed(&mut leader, &view)? {
         // The rows of lost commits cannot be recovered with the new version.
         if problem.code == "lost_commits" {
-            findings.error(problem.detail, problem.remedy);
+            findings.error(problem.detail, hint::with_route(&problem.remedy));
         } else if FORGOTTEN.iter().any(|code| code.name() == problem.code) {
             losses.push(forgotten(problem));
         } else if problem.severity == Severity::Critical {
-            findings.warn(problem.detail, problem.remedy);
+            findings.warn(problem.detail, hint::with_route(&problem.remedy));
         }
     }
     // A comparison by an earlier release is in no node's standing.
@@ -333,7 +334,7 @@ pub fn check_cluster(
     for doubt in doubts {
         findings.error(
             doubt,
-            "Follow the remedy that \"bihactl status\" gives, until \"bihactl verify\" finds the data equal.",
+            format!("A comparison must find the data equal first. To see the remedy: {}", bihactl("status")),
         );
     }
     if view.rotation.is_some() {
@@ -348,7 +349,7 @@ pub fn check_cluster(
     for id in &view.evicted {
         findings.error(
             format!("node {id} is evicted, and would return with the old version"),
-            format!("Bring it back, or run: bihactl remove --id {id}"),
+            format!("Bring it back, or run: {}", bihactl("remove --id").arg(*id)),
         );
     }
     if let Some(id) = held_back {
@@ -369,7 +370,7 @@ fn check_host(findings: &mut Findings, tasks: &mut Vec<Task>, host: &mut Host) -
     if let Err(error) = peers::credentials(host) {
         findings.error(
             format!("the node's certificate in pg_biha cannot be used: {error:#}"),
-            "Run: bihactl rotate certificates",
+            format!("Run: {}", bihactl("rotate certificates")),
         );
     }
     for path in [&host.pgdata, &host.old.bindir, &host.new.bindir, &std::env::temp_dir()] {

@@ -14,10 +14,9 @@ use super::journal::{Attempt, Checkpoint, Journal, Plan, pause_point};
 use super::session::{Session, named};
 use super::{archive, archive_trial, bundle, losses, pg_upgrade, preflight, proof, slots, tasks};
 use crate::checks::Findings;
-use crate::connect::quoted;
 use crate::directory_state::upgrade::Stage;
 use crate::sql::describe;
-use crate::{random, report, ui};
+use crate::{hint, random, report, ui};
 
 impl Session<'_> {
     /// Sleeps while the cluster still serves, and says for which hosts.
@@ -320,11 +319,8 @@ impl Session<'_> {
         let private = self.host().start_staged()?;
         let login = private.login(self.host())?;
         for (directory, port) in &login.hosts {
-            ui::say(&format!(
-                "the new version runs read-only: psql -h {} -p {port} -U {}",
-                quoted(directory),
-                quoted(&login.user)
-            ));
+            let psql = hint::client("psql", directory, *port).option("-U", &login.user);
+            ui::say(&format!("the new version runs read-only: {psql}"));
         }
         ui::say("commit the upgrade? (yes/no)");
         while !matches!(poll(&mut [PollFd::new(&stdin(), PollFlags::IN)], Some(&Timespec::default())), Ok(1))

@@ -10,6 +10,7 @@ use super::host::Host;
 use crate::checks::Findings;
 use crate::checks::configuration::place;
 use crate::conf::{ARCHIVE_ACCESS, CLUSTER_CONF_FILE, Parameters, Role, items};
+use crate::hint::{Placeholder, bihactl};
 use crate::local_server::arguments::Arguments;
 use crate::sql::Client;
 use crate::{interrupt, steps};
@@ -44,9 +45,9 @@ pub fn configured(findings: &mut Findings, host: &Host, cluster: &Parameters) ->
         add(&line.name, &line.value, format!("Remove or correct it ({}).", place(line)));
     }
     for role in [Role::All, Role::Leader, Role::Follower] {
-        let option = if role == Role::All { String::new() } else { format!(" --role {}", role.name()) };
+        let reset = bihactl("settings reset").optional("--role", (role != Role::All).then_some(role.name()));
         for (name, value) in cluster.of(role) {
-            add(name, value, format!("Remove it: bihactl settings reset{option} {name}"));
+            add(name, value, format!("Remove it: {}", reset.clone().arg(name)));
             if !ARCHIVE_ACCESS.contains(&name.as_str())
                 && host.relocation.as_ref().is_some_and(|relocation| relocation.affects(value))
             {
@@ -62,7 +63,10 @@ pub fn configured(findings: &mut Findings, host: &Host, cluster: &Parameters) ->
         if ARCHIVE_ACCESS.contains(&name) {
             findings.error(
                 format!("{name} is on the server's command line, where the upgrade cannot change it"),
-                "Make it a cluster parameter with \"bihactl settings set\".",
+                format!(
+                    "Make it a cluster parameter: {}",
+                    bihactl("settings set").arg(Placeholder::Assignment)
+                ),
             );
         }
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::host::Host;
 use super::inventory::invalidated_indexes;
 use super::journal::Journal;
-use crate::connect::quoted;
+use crate::hint::bihactl;
 use crate::sql::{Client, describe, require_leader};
 use crate::{report, ui};
 
@@ -82,10 +82,13 @@ impl Task {
     }
 
     /// The line in the command's output.
-    fn line(&self) -> String {
+    fn line(&self, host: &Host) -> String {
         match &self.goal {
             Goal::Updated { database, statement, .. } => {
-                format!("update an extension: PGDATABASE={} psql -c {}", quoted(database), quoted(statement))
+                format!(
+                    "update an extension: {}",
+                    host.client_line("psql").database(database).option("-c", statement)
+                )
             }
             _ => self.text.clone(),
         }
@@ -102,12 +105,13 @@ pub fn merge(tasks: &mut Vec<Task>, more: impl IntoIterator<Item = Task>) {
 }
 
 pub fn list(journal: &Journal) {
-    let mut lines = Vec::from_iter(journal.tasks.iter().chain([&Task::base_backup()]).map(Task::line));
-    let held_back = journal.plan.as_ref().and_then(|plan| plan.held_back);
-    lines.extend(
-        held_back
-            .map(|id| format!("node {id} is offline until you run on its host: bihactl upgrade --finish")),
+    let mut lines = Vec::from_iter(
+        journal.tasks.iter().chain([&Task::base_backup()]).map(|task| task.line(&journal.host)),
     );
+    let held_back = journal.plan.as_ref().and_then(|plan| plan.held_back);
+    lines.extend(held_back.map(|id| {
+        format!("node {id} is offline until you run on its host: {}", bihactl("upgrade --finish").elsewhere())
+    }));
     ui::result(&format!("after the upgrade:\n  {}", lines.join("\n  ")));
     report::set("tasks", lines);
 }

@@ -73,7 +73,7 @@ fn the_remaining_tasks_are_problems_until_they_are_done() {
             updates.find(|(_, command)| command.contains("hstore")).context("no update is named")?;
         let all = "backup collation collation extension indexes slot";
         expect_open(expect_version(cluster, true)?, all)?;
-        typed(cluster, cluster.node(1), update)?;
+        typed(cluster, cluster.node(1), &format!("unset PGHOST PGPORT; {update}"))?;
 
         // Neither a change of leader nor biha's own base backup ends a task.
         let leader = make_leader(cluster, 2)?;
