@@ -92,6 +92,10 @@ static CLUSTER_NAME: GucSetting<Option<CString>> = GucSetting::<Option<CString>>
 static TAGS: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
 /// `biha.http_ssl`: whether that is HTTPS.
 pub static HTTP_SSL: GucSetting<bool> = GucSetting::<bool>::new(false);
+/// `biha.http_ssl_cert_file`: the certificate for HTTPS; unset is the server's.
+static HTTP_SSL_CERT_FILE: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
+/// `biha.http_ssl_key_file`: its key; unset is the certificate's file.
+static HTTP_SSL_KEY_FILE: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
 /// `biha.http_admin`: whether HTTP requests may change the cluster.
 pub static HTTP_ADMIN: GucSetting<bool> = GucSetting::<bool>::new(false);
 /// `biha.event_command`: shell command that is run when this node's state or its leader changes; unset is none.
@@ -169,6 +173,22 @@ pub fn register() {
         GucFlags::SUPERUSER_ONLY,
     );
     GucRegistry::define_string_guc(
+        c"biha.http_ssl_cert_file",
+        c"File with the certificate for HTTPS, followed by its intermediate certificates.",
+        c"By default HTTPS uses the server's certificate and key.",
+        &HTTP_SSL_CERT_FILE,
+        Sighup,
+        none,
+    );
+    GucRegistry::define_string_guc(
+        c"biha.http_ssl_key_file",
+        c"File with the private key for biha.http_ssl_cert_file.",
+        c"By default the key is in the certificate's file.",
+        &HTTP_SSL_KEY_FILE,
+        Sighup,
+        none,
+    );
+    GucRegistry::define_string_guc(
         c"biha.tags",
         c"Labels of this node for health checks.",
         c"NAME=VALUE, separated by commas. The tag noloadbalance excludes a follower from load balancing.",
@@ -225,7 +245,7 @@ pub fn register() {
     );
     boolean(c"biha.flw_ro", c"Allow clients to read on this node while it is a follower.", &FLW_RO, Sighup);
     boolean(c"biha.http_admin", c"Accept administrative requests over HTTP.", &HTTP_ADMIN, Sighup);
-    boolean(c"biha.http_ssl", c"Serve only HTTPS, with the server's own certificate.", &HTTP_SSL, Postmaster);
+    boolean(c"biha.http_ssl", c"Serve only HTTPS.", &HTTP_SSL, Postmaster);
     boolean(c"biha.use_ssl", c"Use TLS on biha's control channel.", &USE_SSL, Postmaster);
     boolean(
         c"biha.trust_refused",
@@ -418,6 +438,13 @@ pub fn node_id() -> NodeId {
 /// `biha.http_listen`, if it is set.
 pub fn http_listen() -> Option<String> {
     text(&HTTP_LISTEN)
+}
+
+/// `biha.http_ssl_cert_file` and its key, if it is set.
+pub fn http_ssl_files() -> Option<biha_io::https::Files> {
+    let certificate = text(&HTTP_SSL_CERT_FILE)?;
+    let key = text(&HTTP_SSL_KEY_FILE).unwrap_or_else(|| certificate.clone());
+    Some(biha_io::https::Files { certificate: certificate.into(), key: key.into() })
 }
 
 /// The values in `biha.tags` by name. A name without a value stands for `true`.

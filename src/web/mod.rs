@@ -37,13 +37,13 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use biha_core::Millis;
 use biha_health::{Code, Problem, Severity};
+use biha_io::https::Files;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use self::facts::Finder;
 use self::shared::{News, Shared};
 pub use self::stand_in::StandIn;
-use self::tls::Files;
 use crate::board::{self, counts};
 use crate::files::paths;
 use crate::pg::{process, settings, worker};
@@ -88,8 +88,11 @@ fn begin(is_stopping: fn() -> bool) -> std::io::Result<(Arc<Shared>, Finder)> {
     Ok((shared, finder))
 }
 
-/// The server's own certificate and key. The working directory is the data directory.
+/// The certificate and key for HTTPS, by default the server's own. The working directory is the data directory.
 fn files() -> Files {
+    if let Some(files) = guc::http_ssl_files() {
+        return files;
+    }
     let path = |name| settings::get(name).unwrap_or_default().into();
     let configured = Files { certificate: path(c"ssl_cert_file"), key: path(c"ssl_key_file") };
     if configured.certificate.as_os_str() != "server.crt" || configured.certificate.exists() {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
+use biha_io::https::Files;
 use parking_lot::Mutex;
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::watch;
@@ -16,7 +17,6 @@ use super::admin_limits::AdminLimits;
 use super::facts::Facts;
 use super::routing_feed::Feed;
 use super::snapshot::{Details, Snapshot};
-use super::tls::Files;
 
 /// How long an answer waits for a fresh snapshot. The main thread takes one in a fraction of a millisecond.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(2);

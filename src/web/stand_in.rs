@@ -13,6 +13,7 @@ use std::os::unix::process::parent_id;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use biha_io::https::Files;
 use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::json;
@@ -25,7 +26,7 @@ use super::connection::{Answerer, Content, Peer};
 use super::health::Check;
 use super::response::{JSON, answer};
 use super::route::{self, Subject};
-use super::tls::{Files, ReloadingAcceptor};
+use super::tls::ReloadingAcceptor;
 use super::{address, server};
 use crate::pg::fork::Fork;
 use crate::pg::signal;

@@ -1,46 +1,30 @@
-//! HTTPS, with the certificate that the server shows its clients (`ssl_cert_file`, `ssl_key_file`).
-//!
-//! PostgreSQL uses OpenSSL, which takes more kinds of certificates and keys than rustls with ring. What rustls does not understand of a
-//! certificate is only for the client to judge, so it is shown as it is. Keys of other kinds than ring's cannot be used.
+//! HTTPS, with a certificate that is read again when its files have changed.
 
 use std::cell::RefCell;
-use std::fmt;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use biha_io::https::{Files, Unusable};
 use rustls::ServerConfig;
-use rustls::crypto::ring::{self, sign::any_supported_type};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
+use rustls::crypto::ring;
+use rustls::sign::SingleCertAndKey;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio_rustls::TlsAcceptor;
 
 use super::address::Complaint;
 
-/// Where certificate and key are.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Files {
-    /// The certificate, with those that lead to its authority.
-    pub certificate: PathBuf,
-    /// Its private key.
-    pub key: PathBuf,
-}
-
 /// What changes with a file: its path, its number, and the time of its last change, be it only of a permission.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Stamp(PathBuf, Option<(u64, i64, i64)>);
 
-impl Files {
-    fn stamps(&self) -> [Stamp; 2] {
-        [&self.certificate, &self.key].map(|path| {
-            let found = fs::metadata(path).ok();
-            Stamp(path.clone(), found.map(|file| (file.ino(), file.ctime(), file.ctime_nsec())))
-        })
-    }
+fn stamps(files: &Files) -> [Stamp; 2] {
+    [&files.certificate, &files.key].map(|path| {
+        let found = fs::metadata(path).ok();
+        Stamp(path.clone(), found.map(|file| (file.ino(), file.ctime(), file.ctime_nsec())))
+    })
 }
 
 /// The TLS configuration for new connections.
@@ -62,7 +46,7 @@ impl ReloadingAcceptor {
             let before = last.clone();
             // The disk may hang, and this thread must keep answering.
             let read = spawn_blocking(move || {
-                let found = now.stamps();
+                let found = stamps(&now);
                 // biha itself has the server read its configuration at each change of leader. That is no reason to complain again.
                 (before.as_ref() != Some(&found)).then(|| (load(&now), found))
             });
@@ -79,51 +63,18 @@ impl ReloadingAcceptor {
 
 /// Reads a certificate with its key.
 fn load(files: &Files) -> Result<ServerConfig, Complaint> {
-    let complain = |path: &Path, why: &dyn fmt::Display, hint: &str| Complaint {
-        text: format!("could not use \"{}\" for HTTPS (biha.http_ssl): {why}", path.display()),
-        hint: hint.to_owned(),
+    let complain = |Unusable { path, reason, hint }| Complaint {
+        text: format!("could not use \"{}\" for HTTPS (biha.http_ssl): {reason}", path.display()),
+        hint: format!("{hint} Then reload the configuration."),
     };
-    let read = |path: &Path| fs::read(path).map_err(|error| complain(path, &error, CORRECTION_HINT));
-    let chain = CertificateDer::pem_slice_iter(&read(&files.certificate)?)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| complain(&files.certificate, &error, CORRECTION_HINT))?;
-    let Some(own) = chain.first() else {
-        return Err(complain(&files.certificate, &"there is no certificate in it", CORRECTION_HINT));
-    };
-    let text = read(&files.key)?;
-    if text.windows(ENCRYPTED.len()).any(|part| part == ENCRYPTED) {
-        return Err(complain(&files.key, &"the key has a passphrase", NO_PASSPHRASE));
-    }
-    let key = PrivateKeyDer::from_pem_slice(&text)
-        .map_err(|error| complain(&files.key, &error, CORRECTION_HINT))?;
-    let key = any_supported_type(&key)
-        .map_err(|_| complain(&files.key, &"biha cannot use this kind of key", KINDS))?;
-    if !belongs(key.as_ref(), own) {
-        let why = format!("the certificate in \"{}\" does not match the key", files.certificate.display());
-        return Err(complain(&files.key, &why, RENEWED));
-    }
-    let resolver = SingleCertAndKey::from(CertifiedKey::new(chain, key));
+    let resolver = SingleCertAndKey::from(files.load().map_err(complain)?);
     ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map(|builder| builder.with_no_client_auth().with_cert_resolver(Arc::new(resolver)))
-        .map_err(|error| complain(&files.certificate, &error, CORRECTION_HINT))
-}
-
-/// In each key with a passphrase, of the old format and of the new one.
-const ENCRYPTED: &[u8] = b"ENCRYPTED";
-const CORRECTION_HINT: &str =
-    "These are the files of ssl_cert_file and ssl_key_file. Fix them and reload the configuration.";
-const NO_PASSPHRASE: &str = "ssl_passphrase_command applies only to PostgreSQL. Store the key without a passphrase, readable \
-     for the server's user only (openssl pkey -in KEY -out NEW), and reload the configuration.";
-const KINDS: &str = "The key must be RSA with 2048 to 4096 bits, on curve P-256 or P-384, or Ed25519, although PostgreSQL \
-     accepts other kinds. Create a new key and certificate, and reload the configuration.";
-const RENEWED: &str = "If they are being renewed, reload the configuration when both files are there.";
-
-/// Is the certificate of this key? rustls itself would look into the certificate for that, and understands version 3 only. The
-/// commands in PostgreSQL's manual make version 1 with the OpenSSL of Debian 12.
-fn belongs(key: &dyn SigningKey, certificate: &CertificateDer<'_>) -> bool {
-    key.public_key()
-        .is_none_or(|public| certificate.windows(public.len()).any(|part| part == public.as_ref()))
+        .map_err(|error| Complaint {
+            text: format!("could not set up HTTPS (biha.http_ssl): {error}"),
+            hint: String::new(),
+        })
 }
 
 #[cfg(test)]
@@ -182,7 +133,10 @@ mod tests {
         let curve = "openssl ecparam -name secp384r1 -genkey -out server.key
             openssl req -x509 -key server.key -subj /CN=db1 -days 9 -out server.crt";
         let edwards = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=db1 -days 9 -keyout server.key -out server.crt";
-        for script in [&format!("{REQUEST}\n{version_1}"), &format!("{REQUEST}\n{signed}"), curve, edwards] {
+        let combined = format!("{edwards}\ncat server.crt >>server.key\ncp server.key server.crt");
+        for script in
+            [&format!("{REQUEST}\n{version_1}"), &format!("{REQUEST}\n{signed}"), curve, edwards, &combined]
+        {
             if let Err(complaint) = made_by(script) {
                 panic!("{script}: {complaint:?}");
             }

@@ -10,6 +10,7 @@ mod archive_progress;
 pub mod certs;
 mod durable;
 mod history;
+pub mod https;
 mod listen;
 mod magic;
 mod net;
