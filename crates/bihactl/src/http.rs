@@ -1,4 +1,4 @@
-//! The HTTP client of all commands: GET requests, with or without TLS. The callers set the timeouts.
+//! The HTTP client of all commands: requests without a body, with or without TLS. The callers set the timeouts.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -70,13 +70,25 @@ impl Connection {
             .map_err(|error| io::Error::new(error.kind(), format!("the TLS handshake failed: {error}")))
     }
 
-    /// Sends a request, and reads the response up to its body.
     pub async fn get(&mut self, host: &str, path: &str, framing: Framing) -> io::Result<Head> {
+        self.request("GET", host, path, framing).await
+    }
+
+    /// Sends a request, and reads the response up to its body.
+    pub async fn request(
+        &mut self,
+        method: &str,
+        host: &str,
+        path: &str,
+        framing: Framing,
+    ) -> io::Result<Head> {
         let version = match framing {
             Framing::Length => "1.1",
             Framing::Close => "1.0",
         };
-        self.0.write_all(format!("GET {path} HTTP/{version}\r\nHost: {host}\r\n\r\n").as_bytes()).await?;
+        self.0
+            .write_all(format!("{method} {path} HTTP/{version}\r\nHost: {host}\r\n\r\n").as_bytes())
+            .await?;
         self.0.flush().await?;
         let mut bytes = Vec::new();
         while bytes.len() < MAX_LENGTH {

@@ -1,6 +1,7 @@
 //! The commands of docs/install/patroni-migration.md, with a real Patroni. `make test EXTRA=patroni` runs these scenarios.
 
 mod deployment;
+mod https;
 
 use std::fs;
 use std::thread::sleep;
@@ -18,12 +19,13 @@ use biha_cluster_tests::scenario::{Figures, run};
 use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::{judges_times, wait_for, wait_until};
 
-use self::deployment::{Deployment, file_of, wait_check};
+use self::deployment::{Deployment, file_of};
 use crate::common::{LONG_ENOUGH, fault_lines, make_leader};
 use crate::manual;
 
 const PAGE: &str = include_str!("../../../../docs/install/patroni-migration.md");
 const STRICT: &str = "synchronous_mode: true, synchronous_mode_strict: true";
+const ACCEPT: &str = " --accept synchronous";
 /// How long an operator takes for a command where times are judged. Patroni's leader key expires meanwhile.
 const TYPING: Duration = Duration::from_secs(60);
 
@@ -60,9 +62,23 @@ fn consume_slots(cluster: &Cluster) -> Result<()> {
     })
 }
 
-fn migrate(cluster: &mut Cluster, patroni: &mut Deployment, figures: &mut Figures) -> Result<()> {
+/// The commands of the conversion, with further options for bihactl's `init` and `add`.
+fn conversion(options: &str) -> Vec<(u32, String)> {
+    let mut commands = manual::commands(PAGE, "## Converting the cluster");
+    for (_, command) in commands.iter_mut().filter(|(_, command)| command.contains("--from-patroni")) {
+        command.push_str(options);
+    }
+    commands
+}
+
+fn migrate(
+    cluster: &mut Cluster,
+    patroni: &mut Deployment,
+    options: &str,
+    figures: &mut Figures,
+) -> Result<()> {
     let pause = under_load(cluster, |oracle| {
-        for (id, command) in manual::commands(PAGE, "## Converting the cluster") {
+        for (id, command) in conversion(options) {
             if command.starts_with("bihactl status") {
                 consume_slots(cluster)?;
             }
@@ -104,7 +120,7 @@ fn expect_converted(cluster: &mut Cluster, patroni: &mut Deployment) -> Result<(
     }
     let members = leader.biha_value("SELECT string_agg(CASE WHEN can_be_leader THEN priority::text ELSE 'never' END, ' ' ORDER BY id) FROM biha.config()")?;
     ensure!(members == "1000 500 never", "{members}");
-    wait_check(cluster.node(2), "/replica?tag_zone=east")?;
+    patroni.wait_check(cluster.node(2), "/replica?tag_zone=east")?;
     ensure!(
         http::status(cluster.node(2), "/replica?tag_zone=west")? == 503
             && http::status(cluster.node(3), "/replica")? == 503
@@ -134,7 +150,7 @@ fn expect_standbys(cluster: &Cluster, wanted: &str) -> Result<()> {
 fn an_asynchronous_cluster_is_converted_and_fails_over() {
     run(test_name!(), hosts(), &fault_lines(), |cluster, figures| {
         let mut patroni = Deployment::start(cluster, "")?;
-        migrate(cluster, &mut patroni, figures)?;
+        migrate(cluster, &mut patroni, "", figures)?;
         expect_standbys(cluster, "0 -1")?;
         let oracle =
             Oracle::start(cluster, Load { hosts: vec![local(HAPROXY)], rate: Some(20), ..Load::default() })?;
@@ -154,7 +170,16 @@ fn an_asynchronous_cluster_is_converted_and_fails_over() {
 fn a_synchronous_cluster_is_converted_and_returns_to_patroni() {
     run(test_name!(), hosts(), &fault_lines(), |cluster, figures| {
         let mut patroni = Deployment::start(cluster, STRICT)?;
-        migrate(cluster, &mut patroni, figures)?;
+        patroni.wait_check(cluster.node(2), "/sync")?;
+        let refusal = output(&mut patroni.shell(cluster, 1, &conversion("")[0].1))?;
+        let said = both_streams(&refusal);
+        ensure!(
+            refusal.status.code() == Some(1)
+                && said.contains("db2 would pass /quorum instead of /sync")
+                && said.contains(ACCEPT),
+            "{said}"
+        );
+        migrate(cluster, &mut patroni, ACCEPT, figures)?;
         expect_standbys(cluster, "1 -1")?;
         make_leader(cluster, 2)?;
         make_leader(cluster, 1)?;
@@ -175,13 +200,13 @@ fn a_synchronous_cluster_is_converted_and_returns_to_patroni() {
             })
         })?;
         figures.time("on the way back", pause);
-        wait_check(cluster.node(2), "/sync")?;
+        patroni.wait_check(cluster.node(2), "/sync")?;
         patroni.type_command(
             cluster,
             1,
             "patronictl -c /etc/patroni.yml switchover --candidate db2 --force",
         )?;
-        wait_check(cluster.node(2), "/primary")
+        patroni.wait_check(cluster.node(2), "/primary")
     });
 }
 
@@ -202,7 +227,7 @@ fn expect_own_rules_refused(cluster: &Cluster, patroni: &Deployment, conversion:
 fn a_refused_conversion_changes_nothing_and_a_killed_conversion_is_finished() {
     run(test_name!(), hosts(), &fault_lines(), |cluster, _| {
         let mut patroni = Deployment::start(cluster, "synchronous_mode: quorum, synchronous_node_count: 2")?;
-        let commands = manual::commands(PAGE, "## Converting the cluster");
+        let commands = conversion(ACCEPT);
         let (pause, conversions) = (&commands[1].1, &commands[2..5]);
         let (own, copy) = (file_of(cluster.node(1)), cluster.directory.join("copy.yml"));
         fs::copy(&own, &copy)?;

@@ -53,6 +53,9 @@ pub struct InitOptions {
     /// With --convert: take the running primary over from a paused Patroni that runs with this file or directory.
     #[arg(long, value_name = "FILE", requires = "convert", conflicts_with_all = ["no_restart", "username", "durability", "sync_standbys", "sync_standbys_min"], help_heading = "Conversion options")]
     pub from_patroni: Option<PathBuf>,
+    /// With --from-patroni: convert despite the difference in health checks that a refusal has named so. Can be repeated.
+    #[arg(long, value_name = "NAME", requires = "from_patroni", help_heading = "Conversion options")]
+    pub accept: Vec<String>,
     /// If the data directory already is this node, succeed and only output the magic string again.
     #[arg(long)]
     pub if_not_exists: bool,
@@ -132,6 +135,7 @@ impl InitOptions {
             biha_node_id: DEFAULT_NODE_ID,
             convert: true,
             from_patroni: None,
+            accept: Vec::new(),
             if_not_exists: false,
             recovery: Recovery::default(),
             force: false,
@@ -164,8 +168,10 @@ pub fn run(args: &InitOptions) -> Result<()> {
         .iter()
         .chain(&args.without_effect.notes())
         .for_each(|note| ui::note(note));
-    let is_resumed =
-        args.from_patroni.as_ref().map_or(Ok(false), |path| patroni::resume(path, &args.node))?;
+    let is_resumed = args
+        .from_patroni
+        .as_ref()
+        .map_or(Ok(false), |path| patroni::resume(path, &args.node, &args.accept))?;
     if (args.if_not_exists || is_resumed)
         && let Some(node) = ExistingNode::find(&args.node, NodeId(args.biha_node_id), Mode::Regular)?
     {
@@ -183,7 +189,7 @@ pub fn run(args: &InitOptions) -> Result<()> {
     let patroni = args
         .from_patroni
         .as_ref()
-        .map(|path| Patroni::inspect(path, &mut args.node, args.conninfo.as_deref()))
+        .map(|path| Patroni::inspect(path, &mut args.node, args.conninfo.as_deref(), &args.accept))
         .transpose()?;
     if patroni.as_ref().is_some_and(|patroni| patroni.is_synchronous()) {
         // Only members can confirm commits. The conversion of a standby makes the level strict.

@@ -1,4 +1,4 @@
-//! Three servers under a real Patroni, with etcd, and with HAProxy as Patroni's documentation configures it.
+//! Servers under a real Patroni, with etcd, and with HAProxy as Patroni's documentation configures it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,23 +26,32 @@ const OWN: [&str; 3] = [
     "    work_mem: 9MB\ntags:\n  nofailover: yes\n  noloadbalance: true",
 ];
 
+/// A second port of HAProxy, whose checks have the intervals that autobase configures.
+pub const HAPROXY_WITH_FASTINTER: u16 = HAPROXY + 1;
+
+/// What distinguishes the file of one member.
+#[derive(Default)]
+pub struct Member {
+    /// Further keys of `restapi`, in flow style.
+    pub restapi: String,
+    /// The last lines, which follow `postgresql.parameters`.
+    pub own: String,
+}
+
+/// The root certificate that health checks trust, and their own certificate with its key.
+type Https = (PathBuf, PathBuf);
+
 /// The processes end when this value is dropped.
 pub struct Deployment {
     pub patronis: BTreeMap<u32, Running>,
     programs: PathBuf,
+    https: Option<Https>,
     services: Vec<Running>,
     _reaper: Sender<()>,
 }
 
 pub fn file_of(node: &Node) -> PathBuf {
     node.data.with_extension("yml")
-}
-
-pub fn wait_check(node: &Node, path: &str) -> Result<()> {
-    wait_until(&format!("{path} of node {}", node.id), LONG_ENOUGH, || {
-        ensure!(http::status(node, path)? == 200, "the check fails");
-        Ok(())
-    })
 }
 
 /// Patroni waits until a stopped postmaster is reaped, and the harness is its parent. The thread ends with the result.
@@ -59,6 +68,20 @@ fn start_reaper() -> Sender<()> {
 impl Deployment {
     /// `mode` has further keys of the dynamic configuration, in flow style. Node 1 is the primary.
     pub fn start(cluster: &mut Cluster, mode: &str) -> Result<Deployment> {
+        Self::start_members(
+            cluster,
+            mode,
+            &OWN.map(|own| Member { own: own.into(), ..Member::default() }),
+            None,
+        )
+    }
+
+    pub fn start_members(
+        cluster: &mut Cluster,
+        mode: &str,
+        members: &[Member],
+        https: Option<Https>,
+    ) -> Result<Deployment> {
         let programs = tools::external("patroni").join("bin");
         let url = format!("http://{}:2379", address(CLIENT));
         let mut etcd = Command::new(tools::program("etcd"));
@@ -66,32 +89,25 @@ impl Deployment {
             .current_dir(&cluster.directory);
         let services = vec![Running::start(&mut etcd, &cluster.directory.join("etcd.out"))?];
         let mut deployment =
-            Deployment { patronis: BTreeMap::new(), programs, services, _reaper: start_reaper() };
-        let mut haproxy = format!(
-            "defaults\n mode tcp\n retries 2\n timeout client 30m\n timeout connect 4s\n timeout server 30m\n timeout check 5s\n\
-             listen primary\n bind 127.0.0.1:{HAPROXY}\n option httpchk\n http-check expect status 200\n \
-             default-server inter 3s fall 3 rise 2 on-marked-down shutdown-sessions\n"
-        );
+            Deployment { patronis: BTreeMap::new(), programs, https, services, _reaper: start_reaper() };
         cluster.builder.replication = Replication::Plain;
-        for own in OWN {
+        for member in members {
             let node = cluster.next_node()?;
-            haproxy += &format!(
-                " server db{} {}:{} check port {}\n",
-                node.id,
-                node.address.host,
-                node.address.port,
-                http::PORT
-            );
-            fs::write(file_of(&node), configuration(cluster, &node, mode) + own)?;
+            fs::write(file_of(&node), configuration(cluster, &node, mode, member))?;
             give_to_server_user(&file_of(&node))?;
             deployment.start_patroni(cluster, &node)?;
-            wait_check(cluster.adopt(node.clone())?, if node.id == 1 { "/primary" } else { "/health" })?;
+            deployment.wait_check(
+                cluster.adopt(node.clone())?,
+                if node.id == 1 { "/primary" } else { "/health" },
+            )?;
         }
         // Patroni restarts a standby in order to copy a logical slot.
         let slots = "SELECT count(*) FROM pg_replication_slots";
-        cluster.node(2).wait_value("Patroni's slots", slots, "4", LONG_ENOUGH)?;
+        for node in cluster.nodes().iter().take(2) {
+            node.wait_value("Patroni's slots", slots, &(members.len() + 1).to_string(), LONG_ENOUGH)?;
+        }
         let file = cluster.directory.join("haproxy.cfg");
-        fs::write(&file, haproxy)?;
+        fs::write(&file, deployment.haproxy(cluster))?;
         let log = cluster.directory.join("haproxy.out");
         deployment.services.push(Running::start(
             Command::new(tools::program("haproxy")).args(["-db", "-f"]).arg(file),
@@ -99,9 +115,49 @@ impl Deployment {
         )?);
         // Until its first checks, HAProxy takes turns among all servers.
         wait_until("HAProxy to find the primary", LONG_ENOUGH, || {
-            OWN.iter().try_for_each(|_| expect_behind(HAPROXY, "f"))
+            members.iter().try_for_each(|_| expect_behind(HAPROXY, "f"))
         })?;
         Ok(deployment)
+    }
+
+    fn haproxy(&self, cluster: &Cluster) -> String {
+        let mut text = "defaults\n mode tcp\n retries 2\n timeout client 30m\n timeout connect 4s\n timeout server 30m\n timeout check 5s\n".to_owned();
+        let tls = self.https.as_ref().map_or(String::new(), |(root, client)| {
+            format!("check-ssl verify required ca-file {} crt {}", root.display(), client.display())
+        });
+        for (port, intervals) in [
+            (HAPROXY, "inter 3s fall 3 rise 2"),
+            (HAPROXY_WITH_FASTINTER, "inter 3s fastinter 1s fall 3 rise 4"),
+        ] {
+            text += &format!(
+                "listen primary{port}\n bind 127.0.0.1:{port}\n option httpchk\n http-check expect status 200\n \
+                 default-server {intervals} on-marked-down shutdown-sessions\n"
+            );
+            for Node { id, address, .. } in cluster.nodes() {
+                text += &format!(
+                    " server db{id} {}:{} check port {} {tls}\n",
+                    address.host,
+                    address.port,
+                    http::PORT
+                );
+            }
+        }
+        text
+    }
+
+    pub fn wait_check(&self, node: &Node, path: &str) -> Result<()> {
+        wait_until(&format!("{path} of node {}", node.id), LONG_ENOUGH, || {
+            let Some((root, client)) = &self.https else {
+                ensure!(http::status(node, path)? == 200, "the check fails");
+                return Ok(());
+            };
+            let mut curl = Command::new(tools::program("curl"));
+            curl.args(["-sSf", "--noproxy", "*", "--max-time", "5", "--cacert"])
+                .arg(root)
+                .arg("--cert")
+                .arg(client);
+            run(curl.arg(format!("https://{}{path}", http::address(node)?))).map(drop)
+        })
     }
 
     pub fn start_patroni(&mut self, cluster: &Cluster, node: &Node) -> Result<()> {
@@ -125,19 +181,19 @@ impl Deployment {
         eprintln!("db{id}$ {command}\n{said}");
         if before_start.is_some() {
             self.start_patroni(cluster, cluster.node(id))?;
-            wait_check(cluster.node(id), if id == 1 { "/primary" } else { "/health" })?;
+            self.wait_check(cluster.node(id), if id == 1 { "/primary" } else { "/health" })?;
         }
         Ok(said)
     }
 }
 
-fn configuration(cluster: &Cluster, node: &Node, mode: &str) -> String {
+fn configuration(cluster: &Cluster, node: &Node, mode: &str, Member { restapi, own }: &Member) -> String {
     let (id, host, port, etcd) = (node.id, &node.address.host, node.address.port, address(CLIENT));
     let (directory, data, bindir) = (cluster.directory.display(), node.data.display(), node.bindir.display());
     format!(
         "scope: shop
 name: db{id}
-restapi: {{listen: '{host}:8008', connect_address: '{host}:8008'}}
+restapi: {{listen: '{host}:8008', connect_address: '{host}:8008', {restapi}}}
 etcd3: {{host: '{etcd}:2379'}}
 watchdog: {{mode: 'off'}}
 bootstrap:
@@ -173,6 +229,6 @@ postgresql:
     replication: {{<<: *login, username: replicator}}
   parameters:
     unix_socket_directories: {directory}/sockets
-"
+{own}"
     )
 }

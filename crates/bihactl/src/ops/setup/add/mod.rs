@@ -65,6 +65,9 @@ pub struct AddOptions {
         help_heading = "Conversion options"
     )]
     pub from_patroni: Option<PathBuf>,
+    /// With --from-patroni: convert despite the difference in health checks that a refusal has named so. Can be repeated.
+    #[arg(long, value_name = "NAME", requires = "from_patroni", help_heading = "Conversion options")]
+    pub accept: Vec<String>,
     /// ID of the member to clone [default: a follower, otherwise the leader].
     #[arg(long, value_name = "N", conflicts_with = "convert_standby", help_heading = "Copy options")]
     pub from: Option<u32>,
@@ -114,8 +117,10 @@ pub fn run(args: &AddOptions) -> Result<()> {
              program's options"
         );
     }
-    let is_resumed =
-        args.from_patroni.as_ref().map_or(Ok(false), |path| patroni::resume(path, &args.node))?;
+    let is_resumed = args
+        .from_patroni
+        .as_ref()
+        .map_or(Ok(false), |path| patroni::resume(path, &args.node, &args.accept))?;
     if (args.if_not_exists || is_resumed)
         && let Some(node) = ExistingNode::find(&args.node, NodeId(args.biha_node_id), args.mode)?
     {
@@ -134,8 +139,11 @@ fn add(args: &AddOptions) -> Result<()> {
     checks::user(&mut findings, &args.node.pgdata);
     findings.report()?;
     let args = &mut args.clone();
-    let patroni =
-        args.from_patroni.as_ref().map(|path| Patroni::inspect(path, &mut args.node, None)).transpose()?;
+    let patroni = args
+        .from_patroni
+        .as_ref()
+        .map(|path| Patroni::inspect(path, &mut args.node, None, &args.accept))
+        .transpose()?;
     let (dir, server) = shared::probe(&args.node)?;
     checks::host(&mut findings, &args.node.host);
     checks::tools(&mut findings, &server.tools, &server.tools.missing_files());
@@ -274,7 +282,10 @@ fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluste
                 patroni.plan_standby(&args.node, &cluster.leader, &mut conf)?,
             )
         }
-        None => (standby_command_line(args, &dir, &server, &conf)?, Vec::new()),
+        None => {
+            patroni::forget_missing_certificate(&mut conf);
+            (standby_command_line(args, &dir, &server, &conf)?, Vec::new())
+        }
     };
     if origin == FilesOrigin::Leader {
         steps = plan::with_leaders_configuration(steps);

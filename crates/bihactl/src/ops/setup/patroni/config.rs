@@ -15,11 +15,15 @@ pub const GUARD: &str = "@biha manages this server, so Patroni must not start. D
 const MAX_FILE_SIZE: u64 = 1 << 20;
 
 /// The environment variables that override the keys which a conversion needs.
-const VARIABLES: [(&str, &[&str]); 7] = [
+const VARIABLES: [(&str, &[&str]); 11] = [
     ("PATRONI_NAME", &["name"]),
     ("PATRONI_SCOPE", &["scope"]),
     ("PATRONI_RESTAPI_LISTEN", &["restapi", "listen"]),
     ("PATRONI_RESTAPI_CERTFILE", &["restapi", "certfile"]),
+    ("PATRONI_RESTAPI_KEYFILE", &["restapi", "keyfile"]),
+    ("PATRONI_RESTAPI_VERIFY_CLIENT", &["restapi", "verify_client"]),
+    ("PATRONI_CTL_CERTFILE", &["ctl", "certfile"]),
+    ("PATRONI_CTL_KEYFILE", &["ctl", "keyfile"]),
     ("PATRONI_POSTGRESQL_DATA_DIR", &["postgresql", "data_dir"]),
     ("PATRONI_SUPERUSER_USERNAME", &["postgresql", "authentication", "superuser", "username"]),
     ("PATRONI_SUPERUSER_PASSWORD", &["postgresql", "authentication", "superuser", "password"]),

@@ -2,10 +2,15 @@
 //!
 //! Patroni answers the load balancer's checks until all checks and all slow steps are done. Then it is stopped, and one restart later
 //! biha answers on the same port. A load balancer does not notice a gap that is shorter than its limit of failed checks.
+//! The same checks are sent to Patroni before any change, and to biha at the end ([`comparison`]).
 
+mod certificate;
+mod comparison;
 mod config;
 mod daemon;
+mod health_checks;
 mod primary;
+mod probe;
 mod resumption;
 mod slots;
 mod standby;
@@ -18,7 +23,10 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use anyhow::{Context, Result, anyhow};
+use biha_io::ListenAddress;
 
+pub use self::certificate::forget_missing_certificate;
+use self::certificate::{CERTIFICATE_FILE, KEY_FILE};
 use self::config::{Config, is_on, text};
 use self::daemon::Daemon;
 pub use self::primary::standby_command;
@@ -43,6 +51,10 @@ pub struct Patroni {
     pub login: Login,
     pub server: RunningServer,
     name: String,
+    /// `restapi.listen`.
+    listen: ListenAddress,
+    /// The names of the differences that the operator accepts.
+    accepted: Vec<String>,
     slots: Vec<Slot>,
     /// The settings in the postgresql.conf that Patroni has written.
     written: BihaConf,
@@ -52,7 +64,12 @@ pub struct Patroni {
 
 impl Patroni {
     /// Reads and checks everything, and completes the options with Patroni's values. `conninfo` overrides parts of Patroni's login.
-    pub fn inspect(path: &Path, node: &mut NodeOptions, conninfo: Option<&str>) -> Result<Rc<Patroni>> {
+    pub fn inspect(
+        path: &Path,
+        node: &mut NodeOptions,
+        conninfo: Option<&str>,
+        accepted: &[String],
+    ) -> Result<Rc<Patroni>> {
         let mut findings = Findings::default();
         checks::user(&mut findings, &node.pgdata);
         findings.report()?;
@@ -85,6 +102,8 @@ impl Patroni {
             session.query_one("SELECT current_setting('hba_file'), current_setting('ident_file')", &[])?;
         let patroni = Patroni {
             name: text(&config.local["name"]).context("Patroni's configuration has no name")?,
+            listen: listen_address(&config)?,
+            accepted: accepted.to_vec(),
             slots: slots::managed(&mut session, &config)?,
             written: BihaConf::parse(&files::read_text(&server.config_file)?.unwrap_or_default()),
             rule_files: RULE_FILES
@@ -100,7 +119,7 @@ impl Patroni {
         };
         patroni.check(&mut findings, &mut session, node.dry_run)?;
         findings.report()?;
-        patroni.complete(node)?;
+        patroni.complete(node);
         Ok(Rc::new(patroni))
     }
 
@@ -141,18 +160,9 @@ impl Patroni {
         Ok(())
     }
 
-    fn complete(&self, node: &mut NodeOptions) -> Result<()> {
-        let listen = text(&self.config.local["restapi"]["listen"])
-            .context("Patroni's configuration has no restapi.listen")?;
-        let listen = match listen.rsplit_once(':') {
-            Some(("", port)) => format!("*:{port}"),
-            Some((host, port)) if host.contains(':') && !host.starts_with('[') => format!("[{host}]:{port}"),
-            _ => listen,
-        };
-        let address: biha_io::ListenAddress =
-            listen.parse().map_err(|why| anyhow!("Patroni's restapi.listen {why}"))?;
-        node.inherited_http_port = self.daemon.as_ref().map(|_| address.port);
-        node.http_listen.get_or_insert(address);
+    fn complete(&self, node: &mut NodeOptions) {
+        node.inherited_http_port = self.daemon.as_ref().map(|_| self.listen.port);
+        node.http_listen.get_or_insert_with(|| self.listen.clone());
         if let Some(addresses) = self.written.get("listen_addresses").filter(|_| node.listen_addresses == "*")
         {
             node.listen_addresses = addresses.to_owned();
@@ -161,12 +171,18 @@ impl Patroni {
             node.config_file = Some(self.server.config_file.clone());
         }
         node.priority = node.priority.or(self.config.election_delay());
-        Ok(())
     }
 
     /// Prints what is carried over, beginning with `carried`, and what is not.
     fn announce(&self, mut carried: Vec<String>, node: &NodeOptions, conf: &BihaConf) {
-        let settings = ["biha.http_listen", "biha.http_ssl", "listen_addresses", "biha.tags"];
+        let settings = [
+            "biha.http_listen",
+            "biha.http_ssl",
+            CERTIFICATE_FILE,
+            KEY_FILE,
+            "listen_addresses",
+            "biha.tags",
+        ];
         carried.extend(settings.iter().filter_map(|name| Some(format!("{name} = '{}'", conf.get(name)?))));
         carried.extend(
             node.priority
@@ -203,6 +219,17 @@ impl Patroni {
         });
         names.filter_map(|name| Some((name.clone(), self.written.get(&name)?.to_owned()))).collect()
     }
+}
+
+fn listen_address(config: &Config) -> Result<ListenAddress> {
+    let listen =
+        text(&config.local["restapi"]["listen"]).context("Patroni's configuration has no restapi.listen")?;
+    let listen = match listen.rsplit_once(':') {
+        Some(("", port)) => format!("*:{port}"),
+        Some((host, port)) if host.contains(':') && !host.starts_with('[') => format!("[{host}]:{port}"),
+        _ => listen,
+    };
+    listen.parse().map_err(|why| anyhow!("Patroni's restapi.listen {why}"))
 }
 
 /// The file of another Patroni on this machine must not get that process stopped.

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use anyhow::Result;
 use biha_core::parameters::MAX_SIZE;
 
+use super::health_checks;
 use super::translation::{parameters_in, split_rules};
 use super::{Patroni, rules_in};
 use crate::checks::Findings;
@@ -45,7 +46,9 @@ impl Patroni {
         conf: &mut BihaConf,
     ) -> Result<Vec<Addition>> {
         let shared = self.shared_configuration(version, conf)?;
-        self.check_primary(version, conf, &shared).report()?;
+        let mut findings = self.check_primary(version, conf, &shared);
+        let verification = self.compare_checks(&mut findings, node, conf, health_checks::Role::Primary)?;
+        findings.report()?;
         let mut carried = vec![format!(
             "cluster parameters: {}",
             Vec::from_iter(shared.of_leader().into_keys()).join(", ")
@@ -70,7 +73,11 @@ impl Patroni {
                 work.store_parameters(&stored)
             })];
         steps.extend(self.takeover(conf, shared));
-        let command = standby_command(&self.path, &node.pgdata, magic_file);
+        let mut command = standby_command(&self.path, &node.pgdata, magic_file);
+        command.extend(
+            node.bindir.iter().map(|bindir| format!(" --bindir {}", quoted(&bindir.to_string_lossy()))),
+        );
+        command.extend(self.accepted.iter().map(|name| format!(" --accept {}", quoted(name))));
         steps.push(Addition::new(None, "", move |_| {
             ui::warn(
                 "DO NOT RESUME PATRONI: it would promote a standby, which causes split brain",
@@ -78,6 +85,7 @@ impl Patroni {
             );
             Ok(())
         }));
+        steps.push(verification);
         self.announce(carried, node, conf);
         Ok(steps)
     }
@@ -124,8 +132,6 @@ impl Patroni {
                 "commits are asynchronous until the first standby is converted",
                 "Convert a standby right after this command.",
             );
-            findings.warn("any follower may confirm a commit, so /sync and /async fail on all nodes unless commits wait for every follower",
-"If a load balancer checks one of these paths, change it to /replica first.");
         }
         for (name, running) in self
             .server

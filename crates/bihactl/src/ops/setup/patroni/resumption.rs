@@ -1,4 +1,4 @@
-//! Finishes a conversion that was killed, or that has stopped waiting for the node.
+//! Finishes a conversion that was killed, or that has stopped waiting for the node or for its health checks.
 //!
 //! The usual advice, a restart by the operator, would give the server Patroni's command line again.
 
@@ -9,7 +9,8 @@ use anyhow::{Context, Result, ensure};
 use biha_pgdata::paths;
 
 use super::Patroni;
-use crate::conf::remove_include;
+use super::standby::followers;
+use crate::conf::{BIHA_CONF_FILE, BihaConf, remove_include};
 use crate::node_files::NodeFiles;
 use crate::ops::setup::options::NodeOptions;
 use crate::ops::setup::shared;
@@ -20,7 +21,7 @@ use crate::{checks, files, interrupt, report, steps, ui};
 pub const UNFINISHED: &str = paths::CONVERSION_MARK;
 
 /// Returns true if the directory was a node whose conversion has now been finished.
-pub fn resume(path: &Path, node: &NodeOptions) -> Result<bool> {
+pub fn resume(path: &Path, node: &NodeOptions, accepted: &[String]) -> Result<bool> {
     if node.dry_run || !node.pgdata.join(UNFINISHED).exists() {
         return Ok(false);
     }
@@ -54,6 +55,11 @@ pub fn resume(path: &Path, node: &NodeOptions) -> Result<bool> {
         );
         interrupt::pause(Duration::from_millis(200))?;
     }
-    Patroni::inspect(path, &mut node.clone(), None)?.complete_standby(&members)?;
+    let mut node = node.clone();
+    let patroni = Patroni::inspect(path, &mut node, None, accepted)?;
+    patroni.complete_standby(&members)?;
+    let role = patroni.role_among(followers(&require_leader(&members)?.1)?);
+    let conf = BihaConf::parse(&files::read_text(&dir.file(BIHA_CONF_FILE))?.unwrap_or_default());
+    patroni.expectation(&node, &conf, role)?.verify()?;
     files::remove(&dir.file(UNFINISHED)).map(|()| true)
 }

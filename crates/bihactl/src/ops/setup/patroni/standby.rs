@@ -4,9 +4,11 @@ use std::rc::Rc;
 
 use anyhow::{Context, Result};
 
+use super::health_checks::{Role, Standby};
 use super::slots::{MemberSlot, drop_slot};
 use super::translation::{DEFAULT_DELAY, Synchronous, split_rules};
 use super::{Patroni, rules_in};
+use crate::checks::Findings;
 use crate::conf::BihaConf;
 use crate::ops::setup::options::NodeOptions;
 use crate::outcome::refused;
@@ -43,6 +45,10 @@ impl Patroni {
                 );
             }
         }
+        let mut findings = Findings::default();
+        let role = self.role_among(followers(&require_leader(&leader.login)?.1)? + 1);
+        let verification = self.compare_checks(&mut findings, node, conf, role)?;
+        findings.report()?;
         let (mut steps, mut carried) = (Vec::new(), Vec::new());
         if !self.config.can_lead() {
             carried.push("this node never leads (can_be_leader is off)".to_owned());
@@ -69,9 +75,17 @@ impl Patroni {
                 },
             ));
         }
-        steps.push(self.completion(leader));
+        steps.extend([self.completion(leader), verification]);
         self.announce(carried, node, conf);
         Ok(steps)
+    }
+
+    /// This node's role in a cluster with so many followers.
+    pub(super) fn role_among(&self, followers: i32) -> Role {
+        match self.server.standby {
+            true => Role::Standby(Standby::among(followers, self.config.synchronous())),
+            false => Role::Primary,
+        }
     }
 
     /// The step that needs a running member.
@@ -96,9 +110,7 @@ impl Patroni {
     /// Completes the conversion of a standby that runs as a member. `members` is the members' login.
     pub fn complete_standby(&self, members: &Login) -> Result<()> {
         let (mut leader, view) = require_leader(members)?;
-        let followers =
-            view.nodes.iter().filter(|node| !node.is_referee() && !node.joining).count().saturating_sub(1);
-        let followers = i32::try_from(followers)?;
+        let followers = followers(&view)?;
         let mut statements = self
             .config
             .synchronous()
@@ -133,6 +145,11 @@ impl Patroni {
         }
         Ok(())
     }
+}
+
+pub(super) fn followers(view: &ClusterView) -> Result<i32> {
+    let members = view.nodes.iter().filter(|node| !node.is_referee() && !node.joining).count();
+    Ok(i32::try_from(members.saturating_sub(1))?)
 }
 
 fn drop_everywhere(slot: &str, leader: &mut Client, members: &Login, view: &ClusterView) -> Result<()> {

@@ -34,10 +34,6 @@ impl Patroni {
         if !labels.is_empty() {
             conf.set("biha.tags", &labels.join(", "));
         }
-        match text(&self.config.local["restapi"]["certfile"]) {
-            Some(_) => conf.set("biha.http_ssl", "on"),
-            None => conf.unset("biha.http_ssl"),
-        }
         let (login, stopping, editing) = (self.login.clone(), self.clone(), self.clone());
         let process = self
             .daemon

@@ -14,8 +14,8 @@ pub const DEFAULT_DELAY: i32 = 1000;
 /// The keys that are carried over, or that concern only Patroni itself. A key covers those below it.
 const HANDLED: &str = "name scope namespace bootstrap log ctl etcd etcd3 consul zookeeper exhibitor raft kubernetes thread_pool_size thread_stack_size \
     pause failsafe_mode max_timelines_history member_slots_ttl slots ignore_slots synchronous_mode synchronous_mode_strict synchronous_node_count \
-    restapi.listen restapi.connect_address restapi.keyfile postgresql.listen postgresql.connect_address postgresql.data_dir postgresql.config_dir \
-    postgresql.bin_dir postgresql.pgpass postgresql.authentication postgresql.custom_conf postgresql.parameters postgresql.pg_hba postgresql.pg_ident \
+    restapi.listen restapi.connect_address restapi.certfile restapi.keyfile postgresql.listen postgresql.connect_address postgresql.data_dir \
+    postgresql.config_dir postgresql.bin_dir postgresql.pgpass postgresql.authentication postgresql.custom_conf postgresql.parameters postgresql.pg_hba postgresql.pg_ident \
     postgresql.recovery_conf postgresql.use_slots postgresql.use_unix_socket postgresql.use_unix_socket_repl postgresql.use_pg_rewind \
     postgresql.remove_data_directory_on_rewind_failure postgresql.remove_data_directory_on_diverged_timelines tags.nofailover tags.failover_priority";
 
@@ -37,7 +37,6 @@ fn advice(key: &str) -> Option<&'static str> {
         "restapi.authentication" | "restapi.allowlist" => {
             "administrative requests are refused unless you turn biha.http_admin on"
         }
-        "restapi.certfile" => "HTTPS uses the certificate in ssl_cert_file, or else biha's own",
         "restapi.verify_client" => "status and metrics are served without a client certificate",
         "tags.nosync" | "tags.sync_priority" => {
             "any follower with a vote may confirm commits; see biha.set_can_vote()"
