@@ -2,6 +2,7 @@
 
 mod deployment;
 mod https;
+mod slow_restart;
 
 use std::fs;
 use std::thread::sleep;

@@ -4,6 +4,7 @@
 //! biha answers on the same port. A load balancer does not notice a gap that is shorter than its limit of failed checks.
 //! The same checks are sent to Patroni before any change, and to biha at the end ([`comparison`]).
 
+mod backlog;
 mod certificate;
 mod comparison;
 mod config;

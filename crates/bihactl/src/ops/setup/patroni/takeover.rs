@@ -7,6 +7,7 @@ use std::rc::Rc;
 use anyhow::{Result, ensure};
 use biha_core::parameters::rule_block;
 
+use super::backlog::await_archiver;
 use super::config::{GUARD, entries, is_on, text};
 use super::resumption::UNFINISHED;
 use super::translation::split_rules;
@@ -35,6 +36,7 @@ impl Patroni {
             conf.set("biha.tags", &labels.join(", "));
         }
         let (login, stopping, editing) = (self.login.clone(), self.clone(), self.clone());
+        let is_primary = !self.server.standby;
         let process = self
             .daemon
             .as_ref()
@@ -44,9 +46,12 @@ impl Patroni {
             Addition::new(
                 Some(Step::RememberServer),
                 "writing a checkpoint, to shorten the restart",
-                move |_| {
+                move |work| {
                     let mut session = superuser_session(&login)?;
                     session.remove_timeouts()?;
+                    if is_primary {
+                        await_archiver(&mut session, work.timeout)?;
+                    }
                     // The second checkpoint writes what has changed during the first.
                     Ok(session.batch_execute("CHECKPOINT; CHECKPOINT")?)
                 },
