@@ -77,7 +77,7 @@ impl ServerSettings {
         (available < needed).then(|| {
             format!(
                 "biha uses up to {OWN_WORKERS} of the {available} background workers, so subscriptions, extensions and parallel queries may \
-                 find none. To keep {configured} for them, set max_worker_processes = {needed} on every node and restart"
+                 find none. Unless that number already includes biha's workers, set max_worker_processes = {needed} on every node and restart"
             )
         })
     }
