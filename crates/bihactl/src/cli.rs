@@ -413,23 +413,6 @@ mod tests {
     }
 
     #[test]
-    fn the_hint_for_patronis_standbys_is_understood() {
-        use std::path::Path;
-
-        let (file, pgdata) = (Path::new("/etc/it's.yml"), Path::new("/my data"));
-        for magic_file in [None, Some(Path::new("the magic"))] {
-            let hint =
-                crate::ops::setup::patroni::standby_command(file, pgdata, magic_file).replace("NUMBER", "2");
-            let command = parse(shlex::split(&hint).expect("words of a shell")).expect(&hint).command;
-            let Command::Add(add) = command else { panic!("{hint}") };
-            assert_eq!(
-                (add.options.from_patroni.as_deref(), add.options.node.pgdata.as_path()),
-                (Some(file), pgdata)
-            );
-        }
-    }
-
-    #[test]
     fn add_wants_exactly_one_source() {
         let add = |more: &[&str]| {
             let mut args = vec!["bihactl", "add", "-I", "2", "-D", "/d", "--host", "h"];

@@ -164,11 +164,6 @@ pub fn explain(args: &Connect, error: Error) -> Error {
     refused(format!("{text}\nHINT:  {hint}"))
 }
 
-/// A word as a shell reads it back.
-pub fn quoted(word: &str) -> String {
-    shlex::try_quote(word).map_or_else(|_| word.to_owned(), |quoted| quoted.into_owned())
-}
-
 /// The options with which hints reach the cluster again.
 pub fn target(args: &Connect) -> hint::Target {
     let dbname =

@@ -269,9 +269,6 @@ fn relative_paths_and_nested_lists_are_resolved() {
 /// The help, whose examples have their own test, and the type that builds command lines.
 const MAY_SPELL_COMMANDS: [&str; 2] = ["cli/", "hint/"];
 
-/// Sources that still format their hints by hand.
-const NOT_CONVERTED: [&str; 1] = ["ops/setup/patroni/"];
-
 /// Other programs that hints name.
 const PROGRAMS: [&str; 12] = [
     "chmod",
@@ -309,6 +306,8 @@ const MENTIONS: &[&str] = &[
     "\"bihactl on\" lets this server start",
     "'Run bihactl lost again.'",
     "trial of bihactl upgrade",
+    "Delete this line only after \"bihactl remove -D\"",
+    "see \"bihactl add --from-backup\"",
     "hashtext('bihactl add')",
     "bihactl add [OPTIONS]",
 ];
@@ -392,7 +391,7 @@ fn no_text_of_bihactl_spells_out_a_command_line() {
     let mut wrong = Vec::new();
     for (path, code) in sources(&source).iter().filter(|(path, _)| !path.ends_with("tests.rs")) {
         let file = path.strip_prefix(&source).unwrap().to_str().unwrap();
-        if MAY_SPELL_COMMANDS.iter().chain(&NOT_CONVERTED).any(|exempt| file.starts_with(exempt)) {
+        if MAY_SPELL_COMMANDS.iter().any(|exempt| file.starts_with(exempt)) {
             continue;
         }
         let is_help = |line: &&str| line.trim_start().starts_with("#[command(") && line.ends_with(")]");

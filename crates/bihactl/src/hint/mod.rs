@@ -50,7 +50,7 @@ pub fn client(name: impl Into<Word>, host: impl Into<Word>, port: impl Into<Word
     program(name).option("-h", host).option("-p", port)
 }
 
-/// Starts, stops or restarts (`action`) a unit of systemd.
+/// Applies an action, such as "start", to a unit of systemd.
 pub fn systemctl(action: &'static str, unit: &str) -> CommandLine {
     program("sudo").words("systemctl").words(action).arg(unit)
 }

@@ -112,7 +112,7 @@ fn old_options(host: &Host, private: &TempDir) -> Result<String> {
     {
         let file = private.path().join(name);
         fs::write(&file, text)?;
-        options += &format!(" -c {name}={}", quoted(&file.to_string_lossy()));
+        options += &format!(" -c {name}={}", quoted(&file));
     }
     Ok(options)
 }

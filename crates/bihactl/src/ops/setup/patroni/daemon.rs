@@ -13,6 +13,7 @@ use rustix::io::retry_on_intr;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use crate::checks::Findings;
+use crate::hint;
 use crate::tools::{Show, plain_command, run};
 
 const STOP_TIMEOUT: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
@@ -102,7 +103,7 @@ impl Daemon {
         if let Some(unit) = self.unit_that_stops_children() {
             findings.error(
                 format!("systemd would stop PostgreSQL together with {unit}"),
-                format!("As root, run \"systemctl edit {unit}\", and add KillMode=process to the section [Service]."),
+                format!("Add KillMode=process to the section [Service]: {}", hint::systemctl("edit", &unit)),
             );
         }
         let is_lost = |name: &&str| {

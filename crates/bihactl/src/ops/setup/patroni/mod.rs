@@ -2,7 +2,7 @@
 //!
 //! Patroni answers the load balancer's checks until all checks and all slow steps are done. Then it is stopped, and one restart later
 //! biha answers on the same port. A load balancer does not notice a gap that is shorter than its limit of failed checks.
-//! The same checks are sent to Patroni before any change, and to biha at the end ([`comparison`]).
+//! The same checks are sent to Patroni before any change, and to biha at the end (`comparison.rs`).
 
 mod backlog;
 mod certificate;
@@ -30,13 +30,13 @@ pub use self::certificate::forget_missing_certificate;
 use self::certificate::{CERTIFICATE_FILE, KEY_FILE};
 use self::config::{Config, is_on, text};
 use self::daemon::Daemon;
-pub use self::primary::standby_command;
 pub use self::resumption::resume;
 use self::slots::Slot;
 use super::options::NodeOptions;
 use crate::checks::{self, Findings, configuration};
 use crate::conf::{BihaConf, RULE_FILES, remove_hba};
 use crate::datadir::{DataDir, Running};
+use crate::hint;
 use crate::outcome::refused;
 use crate::sql::{Client, Login, RunningServer, hba_mistakes, running_server, superuser_session};
 use crate::{files, report, steps, ui};
@@ -78,8 +78,9 @@ impl Patroni {
         let Some(running) = &dir.running else {
             return Err(refused(format!(
                 "no server runs in \"{}\"\nHINT:  Give Patroni's data_dir with -D, and let Patroni start the server. After an interrupted \
-                 conversion, start it with \"pg_ctl start\" instead.",
-                dir.path.display()
+                 conversion, start the server yourself: {}",
+                dir.path.display(),
+                hint::program("pg_ctl").words("start -D").arg(&dir.path)
             )));
         };
         let daemon = Daemon::find(path);

@@ -11,7 +11,7 @@ use super::translation::{parameters_in, split_rules};
 use super::{Patroni, rules_in};
 use crate::checks::Findings;
 use crate::conf::{BihaConf, Parameters, RULE_FILES, Role, STANDBY_LIMITS};
-use crate::connect::quoted;
+use crate::hint::{CommandLine, Placeholder, bihactl};
 use crate::ops::setup::options::NodeOptions;
 use crate::plan::Step;
 use crate::steps::Addition;
@@ -21,15 +21,13 @@ use crate::ui;
 const FAILOVER_SLOTS: u32 = 17;
 
 /// The command that converts a standby whose paths are those of the primary, and which has a copy of the magic file.
-pub fn standby_command(patroni: &Path, pgdata: &Path, magic_file: Option<&Path>) -> String {
-    let word = |path: &Path| quoted(&path.to_string_lossy());
-    let magic =
-        magic_file.map_or("--magic-string STRING".to_owned(), |file| format!("--magic-file {}", word(file)));
-    format!(
-        "bihactl add --convert-standby --from-patroni {} -D {} -I NUMBER --host HOST {magic}",
-        word(patroni),
-        word(pgdata)
-    )
+fn standby_command(patroni: &Path, pgdata: &Path, magic_file: Option<&Path>) -> CommandLine {
+    let add = bihactl("add --convert-standby --from-patroni").arg(patroni).on(pgdata);
+    let add = add.option("-I", Placeholder::Id).option("--host", Placeholder::Host);
+    match magic_file {
+        Some(file) => add.option("--magic-file", file),
+        None => add.option("--magic-string", Placeholder::MagicString),
+    }
 }
 
 impl Patroni {
@@ -73,11 +71,9 @@ impl Patroni {
                 work.store_parameters(&stored)
             })];
         steps.extend(self.takeover(conf, shared));
-        let mut command = standby_command(&self.path, &node.pgdata, magic_file);
-        command.extend(
-            node.bindir.iter().map(|bindir| format!(" --bindir {}", quoted(&bindir.to_string_lossy()))),
-        );
-        command.extend(self.accepted.iter().map(|name| format!(" --accept {}", quoted(name))));
+        let command =
+            standby_command(&self.path, &node.pgdata, magic_file).optional("--bindir", node.bindir.as_ref());
+        let command = self.accepted.iter().fold(command, |command, name| command.option("--accept", name));
         steps.push(Addition::new(None, "", move |_| {
             ui::warn(
                 "DO NOT RESUME PATRONI: it would promote a standby, which causes split brain",
@@ -161,7 +157,10 @@ impl Patroni {
                         "logical slot \"{}\" survives a failover only if it has the option \"failover\"",
                         slot.name
                     ),
-                    "\"bihactl doctor\" checks that after the conversion.",
+                    format!(
+                        "To check that after the conversion: {}",
+                        bihactl("doctor").on(&self.server.data_directory)
+                    ),
                 );
             }
         }

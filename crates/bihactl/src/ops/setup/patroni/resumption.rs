@@ -11,6 +11,7 @@ use biha_pgdata::paths;
 use super::Patroni;
 use super::standby::followers;
 use crate::conf::{BIHA_CONF_FILE, BihaConf, remove_include};
+use crate::hint::bihactl;
 use crate::node_files::NodeFiles;
 use crate::ops::setup::options::NodeOptions;
 use crate::ops::setup::shared;
@@ -51,7 +52,8 @@ pub fn resume(path: &Path, node: &NodeOptions, accepted: &[String]) -> Result<bo
     {
         ensure!(
             start.elapsed() < shared::timeout(node),
-            "the node has not joined yet\nHINT:  Look at \"bihactl status\", and repeat this command."
+            "the node has not joined yet\nHINT:  Repeat this command when the cause is gone. To find it: {}",
+            bihactl("status").on(&dir.path)
         );
         interrupt::pause(Duration::from_millis(200))?;
     }

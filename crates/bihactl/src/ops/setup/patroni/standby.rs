@@ -10,6 +10,7 @@ use super::translation::{DEFAULT_DELAY, Synchronous, split_rules};
 use super::{Patroni, rules_in};
 use crate::checks::Findings;
 use crate::conf::BihaConf;
+use crate::hint::bihactl;
 use crate::ops::setup::options::NodeOptions;
 use crate::outcome::refused;
 use crate::plan::Step;
@@ -30,10 +31,11 @@ impl Patroni {
             if split_rules(file, &rules_in(path)?).is_none_or(|(rules, _)| rules != shared.rules(file)) {
                 if !self.config.local["postgresql"][file].is_null() {
                     return Err(refused(format!(
-                        "this node has its own postgresql.{file}, which the cluster's rules would override\nHINT:  Compare \"{}\" with \"bihactl settings \
-                         show\". To accept the cluster's rules, remove that key from Patroni's file. To keep different rules, move the cluster's rules \
-                         into each node's file.",
-                        path.display()
+                        "this node has its own postgresql.{file}, which the cluster's rules would override\nHINT:  To accept the cluster's rules, \
+                         remove that key from Patroni's file. To keep different rules, move the cluster's rules into each node's file. To \
+                         compare \"{}\" with them, run on a member's host: {}",
+                        path.display(),
+                        bihactl("settings show").elsewhere()
                     )));
                 }
                 ui::warn(
@@ -41,7 +43,10 @@ impl Patroni {
                         "\"{}\" differs from the cluster's rules, which will precede its lines",
                         path.display()
                     ),
-                    "Compare it with: bihactl settings show",
+                    &format!(
+                        "To see those rules, run on a member's host: {}",
+                        bihactl("settings show").elsewhere()
+                    ),
                 );
             }
         }
