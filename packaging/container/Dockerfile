@@ -7,11 +7,11 @@ ARG DEBIAN=bookworm
 ARG PG_MAJOR=
 ARG BASE_IMAGE=debian:${DEBIAN}-slim
 ARG RUST_IMAGE=rust:1.95-slim-bookworm
+ARG OLD_IMAGE=biha
 
 FROM ${RUST_IMAGE} AS toolchain
 
 FROM ${BASE_IMAGE} AS server
-ARG PG_MAJOR
 ARG DEBIAN_FRONTEND=noninteractive
 # The user's ID and the locale are those of the official image, so that its volumes and dumps fit. An ID that is not in /etc/passwd needs
 # nss_wrapper, and init scripts may be compressed. Slim images omit locale.alias, which locale-gen reads.
@@ -19,11 +19,17 @@ RUN groupadd --gid 999 postgres \
  && useradd --uid 999 --gid 999 --home-dir /var/lib/postgresql --shell /bin/bash postgres \
  && echo 'path-include /usr/share/locale/locale.alias' >/etc/dpkg/dpkg.cfg.d/locale-alias \
  && apt-get update \
- && apt-get install -y --no-install-recommends libnss-wrapper locales postgresql-common xz-utils zstd \
+ && apt-get install -y --no-install-recommends ca-certificates libnss-wrapper locales postgresql-common xz-utils zstd \
  && echo 'en_US.UTF-8 UTF-8' >>/etc/locale.gen \
  && locale-gen \
  && echo 'create_main_cluster = false' >/etc/postgresql-common/createcluster.conf \
- && apt-get install -y --no-install-recommends "postgresql${PG_MAJOR:+-$PG_MAJOR}" ca-certificates pgbackrest \
+ && rm -rf /var/lib/apt/lists/*
+# This source is added only now, because it may need the certificates, and the key that postgresql-common has for apt.postgresql.org.
+ARG APT_SOURCE
+ARG PG_MAJOR
+RUN { [ -z "$APT_SOURCE" ] || echo "$APT_SOURCE" >/etc/apt/sources.list.d/biha.list; } \
+ && apt-get update \
+ && apt-get install -y --no-install-recommends "postgresql${PG_MAJOR:+-$PG_MAJOR}" pgbackrest \
  && rm -rf /var/lib/apt/lists/*
 
 # Building on top of the server guarantees that biha is compiled for its version of PostgreSQL and of the C library.
@@ -51,6 +57,18 @@ RUN --mount=type=cache,id=biha-crates,target=/usr/local/cargo/registry,sharing=l
 # "--build-context package=DIRECTORY" replaces this stage with a package that is already built.
 FROM scratch AS package
 COPY --from=build /package /
+
+# "--target upgrade" adds PG_MAJOR to OLD_IMAGE, for a major upgrade. The result has that image's variables, volume and extensions, and
+# also its C library, whose collations have ordered the indexes. The package of biha depends on that of its PostgreSQL.
+FROM ${OLD_IMAGE} AS upgrade
+ARG APT_SOURCE
+USER root
+COPY --from=package / /package/
+RUN { [ -z "$APT_SOURCE" ] || echo "$APT_SOURCE" >/etc/apt/sources.list.d/biha.list; } \
+ && apt-get update \
+ && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends /package/postgresql-*-biha_*.deb \
+ && rm -rf /package /var/lib/apt/lists/*
+USER 999:999
 
 FROM server AS node
 # Not a mount, because podman 4.3 would reuse the layer although the package has changed.
