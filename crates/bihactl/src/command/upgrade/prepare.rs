@@ -74,6 +74,9 @@ impl Session<'_> {
             journal.stage == Stage::Joined && journal.plan.as_ref().is_some_and(is_new)
         };
         let proposal = loop {
+            // No other host would propose.
+            let has_become_leader = self.host().node_files()?.config.version.leader == self.host().id;
+            ensure!(!has_become_leader, "this node has become the leader since the checks");
             match self.peers.all().into_values().filter_map(|peer| peer.journal).find(proposes) {
                 Some(journal) => break journal,
                 None => self.await_hosts(&[leader], begin, &mut said)?,
