@@ -18,7 +18,7 @@ use crate::disk::{self, Disk};
 use crate::need::{Need, expect_declared, require};
 use crate::network::{CLIENT, Namespaces, Network, address};
 use crate::node::Node;
-use crate::process::{adopt_orphans, kill_all};
+use crate::process::{adopt_orphans, kill_all, kill_host};
 use crate::release::{self, Release};
 use crate::run::{Runner, base_directory, find_bihactl, is_isolated, make_directory, pg_bindir};
 use crate::settle::Settling;
@@ -240,6 +240,7 @@ impl Builder {
             referee: None,
             last_id,
             disks: BTreeMap::new(),
+            volumes: Vec::new(),
             clocks: BTreeMap::new(),
             clock_library,
             keep,
@@ -277,6 +278,8 @@ pub struct Cluster {
     /// The last number that was given to a node. No number is used twice.
     last_id: u32,
     disks: BTreeMap<u32, Disk>,
+    /// The nodes' further disks.
+    volumes: Vec<(u32, Disk)>,
     /// The clocks of all nodes, also of removed ones, because other nodes still have events of theirs.
     clocks: BTreeMap<u32, WallClock>,
     clock_library: Option<PathBuf>,
@@ -377,6 +380,25 @@ impl Cluster {
     /// A node's own disk.
     pub fn disk(&self, id: u32) -> Result<&Disk> {
         self.disks.get(&id).with_context(|| format!("node {id} has no disk of its own"))
+    }
+
+    /// Gives a node a further disk, and returns its mount point.
+    pub fn add_volume(&mut self, id: u32, name: &str) -> Result<PathBuf> {
+        let mount = self.directory.join(format!("{name}{id}"));
+        self.volumes.push((id, Disk::create_lazy(&mount)?));
+        Ok(mount)
+    }
+
+    /// Cuts the power of these nodes' hosts at once: all their processes end, and their disks lose what was not synced. The disks are
+    /// usable again afterwards.
+    pub fn cut_power(&self, ids: &[u32]) -> Result<()> {
+        for id in ids {
+            kill_host(self.node(*id).runner.namespace.as_ref().context("a host needs a network namespace")?)?;
+        }
+        let mut disks = ids.iter().map(|id| self.disk(*id)).collect::<Result<Vec<_>>>()?;
+        disks.extend(self.volumes.iter().filter(|(id, _)| ids.contains(id)).map(|(_, disk)| disk));
+        disks.iter().try_for_each(|disk| disk.lose_power())?;
+        disks.iter().try_for_each(|disk| disk.mend())
     }
 
     /// A node's own wall clock, also of one that is gone.
@@ -642,12 +664,13 @@ impl Drop for Cluster {
             self.servers().for_each(Node::remove_shared_memory);
         }
         if self.keep {
-            for disk in self.disks.values() {
+            for disk in self.disks.values().chain(self.volumes.iter().map(|(_, disk)| disk)) {
                 eprintln!("kept, to be mounted with -o loop: {}", disk.image().display());
             }
         }
         // The disks have to be unmounted before their directory can be removed.
         self.disks.clear();
+        self.volumes.clear();
         if !self.keep
             && let Err(error) = fs::remove_dir_all(&self.directory)
         {

@@ -56,12 +56,23 @@ pub struct Disk {
     /// Where it is mounted.
     pub mount: PathBuf,
     image: PathBuf,
+    /// How many seconds ext4 waits before it commits its journal unasked. With 0 it takes its default of 5.
+    commit_interval: u32,
     slow: Mutex<Option<(Arc<AtomicBool>, JoinHandle<()>)>>,
 }
 
 impl Disk {
     /// Makes a disk and mounts it at `mount`.
     pub fn create(mount: &Path) -> Result<Disk> {
+        Disk::create_with(mount, 0)
+    }
+
+    /// Makes a disk on which time alone makes no change of names durable, so that a slow machine hides no missing sync.
+    pub fn create_lazy(mount: &Path) -> Result<Disk> {
+        Disk::create_with(mount, 3600)
+    }
+
+    fn create_with(mount: &Path, commit_interval: u32) -> Result<Disk> {
         expect_declared(&Need::Disk)?;
         let image = mount.with_extension("image");
         fs::File::create(&image)?.set_len(SIZE)?;
@@ -69,7 +80,7 @@ impl Disk {
         make.args(["-q", "-m", "0", "-J", "size=16", "-E", "lazy_itable_init=1,lazy_journal_init=1"]);
         run(make.arg(&image))?;
         make_directory(mount)?;
-        let disk = Disk { mount: mount.to_path_buf(), image, slow: Mutex::default() };
+        let disk = Disk { mount: mount.to_path_buf(), image, commit_interval, slow: Mutex::default() };
         disk.attach()?;
         make_directory(mount)?;
         Ok(disk)
@@ -78,8 +89,8 @@ impl Disk {
     fn attach(&self) -> Result<()> {
         // The option discard is left out: with it ext4 would discard blocks that a transaction has freed, although a
         // power loss may undo that transaction.
-        let options = "loop,noatime,errors=remount-ro";
-        run(Command::new("mount").args(["-t", "ext4", "-o", options]).args([&self.image, &self.mount]))
+        let options = format!("loop,noatime,errors=remount-ro,commit={}", self.commit_interval);
+        run(Command::new("mount").args(["-t", "ext4", "-o", &options]).args([&self.image, &self.mount]))
             .map(drop)
     }
 
@@ -123,6 +134,11 @@ impl Disk {
     /// [`Disk::mend`] makes the disk usable again.
     pub fn lose_power(&self) -> Result<()> {
         run(Command::new("perl").args(["-e", POWER_OFF]).arg(&self.mount)).map(drop)
+    }
+
+    /// Commits the file system's journal, as ext4 does every five seconds. New names are then on the disk, but not the contents of new files.
+    pub fn commit_metadata(&self) -> Result<()> {
+        Ok(fs::File::create(self.mount.join("commit"))?.sync_all()?)
     }
 
     /// Checks the file system, and mounts it again. No process may run there.
@@ -236,7 +252,8 @@ pub fn remove_stale() -> Result<()> {
         if owner(&mount).is_none_or(alive) {
             continue;
         }
-        let disk = Disk { image: mount.with_extension("image"), mount, slow: Mutex::default() };
+        let disk =
+            Disk { image: mount.with_extension("image"), mount, commit_interval: 0, slow: Mutex::default() };
         disk.thaw();
         kill_below(&disk.mount)?;
         let (mount, image) = (disk.mount.clone(), disk.image.clone());

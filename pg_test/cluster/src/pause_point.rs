@@ -21,11 +21,36 @@ pub struct PausePoint {
 impl PausePoint {
     /// Arms the pause point with this name. The node may be running or stopped.
     pub fn arm(node: &Node, name: &str) -> Result<PausePoint> {
+        PausePoint::arm_with(node, name, "")
+    }
+
+    /// Arms a point of `bihactl upgrade` at which only the main thread waits, until [`PausePoint::release`].
+    pub fn arm_thread(node: &Node, name: &str) -> Result<PausePoint> {
+        PausePoint::arm_with(node, name, "thread")
+    }
+
+    fn arm_with(node: &Node, name: &str, scope: &str) -> Result<PausePoint> {
         let file = node.data.join(format!("pg_biha/pause.{name}"));
-        fs::write(&file, "").with_context(|| format!("could not create {}", file.display()))?;
+        fs::write(&file, scope).with_context(|| format!("could not create {}", file.display()))?;
         // A start warns of a file in this directory whose permissions it cannot restrict.
         give_to_server_user(&file)?;
         Ok(PausePoint { reached: file.with_file_name(format!("paused.{name}")) })
+    }
+
+    /// Removes the files of all points of a node. A power failure may bring back those of points that were reached before.
+    pub fn clear(node: &Node) -> Result<()> {
+        for entry in fs::read_dir(node.data.join("pg_biha"))? {
+            let path = entry?.path();
+            if path.file_stem().is_some_and(|stem| stem == "pause" || stem == "paused") {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets the thread continue that waits at this point.
+    pub fn release(self) -> Result<()> {
+        Ok(fs::remove_file(self.reached)?)
     }
 
     /// Whether a process has arrived at the point.

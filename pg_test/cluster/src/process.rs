@@ -261,6 +261,18 @@ pub fn kill_below(dir: &Path) -> Result<()> {
     kill_while(dir, || living(|process| may_have_worked(process, |cwd| cwd.starts_with(dir))))
 }
 
+/// kill -9 of everything in a named network namespace, wherever it works. All of it stops first, so that no process reacts to another's end.
+pub fn kill_host(namespace: &str) -> Result<()> {
+    let file = Path::new("/run/netns").join(namespace);
+    let inode = |path: &Path| fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
+    let wanted = inode(&file)?;
+    let is_there = |pid: i32| inode(format!("/proc/{pid}/ns/net").as_ref()).is_ok_and(|own| own == wanted);
+    living(|process| is_there(process.pid))
+        .iter()
+        .try_for_each(|process| signal(process.pid, Signal::STOP))?;
+    kill_while(&file, || living(|process| is_there(process.pid) || may_have_worked(process, |_| false)))
+}
+
 fn kill_while(dir: &Path, there: impl Fn() -> Vec<Process>) -> Result<()> {
     wait_for(&format!("end of all processes in {}", dir.display()), LONG_ENOUGH, || {
         let left = there();

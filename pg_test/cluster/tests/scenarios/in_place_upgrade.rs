@@ -4,6 +4,7 @@ pub mod commands;
 mod faults;
 mod logical;
 mod losses;
+mod power_failures;
 mod tasks;
 
 use std::os::unix::fs::MetadataExt;

@@ -1,8 +1,9 @@
 //! A host's durable record of the upgrade. The hosts coordinate by reading each other's journals.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, thread};
 
 use anyhow::{Context, Result};
 use biha_core::{NodeId, Position};
@@ -112,13 +113,23 @@ impl Journal {
     }
 }
 
-/// In a debug build, stops this process if a test has armed the point, as the extension's `files/pause_point.rs` does.
+/// In a debug build, stops this process if a test has armed the point, as the extension's `files/pause_point.rs` does. If the test asks for
+/// that, only this thread waits, so that the other hosts still get answers.
 pub fn pause_point(pgdata: &Path, name: &str) {
-    let file = |prefix: &str| pgdata.join(format!("pg_biha/{prefix}.upgrade_{name}"));
-    if cfg!(debug_assertions)
-        && fs::remove_file(file("pause")).is_ok()
-        && fs::write(file("paused"), std::process::id().to_string()).is_ok()
-    {
+    if !cfg!(debug_assertions) {
+        return;
+    }
+    let [armed, reached] =
+        ["pause", "paused"].map(|prefix| pgdata.join(format!("pg_biha/{prefix}.upgrade_{name}")));
+    let Ok(scope) = fs::read(&armed) else { return };
+    if fs::remove_file(armed).is_err() || fs::write(&reached, std::process::id().to_string()).is_err() {
+        return;
+    }
+    if scope == b"thread" {
+        while reached.exists() {
+            thread::sleep(Duration::from_millis(20));
+        }
+    } else {
         // The test fails if the process does not stop.
         let _ = kill_process(getpid(), Signal::STOP);
     }

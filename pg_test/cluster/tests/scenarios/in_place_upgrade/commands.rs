@@ -73,6 +73,13 @@ impl Commands {
         self.0.values_mut().all(|(child, _)| !matches!(child.try_wait(), Ok(None)))
     }
 
+    /// The outputs of all commands, if one of them has failed.
+    pub fn failure(&mut self) -> Option<String> {
+        let has_failed =
+            |child: &mut Child| matches!(child.try_wait(), Ok(Some(status)) if !status.success());
+        self.0.values_mut().any(|(child, _)| has_failed(child)).then(|| self.outputs().join("\n"))
+    }
+
     fn outputs(&self) -> Vec<String> {
         self.0.values().map(|(_, path)| fs::read_to_string(path).unwrap_or_default()).collect()
     }
