@@ -220,7 +220,11 @@ impl Host {
 
     /// Removes a version's directory from each tablespace.
     pub fn remove_from_tablespaces(&self, directory: &str) -> Result<()> {
-        self.tablespaces()?.iter().try_for_each(|link| files::empty(&link.join(directory), true))
+        self.tablespaces()?.iter().try_for_each(|link| {
+            files::empty(&link.join(directory), true)?;
+            // The journal may be on another file system, and no later step would remove the directory again.
+            Ok(files::sync_directory(link)?)
+        })
     }
 
     /// Removes the working directory, and first stops the servers that a killed command has left there.

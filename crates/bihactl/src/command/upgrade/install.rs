@@ -134,5 +134,6 @@ fn rewrite_state(host: &Host) -> Result<()> {
 pub fn remove_old(host: &Host) -> Result<()> {
     host.remove_from_tablespaces(&host.old_tablespace_directory)?;
     files::empty(&host.pgdata.join(OLD_WAL), true)?;
+    files::sync_directory(&host.pgdata.join("pg_wal"))?;
     host.remove_work()
 }
