@@ -6,12 +6,13 @@
 const INSTALL_SCRIPT: &str =
     include_str!(concat!("../../../../sql/biha--", env!("CARGO_PKG_VERSION"), ".sql"));
 const SIMULATED: &str = include_str!("simulated.sql");
+const TABLES: &str = include_str!("../../../../sql/upgrade_tasks.sql");
 const VIEWS_AND_GRANTS: &str =
     concat!(include_str!("../../../../sql/views.sql"), include_str!("../../../../sql/grants.sql"));
 
 pub fn script() -> String {
     let empty: String = INSTALL_SCRIPT.split("CREATE ").filter_map(empty_routine).collect();
-    [&empty, SIMULATED, VIEWS_AND_GRANTS].concat()
+    [&empty, SIMULATED, TABLES, VIEWS_AND_GRANTS].concat()
 }
 
 /// `None` unless the text after CREATE declares a routine of the library that is needed and not simulated.
