@@ -5,6 +5,7 @@ use std::process::{Output, Stdio};
 
 use anyhow::{Result, bail, ensure};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::http::with_http;
 use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::run::{both_streams, output, run as run_program};
@@ -219,6 +220,33 @@ fn an_exit_that_locks_applications_out_is_no_success() {
         node.stop(StopMode::Fast)?;
         let said = expect_exit(cluster, node, &["remove"], 1)?;
         ensure!(said.contains("biha is removed, BUT the rule"), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
+fn the_client_rules_outlast_the_last_traces_and_a_new_conversion() {
+    run(test_name!(), with_http().nodes(1), &lines(), |cluster, _| {
+        let (node, rule) = (cluster.settle()?, "host postgres app all scram-sha-256");
+        let typed = |command: &str| output(&mut manual::shell(cluster, node, command));
+        let has_rule = || anyhow::Ok(fs::read_to_string(node.data.join("pg_hba.conf"))?.contains(rule));
+        node.biha(&format!("SELECT biha.set_client_rules('pg_hba', '{{{rule}}}')"))?;
+        wait_for("the rule", LONG_ENOUGH, || has_rule().unwrap_or(false))?;
+        node.stop(StopMode::Fast)?;
+        let said = done(cluster, node, &["remove"])?;
+        ensure!(said.contains("no longer answer health checks"), "{said}");
+        node.start()?;
+        node.query("DROP DATABASE biha_db")?;
+        node.stop(StopMode::Fast)?;
+        let converted = typed(&format!(
+            "bihactl init --convert -D /data/pg --host db1 --biha-port {}",
+            node.control_port
+        ))?;
+        ensure!(converted.status.success(), "{}", both_streams(&converted));
+        node.start()?;
+        cluster.settle()?;
+        done(cluster, node, &["settings", "set", "work_mem=5MB"])?;
+        ensure!(has_rule()?, "an unrelated change has deleted the rule");
         Ok(())
     });
 }

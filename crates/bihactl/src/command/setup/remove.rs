@@ -239,6 +239,17 @@ fn take_out(args: &Remove, leaving: &Leaving) -> Result<()> {
     ui::say(&format!("keeping its files in \"{}\"", aside.display()));
     let tls = Tls::decide(server);
     tls.announce(server);
+    if server
+        .sources()
+        .iter()
+        .rfind(|line| line.name == "biha.http_listen")
+        .is_some_and(|line| !line.value.is_empty())
+    {
+        ui::warn(
+            "this server will no longer answer health checks, so a load balancer will route no clients to it",
+            "Remove the load balancer's HTTP check, or let the clients connect directly.",
+        );
+    }
     if args.dry_run {
         return Ok(());
     }

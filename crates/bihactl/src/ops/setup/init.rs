@@ -557,7 +557,7 @@ fn init_existing(
             facts.server.tools.version,
             &mut conf,
         )?,
-        None => upgraded::additions(args),
+        None => upgraded::additions(args).into_iter().chain([super::former_rules::adoption()]).collect(),
     };
     let steps = plan::convert(dir.running.is_some(), finish);
     carry_out(

@@ -5,6 +5,7 @@ mod default_encryption;
 pub mod existing_node;
 mod former_config;
 pub mod former_doubt;
+mod former_rules;
 pub mod init;
 pub mod options;
 pub mod patroni;
