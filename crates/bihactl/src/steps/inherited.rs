@@ -83,7 +83,12 @@ impl Inherited {
         if !dropped.is_empty() {
             ui::warn(
                 &format!("these settings of the original node are not kept: {}", dropped.join(", ")),
-                "Set them again in postgresql.conf if this node needs them.",
+                match dropped.contains(&"biha.http_listen") {
+                    true => {
+                        "Set them again in postgresql.conf. WITHOUT biha.http_listen, NO LOAD BALANCER ROUTES CLIENTS TO THIS NODE."
+                    }
+                    false => "Set them again in postgresql.conf if this node needs them.",
+                },
             );
         }
         if !disabled.is_empty() {

@@ -73,6 +73,11 @@ impl Lost {
 #[test]
 fn a_lost_cluster_comes_back_with_all_rows() {
     let lost = Lost::new();
+    lost.sql(
+        &lost.ports.0,
+        "CREATE SUBSCRIPTION orders CONNECTION '' PUBLICATION orders WITH (connect = false)",
+    );
+    lost.archive();
     add_to_configuration(&lost.world, "backup", 2);
     let (ports, command) = (ports(), lost.restore_command());
     let restored = ["--restore-command", &command, "--start", "-t", "30"];
@@ -84,7 +89,9 @@ fn a_lost_cluster_comes_back_with_all_rows() {
     lost.world.stop(&lost.world.path("n1").display().to_string());
     let output = lost.init("n2", &ports, &restored);
     assert!(output.status.success());
-    for said in ["resuming with the copy", "on timeline 1", "-I 2 --host 127.0.0.1"] {
+    for said in
+        ["resuming with the copy", "on timeline 1", "\"orders\" MAY LACK ROWS", "-I 2 --host 127.0.0.1"]
+    {
         assert!(text(&output).contains(said), "{said}");
     }
     check_node(&lost.world, "n2", 1);

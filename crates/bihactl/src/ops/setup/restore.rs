@@ -26,7 +26,7 @@ use crate::message_texts::server as logged;
 use crate::node_files::NodeFiles;
 use crate::ops::plain_server::Tls;
 use crate::outcome::refused;
-use crate::sql::{Login, describe, os_user, parameters, superuser_session};
+use crate::sql::{Login, LossyText, describe, os_user, parameters, superuser_session};
 use crate::steps::confinement::{self, ChangeTime, Links};
 use crate::steps::inherited::Inherited;
 use crate::steps::restore_mark::Mark;
@@ -438,6 +438,9 @@ impl Place<'_> {
         // A node applies the table itself. The backup may also be that of a server without biha.
         let session = Login { dbname: "biha_db".to_owned(), ..private.login(&self.user)? };
         let version = (self.purpose == Purpose::Look).then(|| parameters::current(&mut session.connect()?));
+        if matches!(self.purpose, Purpose::Cluster { .. }) {
+            warn_of_logical_replication(&private.login(&self.user)?)?;
+        }
         private.stop()?;
         if let Some(Ok(version)) = version {
             mark.inherited.update(&server.config_file, &version.parameters)?;
@@ -687,4 +690,26 @@ pub fn write_settings(dir: &DataDir, settings: &[(&str, String)]) -> Result<()> 
         text.extend(setting_line(name, value).into_bytes());
     }
     files::replace(&path, &text, SECRET)
+}
+
+/// Neither side of a logical replication notices that a restore has returned the other side to an earlier state.
+fn warn_of_logical_replication(login: &Login) -> Result<()> {
+    let mut session = superuser_session(login)?;
+    for row in session.query("SELECT subname::text FROM pg_subscription ORDER BY 1", &[])? {
+        ui::warn(
+            &format!(
+                "subscription \"{}\" MAY LACK ROWS, and continues without an error",
+                row.get::<_, LossyText>(0).0
+            ),
+            "The publisher does not send again what the lost cluster had confirmed. Compare the subscribed tables with the publisher's, or \
+             copy them again.",
+        );
+    }
+    if session.query_one("SELECT current_setting('wal_level') = 'logical'", &[])?.get(0) {
+        ui::warn(
+            "a backup has no replication slots, so no logical consumer can continue",
+            "Give each consumer a new slot and a new copy of the tables.",
+        );
+    }
+    Ok(())
 }
