@@ -365,7 +365,7 @@ fn spells_command(line: &str, commands: &BTreeSet<&str>) -> bool {
         let is_value = pair[1].starts_with(['-', '{']);
         match program {
             "bihactl" => is_value || commands.contains(name),
-            "sudo" => true,
+            "sudo" | "patronictl" => true,
             _ => {
                 let is_action = ["start", "stop", "restart", "reload", "promote"].contains(&name);
                 PROGRAMS.contains(&program) && (is_value || is_action)

@@ -169,9 +169,12 @@ impl Patroni {
         for (name, mut changes) in changed {
             changes.dedup();
             let advice = match name {
-                SYNCHRONOUS => USE_REPLICA,
+                SYNCHRONOUS => USE_REPLICA.to_owned(),
                 _ => {
-                    "Check the member with \"patronictl list\", and reload Patroni if its tags have changed."
+                    format!(
+                        "Reload Patroni if its tags have changed. To check the member: {}",
+                        self.patronictl("list")
+                    )
                 }
             };
             let text = format!("this node's answers to health checks would change: {}", changes.join(", "));
@@ -228,10 +231,9 @@ fn lost_certificate(files: &Files, served: &Chain) -> Option<Difference> {
             format!("Patroni sends intermediate certificates that \"{path}\" lacks"),
             "Append them to that file. Patroni takes them from restapi.cafile.",
         ),
-        false => (
-            format!("Patroni shows another certificate than that in \"{path}\""),
-            "Run \"patronictl reload\" first.",
-        ),
+        false => {
+            (format!("Patroni shows another certificate than that in \"{path}\""), "Reload Patroni first.")
+        }
     };
     Some(Difference::new(CERTIFICATE, text, advice))
 }

@@ -132,7 +132,7 @@ impl Patroni {
             note(
                 findings,
                 "Patroni is not paused, and would take the conversion for a failure",
-                "Run: patronictl pause --wait",
+                format!("Run: {}", self.patronictl("pause --wait")),
             );
         }
         for (key, value) in [("standby_cluster", &dynamic["standby_cluster"]), ("citus", &local["citus"])] {
@@ -160,6 +160,10 @@ impl Patroni {
         configuration::can_be_edited(findings, &[first_file, &self.server.config_file, hba_file]);
         configuration::hba(findings, hba_file, &hba_mistakes(session)?);
         Ok(())
+    }
+
+    fn patronictl(&self, words: &'static str) -> hint::CommandLine {
+        hint::program("patronictl").option("-c", &self.path).words(words)
     }
 
     fn complete(&self, node: &mut NodeOptions) {

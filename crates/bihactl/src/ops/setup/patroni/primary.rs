@@ -6,6 +6,7 @@ use std::rc::Rc;
 use anyhow::Result;
 use biha_core::parameters::MAX_SIZE;
 
+use super::config::text;
 use super::health_checks;
 use super::translation::{parameters_in, split_rules};
 use super::{Patroni, rules_in};
@@ -120,7 +121,7 @@ impl Patroni {
         if !self.config.can_lead() {
             findings.error(
                 "the tags of this primary say that it must not lead",
-                "Run \"patronictl switchover\" first.",
+                format!("Switch over first: {}", self.patronictl("switchover")),
             );
         }
         if self.is_synchronous() {
@@ -140,7 +141,7 @@ impl Patroni {
                 parameters_in(&self.config.dynamic).get(name).map(String::as_str).filter(is_higher)
             {
                 findings.error(format!("{name} = {pending} waits for a restart, after which the standbys would pause their replay"),
- "Restart the standbys and then the primary with \"patronictl restart\", or undo the change.");
+ format!("Undo the change, or restart the standbys and then the primary: {}", self.patronictl("restart").args(text(&self.config.local["scope"])).arg(Placeholder::Name)));
             } else if let Some(next) = conf.get(name).or(self.written.get(name)).filter(is_higher) {
                 findings.warn(format!("{name} rises to {next}, so a standby with a lower value pauses its replay until it is converted"), "");
             }
