@@ -30,8 +30,8 @@ pub enum Evidence {
     Origin(String),
     /// This cluster parameter is not empty.
     Parameter(String),
-    /// The extension is dropped, or no longer has this version.
-    Extension { database: u32, name: String, version: String },
+    /// The extension is dropped, or has its default version.
+    Extension { database: u32, name: String },
     /// Each index is dropped or rebuilt.
     Indexes { database: u32, relations: Vec<Relation> },
 }

@@ -105,10 +105,11 @@ fn literal(text: &str) -> String {
 fn progress(subject: &mut Subject<'_>, evidence: &Evidence) -> Answer<Progress> {
     let rows = match evidence {
         Evidence::Operator => return Ok(Progress::Open),
-        Evidence::Extension { database, name, version } => {
-            let (name, version) = (literal(name), literal(version));
+        Evidence::Extension { database, name } => {
             let query = format!(
-                "SELECT max('version ' || extversion) FROM pg_extension WHERE extname = {name} AND extversion = {version}"
+                "SELECT max('version ' || extversion) FROM pg_extension LEFT JOIN pg_available_extensions ON name = extname
+                 WHERE extname = {} AND extversion IS DISTINCT FROM default_version",
+                literal(name)
             );
             return Ok(left_in(subject, *database, &query));
         }

@@ -69,12 +69,8 @@ pub fn check(
                 Some(Some(newest)) if newest != installed => {
                     let statement = format!("ALTER EXTENSION {identifier} UPDATE");
                     let text = format!("in database \"{database}\", run {statement}");
-                    let goal = Goal::Updated {
-                        database: database.clone(),
-                        extension: name.to_owned(),
-                        version: installed.to_owned(),
-                        statement,
-                    };
+                    let goal =
+                        Goal::Updated { database: database.clone(), extension: name.to_owned(), statement };
                     tasks.push(Task::new(format!("extension:{database}/{name}"), text, goal));
                 }
                 Some(_) => {}
@@ -95,7 +91,7 @@ pub fn check(
             if accepts_collations {
                 tasks.push(Task::new(
                     format!("collation:{database}/{locale}/{recorded}"),
-                    format!("rebuild indexes with REINDEX, and check partition bounds: {text}"),
+                    format!("rebuild indexes with REINDEX, check partition bounds, and then refresh the collation's recorded version: {text}"),
                     Goal::Rebuilt { database: database.clone(), relations: row.get(5) },
                 ));
             } else {

@@ -147,9 +147,9 @@ impl Inventory {
             match slot.state {
                 State::Own => inventory.add(Kind::LogicalSlot, &slot.name, &slot.definition),
                 State::Synchronized => inventory.add(Kind::SlotCopy, &slot.name, &slot.definition),
-                State::Physical | State::TooOld | State::Invalidated => {
-                    inventory.add(Kind::Slot, &slot.name, "")
-                }
+                State::Physical => inventory.add(Kind::Slot, &slot.name, ""),
+                // `slots::check` refuses these, and no acceptance helps their consumers.
+                State::TooOld | State::Invalidated => {}
             }
         }
         let indexes = format!(

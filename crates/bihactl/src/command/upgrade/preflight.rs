@@ -202,6 +202,7 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<Task>, bool)> {
             let text = format!("set {name} for the new archive as a cluster parameter");
             Task::shown_by(format!("parameter:{name}"), text, Evidence::Parameter(name.clone()))
         }));
+        tasks.extend(slots::synchronization_task(host)?);
         steps::warn_of_unlogged_tables(&host.superuser_login()?)?;
         // Commands that are refused already must not run.
         if findings.errors.len() == errors {

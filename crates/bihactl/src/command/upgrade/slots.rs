@@ -8,9 +8,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use biha_health::upgrade_tasks::Evidence;
 
 use super::host::{Host, entries};
 use super::losses::MANUAL;
+use super::tasks::Task;
 use crate::checks::Findings;
 use crate::sql::{Client, LossyText, describe};
 use crate::{files, ui};
@@ -92,6 +94,18 @@ pub fn check(findings: &mut Findings, session: &mut Client) -> Result<()> {
         findings.error(format!("logical replication slot \"{}\" {fault}", slot.name), hint);
     }
     Ok(())
+}
+
+/// Before PostgreSQL 17, biha copies logical slots to followers with these settings. From 17 on, PostgreSQL needs one more.
+pub fn synchronization_task(host: &Host) -> Result<Option<Task>> {
+    const NAME: &str = "sync_replication_slots";
+    let query =
+        "SELECT current_setting('wal_level') = 'logical' AND current_setting('hot_standby_feedback')::bool";
+    let has_copies: bool = host.superuser_session("biha_db")?.query_one(query, &[])?.get(0);
+    let text =
+        format!("set the cluster parameter {NAME} to on, or a change of leader loses the logical slots");
+    let task = Task::shown_by(format!("parameter:{NAME}"), text, Evidence::Parameter(NAME.to_owned()));
+    Ok((has_copies && host.old.version < 17 && host.new.version >= 17).then_some(task))
 }
 
 /// Only a new slot shows that a library is an output plugin, and that the server permits it. An unfinished copy is a temporary slot.

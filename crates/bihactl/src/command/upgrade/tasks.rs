@@ -33,11 +33,10 @@ pub struct Task {
 #[serde(rename_all = "snake_case")]
 pub enum Goal {
     Shown(Evidence),
-    /// `statement` updates the extension from this version.
+    /// `statement` updates the extension.
     Updated {
         database: String,
         extension: String,
-        version: String,
         statement: String,
     },
     /// The relations with these OIDs are rebuilt.
@@ -158,8 +157,8 @@ fn evidence(host: &Host, goal: &Goal) -> Result<Evidence> {
         return Ok(Evidence::Operator);
     };
     let database = row.get(0);
-    if let Goal::Updated { extension, version, .. } = goal {
-        return Ok(Evidence::Extension { database, name: extension.clone(), version: version.clone() });
+    if let Goal::Updated { extension, .. } = goal {
+        return Ok(Evidence::Extension { database, name: extension.clone() });
     }
     let mut session = host.superuser_session(name)?;
     let oids = match goal {

@@ -11,6 +11,9 @@ use crate::wal::check::{WHOLE, WHOLE_WITHOUT_ARCHIVE};
 
 /// From this version on PostgreSQL itself copies logical slots to the followers, and before it biha does.
 const FAILOVER_SLOTS: i32 = 170_000;
+/// What a follower needs for biha's copies, and for those of PostgreSQL.
+const TO_COPY: [(&str, &str); 2] = [("wal_level", "logical"), ("hot_standby_feedback", "on")];
+const TO_SYNCHRONIZE: [(&str, &str); 2] = [("hot_standby_feedback", "on"), ("sync_replication_slots", "on")];
 const WITH_FAILOVER: &str = "The subscriber misses what is written after a failover. On the subscriber, with the \
                              subscription temporarily disabled: ALTER SUBSCRIPTION name SET (failover = true)";
 
@@ -41,23 +44,30 @@ pub(super) fn logical_slots(subject: &Subject<'_>) -> Answer<Judged> {
     let version = subject.facts.versions.as_ref()?.number;
     let others = || subject.cluster.with_data().filter(|(node, _)| node.id != subject.node.id);
     let copies: Vec<_> = others().filter_map(|(_, facts)| facts.slots.as_deref().ok()).collect();
-    let advice = match version >= FAILOVER_SLOTS {
-        true => WITH_FAILOVER.to_owned(),
-        false => {
-            advice_on_copies(&Vec::from_iter(others().map(|(node, facts)| (node.id, &facts.configuration))))
-        }
+    let configurations = Vec::from_iter(others().map(|(node, facts)| (node.id, &facts.configuration)));
+    let (slots, has_failover_slots) = (subject.facts.slots.as_ref()?, version >= FAILOVER_SLOTS);
+    let is_synchronized = configurations.iter().all(|(_, node)| lacking(node, &TO_SYNCHRONIZE).is_empty());
+    let advice = |slot: &Slot| match (has_failover_slots, slot.failover) {
+        (false, _) => Some(advice_on_copies(&configurations, &TO_COPY)),
+        (true, false) => Some(WITH_FAILOVER.to_owned()),
+        // A follower with these settings reports a copy that does not become ready.
+        (true, true) => (!is_synchronized).then(|| advice_on_copies(&configurations, &TO_SYNCHRONIZE)),
     };
-    Ok(judge_logical_slots(subject.facts.slots.as_ref()?, &copies, &advice))
+    Ok(judge_logical_slots(slots, &copies, advice))
+}
+
+/// The assignments that a node needs in order to have these values.
+fn lacking(configuration: &Configuration, needed: &[(&str, &str)]) -> Vec<String> {
+    let value = |name: &str| Some(configuration.settings.as_ref().ok()?.get(name)?.value.as_str());
+    let lacking = needed.iter().filter(|(name, wanted)| value(name) != Some(wanted));
+    lacking.map(|(name, wanted)| format!("{name}={wanted}")).collect()
 }
 
 /// Names only what the other nodes lack. A converted server has a logical slot, and so `wal_level`, before it has any follower.
-fn advice_on_copies(others: &[(i32, &Configuration)]) -> String {
-    let needed = [("wal_level", "logical"), ("hot_standby_feedback", "on")];
-    let lacking = others.iter().flat_map(|(id, configuration)| {
-        let value = |name: &str| Some(configuration.settings.as_ref().ok()?.get(name)?.value.as_str());
-        let lacking = needed.into_iter().filter(move |(name, wanted)| value(name) != Some(wanted));
-        lacking.map(move |(name, wanted)| (*id, format!("{name}={wanted}")))
-    });
+fn advice_on_copies(others: &[(i32, &Configuration)], needed: &[(&str, &str)]) -> String {
+    let lacking = others
+        .iter()
+        .flat_map(|(id, node)| lacking(node, needed).into_iter().map(|assignment| (*id, assignment)));
     let (nodes, assignments): (BTreeSet<i32>, BTreeSet<String>) = lacking.unzip();
     let remedy = if others.is_empty() {
         "No other node with data answers. A follower with hot_standby_feedback = on keeps a copy of the slot."
@@ -77,15 +87,20 @@ fn advice_on_copies(others: &[(i32, &Configuration)]) -> String {
     format!("After a failover the subscriber's tables must be copied again. {remedy}")
 }
 
-fn judge_logical_slots(slots: &[Slot], others: &[&[Slot]], advice: &str) -> Judged {
+/// `advice` is `None` for a slot that the followers will copy.
+fn judge_logical_slots(
+    slots: &[Slot],
+    others: &[&[Slot]],
+    advice: impl Fn(&Slot) -> Option<String>,
+) -> Judged {
     let mut judged = Judged::seen("none would be lost in a failover");
     let is_copied = |name: &str| {
         let has_copy =
             |slots: &&[Slot]| slots.iter().any(|slot| slot.logical && slot.copy && slot.name == name);
         !others.is_empty() && others.iter().all(has_copy)
     };
-    let ends = |slot: &&Slot| slot.logical && !slot.failover && !slot.is_lost && !is_copied(&slot.name);
-    for slot in slots.iter().filter(ends) {
+    let ends = |slot: &&Slot| slot.logical && !slot.is_lost && !is_copied(&slot.name);
+    for (slot, advice) in slots.iter().filter(ends).filter_map(|slot| Some((slot, advice(slot)?))) {
         judged.warn(
             Code::SlotWithoutFailover,
             format!("logical slot \"{}\" is lost when another node leads", slot.name),
@@ -184,10 +199,11 @@ mod tests {
     fn logical_slots_that_end_with_the_leader_are_named() {
         let logical = Slot { logical: true, ..slot("subscriber") };
         let failover = Slot { failover: true, ..logical.clone() };
-        assert_eq!(judge_logical_slots(&[slot("physical"), failover], &[], "").problems, []);
+        let advice = |slot: &Slot| (!slot.failover).then(String::new);
+        assert_eq!(judge_logical_slots(&[slot("physical"), failover], &[], advice).problems, []);
         let copy = [Slot { copy: true, ..logical.clone() }];
         let slots = [logical];
-        let advised = |others: &[&[Slot]]| judge_logical_slots(&slots, others, "").problems;
+        let advised = |others: &[&[Slot]]| judge_logical_slots(&slots, others, advice).problems;
         assert_eq!(advised(&[]).len(), 1, "there is no other node");
         assert_eq!(advised(&[&copy, &[]]).len(), 1, "one node has no copy");
         assert_eq!(advised(&[&copy, &copy]), []);
@@ -198,13 +214,13 @@ mod tests {
         let advice = |level, feedback| {
             let settings =
                 [("wal_level", level, Origin::File), ("hot_standby_feedback", feedback, Origin::File)];
-            advice_on_copies(&[(2, &server(&settings, &[]))])
+            advice_on_copies(&[(2, &server(&settings, &[]))], &TO_COPY)
         };
         assert!(advice("replica", "on").contains(
             "Node 2 cannot keep a copy of the slot. Run: bihactl settings set wal_level=logical &&"
         ));
         assert!(advice("logical", "off").contains("settings set hot_standby_feedback=on &&"));
-        for advice in [advice("logical", "on"), advice_on_copies(&[])] {
+        for advice in [advice("logical", "on"), advice_on_copies(&[], &TO_COPY)] {
             assert!(!advice.contains("wal_level") && !advice.contains("restart"), "{advice}");
         }
     }
