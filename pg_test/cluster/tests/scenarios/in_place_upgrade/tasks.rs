@@ -7,10 +7,12 @@ use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::run::{pg_major, run as run_program};
 use biha_cluster_tests::scenario::run;
+use biha_health::Code;
 
 use super::commands::{Commands, allow_earlier_release, change_nodes, expect_version, new_bindir};
 use super::typed;
 use crate::common::{LONG_ENOUGH, base_backup, expect_exit, fault_lines, make_leader};
+use crate::owed_wal::wait_subjects;
 use crate::replaced_data::reclone;
 
 const DATABASE: &str = "café = 'shop'";
@@ -112,6 +114,7 @@ fn the_remaining_tasks_are_problems_until_they_are_done() {
         leader.query("SELECT pg_drop_replication_slot('local')")?;
         let remedy = leader.biha_value("SELECT remedy FROM biha.problems() WHERE code = 'upgrade_task'")?;
         leader.biha(remedy.split_once("on the leader: ").context("the remedy has no statement")?.1)?;
-        expect_open(leader, "")
+        expect_open(leader, "")?;
+        wait_subjects(cluster.node(1), Code::UpgradeTask, "")
     });
 }
