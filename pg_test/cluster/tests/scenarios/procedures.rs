@@ -19,7 +19,7 @@ const PAGE: &str = include_str!("../../../../docs/recover/runbooks.md");
 /// The rows that have nothing to type, or lead to a longer procedure, each with the scenario that shows it.
 const SHOWN_BY: [(&str, &str); 19] = [
     ("PostgreSQL minor upgrade", "planned_changes_leave_no_commit_in_doubt"),
-    ("biha upgrade", "one_command_upgrades_a_cluster_of_0_5_0"),
+    ("biha upgrade", "one_command_upgrades_a_cluster_of_0_6_0"),
     ("PostgreSQL major upgrade", "pg_upgrade_makes_a_cluster_of_the_new_version"),
     ("change of address", "a_node_with_other_ports_is_found_again_and_can_lead"),
     ("shutdown of all hosts", "whole_cluster_stopped_and_started_in_any_order"),

@@ -15,9 +15,10 @@ use biha_cluster_tests::wait::wait_for;
 
 use crate::common::{LONG_ENOUGH, diverge, failover_lines, make_leader};
 
-/// Does this release lack durability levels, cluster parameters, draining and the other features of 0.4.0?
-fn is_before_0_4_0(version: &str) -> bool {
-    ["0.1.0", "0.2.0", "0.3.0"].contains(&version)
+/// Is the first release older than the second?
+fn is_before(version: &str, other: &str) -> bool {
+    let numbers = |version: &str| -> Vec<u32> { version.split('.').flat_map(str::parse).collect() };
+    numbers(version) < numbers(other)
 }
 
 fn expect_refused(node: &Node, call: &str, state: &str) -> Result<()> {
@@ -81,7 +82,7 @@ fn mixed_cluster(name: &str, version: &str) {
         leader.biha("SELECT biha.set_parameter('work_mem', '5MB')")?;
         cluster.install_older_release(back)?;
         cluster.node(back).start()?;
-        if is_before_0_4_0(version) {
+        if is_before(version, "0.4.0") {
             for (call, state) in [
                 ("reset_parameter('work_mem')", "55000"),
                 ("schedule_switchover('2999-01-01')", "22023"),
@@ -93,12 +94,12 @@ fn mixed_cluster(name: &str, version: &str) {
             }
         }
         let leader = cluster.wait_healthy(LONG_ENOUGH)?;
-        if version != "0.5.0" {
+        if is_before(version, "0.5.0") {
             expect_refused(leader, "set_max_replay_lag('2s')", "22023")?;
         }
         cluster.set_leader(cluster.node(back), back)?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == back, "another node leads");
-        if is_before_0_4_0(version) {
+        if is_before(version, "0.4.0") {
             expect_refused(cluster.others(back)[0], "set_durability('node')", "22023")?;
         }
         oracle.wait_acks(50, LONG_ENOUGH)?;
@@ -136,6 +137,11 @@ fn nodes_of_0_4_0_and_new_ones_run_in_one_cluster() {
 #[test]
 fn nodes_of_0_5_0_and_new_ones_run_in_one_cluster() {
     mixed_cluster(test_name!(), "0.5.0");
+}
+
+#[test]
+fn nodes_of_0_6_0_and_new_ones_run_in_one_cluster() {
+    mixed_cluster(test_name!(), "0.6.0");
 }
 
 /// A leader of 0.4.0 cannot answer a verification. The rewound node says so, and serves readers meanwhile.
@@ -217,6 +223,11 @@ fn one_command_upgrades_a_cluster_of_0_5_0() {
     upgrade_with_one_command(test_name!(), "0.5.0");
 }
 
+#[test]
+fn one_command_upgrades_a_cluster_of_0_6_0() {
+    upgrade_with_one_command(test_name!(), "0.6.0");
+}
+
 /// `bihactl` restarts all nodes with one command: first while the SQL objects are still those of the older
 /// release, then with the new ones.
 fn upgrade_with_one_command(name: &str, version: &str) {
@@ -232,7 +243,7 @@ fn upgrade_with_one_command(name: &str, version: &str) {
         bihactl(cluster, &["status", &format!("--wait={}", LONG_ENOUGH.as_secs())])?;
         let said = bihactl(cluster, &["doctor"])?;
         ensure!(said.contains("ALTER EXTENSION biha UPDATE") && !said.contains("ERROR"), "{said}");
-        if is_before_0_4_0(version) {
+        if is_before(version, "0.4.0") {
             let refusal =
                 bihactl(cluster, &["switchover", "--drain", "5"]).err().context("--drain was ignored")?;
             ensure!(format!("{refusal:#}").contains("does not support --drain"), "{refusal:#}");

@@ -1,0 +1,1 @@
+-- Version 0.7.0 has the same SQL objects as 0.6.0.
