@@ -1,5 +1,7 @@
 //! Values of varying size in shared memory, whose parts have a fixed size.
 
+use std::cell::RefCell;
+
 use biha_core::wire;
 use pgrx::{PGRXSharedMemory, PgLwLock};
 use serde::{Deserialize, Serialize};
@@ -48,6 +50,20 @@ impl<const N: usize> Blob<N> {
     pub fn load<T: for<'a> Deserialize<'a>>(shared: &PgLwLock<Self>) -> Option<T> {
         let encoded = shared.share().used()?.to_vec();
         wire::unpack(&encoded).ok()
+    }
+
+    /// As [`Blob::load`], for a value that is read much more often than it changes. `last` has the bytes and the value of the previous call.
+    pub fn load_cached<T: Clone + for<'a> Deserialize<'a>>(
+        shared: &PgLwLock<Self>,
+        last: &RefCell<Option<(Vec<u8>, T)>>,
+    ) -> Option<T> {
+        let encoded = shared.share().used()?.to_vec();
+        let mut last = last.borrow_mut();
+        if last.as_ref().is_none_or(|(bytes, _)| *bytes != encoded) {
+            let value = wire::unpack(&encoded).ok()?;
+            *last = Some((encoded, value));
+        }
+        last.as_ref().map(|(_, value)| value.clone())
     }
 
     /// Decodes the value; `None` if there is none.

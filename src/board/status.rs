@@ -1,6 +1,8 @@
 //! What the controller publishes about the cluster, for the SQL functions, the gate's messages and the agent.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem::ManuallyDrop;
 
 use biha_core::{
     Ancestry, ClusterConfig, FailoverEstimate, Heard, HistoryEntry, Incarnation, Lsn, Millis, MissingWal,
@@ -188,7 +190,11 @@ pub fn publish(status: &Status) {
 
 /// The status that was last published; `None` if none was since shared memory was made.
 pub fn status() -> Option<Status> {
-    Blob::load(&STATUS)
+    thread_local! {
+        // The status is also read while the process exits, when a variable with a destructor may no longer exist.
+        static LAST: ManuallyDrop<RefCell<Option<(Vec<u8>, Status)>>> = const { ManuallyDrop::new(RefCell::new(None)) };
+    }
+    LAST.with(|last| Blob::load_cached(&STATUS, last))
 }
 
 pub(super) fn register() {

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use biha_core::{
     ConfigVersion, HistoryEntry, Millis, NodeId, NodeState, ProbeFailure, Stamp, Standing, SyncRule, Term,
+    View,
 };
 use pgrx::log;
 
@@ -35,30 +36,7 @@ pub(super) struct Essentials {
     standings: BTreeMap<NodeId, Standing>,
     doubts_stamp: Stamp,
     probe_failures: BTreeMap<NodeId, ProbeFailure>,
-    members: Vec<(NodeId, NodeState, bool, Option<String>)>,
-}
-
-impl Essentials {
-    fn of(status: &Status) -> Essentials {
-        let members =
-            status.members.iter().map(|m| (m.id, m.state, m.online, m.connection.clone())).collect();
-        Essentials {
-            term: status.term,
-            leader: status.leader,
-            leader_timeline: status.leader_history.last().copied(),
-            config: status.config.version,
-            service_mode: status.config.settings.service_mode,
-            lease_renewable: status.lease_renewable,
-            handover_has_begun: status.handover_has_begun,
-            raises_durability: status.raises_durability,
-            wal_sources: status.wal_sources.clone(),
-            sync: status.sync.clone(),
-            standings: status.standings.clone(),
-            doubts_stamp: status.doubts_stamp,
-            probe_failures: status.probe_failures.clone(),
-            members,
-        }
-    }
+    members: Vec<(NodeId, NodeState, bool, Option<&'static str>)>,
 }
 
 /// Logs on every node that service mode has begun or ended, and at each start that it is on.
@@ -77,12 +55,13 @@ impl Controller {
     pub(super) fn publish(&mut self) {
         self.publish_others();
         let now = clock::boottime();
-        let status = self.status(now);
-        super::replay_lag::limit_writers(&status);
-        let essentials = Essentials::of(&status);
+        let view = self.node.view();
+        self.limit_writers(&view);
+        let essentials = self.essentials(&view);
         if essentials == self.published && now < self.published_at + PUBLISH_PERIOD {
             return;
         }
+        let status = self.status(view, now);
         let gate = board::gate();
         let timeout = status.config.settings.election_timeout();
         gate.lease_renewable.store(status.lease_renewable, Ordering::SeqCst);
@@ -127,8 +106,33 @@ impl Controller {
         history[history.len().saturating_sub(TIMELINES)..].to_vec()
     }
 
-    fn status(&self, now: Millis) -> Status {
-        let view = self.node.view();
+    /// The state of the connection to another member.
+    fn connection(&self, id: NodeId) -> Option<&'static str> {
+        (id != self.node.hard().node).then(|| self.network.connection_state(id).name())
+    }
+
+    /// This runs in each turn of the controller, and the whole status is built only for a publication.
+    fn essentials(&self, view: &View) -> Essentials {
+        let config = self.node.config();
+        Essentials {
+            term: view.term,
+            leader: view.leader,
+            leader_timeline: self.node.leader_history().last().copied(),
+            config: config.version,
+            service_mode: config.settings.service_mode,
+            lease_renewable: view.lease_renewable,
+            handover_has_begun: view.handover_has_begun,
+            raises_durability: view.raises_durability,
+            wal_sources: view.wal_sources.clone(),
+            sync: view.sync.clone(),
+            standings: self.node.standings(),
+            doubts_stamp: self.node.doubts().stamp(view.term),
+            probe_failures: self.node.probe_failures(),
+            members: view.members.iter().map(|m| (m.id, m.state, m.online, self.connection(m.id))).collect(),
+        }
+    }
+
+    fn status(&self, view: View, now: Millis) -> Status {
         let hard = self.node.hard();
         let max_loss = self.commit_rule.max_loss.as_ref().filter(|_| view.state.is_leader());
         let members = view.members.into_iter().map(|m| MemberStatus {
@@ -139,7 +143,7 @@ impl Controller {
             since_heard: m.since_heard,
             position: m.position,
             round_trip: m.round_trip,
-            connection: (m.id != hard.node).then(|| self.network.connection_state(m.id).name().to_owned()),
+            connection: self.connection(m.id).map(str::to_owned),
         });
         Status {
             node: hard.node,

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use biha_core::{Input, Millis, ReplayMeter, ReplayReport};
+use biha_core::{Input, Millis, ReplayMeter, ReplayReport, View};
 use biha_health::text::time;
 use biha_health::{Code, Problem, Severity};
 
@@ -40,18 +40,25 @@ impl Controller {
             self.step(Input::Replay(report));
         }
     }
-}
 
-/// Tells the sessions how fast they may write.
-pub(super) fn limit_writers(status: &Status) {
-    let rate =
-        status.replay.write_rate(&status.config.settings).filter(|_| status.leader == Some(status.node));
-    let replayed = status.members.iter().filter_map(|member| {
-        let report = status.replay.0.get(&member.id).filter(|report| !report.is_held)?;
-        member.position?.lsn.0.checked_sub(report.backlog)
-    });
-    board::gate().replayed.store(rate.and_then(|_| replayed.max()).unwrap_or(0), Relaxed);
-    board::gate().write_rate.store(rate.map_or(0, u64::from), Relaxed);
+    /// Tells the sessions how fast they may write.
+    pub(super) fn limit_writers(&self, view: &View) {
+        let gate = board::gate();
+        let settings = &self.node.config().settings;
+        let mut rate = None;
+        let mut replayed = None;
+        if settings.max_replay_lag.is_some() && view.leader == Some(self.node.hard().node) {
+            let outlook = self.node.replay_outlook();
+            rate = outlook.write_rate(settings);
+            let positions = view.members.iter().filter_map(|member| {
+                let report = outlook.0.get(&member.id).filter(|report| !report.is_held)?;
+                member.position?.lsn.0.checked_sub(report.backlog)
+            });
+            replayed = rate.and_then(|_| positions.max());
+        }
+        gate.replayed.store(replayed.unwrap_or(0), Relaxed);
+        gate.write_rate.store(rate.map_or(0, u64::from), Relaxed);
+    }
 }
 
 impl ReplayWatch {
