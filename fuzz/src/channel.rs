@@ -146,8 +146,18 @@ fn network(tls: Option<TlsConfig>) -> Network {
     let limits = Limits { backoff_min: forever, backoff_max: forever, ..Limits::default() };
     let resolver = Box::new(ThreadResolver::new(|_| Err(std::io::ErrorKind::Unsupported.into())));
     let (node, incarnation, tag) = (THIS, Incarnation(1), 1);
-    Network::bind(NetworkConfig { cluster: CLUSTER, node, incarnation, tag, port: 0, tls, resolver, limits })
-        .expect("listens")
+    Network::bind(NetworkConfig {
+        cluster: CLUSTER,
+        node,
+        incarnation,
+        tag,
+        address: None,
+        port: 0,
+        tls,
+        resolver,
+        limits,
+    })
+    .expect("listens")
 }
 
 /// The stranger connects to the node.

@@ -137,6 +137,7 @@ impl Controller {
             node: guc::node_id(),
             incarnation: node.hard().incarnation,
             tag: node.memory().tag,
+            address: own_machine::only_loopback_address(),
             port: guc::control_port(),
             tls,
             resolver: Box::new(ThreadResolver::new(|job| {

@@ -102,6 +102,7 @@ impl NewNode<'_> {
             // life for a second one.
             incarnation: Incarnation::default(),
             tag: 0,
+            address: None,
             port,
             tls,
             resolver: Box::new(ThreadResolver::new(spawn)),

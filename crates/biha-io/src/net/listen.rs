@@ -1,7 +1,7 @@
 //! Listening on the port of the control channel.
 
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -10,25 +10,28 @@ const UNPRIVILEGED: u16 = 1024;
 
 /// Listens on all addresses, by IPv6 and IPv4, or by IPv4 alone on a host without IPv6.
 pub fn listen(port: u16) -> io::Result<TcpListener> {
-    let bind = |domain, addr: SocketAddr| {
-        let socket = Socket::new(domain, Type::STREAM.nonblocking(), Some(Protocol::TCP))?;
+    match listen_on(Ipv6Addr::UNSPECIFIED.into(), port) {
+        Err(e) if e.kind() != io::ErrorKind::AddrInUse => listen_on(Ipv4Addr::UNSPECIFIED.into(), port),
+        result => result,
+    }
+}
+
+/// Listens on one address.
+pub fn listen_on(address: IpAddr, port: u16) -> io::Result<TcpListener> {
+    let address = SocketAddr::new(address, port);
+    let bind = || -> io::Result<TcpListener> {
+        let socket =
+            Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), Some(Protocol::TCP))?;
         // After a restart, the port can be used although the kernel still remembers old connections.
         socket.set_reuse_address(true)?;
-        if domain == Domain::IPV6 {
+        if address.is_ipv6() {
             socket.set_only_v6(false)?;
         }
-        socket.bind(&addr.into())?;
+        socket.bind(&address.into())?;
         socket.listen(128)?;
         Ok(socket.into())
     };
-    let both: io::Result<_> = bind(Domain::IPV6, (Ipv6Addr::UNSPECIFIED, port).into());
-    let result = match both {
-        Err(e) if e.kind() != io::ErrorKind::AddrInUse => {
-            bind(Domain::IPV4, (Ipv4Addr::UNSPECIFIED, port).into())
-        }
-        result => result,
-    };
-    result.map_err(|error| explain(port, error))
+    bind().map_err(|error| explain(port, error))
 }
 
 /// Adds the likely cause to "permission denied". The kernel reports two causes with this error, and they have

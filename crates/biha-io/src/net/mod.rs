@@ -55,7 +55,9 @@ pub struct NetworkConfig {
     pub incarnation: Incarnation,
     /// A random number for this incarnation.
     pub tag: u32,
-    /// Port to listen on, on all addresses of the host; 0 lets the system choose.
+    /// The address to listen on; `None` for all addresses of the host.
+    pub address: Option<std::net::IpAddr>,
+    /// Port to listen on; 0 lets the system choose.
     pub port: u16,
     /// Certificates for TLS. With `None`, messages are neither encrypted nor authenticated.
     pub tls: Option<TlsConfig>,

@@ -12,7 +12,7 @@ use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token, Waker};
 
 use super::link::{Link, Side, Stage};
-use super::listen::listen;
+use super::listen::{listen, listen_on};
 use super::peer::{Outgoing, Peer};
 use super::resolver::Resolved;
 use super::{Answer, ConnState, Held, LinkError, NetEvent, NetworkConfig, TlsConfig};
@@ -63,7 +63,10 @@ impl Network {
     pub fn bind(config: NetworkConfig) -> io::Result<Network> {
         check_certificate(&config, config.tls.as_ref())?;
         let poll = Poll::new()?;
-        let mut listener = TcpListener::from_std(listen(config.port)?);
+        let mut listener = TcpListener::from_std(match config.address {
+            Some(address) => listen_on(address, config.port)?,
+            None => listen(config.port)?,
+        });
         let port = listener.local_addr()?.port();
         poll.registry().register(&mut listener, Token(LISTENER), Interest::READABLE)?;
         let waker = Arc::new(Waker::new(poll.registry(), Token(WAKER))?);

@@ -34,10 +34,10 @@ pub struct NodeOptions {
     /// PostgreSQL port [default: that of the existing server, otherwise $PGPORT or 5432].
     #[arg(short = 'p', long, value_parser = clap::value_parser!(u16).range(1..), help_heading = "Node options")]
     pub port: Option<u16>,
-    /// Port of biha's control channel, which listens on all addresses [default: the PostgreSQL port + 1].
+    /// Port of biha's control channel [default: the PostgreSQL port + 1].
     #[arg(short = 'P', long, value_parser = clap::value_parser!(u16).range(1..), help_heading = "Node options")]
     pub biha_port: Option<u16>,
-    /// Addresses on which PostgreSQL listens (listen_addresses). The control channel is not affected.
+    /// Addresses on which PostgreSQL listens (listen_addresses). The control channel is restricted only if this is the loopback address of --host.
     #[arg(long, value_name = "LIST", default_value = "*", help_heading = "Node options")]
     pub listen_addresses: String,
     /// Serve health checks and metrics over HTTP at this address, such as 10.0.0.1:8008 or *:8008 [default: off; an
