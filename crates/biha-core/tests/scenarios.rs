@@ -1,5 +1,5 @@
 //! One scenario, one file: script and expected output together, in tests/scripts.
-//! `UPDATE=1 cargo test -p biha-core --test scenarios` writes what now happens into the files; review the diff.
+//! `UPDATE=1 cargo test -p biha-core-tests --test scenarios` writes what now happens into the files; review the diff.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
 
 mod script;
@@ -9,7 +9,7 @@ use libtest_mimic::{Arguments, Conclusion, Trial};
 
 /// Each script is a test with its name, so that each can be run and fails by itself.
 fn main() -> std::process::ExitCode {
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
+    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
     let mut names: Vec<String> = std::fs::read_dir(folder)
         .unwrap()
         .map(|entry| entry.unwrap().path().file_stem().unwrap().to_str().unwrap().to_owned())

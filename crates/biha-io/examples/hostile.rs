@@ -4,7 +4,7 @@
 //! `cargo run --release -p biha-io --example hostile [SECONDS [ROUNDS]]`
 #![allow(clippy::print_stdout, clippy::unwrap_used, reason = "prints; an example")]
 
-#[path = "../tests/support/mod.rs"]
+#[path = "../tests/network/support.rs"]
 mod support;
 
 use std::collections::VecDeque;

@@ -16,7 +16,7 @@ pub type Answer = Result<String, Box<dyn Error>>;
 /// Runs a script and compares its output with the file. With UPDATE=1 the output is written to the file
 /// instead.
 pub fn run(name: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts").join(format!("{name}.txt"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts").join(format!("{name}.txt"));
     let script = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let output = goldenscript::generate(&mut Script::default(), &script).unwrap();
     if std::env::var_os("UPDATE").is_some() {

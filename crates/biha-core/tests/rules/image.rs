@@ -1,16 +1,12 @@
 //! The format of the state files: files of version 1 stay readable, and any damage is detected and named.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod support;
-
+use crate::support::Numbers;
 use biha_core::image::{
     CONFIG_VERSION, ImageError, STATE_VERSION, decode_config, decode_state, encode_config, encode_state,
 };
 use biha_core::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use support::Numbers;
 
 fn state_image() -> Vec<u8> {
     encode_state(&Numbers::counting().state()).unwrap()
@@ -29,10 +25,10 @@ fn with_crc(mut bytes: Vec<u8>) -> Vec<u8> {
 
 #[test]
 fn golden_images_are_read() {
-    support::golden("state-v1", &state_image());
-    support::golden("conf-v1", &config_image());
-    assert_eq!(decode_state(&support::read_golden("state-v1")), Ok(Numbers::counting().state()));
-    assert_eq!(decode_config(&support::read_golden("conf-v1")), Ok(Numbers::counting().config()));
+    crate::support::golden("state-v1", &state_image());
+    crate::support::golden("conf-v1", &config_image());
+    assert_eq!(decode_state(&crate::support::read_golden("state-v1")), Ok(Numbers::counting().state()));
+    assert_eq!(decode_config(&crate::support::read_golden("conf-v1")), Ok(Numbers::counting().config()));
 }
 
 /// The released versions have one kind of error for both, and compare its text.
@@ -82,7 +78,7 @@ fn wal_marks_are_valid_only_for_the_incarnation_that_wrote_them() {
         replicated: Some(ReplicatedWal { end: at(0x60), is_missing: true }),
     };
     let bytes = image::encode_marks(&state, &marks).unwrap();
-    support::golden("flushed-v1", &bytes);
+    crate::support::golden("flushed-v1", &bytes);
     assert_eq!(image::decode_marks(&state, &bytes), Ok(Some(marks)));
     state.incarnation.0 += 1;
     assert_eq!(image::decode_marks(&state, &bytes), Ok(None));
@@ -93,8 +89,8 @@ fn wal_marks_are_valid_only_for_the_incarnation_that_wrote_them() {
 fn service_mode_alone_needs_version_2() {
     let config = Numbers::counting().config_in_service_mode();
     let image = encode_config(&config).unwrap();
-    support::golden("conf-v2", &image);
-    assert_eq!(decode_config(&support::read_golden("conf-v2")), Ok(config));
+    crate::support::golden("conf-v2", &image);
+    assert_eq!(decode_config(&crate::support::read_golden("conf-v2")), Ok(config));
     assert_eq!((image[8], config_image()[8]), (2, 1));
 }
 
@@ -103,8 +99,8 @@ fn service_mode_alone_needs_version_2() {
 fn sites_alone_need_version_3() {
     let mut config = Numbers::counting().config_with_sites();
     let image = encode_config(&config).unwrap();
-    support::golden("conf-v3", &image);
-    assert_eq!(decode_config(&support::read_golden("conf-v3")), Ok(config.clone()));
+    crate::support::golden("conf-v3", &image);
+    assert_eq!(decode_config(&crate::support::read_golden("conf-v3")), Ok(config.clone()));
     config.members.values_mut().for_each(|member| member.site.clear());
     let with_voting_site = encode_config(&config).unwrap();
     config.settings.voting_site.clear();
@@ -119,8 +115,8 @@ fn sites_alone_need_version_3() {
 fn numbered_fields_alone_need_version_4() {
     let config = Numbers::counting().config_with_numbered_fields();
     let image = encode_config(&config).unwrap();
-    support::golden("conf-v4", &image);
-    assert_eq!(decode_config(&support::read_golden("conf-v4")), Ok(config));
+    crate::support::golden("conf-v4", &image);
+    assert_eq!(decode_config(&crate::support::read_golden("conf-v4")), Ok(config));
     assert_eq!(image[8], 4);
 }
 
@@ -128,8 +124,8 @@ fn numbered_fields_alone_need_version_4() {
 fn max_loss_has_its_golden_file() {
     let mut config = Numbers::counting().config();
     config.settings.max_loss = Some(biha_core::MaxLoss::Bytes(1 << 20));
-    support::golden("conf-v4-max_loss", &encode_config(&config).unwrap());
-    assert_eq!(decode_config(&support::read_golden("conf-v4-max_loss")), Ok(config));
+    crate::support::golden("conf-v4-max_loss", &encode_config(&config).unwrap());
+    assert_eq!(decode_config(&crate::support::read_golden("conf-v4-max_loss")), Ok(config));
 }
 
 #[test]
@@ -137,8 +133,8 @@ fn the_stop_file_is_valid_only_for_the_incarnation_that_wrote_it() {
     let state = Numbers::counting().state();
     let end = Some(Position { timeline: 3, lsn: Lsn(0x1234) });
     let known = KnownWal { leader: NodeId(2), term: Term(3), seq: 17, end, fate: LeaderFate::Stopped };
-    support::golden("stop-v1", &image::encode_stop(&state, &known).unwrap());
-    let stored = support::read_golden("stop-v1");
+    crate::support::golden("stop-v1", &image::encode_stop(&state, &known).unwrap());
+    let stored = crate::support::read_golden("stop-v1");
     assert_eq!(image::decode_stop(&state, &stored), Ok(Some(known)));
     let later = HardState { incarnation: Incarnation(state.incarnation.0 + 1), ..state.clone() };
     assert_eq!(image::decode_stop(&later, &stored), Ok(None));

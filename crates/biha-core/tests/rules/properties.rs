@@ -1,13 +1,10 @@
 //! Properties of small decisions of the core, compared with slow but obvious ways to decide the same.
-#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test")]
-
-mod sim;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::sim::{Kind, Log};
 use biha_core::*;
 use proptest::prelude::*;
-use sim::{Kind, Log};
 
 fn position() -> impl Strategy<Value = Position> {
     (0u32..4, 0u64..4).prop_map(|(timeline, lsn)| Position { timeline, lsn: Lsn(lsn) })
@@ -19,7 +16,7 @@ fn config() -> impl Strategy<Value = ClusterConfig> {
     (kinds, proptest::option::of(1u32..5)).prop_map(|(kinds, nquorum)| {
         let mut config = ClusterConfig::default();
         for (at, (kind, joining)) in kinds.into_iter().enumerate() {
-            let mut member = sim::member(Mode::Regular, -1);
+            let mut member = crate::sim::member(Mode::Regular, -1);
             // The first member is the node under test, and always a full member.
             match if at == 0 { 5 } else { kind } {
                 0 => member.mode = Mode::Referee,

@@ -1,16 +1,13 @@
 //! Networks of three nodes on real sockets.
-#![allow(clippy::unwrap_used, reason = "tests")]
-
-mod support;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, TcpListener, TcpStream};
 use std::sync::Mutex;
 
+use crate::support::*;
 use biha_core::*;
 use biha_io::*;
-use support::*;
 
 #[test]
 fn three_nodes_talk_with_tls() {

@@ -1,5 +1,4 @@
 //! Samples of everything that is written to disk or sent, and the golden files with which they are compared.
-#![allow(dead_code, reason = "each test binary uses a part of it")]
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,7 +24,7 @@ pub fn read_golden(name: &str) -> Vec<u8> {
 }
 
 fn golden_path(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(format!("{name}.hex"))
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("data").join(format!("{name}.hex"))
 }
 
 fn to_hex(bytes: &[u8]) -> String {

@@ -1,8 +1,5 @@
 //! Attackers on the network: their messages are not accepted, they cannot make a node use much memory, and
 //! the members stay connected.
-#![allow(clippy::unwrap_used, reason = "tests")]
-
-mod support;
 
 use std::collections::VecDeque;
 use std::io::{Read, Write};
@@ -10,11 +7,11 @@ use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use crate::support::*;
 use biha_core::*;
 use biha_io::*;
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
-use support::*;
 
 /// The most incoming connections of a node with one other member, and its outgoing one.
 const MOST: usize = 4 * 2 + 16 + 1;

@@ -1,11 +1,8 @@
 //! Enumerates clusters of two to five nodes with data that are intact, damaged or absent. After a comparison, each leader in turn fails with
 //! WAL that only it has, and each follower fails its verification. The simulation reports any copy that is overwritten on a doubt.
-#![allow(clippy::unwrap_used, reason = "a test")]
 
-mod sim;
-
+use crate::sim::Cluster;
 use biha_core::*;
-use sim::Cluster;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Copy {
@@ -27,7 +24,7 @@ fn await_leader(cluster: &mut Cluster) -> Option<NodeId> {
 fn start(count: u32) -> Cluster {
     let member = |id| {
         let mode = if id > count { Mode::Referee } else { Mode::Regular };
-        (NodeId(id), sim::member(mode, -1))
+        (NodeId(id), crate::sim::member(mode, -1))
     };
     let config =
         ClusterConfig { members: (1..=count.max(3)).map(member).collect(), ..ClusterConfig::default() };

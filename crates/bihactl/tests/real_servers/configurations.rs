@@ -1,14 +1,11 @@
 //! Servers as people have them: encodings, mistakes, settings that wait for a restart, environments.
 
-#[allow(dead_code, reason = "shared with other tests")]
-mod support;
-
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
 
-use support::{World, ports, text};
+use crate::support::{World, ports, text};
 
 /// An ordinary server that runs.
 struct Server {

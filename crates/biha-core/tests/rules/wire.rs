@@ -1,14 +1,10 @@
 //! The format of frames: version 1 never changes, and no received bytes can do harm.
 
-#![allow(clippy::unwrap_used, reason = "a test")]
-
-mod support;
-
+use crate::support::Numbers;
 use biha_core::wire::{self, HEADER_SIZE, Header, MAX_BODY, PROTOCOL_VERSION, Welcome, WireError};
 use biha_core::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use support::Numbers;
 
 fn frames(numbers: &mut Numbers) -> Vec<(Envelope, Vec<u8>)> {
     let mut frames = Vec::new();
@@ -36,9 +32,9 @@ fn with_crc(mut frame: Vec<u8>) -> Vec<u8> {
 #[test]
 fn every_kind_has_its_golden_frame() {
     for (envelope, bytes) in frames(&mut Numbers::counting()) {
-        let name = format!("wire-v{}-{}", bytes[4], support::kind(&envelope.message));
-        support::golden(&name, &bytes);
-        let old = support::read_golden(&name);
+        let name = format!("wire-v{}-{}", bytes[4], crate::support::kind(&envelope.message));
+        crate::support::golden(&name, &bytes);
+        let old = crate::support::read_golden(&name);
         assert_eq!(wire::decode(&old), Ok(Some((envelope, old.len()))), "{name}");
     }
 }
@@ -96,7 +92,7 @@ fn only_a_drain_other_than_the_default_needs_version_4() {
         assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
         all.extend(bytes);
     }
-    support::golden("wire-v4-drain", &all);
+    crate::support::golden("wire-v4-drain", &all);
 }
 
 #[test]
@@ -135,7 +131,7 @@ fn max_loss_needs_version_4() {
         assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
         all.extend(bytes);
     }
-    support::golden("wire-v4-max_loss", &all);
+    crate::support::golden("wire-v4-max_loss", &all);
 }
 
 #[test]
@@ -157,7 +153,7 @@ fn edits_of_the_schedule_need_version_4() {
         assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
         all.extend(bytes);
     }
-    support::golden("wire-v4-schedule", &all);
+    crate::support::golden("wire-v4-schedule", &all);
 }
 
 /// Release 0.3.0 sends and expects these messages as forwarded commands and replies.
@@ -204,14 +200,14 @@ fn a_seal_has_its_golden_frame() {
     let envelope = numbers.envelope(Message::Heartbeat(Box::new(heartbeat)));
     let bytes = wire::encode(&envelope).unwrap();
     assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
-    support::golden("wire-v4-seal", &bytes);
+    crate::support::golden("wire-v4-seal", &bytes);
 }
 
 #[test]
 fn welcome_has_its_golden_frame() {
     let welcome = Welcome { node: NodeId(3), incarnation: Incarnation(77), tag: 5 };
     let bytes = wire::encode_welcome(ClusterId(0x1122_3344_5566_7788), &welcome).unwrap();
-    support::golden("wire-v1-welcome", &bytes);
+    crate::support::golden("wire-v1-welcome", &bytes);
     assert_eq!(wire::decode_welcome(&bytes), Ok(Some((welcome, bytes.len()))));
 }
 
@@ -219,7 +215,7 @@ fn welcome_has_its_golden_frame() {
 fn every_cut_asks_for_more() {
     for (envelope, bytes) in frames(&mut Numbers::counting()) {
         for cut in 0..bytes.len() {
-            let kind = support::kind(&envelope.message);
+            let kind = crate::support::kind(&envelope.message);
             assert_eq!(wire::decode(&bytes[..cut]), Ok(None), "{kind} cut at {cut}");
         }
     }
@@ -236,7 +232,7 @@ fn every_flipped_bit_is_seen() {
                 bad.resize(bytes.len() + MAX_BODY, 0);
             }
             let result = wire::decode(&bad);
-            assert!(result.is_err(), "{} bit {bit}: {result:?}", support::kind(&envelope.message));
+            assert!(result.is_err(), "{} bit {bit}: {result:?}", crate::support::kind(&envelope.message));
         }
     }
 }
@@ -341,7 +337,7 @@ fn verification_and_replicated_wal_are_optional_fields() {
         assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
         all.extend(bytes);
     }
-    support::golden("wire-v4-integrity", &all);
+    crate::support::golden("wire-v4-integrity", &all);
 }
 
 #[test]
@@ -385,5 +381,5 @@ fn the_replay_lag_travels_in_numbered_fields() {
         assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
         all.extend(bytes);
     }
-    support::golden("wire-v4-replay-lag", &all);
+    crate::support::golden("wire-v4-replay-lag", &all);
 }

@@ -1,23 +1,19 @@
 //! bihactl with PostgreSQL's real programs. The extension is a stand-in: see support.
 
-mod restored;
-mod support;
-mod undone;
-
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use crate::support::{World, ports, text};
 use biha_core::{ClusterConfig, NodeId, image};
 use biha_io::{Identity, StateFiles};
-use support::{World, ports, text};
 
 fn mode(path: &std::path::Path) -> u32 {
     fs::metadata(path).expect("there").mode() & 0o777
 }
 
-fn init(world: &World, pgdata: &str, ports: &(String, String), more: &[&str]) -> std::process::Output {
+pub fn init(world: &World, pgdata: &str, ports: &(String, String), more: &[&str]) -> std::process::Output {
     // The stand-in for the extension offers no TLS.
     let mut args = vec!["init", "--no-encryption"];
     args.extend(world.node(pgdata, ports));
@@ -32,7 +28,7 @@ fn requires_encryption(world: &World, pgdata: &str) -> bool {
 }
 
 /// What a controller would do when a node is added: the leader's configuration names it.
-fn add_to_configuration(world: &World, pgdata: &str, id: u32) {
+pub fn add_to_configuration(world: &World, pgdata: &str, id: u32) {
     let path = world.path(pgdata).join("pg_biha/biha.conf");
     let mut config: ClusterConfig = image::decode_config(&fs::read(&path).expect("read")).expect("decodes");
     let member = config.members[&NodeId(1)].clone();
@@ -100,7 +96,7 @@ fn a_new_cluster_keeps_the_numbers_for_its_later_nodes() {
     assert_eq!(config.members[&NodeId(1)].priority, 100);
 }
 
-fn check_node(world: &World, name: &str, id: u32) {
+pub fn check_node(world: &World, name: &str, id: u32) {
     let dir = world.path(name).join("pg_biha");
     assert_eq!(mode(&dir), 0o700);
     for file in ["biha.conf", "biha.state", "node.crt", "node.key", "ca.crt", "ca.key", "pgpass"] {
@@ -220,7 +216,7 @@ fn a_failed_init_leaves_nothing() {
 }
 
 /// An ordinary server, running, with more settings.
-fn ordinary(world: &World, data: &str, port: &str, more: &str) {
+pub fn ordinary(world: &World, data: &str, port: &str, more: &str) {
     world.tool("initdb", &["-D", data, "--no-sync", "--auth-local=trust"]);
     let conf = world.path("n1/postgresql.conf");
     let mut settings = fs::read_to_string(&conf).expect("read");
@@ -300,7 +296,7 @@ fn a_stopped_server_is_converted() {
 }
 
 /// A cluster of one, and an ordinary standby of it, stopped.
-fn leader_and_standby(world: &World, one: &(String, String), two: &(String, String)) {
+pub fn leader_and_standby(world: &World, one: &(String, String), two: &(String, String)) {
     let data = world.path("n1").display().to_string();
     let output = init(world, &data, one, &["--start", "--magic-file", "magic"]);
     assert!(output.status.success() && output.stdout.is_empty());

@@ -1,15 +1,12 @@
 //! Connections that break the protocol: raw sockets against one node.
-#![allow(clippy::unwrap_used, reason = "tests")]
-
-mod support;
 
 use std::io::Write;
 use std::net::TcpStream;
 
+use crate::support::*;
 use biha_core::wire;
 use biha_core::*;
 use biha_io::*;
-use support::*;
 
 /// The reason that the node gives for rejecting a connection with these bytes.
 fn rejection_of(bytes: &[u8]) -> String {

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::{Child, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::setup::{check_node, init, leader_and_standby, ordinary};
 use crate::support::{World, ports, text};
-use crate::{check_node, init, leader_and_standby, ordinary};
 
 /// An ordinary server that is to be converted, and what it was before.
 struct Converted {

@@ -4,11 +4,11 @@
 //! views or privileges name gets its declaration from the install script, and an empty body.
 
 const INSTALL_SCRIPT: &str =
-    include_str!(concat!("../../../../sql/biha--", env!("CARGO_PKG_VERSION"), ".sql"));
+    include_str!(concat!("../../../../../sql/biha--", env!("CARGO_PKG_VERSION"), ".sql"));
 const SIMULATED: &str = include_str!("simulated.sql");
-const TABLES: &str = include_str!("../../../../sql/upgrade_tasks.sql");
+const TABLES: &str = include_str!("../../../../../sql/upgrade_tasks.sql");
 const VIEWS_AND_GRANTS: &str =
-    concat!(include_str!("../../../../sql/views.sql"), include_str!("../../../../sql/grants.sql"));
+    concat!(include_str!("../../../../../sql/views.sql"), include_str!("../../../../../sql/grants.sql"));
 
 pub fn script() -> String {
     let empty: String = INSTALL_SCRIPT.split("CREATE ").filter_map(empty_routine).collect();

@@ -1,8 +1,6 @@
 //! Nodes that join while others do, over connections that break, or from the wrong address.
 
 #[allow(dead_code, reason = "each test crate uses a part of it")]
-mod support;
-
 use std::fs;
 use std::io::Read;
 use std::net::TcpListener;
@@ -10,8 +8,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Output, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::support::{World, ports, text};
 use biha_core::{ClusterConfig, NodeId, image};
-use support::{World, ports, text};
 
 type Ports = (String, String);
 

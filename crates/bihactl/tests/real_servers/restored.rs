@@ -4,8 +4,8 @@ use std::fs;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use super::support::{World, ports, text};
-use super::{add_to_configuration, check_node, init};
+use crate::setup::{add_to_configuration, check_node, init};
+use crate::support::{World, ports, text};
 
 /// A node with an archive, a backup of it, and rows that were written after that.
 struct Lost {

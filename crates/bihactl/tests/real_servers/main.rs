@@ -1,0 +1,8 @@
+//! bihactl with real servers, and a stand-in for the extension.
+
+mod configurations;
+mod joining;
+mod restored;
+mod setup;
+mod support;
+mod undone;

@@ -1,0 +1,4 @@
+//! Checks of the repository's sources and pages, which need no server.
+
+mod architecture;
+mod links;
