@@ -2,6 +2,7 @@
 //! multi-host string.
 
 use std::cell::RefCell;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -10,6 +11,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
+
+use crate::timer::{Timer, is_extended};
 
 /// Rows as text, `None` for null.
 pub type Rows = Vec<Vec<Option<String>>>;
@@ -80,7 +83,7 @@ async fn connect_as(
         .connect_timeout(limit)
         .tcp_user_timeout(limit);
     let (client, connection) =
-        timeout(limit, config.connect(NoTls)).await.context("connecting took too long")??;
+        until_stalled(limit, config.connect(NoTls)).await.context("connecting took too long")??;
     // The connection's error also fails the client's next query, where it is looked at.
     let task = tokio::spawn(async move { drop(connection.await) });
     Ok(Connection { client, task })
@@ -104,13 +107,27 @@ pub async fn connect_writable(
     Err(failed)
 }
 
+/// Awaits `work`. Returns `None` if a [`Timer`] with this timeout expires first.
+async fn until_stalled<T>(limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+    let mut work = pin!(work);
+    let mut timer = Timer::start(limit);
+    loop {
+        if let Ok(result) = timeout(timer.next_check(), &mut work).await {
+            return Some(result);
+        }
+        if timer.has_expired() {
+            return None;
+        }
+    }
+}
+
 /// A runtime on the calling thread.
 pub fn runtime() -> Result<Runtime> {
     Builder::new_current_thread().enable_all().build().context("could not start a runtime")
 }
 
 /// Runs one query on a connection of its own, except within [`reusing_sessions`]. Connecting and the answer together may
-/// take `limit`.
+/// take `limit`, which a [`Timer`] measures.
 pub fn query(address: &Address, database: &str, sql: &str, limit: Duration) -> Result<Rows> {
     let run = || {
         let started = Instant::now();
@@ -121,7 +138,8 @@ pub fn query(address: &Address, database: &str, sql: &str, limit: Duration) -> R
                 Reusable { address: address.clone(), database: database.to_owned(), opened: started, session }
             }
         };
-        reusable.session.limit = limit.saturating_sub(started.elapsed());
+        reusable.session.limit =
+            if is_extended(limit) { limit } else { limit.saturating_sub(started.elapsed()) };
         let rows = reusable.session.run(sql)?;
         REUSABLE.with_borrow_mut(|pool| pool.as_mut().map(|pool| pool.push(reusable)));
         anyhow::Ok(rows)
@@ -195,8 +213,10 @@ impl Session {
     }
 
     fn run(&self, sql: &str) -> Result<Rows> {
-        let answer = async { timeout(self.limit, self.connection.query(sql)).await };
-        Ok(self.runtime.block_on(answer).context("the server did not answer in time")??)
+        Ok(self
+            .runtime
+            .block_on(until_stalled(self.limit, self.connection.query(sql)))
+            .context("the server did not answer in time")??)
     }
 }
 

@@ -60,6 +60,8 @@ pub struct Builder {
     pub sync_standbys_min: i32,
     /// Are replication and copies encrypted? Unlike with bihactl they are not by default, which saves CPU time.
     pub encrypted: bool,
+    /// Does each node listen only on its own address?
+    pub own_address_only: bool,
     /// Lines for postgresql.conf.
     pub settings: Vec<(String, String)>,
     /// Options for the first node's initdb.
@@ -130,6 +132,12 @@ impl Builder {
     pub fn encrypted(mut self) -> Self {
         self.encrypted = true;
         self
+    }
+
+    /// Makes a cluster that no other machine can reach.
+    pub fn loopback_only(mut self) -> Self {
+        self.own_address_only = true;
+        self.network(Network::Loopback)
     }
 
     /// A line for every node's postgresql.conf.
@@ -297,6 +305,7 @@ impl Cluster {
             sync_standbys: 0,
             sync_standbys_min: -1,
             encrypted: false,
+            own_address_only: false,
             settings: Vec::new(),
             initdb: None,
             small_segments: false,

@@ -12,6 +12,7 @@
 pub mod bench;
 pub mod browser;
 pub mod chaos;
+mod cheap_logins;
 pub mod checkpointer;
 pub mod client;
 pub mod cluster;
@@ -41,6 +42,7 @@ pub mod scenario;
 pub mod service;
 mod settle;
 pub mod template;
+pub mod timer;
 pub mod tools;
 pub mod verdict;
 pub mod wait;

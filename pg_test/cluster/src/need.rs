@@ -16,6 +16,8 @@ pub const COLLECTING: &str = "BIHA_COLLECT_NEEDS";
 pub const DECLARED: &str = "BIHA_NEEDS";
 /// Precedes each declaration in a scenario's output.
 pub const MARKER: &str = "biha-need:";
+/// Follows the last declaration.
+pub const END_MARKER: &str = "biha-needs-end";
 
 /// A capability of the machine, a program, or a property of PostgreSQL.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -87,6 +89,7 @@ pub fn expect_declared(need: &Need) -> Result<()> {
 /// Marks the end of a scenario's declarations. This ends the process if the runner only collects them, or if there is no runner.
 pub fn end_declarations() {
     if env::var_os(COLLECTING).is_some() {
+        writeln!(stdout(), "{END_MARKER}").expect("the runner reads the output");
         process::exit(0);
     }
     if env::var_os(DECLARED).is_none() {

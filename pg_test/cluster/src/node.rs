@@ -12,7 +12,7 @@ use rustix::process::Signal;
 
 use crate::client::{self, Address, Rows, Session};
 use crate::process::{self, Process};
-use crate::run::{Runner, run};
+use crate::run::{Runner, run, run_until_stalled};
 use crate::wait::{LONG_ENOUGH, poll_servers, wait_for, wait_until};
 
 /// Options that only the real run of pg_rewind has, and not the dry run before it.
@@ -24,8 +24,8 @@ pub const CHANGES: &str = "need to copy";
 const ANSWER: Duration = LONG_ENOUGH;
 /// How long it may take to say what it is. One that is cut off is asked in vain, and others are asked after it.
 const STATUS: Duration = Duration::from_secs(10);
-/// How long pg_ctl waits for the server to come up or go down, in seconds.
-const PG_CTL_SECONDS: &str = "120";
+/// pg_ctl's own timeout in seconds, which never expires: [`run_until_stalled`] ends the wait.
+const PG_CTL_SECONDS: &str = "86400";
 
 /// pg_ctl's ways of stopping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,10 +90,10 @@ impl Node {
         self.runner.command(self.bindir.join(name))
     }
 
-    fn pg_ctl(&self, action: &str) -> Command {
+    fn pg_ctl(&self, action: &str, options: &[&str]) -> Result<String> {
         let mut command = self.program("pg_ctl");
-        command.arg(action).arg("-D").arg(&self.data).args(["-t", PG_CTL_SECONDS]);
-        command
+        command.arg(action).arg("-D").arg(&self.data).arg("-l").arg(&self.log);
+        run_until_stalled(command.args(["-t", PG_CTL_SECONDS]).args(options), LONG_ENOUGH)
     }
 
     /// `pg_ctl start`, until the server answers.
@@ -126,8 +126,8 @@ impl Node {
             process::wait_reaped(pid, ANSWER)?;
         }
         // Without -p, pg_ctl first runs "postgres -V".
-        let server = self.bindir.join("postgres");
-        let said = run(self.pg_ctl("start").arg("-p").arg(server).arg("-l").arg(&self.log).args(options))?;
+        let server = self.bindir.join("postgres").display().to_string();
+        let said = self.pg_ctl("start", &[&["-p", &server], options].concat())?;
         // If a server that last stopped as a standby does not start, pg_ctl of PostgreSQL 18 says this and reports
         // success.
         ensure!(!said.contains("because of recovery target settings"), "the server did not start: {said}");
@@ -138,7 +138,7 @@ impl Node {
 
     /// `pg_ctl stop`, until the server is gone.
     pub fn stop(&self, mode: StopMode) -> Result<()> {
-        run(self.pg_ctl("stop").args(["-w", "-m", mode.name()]))?;
+        self.pg_ctl("stop", &["-w", "-m", mode.name()])?;
         // pg_ctl returns when the lock file is gone, a moment before the process ends.
         self.last_postmaster.store(0, Ordering::Relaxed);
         Ok(())
@@ -146,12 +146,12 @@ impl Node {
 
     /// `pg_ctl restart`.
     pub fn restart(&self, mode: StopMode) -> Result<()> {
-        run(self.pg_ctl("restart").arg("-l").arg(&self.log).args(["-w", "-m", mode.name()])).map(drop)
+        self.pg_ctl("restart", &["-w", "-m", mode.name()]).map(drop)
     }
 
     /// `pg_ctl promote`, as an operator does who does not know about biha.
     pub fn promote(&self) -> Result<()> {
-        run(self.pg_ctl("promote").arg("-w")).map(drop)
+        self.pg_ctl("promote", &["-w"]).map(drop)
     }
 
     /// The postmaster's process, if the server runs or restarts in place.

@@ -10,7 +10,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread::{sleep, yield_now};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use rustix::io::Errno;
@@ -18,6 +18,7 @@ use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper, waitpid,
 };
 
+use crate::timer::Timer;
 use crate::wait::{LONG_ENOUGH, wait_for};
 
 /// One process.
@@ -94,12 +95,14 @@ fn working_directory(pid: i32) -> std::io::Result<PathBuf> {
     Ok(prefix.and_then(|prefix| Some(Path::new("/").join(cwd.strip_prefix(prefix).ok()?))).unwrap_or(cwd))
 }
 
+/// `wanted` sees no title, because reading the titles of all processes would double the cost.
 fn living(wanted: impl Fn(&Process) -> bool) -> Vec<Process> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let mut found: Vec<Process> = entries
         .flatten()
-        .filter_map(|entry| read(entry.file_name().to_str()?.parse().ok()?))
+        .filter_map(|entry| read_without_title(entry.file_name().to_str()?.parse().ok()?))
         .filter(|process| !reaped(process) && process.state != 'Z' && wanted(process))
+        .filter_map(with_title)
         .collect();
     found.sort_by_key(|process| process.pid);
     found
@@ -111,7 +114,10 @@ pub fn descendants(pid: i32) -> Vec<Process> {
     let mut found = Vec::new();
     let mut parents = vec![pid];
     while let Some(parent) = parents.pop() {
-        let pids = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")).unwrap_or_default();
+        // The kernel lists each child under the thread that started it.
+        let threads = fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten();
+        let pids: String =
+            threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
         for child in pids.split_whitespace().filter_map(|pid| read(pid.parse().ok()?)) {
             parents.push(child.pid);
             found.push(child);
@@ -154,7 +160,7 @@ pub fn stop(pid: i32) -> Result<()> {
 /// Lets a process run in steps of a millisecond until `is_now` gives true, and leaves it stopped. Gives false if it
 /// ended before. The process is found by its id, because its working directory may be renamed in between.
 pub fn step_until(pid: i32, limit: Duration, is_now: impl Fn() -> bool) -> Result<bool> {
-    let start = Instant::now();
+    let mut timer = Timer::start(limit);
     loop {
         stop(pid)?;
         if !alive(pid) {
@@ -163,7 +169,7 @@ pub fn step_until(pid: i32, limit: Duration, is_now: impl Fn() -> bool) -> Resul
         if is_now() {
             return Ok(true);
         }
-        ensure!(start.elapsed() < limit, "the moment has not come");
+        ensure!(!timer.has_expired(), "the moment has not come");
         signal(pid, Signal::CONT)?;
         sleep(Duration::from_millis(1));
     }
@@ -197,14 +203,21 @@ fn may_have_worked(process: &Process, there: impl Fn(&Path) -> bool) -> bool {
 
 /// What is known of a process.
 pub fn read(pid: i32) -> Option<Process> {
+    read_without_title(pid).and_then(with_title)
+}
+
+fn with_title(process: Process) -> Option<Process> {
+    let title = fs::read(format!("/proc/{}/cmdline", process.pid)).ok()?;
+    Some(Process { title: String::from_utf8_lossy(&title).replace('\0', " ").trim().to_string(), ..process })
+}
+
+fn read_without_title(pid: i32) -> Option<Process> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field, the command's name in parentheses, may hold anything; the rest follows its last ')'.
     let (begin, end) = (stat.find('(')?, stat.rfind(')')?);
-    let fields: Vec<&str> = stat[end + 1..].split_whitespace().collect();
+    let fields: Vec<&str> = stat[end + 1..].split_ascii_whitespace().take(15).collect();
     let sum =
         |a: usize, b: usize| Some(fields.get(a)?.parse::<u64>().ok()? + fields.get(b)?.parse::<u64>().ok()?);
-    let title = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
-    let title = String::from_utf8_lossy(&title).replace('\0', " ").trim().to_string();
     Some(Process {
         pid,
         parent: fields.get(1)?.parse().ok()?,
@@ -212,7 +225,7 @@ pub fn read(pid: i32) -> Option<Process> {
         ticks: sum(11, 12)?,
         ended_ticks: sum(13, 14)?,
         command: stat[begin + 1..end].to_string(),
-        title,
+        title: String::new(),
     })
 }
 
@@ -286,13 +299,13 @@ fn kill_while(dir: &Path, there: impl Fn() -> Vec<Process>) -> Result<()> {
 
 /// Stops (SIGSTOP) everything that works in `dir`, until all of it stands still.
 pub fn freeze_all(dir: &Path) -> Result<()> {
-    let deadline = Instant::now() + LONG_ENOUGH;
+    let mut timer = Timer::start(LONG_ENOUGH);
     loop {
         let running: Vec<_> = in_directory(dir).into_iter().filter(|p| p.state != 'T').collect();
         if running.is_empty() {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "processes that can't be stopped: {running:?}");
+        ensure!(!timer.has_expired(), "processes that can't be stopped: {running:?}");
         for process in running {
             signal(process.pid, Signal::STOP)?;
         }

@@ -11,7 +11,7 @@ use crate::need;
 use crate::network::Network;
 use crate::node::Node;
 use crate::run::{is_isolated, is_root, run};
-use crate::wait::{LONG_ENOUGH, wait_until};
+use crate::wait::{LONG_ENOUGH, poll_servers};
 
 impl Builder {
     /// [`Builder::start`] that makes the nodes with bihactl in any case.
@@ -31,7 +31,9 @@ impl Cluster {
 
     /// What a builder asks for besides the nodes with data.
     pub(crate) fn complete(mut self) -> Result<Cluster> {
-        if let Some(mode) = self.builder.referee {
+        if let Some(mode) = self.builder.referee
+            && self.referee.is_none()
+        {
             let referee = self.next_node()?;
             add_referee(&self, &referee, mode)?;
             self.referee = Some(referee);
@@ -117,10 +119,11 @@ pub fn add(cluster: &Cluster, node: &Node) -> Result<()> {
 /// The referee: `bihactl add --mode MODE`, then started with the test's settings.
 pub fn add_referee(cluster: &Cluster, node: &Node, mode: &str) -> Result<()> {
     run(bihactl(cluster, "add", node).args(["--mode", mode, "--no-network-check"]))?;
-    let mut lines = format!("\n# of the cluster tests\n{}", common_settings(cluster));
-    for (name, value) in cluster.builder.settings.iter().filter(|(name, _)| name.starts_with("biha.")) {
-        lines.push_str(&format!("{name} = '{value}'\n"));
-    }
+    let lines = format!(
+        "\n# of the cluster tests\n{}{}",
+        common_settings(cluster),
+        Settings::of_referee(cluster).last
+    );
     node.append("postgresql.conf", &lines)?;
     node.prepend("pg_hba.conf", &client_rules(cluster))?;
     if !is_root() {
@@ -146,7 +149,7 @@ fn create_superuser(referee: &Node) -> Result<()> {
 
 fn wait_voter(cluster: &Cluster, node: &Node) -> Result<()> {
     let joining = format!("SELECT joining FROM biha.config() WHERE id = {}", node.id);
-    wait_until(&format!("node {} to be a voter", node.id), LONG_ENOUGH, || {
+    poll_servers(&format!("node {} to be a voter", node.id), LONG_ENOUGH, || {
         ensure!(cluster.leader()?.biha_value(&joining)? == "f", "it is still joining");
         Ok(())
     })
@@ -172,6 +175,9 @@ pub fn bihactl(cluster: &Cluster, action: &str, node: &Node) -> Command {
     let mut command = node.runner.command(&cluster.bihactl);
     command.arg(action).args(identity(node)).arg("--magic-file").arg(magic_file(&cluster.directory));
     command.arg("--bindir").arg(&node.bindir);
+    if cluster.builder.own_address_only {
+        command.arg(format!("--listen-addresses={}", node.address.host));
+    }
     command
 }
 
@@ -211,11 +217,18 @@ impl Settings {
     pub fn of(cluster: &Cluster) -> Settings {
         let is_first = |(name, _): &&(String, String)| name == "restore_command";
         let (first, last): (Vec<_>, Vec<_>) = cluster.builder.settings.iter().partition(is_first);
-        let lines = |settings: Vec<&(String, String)>| {
-            settings.iter().map(|(name, value)| format!("{name} = '{value}'\n")).collect()
-        };
-        Settings { first: lines(first), last: lines(last) }
+        Settings { first: setting_lines(first), last: setting_lines(last) }
     }
+
+    /// Those of its referee, whose server holds no data.
+    pub fn of_referee(cluster: &Cluster) -> Settings {
+        let own = cluster.builder.settings.iter().filter(|(name, _)| name.starts_with("biha."));
+        Settings { first: String::new(), last: setting_lines(own.collect()) }
+    }
+}
+
+fn setting_lines(settings: Vec<&(String, String)>) -> String {
+    settings.iter().map(|(name, value)| format!("{name} = '{value}'\n")).collect()
 }
 
 /// The addresses of the tests' clients, for pg_hba.conf. On loopback, "samenet" would admit the machine's neighbors.

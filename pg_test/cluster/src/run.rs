@@ -7,12 +7,18 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
+use rustix::process::Signal;
 
 use crate::cpu_share::CpuShare;
 use crate::need::{Need, require};
+use crate::process;
+use crate::timer::Timer;
 
 /// Covers files with others, in pairs up to "--", and runs the rest of its arguments.
 const COVER: &str =
@@ -97,7 +103,31 @@ fn covering(covers: &[(PathBuf, PathBuf)]) -> Vec<String> {
 /// Runs a command to its end, and gives its output. If it fails the output is in the error.
 pub fn run(command: &mut Command) -> Result<String> {
     let output = output(command)?;
-    let text = both_streams(&output);
+    expect_success(command, &output)
+}
+
+/// [`run`] for a command that waits for a server. The command is killed if the test makes no progress for `timeout`.
+pub fn run_until_stalled(command: &mut Command, timeout: Duration) -> Result<String> {
+    let spawned = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let child = spawned.with_context(|| format!("could not run {command:?}"))?;
+    let pid = child.id().cast_signed();
+    let (sender, finished) = mpsc::channel();
+    thread::spawn(move || sender.send(child.wait_with_output()));
+    let mut timer = Timer::start(timeout);
+    loop {
+        match finished.recv_timeout(timer.next_check()) {
+            Ok(output) => return expect_success(command, &output?),
+            Err(RecvTimeoutError::Timeout) if !timer.has_expired() => {}
+            Err(_) => {
+                process::signal(pid, Signal::KILL)?;
+                bail!("waited {:.1} s in vain for {command:?}", timer.elapsed().as_secs_f64());
+            }
+        }
+    }
+}
+
+fn expect_success(command: &Command, output: &Output) -> Result<String> {
+    let text = both_streams(output);
     let words = || [command.get_program()].into_iter().chain(command.get_args()).map(OsStr::to_string_lossy);
     ensure!(
         output.status.success(),

@@ -13,20 +13,17 @@ use std::thread;
 use anyhow::{Context, Result, anyhow, ensure};
 use rustix::fs::{FlockOperation, flock, syncfs};
 
+use crate::cheap_logins;
 use crate::cluster::{Builder, Cluster, Replication};
 use crate::node::{Node, StopMode};
 use crate::provision;
 use crate::run::run;
 use crate::wait::LONG_ENOUGH;
 
-/// A standby refuses to start with less of these than its WAL was written with, so they must be right from the beginning.
-const SIZES: [&str; 5] = [
-    "max_connections",
-    "max_locks_per_transaction",
-    "max_prepared_transactions",
-    "max_wal_senders",
-    "max_worker_processes",
-];
+/// A standby refuses to start with less of these than its WAL was written with, so they must be right from the beginning. No value of
+/// `max_prepared_transactions` is less than the default.
+const SIZES: [&str; 4] =
+    ["max_connections", "max_locks_per_transaction", "max_wal_senders", "max_worker_processes"];
 /// Written into a template when it is whole.
 const WHOLE: &str = "whole";
 
@@ -36,6 +33,7 @@ impl Builder {
         let mut cluster = self.prepare()?;
         let Some(template) = Template::find(&cluster)? else { return cluster.create_nodes() };
         cluster.copy_nodes(&template)?;
+        cluster.set_synchronous_standbys()?;
         cluster.complete()
     }
 }
@@ -48,7 +46,12 @@ impl Cluster {
             template.copy(self, &node)?;
             self.nodes.push(node);
         }
-        template.start(self, &self.nodes)?;
+        if self.builder.referee.is_some() {
+            let referee = self.next_node()?;
+            template.copy(self, &referee)?;
+            self.referee = Some(referee);
+        }
+        template.start(self, &self.servers().cloned().collect::<Vec<_>>())?;
         let leader = self.wait_healthy(LONG_ENOUGH)?;
         // On a busy machine node 1 may be the last to start.
         if leader.id != 1 {
@@ -57,6 +60,28 @@ impl Cluster {
         }
         Ok(())
     }
+
+    /// The templates are asynchronous, so that one template serves all clusters of a shape.
+    fn set_synchronous_standbys(&self) -> Result<()> {
+        let Builder { sync_standbys, sync_standbys_min, .. } = self.builder;
+        if sync_standbys == 0 || has_synchronous_template(&self.builder) {
+            return Ok(());
+        }
+        let mut calls = vec![format!("set_sync_standbys({sync_standbys})")];
+        if sync_standbys_min >= 0 {
+            calls.push(format!("set_sync_standbys_min({sync_standbys_min})"));
+        }
+        for call in calls {
+            self.settle()?.biha(&format!("SELECT biha.{call}"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Only `bihactl init` accepts more synchronous standbys than a cluster has.
+fn has_synchronous_template(builder: &Builder) -> bool {
+    let receives_wal = builder.referee == Some("referee_with_wal");
+    builder.sync_standbys >= builder.nodes + u32::from(receives_wal)
 }
 
 /// A stopped cluster that others are copied from.
@@ -73,14 +98,19 @@ impl Template {
         let ordinary = builder.replication == Replication::Biha
             && builder.release.is_none()
             && builder.nodes > 0
-            && builder.initdb.is_none();
+            && builder.initdb.is_none()
+            && !builder.own_address_only;
         if !ordinary {
             return Ok(None);
         }
         // The name is a hash because the path of a socket below it may have only 107 bytes.
         let mut hasher = DefaultHasher::new();
-        let Builder { nodes, sync_standbys, sync_standbys_min, encrypted, small_segments, .. } = builder;
-        (nodes, sync_standbys, sync_standbys_min, encrypted, small_segments).hash(&mut hasher);
+        let Builder { nodes, referee, sync_standbys, sync_standbys_min, encrypted, small_segments, .. } =
+            builder;
+        (nodes, referee, encrypted, small_segments).hash(&mut hasher);
+        if has_synchronous_template(builder) {
+            (sync_standbys, sync_standbys_min).hash(&mut hasher);
+        }
         // The nodes know their addresses, so each block of ports on loopback has its own templates.
         (builder.network, cluster.first_port()).hash(&mut hasher);
         sizes(builder).for_each(|size| size.hash(&mut hasher));
@@ -103,11 +133,11 @@ impl Template {
         if self.directory.exists() {
             fs::remove_dir_all(&self.directory)?;
         }
-        let mut builder = Cluster::builder()
-            .nodes(wanted.nodes)
-            .sync_standbys(wanted.sync_standbys)
-            .sync_standbys_min(wanted.sync_standbys_min)
-            .directory(&self.directory);
+        let mut builder = Cluster::builder().nodes(wanted.nodes).directory(&self.directory);
+        if has_synchronous_template(wanted) {
+            builder = builder.sync_standbys(wanted.sync_standbys).sync_standbys_min(wanted.sync_standbys_min);
+        }
+        builder.referee = wanted.referee;
         builder.network = wanted.network;
         builder.first_port = Some(like.first_port());
         builder.encrypted = wanted.encrypted;
@@ -116,11 +146,13 @@ impl Template {
         let cluster = builder.start_anew()?;
         let leader = cluster.leader()?;
         ensure!(leader.id == 1, "node {} leads a new cluster", leader.id);
+        cheap_logins::install(leader)?;
         // The leader stops last. So it has the most WAL, and leads each copy.
         cluster.wait_caught_up(LONG_ENOUGH)?;
         cluster.others(leader.id).iter().try_for_each(|node| node.stop(StopMode::Fast))?;
         leader.stop(StopMode::Fast)?;
-        for node in cluster.nodes() {
+        cluster.referee.iter().try_for_each(|referee| referee.stop(StopMode::Fast))?;
+        for node in cluster.servers() {
             // Every process of a server parses the whole file at each reload, and initdb's comments are most of the file.
             node.edit("postgresql.conf", without_comments)?;
             // Most WAL files are empty for the most part, and each copy would have to write that.
@@ -139,7 +171,10 @@ impl Template {
         run(Command::new("cp").args(["-a", holes]).arg(from).arg(&node.data))?;
         let (old, new) = (text(&self.directory)?, text(&cluster.directory)?);
         // The settings of a test come after biha's include line on each node. Otherwise wal_keep_size would count on the first one only.
-        let provision::Settings { first, last } = provision::Settings::of(cluster);
+        let provision::Settings { first, last } = match cluster.builder.referee {
+            Some(_) if node.id == cluster.builder.nodes + 1 => provision::Settings::of_referee(cluster),
+            _ => provision::Settings::of(cluster),
+        };
         node.edit("postgresql.conf", |lines| first + &lines.replace(old, new) + &last)?;
         // A disk that loses its power keeps what was synced.
         Ok(syncfs(File::open(&node.data)?)?)

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 
 use crate::client::reusing_sessions;
+use crate::timer::Timer;
 
-/// How long a scenario waits for anything. It judges no time: other tests may keep the processors busy.
+/// How long a scenario waits without progress. See [`Timer`].
 pub const LONG_ENOUGH: Duration = Duration::from_secs(120);
 /// Longest pause between two looks that take no time.
 const PAUSE_MAX: Duration = Duration::from_millis(50);
@@ -26,8 +27,8 @@ pub fn judges_times() -> bool {
     env::var_os("BIHA_LONG").is_some()
 }
 
-/// Calls `look` until it gives `Ok`, and returns that value. An `Err` is the reason for waiting on. When `timeout`
-/// has passed, the last reason is in the error.
+/// Calls `look` until it gives `Ok`, and returns that value. An `Err` is the reason for waiting on. When the [`Timer`]
+/// has expired, the last reason is in the error.
 pub fn wait_until<T, E: Display>(
     what: &str,
     timeout: Duration,
@@ -47,14 +48,16 @@ fn repeat<T, E: Display>(
     pause_max: Duration,
     mut look: impl FnMut() -> Result<T, E>,
 ) -> Result<T> {
-    let start = Instant::now();
+    let mut timer = Timer::start(timeout);
     let mut pause = Duration::from_millis(2);
     loop {
+        // The condition is checked once more after the timeout, because this process may not have run for a long time.
+        let is_last = timer.has_expired();
         let began = Instant::now();
         match look() {
             Ok(value) => return Ok(value),
-            Err(why) if start.elapsed() >= timeout => {
-                bail!("waited {:.1} s in vain for: {what}. At last: {why:#}", timeout.as_secs_f64());
+            Err(why) if is_last || timer.has_reached_limit() => {
+                bail!("waited {:.1} s in vain for: {what}. At last: {why:#}", timer.elapsed().as_secs_f64());
             }
             Err(_) => {
                 pause = pause.max(began.elapsed().min(LONG_LOOK) * PAUSE_PER_LOOK);

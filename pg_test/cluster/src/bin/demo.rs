@@ -3,21 +3,18 @@
 use std::fmt::Display;
 use std::path::Path;
 use std::process::{self, ExitCode};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
+use std::{env, fs, thread};
 
 use anyhow::{Context, Result};
 use biha_cluster_tests::client::runtime;
 use biha_cluster_tests::cluster::Cluster;
-use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process::kill_all;
 use biha_cluster_tests::run::{base_directory, both_streams, output};
 use biha_cluster_tests::scenario::judge;
-
-const SHORT_TIMEOUT: Duration = Duration::from_secs(20);
-const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+use biha_cluster_tests::wait::LONG_ENOUGH;
 
 #[expect(clippy::print_stdout, reason = "the demonstration is the program's output")]
 fn say(text: impl Display) {
@@ -50,19 +47,19 @@ fn show_status(cluster: &Cluster, node: &Node) -> Result<()> {
 fn crash(cluster: &Cluster) -> Result<&Node> {
     let old = cluster.leader()?;
     let oracle = Oracle::start(cluster, Load::measured())?;
-    oracle.wait_acks(200, SHORT_TIMEOUT)?;
+    oracle.wait_acks(200, LONG_ENOUGH)?;
     let pid = old.postmaster().context("the leader does not run")?;
     let from = Instant::now();
     say(format!("$ kill -9 {pid}    # the leader's postmaster, node {}", old.id));
     old.kill_postmaster()?;
-    let new = cluster.wait_leader_other_than(old.id, SHORT_TIMEOUT)?;
-    oracle.wait_acks(200, SHORT_TIMEOUT)?;
+    let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+    oracle.wait_acks(200, LONG_ENOUGH)?;
     say(format!("  node {} leads, in term {}", new.id, new.own_status()?.term));
-    old.wait_gone(SHORT_TIMEOUT)?;
+    old.wait_gone(LONG_ENOUGH)?;
     let started = Instant::now();
     say(format!("$ pg_ctl start    # node {} again", old.id));
     old.start()?;
-    cluster.wait_healthy(LONG_TIMEOUT)?;
+    cluster.wait_healthy(LONG_ENOUGH)?;
     let rewound = old.biha_value(&format!(
         "SELECT CASE WHEN count(*) > 0 THEN ', rewound: its WAL had diverged from the new leader''s' ELSE '' END
         FROM biha.history() WHERE event = 'REWIND' AND node_id = {}",
@@ -79,12 +76,12 @@ fn switch_back(cluster: &Cluster, target: &Node) -> Result<()> {
     let pid = old.postmaster().context("the leader does not run")?;
     let at = cluster.others(old.id).into_iter().find(|node| node.id != target.id).unwrap_or(old);
     let oracle = Oracle::start(cluster, Load::measured())?;
-    oracle.wait_acks(200, SHORT_TIMEOUT)?;
+    oracle.wait_acks(200, LONG_ENOUGH)?;
     let from = Instant::now();
     say(format!("SELECT biha.set_leader({});    -- on node {}", target.id, at.id));
     cluster.set_leader(at, target.id)?;
-    cluster.wait_healthy(LONG_TIMEOUT)?;
-    oracle.wait_acks(200, SHORT_TIMEOUT)?;
+    cluster.wait_healthy(LONG_ENOUGH)?;
+    oracle.wait_acks(200, LONG_ENOUGH)?;
     old.expect_postmaster(pid)?;
     say(format!("  node {} leads; node {} follows it, still as process {pid}", target.id, old.id));
     print_outage(cluster, oracle, from)
@@ -108,7 +105,7 @@ fn show_history(node: &Node) -> Result<()> {
 fn demonstrate(directory: &Path) -> Result<()> {
     say(format!("Making three servers with bihactl init and bihactl add, in {}", directory.display()));
     let started = Instant::now();
-    let cluster = Cluster::builder().encrypted().network(Network::Loopback).directory(directory).start()?;
+    let cluster = Cluster::builder().encrypted().loopback_only().directory(directory).start()?;
     say(format!(
         "  {}, after {:.1} s",
         cluster.node(1).value("SELECT split_part(version(), ' on ', 1)")?,
@@ -123,8 +120,17 @@ fn demonstrate(directory: &Path) -> Result<()> {
     for node in cluster.others(old.id) {
         node.stop(StopMode::Fast)?;
     }
-    old.stop(StopMode::Fast)?;
-    say(format!("All stopped. Data directories and logs: {}", directory.display()));
+    old.stop(StopMode::Fast)
+}
+
+/// Removes the cluster's files, unless `BIHA_KEEP` is set.
+fn clean_up(directory: &Path) -> Result<()> {
+    if env::var_os("BIHA_KEEP").is_some() {
+        say(format!("All stopped. Data directories and logs: {}", directory.display()));
+        return Ok(());
+    }
+    fs::remove_dir_all(directory).with_context(|| format!("could not remove {}", directory.display()))?;
+    say("All stopped, and the files are removed. \"make demo BIHA_KEEP=1\" keeps them.");
     Ok(())
 }
 
@@ -144,10 +150,10 @@ fn watch_interrupt(directory: std::path::PathBuf) {
 fn main() -> ExitCode {
     let directory = base_directory().join(format!("biha-demo-{}", process::id()));
     watch_interrupt(directory.clone());
-    match demonstrate(&directory) {
+    match demonstrate(&directory).and_then(|()| clean_up(&directory)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("{error:#}");
+            eprintln!("{error:#}\nData directories and logs: {}", directory.display());
             ExitCode::FAILURE
         }
     }

@@ -1,7 +1,7 @@
 //! One round: a cluster under load, the faults of a seed one after the other, and the checks.
 
 use std::fmt;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
@@ -26,6 +26,7 @@ use crate::need::{Need, require};
 use crate::network::Network;
 use crate::oracle::{Load, Oracle};
 use crate::problems::Output;
+use crate::timer;
 use crate::wait::wait_until;
 
 /// `biha.watchdog_timeout`: a leader whose disk hangs for longer gives up its leadership.
@@ -53,6 +54,8 @@ pub struct Round {
     /// Is it a violation if the cluster takes longer than L1 allows? Only if nothing else uses this machine. A cluster that
     /// takes no writes at all is always an error.
     pub timed: bool,
+    /// The time after which no further step begins. Such a round judges only safety, so that several can run at the same time.
+    pub duration: Option<Duration>,
 }
 
 /// Two short rounds that have every kind of fault between them. They also have a leader whose disk hangs for longer than the
@@ -74,6 +77,7 @@ impl Round {
         useless: 0,
         diverging: 0,
         timed: true,
+        duration: None,
     };
 
     /// Can this kind of fault be injected?
@@ -165,6 +169,10 @@ pub fn expected(round: &Round) -> Vec<Expected> {
 /// Runs a round on a cluster that was made with [`builder`]. An error means that the cluster did not heal, or that the
 /// nodes' data differs. Everything else that is wrong is in the report.
 pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
+    let started = Instant::now();
+    if round.duration.is_none() {
+        timer::measure_elapsed_time();
+    }
     round.shape.configure(cluster)?;
     if round.lossless && round.shape != Shape::Relaxed {
         let leader = cluster.leader()?;
@@ -188,6 +196,9 @@ pub fn run(cluster: &mut Cluster, round: &Round) -> Result<Report> {
         insert(&mut steps, &diverging, round.seed, round.diverging);
     }
     for (number, step) in steps.iter().enumerate() {
+        if round.duration.is_some_and(|duration| started.elapsed() >= duration) {
+            break;
+        }
         // WAL that changes files is never trimmed, and its volume would saturate a slow link.
         workload.change_files(number % 3 != 2 && !step.faults.iter().any(|fault| fault.kind.slows()));
         // An outage spans two steps, so that a node which was copied in the first can be elected in the second.

@@ -3,10 +3,22 @@
 use std::thread::sleep;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use crate::timer;
+
 /// Limit for what takes a fraction of a second.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit for what may include an election, a rewind and a checkpoint.
 pub const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The limit for a short step that must succeed. It is longer in a round that judges only safety.
+pub fn short_timeout() -> Duration {
+    if is_safety_only() { LONG_TIMEOUT } else { SHORT_TIMEOUT }
+}
+
+/// Does this process run a round that shares the machine with others, and therefore judges no time?
+pub fn is_safety_only() -> bool {
+    timer::is_extended(LONG_TIMEOUT)
+}
 
 /// Heartbeat period of the cluster in ms, and the number of heartbeats that may be lost.
 pub const HEARTBEAT: (u32, u32) = (50, 8);

@@ -12,7 +12,7 @@ use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::provision::{self, add_command};
 use biha_cluster_tests::run::{both_streams, output, run as run_program};
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{poll_servers, wait_until};
 
 use crate::common::{LONG_ENOUGH, failover_lines, fault_lines};
 
@@ -28,7 +28,7 @@ fn three_nodes_are_added_together() {
             threads.into_iter().try_for_each(|thread| thread.join().ok().context("a thread panicked")?)
         });
         let joined = added.and_then(|()| {
-            wait_until("four voters that stream", LONG_ENOUGH, || {
+            poll_servers("four voters that stream", LONG_ENOUGH, || {
                 let leader = cluster.leader()?;
                 let voters = "SELECT count(*) FROM biha.config() WHERE can_vote AND NOT joining";
                 let streams = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";

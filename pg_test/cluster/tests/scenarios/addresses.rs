@@ -1,5 +1,6 @@
-//! A node whose address or port has changed is found again by the others.
+//! A node whose address or port has changed is found again by the others, and a node listens only where it must.
 
+use std::net::TcpStream;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
@@ -8,7 +9,7 @@ use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::poll_servers;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
 
@@ -22,7 +23,7 @@ fn move_ports(node: &mut Node) -> Result<()> {
 
 /// Waits until one of these leads, and all the others stream from it.
 fn wait_healthy<'a>(cluster: &Cluster, nodes: &[&'a Node]) -> Result<&'a Node> {
-    wait_until("one leader and all others streaming", LONG_ENOUGH, || {
+    poll_servers("one leader and all others streaming", LONG_ENOUGH, || {
         let leader = cluster.leader_among(nodes)?;
         let streaming: usize =
             leader.value("SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'")?.parse()?;
@@ -121,6 +122,29 @@ fn an_address_at_which_nobody_answers_is_not_taken_over() {
         other.restart(StopMode::Fast)?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         ensure!(!other.log_since(mark)?.contains("WARNING:  the cluster looks"), "it still complains");
+        Ok(())
+    });
+}
+
+/// This is the cluster of `make demo`. Every address of 127.0.0.0/8 reaches a socket that listens on all addresses.
+#[test]
+fn a_cluster_on_a_loopback_address_listens_nowhere_else() {
+    run(test_name!(), Cluster::builder().nodes(2).loopback_only(), &failover_lines(), |cluster, _| {
+        let ports = |node: &Node| [node.address.port, node.control_port];
+        for port in cluster.nodes().iter().flat_map(ports) {
+            TcpStream::connect(("127.0.0.1", port))?;
+            ensure!(
+                TcpStream::connect(("127.0.0.2", port)).is_err(),
+                "port {port} is open on other addresses"
+            );
+        }
+        let follower = cluster.node(2);
+        follower.stop(StopMode::Fast)?;
+        follower.start_with_setting("listen_addresses=*")?;
+        cluster.settle()?;
+        for port in ports(follower) {
+            TcpStream::connect(("127.0.0.2", port))?;
+        }
         Ok(())
     });
 }

@@ -10,7 +10,7 @@ use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::process::kill_all;
 use biha_cluster_tests::run::{base_directory, make_directory, run as run_program};
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{poll_servers, wait_until};
 
 use crate::common::LONG_ENOUGH;
 
@@ -126,7 +126,7 @@ pub fn restore(host: &Node, backup: &Path, archive: &Path) -> Result<(String, u3
     fs::write(backup.join("recovery.signal"), "")?;
     let result = (|| {
         restored.start()?;
-        wait_until("the restored server to end recovery", LONG_ENOUGH, || {
+        poll_servers("the restored server to end recovery", LONG_ENOUGH, || {
             ensure!(!restored.in_recovery()?, "it is in recovery");
             Ok(())
         })?;

@@ -27,9 +27,6 @@ use crate::in_place_upgrade::commands::{Commands, allow_earlier_release, expect_
 use crate::under_lag;
 use biha_cluster_tests::scenario::judge;
 
-/// A limit for what includes copies of the leader, one after the other.
-const COPIES: Duration = Duration::from_secs(180);
-
 /// The first script records the process ID of each run, and waits for as long as there is a file "hold". It changes the configuration, as scripts
 /// for the official image do.
 const SCRIPT: &str = r#"
@@ -95,7 +92,7 @@ fn interrupted_start(cluster: &Cluster, node: &Node) -> Result<()> {
     let (hold, runs) = (cluster.directory.join("hold"), cluster.directory.join("runs"));
     fs::write(&hold, "")?;
     let first = start(cluster, node, &[])?;
-    let script = wait_until("the first script to begin", COPIES, || {
+    let script = wait_until("the first script to begin", LONG_ENOUGH, || {
         anyhow::Ok(fs::read_to_string(&runs)?.trim().parse()?)
     })?;
     // The temporary server keeps running.
@@ -119,7 +116,7 @@ fn nodes_look_after_themselves() {
         interrupted_start(cluster, first)?;
         running.insert(0, start(cluster, first, &[])?);
         let begun = Instant::now();
-        let leader = cluster.wait_healthy(COPIES)?;
+        let leader = cluster.wait_healthy(LONG_ENOUGH)?;
         figures.time("made", begun.elapsed());
         let made = leader.value("SELECT string_agg(setting, ' ' ORDER BY setting) FROM made")?;
         ensure!(made == "5MB sql", "the scripts were not run once with the server's options: {made}");
@@ -180,7 +177,7 @@ fn nodes_look_after_themselves() {
         fs::remove_dir_all(&stopped.data)?;
         make_directory(&stopped.data)?;
         running[index] = start(cluster, stopped, &[])?;
-        cluster.wait_healthy(COPIES)?;
+        cluster.wait_healthy(LONG_ENOUGH)?;
 
         // It is removed from the cluster, and started again later.
         running[index].end()?;
@@ -190,7 +187,7 @@ fn nodes_look_after_themselves() {
                 .biha_value(&format!("SELECT biha.remove_node({})", stopped.id))
         })?;
         running[index] = start(cluster, stopped, &[("BIHA_REJOIN", "on")])?;
-        cluster.wait_healthy(COPIES)?;
+        cluster.wait_healthy(LONG_ENOUGH)?;
         ensure!(stopped.data.with_extension("removed").exists(), "the old data directory is gone");
 
         let verdict = judge(cluster, &oracle.stop()?)?;
@@ -283,7 +280,7 @@ docker_process_sql -c "CREATE EXTENSION pg_stat_statements" -c "SELECT pg_stat_s
 "#,
         )?;
         let mut leader = Running::start(&mut alone(), &first.log)?;
-        first.wait_state(&["LEADER_RW"], COPIES)?;
+        first.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
         let said = refusal(alone().env("BIHA_LEADER_PORT", "off").env("BIHA_FOLLOWER_PORT", "off"))?;
         ensure!(said.contains("is in use"), "{said}");
 
@@ -291,7 +288,7 @@ docker_process_sql -c "CREATE EXTENSION pg_stat_statements" -c "SELECT pg_stat_s
         let mut follower = Running::start(&mut container(second, "old_password"), &second.log)?;
         second.wait_log(0, "POSTGRES_PASSWORD must be", LONG_ENOUGH)?;
         fs::write(path("old_password"), "secret\n")?;
-        cluster.settle_within(COPIES)?;
+        cluster.settle()?;
         for node in cluster.nodes() {
             let shown = node.value(
                 "SELECT string_agg(setting, '|' ORDER BY name) FROM pg_settings \
@@ -369,7 +366,7 @@ fn containers_get_a_durability_level_and_lose_nothing_at_sigterm_under_lag() {
         let start = |(node, site)| start(cluster, node, &[("BIHA_DURABILITY", "site"), ("BIHA_SITE", site)]);
         let nodes = cluster.nodes().iter().zip(["north", "north", "south"]);
         let mut running = nodes.map(start).collect::<Result<Vec<_>>>()?;
-        let leader = cluster.settle_within(COPIES)?;
+        let leader = cluster.settle()?;
         leader.wait_biha_value("the level", "SELECT in_force FROM biha.durability()", "site", LONG_ENOUGH)?;
 
         leader.biha("SELECT biha.set_durability('async')")?;
@@ -393,7 +390,7 @@ fn containers_outlast_a_major_upgrade() {
             let cluster = prepare(cluster)?;
             let mut running =
                 cluster.nodes().iter().map(|node| start(cluster, node, &[])).collect::<Result<Vec<_>>>()?;
-            allow_earlier_release(cluster.settle_within(COPIES)?)?;
+            allow_earlier_release(cluster.settle()?)?;
             Commands::everywhere(cluster, &[])?.expect(0, "runs PostgreSQL")?;
             expect_version(cluster, true)?;
             let insert = "INSERT INTO made VALUES (current_setting('work_mem')) RETURNING setting";

@@ -15,7 +15,7 @@ use biha_cluster_tests::node::Node;
 use biha_cluster_tests::process::signal;
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::poll_servers;
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, diverge, failover_lines, keeps_little_wal, left_behind, left_behind_lines};
@@ -74,7 +74,7 @@ fn a_full_leader_with_foreign_files_is_a_source_of_rewinds() {
         let leader = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
         let clients = fill(leader)?;
         old.start()?;
-        wait_until("the former leader to follow", LONG_ENOUGH, || {
+        poll_servers("the former leader to follow", LONG_ENOUGH, || {
             let streams = "SELECT count(*) FROM pg_stat_wal_receiver WHERE status = 'streaming'";
             ensure!(old.value(streams)? == "1", "it does not stream");
             Ok(())
@@ -148,7 +148,7 @@ fn what_keeps_the_leader_from_being_copied_is_named() {
         let shown = leader.value("SHOW biha.unreadable_files")?;
         ensure!(shown == "\"dump.sql\"", "the leader names {shown}");
         reclone(away)?;
-        wait_until("the file to be named", LONG_ENOUGH, || {
+        poll_servers("the file to be named", LONG_ENOUGH, || {
             let text = away.biha_value("SELECT message FROM biha.error_details()")?;
             ensure!(text.contains("cannot read \"dump.sql\""), "the error is {text}");
             Ok(())

@@ -3,6 +3,7 @@
 //! `SEED=`, `FAULTS=`, `PLANNED=`, `DIVERGING=` and `SHAPE=` change a round.
 
 mod generated_states;
+mod short;
 
 use std::env;
 use std::str::FromStr;
@@ -25,10 +26,14 @@ fn chaos(name: &str, round: Round) -> Result<()> {
     let diverging = variable("DIVERGING", round.diverging)?;
     let round = Round { seed, shape, faults, planned, diverging, ..round };
     run(name, round::builder(&round), &round::expected(&round), |cluster, figures| {
-        let again = || {
-            format!(
+        let again = || match round.duration {
+            Some(_) => format!(
+                "to play it again: make chaos MINUTES={} SEED={seed} SCENARIO={name}",
+                env::var("MINUTES").unwrap_or_default()
+            ),
+            None => format!(
                 "to play it again: make test SCENARIO={name} SEED={seed} SHAPE={shape} FAULTS={faults} PLANNED={planned} DIVERGING={diverging}"
-            )
+            ),
         };
         let report = round::run(cluster, &round).with_context(again)?;
         eprintln!("{}", report.table());
@@ -38,7 +43,8 @@ fn chaos(name: &str, round: Round) -> Result<()> {
         figures.note("lost", report.lost());
         figures.note("hands", report.manual_repairs());
         figures.time("longest without a leader while a majority lived", report.longest_leaderless());
-        ensure!(report.faults() >= faults, "only {} faults", report.faults());
+        let least = if round.duration.is_some() { short::LEAST_FAULTS } else { faults };
+        ensure!(report.faults() >= least, "only {} faults", report.faults());
         ensure!(report.violations.is_empty(), "{}\n{}", report.violations.join("\n"), again());
         Ok(())
     });

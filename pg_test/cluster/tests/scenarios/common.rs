@@ -17,6 +17,7 @@ use biha_cluster_tests::process::{self, Process};
 use biha_cluster_tests::provision;
 use biha_cluster_tests::run::{both_streams, is_root, output, run as run_program};
 use biha_cluster_tests::scenario::{Figures, judge};
+use biha_cluster_tests::timer::Timer;
 use biha_cluster_tests::verdict::Verdict;
 use biha_cluster_tests::wait::{judges_times, wait_until};
 use biha_health::Code;
@@ -192,7 +193,7 @@ pub fn expect_stays_down(node: &Node, time: Duration) -> Result<()> {
 /// Waits for a process with this title: the postmaster, or one below it. It hardly pauses, because the process may live for a
 /// few milliseconds.
 pub fn wait_process(node: &Node, title: &str, timeout: Duration) -> Result<Process> {
-    let end = Instant::now() + timeout;
+    let mut timer = Timer::start(timeout);
     loop {
         let postmaster = node.postmaster();
         let below = postmaster.into_iter().flat_map(process::descendants);
@@ -201,7 +202,7 @@ pub fn wait_process(node: &Node, title: &str, timeout: Duration) -> Result<Proce
         {
             return Ok(process);
         }
-        ensure!(Instant::now() < end, "no process '{title}' of node {} was seen", node.id);
+        ensure!(!timer.has_expired(), "no process '{title}' of node {} was seen", node.id);
         sleep(Duration::from_micros(500));
     }
 }

@@ -14,7 +14,7 @@ use biha_cluster_tests::process::signal;
 use biha_cluster_tests::run::{make_directory, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools::Running;
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{poll_servers, wait_until};
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, fault_lines, make_leader, wait_process};
@@ -106,7 +106,7 @@ fn wait_received(cluster: &Cluster, last: u64) -> Result<()> {
 /// Waits until every follower's copy is where the leader's slot is.
 fn wait_copied(cluster: &Cluster, leader: &Node) -> Result<()> {
     for node in cluster.others(leader.id) {
-        wait_until("the slot to be copied", LONG_ENOUGH, || {
+        poll_servers("the slot to be copied", LONG_ENOUGH, || {
             let (own, leaders) = (node.query(RESTART)?, leader.query(RESTART)?);
             ensure!(own == leaders, "node {} has {own:?}, the leader {leaders:?}", node.id);
             Ok(())

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::poll_servers;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
 
@@ -29,7 +29,7 @@ fn membership_add_remove_under_load() {
         let removed = cluster.forget(leaving)?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         for node in cluster.nodes() {
-            wait_until(&format!("no trace of node {leaving} on node {}", node.id), LONG_ENOUGH, || {
+            poll_servers(&format!("no trace of node {leaving} on node {}", node.id), LONG_ENOUGH, || {
                 let voters = node.biha_value(VOTERS)?;
                 let slots = node.value(&format!(
                     "SELECT count(*) FROM pg_replication_slots WHERE slot_name = 'biha_node_{leaving}'"

@@ -13,7 +13,7 @@ use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process::signal;
 use biha_cluster_tests::run::output;
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::poll_servers;
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, make_anew};
@@ -110,7 +110,7 @@ fn pg_promote_opens_no_gate() {
 
 fn try_gate(node: &Node, session: &Session) -> Result<()> {
     session.query("SELECT pg_promote(false)")?;
-    wait_until("the promotion by hand", LONG_ENOUGH, || {
+    poll_servers("the promotion by hand", LONG_ENOUGH, || {
         ensure!(!node.in_recovery()?, "still in recovery");
         Ok(())
     })?;
@@ -150,7 +150,7 @@ fn behind_bihas_back(name: &str, reign: impl Fn(&Node) -> Result<()> + Sync) {
         if timeline > before {
             // No other node knows that this number is taken, so the next leader takes it, too.
             leader.biha_value(&format!("SELECT biha.set_leader({})", other.id))?;
-            wait_until("the switchover", LONG_ENOUGH, || {
+            poll_servers("the switchover", LONG_ENOUGH, || {
                 ensure!(other.own_status()?.state == "LEADER_RW", "not yet");
                 Ok(())
             })?;
@@ -190,7 +190,7 @@ fn a_promotion_that_no_controller_saw_is_remembered() {
             signal(worker.pid, Signal::STOP)?;
         }
         session.query("SELECT pg_promote(false)")?;
-        wait_until("the promotion by hand", LONG_ENOUGH, || {
+        poll_servers("the promotion by hand", LONG_ENOUGH, || {
             ensure!(!node.in_recovery()?, "still in recovery");
             Ok(())
         })?;

@@ -18,7 +18,7 @@ use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process;
 use biha_cluster_tests::run::{give_to_server_user, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{poll_servers, wait_until};
 
 use crate::common::{LONG_ENOUGH, wait_process, wait_received};
 use crate::lost_acknowledged_wal::WAL_LOST;
@@ -38,7 +38,7 @@ fn a_referee_with_wal_is_shown_as_what_it_is() {
         ensure!(lossless == "t", "{}", leader.biha_value("SELECT max(lossless_why) FROM biha.config()")?);
         let standby = "SELECT sync_state FROM pg_stat_replication WHERE application_name = 'biha_node_3'";
         // The leader reads its new settings a moment after the referee has become a voter.
-        wait_until("the referee to count as a synchronous standby", LONG_ENOUGH, || {
+        poll_servers("the referee to count as a synchronous standby", LONG_ENOUGH, || {
             let state = leader.value(standby)?;
             ensure!(state == "quorum", "it is {state}");
             Ok(())

@@ -14,7 +14,7 @@ use biha_cluster_tests::process::{self, signal};
 use biha_cluster_tests::provision::{add_command, write_magic};
 use biha_cluster_tests::run::{both_streams, output, run as run_command};
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::wait::{wait_for, wait_until};
+use biha_cluster_tests::wait::{poll_servers, wait_for, wait_until};
 
 use rustix::process::Signal;
 
@@ -153,7 +153,7 @@ pub fn wait_cascade(cluster: &Cluster, source: u32, member: u32) -> Result<()> {
         "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming' AND application_name = 'biha_node_{member}'"
     );
     let what = format!("node {member} to receive from node {source}");
-    wait_until(&what, LONG_ENOUGH, || {
+    poll_servers(&what, LONG_ENOUGH, || {
         let streaming = cluster.node(source).value(&streams)?;
         ensure!(streaming == "1", "{streaming} streams");
         Ok(())
@@ -214,7 +214,7 @@ fn the_votes_move_with_the_leadership() {
         let leader = cluster.leader()?;
         let end = leader.value("SELECT pg_current_wal_flush_lsn()")?;
         let has_more = format!("SELECT pg_last_wal_receive_lsn() > '{end}'::pg_lsn + 1000");
-        wait_until("the leader to send instead", LONG_ENOUGH, || {
+        poll_servers("the leader to send instead", LONG_ENOUGH, || {
             ensure!(member.value(&has_more)? == "t", "it receives nothing");
             Ok(())
         })?;

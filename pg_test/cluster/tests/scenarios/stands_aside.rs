@@ -15,7 +15,7 @@ use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::run::{both_streams, run as run_program};
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::{wait_for, wait_until};
+use biha_cluster_tests::wait::{poll_servers, wait_for};
 
 use crate::common::{LONG_ENOUGH, failover_lines};
 
@@ -179,7 +179,7 @@ fn a_restored_copy_of_any_member_is_a_server_of_its_own() {
             ensure!(server.data.join("standby.signal").exists(), "any member's backup has it");
             run_program(node.runner.command("touch").arg(server.data.join("recovery.signal")))?;
             copy.start("recovery.signal")?;
-            wait_until("the end of the recovery", LONG_ENOUGH, || {
+            poll_servers("the end of the recovery", LONG_ENOUGH, || {
                 ensure!(!server.in_recovery()?, "in recovery");
                 anyhow::Ok(())
             })?;

@@ -8,7 +8,7 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::poll_servers;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
 
@@ -58,7 +58,7 @@ fn break_stream(leader: &Node, follower: &Node) -> Result<Duration> {
     let broken = leader.value(&format!("SELECT count(pg_terminate_backend(pid)) {senders}"))?;
     ensure!(broken == "1", "{broken} streams were broken");
     let started = Instant::now();
-    wait_until("the follower to stream again", LONG_ENOUGH, || {
+    poll_servers("the follower to stream again", LONG_ENOUGH, || {
         let now = follower.value(receiver)?;
         ensure!(!now.is_empty() && now != before, "receiver {before}, then '{now}'");
         Ok(())

@@ -15,7 +15,7 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::process::signal;
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{poll_servers, wait_until};
 use rustix::process::Signal;
 
 use crate::archive::{Archive, REFUSED, base_backup, restore};
@@ -44,7 +44,7 @@ fn burn_numbers(leader: &Node, nodes: &[&Node]) -> Result<u32> {
         symlink("nowhere/at/all", trigger(node))?;
     }
     leader.stop(StopMode::Fast)?;
-    wait_until("elections without a promotion", LONG_ENOUGH, || {
+    poll_servers("elections without a promotion", LONG_ENOUGH, || {
         for node in nodes {
             let term = node.own_status()?.term;
             ensure!(term >= before + BURNT, "node {} is in term {term}", node.id);

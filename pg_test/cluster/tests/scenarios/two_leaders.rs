@@ -10,13 +10,13 @@ use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{poll_servers, wait_until};
 
 use crate::common::{LONG_ENOUGH, failover_lines};
 
 /// Waits until the node takes writes in this term or a later one. Its state alone could be the one from before a kill.
 fn wait_leads(node: &Node, term: u32) -> Result<()> {
-    wait_until(&format!("node {} to lead term {term}", node.id), LONG_ENOUGH, || {
+    poll_servers(&format!("node {} to lead term {term}", node.id), LONG_ENOUGH, || {
         let own = node.own_status()?;
         ensure!(own.state == "LEADER_RW" && own.term >= term, "it is {own:?}");
         Ok(())

@@ -13,7 +13,7 @@ use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::process;
 use biha_cluster_tests::run::{base_directory, make_directory, run as run_program};
 use biha_cluster_tests::scenario::{judge, run};
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::{poll_servers, wait_until};
 use rustix::process::Signal;
 
 use crate::common::{
@@ -257,7 +257,7 @@ fn a_complete_archive_is_used_across_a_change_of_leader() {
         })?;
         let since = Instant::now();
         away.start()?;
-        wait_until("the follower to stream", LONG_ENOUGH, || {
+        poll_servers("the follower to stream", LONG_ENOUGH, || {
             let sql = format!(
                 "SELECT count(*) FROM pg_stat_replication WHERE application_name = 'biha_node_{}'",
                 away.id

@@ -9,7 +9,7 @@ use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::provision;
 use biha_cluster_tests::run::{base_directory, make_directory};
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_until;
+use biha_cluster_tests::wait::poll_servers;
 
 use crate::common::{LONG_ENOUGH, keeps_little_wal, left_behind, left_behind_lines};
 
@@ -71,7 +71,7 @@ fn a_follower_that_is_back_from_the_archive_has_a_slot() {
             "SELECT active AND wal_status <> 'lost' FROM pg_replication_slots WHERE slot_name = 'biha_node_{}'",
             away.id
         );
-        wait_until("the follower to stream through its slot", LONG_ENOUGH, || {
+        poll_servers("the follower to stream through its slot", LONG_ENOUGH, || {
             ensure!(leader.value(&slot)? == "t", "it does not: {:?}", away.own_status()?);
             Ok(())
         })?;

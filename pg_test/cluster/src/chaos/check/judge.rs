@@ -11,7 +11,7 @@ use crate::chaos::leadership;
 use crate::chaos::linearizability::{Call, Initial, Outcome, check};
 use crate::chaos::record::{RoundRecord, StepRecord};
 use crate::chaos::report::{Report, StepReport};
-use crate::chaos::timing::LEASE_MIN;
+use crate::chaos::timing::{LEASE_MIN, is_safety_only};
 use crate::chaos::varied;
 use crate::chaos::workload::{INITIAL, Observations, RegisterCall};
 use crate::cluster::Cluster;
@@ -78,8 +78,11 @@ pub fn judge(
     violations.extend(leadership::violations(&leaderships));
     // Synchronous commits wait during the lag, which is most of a round that has only planned operations.
     violations.extend(coverage::too_few_operations(load, seen).into_iter().filter(|_| has_faults));
-    violations.extend(coverage::too_little_lag(&record.steps));
-    violations.extend(coverage::no_rewind_killed(&record.steps));
+    // Whether these faults hit depends on the speed of the machine.
+    if !is_safety_only() {
+        violations.extend(coverage::too_little_lag(&record.steps));
+        violations.extend(coverage::no_rewind_killed(&record.steps));
+    }
     ensure!(!record.history.events.is_empty(), "no node has recorded any event");
     Ok(Report {
         steps,

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, anyhow};
 
 use crate::chaos::fault::ManualRepair;
 use crate::chaos::plan::Step;
-use crate::chaos::timing::{LEASE_MAX, LONG_TIMEOUT};
+use crate::chaos::timing::{LEASE_MAX, LONG_TIMEOUT, is_safety_only};
 use crate::cluster::Cluster;
 use crate::comparison::repairs_since;
 use crate::wait::wait_until;
@@ -80,7 +80,7 @@ pub fn wait_leader(cluster: &Cluster) -> Result<(Leaderless, Instant)> {
         if leader_since.is_some() {
             return Ok(Ok((Leaderless { total: leaderless, rewinding: repairing }, now)));
         }
-        if leaderless > LEADERLESS_EVER {
+        if leaderless > LEADERLESS_EVER && !is_safety_only() {
             return Ok(Err(anyhow!("nobody takes writes {leaderless:?} after a majority lived: {states:?}")));
         }
         Err(format!("{states:?}"))

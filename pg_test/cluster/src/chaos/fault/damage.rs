@@ -9,12 +9,13 @@ use rustix::process::Signal;
 
 use crate::chaos::fault::injected::{InjectedFault, ManualRepair, Remedy};
 use crate::chaos::plan::{Fault, FaultKind};
-use crate::chaos::timing::{LONG_TIMEOUT, SHORT_TIMEOUT, unix_micros};
+use crate::chaos::timing::{LONG_TIMEOUT, short_timeout, unix_micros};
 use crate::client::query;
 use crate::cluster::Cluster;
 use crate::node::{CHANGES, Node, REWIND};
 use crate::process;
 use crate::random::Random;
+use crate::timer::Timer;
 use crate::wait::wait_until;
 
 /// Rows of the table that a leader changes before it is rewound: some 5 MB.
@@ -37,7 +38,7 @@ pub fn kill_rewind(cluster: &Cluster, leader: u32, fault: &Fault) -> Result<Inje
         "CREATE TABLE IF NOT EXISTS shared AS
          SELECT n, repeat('x', 200) AS text FROM generate_series(1, {SHARED_ROWS}) n"
     ))?;
-    cluster.wait_caught_up(SHORT_TIMEOUT)?;
+    cluster.wait_caught_up(short_timeout())?;
     old.freeze_walsenders()?;
     // A new table rules out WAL trimming, which would make pg_rewind unnecessary.
     // Where commits wait for synchronous standbys this gets no answer, so its error does not matter.
@@ -51,7 +52,7 @@ pub fn kill_rewind(cluster: &Cluster, leader: u32, fault: &Fault) -> Result<Inje
     let at = unix_micros();
     old.kill_all()?;
     let (hit, hit_at) = (unix_micros(), Some(Instant::now()));
-    cluster.wait_leader_other_than(leader, SHORT_TIMEOUT)?;
+    cluster.wait_leader_other_than(leader, short_timeout())?;
     let mark = old.log_mark();
     old.start_unawaited()?;
     let while_copying = kills_rewind_while_copying(fault);
@@ -88,9 +89,9 @@ fn stop_when_changing(pid: i32) -> Result<bool> {
 
 /// Waits for pg_rewind, which may be there for milliseconds only. `None` if the node streams without having been rewound.
 fn find_rewind(node: &Node, title: &str) -> Result<Option<i32>> {
-    let start = Instant::now();
-    let mut queried_at = start;
-    while start.elapsed() < LONG_TIMEOUT {
+    let mut timer = Timer::start(LONG_TIMEOUT);
+    let mut queried_at = Instant::now();
+    while !timer.has_expired() {
         // Listing all processes of a busy machine can take longer than pg_rewind runs.
         let mut children = node.postmaster().into_iter().flat_map(process::descendants);
         if let Some(process) = children.find(|process| process.title.contains(title)) {
@@ -154,9 +155,9 @@ pub fn damage_state_file(cluster: &Cluster, node: &Node, fault: &Fault) -> Resul
     fs::write(&path, bytes)?;
     let mark = node.log_mark();
     node.start_unawaited()?;
-    node.wait_log(mark, REFUSAL, SHORT_TIMEOUT)?;
+    node.wait_log(mark, REFUSAL, short_timeout())?;
     let leader = cluster.wait_leader_other_than(node.id, LONG_TIMEOUT)?;
-    wait_until("the leader to take the node for offline", SHORT_TIMEOUT, || {
+    wait_until("the leader to take the node for offline", short_timeout(), || {
         let online = leader.status()?.into_iter().any(|status| status.id == node.id && status.online);
         ensure!(!online, "node {} hears node {}", leader.id, node.id);
         Ok(())

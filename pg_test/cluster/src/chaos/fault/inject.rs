@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use crate::chaos::fault::injected::{InjectedFault, Remedy};
 use crate::chaos::fault::{damage, divergence, hardware, interrupted, links, operator, planned, useless};
 use crate::chaos::plan::{Fault, FaultKind, Target};
-use crate::chaos::timing::{SHORT_TIMEOUT, unix_micros};
+use crate::chaos::timing::{short_timeout, unix_micros};
 use crate::cluster::Cluster;
 use crate::node::{Node, StopMode};
 use crate::process;
@@ -90,7 +90,7 @@ pub fn inject(cluster: &mut Cluster, leader: u32, fault: &Fault, spared: &[u32])
 
 fn kill_worker(node: &Node, title: &str) -> Result<InjectedFault> {
     // After an earlier fault the worker may not have been started yet.
-    wait_until(&format!("'{title}' of node {}", node.id), SHORT_TIMEOUT, || node.kill_titled(title))?;
+    wait_until(&format!("'{title}' of node {}", node.id), short_timeout(), || node.kill_titled(title))?;
     Ok(InjectedFault::new(node.id, Remedy::None))
 }
 

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::process::{Child, Stdio};
-use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
@@ -11,12 +10,13 @@ use crate::chaos::fault::damage::is_half_rewound;
 use crate::chaos::fault::injected::{InjectedFault, Remedy};
 use crate::chaos::fault::operator::{choose_leaving, members_changed, remove};
 use crate::chaos::plan::Fault;
-use crate::chaos::timing::{LONG_TIMEOUT, SHORT_TIMEOUT, sleep_ms};
+use crate::chaos::timing::{LONG_TIMEOUT, short_timeout, sleep_ms};
 use crate::cluster::Cluster;
 use crate::node::{Node, StopMode};
 use crate::process;
 use crate::provision::{add_command, write_magic};
 use crate::random::Random;
+use crate::timer::Timer;
 use crate::wait::wait_until;
 
 /// What `bihactl add` says of a data directory that a killed `bihactl add` has left.
@@ -26,7 +26,7 @@ const LEFT_BEHIND: [&str; 2] = ["is not empty", "is a biha node already"];
 /// leader must stay the same meanwhile.
 pub fn kill_add(cluster: &mut Cluster, node: &Node, fault: &Fault) -> Result<InjectedFault> {
     let mut random = Random::new(fault.chance);
-    let leader = cluster.wait_leader(SHORT_TIMEOUT)?;
+    let leader = cluster.wait_leader(short_timeout())?;
     let before = (leader.id, leader.own_status()?.term);
     write_magic(cluster)?;
     let added = cluster.next_node()?;
@@ -35,7 +35,7 @@ pub fn kill_add(cluster: &mut Cluster, node: &Node, fault: &Fault) -> Result<Inj
     let mut bihactl = command.spawn().context("could not run bihactl")?;
     let killed = kill_while_copying(&mut bihactl, &mut random)?;
     let tries = retry_add(cluster, &added)?;
-    let leader = cluster.wait_leader(SHORT_TIMEOUT)?;
+    let leader = cluster.wait_leader(short_timeout())?;
     let after = (leader.id, leader.own_status()?.term);
     ensure!(before == after, "leader and term were {before:?}, and after an addition {after:?}");
     let leaving = choose_leaving(cluster, after.0, node.id, &[added.id])?;
@@ -56,7 +56,7 @@ fn kill_while_copying(bihactl: &mut Child, random: &mut Random) -> Result<String
         found.retain(|process| process.command == "pg_basebackup");
         found
     };
-    wait_until("pg_basebackup", SHORT_TIMEOUT, || {
+    wait_until("pg_basebackup", short_timeout(), || {
         let ended = bihactl.try_wait()?;
         ensure!(ended.is_none(), "bihactl ended before: {ended:?}");
         ensure!(!copying().is_empty(), "it is not there yet");
@@ -88,11 +88,12 @@ fn kill_while_copying(bihactl: &mut Child, random: &mut Random) -> Result<String
 /// Repeats `bihactl add` until it succeeds, and gives the number of tries. A pg_basebackup that the killed bihactl has left
 /// running holds the replication slot, and has to end first. What bihactl asks to be removed is removed.
 fn retry_add(cluster: &mut Cluster, added: &Node) -> Result<usize> {
-    let (started, mut tries) = (Instant::now(), 1);
+    let mut timer = Timer::start(LONG_TIMEOUT);
+    let mut tries = 1;
     loop {
         let Err(error) = cluster.join(added.clone()).map(drop) else { return Ok(tries) };
         let text = format!("{error:#}");
-        ensure!(started.elapsed() < LONG_TIMEOUT, "node {} could not be added: {text}", added.id);
+        ensure!(!timer.has_expired(), "node {} could not be added: {text}", added.id);
         ensure!(!text.contains("is already a member, and online"), "it was not killed: {text}");
         if LEFT_BEHIND.iter().any(|left| text.contains(left)) {
             process::kill_all(&added.data)?;
@@ -117,7 +118,7 @@ pub fn restart_storm(node: &Node, chance: u64) -> Result<InjectedFault> {
             2 => node.stop(StopMode::Immediate).or_else(|_| node.kill_all())?,
             _ => node.stop(StopMode::Fast).or_else(|_| node.kill_all())?,
         }
-        node.wait_gone(SHORT_TIMEOUT)?;
+        node.wait_gone(short_timeout())?;
         if is_half_rewound(node)? {
             // The server refuses to start from now on.
             break;
@@ -125,7 +126,7 @@ pub fn restart_storm(node: &Node, chance: u64) -> Result<InjectedFault> {
         if time < times {
             node.start_unawaited()?;
             // Without its lock file the next stop would not find the postmaster.
-            wait_until("a lock file", SHORT_TIMEOUT, || node.postmaster().context("there is none"))?;
+            wait_until("a lock file", short_timeout(), || node.postmaster().context("there is none"))?;
             sleep_ms(random.between(0, 400));
         }
     }

@@ -6,11 +6,12 @@ use anyhow::{Context, Result, ensure};
 
 use crate::chaos::fault::damage::is_half_rewound;
 use crate::chaos::fault::injected::{InjectedFault, ManualRepair, Remedy};
-use crate::chaos::timing::{LONG_TIMEOUT, SHORT_TIMEOUT};
+use crate::chaos::timing::{LONG_TIMEOUT, short_timeout};
 use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::provision::write_magic;
 use crate::run::run;
+use crate::timer::Timer;
 use crate::wait::wait_until;
 
 /// How long an operator waits for the cluster to heal by itself before looking for nodes to repair.
@@ -54,10 +55,10 @@ pub fn switchover(cluster: &Cluster, node: &Node, leader: u32, spared: &[u32]) -
         return Ok(InjectedFault::new(target, Remedy::None).described(answer));
     }
     let started = Instant::now();
-    wait_until(&format!("the switchover to node {target}"), SHORT_TIMEOUT, || {
+    wait_until(&format!("the switchover to node {target}"), short_timeout(), || {
         cluster.set_leader(at, target)
     })?;
-    let now = cluster.wait_leader(SHORT_TIMEOUT)?.id;
+    let now = cluster.wait_leader(short_timeout())?.id;
     ensure!(now == target, "node {now} leads and not node {target}, which the switchover was to");
     let description = format!("after {} ms", started.elapsed().as_millis());
     Ok(InjectedFault::new(target, Remedy::None).described(description))
@@ -81,9 +82,9 @@ pub fn change_setting(cluster: &Cluster, node: &Node, chance: u64) -> Result<Inj
 /// refused where commits wait for standbys. Then it is put off until that node is back.
 pub fn change_members(cluster: &mut Cluster, node: &Node, spared: &[u32]) -> Result<InjectedFault> {
     let mut tries = 1;
-    let started = Instant::now();
+    let mut timer = Timer::start(LONG_TIMEOUT);
     while let Err(error) = add(cluster) {
-        ensure!(started.elapsed() < LONG_TIMEOUT, "no node could be added: {error:#}");
+        ensure!(!timer.has_expired(), "no node could be added: {error:#}");
         tries += 1;
         remove_half_added(cluster)?;
     }
@@ -181,9 +182,10 @@ pub fn repair_stuck_nodes(
     sick_disk: bool,
     autoreclone: bool,
 ) -> Result<Vec<ManualRepair>> {
-    let (started, mut repairs) = (Instant::now(), Vec::new());
+    let mut timer = Timer::start(LONG_TIMEOUT);
+    let mut repairs = Vec::new();
     let patience = if autoreclone { PATIENCE_WITH_AUTORECLONE } else { PATIENCE };
-    while started.elapsed() < LONG_TIMEOUT && cluster.wait_healthy(patience).is_err() {
+    while !timer.has_expired() && cluster.wait_healthy(patience).is_err() {
         let mut half_rewound = None;
         for node in cluster.nodes() {
             if is_half_rewound(node)? || !autoreclone && node.log_since(0)?.contains(NEVER_CONSISTENT) {

@@ -2,7 +2,6 @@
 //! them may lose an acknowledged row, even in an asynchronous cluster.
 
 use std::thread;
-use std::time::Instant;
 
 use anyhow::{Result, bail};
 use rustix::process::Signal;
@@ -15,6 +14,7 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 use crate::random::Random;
 use crate::run::{both_streams, output};
+use crate::timer::Timer;
 use crate::wait::{LONG_ENOUGH, wait_until};
 
 /// The bandwidth of the slowest link, in kbit/s. Both limits are far above what the other clients write.
@@ -139,7 +139,8 @@ fn stop(node: &Node) -> Result<()> {
 /// command that has changed the term is not repeated, even if another node than the target leads: the rows decide.
 fn repeat_bihactl(cluster: &Cluster, node: &Node, arguments: &[&str]) -> Result<String> {
     let term = || anyhow::Ok(cluster.wait_leader(LONG_ENOUGH)?.own_status()?.term);
-    let (first_term, started) = (term()?, Instant::now());
+    let first_term = term()?;
+    let mut timer = Timer::start(LONG_ENOUGH);
     let mut refusals = 0;
     loop {
         let mut command = node.runner.command(&cluster.bihactl);
@@ -148,7 +149,7 @@ fn repeat_bihactl(cluster: &Cluster, node: &Node, arguments: &[&str]) -> Result<
         match done.status.code() {
             Some(0) => return Ok(format!("{refusals} refusals")),
             Some(1) if term()? != first_term => return Ok(format!("NOT COMPLETED: {text}")),
-            Some(1) if started.elapsed() < LONG_ENOUGH => refusals += 1,
+            Some(1) if !timer.has_expired() => refusals += 1,
             _ => bail!("bihactl {} has failed: {text}", arguments.join(" ")),
         }
         sleep_ms(RETRY_INTERVAL);

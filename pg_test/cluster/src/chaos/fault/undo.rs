@@ -5,7 +5,7 @@ use anyhow::{Context, Result};
 use crate::chaos::fault::hardware::wait_until_usable;
 use crate::chaos::fault::injected::{InjectedFault, Remedy};
 use crate::chaos::leadership::{Interruption, NEVER};
-use crate::chaos::timing::{SHORT_TIMEOUT, unix_micros};
+use crate::chaos::timing::{short_timeout, unix_micros};
 use crate::cluster::Cluster;
 
 /// Undoes what does not end by itself: first links, disks, clocks and frozen processes, then the nodes that are down are
@@ -53,7 +53,7 @@ pub fn undo(cluster: &Cluster, faults: &mut [InjectedFault]) -> Result<()> {
     for id in down {
         let node = cluster.node(id);
         // The children of a killed postmaster notice its end by themselves. Until they are gone no new one starts.
-        node.wait_gone(SHORT_TIMEOUT)?;
+        node.wait_gone(short_timeout())?;
         node.start_unawaited()?;
     }
     had_sick_disk.into_iter().try_for_each(|id| wait_until_usable(cluster.node(id)))
