@@ -18,6 +18,7 @@ pub enum Phase {
     Packages,
     Scenarios,
     Newest,
+    Previous,
     Lints,
     Proofs,
     ShortProofs,
@@ -45,6 +46,7 @@ impl fmt::Display for Phase {
             Phase::Packages => "packages",
             Phase::Scenarios => "scenarios",
             Phase::Newest => "newest",
+            Phase::Previous => "previous",
             Phase::Lints => "lints",
             Phase::Proofs => "proofs",
             Phase::ShortProofs => "short-proofs",
@@ -69,6 +71,8 @@ pub struct Job {
     pub runs_alone: bool,
     /// The time after which it counts as hung.
     pub limit: Option<Duration>,
+    /// The fingerprint of its inputs. Without one, its result is never reused.
+    pub fingerprint: Option<u64>,
 }
 
 impl Job {
@@ -84,6 +88,7 @@ impl Job {
             builds: false,
             runs_alone: false,
             limit: None,
+            fingerprint: None,
         }
     }
 

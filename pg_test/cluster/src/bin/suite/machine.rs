@@ -17,16 +17,29 @@ use biha_cluster_tests::tools;
 use crate::job::{Job, Phase};
 use crate::project;
 
-/// The version that `scripts/test/build-newest` installs by default.
-pub const NEWEST: u32 = 18;
+/// The newest version of PostgreSQL, unless `NEWEST_PG_CONFIG` names another installation.
+const NEWEST: u32 = 18;
+const PREVIOUS: u32 = NEWEST - 1;
 
 /// The PostgreSQL on which a scenario runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Server {
     /// That of `PG_CONFIG`.
     Current,
-    /// That of `scripts/test/build-newest`.
     Newest,
+    /// The version before the newest, for upgrades that need a feature which the current version lacks.
+    Previous,
+}
+
+impl Server {
+    /// The directory of its private copy.
+    pub fn directory(self) -> PathBuf {
+        private_directory().join(match self {
+            Server::Current => "current",
+            Server::Newest => "newest",
+            Server::Previous => "previous",
+        })
+    }
 }
 
 /// Whether a need is met.
@@ -58,9 +71,11 @@ impl Machine {
 
     /// Can a scenario with this need run on that server?
     pub fn answer(&mut self, need: &Need, server: Server) -> Result<Answer> {
-        if server == Server::Newest {
+        if server != Server::Current {
+            let major = if server == Server::Newest { NEWEST } else { PREVIOUS };
             match need {
-                Need::Postgres(least) if *least <= NEWEST => return Ok(Answer::Met),
+                Need::Postgres(least) if *least <= major => return Ok(Answer::Met),
+                Need::LaterPostgres if server == Server::Previous => {}
                 // Earlier releases are built only for the current server, and conda-forge builds without systemd.
                 Need::Postgres(_) | Need::LaterPostgres | Need::Release(_) | Need::Systemd => {
                     return Ok(Answer::Inapplicable);
@@ -74,6 +89,26 @@ impl Machine {
         let answer = self.decide(need)?;
         self.answers.insert(need.clone(), answer.clone());
         Ok(answer)
+    }
+
+    /// The condition under which that server is installed.
+    pub fn install(&mut self, server: Server) -> Result<Answer> {
+        match server {
+            Server::Current => Ok(Answer::Met),
+            Server::Newest => self.answer(&Need::LaterPostgres, Server::Current),
+            Server::Previous => {
+                let need = Need::Postgres(PREVIOUS);
+                if self.preparations.iter().any(|job| job.name == need.to_string()) {
+                    return Ok(Answer::After(need.to_string()));
+                }
+                Ok(self.prepare(
+                    &need,
+                    "build-version",
+                    &[PREVIOUS.to_string().into(), server.directory()],
+                    true,
+                ))
+            }
+        }
     }
 
     fn decide(&mut self, need: &Need) -> Result<Answer> {
@@ -90,7 +125,9 @@ impl Machine {
                 Answer::Inapplicable
             }
             Need::LaterPostgres => {
-                self.prepare(need, "build-newest", &[private_directory().join("newest")], true)
+                let pg_config = env::var_os("NEWEST_PG_CONFIG").unwrap_or_default();
+                let arguments = [NEWEST.to_string().into(), Server::Newest.directory(), pg_config.into()];
+                self.prepare(need, "build-version", &arguments, true)
             }
             Need::Postgres(least) => applies(self.major >= *least),
             Need::Systemd => applies(

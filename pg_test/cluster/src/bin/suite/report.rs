@@ -1,6 +1,6 @@
-//! The progress, the summary, and the files of a run in `target/suite`: `logs/`, `times.tsv`, and `passed` for a resumed run.
+//! The progress, the summary, and the files of a run in `target/suite`: `logs/`, `times.tsv`, and `passed/` for a resumed run.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -35,14 +35,13 @@ struct PhaseTotals {
 pub struct Report {
     directory: PathBuf,
     started: Instant,
-    earlier_passes: BTreeSet<String>,
-    passes: File,
+    resumes: bool,
     times: File,
     phases: BTreeMap<Phase, PhaseTotals>,
     /// The finished and all jobs that the progress shows.
     progress: (usize, usize),
     passed: usize,
-    not_repeated: usize,
+    reused: usize,
     failures: Vec<(String, Option<PathBuf>)>,
     /// The number of tests for each reason.
     skips: BTreeMap<String, usize>,
@@ -51,32 +50,26 @@ pub struct Report {
 }
 
 impl Report {
-    /// Begins a run. Unless it resumes the last run, it removes that run's files.
+    /// Begins a run. Unless it resumes the last run, it removes that run's logs and times.
     pub fn open(directory: &Path, resumes: bool) -> Result<Report> {
         let logs = directory.join("logs");
         if !resumes && logs.exists() {
             fs::remove_dir_all(&logs)?;
         }
         fs::create_dir_all(&logs)?;
-        let open = |name| {
-            File::options()
-                .create(true)
-                .write(true)
-                .append(resumes)
-                .truncate(!resumes)
-                .open(directory.join(name))
-        };
-        let (passes, times) = (open("passed")?, open("times.tsv")?);
+        fs::create_dir_all(directory.join("passed"))?;
+        let mut options = File::options();
+        options.create(true).write(true).append(resumes).truncate(!resumes);
+        let times = options.open(directory.join("times.tsv"))?;
         Ok(Report {
             directory: directory.into(),
             started: Instant::now(),
-            earlier_passes: fs::read_to_string(directory.join("passed"))?.lines().map(Into::into).collect(),
-            passes,
+            resumes,
             times,
             phases: BTreeMap::new(),
             progress: (0, 0),
             passed: 0,
-            not_repeated: 0,
+            reused: 0,
             failures: Vec::new(),
             skips: BTreeMap::new(),
             inapplicable: BTreeMap::new(),
@@ -84,11 +77,16 @@ impl Report {
         })
     }
 
-    /// Has the job passed in the run that this run resumes? If so, it is counted as not repeated.
+    /// Does this run reuse a pass of the job with the same inputs? If so, the job is counted as reused.
     pub fn take_earlier_pass(&mut self, job: &Job) -> bool {
-        let has_passed = self.earlier_passes.contains(&job.key());
-        self.not_repeated += if has_passed { job.tests } else { 0 };
-        has_passed
+        let is_reused = self.resumes
+            && pass_record(job).is_some_and(|record| {
+                fs::read_to_string(self.file_of(job, "passed")).is_ok_and(|stored| stored == record)
+            });
+        if is_reused {
+            self.reused += job.tests;
+        }
+        is_reused
     }
 
     /// Counts a scenario that is about another PostgreSQL.
@@ -111,9 +109,13 @@ impl Report {
 
     /// The file for a job's output.
     pub fn log_of(&self, job: &Job) -> PathBuf {
+        self.file_of(job, "logs")
+    }
+
+    fn file_of(&self, job: &Job, folder: &str) -> PathBuf {
         let name =
             job.key().replace("::", ".").replace(|c: char| !c.is_alphanumeric() && !"._".contains(c), "-");
-        self.directory.join("logs").join(name)
+        self.directory.join(folder).join(name)
     }
 
     /// Counts a job that has passed or was skipped.
@@ -132,9 +134,9 @@ impl Report {
         self.count(job, outcome);
         let (cpu, elapsed) = (usage.cpu.as_secs_f64(), usage.elapsed.as_secs_f64());
         writeln!(self.times, "{cpu:.1}\t{elapsed:.1}\t{}", job.key())?;
-        if *outcome == Outcome::Passed && job.phase != Phase::Preparation {
-            writeln!(self.passes, "{}", job.key())?;
-        }
+        // A failure also cancels an earlier pass with the same inputs.
+        let record = pass_record(job).filter(|_| *outcome == Outcome::Passed);
+        fs::write(self.file_of(job, "passed"), record.unwrap_or_default())?;
         self.progress.0 += usize::from(!job.phase.is_quiet());
         let position = format!("[{}/{}]", self.progress.0, self.progress.1);
         match outcome {
@@ -183,8 +185,11 @@ impl Report {
         }
         self.print_times();
         self.notes.iter().for_each(|line| println!("{line}"));
-        if self.not_repeated > 0 {
-            println!("Not repeated: {} tests that passed in the run before.", self.not_repeated);
+        if self.reused > 0 {
+            println!(
+                "Reused: {} tests that passed earlier with the same inputs, and are not counted below.",
+                self.reused
+            );
         }
         for (need, count) in &self.inapplicable {
             println!("Not applicable: {count} for {need}.");
@@ -221,6 +226,11 @@ impl Report {
         let tests = self.phases.values().map(|totals| totals.tests).sum();
         row(&"total", tests, build_elapsed + self.started.elapsed().as_secs_f64(), cpu);
     }
+}
+
+/// The content of a job's file in `passed/`. It has the whole name, because two names can give the same file name.
+fn pass_record(job: &Job) -> Option<String> {
+    Some(format!("{:016x} {}\n", job.fingerprint?, job.key()))
 }
 
 /// What a scenario has measured. It prints that last, after the name of its function.

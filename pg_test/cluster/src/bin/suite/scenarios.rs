@@ -18,6 +18,8 @@ pub const CHAOS: &str = "chaos::";
 pub struct Scenario {
     pub name: String,
     pub needs: Vec<Need>,
+    /// False for a test that only reads files of the checkout.
+    pub has_servers: bool,
 }
 
 impl Scenario {
@@ -33,7 +35,7 @@ impl Scenario {
         let mut needs = lines.map(serde_json::from_str).collect::<Result<Vec<Need>, _>>()?;
         needs.sort();
         needs.dedup();
-        Ok(Scenario { name: name.into(), needs })
+        Ok(Scenario { name: name.into(), needs, has_servers: text.contains(need::END_MARKER) })
     }
 
     /// Is it part of `make check-full`?

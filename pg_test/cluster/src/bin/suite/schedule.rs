@@ -206,7 +206,9 @@ mod tests {
     fn job(phase: Phase, name: &str, script: &str, after: &[&str]) -> Job {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
-        Job { after: after.iter().map(ToString::to_string).collect(), ..Job::new(phase, name, command) }
+        let after = after.iter().map(ToString::to_string).collect();
+        let fingerprint = (phase != Phase::Preparation).then_some(1);
+        Job { after, fingerprint, ..Job::new(phase, name, command) }
     }
 
     /// The scheduler reaps every child of the process, so this must remain the only test here that starts any.
@@ -240,9 +242,13 @@ mod tests {
         let repeated: Vec<_> =
             jobs().into_iter().filter(|job| !resumed.take_earlier_pass(job)).map(|job| job.name).collect();
         assert_eq!(repeated, ["present", "absent", "fails", "crashes", "is skipped", "hangs"]);
+        assert!(!resumed.take_earlier_pass(&Job { fingerprint: Some(2), ..jobs().remove(2) }));
+        assert!(!resumed.take_earlier_pass(&Job { fingerprint: None, ..jobs().remove(2) }));
+        assert!(!Report::open(&results, false).unwrap().take_earlier_pass(&jobs()[2]));
+        run(vec![job(Phase::Unit, "passes", "false", &[])], None, &mut resumed).unwrap();
+        assert!(!resumed.take_earlier_pass(&jobs()[2]));
 
         let mut skipping = Report::open(&results, false).unwrap();
-        assert!(!skipping.take_earlier_pass(&jobs()[2]));
         run(
             vec![job(Phase::Unit, "passes", "true", &[]), job(Phase::Unit, "cannot run", "exit 77", &[])],
             Some(1),
