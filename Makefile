@@ -7,7 +7,7 @@ help:
 	@echo 'make check-full  also the lints, all scenarios, the newest PostgreSQL, earlier releases and the package'
 	@echo 'make test        the tests that need no cluster; SCENARIO="name ..." runs scenarios, EXTRA="suite ..." external suites'
 	@echo 'make lint | fmt  check or format the code'
-	@echo 'make chaos       random faults on real servers'
+	@echo 'make chaos       random faults on real servers; MINUTES=20 judges only safety, and ends in that time'
 	@echo 'make soak        tests that take hours; SOAK="name ..." selects some'
 	@echo 'make bench       the benchmarks, beside their targets and the previous release'
 	@echo 'make docs        the manual as a site with search, in target/book'
@@ -16,16 +16,13 @@ help:
 	@echo 'make uninstall   remove both'
 	@echo 'PG_CONFIG=/path/to/pg_config selects a PostgreSQL. CONTRIBUTING.md has the details.'
 
-# A new value of PGRX_PG_CONFIG_PATH makes pgrx generate its bindings again. So by default it is the value that plain cargo uses.
-ifeq ($(origin PG_CONFIG),undefined)
-PGRX_PG_CONFIG_PATH ?= $(CURDIR)/scripts/build/cargo-pg-config
-else
-PGRX_PG_CONFIG_PATH ?= $(shell command -v $(PG_CONFIG))
-endif
 # This is looked up at each use, because `make deps` may have to install PostgreSQL first.
 PG_CONFIG ?= $(shell scripts/build/pg-config)
+# A new value makes pgrx generate its bindings again. This value is the same in every checkout, so the cached bindings remain valid.
+PGRX_PG_CONFIG_PATH ?= $(shell command -v $(PG_CONFIG))
 PG         = pg$(shell $(PG_CONFIG) --version 2>/dev/null | sed -E 's/^PostgreSQL ([0-9]+).*/\1/')
 CARGO     ?= $(if $(filter pg19,$(PG)),scripts/build/cargo-pg19,cargo)
+VERSION    = $(shell sed -n "s/^default_version = '\(.*\)'/\1/p" biha.control)
 PREFIX    ?= /usr/local
 PROFILE   ?= release
 TARGET    := $(abspath $(or $(CARGO_TARGET_DIR),target))
@@ -92,6 +89,14 @@ release:
 	@scripts/test/tools apt-ftparchive
 	PROFILE=$(PROFILE) scripts/package/release $(TARGET)/repository $(SUITES)
 
+# Adds a container image to those packages, and puts all files of a release into one directory, with their checksums.
+.PHONY: release-files
+release-files:
+	$(if $(filter-out v$(VERSION),$(TAG)),$(error the tag $(TAG) is not v$(VERSION), the version in biha.control))
+	@$(MAKE) release
+	@scripts/test/tools podman
+	scripts/package/release-files $(TARGET)/repository $(TARGET)/release-files
+
 # Cross-compiles the packages for Debian 12 on arm64, in a separate system.
 .PHONY: deb-arm64
 deb-arm64:
@@ -109,7 +114,7 @@ demo: deps
 ## Testing
 
 # Every build for tests names all crates. cargo then selects the same features of their dependencies each time, and builds these once.
-CRATES = -p biha -p biha-core -p biha-health -p biha-io -p biha-pgdata -p bihactl -p biha-cluster-tests -p biha-fuzz --no-default-features
+CRATES = -p biha -p biha-core -p biha-core-tests -p biha-health -p biha-io -p biha-pgdata -p bihactl -p biha-cluster-tests -p biha-fuzz --no-default-features
 # With exec, the SIGTERM that make passes on reaches the script instead of a shell.
 TESTS  = exec env PG_CONFIG=$(PG_CONFIG) PG=$(PG) CARGO=$(CARGO) TARGET=$(TARGET) CRATES='$(CRATES)' SUITES='$(SUITES)'
 
@@ -123,7 +128,27 @@ test: deps
 
 .PHONY: chaos
 chaos: deps
+ifdef MINUTES
+	@$(TESTS) JOBS=$(or $(JOBS),3) scripts/test/run scenarios --ignored chaos::short::$(SCENARIO)
+else
 	@$(TESTS) JOBS=$(or $(JOBS),1) scripts/test/run scenarios chaos::
+endif
+
+# Builds all that `make check-full` needs, and packs it with this checkout, so that other machines can run shards without compiling.
+.PHONY: pack-tests
+pack-tests: deps
+	@$(TESTS) scripts/test/run prepare
+	@$(TESTS) scripts/test/pack $(TARGET)/tests.tar.zst
+
+# The archive replaces this checkout's files, and must have been made in the same directory.
+.PHONY: unpack-tests
+unpack-tests:
+	@bash -ec '. scripts/build/packages.sh; need /usr/bin/zstd zstd; install_missing'
+	tar -xPf $(or $(ARCHIVE),$(error ARCHIVE= names the file of "make pack-tests"))
+
+.PHONY: failure-logs
+failure-logs:
+	@scripts/test/failure-logs $(TARGET)/failure-logs.tar.gz
 
 .PHONY: soak
 soak: deps
@@ -148,9 +173,13 @@ fmt:
 # name of its library, whose pages it would overwrite.
 .PHONY: lint
 lint: deps
+	scripts/build/lint-scripts
+	scripts/build/linter actionlint .github/workflows/*.yml
+	@scripts/build/dependency-cache restore $(TARGET)/debug
 	$(CARGO) clippy --workspace --all-targets $(FEATURES),pg_test -- -D warnings
 	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --no-deps --document-private-items $(FEATURES),pg_test \
 	    --lib --examples --bin bench --bin chaos --bin demo --bin suite
+	@scripts/build/dependency-cache save $(TARGET)/debug
 	scripts/build/deny bans licenses sources
 
 # Writes the SQL script of this version from what the code declares.
@@ -158,4 +187,4 @@ lint: deps
 sql: deps
 	scripts/build/library $(TARGET)/debug $(PG)-tests $(CARGO) build $(CRATES) --features $(PG),pg_test --lib --example schema
 	scripts/build/sql-script $(TARGET)/debug/libbiha.so $(TARGET)/debug/examples/schema >$(TARGET)/declared.sql
-	mv $(TARGET)/declared.sql sql/biha--$(shell sed -n "s/^default_version = '\(.*\)'/\1/p" biha.control).sql
+	mv $(TARGET)/declared.sql sql/biha--$(VERSION).sql

@@ -1,0 +1,11 @@
+name: toolchain
+description: Adds the programs that the image of Rust lacks
+runs:
+  using: composite
+  steps:
+    # It installs the linters and further versions of PostgreSQL.
+    - uses: mamba-org/setup-micromamba@v2
+      with:
+        init-shell: none
+    - run: git config --global --add safe.directory "$PWD" && rustup component add clippy rustfmt
+      shell: bash
