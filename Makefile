@@ -114,7 +114,8 @@ demo: deps
 ## Testing
 
 # Every build for tests names all crates. cargo then selects the same features of their dependencies each time, and builds these once.
-CRATES = -p biha -p biha-core -p biha-core-tests -p biha-health -p biha-io -p biha-pgdata -p bihactl -p biha-cluster-tests -p biha-fuzz --no-default-features
+CRATES = -p biha -p biha-core -p biha-core-tests -p biha-health -p biha-io -p biha-pgdata -p bihactl -p biha-cluster-tests -p biha-fuzz \
+    --no-default-features --features biha-cluster-tests/suite
 # With exec, the SIGTERM that make passes on reaches the script instead of a shell.
 TESTS  = exec env PG_CONFIG=$(PG_CONFIG) PG=$(PG) CARGO=$(CARGO) TARGET=$(TARGET) CRATES='$(CRATES)' SUITES='$(SUITES)'
 
@@ -176,8 +177,8 @@ lint: deps
 	scripts/build/lint-scripts
 	scripts/build/linter actionlint .github/workflows/*.yml
 	@scripts/build/dependency-cache restore $(TARGET)/debug
-	$(CARGO) clippy --workspace --all-targets $(FEATURES),pg_test -- -D warnings
-	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --no-deps --document-private-items $(FEATURES),pg_test \
+	$(CARGO) clippy --workspace --all-targets $(FEATURES),pg_test,biha-cluster-tests/suite -- -D warnings
+	RUSTDOCFLAGS='-D warnings' $(CARGO) doc --workspace --no-deps --document-private-items $(FEATURES),pg_test,biha-cluster-tests/suite \
 	    --lib --examples --bin bench --bin chaos --bin demo --bin suite
 	@scripts/build/dependency-cache save $(TARGET)/debug
 	scripts/build/deny bans licenses sources

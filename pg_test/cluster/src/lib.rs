@@ -9,8 +9,10 @@
 //! A scenario runs in a thread of its own ([`scenario::run`]), because a thread that entered a network
 //! namespace stays in it. The oracle has one thread more, which inherits that namespace.
 
+#[cfg(feature = "suite")]
 pub mod bench;
 pub mod browser;
+#[cfg(feature = "suite")]
 pub mod chaos;
 mod cheap_logins;
 pub mod checkpointer;

@@ -1,7 +1,7 @@
 //! Helpers for commands that call a function on a chosen member, and need no leader for that.
 
 use anyhow::Result;
-use postgres::error::SqlState;
+use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;

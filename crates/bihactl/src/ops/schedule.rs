@@ -3,7 +3,7 @@
 use anyhow::{Error, Result, anyhow};
 use biha_core::{Operation, Task};
 use clap::Args;
-use postgres::error::SqlState;
+use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;

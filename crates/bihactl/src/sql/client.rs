@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use once_cell::sync::OnceCell;
-use postgres::error::{DbError, SqlState};
-use postgres::types::ToSql;
-use postgres::{Row, SimpleQueryMessage};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time;
+use tokio_postgres::error::{DbError, SqlState};
+use tokio_postgres::types::ToSql;
 use tokio_postgres::{AsyncMessage, Connection};
+use tokio_postgres::{Row, SimpleQueryMessage};
 
 use super::tls::Tls;
 use crate::{interrupt, report};
@@ -31,7 +31,7 @@ const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub enum SqlError {
     /// An error of the server, or of the connection to it.
-    Server(postgres::Error),
+    Server(tokio_postgres::Error),
     /// No answer came within this time.
     Silent(Duration),
     /// bihactl was told to end.
@@ -72,8 +72,8 @@ impl std::error::Error for SqlError {
     }
 }
 
-impl From<postgres::Error> for SqlError {
-    fn from(error: postgres::Error) -> SqlError {
+impl From<tokio_postgres::Error> for SqlError {
+    fn from(error: tokio_postgres::Error) -> SqlError {
         SqlError::Server(error)
     }
 }
@@ -93,7 +93,7 @@ impl Waiter {
     fn wait<T>(
         &self,
         timeout: Duration,
-        work: impl Future<Output = Result<T, postgres::Error>>,
+        work: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, SqlError> {
         let Some(runtime) = &self.0 else { return Err(SqlError::Silent(timeout)) };
         runtime.block_on(async {
@@ -276,7 +276,7 @@ impl Client {
 
     fn request<T>(
         &mut self,
-        send: impl AsyncFnOnce(&tokio_postgres::Client) -> Result<T, postgres::Error>,
+        send: impl AsyncFnOnce(&tokio_postgres::Client) -> Result<T, tokio_postgres::Error>,
     ) -> Result<T, SqlError> {
         let Some(client) = &self.client else { return Err(SqlError::Silent(self.timeout)) };
         let answer = self.waiter.wait(self.timeout, send(client));

@@ -573,7 +573,7 @@ fn ask(node: &mut NodeView, login: &Login) -> Result<()> {
     }
     if can_call(&mut client, "biha.kept_slots()")? {
         const SLOTS: &str = "SELECT name, ready, active, kept_bytes, budget_bytes, seconds_left FROM biha.kept_slots() ORDER BY name";
-        let slot = |row: &postgres::Row| KeptSlot {
+        let slot = |row: &tokio_postgres::Row| KeptSlot {
             name: row.get(0),
             ready: row.get(1),
             active: row.get(2),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use biha_core::{RunningSetting, StartSettings};
 use biha_pgdata::paths;
-use postgres::{Error, Row};
+use tokio_postgres::{Error, Row};
 
 use super::Client;
 use super::lossy_text::LossyText;

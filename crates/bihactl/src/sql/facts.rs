@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use biha_core::Millis;
-use postgres::{Error, Row};
+use tokio_postgres::{Error, Row};
 
 use super::health::{self, Health};
 use super::lossy_text::LossyText;

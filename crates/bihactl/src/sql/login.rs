@@ -8,9 +8,9 @@ use std::{fmt, io};
 use anyhow::{Context, Error, Result, bail};
 use biha_io::passfile;
 use biha_pgdata::paths;
-use postgres::config::{ChannelBinding, SslMode};
-use postgres::error::SqlState;
 use tokio_postgres::Config;
+use tokio_postgres::config::{ChannelBinding, SslMode};
+use tokio_postgres::error::SqlState;
 
 use super::tls::{Tls, TlsOptions};
 use super::{Client, Parameters, SqlError, Variables};

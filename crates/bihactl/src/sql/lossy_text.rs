@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use postgres::types::{FromSql, Type};
+use tokio_postgres::types::{FromSql, Type};
 
 /// A text column in which bytes that are not valid UTF-8 are replaced.
 pub struct LossyText(pub String);

@@ -19,7 +19,7 @@ mod server_files;
 mod tls;
 pub mod verification;
 
-use postgres::error::SqlState;
+use tokio_postgres::error::SqlState;
 
 use crate::hint;
 

@@ -1,7 +1,7 @@
 //! Queries that an older server, or a role with few rights, may be unable to answer.
 
 use anyhow::Result;
-use postgres::{Error, Row};
+use tokio_postgres::{Error, Row};
 
 use super::{Client, SqlError, describe};
 

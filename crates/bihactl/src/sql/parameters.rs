@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow};
-use postgres::Row;
+use tokio_postgres::Row;
 
 use super::{Client, SqlError, describe, is_loss};
 use crate::conf::Parameters;

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use biha_core::{NodeId, Operation, Task};
-use postgres::Row;
 use serde_json::{Value, json};
+use tokio_postgres::Row;
 
 use super::Client;
 use super::optional::can_call;

@@ -1,8 +1,8 @@
 //! Comparisons of the nodes' data: `biha.verify()`, its last result, and the verification of a node's repair.
 
-use postgres::error::DbError;
-use postgres::{Error, Row};
 use serde_json::Value;
+use tokio_postgres::error::DbError;
+use tokio_postgres::{Error, Row};
 
 use super::lossy_text::LossyText;
 use super::optional::call;

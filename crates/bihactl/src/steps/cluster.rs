@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use biha_core::{NodeId, Standing, Use, image};
-use postgres::error::SqlState;
+use tokio_postgres::error::SqlState;
 
 use super::{Leader, Work};
 use crate::hint::bihactl;

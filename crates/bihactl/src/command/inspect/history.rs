@@ -2,8 +2,8 @@
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use postgres::Row;
 use serde_json::{Value, json};
+use tokio_postgres::Row;
 
 use crate::connect::{self, Connect};
 use crate::render::{self, aligned};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use biha_core::Encryption as State;
 use clap::Args;
-use postgres::error::SqlState;
+use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::outcome::refused;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use biha_core::protocol_texts::NOT_DAMAGED;
 use clap::Args;
-use postgres::error::SqlState;
+use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::outcome::refused;

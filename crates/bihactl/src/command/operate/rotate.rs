@@ -7,7 +7,7 @@ use biha_health::cluster::Rotation;
 use biha_io::secrets::Secret;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use postgres::error::SqlState;
+use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::hint::{self, bihactl};

@@ -53,7 +53,7 @@ pub struct Slot {
 }
 
 pub fn list(session: &mut Client) -> Result<Vec<Slot>> {
-    let slot = |row: &postgres::Row| Slot {
+    let slot = |row: &tokio_postgres::Row| Slot {
         name: row.get(0),
         state: match (row.get(1), row.get::<_, Option<bool>>(4), row.get(5)) {
             (false, ..) => State::Physical,

@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use biha_core::{Drain, OnDrainTimeout};
 use clap::Args;
-use postgres::Row;
-use postgres::error::SqlState;
 use serde_json::{Value, json};
+use tokio_postgres::Row;
+use tokio_postgres::error::SqlState;
 
 use crate::outcome::refused;
 use crate::sql::{Client, SqlError, describe};

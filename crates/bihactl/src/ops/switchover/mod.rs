@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow};
-use postgres::error::SqlState;
+use tokio_postgres::error::SqlState;
 
 use self::readiness::{ready_soonest, to_receive, to_replay};
 use super::{doctor, plain_member};

@@ -5,7 +5,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
-use postgres::Row;
+use tokio_postgres::Row;
 
 use super::{at, superuser_session};
 use crate::sql::{Client, Login, describe};
@@ -33,7 +33,7 @@ pub fn running_server(client: &mut Client) -> Result<RunningServer> {
     let paths = "SELECT convert_to(current_setting('data_directory'), getdatabaseencoding()),
        convert_to(current_setting('config_file'), getdatabaseencoding()), pg_is_in_recovery()";
     let paths = one(client, paths)?;
-    let path = |column| Ok::<_, postgres::Error>(OsString::from_vec(paths.try_get(column)?).into());
+    let path = |column| Ok::<_, tokio_postgres::Error>(OsString::from_vec(paths.try_get(column)?).into());
     let query =
         "SELECT name, current_setting(name) FROM pg_settings WHERE source = 'command line' ORDER BY name";
     let command_line = all(client, query)?;

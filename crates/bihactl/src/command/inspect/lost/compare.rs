@@ -254,7 +254,7 @@ pub fn for_each_batch(
     const BATCH: &str = "SELECT id, old::text, new::text, conflict FROM changes WHERE relation = $1 AND id > $2 ORDER BY id LIMIT 500";
     let mut last = 0_i64;
     loop {
-        let read = |row: &postgres::Row| {
+        let read = |row: &tokio_postgres::Row| {
             let [old, new] =
                 [1, 2].map(|column| row.get::<_, Option<&str>>(column).map(serde_json::from_str).transpose());
             Ok(Change { id: row.get(0), old: old?, new: new?, conflict: row.get(3) })

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use anyhow::Result;
-use postgres::Row;
+use tokio_postgres::Row;
 
 use super::copy::WorkingCopy;
 use super::output::SCRIPT_WITHOUT_TRIGGERS;

@@ -6,7 +6,7 @@ use std::io::{BufWriter, Write};
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use postgres::Row;
+use tokio_postgres::Row;
 
 use super::compare::session;
 use super::quote::{identifier, literal};

@@ -4,8 +4,8 @@ mod output;
 
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
-use postgres::error::SqlState;
 use serde_json::json;
+use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::hint::{self, bihactl};

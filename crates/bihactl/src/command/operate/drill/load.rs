@@ -91,7 +91,8 @@ fn write(login: &Login, node: &NodeView, mut client: Client, attempts: &Sender<A
             }
         };
         let interval = if client.is_closed() { RETRY_INTERVAL } else { WRITE_INTERVAL };
-        let commit = |row: postgres::Row| Commit { node: node.id, at: Instant::now(), token: row.get(0) };
+        let commit =
+            |row: tokio_postgres::Row| Commit { node: node.id, at: Instant::now(), token: row.get(0) };
         let attempt = answer.map(|row| row.map(commit)).map_err(|why| (node.id, why)).transpose();
         if attempt.is_some_and(|attempt| attempts.send(attempt).is_err()) {
             return;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow};
 use biha_core::NodeId;
-use postgres::error::SqlState;
 use rustix::process::geteuid;
+use tokio_postgres::error::SqlState;
 
 use crate::checks::Findings;
 use crate::conf::{BIHA_CONF_FILE, BihaConf};

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use postgres::error::SqlState;
 use serde_json::Value;
+use tokio_postgres::error::SqlState;
 
 use super::config::{Config, entries, is_on, text};
 use crate::interrupt;

@@ -4,7 +4,7 @@
 
 use anyhow::{Context, Result};
 use biha_core::{ClusterConfig, image};
-use postgres::error::SqlState;
+use tokio_postgres::error::SqlState;
 
 use crate::outcome::refused;
 use crate::sql::Client;
