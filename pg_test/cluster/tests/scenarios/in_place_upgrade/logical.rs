@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -13,7 +14,6 @@ use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::rows_of;
 use biha_cluster_tests::provision::plain_primary;
-use biha_cluster_tests::run::private_directory;
 use biha_cluster_tests::scenario::{judge, run};
 use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::wait_until;
@@ -219,7 +219,7 @@ fn a_consumer_that_is_absent_or_behind_loses_nothing() {
         }
         // Only the old version has this plugin.
         let plugin = format!("decoding_{}", node.value("SELECT gen_random_uuid()")?);
-        let libraries = private_directory().join("current/libraries");
+        let libraries = PathBuf::from(node.value("SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'")?);
         symlink("test_decoding.so", libraries.join(format!("{plugin}.so")))?;
         if node.value("SELECT current_setting('output_plugin_libraries', true) IS NOT NULL")? == "t" {
             node.query(&format!("ALTER SYSTEM SET output_plugin_libraries = test_decoding, '{plugin}'"))?;
