@@ -6,6 +6,9 @@ use biha_core::wire;
 use pgrx::{PGRXSharedMemory, PgLwLock};
 use serde::{Deserialize, Serialize};
 
+/// The bytes that a process has decoded last, and their value.
+pub type Decoded<T> = RefCell<Option<(Vec<u8>, T)>>;
+
 /// An encoded value of up to `N` bytes.
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -52,10 +55,10 @@ impl<const N: usize> Blob<N> {
         wire::unpack(&encoded).ok()
     }
 
-    /// As [`Blob::load`], for a value that is read much more often than it changes. `last` has the bytes and the value of the previous call.
+    /// As [`Blob::load`], for a value that is read much more often than it changes.
     pub fn load_cached<T: Clone + for<'a> Deserialize<'a>>(
         shared: &PgLwLock<Self>,
-        last: &RefCell<Option<(Vec<u8>, T)>>,
+        last: &Decoded<T>,
     ) -> Option<T> {
         let encoded = shared.share().used()?.to_vec();
         let mut last = last.borrow_mut();

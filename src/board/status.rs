@@ -1,6 +1,5 @@
 //! What the controller publishes about the cluster, for the SQL functions, the gate's messages and the agent.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::ManuallyDrop;
 
@@ -12,7 +11,7 @@ use biha_core::{
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
 
-use super::blob::Blob;
+use super::blob::{Blob, Decoded};
 use super::max_loss::Exposure;
 
 /// One member as this node sees it.
@@ -192,7 +191,7 @@ pub fn publish(status: &Status) {
 pub fn status() -> Option<Status> {
     thread_local! {
         // The status is also read while the process exits, when a variable with a destructor may no longer exist.
-        static LAST: ManuallyDrop<RefCell<Option<(Vec<u8>, Status)>>> = const { ManuallyDrop::new(RefCell::new(None)) };
+        static LAST: ManuallyDrop<Decoded<Status>> = const { ManuallyDrop::new(Decoded::new(None)) };
     }
     LAST.with(|last| Blob::load_cached(&STATUS, last))
 }
