@@ -87,6 +87,16 @@ pub fn write_something() {
     unsafe { pg_guard_ffi_boundary(|| pg_sys::LogStandbySnapshot()) };
 }
 
+/// Writes a record if the insert position lies behind a page header that no record has written yet. To be called after recovery.
+///
+/// A rewound node becomes consistent only at the position that `pg_current_wal_insert_lsn()` has returned to pg_rewind. The WAL of an idle
+/// server would never reach such a position.
+pub fn leave_page_boundary() {
+    if inserted().0.is_multiple_of(PAGE) {
+        write_something();
+    }
+}
+
 /// Writes a record of about so many zero bytes that has no effect on recovery or on logical decoding. To be called after recovery.
 pub fn write_filler(length: u64) {
     let mut zeros = vec![0_u8; usize::try_from(length).unwrap_or(0)];

@@ -119,6 +119,10 @@ unsafe extern "C-unwind" fn analyzed(
             if let Some(rate) = settings::get(MAX_RATE).and_then(|rate| rate.parse().ok()) {
                 throttle::limit_to(rate);
             }
+            // The last query of pg_rewind reads the insert position.
+            if !recovery::in_progress() {
+                xlog::leave_page_boundary();
+            }
             // SAFETY: PostgreSQL passes a complete query, which nothing else uses yet.
             let functions = unsafe { narrow(query) };
             let has = |function: u32| functions.contains(&function.into());

@@ -11,7 +11,8 @@ use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process::{signal, stop};
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::{judges_times, wait_until};
+use biha_cluster_tests::wait::{judges_times, wait_for, wait_until};
+use biha_cluster_tests::wal_craft::{PAGE, fill_to_boundary, padding};
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, diverge, failover_lines, keeps_little_wal, left_behind_lines};
@@ -171,5 +172,28 @@ fn a_node_is_recloned_if_its_source_fails_before_consistency() {
         cluster.wait_healthy(LONG_ENOUGH)?;
         ensure!(old.value("SELECT to_regclass('only_here') IS NULL")? == "t", "a discarded table remains");
         Ok(())
+    });
+}
+
+/// The background writer is stopped, because it would write one more record after the test's commits.
+#[test]
+fn a_node_is_rewound_from_an_idle_leader_whose_wal_ends_with_a_page() {
+    run(test_name!(), Cluster::builder().small_segments(), &failover_lines(), |cluster, _| {
+        let old = cluster.leader()?;
+        diverge(old, 1000)?;
+        old.kill_all()?;
+        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        let before_rewind = PausePoint::arm(old, "rewind-run")?;
+        old.start_unawaited()?;
+        wait_for("the rewind", LONG_ENOUGH, || before_rewind.is_reached())?;
+
+        let writer = new.processes_titled("background writer").pop().context("no background writer")?;
+        stop(writer.pid)?;
+        let session = Session::open(&new.address, "postgres", LONG_ENOUGH)?;
+        fill_to_boundary(&session, PAGE, |bytes| session.query(&padding(bytes)).map(drop))?;
+        before_rewind.release()?;
+        old.wait_answers(LONG_ENOUGH)?;
+        signal(writer.pid, Signal::CONT)?;
+        cluster.settle().map(drop)
     });
 }

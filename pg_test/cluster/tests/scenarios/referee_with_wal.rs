@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
@@ -248,8 +249,11 @@ fn a_referee_logs_a_full_disk_and_frees_space() {
         let switch = || leader.query("CREATE TABLE t (); DROP TABLE t; SELECT pg_switch_wal()").map(drop);
         (0..3).try_for_each(|_| switch())?;
         disk.fill(0)?;
-        leader.query("SELECT pg_switch_wal()")?;
-        referee.wait_log(0, ".partial\": No space left on device", LONG_ENOUGH)?;
+        // The referee may still remove an old segment, whose space then suffices for one more.
+        wait_until("a segment that does not fit", LONG_ENOUGH, || {
+            leader.query("SELECT pg_logical_emit_message(false, '', ''), pg_switch_wal()")?;
+            referee.wait_log(0, ".partial\": No space left on device", Duration::from_secs(5))
+        })?;
         follower.start()?;
         switch()?;
         wait_receives_all(cluster)?;
