@@ -11,7 +11,7 @@ use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::process::{signal, stop};
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::{judges_times, wait_for, wait_until};
+use biha_cluster_tests::wait::{judges_times, wait_until};
 use biha_cluster_tests::wal_craft::{PAGE, fill_to_boundary, padding};
 use rustix::process::Signal;
 
@@ -185,13 +185,13 @@ fn a_node_is_rewound_from_an_idle_leader_whose_wal_ends_with_a_page() {
         let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
         let before_rewind = PausePoint::arm(old, "rewind-run")?;
         old.start_unawaited()?;
-        wait_for("the rewind", LONG_ENOUGH, || before_rewind.is_reached())?;
+        let rewind = before_rewind.reached()?;
 
         let writer = new.processes_titled("background writer").pop().context("no background writer")?;
         stop(writer.pid)?;
         let session = Session::open(&new.address, "postgres", LONG_ENOUGH)?;
         fill_to_boundary(&session, PAGE, |bytes| session.query(&padding(bytes)).map(drop))?;
-        before_rewind.release()?;
+        signal(rewind, Signal::CONT)?;
         old.wait_answers(LONG_ENOUGH)?;
         signal(writer.pid, Signal::CONT)?;
         cluster.settle().map(drop)

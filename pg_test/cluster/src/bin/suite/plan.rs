@@ -174,9 +174,10 @@ impl<'a> Plan<'a> {
         let mut names = match self.mode {
             Mode::Check => list::read("check-scenarios", &all)?,
             Mode::Scenarios(arguments) => {
+                let with_ignored = program.list(&["--include-ignored".to_owned()])?;
                 for filter in arguments.iter().filter(|word| !word.starts_with('-')) {
                     ensure!(
-                        all.iter().any(|name| name.contains(filter)),
+                        with_ignored.iter().any(|name| name.contains(filter)),
                         "no scenario has \"{filter}\" in its name"
                     );
                 }
