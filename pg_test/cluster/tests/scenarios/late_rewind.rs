@@ -187,6 +187,8 @@ fn a_node_is_rewound_from_an_idle_leader_whose_wal_ends_with_a_page() {
         old.start_unawaited()?;
         let rewind = before_rewind.reached()?;
 
+        // Otherwise pg_rewind's session would write WAL for hint bits in the catalogs.
+        new.biha("VACUUM")?;
         let writer = new.processes_titled("background writer").pop().context("no background writer")?;
         stop(writer.pid)?;
         let session = Session::open(&new.address, "postgres", LONG_ENOUGH)?;
