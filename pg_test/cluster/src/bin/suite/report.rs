@@ -50,13 +50,10 @@ pub struct Report {
 }
 
 impl Report {
-    /// Begins a run. Unless it resumes the last run, it removes that run's logs and times.
+    /// Begins a run. Unless it resumes the last run, it discards that run's times. Each job replaces only its own log,
+    /// because another run in this checkout may still need the others.
     pub fn open(directory: &Path, resumes: bool) -> Result<Report> {
-        let logs = directory.join("logs");
-        if !resumes && logs.exists() {
-            fs::remove_dir_all(&logs)?;
-        }
-        fs::create_dir_all(&logs)?;
+        fs::create_dir_all(directory.join("logs"))?;
         fs::create_dir_all(directory.join("passed"))?;
         let mut options = File::options();
         options.create(true).write(true).append(resumes).truncate(!resumes);
