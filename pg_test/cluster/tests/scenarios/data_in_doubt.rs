@@ -269,21 +269,24 @@ fn a_node_that_has_missed_a_term_waits_for_its_leader() {
         let said = expect_exit(cluster, stale, &["status"], 1)?;
         ensure!(said.contains("has led a whole term") && said.contains("--force"), "{said}");
         last.start()?;
-        ensure!(
-            cluster.settle()?.value("SELECT count(*) FROM t")? == "1000"
-                && stale.value("SELECT count(*) FROM t")? == "1000"
-        );
+        // Either node can win now, because a candidate fetches the WAL that it lacks.
+        let first = cluster.settle()?;
+        let second = if first.id == stale.id { last } else { stale };
+        ensure!(first.value("SELECT count(*) FROM t")? == "1000");
+        ensure!(second.value("SELECT count(*) FROM t")? == "1000");
 
         // A node that has followed takes over automatically, and an operator can give up a term.
-        last.kill_all()?;
-        cluster.wait_leader_other_than(last.id, LONG_ENOUGH)?.query("DROP TABLE t")?;
-        stale.kill_all()?;
+        first.kill_all()?;
+        cluster.wait_leader_other_than(first.id, LONG_ENOUGH)?.query("DROP TABLE t")?;
+        second.kill_all()?;
         cluster.referee().restart(StopMode::Immediate)?;
-        last.start()?;
-        last.wait_log(0, "the election waits: node 1 has led a whole term without this node", LONG_ENOUGH)?;
-        expect_exit(cluster, last, &["switchover", "--force", "--reason", "node 1 has burned"], 3)?;
-        stale.start()?;
-        ensure!(cluster.settle()?.id == last.id && stale.value("SELECT count(*) FROM t")? == "1000");
+        let mark = first.log_mark();
+        first.start()?;
+        let waits = format!("the election waits: node {} has led a whole term without this node", second.id);
+        first.wait_log(mark, &waits, LONG_ENOUGH)?;
+        expect_exit(cluster, first, &["switchover", "--force", "--reason", "the leader has burned"], 3)?;
+        second.start()?;
+        ensure!(cluster.settle()?.id == first.id && second.value("SELECT count(*) FROM t")? == "1000");
         Ok(())
     });
 }
