@@ -21,7 +21,8 @@ use biha_health::Code;
 use rustix::process::Signal;
 
 use crate::common::{
-    LONG_ENOUGH, diverge, expect_exit, fault_lines, make_leader, move_tablespace, shell, wait_process,
+    IN_PLACE, LONG_ENOUGH, diverge, expect_exit, fault_lines, make_leader, move_tablespace, shell,
+    wait_process,
 };
 use crate::sites::place;
 use crate::verified_repairs::inject;
@@ -89,7 +90,8 @@ fn scenario(
 ) {
     let builder =
         builder.network(Network::Namespaces).setting("biha.http_listen", http::LISTEN).small_segments();
-    let lines = [fault_lines(), vec![expect(" XX001 *page", "one scenario corrupts a page")]].concat();
+    let lines =
+        [fault_lines(), vec![expect(" XX001 *page", "one scenario corrupts a page"), IN_PLACE]].concat();
     run(name, builder, &lines, |cluster, _| {
         let last = cluster.servers().last().context("no members")?;
         body(&Operator { cluster, node: cluster.node(2) }, make_leader(cluster, 1)?, last)
@@ -259,7 +261,9 @@ fn faults_of_slots() {
         })?;
         operator.has_none(&[Code::SlotNotReady])?;
         write_wal(leader, 40)?;
-        operator.cluster.settle()?.query("CHECKPOINT")?;
+        // A follower's restartpoint may invalidate its copy first, so the cluster need not settle.
+        operator.cluster.wait_caught_up(LONG_ENOUGH)?;
+        leader.query("CHECKPOINT")?;
         operator.follows(Code::SlotLost, "warning", leader)?;
         operator.follows(Code::SlotDestroyed, "warning", leader)?;
         operator.has_none(&[Code::SlotUnused])
