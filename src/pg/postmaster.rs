@@ -28,6 +28,12 @@ pub fn is_serving() -> bool {
     }
 }
 
+/// Whether an element of `shared_preload_libraries` names biha.
+pub fn is_biha(library: &str) -> bool {
+    let path = library.trim().trim_matches(['"', '\'']);
+    path.rsplit('/').next().is_some_and(|file| file == "biha" || file == "biha.so")
+}
+
 /// Limits to a second how long a client that connects from now on may take to say who it is. Async-signal-safe; only for the postmaster.
 pub fn hurry_logins() {
     // SAFETY: a plain variable of this process, which its later children inherit. Neither they nor a reload change it before the

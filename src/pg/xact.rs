@@ -44,8 +44,21 @@ pub fn register(callback: unsafe extern "C-unwind" fn(Event, *mut c_void)) {
 /// not count.
 #[inline]
 pub fn wrote() -> bool {
-    // SAFETY: this reads a plain variable of this process, and the function only reads its memory.
-    unsafe { pg_sys::XactLastRecEnd != 0 && GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId }
+    // SAFETY: this is a plain variable of this process.
+    (unsafe { pg_sys::XactLastRecEnd != 0 }) && has_id()
+}
+
+#[inline]
+pub fn has_id() -> bool {
+    // SAFETY: the function only reads this process's memory.
+    unsafe { GetTopTransactionIdIfAny() != pg_sys::InvalidTransactionId }
+}
+
+/// The number of WAL records that this process and its parallel workers have written.
+#[inline]
+pub fn wal_records() -> i64 {
+    // SAFETY: this is a plain variable of this process.
+    unsafe { pg_sys::pgWalUsage.wal_records }
 }
 
 /// When the client's current message was received. All statements of one message have the same value, as have all transactions of one

@@ -10,6 +10,7 @@
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode};
 
+use crate::pg::postmaster;
 use crate::pg::utility::{AlterSystem, TakenAway, UtilityStatement};
 use crate::settings::cluster;
 
@@ -89,10 +90,7 @@ fn refused(statement: &AlterSystem) -> Option<(&'static str, Managed)> {
 
 /// Whether a value of `shared_preload_libraries` contains biha.
 fn lists_biha(libraries: &str) -> bool {
-    libraries
-        .split(',')
-        .map(|library| library.trim().trim_matches(['"', '\'']))
-        .any(|library| library.rsplit('/').next().is_some_and(|file| file == "biha" || file == "biha.so"))
+    libraries.split(',').any(postmaster::is_biha)
 }
 
 fn is_needed(object: &TakenAway) -> bool {

@@ -22,12 +22,18 @@ const DRAIN_TIMEOUT_WITH_SITES: Millis = 250;
 pub fn begin_commit() -> bool {
     // The commit is counted before the check. In the other order `drain` could run in between, and see no commit
     // although this one continues.
-    board::commits().in_progress.fetch_add(1, SeqCst);
+    count_commit();
     let free = !holds_back();
     if !free {
         end_commit();
     }
     free
+}
+
+/// Counts a commit that can no longer be held back.
+#[inline]
+pub fn count_commit() {
+    board::commits().in_progress.fetch_add(1, SeqCst);
 }
 
 /// Ends the count that [`begin_commit`] began: the commit has been confirmed, or never will be.

@@ -22,6 +22,7 @@
 pub mod drain;
 mod extension_workers;
 pub mod hold;
+mod late_writes;
 pub mod logins;
 pub mod max_loss;
 mod poll;
@@ -66,6 +67,7 @@ static PASSED: AtomicU64 = AtomicU64::new(0);
 /// configured node. `is_stopping` tells whether the server is being shut down.
 pub fn init(is_stopping: fn() -> bool) {
     extension_workers::init(is_stopping);
+    late_writes::init();
     xact::register(on_xact_event);
 }
 
@@ -133,6 +135,11 @@ fn wait_until_open(reserve: Millis) -> Option<u64> {
 /// [`is_done_at_once`]. An ERROR may jump over this function, because nothing in it can panic or has a destructor.
 #[unsafe(link_section = ".text.hot")]
 unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_void) {
+    if event == XACT_EVENT_PRE_COMMIT {
+        late_writes::note_first_check();
+    } else if event == XACT_EVENT_COMMIT && PASSED.load(Relaxed) == 0 && late_writes::have_occurred() {
+        pass_late();
+    }
     if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) {
         hold::after_transaction();
         if event == XACT_EVENT_ABORT {
@@ -246,6 +253,18 @@ fn pass(incarnation: u64) -> bool {
         PASSED.store(incarnation, Relaxed);
     }
     passed
+}
+
+/// Has a commit confirmed that has not passed the first check. No ERROR is raised here.
+#[cold]
+fn pass_late() {
+    /// No controller has this incarnation, so the commit is never confirmed.
+    const NO_CONTROLLER: u64 = u64::MAX;
+    let incarnation = board::gate().incarnation.load(SeqCst);
+    drain::count_commit();
+    PASSED.store(if incarnation == 0 { NO_CONTROLLER } else { incarnation }, Relaxed);
+    synchronous::note_session_setting();
+    xact::at_very_end(on_very_end);
 }
 
 /// Waits until this transaction may pass the gate; false if the gate is shut. An interrupt raises an ERROR.

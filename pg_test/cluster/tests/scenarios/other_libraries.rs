@@ -127,6 +127,34 @@ fn the_gate_holds_beside_a_library_that_must_be_first() {
 }
 
 #[test]
+fn no_commit_is_acknowledged_without_a_quorum_if_another_library_is_first() {
+    run(test_name!(), Cluster::builder().nodes(2), &fault_lines(), |cluster, _| {
+        compile_library(cluster, "innermost", INNERMOST)?;
+        for node in cluster.nodes() {
+            node.append("postgresql.auto.conf", "shared_preload_libraries = '../innermost, biha'\n")?;
+            node.restart(StopMode::Fast)?;
+        }
+        let leader = cluster.settle()?;
+        let session = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
+        let late_write = "SELECT set_config('application_name', 'late', true)";
+        session.query("SET default_transaction_read_only = off; CREATE TEMP TABLE t (n int)")?;
+        session.query(late_write)?;
+        ensure!(leader.value("SELECT count(*) FROM pg_largeobject_metadata")? == "1");
+        cluster.others(leader.id)[0].stop(StopMode::Fast)?;
+        leader.wait_value("the read-only default", "SHOW transaction_read_only", "on", LONG_ENOUGH)?;
+        // These transactions write no more than a commit record, so they need no quorum.
+        for statement in ["SELECT 1", "SELECT pg_current_xact_id()", "INSERT INTO t VALUES (1)"] {
+            session.query(statement)?;
+        }
+        let mark = leader.log_mark();
+        let result = session.query(late_write);
+        ensure!(result.is_err(), "the commit was acknowledged");
+        leader.wait_log(mark, "WARNING:  terminating connection because", LONG_ENOUGH)?;
+        cluster.others(leader.id)[0].start().and_then(|()| cluster.settle().map(drop))
+    });
+}
+
+#[test]
 fn changed_internals_fail_the_trial_start_and_are_reported() {
     run(test_name!(), Cluster::builder().nodes(1), &fault_lines(), |cluster, _| {
         let node = cluster.leader()?;
