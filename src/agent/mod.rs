@@ -164,6 +164,7 @@ impl Agent {
                 self.receiving.receiver.reload_if_due(),
                 self.next_due(),
                 verifier_due,
+                self.owed_wal.install_download(&self.archive),
             ];
             wait::latch(due.into_iter().flatten().fold(MAINTENANCE, Duration::min));
         }

@@ -4,6 +4,7 @@
 //! on disk, and ahead of it.
 
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::ptr;
@@ -116,14 +117,19 @@ struct Source {
     open: Option<(u64, File)>,
     /// The page that was requested last.
     last_page: Lsn,
+    /// A segment that is read from another file than its own.
+    substitute: Option<(u64, PathBuf)>,
 }
 
 impl Source {
     /// The file that holds a segment.
     fn segment(&mut self, number: u64) -> Option<&File> {
         if self.open.as_ref().is_none_or(|(open, _)| *open != number) {
-            let name = history::file_of(&self.history, number, self.files.segment_size)?;
-            self.open = Some((number, self.files.open(&name)?));
+            let file = match &self.substitute {
+                Some((substituted, path)) if *substituted == number => File::open(path).ok()?,
+                _ => self.files.open(&history::file_of(&self.history, number, self.files.segment_size)?)?,
+            };
+            self.open = Some((number, file));
         }
         self.open.as_ref().map(|(_, file)| file)
     }
@@ -167,7 +173,13 @@ impl WalReader {
     /// exhausted.
     pub fn new(files: Files, history: Vec<HistoryEntry>) -> Option<Self> {
         let (segment_size, system_identifier) = (files.segment_size, files.system_identifier);
-        let source = Box::into_raw(Box::new(Source { files, history, open: None, last_page: Lsn(0) }));
+        let source = Box::into_raw(Box::new(Source {
+            files,
+            history,
+            open: None,
+            last_page: Lsn(0),
+            substitute: None,
+        }));
         let mut routine =
             pg_sys::XLogReaderRoutine { page_read: Some(read_page), segment_open: None, segment_close: None };
         // SAFETY: the call copies the routine. The source lives until `drop` has freed the reader.
@@ -182,6 +194,27 @@ impl WalReader {
         // SAFETY: the state was just allocated, and is not null.
         unsafe { (*state).system_identifier = system_identifier };
         Some(reader)
+    }
+
+    /// Has the segment with this number read from `path`. To be called before anything is read.
+    pub fn substitute(&mut self, number: u64, path: PathBuf) {
+        // SAFETY: the source lives as long as this reader. PostgreSQL's reader, which also uses it, does not run now.
+        unsafe { (*self.source).substitute = Some((number, path)) };
+    }
+
+    /// Whether the pages of this range, which begins with a page, and the records that lie wholly within it are valid.
+    pub fn is_valid(&mut self, range: Range<Lsn>) -> bool {
+        if self.seek_first(range.start) {
+            while let Some(record) = self.next() {
+                if record.end >= range.end {
+                    return true;
+                }
+            }
+        }
+        // SAFETY: as in `substitute`.
+        let failed_page = unsafe { (*self.source).last_page };
+        // The record at which the reader has failed continues after the range.
+        failed_page.0 + PAGE > range.end.0
     }
 
     /// The next record; `None` where the valid WAL ends.

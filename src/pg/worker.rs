@@ -146,6 +146,14 @@ pub fn before_shmem_exit(callback: unsafe extern "C-unwind" fn(i32, pg_sys::Datu
 /// Runs a job in a new thread, in which all signals are blocked: PostgreSQL's signal handlers must run in the main
 /// thread only. The job must not call PostgreSQL's functions.
 pub fn spawn_without_signals(name: &str, job: Box<dyn FnOnce() + Send>) -> std::io::Result<()> {
+    spawn_joinable(name, job).map(drop)
+}
+
+/// As [`spawn_without_signals`], for a job with a result.
+pub fn spawn_joinable<T: Send + 'static>(
+    name: &str,
+    job: impl FnOnce() -> T + Send + 'static,
+) -> std::io::Result<std::thread::JoinHandle<T>> {
     let mut old = std::mem::MaybeUninit::<libc::sigset_t>::uninit();
     // SAFETY: these calls only change the two sets and this thread's signal mask. The new thread inherits the mask.
     unsafe {
@@ -156,5 +164,5 @@ pub fn spawn_without_signals(name: &str, job: Box<dyn FnOnce() + Send>) -> std::
     let started = std::thread::Builder::new().name(name.to_owned()).spawn(job);
     // SAFETY: the call above has filled in `old`.
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, old.as_ptr(), std::ptr::null_mut()) };
-    started.map(drop)
+    started
 }

@@ -59,9 +59,13 @@ pub fn has_note(file: &str, note: Note) -> bool {
     path(file, note).exists()
 }
 
-/// Gives a note to a file that is about to be put into pg_wal. Any thread may call this.
-pub fn create_note(file: &str, note: Note) -> io::Result<()> {
-    fs::write(path(file, note), "").and_then(|()| sync_directory(&directory()))
+/// Gives a file that is about to be put into pg_wal this note, or none. A note from an earlier file of that name is no evidence.
+pub fn set_note(file: &str, note: Option<Note>) -> io::Result<()> {
+    files::remove(&path(file, Note::Done))?;
+    if let Some(note) = note {
+        fs::write(path(file, note), "")?;
+    }
+    sync_directory(&directory())
 }
 
 /// Changes a note in one step, so that a checkpoint never finds the file without a note. Returns false if the file

@@ -40,6 +40,7 @@ use crate::board::{self, Status};
 use crate::files::paths;
 use crate::pg::{clock, recovery, wal_page, xlog};
 use crate::settings::guc;
+use crate::wal::archive_status::Note;
 use crate::wal::{self, archive_status, history, partial_segment};
 
 /// How long a new leader may take to say what it has archived. One of biha 0.2.0 never does.
@@ -128,6 +129,19 @@ impl Archive {
     /// The segments that this leader must archive, but lacks.
     pub fn gaps(&self) -> BTreeSet<u64> {
         self.leads.as_ref().map(Leadership::gaps).unwrap_or_default()
+    }
+
+    /// The note for a segment of this node's history that was fetched from another member. Only a leader's report shows that a segment is
+    /// archived. Without a note, a follower decides at its promotion.
+    pub fn note_for_fetched(&self, number: u64, history: &[HistoryEntry]) -> Option<Note> {
+        let reported = |progress| inheritance::last_reported(progress, history, xlog::segment_size());
+        if self.gaps().contains(&number) {
+            Some(Note::SetAside)
+        } else if !archive_status::leader_archives() || self.progress.get().map(reported) >= Some(number) {
+            Some(Note::Done)
+        } else {
+            None
+        }
     }
 
     pub fn note_fetch(&mut self, outcome: &Outcome) {

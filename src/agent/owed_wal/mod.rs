@@ -4,17 +4,22 @@
 //! a fetched file. Followers fetch too, because the node that has the only copy may be the next to fail.
 
 mod fetch;
+mod install;
 
 use std::collections::BTreeSet;
+use std::io;
 use std::path::Path;
-use std::sync::mpsc::{self, Receiver, TryRecvError};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use biha_core::wal::timeline_of_file;
 use biha_core::{Lsn, Mode, NodeId};
 use pgrx::{log, warning};
 
 pub use self::fetch::Outcome;
 use self::fetch::{Fetch, Source, Wanted};
+use super::archive::Archive;
 use crate::board::Status;
 use crate::files::fault;
 use crate::members::conninfo;
@@ -25,11 +30,19 @@ use crate::wal::{self, history, kept, slots};
 /// The pause before the same attempt is repeated doubles up to this time.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 const MIN_PAUSE: Duration = Duration::from_secs(1);
+/// The thread waits for the agent after each file.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
 pub struct OwedWal {
-    running: Option<Receiver<Outcome>>,
+    running: Option<Running>,
     last: Option<Attempt>,
+}
+
+struct Running {
+    thread: JoinHandle<Outcome>,
+    downloaded: Receiver<Wanted>,
+    installed: Sender<io::Result<bool>>,
 }
 
 struct Attempt {
@@ -48,17 +61,14 @@ impl OwedWal {
         unarchived: Option<Lsn>,
         gaps: &BTreeSet<u64>,
     ) -> Option<Outcome> {
-        let Some(running) = self.running.take() else {
+        if self.running.is_none() {
             match plan(status, unarchived, gaps).filter(|_| !fault::is_injected("hold-wal-fetch")) {
                 Some(fetch) => self.start_if_due(fetch),
                 None => self.last = None,
             }
             return None;
-        };
-        let outcome = running
-            .try_recv()
-            .inspect_err(|error| self.running = (*error == TryRecvError::Empty).then_some(running))
-            .ok()?;
+        }
+        let outcome = self.running.take_if(|running| running.thread.is_finished())?.thread.join().ok()?;
         if let (Some(first), Some(last)) = (outcome.fetched.first(), outcome.fetched.last()) {
             log!(
                 "fetched the WAL from \"{first}\" to \"{last}\", which the archive or a replication slot needs"
@@ -70,6 +80,17 @@ impl OwedWal {
         Some(outcome)
     }
 
+    /// Installs the file that the thread has downloaded, if any. Returns how soon this is to be called again.
+    pub fn install_download(&self, archive: &Archive) -> Option<Duration> {
+        let running = self.running.as_ref().filter(|running| !running.thread.is_finished())?;
+        if !fault::is_injected("hold-wal-install")
+            && let Ok(wanted) = running.downloaded.try_recv()
+        {
+            running.installed.send(install_with_note(&wanted, archive)).ok()?;
+        }
+        Some(POLL_INTERVAL)
+    }
+
     fn start_if_due(&mut self, fetch: Fetch) {
         let sources: Vec<NodeId> = fetch.sources.iter().map(|source| source.id).collect();
         let pause =
@@ -79,13 +100,31 @@ impl OwedWal {
                 None => MIN_PAUSE,
             };
         self.last = Some(Attempt { wanted: fetch.wanted.clone(), sources, began: Instant::now(), pause });
-        let (sender, receiver) = mpsc::channel();
-        match worker::spawn_without_signals("biha owed WAL", Box::new(move || drop(sender.send(fetch.run()))))
-        {
-            Ok(_) => self.running = Some(receiver),
+        let (offer, downloaded) = mpsc::channel();
+        let (installed, answer) = mpsc::channel();
+        let install = move |wanted: &Wanted| {
+            offer.send(wanted.clone()).map_err(io::Error::other)?;
+            answer.recv().map_err(io::Error::other)?
+        };
+        match worker::spawn_joinable("biha owed WAL", move || fetch.run(&install)) {
+            Ok(thread) => self.running = Some(Running { thread, downloaded, installed }),
             Err(error) => warning!("could not start the thread that fetches WAL: {error}"),
         }
     }
+}
+
+/// The node's role and history may have changed since the fetch was planned.
+fn install_with_note(wanted: &Wanted, archive: &Archive) -> io::Result<bool> {
+    let end = wal_page::end_of_wal().ok_or_else(|| io::Error::other("the end of the WAL is unknown"))?;
+    let own = history::read(end.timeline)?.or_no_ancestors();
+    let is_for_archive =
+        history::file_of(&own, wanted.number, xlog::segment_size()).as_ref() == Some(&wanted.name);
+    let note = if is_for_archive { archive.note_for_fetched(wanted.number, &own) } else { Some(Note::Done) };
+    let is_valid = install::install(wanted, &own, note)?;
+    if !is_valid {
+        log!("a member's copy of \"{}\" is not valid WAL", wanted.name);
+    }
+    Ok(is_valid)
 }
 
 /// `None` if nothing is missing, or if this node is not on the leader's timeline.
@@ -107,9 +146,10 @@ fn plan(status: &Status, unarchived: Option<Lsn>, gaps: &BTreeSet<u64>) -> Optio
     let missing =
         names.into_iter().filter(|name| !Path::new(wal::DIR).join(name).exists()).filter_map(|name| {
             let number = size.number_of(&name).filter(|number| size.end(*number) <= complete)?;
-            let is_complete = history::file_of(&own, number, size)? == name;
-            let note = if is_complete && gaps.contains(&number) { Note::SetAside } else { Note::Done };
-            Some(Wanted { name, number, is_complete, note })
+            let timeline = timeline_of_file(&name)?;
+            let next = own.iter().find(|entry| entry.timeline > timeline);
+            let end = next.map_or(size.end(number), |next| next.fork.min(size.end(number)));
+            Some(Wanted { name, number, timeline, end })
         });
     let wanted = Some(Vec::from_iter(missing)).filter(|wanted| !wanted.is_empty())?;
 

@@ -1,6 +1,7 @@
 //! The archive and the slots get their WAL whichever node leads, and every loss is a problem until it is acknowledged.
 
 use std::fs;
+use std::os::unix::fs::FileExt;
 
 use anyhow::{Result, ensure};
 use biha_cluster_tests::cluster::{Builder, Cluster};
@@ -33,16 +34,35 @@ pub fn wait_subjects(node: &Node, code: Code, subjects: &str) -> Result<()> {
     node.wait_biha_value(code.name(), &sql, subjects, 2 * LONG_ENOUGH)
 }
 
-fn with_archive(name: &str, builder: Builder, body: fn(&Cluster, &Archive, &[String]) -> Result<()>) {
+type Body = fn(&Cluster, &Archive, &[String]) -> Result<()>;
+
+fn with_archive(name: &str, builder: Builder, body: Body) {
+    with_preparation(name, builder, |_, _| Ok(()), body);
+}
+
+fn with_preparation(
+    name: &str,
+    builder: Builder,
+    before_failover: fn(&Cluster, &[String]) -> Result<()>,
+    body: Body,
+) {
     let archive = Archive::make().expect("the archive's directory");
     let builder = archive.that_takes_all(builder.small_segments().setting("wal_keep_size", "0"));
     run(name, builder, &[fault_lines(), REFUSED.to_vec()].concat(), |cluster, _| {
-        body(cluster, &archive, &elect_node_without_wal(cluster, &archive)?)
+        body(
+            cluster,
+            &archive,
+            &elect_node_without_wal(cluster, &archive, |files| before_failover(cluster, files))?,
+        )
     });
 }
 
 /// Node 2 is re-cloned during an outage of the archive and of a backup server, and replaces the killed leader. Returns the owed files.
-fn elect_node_without_wal(cluster: &Cluster, archive: &Archive) -> Result<Vec<String>> {
+fn elect_node_without_wal(
+    cluster: &Cluster,
+    archive: &Archive,
+    before_failover: impl FnOnce(&[String]) -> Result<()>,
+) -> Result<Vec<String>> {
     let (old, new) = (cluster.settle()?, cluster.node(2));
     archive.wait_for(&finish_file(old)?)?;
     archive.take_down()?;
@@ -60,6 +80,7 @@ fn elect_node_without_wal(cluster: &Cluster, archive: &Archive) -> Result<Vec<St
     cluster.wait_healthy(LONG_ENOUGH)?;
     cluster.wait_caught_up(LONG_ENOUGH)?;
     ensure!(!new.data.join("pg_wal").join(&files[0]).exists(), "the copy has the owed WAL");
+    before_failover(&files)?;
     old.kill_all()?;
     archive.bring_up()?;
     cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?.query("CHECKPOINT")?;
@@ -105,6 +126,42 @@ fn a_leader_fetches_the_wal_that_it_owes() {
         );
         let said = expect_exit(cluster, leader, &["status"], 0)?;
         ensure!(said.contains("the archive is unbroken from"), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_file_that_a_follower_has_begun_to_fetch_is_archived_after_its_promotion() {
+    let begin_fetch = |cluster: &Cluster, _: &[String]| {
+        let node = cluster.node(2);
+        shell(node, "touch pg_biha/fault.hold-wal-install")?;
+        hold_fetch(node, false)?;
+        wait_for("the download", LONG_ENOUGH, || node.data.join("pg_wal/xlogtemp.biha-owed").exists())?;
+        hold_fetch(node, true)
+    };
+    with_preparation(test_name!(), Cluster::builder(), begin_fetch, |cluster, archive, files| {
+        let leader = cluster.node(2);
+        leader.wait_log(0, "FAILOVER", LONG_ENOUGH)?;
+        shell(leader, "rm pg_biha/fault.hold-wal-install")?;
+        expect_no_gap(cluster, archive, files)
+    });
+}
+
+#[test]
+fn a_damaged_copy_of_owed_wal_is_not_archived() {
+    let damage = |cluster: &Cluster, files: &[String]| {
+        // These bytes belong to the first record, so the page's header stays valid.
+        let file =
+            fs::File::options().write(true).open(cluster.node(3).data.join("pg_wal").join(&files[1]))?;
+        Ok(file.write_all_at(&[0xA5; 4], 60)?)
+    };
+    with_preparation(test_name!(), Cluster::builder(), damage, |cluster, archive, files| {
+        let (old, leader) = (cluster.node(1), cluster.node(2));
+        let intact = fs::read(old.data.join("pg_wal").join(&files[1]))?;
+        leader.wait_log(0, &format!("copy of \"{}\" is not valid WAL", files[1]), LONG_ENOUGH)?;
+        old.start()?;
+        expect_no_gap(cluster, archive, files)?;
+        ensure!(fs::read(archive.path().join(&files[1]))? == intact, "the archive has the damaged file");
         Ok(())
     });
 }
