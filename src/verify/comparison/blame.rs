@@ -12,6 +12,7 @@ use crate::verify::report::{Finding, Verdict};
 impl Comparison<'_> {
     /// A node with a defect is wrong. Among the other nodes, those outside the majority are wrong.
     pub(super) fn blame(&mut self, mut open: Open) {
+        self.apply_file_defects(&mut open);
         let (item, leaders) = (open.item, open.readings[0].1.clone());
         let is_same_version = open
             .readings
@@ -96,6 +97,24 @@ impl Comparison<'_> {
                 ..self.finding(Verdict::Different, node, item, &detail, &hint)
             };
             self.report.add_difference(finding, &nodes, standing);
+        }
+    }
+
+    /// The pages of a missing file are read as empty pages, which must not count as a vote against the nodes that have the file. A file is
+    /// decided no later than its pages.
+    fn apply_file_defects(&mut self, open: &mut Open) {
+        let Some(storage) = open.item.target.storage() else { return };
+        for (id, reading) in &mut open.readings {
+            match (open.item.target, &reading.value) {
+                (Target::File(_), Value::Defect(why)) => {
+                    self.file_defects.insert((storage, *id), why.clone());
+                }
+                _ => {
+                    if let Some(why) = self.file_defects.get(&(storage, *id)) {
+                        reading.value = Value::Defect(why.clone());
+                    }
+                }
+            }
         }
     }
 }

@@ -19,6 +19,7 @@ use super::catalog::{Catalog, Sizes};
 use super::nodes::Nodes;
 use super::protocol::{FANOUT, Item, Reading, Target, Value};
 use super::report::{Finding, Kind, Report, Verdict};
+use crate::pg::raw_catalog::Storage;
 
 /// The leader logs a commit or a truncation before it changes pg_xact or the file, so a follower can be ahead for a moment.
 const STABLE_TIME: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 3000 });
@@ -75,6 +76,8 @@ pub struct Comparison<'a> {
     /// The number of such pages.
     pub overwritten: u64,
     open: Vec<Open>,
+    /// The files that have been found missing or unusable on a node, with the reason.
+    file_defects: BTreeMap<(Storage, NodeId), String>,
 }
 
 impl<'a> Comparison<'a> {
@@ -86,6 +89,7 @@ impl<'a> Comparison<'a> {
             repaired_at: None,
             overwritten: 0,
             open: Vec::new(),
+            file_defects: BTreeMap::new(),
         }
     }
 
