@@ -64,7 +64,7 @@ pub fn rows(page: &Page) -> impl Iterator<Item = Row> {
     (0..item_count(page)).filter_map(|item| row(page, item))
 }
 
-/// Only a heap page has no special space.
+/// Among PostgreSQL's own pages in a main fork, only those of a heap have no special space. An extension's pages may have none either.
 pub fn is_heap(page: &Page) -> bool {
     usize::from(page.field(SPECIAL)) == SIZE
 }
@@ -286,7 +286,7 @@ pub fn check_hints(page: &mut Page, map_bits: u8, log: &mut XactLog) -> Result<R
 }
 
 /// Clears the hint bits that state the outcome of these transactions, and returns whether there were any. The result is a page that
-/// replay alone could have produced. A page of an index stays as it is.
+/// replay alone could have produced. The page must belong to a heap or to one of PostgreSQL's own indexes, which stay as they are.
 pub fn clear_hints(page: &mut Page, transactions: &HashSet<u32>) -> bool {
     if !is_heap(page) {
         return false;

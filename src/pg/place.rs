@@ -89,7 +89,7 @@ impl Place {
     }
 
     /// The file with this block, relative to the data directory.
-    pub(super) fn path(&self) -> PathBuf {
+    pub fn path(&self) -> PathBuf {
         let mut path = self.relation_path().into_os_string();
         match self.block / pg_sys::RELSEG_SIZE {
             0 => {}

@@ -60,6 +60,9 @@ pub struct Relation {
     /// The increment of a sequence. Version 0.5.0 does not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub increment: Option<i64>,
+    /// Versions before 0.7.0 do not report this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_index: bool,
 }
 
 pub fn databases() -> Result<Vec<Database>, String> {
@@ -134,6 +137,7 @@ fn read_relations(database: &Database) -> Result<Vec<Relation>, String> {
                 storage: storage.filter(|_| is_built),
                 parts: parts.remove(&oid).unwrap_or_default(),
                 increment: sequences.get(&oid).map(|sequence| sequence.increment),
+                is_index: kind == pg_sys::RELKIND_INDEX,
             }
         })
     };

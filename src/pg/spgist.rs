@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::block::{HEADER_SIZE, Page, SIZE};
+use super::block::{HEADER_SIZE, Page, SIZE, SPECIAL};
 
 const MAGIC: u32 = 0xBA0B_ABEE;
 /// The last two bytes of every page of such an index.
@@ -10,9 +10,13 @@ const PAGE_ID: u16 = 0xFF82;
 /// Eight entries follow the magic number, each with a block number and an amount of free space.
 const CACHE: Range<usize> = HEADER_SIZE as usize + 4..HEADER_SIZE as usize + 4 + 8 * UNUSED_ENTRY.len();
 const UNUSED_ENTRY: [u8; 8] = [0xFF, 0xFF, 0xFF, 0xFF, 0, 0, 0, 0];
+/// The size of `SpGistPageOpaqueData`.
+const SPECIAL_SIZE: usize = 8;
 
 pub fn is_metapage(page: &Page) -> bool {
-    page.field(SIZE - 2) == PAGE_ID && page.bytes()[HEADER_SIZE.into()..].starts_with(&MAGIC.to_ne_bytes())
+    usize::from(page.field(SPECIAL)) == SIZE - SPECIAL_SIZE
+        && page.field(SIZE - 2) == PAGE_ID
+        && page.bytes()[HEADER_SIZE.into()..].starts_with(&MAGIC.to_ne_bytes())
 }
 
 /// Empties the cache of a metapage, and returns the highest block number that it had.

@@ -6,7 +6,7 @@
 //! **Architecture invariant:** only [`answer`], [`common_history`], [`evidence`] and [`connection::Addresses::of`] call PostgreSQL, so a thread can run the rest.
 
 pub mod answer;
-mod catalog;
+pub mod catalog;
 pub mod common_history;
 mod comparison;
 pub mod connection;

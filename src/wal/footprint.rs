@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::lost_outcomes::Discarded;
 use crate::files::{self, paths};
 use crate::pg::control::{self, ControlFile};
-use crate::pg::place::Locator;
+use crate::pg::place::{Locator, Place};
 use crate::pg::wal_effects::Decoded;
 use crate::pg::xact_log::FIRST_NORMAL;
 
@@ -156,12 +156,16 @@ impl Footprint {
     }
 
     fn add_pages(&mut self, record: &Decoded<'_>) {
-        for place in record.pages().map(|page| page.place) {
-            let touched = self.relations.entry(place.locator()).or_default();
-            // The bits of the visibility map are checked with their heap pages, to which the same record refers.
-            if !place.fork.is_map() {
-                touched.blocks.insert(place.block..=place.block);
-            }
+        for page in record.pages() {
+            self.add_page(page.place);
+        }
+    }
+
+    pub fn add_page(&mut self, place: Place) {
+        let touched = self.relations.entry(place.locator()).or_default();
+        // The bits of the visibility map are checked with their heap pages, to which the same record refers.
+        if !place.fork.is_map() {
+            touched.blocks.insert(place.block..=place.block);
         }
     }
 }

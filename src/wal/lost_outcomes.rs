@@ -5,23 +5,17 @@
 //! hints of that end in older pages. A rewind clears those hints.
 
 use std::collections::{BTreeMap, HashSet};
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
 
 use biha_core::{Lsn, Position};
-use pgrx::pg_sys::RELSEG_SIZE;
 use rangemap::RangeInclusiveSet;
 
 use super::history;
-use crate::pg::block::{self, Fork, Page};
 use crate::pg::control::ControlFile;
-use crate::pg::place::{Locator, Place};
+use crate::pg::place::{Fork, Locator, Place};
 use crate::pg::wal_effects::Checkpoint;
 use crate::pg::walreader::WalReader;
 use crate::pg::xact_log::{FIRST_NORMAL, Status, StoredLog, precedes};
-use crate::pg::{heap_page, page_scan};
 
 type Blocks = BTreeMap<Locator, RangeInclusiveSet<u32>>;
 
@@ -41,10 +35,9 @@ pub struct Discarded {
 /// The transactions and subtransactions that began before the last common checkpoint, and whose outcome may differ on the leader.
 #[derive(Debug, Default)]
 pub struct LostOutcomes {
-    transactions: HashSet<u32>,
+    pub transactions: HashSet<u32>,
     /// The blocks that they have changed; `None` if the WAL does not reach back to their beginning.
     blocks: Option<Blocks>,
-    has_checksums: bool,
 }
 
 impl LostOutcomes {
@@ -76,42 +69,21 @@ impl LostOutcomes {
         }
         let mut reader = super::own_reader(control, timeline).map_err(io::Error::other)?;
         let blocks = changed_blocks(&mut reader, &transactions, common, fork.lsn);
-        Ok(LostOutcomes { transactions, blocks, has_checksums: control.checksums })
+        Ok(LostOutcomes { transactions, blocks })
     }
 
-    /// Whether [`LostOutcomes::clear_hints`] reads every table.
+    /// Whether the hints can be in any table.
     pub fn needs_full_scan(&self) -> bool {
         !self.transactions.is_empty() && self.blocks.is_none()
     }
 
-    /// Clears the hints in the rewound files below `data`, and returns the number of changed pages. The caller syncs the files.
-    pub fn clear_hints(&self, data: &Path) -> io::Result<u64> {
-        if self.transactions.is_empty() {
-            return Ok(0);
-        }
-        let (all, mut page, mut changed) = (RangeInclusiveSet::from([0..=u32::MAX]), Page::empty(), 0);
-        page_scan::for_each_file(data, |path, first| {
-            let wanted = self.blocks.as_ref().map_or(Some(&all), |blocks| blocks.get(&first.locator()));
-            let Some(wanted) = wanted.filter(|_| first.fork == Fork::Main) else { return Ok(()) };
-            let file = File::options().read(true).write(true).open(path)?;
-            // The copy of a file that the source was extending can end within a page.
-            let length = (file.metadata()?.len() / block::SIZE as u64).min(RELSEG_SIZE.into()) as u32;
-            for number in (0..length).filter(|number| wanted.contains(&(first.block + number))) {
-                // A new checksum would hide the damage of a page.
-                if page.read_at(&file, number)?
-                    && page.damage(first.block + number, self.has_checksums).is_none()
-                    && heap_page::clear_hints(&mut page, &self.transactions)
-                {
-                    if self.has_checksums {
-                        page.seal(first.block + number);
-                    }
-                    file.write_all_at(page.bytes(), u64::from(number) * block::SIZE as u64)?;
-                    changed += 1;
-                }
-            }
-            Ok(())
-        })?;
-        Ok(changed)
+    pub fn may_have_changed(&self, relation: Locator) -> bool {
+        self.blocks.as_ref().is_none_or(|blocks| blocks.contains_key(&relation))
+    }
+
+    pub fn may_have_changed_page(&self, place: Place) -> bool {
+        let Some(blocks) = &self.blocks else { return true };
+        blocks.get(&place.locator()).is_some_and(|changed| changed.contains(&place.block))
     }
 }
 

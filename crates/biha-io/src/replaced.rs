@@ -14,6 +14,8 @@ pub const NOT_IN_BACKUPS: &str = "pgsql_tmp";
 pub const DIRECTORY: &str = paths::REPLACED;
 /// The file with the [`Manifest`], in the set of a rewind.
 pub const MANIFEST: &str = "manifest.json";
+/// The directory with the pages that biha itself has changed after pg_rewind, in the set of a rewind.
+pub const ORIGINAL_PAGES: &str = "original_pages";
 /// The file in [`DIRECTORY`] with the number of the last repair. A repair without a set leaves a gap in the numbers of the sets.
 pub const LAST_REPAIR: &str = "last_repair";
 /// bihactl creates this file in a data directory for as long as it recovers the set of a rewind there.

@@ -217,11 +217,12 @@ fn lengths_on(
     databases: &BTreeSet<PathBuf>,
 ) -> io::Result<BTreeMap<PathBuf, Option<u64>>> {
     // These paths consist of numbers and PostgreSQL's own names, so they need no quoting.
-    source.value_of_long(&format!(
+    let lengths = source.value_of_long(&format!(
         "(SELECT coalesce(json_object_agg(directory || '/' || name, (pg_stat_file(directory || '/' || name, true)).size), '{{}}') \
           FROM json_array_elements_text('{}') AS directory, pg_ls_dir(directory, true, false) AS name WHERE name ~ '^[0-9.]+$')",
         serde_json::to_string(databases)?
-    ))
+    ))?;
+    Ok(lengths)
 }
 
 /// pg_rewind copies the source's WAL before it removes this node's, so as much space again must stay free.

@@ -11,6 +11,8 @@ pub mod failed_replay;
 mod keep_lost_wal;
 mod keep_replaced;
 mod lost_commits;
+mod lost_hints;
+mod page_edits;
 mod pg15_control_file;
 mod pg_rewind_output;
 mod program_output;

@@ -20,6 +20,8 @@ use super::common_wal::CommonWal;
 use super::disk_error::disk_error;
 use super::keep_lost_wal::{self, Kept};
 use super::keep_replaced::{self, Overwritten};
+use super::lost_hints::LostHints;
+use super::page_edits::PageEdits;
 use super::pg_rewind_output::{self, Ending, Verdict, verdict};
 use super::pg15_control_file::{self, DryRunTarget};
 use super::program_output::ProgramOutput;
@@ -80,7 +82,7 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
     let prepared = DataDirectory::current()
         .map_err(|e| NotBegun::Failed(disk_error("find the data directory", &e)))
         .and_then(|data| Ok((prepare_either(&data, leader, neighbor)?, data)));
-    let ((source, Prepared { kept, replaced, wal, fork, outcomes }), data) = match prepared {
+    let ((source, Prepared { kept, replaced, wal, fork, hints }), data) = match prepared {
         Ok(prepared) => prepared,
         Err(NotBegun::Stopped) => return Ok(()),
         Err(NotBegun::Failed(why)) => {
@@ -119,12 +121,11 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
             if let Some(text) = kept.and_then(|kept| kept.gap(rewound_to?)) {
                 report(PgLogLevel::WARNING, text, None);
             }
-            sizes.and_then(|before| before.reset_truncated_indexes()).map_err(|error| HalfRewound {
-                why: format!("could not reset the metapage of an SP-GiST index: {error}"),
-            })?;
-            clear_hints(&outcomes, &work).map_err(|error| HalfRewound {
-                why: format!("could not clear the hint bits of discarded transactions: {error}"),
-            })?;
+            sizes.and_then(|before| edit_pages(&work, &before, &hints, replaced.as_ref())).map_err(
+                |error| HalfRewound {
+                    why: format!("could not correct the pages that pg_rewind overlooks: {error}"),
+                },
+            )?;
             // This leaves a note, too.
             (data.finish_rewind(result::REWOUND), None)
         }
@@ -153,18 +154,16 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
     Ok(())
 }
 
-fn clear_hints(outcomes: &LostOutcomes, work: &Path) -> io::Result<()> {
-    if outcomes.needs_full_scan() {
-        log(
-            "reading all tables, because the WAL does not reach back to the beginning of a transaction whose end is discarded",
-            None,
-        );
-    }
-    match outcomes.clear_hints(work)? {
-        0 => {}
-        pages => log(&format!("cleared the hint bits of discarded transactions in {pages} pages"), None),
-    }
-    Ok(())
+fn edit_pages(
+    work: &Path,
+    before: &RelationSizes,
+    hints: &LostHints,
+    replaced: Option<&Set>,
+) -> io::Result<()> {
+    let mut edits = PageEdits::new(replaced)?;
+    before.reset_truncated_indexes(&mut edits)?;
+    hints.clear(work, &mut edits)?;
+    edits.finish()
 }
 
 /// What is known, and done, before pg_rewind is run in earnest.
@@ -177,7 +176,7 @@ struct Prepared {
     wal: CommonWal,
     /// The fork from which the footprint was recorded.
     fork: Option<Position>,
-    outcomes: LostOutcomes,
+    hints: LostHints,
 }
 
 /// Prepares a rewind against the neighbor, or else against the leader. Also returns the connection string of that source.
@@ -237,6 +236,7 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     let outcomes = discarded
         .map_or(Ok(LostOutcomes::default()), |(wal, file)| LostOutcomes::find(wal, &file))
         .map_err(listing)?;
+    let hints = LostHints::locate(outcomes, &Source { conninfo: source }).map_err(unless_stopped)?;
     // These checks can take minutes, in which a comparison may have found a difference.
     pause_point::reach("rewind-prepared");
     Source { conninfo: source }.check_may_overwrite().map_err(|why| unless_stopped(why.into()))?;
@@ -249,7 +249,7 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     if replaced.is_none() && operator_stop_came() {
         return Err(NotBegun::Stopped);
     }
-    Ok(Prepared { kept, replaced, wal, fork: Some(fork), outcomes })
+    Ok(Prepared { kept, replaced, wal, fork: Some(fork), hints })
 }
 
 /// Fails if the source has removed WAL without which the rewound server would never become consistent. An archive is no help:

@@ -6,7 +6,6 @@ use std::fmt::Display;
 use std::io;
 
 use biha_core::{NodeErrorKind, Position, RepairFailure, Timeline};
-use serde::de::DeserializeOwned;
 
 use super::source_server::{Failure, Source};
 use crate::files::state_files;
@@ -14,7 +13,7 @@ use crate::lifecycle::messages::log;
 use crate::pg::control::{self, ControlFile};
 use crate::settings::guc;
 use crate::verify::common_history::{self, Objection, Repair};
-use crate::verify::protocol::{self, Request};
+use crate::verify::protocol::Request;
 use crate::wal::footprint::Footprint;
 use crate::wal::lost_outcomes::Discarded;
 use crate::wal::{history, own_reader};
@@ -79,15 +78,9 @@ impl Source<'_> {
         let Some(Objection { detail, .. }) = objections.into_iter().next() else { return Ok(()) };
         let mut text = format!("the source lacks data that this node has: {detail}");
         if let Err(error) = self.request::<()>(&Request::Dispute { node: guc::node_id(), detail }) {
-            text += &format!("; the source has not recorded that: {error}");
+            text += &format!("; the source has not recorded that: {}", text_of(error));
         }
         Err(RepairFailure { text, transient: true })
-    }
-
-    fn request<Answer: DeserializeOwned>(&self, request: &Request) -> io::Result<Answer> {
-        let value: String =
-            self.value_of_long(&format!("biha.verify_step('{}')", protocol::encode(request)))?;
-        protocol::decode(&value).ok_or_else(|| io::Error::other("the answer is malformed"))
     }
 }
 

@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::child_process::{ChildProcess, End};
+use super::disk_error::disk_error;
 use super::pg_rewind_output;
 use super::pg_rewind_output::error_messages;
 use super::program_output::ProgramOutput;
@@ -22,6 +23,7 @@ use crate::files::pause_point;
 use crate::members::{conninfo, psql, rows};
 use crate::pg::{control, postmaster, xlog};
 use crate::settings::guc;
+use crate::verify::protocol::{self, Request};
 
 /// A program that does nothing for so long is killed. pg_basebackup has to wait for a checkpoint of the leader.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -66,6 +68,12 @@ impl From<Failure> for RepairFailure {
                 RepairFailure { text: "the server is being stopped".to_string(), transient: true }
             }
         }
+    }
+}
+
+impl From<Failure> for io::Error {
+    fn from(failure: Failure) -> Self {
+        io::Error::other(RepairFailure::from(failure).text)
     }
 }
 
@@ -256,14 +264,20 @@ impl Source<'_> {
     }
 
     /// [`Source::value`] for an expression that can exceed the limit of a command line.
-    pub fn value_of_long<T: DeserializeOwned>(&self, expression: &str) -> io::Result<T> {
-        let mut script = File::from(memfd_create("biha", MemfdFlags::CLOEXEC)?);
-        writeln!(script, "{};", rows::statement(&format!("SELECT {expression} AS value")))?;
-        script.rewind()?;
+    pub fn value_of_long<T: DeserializeOwned>(&self, expression: &str) -> Result<T, Failure> {
+        let statement = rows::statement(&format!("SELECT {expression} AS value"));
+        let script = script(&statement).map_err(|error| disk_error("write a statement for psql", &error))?;
         let mut command = self.psql_command(&[]);
         command.stdin(script);
-        let row = run(command, "psql").and_then(|output| last_row(&output));
-        row.map(|Value { value }| value).map_err(|why| io::Error::other(RepairFailure::from(why).text))
+        let Value { value } = last_row(&run(command, "psql")?)?;
+        Ok(value)
+    }
+
+    /// The answer to a request of the protocol for verifications.
+    pub fn request<Answer: DeserializeOwned>(&self, request: &Request) -> Result<Answer, Failure> {
+        let value: String =
+            self.value_of_long(&format!("biha.verify_step('{}')", protocol::encode(request)))?;
+        protocol::decode(&value).ok_or_else(|| "the source's answer is malformed".to_owned().into())
     }
 
     /// The value of an SQL expression.
@@ -317,6 +331,13 @@ impl Source<'_> {
     fn conninfo(&self) -> String {
         conninfo::named(self.conninfo, &Kind::Reclone.session_name(guc::node_id()))
     }
+}
+
+fn script(statement: &str) -> io::Result<File> {
+    let mut script = File::from(memfd_create("biha", MemfdFlags::CLOEXEC)?);
+    writeln!(script, "{statement};")?;
+    script.rewind()?;
+    Ok(script)
 }
 
 /// SQL that makes a replication slot ready for use, as [`Source::prepare_slot`] describes it.

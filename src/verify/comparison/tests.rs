@@ -25,6 +25,7 @@ fn table() -> Relation {
         storage: Some(STORAGE),
         parts: Vec::new(),
         increment: None,
+        is_index: false,
     }
 }
 

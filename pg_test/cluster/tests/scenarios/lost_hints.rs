@@ -6,10 +6,12 @@ use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 
-use crate::common::{LONG_ENOUGH, failover_lines, freeze_other_walsenders};
+use crate::common::{LONG_ENOUGH, failover_lines, fault_lines, freeze_other_walsenders};
 
 const TABLES: [&str; 3] = ["committed", "prepared_committed", "prepared_aborted"];
 const FULL_SCAN: &str = "reading all tables";
+/// biha cannot know the format of this table's pages.
+const FOREIGN_TABLE: &str = "CREATE ACCESS METHOD columns TYPE TABLE HANDLER heap_tableam_handler; CREATE TABLE facts USING columns AS SELECT 1";
 
 /// Only a restartpoint writes pages, so that they are still dirty when a reader sets hint bits.
 fn builder() -> Builder {
@@ -25,8 +27,13 @@ fn changes(table: &str) -> String {
     )
 }
 
-/// Only node 4 replays the ends of three transactions that began before the last checkpoint. Returns what that node has logged.
-fn lose_outcomes(cluster: &Cluster, after_their_beginning: impl FnOnce() -> Result<()>) -> Result<String> {
+/// Only node 4 replays the ends of three transactions that began before the last checkpoint. Returns what that node has logged
+/// during its repair, which ends with the message `repair`.
+fn lose_outcomes(
+    cluster: &Cluster,
+    repair: &str,
+    after_their_beginning: impl FnOnce() -> Result<()>,
+) -> Result<String> {
     let (old, ahead) = (cluster.settle()?, cluster.node(4));
     old.biha("SELECT biha.set_can_be_leader(4, false), biha.set_can_vote(4, false)")?;
     for table in TABLES.iter().chain(&["dropped"]) {
@@ -58,7 +65,7 @@ fn lose_outcomes(cluster: &Cluster, after_their_beginning: impl FnOnce() -> Resu
     let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
     ahead.thaw()?;
     old.start_unawaited()?;
-    ahead.wait_log(mark, "verified this node's repair", LONG_ENOUGH)?;
+    ahead.wait_log(mark, repair, LONG_ENOUGH)?;
     new.query("ROLLBACK PREPARED 'prepared_committed'")?;
     new.query("COMMIT PREPARED 'prepared_aborted'")?;
     cluster.settle()?;
@@ -67,16 +74,40 @@ fn lose_outcomes(cluster: &Cluster, after_their_beginning: impl FnOnce() -> Resu
     let leaders = new.query(&contents)?;
     ensure!(leaders.iter().zip(&discarded).all(|(now, before)| now != before), "an outcome was not lost");
     ensure!(rewound == leaders && former == leaders, "{rewound:?} and {former:?} instead of {leaders:?}");
-    let log = ahead.log_since(mark)?;
+    ahead.log_since(mark)
+}
+
+/// As [`lose_outcomes`], where a rewind must suffice.
+fn clear_hints(cluster: &Cluster, after_their_beginning: impl FnOnce() -> Result<()>) -> Result<String> {
+    let log = lose_outcomes(cluster, "verified this node's repair", after_their_beginning)?;
+    let (old, ahead) = (cluster.node(1), cluster.node(4));
     ensure!(!log.contains("re-cloning") && !old.log_since(0)?.contains("re-cloning"), "a node was re-cloned");
     ensure!(log.contains("cleared the hint bits"), "the reader has left no hint");
+    let table = ahead.value("SELECT pg_relation_filepath('committed')")?;
+    let original = ahead.data.join("pg_biha/pgsql_tmp/0001-rewind/original_pages").join(table);
+    ensure!(original.metadata()?.len() > 0, "the changed pages were not kept");
     Ok(log)
+}
+
+fn remove_wal(cluster: &Cluster) -> Result<()> {
+    let (leader, ahead) = (cluster.node(1), cluster.node(4));
+    let first = leader.value("SELECT pg_walfile_name(pg_switch_wal())")?;
+    wait_until("the removal of the WAL", LONG_ENOUGH, || {
+        leader.query("SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()")?;
+        leader.query("CHECKPOINT")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        ahead.query("CHECKPOINT")?;
+        ensure!(!ahead.data.join("pg_wal").join(&first).exists(), "{first} still exists");
+        Ok(())
+    })
 }
 
 #[test]
 fn a_rewound_follower_keeps_no_hint_of_a_discarded_outcome() {
     run(test_name!(), builder(), &failover_lines(), |cluster, _| {
-        ensure!(!lose_outcomes(cluster, || Ok(()))?.contains(FULL_SCAN), "the WAL was not used");
+        // The WAL shows that the transactions have not changed this table.
+        cluster.settle()?.query(FOREIGN_TABLE)?;
+        ensure!(!clear_hints(cluster, || Ok(()))?.contains(FULL_SCAN), "the WAL was not used");
         Ok(())
     });
 }
@@ -84,19 +115,24 @@ fn a_rewound_follower_keeps_no_hint_of_a_discarded_outcome() {
 #[test]
 fn the_hints_are_found_without_the_wal_of_their_transaction() {
     run(test_name!(), builder().setting("wal_keep_size", "0"), &failover_lines(), |cluster, _| {
-        let (leader, ahead) = (cluster.settle()?, cluster.node(4));
-        let remove_wal = || {
-            let first = leader.value("SELECT pg_walfile_name(pg_switch_wal())")?;
-            wait_until("the removal of the WAL", LONG_ENOUGH, || {
-                leader.query("SELECT pg_logical_emit_message(true, '', ''), pg_switch_wal()")?;
-                leader.query("CHECKPOINT")?;
-                cluster.wait_caught_up(LONG_ENOUGH)?;
-                ahead.query("CHECKPOINT")?;
-                ensure!(!ahead.data.join("pg_wal").join(&first).exists(), "{first} still exists");
-                Ok(())
-            })
-        };
-        ensure!(lose_outcomes(cluster, remove_wal)?.contains(FULL_SCAN), "the WAL was still there");
+        // An extension's index has no hints of transactions.
+        cluster
+            .settle()?
+            .query("CREATE EXTENSION bloom; CREATE TABLE b (n int); CREATE INDEX ON b USING bloom (n)")?;
+        ensure!(clear_hints(cluster, || remove_wal(cluster))?.contains(FULL_SCAN), "the WAL was still there");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_node_is_recloned_if_an_extensions_table_may_have_such_hints() {
+    run(test_name!(), builder().setting("wal_keep_size", "0"), &fault_lines(), |cluster, _| {
+        cluster.settle()?.query(FOREIGN_TABLE)?;
+        let log = lose_outcomes(cluster, "was replaced by a copy", || remove_wal(cluster))?;
+        ensure!(
+            log.contains("may have changed public.facts") && !log.contains("cleared the hint bits"),
+            "{log}"
+        );
         Ok(())
     });
 }
