@@ -2,13 +2,14 @@
 
 use std::ffi::CStr;
 use std::marker::PhantomData;
+use std::path::PathBuf;
 use std::slice;
 
 use biha_core::Lsn;
 use pgrx::pg_sys::{self, RmgrIds};
 
 use super::compat;
-use super::place::{Fork, Locator, Place};
+use super::place::{Fork, Locator, Place, database_directory};
 use super::visibility_map::{ALL_FROZEN, ALL_VISIBLE};
 
 /// `XLOG_HEAP_OPMASK` and the kinds of heap records (heapam_xlog.h), for which pgrx has no bindings in PostgreSQL 15.
@@ -23,6 +24,30 @@ const HEAP2_MULTI_INSERT: u32 = 0x50;
 const HEAP2_LOCK_UPDATED: u32 = 0x60;
 /// `XLOG_SMGR_CREATE` (storage_xlog.h).
 pub(super) const STORAGE_CREATE: u8 = 0x10;
+
+/// `XLOG_DBASE_CREATE_FILE_COPY` (dbcommands_xlog.h).
+const DATABASE_CREATE_FILE_COPY: u32 = 0x00;
+
+/// The record that copies a database's directory in one tablespace.
+#[derive(Clone, Copy, Debug)]
+pub struct DirectoryCopy {
+    pub database: u32,
+    pub tablespace: u32,
+    pub source_database: u32,
+    source_tablespace: u32,
+    /// The end of the record.
+    pub end: Lsn,
+}
+
+impl DirectoryCopy {
+    pub fn source(&self) -> PathBuf {
+        database_directory(self.source_database, self.source_tablespace)
+    }
+
+    pub fn destination(&self) -> PathBuf {
+        database_directory(self.database, self.tablespace)
+    }
+}
 
 /// A page to which a record refers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -206,6 +231,31 @@ impl<'a> Decoded<'a> {
     /// The database whose directory the record creates or removes (dbcommands_xlog.h).
     pub fn database(&self) -> Option<u32> {
         self.word(0).filter(|_| self.manager() == RmgrIds::RM_DBASE_ID)
+    }
+
+    pub fn directory_copy(&self) -> Option<DirectoryCopy> {
+        if self.manager() != RmgrIds::RM_DBASE_ID || self.kind() != DATABASE_CREATE_FILE_COPY {
+            return None;
+        }
+        Some(DirectoryCopy {
+            database: self.word(0)?,
+            tablespace: self.word(1)?,
+            source_database: self.word(2)?,
+            source_tablespace: self.word(3)?,
+            // SAFETY: the record is valid as long as its reader is borrowed.
+            end: Lsn(unsafe { (*self.record).next_lsn }),
+        })
+    }
+
+    /// The database whose files the record changes, other than by hint bits. The records that remove relations or change a relation map
+    /// are not considered, because they follow changes of that database's catalogs.
+    pub fn changed_database(&self) -> Option<u32> {
+        if self.manager() == RmgrIds::RM_XLOG_ID && self.kind() == pg_sys::XLOG_FPI_FOR_HINT {
+            return None;
+        }
+        let of_page = self.pages().next().map(|page| page.place.database);
+        let of_relation = self.resized_relation().map(|(locator, _)| locator.database());
+        of_page.or(of_relation).or(self.database())
     }
 
     pub fn checkpoint(&self) -> Option<Checkpoint> {

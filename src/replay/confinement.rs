@@ -9,7 +9,7 @@ use biha_io::replaced::RECOVERY_SIGNAL;
 use biha_pgdata::tablespaces;
 use pgrx::prelude::*;
 
-use super::place;
+use super::{database_copies, place};
 use crate::pg::intercept::redo;
 use crate::pg::postmaster::{data_directory, version_directory};
 
@@ -21,7 +21,10 @@ pub fn install_if_requested() -> bool {
     redo::relocate_tablespaces(location);
     // Such a recovery begins before the last checkpoint, so the source of a copy may have been changed or removed since.
     if data_directory().join(RECOVERY_SIGNAL).exists() {
-        redo::keep_copied_databases();
+        redo::filter_directory_copies(|copy| !copy.destination().join("PG_VERSION").exists());
+    } else {
+        // bihactl reads the stored record, and lets the operator decide.
+        database_copies::install(|_| {});
     }
     true
 }

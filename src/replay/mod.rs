@@ -4,9 +4,11 @@
 //! So the leader asks the others before it begins such a statement, and refuses it ([`refusal`], [`question`]). Who was
 //! away at that moment, or has lost a directory since, waits in its replay until it has what is missing ([`wait`]).
 //!
-//! Replay also needs the file numbers of new relations to be free ([`orphaned_files`]), and space for new pages ([`growth`]).
+//! Replay also needs the file numbers of new relations to be free ([`orphaned_files`]), and space for new pages ([`growth`]). The
+//! copy of a database needs its source as it was at that time ([`database_copies`]).
 
 pub mod confinement;
+mod database_copies;
 mod growth;
 mod orphaned_files;
 mod question;
@@ -24,6 +26,7 @@ use rustix::io::Errno;
 
 pub use self::refusal::refuse_what_others_cannot_replay;
 pub use self::wait::may_lead;
+use crate::board::verification::{RepairCheck, set_repair_check};
 use crate::files;
 use crate::pg::intercept::redo;
 use crate::pg::postmaster::version_directory;
@@ -43,11 +46,21 @@ pub fn register() {
 /// Installs the hooks of the startup process. Called in `_PG_init` of a member.
 pub fn install() {
     wait::install();
+    database_copies::install(await_reclone);
     redo::before_new_pages(growth::await_space);
     redo::before_new_fork(|place| {
         growth::await_inode(place);
         orphaned_files::remove(place);
     });
+}
+
+/// Has the controller order a re-clone. Replay never resumes, so the node cannot become consistent and lead.
+fn await_reclone(damage: &str) {
+    set_repair_check(RepairCheck::Failed(damage.to_owned()));
+    crate::board::latches().wake_controller();
+    let hint = "This node is re-cloned if biha.autoreclone is on and the cluster has a leader. If no other node has the data, \
+                use another backup, or restore this one with \"bihactl restore\".";
+    wait::while_missing(hint, || Some(damage.to_owned()));
 }
 
 /// What a server needs to replay a statement.

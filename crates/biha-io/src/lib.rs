@@ -8,6 +8,7 @@
 mod amount;
 mod archive_progress;
 pub mod certs;
+pub mod database_copies;
 mod durable;
 mod history;
 pub mod https;

@@ -172,6 +172,8 @@ pub const RESTORE_MARK: &str = "bihactl.restore";
 pub const RECEIPT: &str = "bihactl.done";
 /// Exists until a conversion from Patroni is complete.
 pub const CONVERSION_MARK: &str = "from-patroni.unfinished";
+/// The databases that replay has copied before a base backup or a rewind became consistent. A restored backup has no `pg_biha`.
+pub const DATABASE_COPIES: &str = "biha_database_copies.json";
 /// Exists while bihactl recovers the set of a rewind in this directory.
 pub const REWIND_SET_SIGNAL: &str = "biha_rewind_set.signal";
 /// Where the files of a server that left biha are kept. A number is appended if the name is taken.

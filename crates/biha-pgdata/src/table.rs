@@ -225,6 +225,7 @@ pub(crate) const TABLE: &[Entry] = &[
     entry(paths::HBA_LINES, [Keep, Keep, Remove, Remove, Remove, Keep, Remove]),
     entry("postmaster.opts", [Keep, Keep, Remove, Keep, Keep, Step, Keep]),
     entry(paths::STUB, [Keep, Remove, Keep, Keep, Keep, Keep, Keep]),
+    entry(paths::DATABASE_COPIES, [Keep, Remove, Keep, Step, Step, Keep, Keep]),
     entry(paths::RESTORE_MARK, [Keep, Keep, Step, Step, Keep, Keep, Keep]),
     entry(paths::RECEIPT, [Keep, Keep, Keep, Step, Step, Keep, Keep]),
     entry(paths::CONVERSION_MARK, [Keep; 7]),

@@ -17,7 +17,7 @@ use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 use pgrx::{pg_guard, pg_sys};
 
 use crate::pg::place::{Fork, Locator, Place, database_directory};
-use crate::pg::wal_effects::{Decoded, STORAGE_CREATE};
+use crate::pg::wal_effects::{Decoded, DirectoryCopy, STORAGE_CREATE, resource_manager};
 use crate::pg::{compat, wait};
 
 /// A record that is about to be replayed.
@@ -56,6 +56,11 @@ static RELOCATE: OnceCell<fn(u32, &Path) -> PathBuf> = OnceCell::new();
 static TABLESPACE_REDO: OnceCell<Redo> = OnceCell::new();
 static DATABASE_REDO: OnceCell<Redo> = OnceCell::new();
 static AROUND: OnceCell<[fn(); 2]> = OnceCell::new();
+static BEFORE_REPLAY: OnceCell<fn()> = OnceCell::new();
+static COPY_FILTER: OnceCell<fn(&DirectoryCopy) -> bool> = OnceCell::new();
+static FILTERED_REDO: OnceCell<Redo> = OnceCell::new();
+static BEFORE_ANY: OnceCell<fn(&Decoded<'_>)> = OnceCell::new();
+static ANY_REDO: [OnceCell<Redo>; u8::MAX as usize + 1] = [const { OnceCell::new() }; _];
 static MESSAGE_SEEN: OnceCell<fn(Message<'_>)> = OnceCell::new();
 static MESSAGE_REDO: OnceCell<Redo> = OnceCell::new();
 static BEFORE_NEW_FORK: OnceCell<fn(&Place)> = OnceCell::new();
@@ -85,7 +90,6 @@ struct MessageHeader {
 
 /// Kinds of records about tablespaces and databases (tablespace.h, dbcommands_xlog.h).
 const TABLESPACE_CREATE: u8 = 0x00;
-const DATABASE_CREATE_FILE_COPY: u8 = 0x00;
 const DATABASE_CREATE_WAL_LOG: u8 = 0x10;
 /// The bits of a record's kind that do not belong to its resource manager (`XLR_INFO_MASK`).
 const NOT_THE_MANAGERS: u8 = 0x0f;
@@ -108,18 +112,19 @@ pub fn relocate_tablespaces(relocate: fn(u32, &Path) -> PathBuf) {
     }
 }
 
-/// Has replay skip the copy of a database's directory if the destination exists. `dbase_redo` would remove the destination first. Called as
-/// [`install`] is, and instead of that function.
-pub fn keep_copied_databases() {
-    replace(pg_sys::RmgrIds::RM_DBASE_ID, &DATABASE_REDO, Some(replay_unless_copied));
+/// Has replay skip the copy of a database's directory if `is_wanted` returns false. Called as [`install`] is, and after that function.
+pub fn filter_directory_copies(is_wanted: fn(&DirectoryCopy) -> bool) {
+    if COPY_FILTER.set(is_wanted).is_ok() {
+        replace(pg_sys::RmgrIds::RM_DBASE_ID, &FILTERED_REDO, Some(replay_if_wanted));
+    }
 }
 
 /// As [`inspect_and_replay`].
-unsafe extern "C-unwind" fn replay_unless_copied(record: *mut pg_sys::XLogReaderState) {
+unsafe extern "C-unwind" fn replay_if_wanted(record: *mut pg_sys::XLogReaderState) {
     // SAFETY: PostgreSQL passes a decoded record about a database, which is passed on as it came.
     unsafe {
-        if !is_copied(record)
-            && let Some(Some(original)) = DATABASE_REDO.get()
+        if is_wanted(record)
+            && let Some(Some(original)) = FILTERED_REDO.get()
         {
             original(record);
         }
@@ -127,10 +132,40 @@ unsafe extern "C-unwind" fn replay_unless_copied(record: *mut pg_sys::XLogReader
 }
 
 #[pg_guard]
-unsafe extern "C-unwind" fn is_copied(record: *mut pg_sys::XLogReaderState) -> bool {
-    // SAFETY: the record is decoded, and is about a database.
-    let created = unsafe { new_database(record) };
-    matches!(created, Some(Record::NewDatabase { directory, copied: Some(_), .. }) if directory.join("PG_VERSION").exists())
+unsafe extern "C-unwind" fn is_wanted(record: *mut pg_sys::XLogReaderState) -> bool {
+    // SAFETY: the record is decoded.
+    let copy = unsafe { Decoded::new((*record).record) }.directory_copy();
+    copy.zip(COPY_FILTER.get()).is_none_or(|(copy, filter)| filter(&copy))
+}
+
+/// Has `before` called for each further record, including those of extensions. Only for the startup process, whose table is its own, so
+/// a server that never needs this hook does not pay for it.
+pub fn watch_all_records(before: fn(&Decoded<'_>)) {
+    if BEFORE_ANY.set(before).is_err() {
+        return;
+    }
+    for manager in 0..=u8::MAX {
+        if resource_manager(manager).rm_redo.is_some() {
+            replace(manager.into(), &ANY_REDO[usize::from(manager)], Some(replay_any));
+        }
+    }
+}
+
+/// As [`inspect_and_replay`].
+unsafe extern "C-unwind" fn replay_any(record: *mut pg_sys::XLogReaderState) {
+    // SAFETY: PostgreSQL passes a decoded record, which is passed on as it came.
+    unsafe {
+        before_any(record);
+        if let Some(Some(original)) = ANY_REDO[usize::from((*(*record).record).header.xl_rmid)].get() {
+            original(record);
+        }
+    }
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn before_any(record: *mut pg_sys::XLogReaderState) {
+    // SAFETY: the record is decoded.
+    BEFORE_ANY.get().inspect(|before| before(&unsafe { Decoded::new((*record).record) }));
 }
 
 /// Writes a message that no user can forge, and that logical decoding skips (`logicalmsg_decode`). To be called after recovery.
@@ -212,6 +247,23 @@ pub fn around_replay(before: fn(), after: fn()) {
     }
 }
 
+/// Has `before` called in the startup process before the first record, and after the first function of [`around_replay`]. Called as
+/// [`install`] is.
+pub fn before_replay(before: fn()) {
+    if BEFORE_REPLAY.set(before).is_ok() {
+        // SAFETY: as in `around_replay`.
+        unsafe {
+            let table = (&raw mut pg_sys::RmgrTable).cast::<pg_sys::RmgrData>();
+            (*table.add(pg_sys::RmgrIds::RM_DBASE_ID as usize)).rm_startup = Some(prepare_replay);
+        }
+    }
+}
+
+#[pg_guard]
+extern "C-unwind" fn prepare_replay() {
+    BEFORE_REPLAY.get().inspect(|before| before());
+}
+
 #[pg_guard]
 extern "C-unwind" fn end_replay() {
     AROUND.get().inspect(|[_, after]| after());
@@ -223,7 +275,7 @@ extern "C-unwind" fn start_replay() {
 }
 
 fn replace(manager: pg_sys::RmgrIds::Type, original: &OnceCell<Redo>, replacement: Redo) {
-    // SAFETY: the table has an entry for each of PostgreSQL's own resource managers. This process has one thread, and
+    // SAFETY: the table has an entry for every ID. This process has one thread, and
     // PostgreSQL never unloads the library, so the functions stay valid.
     unsafe {
         let entry = (&raw mut pg_sys::RmgrTable).cast::<pg_sys::RmgrData>().add(manager as usize);
@@ -319,21 +371,20 @@ unsafe extern "C-unwind" fn before_database(record: *mut pg_sys::XLogReaderState
 /// # Safety
 /// The reader must have decoded a record about a database.
 unsafe fn new_database(record: *mut pg_sys::XLogReaderState) -> Option<Record> {
-    // SAFETY: the record is decoded. It begins with the numbers of the database and its tablespace; where files are copied
-    // the same two of their source follow (`xl_dbase_create_file_copy_rec`, `xl_dbase_create_wal_log_rec`).
-    let (database, tablespace, source) = unsafe {
-        let (kind, data) = kind_and_data(record);
-        let number = |at: usize| data.cast::<u32>().add(at).read_unaligned();
-        match kind {
-            DATABASE_CREATE_FILE_COPY => (number(0), number(1), Some((number(2), number(3)))),
-            DATABASE_CREATE_WAL_LOG => (number(0), number(1), None),
-            _ => return None,
-        }
+    // SAFETY: as the caller promises.
+    if let Some(copy) = unsafe { Decoded::new((*record).record) }.directory_copy() {
+        let (tablespace, directory) = (copy.tablespace, copy.destination());
+        return Some(Record::NewDatabase { tablespace, directory, copied: Some(copy.source()) });
+    }
+    // SAFETY: this kind of record has the numbers of the database and its tablespace (`xl_dbase_create_wal_log_rec`).
+    let [database, tablespace] = unsafe {
+        let (DATABASE_CREATE_WAL_LOG, data) = kind_and_data(record) else { return None };
+        data.cast::<[u32; 2]>().read_unaligned()
     };
     Some(Record::NewDatabase {
         tablespace,
         directory: database_directory(database, tablespace),
-        copied: source.map(|(database, tablespace)| database_directory(database, tablespace)),
+        copied: None,
     })
 }
 

@@ -1,5 +1,6 @@
 //! The consequences of the comparison that follows a repair. Until it has passed, the node's WAL is trusted but its data files are not.
 
+use crate::hardstate::RewindState;
 use crate::{EventKind, RepairCheck, Standing};
 
 use super::{Node, Role};
@@ -51,7 +52,12 @@ impl Node {
         let (Some((kind, difference)), None) = (self.repair_check.difference(), &self.hard.error) else {
             return;
         };
-        self.enter_node_error(kind, failure(difference));
+        let text = failure(difference);
+        // Damage before the point of consistency comes from what the cluster did during the copy, so another copy can succeed.
+        if !self.server.consistent && self.hard.rewind == RewindState::Recloned(self.hard.term) {
+            self.hard.rewind = RewindState::PutOff(self.hard.term);
+        }
+        self.enter_node_error(kind, text);
         if matches!(self.role, Role::Candidate(_)) {
             self.become_follower();
         }

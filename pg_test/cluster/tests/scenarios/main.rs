@@ -44,6 +44,7 @@ mod confined_servers;
 mod copies;
 mod damaged_pages;
 mod data_in_doubt;
+mod database_copies;
 mod declarations;
 mod doctor;
 mod documented_strings;

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use anyhow::{Result, bail};
 use biha_core::confinement::NewTablespaces;
 use biha_core::{Mode, NodeId};
+use biha_io::database_copies::DatabaseCopies;
 use biha_pgdata::{Action, Procedure, paths, tablespaces};
 use clap::Args;
 use serde_json::json;
@@ -207,11 +208,15 @@ fn recover(args: &CloneCopy, dir: &DataDir, server: &LocalServer) -> Result<()> 
         NewTablespaces::IfUnoccupied,
         &settings,
     )? {
-        Recovery::Done(private) => private.stop(),
+        Recovery::Done(private) => private.stop()?,
         Recovery::Broken(log) => bail!(
             "the copy could not be recovered; its server's log says:\n{log}\nHINT:  A copy must be an atomic snapshot or a base backup \
              with its WAL. For a backup that needs the archive: {}",
             hint::first_node("init", Placeholder::Dir).option("--from-backup", Placeholder::Command)
         ),
     }
+    if let Some(damage) = DatabaseCopies::load(&dir.path)?.damage() {
+        bail!("{damage}\nHINT:  Make another copy.");
+    }
+    Ok(DatabaseCopies::remove(&dir.path)?)
 }

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use biha_core::confinement::NewTablespaces;
 use biha_core::wal::{RecoveryStart, SegmentSize, history};
 use biha_core::{Lsn, Position, Timeline, history_file_name};
+use biha_io::database_copies::DatabaseCopies;
 use biha_pgdata::Procedure;
 
 use super::options::Recovery;
@@ -285,6 +286,11 @@ impl Place<'_> {
                 bail!("the server has ended its recovery at a target time that cannot be reached");
             }
         };
+        if let Some(damage) = DatabaseCopies::load(&dir.path)?.damage() {
+            return Err(refused(format!(
+                "{damage}\nHINT:  Use another backup, or copy the leader without --from-backup."
+            )));
+        }
         short_of_target(&log, "time")?;
         let reached =
             log.lines().rev().find_map(|line| line.split_once(logged::REDO_DONE_AT)?.1.split(' ').next());
@@ -339,6 +345,7 @@ impl Place<'_> {
     fn recover(&self, mut mark: Mark) -> Result<Mark> {
         if mark.begun && !self.probe()?.0.recovery {
             ui::say("it is recovered already");
+            self.check_database_copies()?;
             return Ok(mark);
         }
         let (dir, server) = self.take_biha_out(&mut mark)?;
@@ -359,7 +366,19 @@ impl Place<'_> {
             )?;
             mark.write(&dir.path)?;
         }
+        self.check_database_copies()?;
         Ok(mark)
+    }
+
+    /// The record stays until the operator has accepted the damage, so a later run asks again.
+    fn check_database_copies(&self) -> Result<()> {
+        if let Some(damage) = DatabaseCopies::load(self.pgdata)?.damage() {
+            self.doubt(
+                &damage,
+                "the restore is unfinished\nHINT:  Use another backup. To use the other databases of this one, repeat the command with --yes.",
+            )?;
+        }
+        Ok(DatabaseCopies::remove(self.pgdata)?)
     }
 
     /// Recovers a new copy to the end of the archive, whatever target the backup's command has set.
@@ -367,7 +386,9 @@ impl Place<'_> {
         let (dir, server) = self.take_biha_out(&mut mark)?;
         remove_settings(&dir, &RECOVERY_TARGETS)?;
         write_settings(&dir, &[("autovacuum", "off".to_owned())])?;
-        self.roll_forward(&dir, &server, &mut mark)
+        let reached = self.roll_forward(&dir, &server, &mut mark)?;
+        self.check_database_copies()?;
+        Ok(reached)
     }
 
     /// Asks whether to continue although something is missing.
