@@ -87,6 +87,23 @@ pub struct Rehearsal {
     pub detail: String,
 }
 
+/// The beginning of the detail of a failed rehearsal. Such a detail has no text from a command, a program or a log.
+const FAILED_STEP: &str = "this step has failed: ";
+
+impl Rehearsal {
+    /// The detail of a failure, for the record. Every role can read it.
+    pub fn failed_step(step: &str) -> String {
+        format!("{FAILED_STEP}{step}")
+    }
+
+    /// Version 0.6.0 has recorded the whole error, with the backup's command and any key in it. Nodes and programs of that version still do.
+    fn remove_private_text(&mut self) {
+        if self.result == RehearsalResult::Failed && !self.detail.starts_with(FAILED_STEP) {
+            self.detail = Rehearsal::failed_step("the restore; the output of bihactl has the reason");
+        }
+    }
+}
+
 /// The value of the setting `biha.backup_state`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -113,7 +130,11 @@ pub struct Record {
 impl Record {
     pub fn merge(&mut self, other: &Record) {
         self.unbroken_since = self.unbroken_since.max(other.unbroken_since);
-        self.rehearsal = self.rehearsal.take().max(other.rehearsal.clone());
+        let mut theirs = other.rehearsal.clone();
+        if let Some((_, rehearsal, _)) = &mut theirs {
+            rehearsal.remove_private_text();
+        }
+        self.rehearsal = self.rehearsal.take().max(theirs);
         self.incidents.extend_from_slice(&other.incidents);
         self.incidents.sort_by(|a, b| b.cmp(a));
         self.incidents
@@ -167,6 +188,7 @@ impl Record {
     }
 
     pub fn set_rehearsal(&mut self, mut rehearsal: Rehearsal) {
+        rehearsal.remove_private_text();
         rehearsal.detail.truncate(rehearsal.detail.floor_char_boundary(MAX_DETAIL));
         let number = self.rehearsal.as_ref().map_or(0, |(number, ..)| number.saturating_add(1));
         self.rehearsal = Some((number, rehearsal, Progress::Open));
@@ -244,6 +266,27 @@ mod tests {
 
     fn slot(name: &str) -> Lost {
         Lost::Slot { name: name.into(), fate: SlotFate::ChangeOfLeader }
+    }
+
+    #[test]
+    fn a_failure_that_an_earlier_version_has_recorded_loses_its_text() {
+        let rehearsal = |result, detail: &str| Rehearsal { at: 9, result, detail: detail.to_owned() };
+        let step = Rehearsal::failed_step("the recovery");
+        for (result, detail, is_kept) in [
+            (RehearsalResult::Failed, "the backup's command has failed: KEY=1 cp", false),
+            (RehearsalResult::Failed, step.as_str(), true),
+            (RehearsalResult::Different, "block 1 differs", true),
+        ] {
+            let stored = Record {
+                rehearsal: Some((0, rehearsal(result, detail), Progress::Open)),
+                ..Record::default()
+            };
+            let (mut merged, mut received) = (Record::default(), Record::default());
+            merged.merge(&stored);
+            received.set_rehearsal(rehearsal(result, detail));
+            assert_eq!(merged, received);
+            assert_eq!(merged == stored, is_kept, "{detail}");
+        }
     }
 
     #[test]

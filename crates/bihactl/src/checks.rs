@@ -60,7 +60,10 @@ impl Findings {
 /// Checks that bihactl is not run as root.
 pub fn user(findings: &mut Findings, pgdata: &Path) {
     if rustix::process::geteuid().is_root() {
-        findings.error("cannot be run as root", service::as_owner(pgdata, std::env::args()));
+        findings.error(
+            "cannot be run as root",
+            service::as_owner(pgdata, crate::secret::own_words().into_iter()),
+        );
     }
 }
 

@@ -15,6 +15,7 @@ use crate::datadir::{self, is_ready};
 use crate::local_server::debian;
 use crate::outcome::refused;
 use crate::pid_file::{Owner, PidFile};
+use crate::secret::ConnectionString;
 use crate::sql::{
     CLOSED_STANDBY, Client, ClusterView, Login, MEMBER_USER, NoAnswer, Parameters, Refusal, Variables,
     find_leader, no_leader, os_user,
@@ -57,7 +58,7 @@ pub struct Connect {
         default_value = "biha_db",
         help_heading = "Connection options"
     )]
-    pub dbname: String,
+    pub dbname: ConnectionString,
 }
 
 /// The options that lead to the server of this data directory.
@@ -66,15 +67,16 @@ pub fn own_server(pgdata: &Path) -> Connect {
         host: None,
         port: None,
         username: None,
-        dbname: "biha_db".to_owned(),
+        dbname: ConnectionString::new("biha_db"),
         pgdata: Some(pgdata.to_owned()),
     }
 }
 
 /// The login that the options describe. With `-D` it is that of the member on this machine, over its socket.
 pub fn login(args: &Connect) -> Result<Login> {
-    let is_conninfo = is_conninfo(&args.dbname);
-    let mut parameters = if is_conninfo { Parameters::parse(&args.dbname)? } else { Parameters::default() };
+    let name = args.dbname.as_name();
+    let mut parameters =
+        if name.is_some() { Parameters::default() } else { Parameters::parse(args.dbname.expose())? };
     let port = args.port.as_ref().filter(|_| args.pgdata.is_none() || args.host.is_some());
     for (keyword, value) in [("host", args.host.as_ref()), ("port", port), ("user", args.username.as_ref())] {
         value.into_iter().for_each(|value| parameters.set_default(keyword, value));
@@ -82,7 +84,7 @@ pub fn login(args: &Connect) -> Result<Login> {
     let mut defaults = Login {
         hosts: vec![(default_host().to_owned(), 5432)],
         user: os_user(),
-        dbname: if is_conninfo { "biha_db" } else { &args.dbname }.to_owned(),
+        dbname: name.unwrap_or("biha_db").to_owned(),
         ..Login::default()
     };
     from_data_directory(args, &mut defaults)?;
@@ -93,10 +95,6 @@ pub fn login(args: &Connect) -> Result<Login> {
         (Some(_), _) => Variables::Ignored,
     };
     Login::resolve(parameters, variables, &defaults)
-}
-
-fn is_conninfo(dbname: &str) -> bool {
-    dbname.contains('=') || dbname.contains("://")
 }
 
 fn from_data_directory(args: &Connect, login: &mut Login) -> Result<()> {
@@ -167,7 +165,7 @@ pub fn explain(args: &Connect, error: Error) -> Error {
 /// The options with which hints reach the cluster again.
 pub fn target(args: &Connect) -> hint::Target {
     let dbname =
-        |omitted| Some(shown_dbname(args, omitted)).filter(|name| !["", "biha_db"].contains(&name.as_str()));
+        |omitted| Some(args.dbname.shown(omitted)).filter(|name| !["", "biha_db"].contains(&name.as_str()));
     hint::Target::Connection(hint::Connection {
         pgdata: args.pgdata.clone(),
         host: args.host.clone(),
@@ -176,23 +174,6 @@ pub fn target(args: &Connect) -> hint::Target {
         dbname: dbname(&[]),
         dbname_for_others: dbname(&["host", "hostaddr", "port"]),
     })
-}
-
-/// The command line of this process, without the passwords of its connection string.
-pub fn again(args: &Connect) -> hint::CommandLine {
-    let shown = shown_dbname(args, &[]);
-    let mut words = std::env::args().map(|word| word.replace(&args.dbname, &shown));
-    hint::program(words.next().unwrap_or_default()).args(words)
-}
-
-/// The value of `-d` without passwords and without the parameters `omitted`.
-fn shown_dbname(args: &Connect, omitted: &[&str]) -> String {
-    match is_conninfo(&args.dbname).then(|| Parameters::parse(&args.dbname)) {
-        None => args.dbname.clone(),
-        Some(Ok(parameters)) => parameters.without_passwords(omitted).unwrap_or_else(|| args.dbname.clone()),
-        // Any part of an invalid string could be a password.
-        Some(Err(_)) => String::new(),
-    }
 }
 
 /// Was the server started before it was made a node?

@@ -26,6 +26,7 @@ pub mod random;
 pub mod reachability;
 pub mod render;
 pub mod report;
+pub mod secret;
 pub mod settings;
 pub mod sql;
 pub mod steps;

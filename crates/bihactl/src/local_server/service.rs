@@ -174,7 +174,7 @@ pub fn forbidden_port(port: u16) -> Option<(String, String)> {
 
 /// Tells root, who must not run a server, which user has to run this command, so that it can be pasted. `arguments`
 /// are bihactl's own.
-pub fn as_owner(pgdata: &Path, arguments: impl Iterator<Item = String>) -> String {
+pub fn as_owner(pgdata: &Path, arguments: impl Iterator<Item = impl Into<hint::Word>>) -> String {
     // A directory that does not exist will belong to the owner of the one above it.
     let holders = std::path::absolute(pgdata).unwrap_or_else(|_| pgdata.to_owned());
     let owner = holders.ancestors().find_map(|path| fs::metadata(path).ok()).map_or(0, |found| found.uid());

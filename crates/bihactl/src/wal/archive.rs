@@ -15,6 +15,7 @@ use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, test_kill_process_group};
 use tempfile::TempDir;
 
+use crate::secret::Secret;
 use crate::tools::{Failed, Show, run_in_group};
 use crate::{files, interrupt};
 
@@ -46,7 +47,7 @@ pub fn shell(command: &str, values: &[(char, &str)]) -> String {
 
 /// What a restore_command reaches.
 pub struct Archive {
-    command: String,
+    command: Secret,
     pgdata: PathBuf,
     /// The file where the recovery begins: `%r` of the command, which may remove older ones.
     oldest: String,
@@ -61,7 +62,7 @@ impl Archive {
         let private = Permissions::from_mode(0o700);
         let directory = tempfile::Builder::new().prefix("bihactl-wal-").permissions(private).tempdir();
         Ok(Archive {
-            command: command.to_owned(),
+            command: command.to_owned().into(),
             pgdata: pgdata.to_owned(),
             oldest: oldest.to_owned(),
             directory: directory.context("could not create a temporary directory")?,
@@ -71,7 +72,7 @@ impl Archive {
 
     /// The setting for a recovery without an archive. PostgreSQL wants some command.
     pub fn instead(&self) -> Option<String> {
-        self.command.is_empty().then(|| "restore_command=false".to_owned())
+        self.command.expose().is_empty().then(|| "restore_command=false".to_owned())
     }
 
     /// The content of a file, if the archive has it.
@@ -99,7 +100,7 @@ impl Archive {
     }
 
     fn fetch<T>(&self, name: &str, read: impl FnOnce(&Path) -> Result<Option<T>>) -> Result<Option<T>> {
-        if self.command.is_empty() {
+        if self.command.expose().is_empty() {
             return Ok(None);
         }
         let path = self.directory.path().join(name);
@@ -113,7 +114,7 @@ impl Archive {
     /// Runs the command, and returns whether it has succeeded.
     fn run(&self, name: &str, path: &Path) -> Result<bool> {
         let text = path.display().to_string();
-        let command = shell(&self.command, &[('f', name), ('p', &text), ('r', &self.oldest)]);
+        let command = shell(self.command.expose(), &[('f', name), ('p', &text), ('r', &self.oldest)]);
         let mut shell = Command::new("sh");
         shell.args(["-c", &command]).current_dir(&self.pgdata).stdin(Stdio::null());
         let result =
@@ -123,7 +124,7 @@ impl Archive {
         let Err(error) = result else { return Ok(true) };
         match error.downcast_ref::<Failed>().map(Failed::code) {
             Some(Some(code)) if code < BROKEN => Ok(false),
-            Some(_) => bail!("restore_command does not work: {command}\n{error:#}"),
+            Some(_) => bail!("restore_command does not work: {error:#}"),
             None => Err(error).context("could not run restore_command"),
         }
     }

@@ -134,6 +134,7 @@ mod restore;
 mod rewind_interrupted;
 mod rotation;
 mod schedule;
+mod secrets_in_commands;
 mod server_features;
 mod service_mode;
 mod settings_from_any_node;

@@ -20,6 +20,7 @@ use crate::connect::{self, Connect};
 use crate::datadir::{self, DataDir};
 use crate::local_server::LocalServer;
 use crate::outcome::refused;
+use crate::secret::{self, Secret};
 use crate::sql::{Client, WAL_CHECK_EVENT, describe};
 use crate::wal::archive::Archive;
 use crate::wal::check::{Report, WHOLE, WHOLE_WITHOUT_ARCHIVE, Wal, check};
@@ -54,8 +55,8 @@ pub struct VerifyWal {
     #[arg(long, value_name = "FILE")]
     pub from: Option<String>,
     /// Command that fetches a file from the archive, like restore_command [default: the node's restore_command].
-    #[arg(long, value_name = "COMMAND")]
-    pub restore_command: Option<String>,
+    #[arg(long, value_name = "COMMAND", value_parser = secret::command)]
+    pub restore_command: Option<Secret>,
     /// Check only the node's own WAL.
     #[arg(long, conflicts_with_all = ["from", "restore_command"])]
     pub no_archive: bool,
@@ -79,7 +80,7 @@ pub fn run(args: &VerifyWal) -> Result<()> {
     let faults = check_own(&dir, &server, &wal).and_then(|(first, mut faults)| {
         match (&command, &archiving.evidence) {
             (Some(command), _) => {
-                let archive = Archive::new(command, &dir.path, "")?;
+                let archive = Archive::new(command.expose(), &dir.path, "")?;
                 faults.extend(check_archive(args, &server, &wal, &archive, first, archiving.archived)?);
             }
             (None, Some(why)) if !args.no_archive && faults.is_empty() => {
@@ -301,7 +302,7 @@ fn wal(dir: &DataDir, server: &LocalServer, client: Option<&mut Client>) -> Resu
 }
 
 /// The operator's `restore_command`. biha overrules it at times, in a file of its own.
-fn restore_command(args: &VerifyWal, dir: &DataDir, server: &LocalServer) -> Option<String> {
+fn restore_command(args: &VerifyWal, dir: &DataDir, server: &LocalServer) -> Option<Secret> {
     let of_biha = || {
         let text = files::read_text(&dir.file(BIHA_CONF_FILE)).ok().flatten()?;
         BihaConf::parse(&text).get("restore_command").map(str::to_owned)
@@ -310,6 +311,6 @@ fn restore_command(args: &VerifyWal, dir: &DataDir, server: &LocalServer) -> Opt
         |source: &Source| source.name == "restore_command" && !source.file.ends_with(paths::SERVER_CONF);
     let of_files =
         || sources(&server.config_file, &server.pgdata).into_iter().rfind(is_own).map(|source| source.value);
-    let command = args.restore_command.clone().or_else(of_files).or_else(of_biha);
-    command.filter(|command| !command.trim().is_empty())
+    let command = args.restore_command.clone().or_else(|| of_files().or_else(of_biha).map(Secret::from));
+    command.filter(|command| !command.expose().trim().is_empty())
 }

@@ -23,6 +23,7 @@ use crate::node_files::NodeFiles;
 use crate::ops::plain_member::{QUERY_TIMEOUT, Seen, ask};
 use crate::ops::plain_server::{self, STANDBY_NAMES, Tls};
 use crate::outcome::refused;
+use crate::secret::ConnectionString;
 use crate::sql::{ClusterView, Login, describe, read_view};
 use crate::tools::{plain_command, run_through};
 use crate::undo::Undo;
@@ -136,7 +137,7 @@ impl<'a> Place<'a> {
             host: None,
             port: None,
             username: None,
-            dbname: "biha_db".to_owned(),
+            dbname: ConnectionString::new("biha_db"),
             pgdata: Some(self.dir.path.clone()),
         })
     }

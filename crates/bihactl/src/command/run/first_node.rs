@@ -20,6 +20,7 @@ use crate::datadir::{self, State};
 use crate::local_server::LocalServer;
 use crate::local_server::arguments::Arguments;
 use crate::ops::setup::init;
+use crate::secret::Secret;
 use crate::sql::{Login, MEMBER_USER, describe, superuser_session};
 use crate::steps::{self, PrivateServer, staging};
 use crate::tools::Tools;
@@ -71,10 +72,10 @@ fn check_variables(environment: &Environment) -> Result<()> {
 }
 
 /// Creates the node from a backup. Until its conversion the copy is a node of the lost cluster, so it must not start after an interruption.
-fn restore(environment: &Environment, arguments: &Arguments, command: &str) -> Result<()> {
+fn restore(environment: &Environment, arguments: &Arguments, command: &Secret) -> Result<()> {
     let staged = Environment { pgdata: staging::begin(&environment.pgdata)?, ..environment.clone() };
     let mut words = super::node_words("init", &staged);
-    words.extend([format!("--username={}", environment.user), format!("--from-backup={command}")]);
+    words.extend([format!("--username={}", environment.user), format!("--from-backup={}", command.expose())]);
     words.extend(
         arguments.clone().take("restore_command").map(|command| format!("--restore-command={command}")),
     );

@@ -110,7 +110,7 @@ fn member(args: &Remove, id: u32) -> Result<()> {
 /// The options with the default that "-D" has for the other commands.
 fn with_usual_member(given: &Connect) -> Connect {
     let Connect { host, port, username, dbname, pgdata } = given;
-    let told = [host, port, username].into_iter().any(Option::is_some) || dbname != "biha_db";
+    let told = [host, port, username].into_iter().any(Option::is_some) || dbname.expose() != "biha_db";
     let usual = debian::member_here().filter(|_| !told).map(PathBuf::from);
     Connect {
         host: host.clone(),

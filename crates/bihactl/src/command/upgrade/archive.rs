@@ -44,12 +44,12 @@ pub fn replacement(findings: &mut Findings, old: &Commands, args: &Upgrade) -> C
                 format!("the new version needs its own WAL archive, and therefore another {name}"),
                 format!("Specify --{} on the leader's host. In the old archive, the new files would break the restore of earlier backups.", name.replace('_', "-")),
             ),
-            Some(value) if value.chars().any(char::is_control) => {
+            Some(value) if value.expose().chars().any(char::is_control) => {
                 findings.error(format!("the new {name} contains a control character"), "Write the command on one line.");
             }
             _ => {}
         }
-        new.extend(given.clone().map(|value| (name.to_owned(), value)));
+        new.extend(given.as_ref().map(|value| (name.to_owned(), value.expose().to_owned())));
     }
     new
 }

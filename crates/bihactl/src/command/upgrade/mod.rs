@@ -40,6 +40,7 @@ use crate::hint::bihactl;
 use crate::local_server::debian::usual_pgdata;
 use crate::outcome::refused;
 use crate::report::Format;
+use crate::secret::{self, Secret};
 use crate::tools::Tools;
 use crate::ui;
 
@@ -63,11 +64,11 @@ pub struct Upgrade {
     #[arg(short = 'n', long, conflicts_with_all = ["rollback", "finish"])]
     pub dry_run: bool,
     /// The new version's archive_command, which must lead to another archive.
-    #[arg(long, value_name = "COMMAND", help_heading = "Archive options")]
-    pub archive_command: Option<String>,
+    #[arg(long, value_name = "COMMAND", value_parser = secret::command, help_heading = "Archive options")]
+    pub archive_command: Option<Secret>,
     /// The new version's restore_command.
-    #[arg(long, value_name = "COMMAND", help_heading = "Archive options")]
-    pub restore_command: Option<String>,
+    #[arg(long, value_name = "COMMAND", value_parser = secret::command, help_heading = "Archive options")]
+    pub restore_command: Option<Secret>,
     /// Upgrade despite the loss that a refusal has named so. Can be repeated, and is given on the leader's host.
     #[arg(long, value_name = "NAME")]
     pub accept: Vec<String>,

@@ -15,6 +15,7 @@ use super::session::{Session, named};
 use super::{archive, archive_trial, bundle, losses, pg_upgrade, preflight, proof, slots, tasks};
 use crate::checks::Findings;
 use crate::directory_state::upgrade::Stage;
+use crate::secret::Secret;
 use crate::sql::describe;
 use crate::{hint, random, report, ui};
 
@@ -90,8 +91,11 @@ impl Session<'_> {
         ensure!(own == leaders, "this host would upgrade to {own}, but the leader to {leaders}");
         ensure!(self.journal.members == proposal.members, "the members have changed since the checks");
         let (plan, args) = (proposal.plan()?, self.args);
-        let agrees =
-            |name: &str, given: &Option<String>| given.is_none() || given.as_ref() == plan.archive.get(name);
+        let agrees = |name: &str, given: &Option<Secret>| {
+            given
+                .as_ref()
+                .is_none_or(|given| plan.archive.get(name).is_some_and(|planned| planned == given.expose()))
+        };
         ensure!(
             args.hold_back.is_none_or(|id| plan.held_back == Some(NodeId(id)))
                 && agrees("archive_command", &args.archive_command)

@@ -27,6 +27,7 @@ use crate::local_server::debian::{self, DebianCluster};
 use crate::node_files::NodeFiles;
 use crate::outcome::refused;
 use crate::plan::{self, Finish, NodeSpec, Step};
+use crate::secret::ConnectionString;
 use crate::settings::{ServerSettings, Wanted, first_node};
 use crate::sql::{Login, hba_mistakes, os_user, running_server, superuser_session};
 use crate::steps::{self, Addition, CommandLine, Secrets, Work};
@@ -68,7 +69,7 @@ pub struct InitOptions {
     /// With --convert: superuser connection string for the running server [default: the operating system user on the
     /// local socket].
     #[arg(long, value_name = "CONNINFO", requires = "convert", help_heading = "Conversion options")]
-    pub conninfo: Option<String>,
+    pub conninfo: Option<ConnectionString>,
     /// With --convert of a running server: leave the restart to the operator.
     #[arg(long, requires = "convert", conflicts_with = "start", help_heading = "Conversion options")]
     pub no_restart: bool,
@@ -189,7 +190,7 @@ pub fn run(args: &InitOptions) -> Result<()> {
     let patroni = args
         .from_patroni
         .as_ref()
-        .map(|path| Patroni::inspect(path, &mut args.node, args.conninfo.as_deref(), &args.accept))
+        .map(|path| Patroni::inspect(path, &mut args.node, args.conninfo.as_ref(), &args.accept))
         .transpose()?;
     if patroni.as_ref().is_some_and(|patroni| patroni.is_synchronous()) {
         // Only members can confirm commits. The conversion of a standby makes the level strict.
@@ -594,7 +595,7 @@ struct ServerToConvert {
 
 fn superuser(args: &InitOptions, running: &Running) -> Result<Login> {
     let local = steps::local_login(running, args.username.as_deref());
-    args.conninfo.as_ref().map_or(Ok(local.clone()), |conninfo| Login::parse(conninfo, &local))
+    args.conninfo.as_ref().map_or(Ok(local.clone()), |conninfo| Login::parse(conninfo.expose(), &local))
 }
 
 fn running_facts(login: Login, dir: &DataDir, server: LocalServer) -> Result<ServerToConvert> {

@@ -9,6 +9,7 @@ use clap::builder::NonEmptyStringValueParser;
 
 use super::without_effect::WithoutEffect;
 use crate::local_server::debian;
+use crate::secret::{self, Secret};
 use crate::steps::inherited::Successor;
 use crate::wal::target::{Point, Target};
 use crate::{parse, report};
@@ -176,12 +177,12 @@ impl Recovery {
 #[derive(Clone, Debug, Default, Args)]
 pub struct Backup {
     /// Start from a backup: a shell command that restores it into the directory %d.
-    #[arg(long, value_name = "COMMAND", help_heading = "Backup options")]
-    pub from_backup: Option<String>,
+    #[arg(long, value_name = "COMMAND", value_parser = secret::command, help_heading = "Backup options")]
+    pub from_backup: Option<Secret>,
     /// With --from-backup: command that fetches a WAL file %f from the archive to %p [default: the restored server's
     /// restore_command].
-    #[arg(long, value_name = "COMMAND", requires = "from_backup", help_heading = "Backup options")]
-    pub restore_command: Option<String>,
+    #[arg(long, value_name = "COMMAND", value_parser = secret::command, requires = "from_backup", help_heading = "Backup options")]
+    pub restore_command: Option<Secret>,
 }
 
 fn http_listen(text: &str) -> Result<ListenAddress, String> {

@@ -27,6 +27,7 @@ use crate::message_texts::server as logged;
 use crate::node_files::NodeFiles;
 use crate::ops::plain_server::Tls;
 use crate::outcome::refused;
+use crate::secret::Secret;
 use crate::sql::{Login, LossyText, describe, os_user, parameters, superuser_session};
 use crate::steps::confinement::{self, ChangeTime, Links};
 use crate::steps::inherited::Inherited;
@@ -87,25 +88,21 @@ impl Place<'_> {
         Ok((shared::without_private_server(dir, &server)?, server))
     }
 
-    pub fn command(&self) -> &str {
-        self.recovery.backup.from_backup.as_deref().unwrap_or_default()
+    pub fn command(&self) -> Secret {
+        self.recovery.backup.from_backup.clone().unwrap_or_default()
     }
 
     /// Shows what [`Place::bring_back`] would do.
     pub fn show(&self) -> Result<()> {
         let dir = std::path::absolute(self.pgdata)?;
         ui::result("would be done:");
-        ui::result(&format!("  restoring the backup: {}", self.shell_command(&dir)));
+        ui::result(&format!("  restoring the backup into \"{}\"", dir.display()));
         ui::result("  recovering it from the archive, on a timeline that descends from it");
         ui::result(match self.purpose {
             Purpose::Standby => "  adding it to the cluster as a standby",
             _ => "  turning it into the first node of a new cluster",
         });
         Ok(())
-    }
-
-    fn shell_command(&self, dir: &Path) -> String {
-        shell(self.command(), &[('d', &hint::quoted(dir))])
     }
 
     /// Prints that a later run need not restore the backup again, if that is so.
@@ -151,7 +148,7 @@ impl Place<'_> {
             )));
         }
         let timelines = mark.timeline.zip(self.recovery.target_timeline);
-        if mark.command == self.command()
+        if mark.command == self.command().expose()
             && mark.target == self.recovery.target()
             && timelines.is_none_or(|(begun, wanted)| begun == wanted)
         {
@@ -177,7 +174,7 @@ impl Place<'_> {
             return Ok(mark);
         }
         let (dir, server) = self.probe()?;
-        if !self.command().contains("%d") {
+        if !self.command().expose().contains("%d") {
             return Err(refused(
                 "the backup's command does not specify where to restore\n\
                  HINT:  Write %d in place of the data directory: --from-backup 'barman restore \
@@ -202,7 +199,7 @@ impl Place<'_> {
         }
         self.fill(&path, undo)?;
         Receipt::remove(&path)?;
-        let mark = Mark { command: self.command().to_owned(), target, ..Mark::default() };
+        let mark = Mark { command: self.command().expose().to_owned(), target, ..Mark::default() };
         mark.write(&path)?;
         Ok(mark)
     }
@@ -212,11 +209,9 @@ impl Place<'_> {
         // Links may lead to the tablespaces of another server, so what they lead to is left alone.
         undo.push(format!("empty \"{}\"", path.display()), move || files::empty(&filled, missing));
         DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-        let (command, began) = (self.shell_command(path), ChangeTime::now(path)?);
-        ui::say(&format!("restoring the backup: {command}"));
-        let mut shell = Command::new("sh");
-        tools::run(shell.args(["-c", &command]).stdin(Stdio::null()), Show::All)
-            .with_context(|| format!("the backup's command has failed: {command}"))?;
+        let began = ChangeTime::now(path)?;
+        ui::say(&format!("restoring the backup into \"{}\"", path.display()));
+        run_backup_command(&self.command(), path)?;
         let dir = DataDir::probe(path)?;
         if !matches!(dir.content, Content::Cluster(_)) {
             bail!(
@@ -477,7 +472,7 @@ impl Place<'_> {
     /// The archive, if the copy or the operator says how to reach it, and it has what the backup begins with.
     fn archive(&self, dir: &DataDir, server: &LocalServer, begin: &RecoveryStart) -> Result<Archive> {
         if let Some(command) = &self.recovery.backup.restore_command {
-            write_settings(dir, &[("restore_command", command.clone())])?;
+            write_settings(dir, &[("restore_command", command.expose().to_owned())])?;
         }
         let command = server.setting("restore_command")?;
         let archive = Archive::new(&command, &dir.path, &begin.segment)?;
@@ -493,7 +488,7 @@ impl Place<'_> {
             "no restore_command is known, so only the backup itself is restored, without what was written later".to_owned()
         } else if !has_first_segment()? {
             format!(
-                "the archive does not have {}, with which the backup begins, so what was written later may be missing: {command}",
+                "the archive does not have {}, with which the backup begins, so what was written later may be missing",
                 begin.segment
             )
         } else {
@@ -635,6 +630,15 @@ fn short_of_target(log: &str, noun: &str) -> Result<String> {
         "time" => format!("the WAL ends at {last}, before the time that you named"),
         _ => format!("the WAL from the backup to {last} does not have the {noun} that you named"),
     })
+}
+
+/// Has the command of `--from-backup` fill this directory.
+pub fn run_backup_command(command: &Secret, directory: &Path) -> Result<()> {
+    let text = shell(command.expose(), &[('d', &hint::quoted(directory))]);
+    let mut shell = Command::new("sh");
+    tools::run(shell.args(["-c", &text]).stdin(Stdio::null()), Show::All)
+        .context("the backup's command has failed")?;
+    Ok(())
 }
 
 pub fn duration(seconds: f64) -> String {

@@ -3,7 +3,6 @@
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -17,14 +16,15 @@ use super::branch::Branch;
 use super::records::{Records, Wal};
 use crate::conf::{self, STANDBY_LIMITS, setting_line, without_biha};
 use crate::local_server::LocalServer;
+use crate::ops::setup::restore::run_backup_command;
 use crate::outcome::refused;
+use crate::secret::Secret;
 use crate::sql::{Login, NoAnswer, Refusal};
 use crate::steps::confinement::{Links, copy_tree};
 use crate::steps::control_file;
 use crate::steps::{self, PrivateServer, Recovery};
-use crate::tools::{self, Show};
-use crate::wal::archive::{Archive, shell};
-use crate::{datadir, files, hint, interrupt, ui};
+use crate::wal::archive::Archive;
+use crate::{datadir, files, interrupt, ui};
 
 /// How long the private server may make no progress.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -155,10 +155,10 @@ impl<'a> WorkingCopy<'a> {
         node: &LocalServer,
         branch: &'a Branch,
         output: &Path,
-        command: &str,
-        restore_command: Option<&str>,
+        command: &Secret,
+        restore_command: Option<&Secret>,
     ) -> Result<Self> {
-        if !command.contains("%d") {
+        if !command.expose().contains("%d") {
             return Err(refused(
                 "the backup's command does not specify where to restore\nHINT:  Write %d in place of the data directory.",
             ));
@@ -166,9 +166,7 @@ impl<'a> WorkingCopy<'a> {
         let (mut copy, size) = (WorkingCopy::new(node, branch, output, true)?, branch.segment_size);
         let pgdata = copy.server.pgdata.clone();
         ui::say("restoring the backup");
-        let command = shell(command, &[('d', &hint::quoted(&pgdata))]);
-        tools::run(Command::new("sh").args(["-c", &command]).stdin(Stdio::null()), Show::All)
-            .context("the backup's command has failed")?;
+        run_backup_command(command, &pgdata)?;
         let start = copy.check_backup(node)?;
         copy.replace_links(node)?;
 
@@ -176,7 +174,10 @@ impl<'a> WorkingCopy<'a> {
             .into_iter()
             .rfind(|line| line.name == "restore_command" && !line.value.is_empty());
         let archive = Archive::new(
-            restore_command.or(own.as_ref().map(|line| line.value.as_str())).unwrap_or_default(),
+            restore_command
+                .map(Secret::expose)
+                .or(own.as_ref().map(|line| line.value.as_str()))
+                .unwrap_or_default(),
             &pgdata,
             &start.segment,
         )?;

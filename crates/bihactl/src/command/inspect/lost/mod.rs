@@ -41,6 +41,7 @@ use crate::connect::{self, Connect};
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::outcome::{Incomplete, refused};
+use crate::secret::{self, Secret};
 use crate::sql::{Login, MEMBER_USER, os_user};
 use crate::undo::Undo;
 use crate::{files, interrupt, prompt, ui};
@@ -61,11 +62,11 @@ pub struct Lost {
     #[arg(short = 'o', long, value_name = "DIR")]
     pub output: PathBuf,
     /// A shell command that restores a base backup into the directory %d.
-    #[arg(long, value_name = "COMMAND")]
-    pub from_backup: Option<String>,
+    #[arg(long, value_name = "COMMAND", value_parser = secret::command)]
+    pub from_backup: Option<Secret>,
     /// Command that fetches a WAL file %f from the archive to %p [default: the node's restore_command].
-    #[arg(long, value_name = "COMMAND", requires = "from_backup")]
-    pub restore_command: Option<String>,
+    #[arg(long, value_name = "COMMAND", value_parser = secret::command, requires = "from_backup")]
+    pub restore_command: Option<Secret>,
     /// Directory of the saved WAL, as biha.lost_transactions() names it [default: the newest].
     #[arg(long, value_name = "DIR", requires = "from_backup")]
     pub wal: Option<PathBuf>,
@@ -149,7 +150,7 @@ fn recover(args: &Lost, node: &LocalServer, branch: &Branch, output: &Path) -> R
 
     let mut copy = match &args.from_backup {
         Some(command) => {
-            WorkingCopy::of_backup(node, branch, output, command, args.restore_command.as_deref())?
+            WorkingCopy::of_backup(node, branch, output, command, args.restore_command.as_ref())?
         }
         None => WorkingCopy::of_node(node, branch, output)?,
     };

@@ -169,7 +169,7 @@ fn judge(
                     format!("node {} did not report its HTTP port: {why}", node.id),
                     format!(
                         "If you know the port, such as 8008, add it to the command: {}",
-                        connect::again(&args.connect).words("--http-port 8008")
+                        crate::secret::own_command_line().words("--http-port 8008")
                     ),
                 );
                 continue;

@@ -15,6 +15,7 @@ use crate::ops::setup::options::Recovery;
 use crate::ops::setup::receipt::Receipt;
 use crate::ops::setup::restore::{Place, Purpose, write_settings};
 use crate::outcome::Incomplete;
+use crate::secret::ConnectionString;
 use crate::sql::os_user;
 use crate::steps::inherited::Successor;
 use crate::steps::restore_mark::Mark;
@@ -47,7 +48,7 @@ pub struct Restore {
     /// With --verify: the data directory of a local member, or a superuser's connection string [default: the members and the
     /// password that the backup names].
     #[arg(long, value_name = "DIR|CONNINFO", requires = "verify", help_heading = "Rehearsal options")]
-    pub cluster: Option<String>,
+    pub cluster: Option<ConnectionString>,
     /// If this restore has already been completed in the data directory, succeed and change nothing.
     #[arg(long)]
     pub if_not_exists: bool,
@@ -83,10 +84,10 @@ pub fn run(args: &Restore) -> Result<()> {
         purpose: Purpose::Look,
     };
     let Some(port) = args.port.filter(|_| !args.verify) else {
-        return rehearsal::run(Place { purpose: Purpose::Rehearsal, ..place }, args.cluster.as_deref());
+        return rehearsal::run(Place { purpose: Purpose::Rehearsal, ..place }, args.cluster.as_ref());
     };
     let Recovery { target_time, target_timeline, .. } = &args.recovery;
-    let mut request = json!({"restore": place.command(), "target_time": target_time, "port": port});
+    let mut request = json!({"restore": place.command().expose(), "target_time": target_time, "port": port});
     // The receipts of earlier versions have only the keys above.
     let other_target = args.recovery.target().filter(|target| target_time.is_none() || target.is_exclusive);
     if other_target.is_some() || target_timeline.is_some() {

@@ -11,6 +11,7 @@ use crate::certs;
 use crate::hint::{self, Placeholder};
 use crate::local_server::LocalServer;
 use crate::outcome::{Refused, refused};
+use crate::secret::{ConnectionString, Secret};
 use crate::sql::{Client, Login, Parameters, SqlError, Variables, describe, os_user};
 
 /// How a new node finds the cluster.
@@ -19,30 +20,31 @@ use crate::sql::{Client, Login, Parameters, SqlError, Variables, describe, os_us
 pub struct Source {
     /// Magic string printed by "bihactl init" or biha.get_magic_string(); "-" reads it from standard input.
     #[arg(short = 's', long, value_name = "STRING", value_parser = magic_string, help_heading = "Connection options")]
-    pub magic_string: Option<String>,
+    pub magic_string: Option<Secret>,
     /// File that contains the magic string.
     #[arg(short = 'f', long, value_name = "FILE", help_heading = "Connection options")]
     pub magic_file: Option<PathBuf>,
     /// Connection string of any member, for a user that may call biha.get_magic_string().
     #[arg(long, value_name = "CONNINFO", help_heading = "Connection options")]
-    pub use_leader: Option<String>,
+    pub use_leader: Option<ConnectionString>,
 }
 
 /// The magic string as typed, or that on standard input. The list of processes shows what is typed to everybody, and a file
 /// that one user has written may be closed to the one who runs the server.
-fn magic_string(text: &str) -> Result<String, String> {
+fn magic_string(text: &str) -> Result<Secret, String> {
     if text != "-" {
-        return Ok(text.to_owned());
+        return Ok(Secret::given(text, Placeholder::MagicString));
     }
     let read = std::io::read_to_string(std::io::stdin()).map_err(|error| error.to_string())?;
     let line = read.lines().map(str::trim).rfind(|line| !line.is_empty());
-    line.map(str::to_owned).ok_or_else(|| "there is no magic string on standard input".to_owned())
+    line.map(|line| line.to_owned().into())
+        .ok_or_else(|| "there is no magic string on standard input".to_owned())
 }
 
 /// Reads the magic string from the option or the file, or asks a member for it.
 pub fn read(source: &Source) -> Result<Magic> {
     match source {
-        Source { magic_string: Some(text), .. } => Ok(Magic::decode(text)?),
+        Source { magic_string: Some(text), .. } => Ok(Magic::decode(text.expose())?),
         Source { magic_file: Some(file), .. } => {
             let bytes = fs::read(file).with_context(|| format!("could not read \"{}\"", file.display()))?;
             Magic::read(&bytes).with_context(|| format!("\"{}\"", file.display()))
@@ -55,9 +57,10 @@ pub fn read(source: &Source) -> Result<Magic> {
                 ..Login::default()
             };
             // PGPORT is the port of the new node, so only the variables for TLS apply.
-            let row = Login::resolve(Parameters::parse(conninfo)?, Variables::Protection, &defaults)?
-                .connect()?
-                .query_one("SELECT biha.get_magic_string()", &[]);
+            let row =
+                Login::resolve(Parameters::parse(conninfo.expose())?, Variables::Protection, &defaults)?
+                    .connect()?
+                    .query_one("SELECT biha.get_magic_string()", &[]);
             Ok(Magic::decode(row.map_err(|e: SqlError| anyhow!(describe(&e)))?.get(0))?)
         }
         _ => bail!("one of --magic-string, --magic-file and --use-leader is needed"),

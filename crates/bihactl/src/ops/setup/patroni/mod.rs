@@ -38,6 +38,7 @@ use crate::conf::{BihaConf, RULE_FILES, remove_hba};
 use crate::datadir::{DataDir, Running};
 use crate::hint;
 use crate::outcome::refused;
+use crate::secret::ConnectionString;
 use crate::sql::{Client, Login, RunningServer, hba_mistakes, running_server, superuser_session};
 use crate::{files, report, steps, ui};
 
@@ -68,7 +69,7 @@ impl Patroni {
     pub fn inspect(
         path: &Path,
         node: &mut NodeOptions,
-        conninfo: Option<&str>,
+        conninfo: Option<&ConnectionString>,
         accepted: &[String],
     ) -> Result<Rc<Patroni>> {
         let mut findings = Findings::default();
@@ -252,7 +253,7 @@ fn check_directory(config: &Config, daemon: Option<&Daemon>, dir: &DataDir) -> R
 }
 
 /// Patroni connects over TCP by default, so pg_hba.conf may have no rule for the socket.
-fn superuser(config: &Config, running: &Running, conninfo: Option<&str>) -> Result<Login> {
+fn superuser(config: &Config, running: &Running, conninfo: Option<&ConnectionString>) -> Result<Login> {
     let credentials = &config.local["postgresql"]["authentication"]["superuser"];
     let mut login = steps::local_login(running, text(&credentials["username"]).as_deref());
     login.password = text(&credentials["password"]);
@@ -261,7 +262,7 @@ fn superuser(config: &Config, running: &Running, conninfo: Option<&str>) -> Resu
         ("localhost".to_owned(), running.port),
     ]);
     login.hosts.dedup();
-    let login = Login::parse(conninfo.unwrap_or_default(), &login)?;
+    let login = Login::parse(conninfo.map_or("", ConnectionString::expose), &login)?;
     // Each later session would log the same refusals again.
     let admitted = login
         .hosts

@@ -10,10 +10,10 @@ mod scratch;
 use std::path::Path;
 use std::time::{Instant, SystemTime};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail};
 use biha_core::Lsn;
 use biha_core::wal::history;
-use biha_health::backups::{BackupState, RehearsalResult};
+use biha_health::backups::{BackupState, Rehearsal, RehearsalResult};
 use biha_pgdata::ControlData;
 use serde_json::json;
 
@@ -26,15 +26,43 @@ use crate::node_files::NodeFiles;
 use crate::ops::setup::restore::{Place, Reached, duration};
 use crate::outcome::{Incomplete, refused};
 use crate::render::bytes;
+use crate::secret::ConnectionString;
 use crate::sql::{Client, Login, require_leader};
 use crate::steps::{PrivateServer, confinement};
+use crate::tools::Failed;
 use crate::wal::timeline::history_of_primary;
 use crate::{interrupt, report, ui};
 
 /// A result, with its reason.
 type Conclusion = (RehearsalResult, String);
 
-pub fn run(place: Place<'_>, cluster: Option<&str>) -> Result<()> {
+/// How a rehearsal has ended.
+struct Ending {
+    result: RehearsalResult,
+    /// The reason, for the operator. It may quote the output of the backup's command and the server's log.
+    detail: String,
+    /// The reason for the cluster's record, which every role can read.
+    public_detail: String,
+}
+
+impl Ending {
+    /// Only the step and a program's exit status become public.
+    fn error(step: &str, error: &anyhow::Error) -> Ending {
+        let status = error.downcast_ref::<Failed>().and_then(Failed::code);
+        let status = status.map(|code| format!(" (exit status {code})")).unwrap_or_default();
+        let public_detail =
+            Rehearsal::failed_step(&format!("{step}{status}; the output of bihactl has the reason"));
+        Ending { result: RehearsalResult::Failed, detail: format!("{error:#}"), public_detail }
+    }
+
+    /// A failure whose description has only bihactl's own words, and positions.
+    fn finding(step: &str, detail: String) -> Ending {
+        let public_detail = Rehearsal::failed_step(&format!("{step}; {detail}"));
+        Ending { result: RehearsalResult::Failed, detail, public_detail }
+    }
+}
+
+pub fn run(place: Place<'_>, cluster: Option<&ConnectionString>) -> Result<()> {
     // Only the text is kept, because a refusal would have exit status 1, which means an unusable backup here.
     let (result, detail) = rehearse_and_record(place, cluster).map_err(|error| {
         report::set("result", "error");
@@ -59,13 +87,15 @@ pub fn run(place: Place<'_>, cluster: Option<&str>) -> Result<()> {
     }
 }
 
-fn rehearse_and_record(place: Place<'_>, named: Option<&str>) -> Result<Conclusion> {
+fn rehearse_and_record(place: Place<'_>, named: Option<&ConnectionString>) -> Result<Conclusion> {
     let mut cluster = named.map(Cluster::named).transpose()?;
     let scratch = Scratch::create(place.pgdata, place.bindir)?;
-    let (result, detail) = rehearse(&Place { pgdata: &scratch.pgdata(), ..place }, &mut cluster)?;
+    let Ending { result, detail, public_detail } =
+        rehearse(&Place { pgdata: &scratch.pgdata(), ..place }, &mut cluster)?;
     interrupt::check()?;
     let recorded = cluster.context("the cluster is not known; name it with --cluster").and_then(|cluster| {
-        Server::new(cluster.leader()?)?.ask::<()>(&json!({"Rehearsed": {"result": result, "detail": detail}}))
+        Server::new(cluster.leader()?)?
+            .ask::<()>(&json!({"Rehearsed": {"result": result, "detail": public_detail}}))
     });
     report::set("recorded", recorded.is_ok());
     if let Err(error) = recorded {
@@ -75,23 +105,23 @@ fn rehearse_and_record(place: Place<'_>, named: Option<&str>) -> Result<Conclusi
 }
 
 /// An error says nothing about the backup.
-fn rehearse(place: &Place<'_>, cluster: &mut Option<Cluster>) -> Result<Conclusion> {
-    let (began, failed) =
-        (Instant::now(), |error: anyhow::Error| Ok((RehearsalResult::Failed, format!("{error:#}"))));
+fn rehearse(place: &Place<'_>, cluster: &mut Option<Cluster>) -> Result<Ending> {
+    let began = Instant::now();
     let copied = place.copy().and_then(|mark| {
         let (_, server) = place.probe()?;
         Ok((mark, server.control_data()?, server))
     });
     let (mark, control, server) = match copied {
         Ok(copied) => copied,
-        Err(error) => return failed(error),
+        Err(error) => return Ok(Ending::error("the backup's command", &error)),
     };
     confinement::require_library(&server)?;
     let found = cluster.take().map_or_else(|| Cluster::of_backup(place.pgdata), Ok)?;
     let cluster = cluster.insert(found);
     let before = Leader::read(&mut cluster.leader()?)?;
     if before.system != control.value::<u64>("Database system identifier")? {
-        return failed(anyhow!("the backup belongs to another cluster, or was taken before a major upgrade"));
+        let detail = "the backup belongs to another cluster, or was taken before a major upgrade";
+        return Ok(Ending::finding("the check of the backup", detail.to_owned()));
     }
     let (workers, none) = confinement::NO_WORKERS;
     let recovered = place.recover_all(mark).and_then(|reached| {
@@ -101,7 +131,7 @@ fn rehearse(place: &Place<'_>, cluster: &mut Option<Cluster>) -> Result<Conclusi
     });
     let (reached, restored, _private) = match recovered {
         Ok(recovered) => recovered,
-        Err(error) => return failed(error),
+        Err(error) => return Ok(Ending::error("the recovery", &error)),
     };
     let (seconds, mut leader) = (began.elapsed().as_secs_f64(), cluster.leader()?);
     report::set("recovery_seconds", seconds);
@@ -116,20 +146,22 @@ fn rehearse(place: &Place<'_>, cluster: &mut Option<Cluster>) -> Result<Conclusi
         format!("the recovery has ended at {}, but the cluster has archived up to {archived}", end.lsn)
     });
     if let Some(gap) = reached.missing.or(gap) {
-        return failed(anyhow!("{gap}; {summary}"));
+        return Ok(Ending::finding("the recovery", format!("{gap}; {summary}")));
     }
     if !history::contains(&history_of_primary(&mut leader)?, end) {
-        return failed(anyhow!(
+        let detail = format!(
             "the recovery has ended at {end}, which is not in the cluster's history: the archive has WAL of another server, or lacks the \
              leader's timeline"
-        ));
+        );
+        return Ok(Ending::finding("the recovery", detail));
     }
     ui::say("comparing the restored data with the leader's");
     let tally =
         Comparison::new(restored, Server::new(leader)?, end.lsn, first_open_transaction(&control)?).run()?;
     tally.print();
     let (result, reason) = tally.conclusion();
-    Ok((result, format!("{reason}; {summary}")))
+    let detail = format!("{reason}; {summary}");
+    Ok(Ending { result, public_detail: detail.clone(), detail })
 }
 
 /// All earlier transactions had ended at the backup's checkpoint. Replay writes the status of the others.
@@ -162,13 +194,14 @@ fn loss(reached: &Reached, leader: &Leader) -> String {
 struct Cluster(Login);
 
 impl Cluster {
-    fn named(text: &str) -> Result<Cluster> {
-        let pgdata = Some(Path::new(text)).filter(|path| path.is_dir());
-        ensure!(
-            pgdata.is_some() || text.contains('=') || text.contains("://"),
-            "\"{text}\" is neither a directory nor a connection string\nHINT:  Use --cluster /data/pg, or --cluster 'host=db1 user=postgres'."
-        );
-        let dbname = if pgdata.is_some() { "biha_db" } else { text }.to_owned();
+    fn named(given: &ConnectionString) -> Result<Cluster> {
+        let pgdata = Some(Path::new(given.expose())).filter(|path| path.is_dir());
+        if let (None, Some(text)) = (pgdata, given.as_name()) {
+            bail!(
+                "\"{text}\" is neither a directory nor a connection string\nHINT:  Use --cluster /data/pg, or --cluster 'host=db1 user=postgres'."
+            );
+        }
+        let dbname = if pgdata.is_some() { ConnectionString::new("biha_db") } else { given.clone() };
         Cluster::checked(connect::login(&Connect {
             host: None,
             port: None,
