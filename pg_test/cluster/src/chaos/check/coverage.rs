@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::chaos::linearizability::Outcome;
 use crate::chaos::plan::FaultKind;
 use crate::chaos::record::StepRecord;
+use crate::chaos::timing::is_safety_only;
 use crate::chaos::workload::{Observations, REGISTERS};
 use crate::verdict::LoadRecord;
 
@@ -20,10 +21,12 @@ const SUMS: f64 = 3.0;
 const SCRIPTS: f64 = 1.0;
 /// Rows written by the oracle's clients.
 const ROWS: f64 = 8.0;
+/// A round that shares the machine with others must only show that its clients have worked.
+const SHARED_MACHINE_DIVISOR: u32 = 10;
 
 /// Describes each operation that was done too rarely.
 pub fn too_few_operations(record: &LoadRecord, seen: &Observations) -> Vec<String> {
-    let time = record.ended - record.started;
+    let time = (record.ended - record.started) / if is_safety_only() { SHARED_MACHINE_DIVISOR } else { 1 };
     let mut found = Vec::new();
     for key in 1..=REGISTERS {
         for (write, name) in [(false, "reads"), (true, "writes")] {
