@@ -45,7 +45,7 @@ impl SyncWaits {
             self.changed_at = None;
         }
         if self.changed_at.is_some() && !backends::sessions().waiting.is_empty() {
-            xlog::write_something();
+            xlog::log_running_transactions();
         }
     }
 }

@@ -65,7 +65,8 @@ pub fn flush_soon() {
     }
 }
 
-/// Writes to the WAL which transactions are running, as the background writer does it each 15 s. Only for a primary.
+/// Writes to the WAL which transactions are running, as the background writer does it each 15 s. The record changes nothing, and the WAL
+/// writer flushes it soon. Only for a primary.
 pub fn log_running_transactions() {
     // SAFETY: the function reads shared memory under its locks, and writes a record.
     unsafe { pg_sys::LogStandbySnapshot() };
@@ -79,21 +80,13 @@ pub fn flush() -> Lsn {
     end
 }
 
-/// Writes a small record that changes nothing, a list of the running transactions, which the WAL writer flushes soon. To be
-/// called after recovery.
-pub fn write_something() {
-    // SAFETY: PostgreSQL's background writer calls it in the same way. If it raises an ERROR, the boundary turns that into
-    // a panic.
-    unsafe { pg_guard_ffi_boundary(|| pg_sys::LogStandbySnapshot()) };
-}
-
 /// Writes a record if the insert position lies behind a page header that no record has written yet. To be called after recovery.
 ///
 /// A rewound node becomes consistent only at the position that `pg_current_wal_insert_lsn()` has returned to pg_rewind. The WAL of an idle
 /// server would never reach such a position.
 pub fn leave_page_boundary() {
     if inserted().0.is_multiple_of(PAGE) {
-        write_something();
+        log_running_transactions();
     }
 }
 
