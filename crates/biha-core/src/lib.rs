@@ -43,6 +43,7 @@ mod message;
 mod node;
 pub mod parameters;
 mod planned;
+pub mod private_text;
 mod probe;
 pub mod protocol_texts;
 mod quorum;

@@ -1,7 +1,7 @@
 //! The record of the archive, of destroyed slots and of the last restore rehearsal. The nodes merge their copies as they merge the
 //! [record of lost commits](crate::losses).
 
-use biha_core::{Lsn, NodeId, WallTime};
+use biha_core::{Lsn, NodeId, WallTime, private_text};
 use serde::{Deserialize, Serialize};
 
 use crate::{Code, Problem, Severity};
@@ -87,19 +87,15 @@ pub struct Rehearsal {
     pub detail: String,
 }
 
-/// The beginning of the detail of a failed rehearsal. Such a detail has no text from a command, a program or a log.
-const FAILED_STEP: &str = "this step has failed: ";
-
 impl Rehearsal {
     /// The detail of a failure, for the record. Every role can read it.
     pub fn failed_step(step: &str) -> String {
-        format!("{FAILED_STEP}{step}")
+        format!("{}{step}", private_text::FAILED_STEP)
     }
 
-    /// Version 0.6.0 has recorded the whole error, with the backup's command and any key in it. Nodes and programs of that version still do.
     fn remove_private_text(&mut self) {
-        if self.result == RehearsalResult::Failed && !self.detail.starts_with(FAILED_STEP) {
-            self.detail = Rehearsal::failed_step("the restore; the output of bihactl has the reason");
+        if self.result == RehearsalResult::Failed {
+            private_text::remove_from_detail(&mut self.detail);
         }
     }
 }

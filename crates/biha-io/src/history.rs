@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use biha_core::{EventRecord, Incarnation, NodeId, wire};
+use biha_core::{EventRecord, Incarnation, NodeId, private_text, wire};
 use parking_lot::{Condvar, Mutex};
 
 use crate::durable_write;
@@ -109,13 +109,17 @@ impl History {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(e) => return Err(e),
         };
-        let (records, valid_length) = parse(&content);
+        let (mut records, valid_length) = parse(&content);
+        let mut had_private_text = false;
+        for record in &mut records {
+            had_private_text |= private_text::remove_from_event(&mut record.event.cause);
+        }
         let mut history = History {
             ids: records.iter().map(event_id).collect(),
             records: records.into(),
             queue: Arc::default(),
         };
-        if history.drop_oldest() {
+        if history.drop_oldest() || had_private_text {
             let mut kept = HEADER.to_vec();
             for record in &history.records {
                 kept.extend(encode(record)?);
@@ -155,10 +159,11 @@ impl History {
     }
 
     /// Records an event, which is written to the file later. Returns false if it was known already.
-    pub fn append(&mut self, record: EventRecord) -> io::Result<bool> {
+    pub fn append(&mut self, mut record: EventRecord) -> io::Result<bool> {
         if self.ids.contains(&event_id(&record)) {
             return Ok(false);
         }
+        private_text::remove_from_event(&mut record.event.cause);
         let bytes = encode(&record)?;
         self.ids.insert(event_id(&record));
         self.records.push_back(record);

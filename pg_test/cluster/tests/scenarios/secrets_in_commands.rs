@@ -46,8 +46,10 @@ fn search_records(node: &Node) -> Result<()> {
     ] {
         expect_no_marker(sql, &format!("{:?}", node.biha(sql)?))?;
     }
-    let incidents = fs::read_to_string(node.data.join("pg_biha/incidents.json"))?;
-    expect_no_marker("the record of incidents", &incidents)
+    for file in ["pg_biha/incidents.json", "pg_biha/biha.history"] {
+        expect_no_marker(file, &String::from_utf8_lossy(&fs::read(node.data.join(file))?))?;
+    }
+    Ok(())
 }
 
 /// Each command line has a secret in one or more options. Most of the commands fail, because errors are the likeliest leaks.
@@ -145,7 +147,13 @@ fn no_output_and_no_shared_record_has_the_text_of_a_command() {
 fn the_upgrade_removes_the_command_that_0_6_0_has_recorded() {
     let builder = Cluster::builder().nodes(2).release(Release::require("0.6.0"));
     run(test_name!(), builder, &fault_lines(), |cluster, _| {
-        fail_rehearsal(cluster, cluster.settle()?)?;
+        // The acknowledgment copies the text into the history.
+        let leader = cluster.settle()?;
+        fail_rehearsal(cluster, leader)?;
+        leader.biha("SELECT biha.acknowledge_lost_commits()")?;
+        let events = format!("SELECT count(*) > 0 FROM biha.history() WHERE cause LIKE '%{MARKER}%'");
+        leader.wait_biha_value("the key in the history", &events, "t", LONG_ENOUGH)?;
+        fail_rehearsal(cluster, leader)?;
         for node in cluster.nodes() {
             wait_until("the key in the old record", LONG_ENOUGH, || {
                 ensure!(
