@@ -204,6 +204,9 @@ impl WalReader {
 
     /// Whether the pages of this range, which begins with a page, and the records that lie wholly within it are valid.
     pub fn is_valid(&mut self, range: Range<Lsn>) -> bool {
+        if self.ends_a_switch(range.start) {
+            return true;
+        }
         if self.seek_first(range.start) {
             while let Some(record) = self.next() {
                 if record.end >= range.end {
@@ -215,6 +218,20 @@ impl WalReader {
         let failed_page = unsafe { (*self.source).last_page };
         // The record at which the reader has failed continues after the range.
         failed_page.0 + PAGE > range.end.0
+    }
+
+    /// Whether the segment that begins here has only the end of a switch record. Such a record that begins in the last bytes of a segment
+    /// also uses up the next segment (`ReserveXLogSwitch` in xlog.c).
+    fn ends_a_switch(&mut self, start: Lsn) -> bool {
+        let mut page = vec![0; PAGE as usize];
+        // SAFETY: as in `substitute`.
+        if !unsafe { (*self.source).read_page(start.0, &mut page) } {
+            return false;
+        }
+        let rest = page[PAGE_REST..].first_chunk().map_or(0, |bytes| u32::from_ne_bytes(*bytes) as usize);
+        (1..size_of::<pg_sys::XLogRecord>()).contains(&rest)
+            && page[PAGE_ADDRESS..].starts_with(&start.0.to_ne_bytes())
+            && page[PAGE_HEADERS[1] as usize + rest..].iter().all(|byte| *byte == 0)
     }
 
     /// The next record; `None` where the valid WAL ends.

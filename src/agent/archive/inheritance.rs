@@ -15,6 +15,7 @@ use crate::board;
 use crate::board::leader_wal::{FormerLeader, await_former_leader, former_leader};
 use crate::pg::walreader::{Files, WalReader};
 use crate::pg::xlog;
+use crate::wal::archive_status::Note;
 use crate::wal::{self, archive_status, history};
 
 /// How long to wait for the report of a former leader that has stepped down as planned.
@@ -50,9 +51,14 @@ impl Inheritance {
         let segments: Vec<_> = unreported(progress, history, own, size).filter_map(named).collect();
         archive_status::mark_unarchived(histories.iter().chain(segments.iter().map(|(_, name)| name)))?;
         histories.iter().try_for_each(|name| archive_status::give(name))?;
-        let gaps = Gaps::among(
-            earlier_backlog(progress, history, own, size).filter_map(named).chain(segments.iter().cloned()),
-        );
+        let backlog: Vec<_> = earlier_backlog(progress, history, own, size).filter_map(named).collect();
+        // This node may have fetched such a file since it last led, and has then given it no note.
+        let fetched = || {
+            backlog.iter().map(|(_, name)| name).filter(|name| !archive_status::has_note(name, Note::Done))
+        };
+        archive_status::mark_unarchived(fetched())?;
+        fetched().try_for_each(|name| archive_status::give(name))?;
+        let gaps = Gaps::among(backlog.iter().chain(&segments).cloned());
         if segments.is_empty() && gaps.segments().is_empty() {
             return Ok(None);
         }

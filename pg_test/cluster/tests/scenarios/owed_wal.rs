@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 
 use anyhow::{Result, ensure};
+use biha_cluster_tests::client::{Session, single};
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::process::signal;
@@ -12,6 +13,7 @@ use biha_cluster_tests::run::{make_directory, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::{wait_for, wait_until};
+use biha_cluster_tests::wal_craft::{end_of_wal, fill_to_boundary, padding};
 use biha_health::Code;
 use rustix::process::Signal;
 
@@ -36,38 +38,35 @@ pub fn wait_subjects(node: &Node, code: Code, subjects: &str) -> Result<()> {
 
 type Body = fn(&Cluster, &Archive, &[String]) -> Result<()>;
 
-fn with_archive(name: &str, builder: Builder, body: Body) {
-    with_preparation(name, builder, |_, _| Ok(()), body);
+/// The steps of [`elect_node_without_wal`] that a scenario can replace.
+struct Steps {
+    /// Returns the files that the leader has completed.
+    write: fn(&Node) -> Result<Vec<String>>,
+    before_failover: fn(&Cluster, &[String]) -> Result<()>,
 }
 
-fn with_preparation(
-    name: &str,
-    builder: Builder,
-    before_failover: fn(&Cluster, &[String]) -> Result<()>,
-    body: Body,
-) {
+const USUAL_STEPS: Steps =
+    Steps { write: |leader| (0..3).map(|_| finish_file(leader)).collect(), before_failover: |_, _| Ok(()) };
+
+fn with_archive(name: &str, builder: Builder, body: Body) {
+    with_steps(name, builder, &USUAL_STEPS, body);
+}
+
+fn with_steps(name: &str, builder: Builder, steps: &Steps, body: Body) {
     let archive = Archive::make().expect("the archive's directory");
     let builder = archive.that_takes_all(builder.small_segments().setting("wal_keep_size", "0"));
     run(name, builder, &[fault_lines(), REFUSED.to_vec()].concat(), |cluster, _| {
-        body(
-            cluster,
-            &archive,
-            &elect_node_without_wal(cluster, &archive, |files| before_failover(cluster, files))?,
-        )
+        body(cluster, &archive, &elect_node_without_wal(cluster, &archive, steps)?)
     });
 }
 
 /// Node 2 is re-cloned during an outage of the archive and of a backup server, and replaces the killed leader. Returns the owed files.
-fn elect_node_without_wal(
-    cluster: &Cluster,
-    archive: &Archive,
-    before_failover: impl FnOnce(&[String]) -> Result<()>,
-) -> Result<Vec<String>> {
+fn elect_node_without_wal(cluster: &Cluster, archive: &Archive, steps: &Steps) -> Result<Vec<String>> {
     let (old, new) = (cluster.settle()?, cluster.node(2));
     archive.wait_for(&finish_file(old)?)?;
     archive.take_down()?;
     old.query("CHECKPOINT; SELECT pg_create_physical_replication_slot('backup', true)")?;
-    let files = (0..3).map(|_| finish_file(old)).collect::<Result<Vec<_>>>()?;
+    let files = (steps.write)(old)?;
     cluster.settle()?.query("CHECKPOINT")?;
     if cluster.nodes().len() > 2 {
         old.biha("SELECT biha.set_can_be_leader(3, false)")?;
@@ -80,7 +79,7 @@ fn elect_node_without_wal(
     cluster.wait_healthy(LONG_ENOUGH)?;
     cluster.wait_caught_up(LONG_ENOUGH)?;
     ensure!(!new.data.join("pg_wal").join(&files[0]).exists(), "the copy has the owed WAL");
-    before_failover(&files)?;
+    (steps.before_failover)(cluster, &files)?;
     old.kill_all()?;
     archive.bring_up()?;
     cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?.query("CHECKPOINT")?;
@@ -139,7 +138,8 @@ fn a_file_that_a_follower_has_begun_to_fetch_is_archived_after_its_promotion() {
         wait_for("the download", LONG_ENOUGH, || node.data.join("pg_wal/xlogtemp.biha-owed").exists())?;
         hold_fetch(node, true)
     };
-    with_preparation(test_name!(), Cluster::builder(), begin_fetch, |cluster, archive, files| {
+    let steps = Steps { before_failover: begin_fetch, ..USUAL_STEPS };
+    with_steps(test_name!(), Cluster::builder(), &steps, |cluster, archive, files| {
         let leader = cluster.node(2);
         leader.wait_log(0, "FAILOVER", LONG_ENOUGH)?;
         shell(leader, "rm pg_biha/fault.hold-wal-install")?;
@@ -155,7 +155,8 @@ fn a_damaged_copy_of_owed_wal_is_not_archived() {
             fs::File::options().write(true).open(cluster.node(3).data.join("pg_wal").join(&files[1]))?;
         Ok(file.write_all_at(&[0xA5; 4], 60)?)
     };
-    with_preparation(test_name!(), Cluster::builder(), damage, |cluster, archive, files| {
+    let steps = Steps { before_failover: damage, ..USUAL_STEPS };
+    with_steps(test_name!(), Cluster::builder(), &steps, |cluster, archive, files| {
         let (old, leader) = (cluster.node(1), cluster.node(2));
         let intact = fs::read(old.data.join("pg_wal").join(&files[1]))?;
         leader.wait_log(0, &format!("copy of \"{}\" is not valid WAL", files[1]), LONG_ENOUGH)?;
@@ -164,6 +165,24 @@ fn a_damaged_copy_of_owed_wal_is_not_archived() {
         ensure!(fs::read(archive.path().join(&files[1]))? == intact, "the archive has the damaged file");
         Ok(())
     });
+}
+
+#[test]
+fn a_segment_with_only_the_end_of_a_switch_record_is_fetched() {
+    let write = |leader: &Node| {
+        const SEGMENT: u64 = 1 << 20;
+        let session = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
+        let mut files = vec![finish_file(leader)?];
+        // A switch record has 24 bytes.
+        let goal = (end_of_wal(&session)? + 1).next_multiple_of(SEGMENT) - 16;
+        fill_to_boundary(&session, goal, |bytes| session.query(&padding(bytes)).map(drop))?;
+        files.push(single(session.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())")?)?);
+        files.push(single(session.query("SELECT pg_walfile_name(pg_switch_wal())")?)?);
+        ensure!(files[1] != files[2], "the switch record has not continued in the next segment");
+        files.push(finish_file(leader)?);
+        Ok(files)
+    };
+    with_steps(test_name!(), Cluster::builder(), &Steps { write, ..USUAL_STEPS }, expect_no_gap);
 }
 
 #[test]
@@ -176,6 +195,23 @@ fn a_gap_is_reported_until_the_only_node_with_the_files_returns() {
         wait_subjects(leader, Code::ArchiveGap, &files[0])?;
         cluster.node(1).start()?;
         expect_no_gap(cluster, archive, files)
+    });
+}
+
+#[test]
+fn a_file_that_a_former_leader_has_fetched_is_archived_when_it_leads_again() {
+    with_archive(test_name!(), Cluster::builder().nodes(2).referee(), |cluster, archive, files| {
+        let [old, leader] = [1, 2].map(|id| cluster.node(id));
+        wait_subjects(leader, Code::ArchiveGap, &files[0])?;
+        leader.stop(StopMode::Fast)?;
+        // A standby installs an unreported file in this way, without a note.
+        for file in files {
+            shell(leader, &format!("cp {}/pg_wal/{file} pg_wal", old.data.display()))?;
+        }
+        leader.start()?;
+        files.iter().try_for_each(|file| archive.wait_for(file))?;
+        old.start()?;
+        cluster.settle().map(drop)
     });
 }
 
