@@ -5,7 +5,7 @@
 //! result is wrong if the source is newer than the record, which can happen in two ways:
 //!
 //! - A standby crashes, and replays the record again. A primary prevents that with a checkpoint before the commit. Here a standby
-//!   likewise completes a restartpoint before it replays a change of the source.
+//!   likewise completes a restartpoint before it replays a change of the source, and before its promotion.
 //! - The files come from a base backup or a rewind, and have the source as it was at some time up to the point of consistency. If the WAL
 //!   changes the source before that point, the copy counts as wrong. A member is then re-cloned, and bihactl reports the damage of a
 //!   restored backup.
@@ -20,10 +20,11 @@ use biha_io::database_copies::DatabaseCopies;
 use once_cell::sync::OnceCell;
 use pgrx::prelude::*;
 
-use crate::files::paths;
+use crate::files::{fault, paths};
+use crate::pg::control::{self, ControlFile};
 use crate::pg::intercept::redo;
 use crate::pg::wal_effects::{Decoded, DirectoryCopy};
-use crate::pg::{control, recovery, xlog};
+use crate::pg::xlog;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A restartpoint can fail, for example on a full disk.
@@ -43,6 +44,8 @@ struct State {
     sources: BTreeMap<u32, Source>,
     /// This part is stored, because a restart can resume replay between a copy and the point of consistency.
     before_consistency: DatabaseCopies,
+    /// The previous record was the checkpoint after a copy. An early restartpoint shortens the later waits, above all that of a promotion.
+    wants_restartpoint: bool,
 }
 
 /// Only the startup process uses this.
@@ -56,18 +59,23 @@ fn state() -> MutexGuard<'static, State> {
 /// Installs the hooks of the startup process, which calls `on_damage` with the description of a wrong copy. Called in `_PG_init`.
 pub(super) fn install(on_damage: fn(&str)) {
     if ON_DAMAGE.set(on_damage).is_ok() {
-        redo::before_replay(resume);
+        redo::around_database_replay(resume, finish);
         redo::filter_directory_copies(before_copy);
     }
 }
 
-/// An unreadable control file counts as a backup, because that errs towards a re-clone.
-fn is_in_backup() -> bool {
-    control::read().is_none_or(|file| file.in_backup)
+/// A read fails only while the checkpointer writes the file.
+fn control_file() -> ControlFile {
+    loop {
+        if let Some(file) = control::read() {
+            return file;
+        }
+        redo::pause(POLL_INTERVAL);
+    }
 }
 
 fn resume() {
-    if !is_in_backup() {
+    if !control_file().in_backup {
         return forget_backup(&mut state());
     }
     let stored = match DatabaseCopies::load(Path::new(".")) {
@@ -90,7 +98,7 @@ fn before_copy(copy: &DirectoryCopy) -> bool {
     let mut state = state();
     state.sources.entry(copy.source_database).or_default().copied = copy.end;
     redo::watch_all_records(before_record);
-    if is_in_backup() {
+    if control_file().in_backup {
         let record = &mut state.before_consistency;
         // A move removes its source before it logs the removal, so the point of consistency can lie in between.
         if copy.database == copy.source_database {
@@ -109,28 +117,50 @@ fn before_record(record: &Decoded<'_>) {
     if state.sources.is_empty() {
         return;
     }
+    if std::mem::take(&mut state.wants_restartpoint)
+        && !control_file().needs_crash_recovery()
+        && !fault::is_injected("late-restartpoint")
+    {
+        xlog::begin_checkpoint();
+    }
     if let Some(checkpoint) = record.checkpoint() {
         return note_checkpoint(&mut state, checkpoint.redo);
     }
     let Some(database) = record.changed_database() else { return };
     let Some(source) = state.sources.remove(&database) else { return };
-    if is_in_backup() {
+    if control_file().in_backup {
         let record = &mut state.before_consistency;
         let copies = record.of_template.remove(&database).unwrap_or_default();
         record.wrong.extend(copies);
         store_and_report(record);
-    } else if recovery::is_consistent() {
+    } else {
         await_restartpoint(source.checkpointed);
+        forget_backup(&mut state);
+    }
+}
+
+/// A promotion does not wait for a checkpoint, so clients could change a source that the recovery from a crash would copy again.
+fn finish() {
+    let mut state = state();
+    if let Some(last) = state.sources.values().map(|source| source.checkpointed).max()
+        && !control_file().in_backup
+    {
+        await_restartpoint(last);
+        forget_backup(&mut state);
     }
 }
 
 fn note_checkpoint(state: &mut State, redo: Lsn) {
-    for source in state.sources.values_mut().filter(|source| source.copied <= redo) {
-        source.checkpointed = source.copied;
-    }
-    if let Some(file) = control::read().filter(|file| !file.in_backup) {
+    let file = control_file();
+    if !file.in_backup {
         state.sources.retain(|_, source| source.copied > file.redo);
         forget_backup(state);
+    }
+    if redo::accepts_restartpoint() {
+        for source in state.sources.values_mut().filter(|source| source.copied <= redo) {
+            state.wants_restartpoint |= source.checkpointed < source.copied;
+            source.checkpointed = source.copied;
+        }
     }
 }
 
@@ -147,12 +177,14 @@ fn forget_backup(state: &mut State) {
 
 /// Returns when a recovery would begin at or after this position.
 fn await_restartpoint(position: Lsn) {
+    // A primary commits no copy before its checkpoint is complete, so its crash recovery finds none.
+    if control_file().needs_crash_recovery() {
+        return;
+    }
     let mut requested: Option<Instant> = None;
-    while control::read().is_some_and(|file| file.redo < position) {
+    while control_file().redo < position {
         if requested.is_none_or(|at| at.elapsed() > RETRY_INTERVAL) {
-            log!(
-                "replay waits for a restartpoint, because the source of a copied database is about to change"
-            );
+            log!("replay waits for a restartpoint, after the copy of a database");
             xlog::begin_checkpoint();
             requested = Some(Instant::now());
         }

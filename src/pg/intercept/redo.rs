@@ -56,7 +56,7 @@ static RELOCATE: OnceCell<fn(u32, &Path) -> PathBuf> = OnceCell::new();
 static TABLESPACE_REDO: OnceCell<Redo> = OnceCell::new();
 static DATABASE_REDO: OnceCell<Redo> = OnceCell::new();
 static AROUND: OnceCell<[fn(); 2]> = OnceCell::new();
-static BEFORE_REPLAY: OnceCell<fn()> = OnceCell::new();
+static AROUND_DATABASES: OnceCell<[fn(); 2]> = OnceCell::new();
 static COPY_FILTER: OnceCell<fn(&DirectoryCopy) -> bool> = OnceCell::new();
 static FILTERED_REDO: OnceCell<Redo> = OnceCell::new();
 static BEFORE_ANY: OnceCell<fn(&Decoded<'_>)> = OnceCell::new();
@@ -247,21 +247,33 @@ pub fn around_replay(before: fn(), after: fn()) {
     }
 }
 
-/// Has `before` called in the startup process before the first record, and after the first function of [`around_replay`]. Called as
-/// [`install`] is.
-pub fn before_replay(before: fn()) {
-    if BEFORE_REPLAY.set(before).is_ok() {
+/// As [`around_replay`], for a second pair of functions, each of which is called after that of the first pair.
+pub fn around_database_replay(before: fn(), after: fn()) {
+    if AROUND_DATABASES.set([before, after]).is_ok() {
         // SAFETY: as in `around_replay`.
         unsafe {
             let table = (&raw mut pg_sys::RmgrTable).cast::<pg_sys::RmgrData>();
-            (*table.add(pg_sys::RmgrIds::RM_DBASE_ID as usize)).rm_startup = Some(prepare_replay);
+            let entry = table.add(pg_sys::RmgrIds::RM_DBASE_ID as usize);
+            (*entry).rm_startup = Some(start_database_replay);
+            (*entry).rm_cleanup = Some(end_database_replay);
         }
     }
 }
 
 #[pg_guard]
-extern "C-unwind" fn prepare_replay() {
-    BEFORE_REPLAY.get().inspect(|before| before());
+extern "C-unwind" fn start_database_replay() {
+    AROUND_DATABASES.get().inspect(|[before, _]| before());
+}
+
+#[pg_guard]
+extern "C-unwind" fn end_database_replay() {
+    AROUND_DATABASES.get().inspect(|[_, after]| after());
+}
+
+/// Whether the checkpoint record that is about to be replayed can become a restartpoint (`RecoveryRestartPoint` in xlog.c).
+pub fn accepts_restartpoint() -> bool {
+    // SAFETY: the function only reads this process's memory.
+    !unsafe { pg_sys::XLogHaveInvalidPages() }
 }
 
 #[pg_guard]

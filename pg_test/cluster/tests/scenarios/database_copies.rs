@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::{Session, query, single};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::{Expected, expect};
@@ -44,6 +44,11 @@ fn create_shop(leader: &Node) -> Result<()> {
 
 fn change_shop(leader: &Node) -> Result<()> {
     query(&leader.address, "shop", "TRUNCATE t", LONG_ENOUGH).map(drop)
+}
+
+/// The node then behaves as if the restartpoint that follows a copy were slow.
+fn delay_restartpoints(node: &Node) -> Result<()> {
+    shell(node, "touch pg_biha/fault.late-restartpoint").map(drop)
 }
 
 fn expect_all_rows(node: &Node, database: &str) -> Result<()> {
@@ -126,6 +131,7 @@ fn a_crashed_follower_keeps_a_copied_and_a_moved_database() {
             cluster.settle()?;
             expect_all_rows(follower, "copy")
         };
+        delay_restartpoints(follower)?;
         create_shop(leader)?;
         leader.query(COPY)?;
         change_shop(leader)?;
@@ -135,6 +141,28 @@ fn a_crashed_follower_keeps_a_copied_and_a_moved_database() {
         crash()?;
         ensure!(!follower.log_since(0)?.contains("re-cloning"), "the follower was re-cloned");
         Ok(())
+    });
+}
+
+#[test]
+fn no_node_is_promoted_before_its_restartpoint_has_passed_a_copy() {
+    run(test_name!(), Cluster::builder().nodes(2).referee(), &fault_lines(), |cluster, _| {
+        let (old, new) = (cluster.settle()?, cluster.node(2));
+        delay_restartpoints(new)?;
+        create_shop(old)?;
+        old.query(COPY)?;
+        cluster.settle()?;
+        let mark = new.log_mark();
+        old.kill_all()?;
+        cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        let log = new.log_since(mark)?;
+        let (before_promotion, _) = log.split_once("selected new timeline ID").context("no promotion")?;
+        ensure!(before_promotion.contains("restartpoint starting"), "{log}");
+        change_shop(new)?;
+        new.kill_all()?;
+        new.start()?;
+        cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        expect_all_rows(new, "copy")
     });
 }
 
