@@ -59,7 +59,7 @@ fn another_member_replaces_the_address_in_a_connection_string() {
         panic!("no status")
     };
     assert_eq!(crate::connect::login(&status.connect).expect("a login").hosts, [("db2".to_owned(), 6)]);
-    assert!(status.connect.dbname.contains("sslmode"), "{status:?}");
+    assert!(status.connect.dbname.expose().contains("sslmode"), "{status:?}");
 }
 
 #[test]

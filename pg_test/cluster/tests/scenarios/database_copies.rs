@@ -51,6 +51,13 @@ fn delay_restartpoints(node: &Node) -> Result<()> {
     shell(node, "touch pg_biha/fault.late-restartpoint").map(drop)
 }
 
+/// A recovery from an earlier point would also rebuild the source of the copy.
+fn make_restartpoint(cluster: &Cluster, follower: &Node) -> Result<()> {
+    cluster.settle()?.query("CHECKPOINT")?;
+    cluster.settle()?;
+    follower.query("CHECKPOINT").map(drop)
+}
+
 fn expect_all_rows(node: &Node, database: &str) -> Result<()> {
     let rows = in_database(node, database, "SELECT count(*) FROM t")?;
     ensure!(rows == "1000", "node {} has {rows} rows in {database}", node.id);
@@ -133,10 +140,12 @@ fn a_crashed_follower_keeps_a_copied_and_a_moved_database() {
         };
         delay_restartpoints(follower)?;
         create_shop(leader)?;
+        make_restartpoint(cluster, follower)?;
         leader.query(COPY)?;
         change_shop(leader)?;
         crash()?;
         leader.query("CREATE TABLESPACE fast LOCATION ''")?;
+        make_restartpoint(cluster, follower)?;
         leader.query("ALTER DATABASE copy SET TABLESPACE fast")?;
         crash()?;
         ensure!(!follower.log_since(0)?.contains("re-cloning"), "the follower was re-cloned");
@@ -150,6 +159,7 @@ fn no_node_is_promoted_before_its_restartpoint_has_passed_a_copy() {
         let (old, new) = (cluster.settle()?, cluster.node(2));
         delay_restartpoints(new)?;
         create_shop(old)?;
+        make_restartpoint(cluster, new)?;
         old.query(COPY)?;
         cluster.settle()?;
         let mark = new.log_mark();

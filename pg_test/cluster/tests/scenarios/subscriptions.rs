@@ -57,6 +57,10 @@ fn with_publisher(name: &str, level: &str, body: fn(&Cluster, &Node, &Node) -> R
             "ERROR:  *logical replication parallel apply worker",
             "the leader's processes are killed one by one",
         ),
+        expect(
+            "ERROR:  replication origin * is already active",
+            "PostgreSQL restarts a worker before the last one has exited",
+        ),
         expect("WARNING:  commits that only node * had are lost", "a site is evicted"),
         expect("WARNING:  durability site is not in force", "a site is evicted"),
         expect(
