@@ -205,7 +205,7 @@ mod tests {
             host: Some(host.to_owned()),
             port: Some(port.to_owned()),
             username: Some("u".to_owned()),
-            dbname: dbname.to_owned(),
+            dbname: ConnectionString::new(dbname),
             pgdata: None,
         }
     }
@@ -253,7 +253,7 @@ mod tests {
             host: None,
             port: None,
             username: None,
-            dbname: "biha_db".to_owned(),
+            dbname: ConnectionString::new("biha_db"),
             pgdata: Some(dir.path().to_owned()),
         };
         let login = login(&args).expect("login");

@@ -266,6 +266,7 @@ pub mod tests {
     use super::*;
     use crate::outcome::exit_status;
     use crate::render::tests::node;
+    use crate::secret::ConnectionString;
 
     /// Three members, the second of which answers HTTP at an address of its own.
     pub fn cluster() -> ReachableMembers {
@@ -285,8 +286,13 @@ pub mod tests {
 
     fn args(http_port: Option<u16>) -> ConfigCluster {
         let pgdata = Some("/my data".into());
-        let connect =
-            Connect { host: None, port: None, username: None, dbname: "biha_db".to_owned(), pgdata };
+        let connect = Connect {
+            host: None,
+            port: None,
+            username: None,
+            dbname: ConnectionString::new("biha_db"),
+            pgdata,
+        };
         ConfigCluster { connect, http_port }
     }
 
