@@ -5,7 +5,6 @@ use std::time::Duration;
 use crate::chaos::linearizability::Outcome;
 use crate::chaos::plan::FaultKind;
 use crate::chaos::record::StepRecord;
-use crate::chaos::timing::is_safety_only;
 use crate::chaos::workload::{Observations, REGISTERS};
 use crate::verdict::LoadRecord;
 
@@ -25,8 +24,8 @@ const ROWS: f64 = 8.0;
 const SHARED_MACHINE_DIVISOR: u32 = 10;
 
 /// Describes each operation that was done too rarely.
-pub fn too_few_operations(record: &LoadRecord, seen: &Observations) -> Vec<String> {
-    let time = (record.ended - record.started) / if is_safety_only() { SHARED_MACHINE_DIVISOR } else { 1 };
+pub fn too_few_operations(record: &LoadRecord, seen: &Observations, shares_machine: bool) -> Vec<String> {
+    let time = (record.ended - record.started) / if shares_machine { SHARED_MACHINE_DIVISOR } else { 1 };
     let mut found = Vec::new();
     for key in 1..=REGISTERS {
         for (write, name) in [(false, "reads"), (true, "writes")] {
@@ -114,6 +113,7 @@ mod tests {
         write.call.outcome = Outcome::Unknown;
         assert!(too_few_operations(&run, &seen)[0].contains("23 writes of register 2 in 60 s"));
     }
+    assert_eq!(too_few_operations(&run, &seen, true), Vec::<String>::new());
 
     #[test]
     fn a_round_that_killed_no_rewind_is_found() {

@@ -77,7 +77,9 @@ pub fn judge(
     let leaderships = leadership::leaderships(&record.history.events, &record.interruptions, lease);
     violations.extend(leadership::violations(&leaderships));
     // Synchronous commits wait during the lag, which is most of a round that has only planned operations.
-    violations.extend(coverage::too_few_operations(load, seen).into_iter().filter(|_| has_faults));
+    violations.extend(
+        coverage::too_few_operations(load, seen, is_safety_only()).into_iter().filter(|_| has_faults),
+    );
     // Whether these faults hit depends on the speed of the machine.
     if !is_safety_only() {
         violations.extend(coverage::too_little_lag(&record.steps));
