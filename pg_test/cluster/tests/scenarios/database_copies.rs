@@ -47,7 +47,7 @@ fn change_shop(leader: &Node) -> Result<()> {
 }
 
 /// The node then behaves as if the restartpoint that follows a copy were slow.
-fn delay_restartpoints(node: &Node) -> Result<()> {
+pub fn delay_restartpoints(node: &Node) -> Result<()> {
     shell(node, "touch pg_biha/fault.late-restartpoint").map(drop)
 }
 

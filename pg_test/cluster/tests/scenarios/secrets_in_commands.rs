@@ -19,9 +19,9 @@ use crate::archives::finish_file;
 use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, wait_recorded, wait_severity};
 use crate::owed_wal::wait_subjects;
 
-const MARKER: &str = "made-up-key-4711";
+pub const MARKER: &str = "made-up-key-4711";
 
-fn expect_no_marker(place: &str, text: &str) -> Result<()> {
+pub fn expect_no_marker(place: &str, text: &str) -> Result<()> {
     let leak = text.lines().find(|line| line.contains(MARKER));
     ensure!(leak.is_none(), "{place} shows the key: {leak:?}");
     Ok(())

@@ -17,6 +17,7 @@ use biha_core::{Term, image};
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, diverge, failover_lines, freeze_other_walsenders, wait_process};
+use crate::database_copies::delay_restartpoints;
 use crate::rewind_interrupted::{HINDERED, hinder_rewind};
 
 /// Number of timelines that begin while the follower is down.
@@ -236,7 +237,8 @@ fn a_crashed_follower_replays_its_wal_before_it_is_rewound() {
         old.query("CHECKPOINT")?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
         crashed.query("CHECKPOINT")?;
-        // These commands write little WAL, which takes long to replay.
+        // These commands write little WAL, which takes long to replay. A restartpoint would shorten the recovery.
+        delay_restartpoints(crashed)?;
         for _ in 0..40 {
             old.query("CREATE DATABASE slow STRATEGY file_copy")?;
             old.query("DROP DATABASE slow")?;

@@ -19,6 +19,7 @@ use super::faults::expect_rollback;
 use super::{PAGE, typed};
 use crate::common::{LONG_ENOUGH, fault_lines, make_leader, wait_severity};
 use crate::manual;
+use crate::secrets_in_commands::{MARKER, expect_no_marker};
 
 fn expect_named(said: &[String], names: &[&str]) -> Result<()> {
     let missing = names.iter().find(|name| !said[0].contains(**name));
@@ -162,10 +163,14 @@ fn the_new_archive_is_tried_and_the_old_one_is_recognized() {
                 old.all(|file| file.path().extension().is_none_or(|end| end != "backup")),
                 "the trial has used the old archive"
             );
-            let (store, fetch) =
-                (format!("LC_ALL=C cp %p {directory}/{store}/%f"), format!("cp {directory}/{fetch}/%f %p"));
+            let (store, fetch) = (
+                format!("KEY={MARKER} LC_ALL=C cp %p {directory}/{store}/%f"),
+                format!("KEY={MARKER} cp {directory}/{fetch}/%f %p"),
+            );
             let options = ["--archive-command", &store, "--restore-command", &fetch];
-            expect_named(&Commands::everywhere(cluster, &options)?.expect(1, cause)?, &[name])?;
+            let said = Commands::everywhere(cluster, &options)?.expect(1, cause)?;
+            expect_named(&said, &[name])?;
+            expect_no_marker("the upgrade", &said.concat())?;
         }
         expect_version(cluster, false).map(drop)
     });
