@@ -60,7 +60,10 @@ pub fn run(cluster: &Cluster, seed: u64) -> Result<()> {
 
 /// Kills the leader with WAL that only it has. The rewind of an intact leader then needs every page of the table from its source.
 fn fail_over(cluster: &Cluster, leader: &Node, damaged: &Node) -> Result<()> {
-    leader.freeze_walsenders()?;
+    // With two data nodes, nothing is streamed while the other node's rewind is postponed.
+    if !leader.processes_titled("walsender").is_empty() {
+        leader.freeze_walsenders()?;
+    }
     // The page images of a damaged leader would reach the other nodes if it were elected again.
     let change = if leader.id == damaged.id { "" } else { "UPDATE invoice SET id = -id" };
     // A synchronous commit gets no answer.
