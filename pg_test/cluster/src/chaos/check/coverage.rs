@@ -104,16 +104,16 @@ mod tests {
 
     #[test]
     fn what_was_done_too_rarely_is_found() {
-        let found = |(run, seen): (LoadRecord, Observations)| too_few_operations(&run, &seen).len();
+        let found = |(run, seen): (LoadRecord, Observations)| too_few_operations(&run, &seen, false).len();
         assert_eq!(found(minute(24, 480)), 0);
         assert_eq!(found(minute(23, 480)), 2 * 6);
         assert_eq!(found(minute(24, 179)), 3);
         let (run, mut seen) = minute(24, 480);
         let write = seen.register_calls.iter_mut().find(|entry| entry.key == 2 && entry.call.write).unwrap();
         write.call.outcome = Outcome::Unknown;
-        assert!(too_few_operations(&run, &seen)[0].contains("23 writes of register 2 in 60 s"));
+        assert!(too_few_operations(&run, &seen, false)[0].contains("23 writes of register 2 in 60 s"));
+        assert_eq!(too_few_operations(&run, &seen, true), Vec::<String>::new());
     }
-    assert_eq!(too_few_operations(&run, &seen, true), Vec::<String>::new());
 
     #[test]
     fn a_round_that_killed_no_rewind_is_found() {
