@@ -3,11 +3,11 @@
 use std::ffi::OsStr;
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::io::{Read, Seek, SeekFrom};
 use std::os::fd::AsFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 
 use anyhow::{Context, Result, bail};
 use biha_pgdata::ControlData;
@@ -228,33 +228,56 @@ pub fn run(command: &mut Command, show: Show) -> Result<String> {
 
 /// Like [`run`], and passes the program's process group to `started`. Processes that the program leaves behind are in that group.
 pub fn run_in_group(command: &mut Command, show: Show, started: impl FnOnce(Pid)) -> Result<String> {
-    let text = run_to_end(command, show, true, started);
+    let text = run_to_end(command, show, true, None, started);
     interrupt::check()?;
     text
 }
 
 /// Like [`run`], but the program and its children are also killed if bihactl is killed.
 pub fn run_supervised(command: &mut Command, show: Show) -> Result<String> {
-    // The second `read` returns when bihactl's end of the pipe closes. PR_SET_PDEATHSIG would not reach the program's children.
+    // bihactl can be killed at any moment, so the watcher must know the process group before the program starts. A process that
+    // exits at once creates the group, which exists until that process is reaped.
+    let group_leader =
+        plain_command("sh").args(["-c", ":"]).process_group(0).spawn().context("could not run sh")?;
+    // `read` returns when bihactl's end of the pipe closes. PR_SET_PDEATHSIG would not reach the program's children.
     let mut watcher = Command::new("sh");
-    watcher.args(["-c", "read -r group || exit; read -r _; kill -s KILL -- \"-$group\""]);
-    let (input, mut pipe) = std::io::pipe()?;
+    watcher.args(["-c", "read -r _; kill -s KILL -- \"-$0\""]).arg(group_leader.id().to_string());
+    let (input, _open_pipe) = std::io::pipe()?;
     let mut watcher = watcher.stdin(input).process_group(0).spawn().context("could not run sh")?;
-    let mut announced = Ok(());
-    let text = run_in_group(command, show, |group| announced = writeln!(pipe, "{}", group.as_raw_nonzero()));
+    let text = run_to_end(command, show, true, Some(group_leader), drop);
     watcher.kill()?;
     watcher.wait()?;
-    announced?;
+    interrupt::check()?;
     text
 }
 
 /// Like [`run`], but a signal to bihactl waits for the program's end. A pg_ctl that is killed may leave a postmaster
 /// that has not written its PID file yet, and that could not be found.
 pub fn run_through(command: &mut Command) -> Result<String> {
-    run_to_end(command, Show::Failure, false, drop)
+    run_to_end(command, Show::Failure, false, None, drop)
 }
 
-fn run_to_end(command: &mut Command, show: Show, may_end: bool, started: impl FnOnce(Pid)) -> Result<String> {
+/// Starts a program in the process group of `group_leader`, or in a new group, and returns that group too. pg_basebackup needs a
+/// separate group, because it has a child that would outlive it.
+fn spawn_in_group(command: &mut Command, group_leader: Option<Child>) -> std::io::Result<(Child, Pid)> {
+    let Some(mut group_leader) = group_leader else {
+        let child = command.process_group(0).spawn()?;
+        let group = Pid::from_child(&child);
+        return Ok((child, group));
+    };
+    let group = Pid::from_child(&group_leader);
+    let child = command.process_group(group.as_raw_nonzero().get()).spawn();
+    group_leader.wait()?;
+    Ok((child?, group))
+}
+
+fn run_to_end(
+    command: &mut Command,
+    show: Show,
+    may_end: bool,
+    group_leader: Option<Child>,
+    started: impl FnOnce(Pid),
+) -> Result<String> {
     let name =
         Path::new(command.get_program()).file_name().unwrap_or_default().to_string_lossy().into_owned();
     let mut out = tempfile::tempfile()?;
@@ -263,12 +286,10 @@ fn run_to_end(command: &mut Command, show: Show, may_end: bool, started: impl Fn
     if show == Show::Failure {
         command.stderr(err.try_clone()?);
     }
-    // A group of its own: pg_basebackup has a child that would outlive it.
-    command.process_group(0);
-    let mut child = command.spawn().with_context(|| format!("could not run {name}"))?;
-    let pid = Pid::from_child(&child);
-    started(pid);
-    let pidfd = pidfd_open(pid, PidfdFlags::empty())?;
+    let (mut child, group) =
+        spawn_in_group(command, group_leader).with_context(|| format!("could not run {name}"))?;
+    started(group);
+    let pidfd = pidfd_open(Pid::from_child(&child), PidfdFlags::empty())?;
     let (mut noticed, mut told) = (false, false);
     let status = loop {
         if let Some(status) = child.try_wait()? {
@@ -278,7 +299,7 @@ fn run_to_end(command: &mut Command, show: Show, may_end: bool, started: impl Fn
             noticed = true;
             if may_end {
                 told = true;
-                kill_process_group(pid, Signal::TERM)?;
+                kill_process_group(group, Signal::TERM)?;
             } else {
                 ui::say(&format!(
                     "interrupted; waiting for {name} to exit, so that its changes can be undone"
@@ -296,10 +317,10 @@ fn run_to_end(command: &mut Command, show: Show, may_end: bool, started: impl Fn
     if status.signal().is_some() && !told {
         // The signal that killed the program has not hit its children. Those of pg_basebackup would continue to write,
         // and hold the replication slot, without end.
-        told = !matches!(kill_process_group(pid, Signal::TERM), Err(Errno::SRCH));
+        told = !matches!(kill_process_group(group, Signal::TERM), Err(Errno::SRCH));
     }
     if told {
-        await_group(pid)?;
+        await_group(group)?;
     }
     if !status.success() {
         return Err(Failed { name, status, said: text + said(&mut err)?.trim_end() }.into());
@@ -369,5 +390,28 @@ mod tests {
         // The child may be a zombie that was not reaped yet.
         let state = fs::read_to_string(format!("/proc/{}/stat", child.as_raw_nonzero())).unwrap_or_default();
         assert!(ended || state.contains(") Z "), "{state}");
+    }
+
+    /// The test runs itself in place of bihactl, and the program kills that process as early as it can.
+    #[test]
+    fn a_supervised_program_ends_with_bihactl_at_any_moment() {
+        const IS_CHILD: &str = "BIHA_TEST_SUPERVISOR";
+        if std::env::var_os(IS_CHILD).is_some() {
+            let script = "kill -9 $PPID; sleep 20; echo the program has survived >&2";
+            run_supervised(Command::new("sh").args(["-c", script]), Show::All).expect("it does not return");
+            return;
+        }
+        for _ in 0..100 {
+            // On a single processor, the new program often runs before its parent continues.
+            let processor = rustix::thread::sched_getcpu().to_string();
+            let mut parent = Command::new("taskset");
+            parent.args(["-c", &processor]).arg(std::env::current_exe().expect("the test program"));
+            parent.args(["--exact", "tools::tests::a_supervised_program_ends_with_bihactl_at_any_moment"]);
+            // The output ends when the last process has closed it.
+            let output = parent.env(IS_CHILD, "1").output().expect("runs");
+            let errors = String::from_utf8_lossy(&output.stderr);
+            assert_eq!(output.status.signal(), Some(9), "{errors}");
+            assert!(!errors.contains("survived"), "{errors}");
+        }
     }
 }
