@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::rc::Rc;
 use std::time::SystemTime;
 use std::{env, fs, io};
 
@@ -18,6 +19,8 @@ use crate::project;
 
 const HARNESS: &str = "pg_test/cluster/src/";
 const RUNNER: &str = "pg_test/cluster/src/bin/";
+/// The file that sets the depth and the seeds of the short proofs.
+const PLAN: &str = "pg_test/cluster/src/bin/suite/plan.rs";
 const SCENARIOS: &str = "pg_test/cluster/tests/scenarios/";
 /// The root of the scenarios' modules. Its list of modules is no input, so that a new file does not repeat all scenarios.
 const SCENARIOS_ROOT: &str = "pg_test/cluster/tests/scenarios/main.rs";
@@ -52,6 +55,7 @@ pub enum Dependencies<'a> {
 struct Source {
     /// `None` if the file has changed since the build began, so that the programs may not match it.
     hash: Option<u64>,
+    file: Option<Rc<Path>>,
     /// The environment variables that are set, and that this Rust file names.
     variables: Vec<(String, String)>,
     /// The modules and pages that this file of the scenarios uses.
@@ -66,6 +70,9 @@ pub struct Inputs {
     programs: BTreeMap<PathBuf, u64>,
     /// The hash of the library, bihactl and the versions of PostgreSQL.
     installation: u64,
+    build_start: Option<SystemTime>,
+    /// The files of each fingerprint.
+    files: BTreeMap<u64, Vec<Rc<Path>>>,
 }
 
 impl Inputs {
@@ -97,6 +104,7 @@ impl Inputs {
             inputs.sources.entry(path).or_default().hash = None;
         }
         inputs.installation = installation()?;
+        inputs.build_start = Some(build_start);
         Ok(inputs)
     }
 
@@ -104,6 +112,7 @@ impl Inputs {
         let mut sources = BTreeMap::new();
         for (path, bytes) in contents {
             let mut source = Source { hash: Some(XxHash3_64::oneshot(bytes)), ..Source::default() };
+            source.file = Some(project().join(path).into());
             if is_test_source(path) {
                 let text = String::from_utf8_lossy(bytes);
                 let words: BTreeSet<&str> = text.split('"').collect();
@@ -139,16 +148,32 @@ impl Inputs {
         };
         let is_input = |path: &str| match dependencies {
             Dependencies::Everything => true,
-            Dependencies::Proof(_) => path.starts_with("crates/biha-core/") || path.starts_with("fuzz/"),
+            Dependencies::Proof(_) => {
+                path.starts_with("crates/biha-core/") || path.starts_with("fuzz/") || path == PLAN
+            }
             Dependencies::Program(_) => is_common_input(path),
             Dependencies::Package => is_common_input(path) || is_page(path) || path.starts_with("crates/"),
             Dependencies::Scenario(_) => is_common_input(path) || is_harness(path) || own.contains(path),
         };
+        let mut files = Vec::new();
         for (path, source) in self.sources.iter().filter(|(path, _)| is_input(path)) {
             let Some(hash) = source.hash else { return Ok(None) };
             (path, hash, &source.variables).hash(&mut hasher);
+            files.extend(source.file.clone());
         }
+        self.files.insert(hasher.finish(), files);
         Ok(Some(hasher.finish()))
+    }
+
+    /// Whether a file of this fingerprint has changed since the build began. Tests read scripts and examples while they run, so a pass
+    /// would otherwise count for the earlier content when the change is reverted.
+    pub fn has_changed(&self, fingerprint: u64) -> bool {
+        let is_unchanged = |file: &Rc<Path>| {
+            file.metadata()
+                .and_then(|found| found.modified())
+                .is_ok_and(|time| Some(time) <= self.build_start)
+        };
+        !self.files.get(&fingerprint).into_iter().flatten().all(is_unchanged)
     }
 
     fn program(&mut self, path: &Path) -> Result<u64> {
@@ -187,11 +212,12 @@ fn is_test_source(path: &str) -> bool {
 }
 
 /// Scripts, SQL, examples, manifests and other data. The extension's sources count too, because the library for the newest PostgreSQL
-/// is built only later.
+/// is built only later, and so do its in-server tests, which include the generator of their SQL script.
 fn is_common_input(path: &str) -> bool {
     let is_elsewhere = path.starts_with("crates/") || path.starts_with("fuzz/");
     let is_selection = SELECTIONS.iter().any(|prefix| path.starts_with(prefix));
-    path.starts_with("src/") || !(path.ends_with(".rs") || is_page(path) || is_elsewhere || is_selection)
+    let is_of_extension = path.starts_with("src/") || Path::new(path).parent() == Some(Path::new("pg_test"));
+    is_of_extension || !(path.ends_with(".rs") || is_page(path) || is_elsewhere || is_selection)
 }
 
 /// The file of a top-level module of the scenarios, and those of its submodules.
@@ -257,7 +283,7 @@ fn hash_file(path: &Path) -> Result<u64> {
 mod tests {
     use super::*;
 
-    const FILES: [(&str, &str); 14] = [
+    const FILES: [(&str, &str); 15] = [
         ("pg_test/cluster/tests/scenarios/main.rs", "mod a;\n"),
         ("pg_test/cluster/tests/scenarios/a.rs", "use crate::{b::x, c};\nenv::var(\"SEED\")"),
         ("pg_test/cluster/tests/scenarios/a/part.rs", ""),
@@ -272,6 +298,7 @@ mod tests {
         ("docs/other.md", ""),
         ("scripts/test/isolated", ""),
         ("src/lib.rs", ""),
+        ("pg_test/schema.rs", ""),
     ];
 
     fn inputs(changed: &str, variables: &[&str]) -> Inputs {
@@ -310,6 +337,18 @@ mod tests {
         assert_ne!(scenario(inputs("", &["SEED"])), unchanged);
         assert_eq!(scenario(inputs("", &["RESUME", "SHLVL"])), unchanged);
         assert_ne!(scenario(Inputs { installation: 1, ..inputs("", &[]) }), unchanged);
+    }
+
+    #[test]
+    fn a_change_of_an_input_during_the_run_is_noticed() {
+        let contents = BTreeMap::from([("Makefile".to_owned(), Vec::new())]);
+        let mut inputs = Inputs::of(&contents, &BTreeMap::new());
+        let fingerprint = inputs.fingerprint(Dependencies::Package).unwrap().unwrap();
+        let modified = project().join("Makefile").metadata().unwrap().modified().unwrap();
+        inputs.build_start = Some(modified);
+        assert!(!inputs.has_changed(fingerprint));
+        inputs.build_start = Some(modified - std::time::Duration::from_millis(1));
+        assert!(inputs.has_changed(fingerprint));
     }
 
     #[test]

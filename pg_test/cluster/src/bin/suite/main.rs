@@ -84,7 +84,7 @@ fn run() -> Result<bool> {
     let results = PathBuf::from(env::var_os("BIHA_RESULTS").context("run \"make check\"")?);
 
     let mut report = Report::open(&results, resumes)?;
-    let planned = Plan::new(&mode, &results, &mut report)?.jobs(&selection)?;
+    let planned = Plan::new(&mode, &mut report)?.jobs(&selection)?;
     schedule::run(planned, jobs, &mut report)?;
     report.print_summary(mode == Mode::Check)
 }

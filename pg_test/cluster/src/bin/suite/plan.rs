@@ -1,8 +1,8 @@
 //! Turns a mode into jobs.
 
-use std::path::Path;
+use std::fs;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::need::{self, Need};
@@ -15,7 +15,7 @@ use crate::machine::{Answer, Machine, Server, script};
 use crate::report::Report;
 use crate::scenarios::{self, CHAOS, Scenario};
 use crate::shard::Shard;
-use crate::{Mode, list, project};
+use crate::{Mode, list, project, variable};
 
 /// The test program of the scenarios.
 const SCENARIOS: &str = "servers";
@@ -58,10 +58,13 @@ pub struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
-    pub fn new(mode: &'a Mode, results: &Path, report: &'a mut Report) -> Result<Plan<'a>> {
-        let programs = TestProgram::read_all(&results.join("artifacts.json"))?;
+    pub fn new(mode: &'a Mode, report: &'a mut Report) -> Result<Plan<'a>> {
+        let artifacts = variable("BIHA_ARTIFACTS").context("run \"make check\"")?;
+        let programs = TestProgram::read_all(artifacts.as_ref())?;
+        fs::remove_file(artifacts)?;
         let machine = Machine::new(*mode != Mode::Check)?;
-        let inputs = Inputs::read(results.join("build-start").metadata()?.modified()?)?;
+        let build_start = variable("BIHA_BUILD_START").context("run \"make check\"")?;
+        let inputs = Inputs::read(UNIX_EPOCH + Duration::from_millis(build_start.parse()?))?;
         Ok(Plan { mode, programs, machine, inputs, report, jobs: Vec::new(), skipped: Vec::new() })
     }
 
@@ -96,6 +99,7 @@ impl<'a> Plan<'a> {
             self.report.count(&job, &Outcome::Skipped(lack));
         }
         self.jobs.retain(|job| !self.report.take_earlier_pass(job));
+        self.report.watch(self.inputs);
         let needed = self
             .machine
             .preparations
@@ -114,6 +118,12 @@ impl<'a> Plan<'a> {
     }
 
     fn add_small_tests(&mut self) -> Result<()> {
+        for name in [EXTENSION, BIHACTL_WITH_SERVERS].iter().chain(&PROOFS) {
+            ensure!(
+                self.programs.iter().any(|program| program.name == *name),
+                "the test program \"{name}\" is not built"
+            );
+        }
         let mut format = Command::new("cargo");
         format.args(["fmt", "--all", "--", "--check"]).current_dir(project());
         let everything = self.inputs.fingerprint(Dependencies::Everything)?;

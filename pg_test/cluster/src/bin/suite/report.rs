@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use biha_cluster_tests::need::Need;
 
+use crate::inputs::Inputs;
 use crate::job::{Job, Outcome, Phase};
 
 /// The number of lines that the summary shows from the beginning and from the end of a failed job's output.
@@ -36,6 +37,7 @@ pub struct Report {
     directory: PathBuf,
     started: Instant,
     resumes: bool,
+    inputs: Inputs,
     times: File,
     phases: BTreeMap<Phase, PhaseTotals>,
     /// The finished and all jobs that the progress shows.
@@ -62,6 +64,7 @@ impl Report {
             directory: directory.into(),
             started: Instant::now(),
             resumes,
+            inputs: Inputs::default(),
             times,
             phases: BTreeMap::new(),
             progress: (0, 0),
@@ -84,6 +87,11 @@ impl Report {
             self.reused += job.tests;
         }
         is_reused
+    }
+
+    /// From now on, a pass is recorded only if none of the job's files has changed during the run.
+    pub fn watch(&mut self, inputs: Inputs) {
+        self.inputs = inputs;
     }
 
     /// Counts a scenario that is about another PostgreSQL.
@@ -132,7 +140,9 @@ impl Report {
         let (cpu, elapsed) = (usage.cpu.as_secs_f64(), usage.elapsed.as_secs_f64());
         writeln!(self.times, "{cpu:.1}\t{elapsed:.1}\t{}", job.key())?;
         // A failure also cancels an earlier pass with the same inputs.
-        let record = pass_record(job).filter(|_| *outcome == Outcome::Passed);
+        let record = pass_record(job).filter(|_| {
+            *outcome == Outcome::Passed && !job.fingerprint.is_some_and(|hash| self.inputs.has_changed(hash))
+        });
         fs::write(self.file_of(job, "passed"), record.unwrap_or_default())?;
         self.progress.0 += usize::from(!job.phase.is_quiet());
         let position = format!("[{}/{}]", self.progress.0, self.progress.1);
