@@ -3,8 +3,13 @@
 //! pg_restore is a superuser. PostgreSQL evaluates immutable functions when it plans a stored expression, and the constraints of a domain
 //! when it reads a literal or a statistic of that type. So a function of an ordinary role runs as its owner here. Built-in functions
 //! bypass the function manager's hook, so those that could abuse the privileges are refused where a domain could call them.
+//!
+//! The protection must not change which schemas are accepted. So it lets the planner inline a function where that affects the result,
+//! and it runs no function for a statistic, because pg_restore grants the owner's privileges only at the end.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::ffi::CStr;
 use std::{mem, ptr};
 
 use pgrx::pg_catalog::pg_proc::{PgProc, ProParallel, ProVolatile};
@@ -14,6 +19,9 @@ use pgrx::{IntoDatum, direct_function_call};
 
 /// The OIDs of the languages `internal` and `c` (pg_language.dat).
 const COMPILED_LANGUAGES: [u32; 2] = [12, 13];
+const SQL_LANGUAGE: u32 = 14;
+/// The functions with which pg_restore restores the values of statistics, from PostgreSQL 18 on.
+const RESTORE_STATISTICS: [&CStr; 2] = [c"pg_restore_attribute_stats", c"pg_restore_extended_stats"];
 const HAS_ORDINARY_DOMAIN: &str = "SELECT EXISTS (SELECT FROM pg_catalog.pg_constraint c \
     JOIN pg_catalog.pg_type t ON t.oid OPERATOR(pg_catalog.=) c.contypid \
     JOIN pg_catalog.pg_authid a ON a.oid OPERATOR(pg_catalog.=) t.typowner WHERE NOT a.rolsuper)";
@@ -23,6 +31,10 @@ type Function = unsafe extern "C-unwind" fn(pg_sys::FunctionCallInfo) -> pg_sys:
 thread_local! {
     /// The function that the function manager is about to call through [`call_as_owner`].
     static NEXT_CALL: Cell<Option<Function>> = const { Cell::new(None) };
+    /// The functions that the executor has prepared to call in this session.
+    static EXECUTED: RefCell<BTreeSet<u32>> = const { RefCell::new(BTreeSet::new()) };
+    /// The start time of the last statement that has restored statistics.
+    static STATISTICS_STATEMENT: Cell<Option<pg_sys::TimestampTz>> = const { Cell::new(None) };
     /// The hooks of the libraries that were loaded earlier.
     static PREVIOUS: Cell<(pg_sys::needs_fmgr_hook_type, pg_sys::fmgr_hook_type, pg_sys::object_access_hook_type)> =
         const { Cell::new((None, None, None)) };
@@ -47,11 +59,20 @@ fn ordinary_owner(function: pg_sys::Oid) -> Option<pg_sys::Oid> {
     PgProc::new(function).map(|row| row.proowner()).filter(|owner| !unsafe { pg_sys::superuser_arg(*owner) })
 }
 
+/// PostgreSQL accepts an SQL function that is not declared immutable in an index or a generated column if the function's inlined body
+/// is immutable. The planner never calls such a function, and the executor announces it before it asks [`needs_hook`].
+fn may_be_inlined(function: pg_sys::Oid) -> bool {
+    !EXECUTED.with_borrow(|executed| executed.contains(&function.to_u32()))
+        && PgProc::new(function).is_some_and(|row| {
+            row.prolang().to_u32() == SQL_LANGUAGE && row.provolatile() != ProVolatile::Immutable
+        })
+}
+
 /// The planner inlines no function for which this is true.
 #[pg_guard]
 unsafe extern "C-unwind" fn needs_hook(function: pg_sys::Oid) -> bool {
     // SAFETY: the previous hook gets the argument as it came.
-    ordinary_owner(function).is_some()
+    ordinary_owner(function).is_some() && !may_be_inlined(function)
         || PREVIOUS.get().0.is_some_and(|hook| unsafe { pg_guard_ffi_boundary(|| hook(function)) })
 }
 
@@ -89,6 +110,14 @@ unsafe extern "C-unwind" fn call_as_owner(call: pg_sys::FunctionCallInfo) -> pg_
     let original = NEXT_CALL.take().expect("the hook precedes each call");
     // SAFETY: `call` is valid. After an ERROR, the abort of the transaction or subtransaction restores the role and the settings.
     unsafe {
+        // The old server has accepted the values of its statistics. NULL satisfies a constraint, and if the constraint fails all the
+        // same, PostgreSQL only omits that statistic.
+        if STATISTICS_STATEMENT.get() == Some(pg_sys::GetCurrentStatementStartTimestamp())
+            && !(*(*call).flinfo).fn_retset
+        {
+            (*call).isnull = true;
+            return pg_sys::Datum::null();
+        }
         let (mut user, mut context) = (pg_sys::InvalidOid, 0);
         pg_sys::GetUserIdAndSecContext(&raw mut user, &raw mut context);
         let role = ordinary_owner((*(*call).flinfo).fn_oid).filter(|_| pg_sys::superuser()).unwrap_or(user);
@@ -116,14 +145,22 @@ unsafe extern "C-unwind" fn on_access(
         if let Some(hook) = PREVIOUS.get().2 {
             pg_guard_ffi_boundary(|| hook(access, class, object, part, argument));
         }
+        if access != pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE {
+            return;
+        }
+        EXECUTED.with_borrow_mut(|executed| executed.insert(object.to_u32()));
         let portal = pg_sys::ActivePortal;
-        if access == pg_sys::ObjectAccessType::OAT_FUNCTION_EXECUTE
-            && portal.as_ref().is_some_and(|portal| portal.status == pg_sys::PortalStatus::PORTAL_ACTIVE)
-            && pg_sys::superuser()
+        if !portal.as_ref().is_some_and(|portal| portal.status == pg_sys::PortalStatus::PORTAL_ACTIVE) {
+            if object.to_u32() < pg_sys::FirstGenbkiObjectId
+                && RESTORE_STATISTICS.contains(&CStr::from_ptr(pg_sys::get_func_name(object)))
+            {
+                STATISTICS_STATEMENT.set(Some(pg_sys::GetCurrentStatementStartTimestamp()));
+            }
+        } else if pg_sys::superuser()
             && may_abuse_privileges(object)
             && Spi::get_one::<bool>(HAS_ORDINARY_DOMAIN) != Ok(Some(false))
         {
-            let name = std::ffi::CStr::from_ptr(pg_sys::format_procedure(object)).to_string_lossy();
+            let name = CStr::from_ptr(pg_sys::format_procedure(object)).to_string_lossy();
             let message = format!("function {name} would run with the privileges of a superuser");
             pg_sys::panic::ErrorReport::new(
                 PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,

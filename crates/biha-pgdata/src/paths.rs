@@ -164,6 +164,8 @@ pub const OFF_SERVICE_MODE: &str = "pg_biha/off-service-mode";
 pub const UPGRADE_JOURNAL: &str = "pg_biha/upgrade.json";
 /// While this file exists, a major upgrade keeps the server from starting.
 pub const UPGRADE_LOCK: &str = "pg_biha/upgrade.lock";
+/// The logs of the last pg_upgrade that has failed.
+pub const UPGRADE_LOGS: &str = "pg_biha/upgrade_logs";
 /// The working directory of a major upgrade. Base backups and pg_rewind skip names that begin with pgsql_tmp.
 pub const UPGRADE_WORK: &str = "pg_biha/pgsql_tmp.upgrade";
 /// Marks a restored copy that is no node yet.

@@ -212,6 +212,7 @@ pub(crate) const TABLE: &[Entry] = &[
     entry(paths::UNVERIFIED, [Keep, Remove, Parent, Parent, Parent, Remove, Parent]),
     entry(paths::UPGRADE_JOURNAL, OF_AN_UPGRADE),
     entry(paths::UPGRADE_LOCK, OF_AN_UPGRADE),
+    entry(paths::UPGRADE_LOGS, [Keep, Keep, Parent, Parent, Parent, Remove, Parent]),
     entry(paths::RECEIVED_WAL, OF_THE_WAL),
     entry("pg_biha/server.conf.spare*", OF_THE_NODE),
     // The directory of a trial start, if no temporary directory takes it.

@@ -29,8 +29,25 @@ const RESTORED: &str = r#"
         AS $$SELECT pg_catalog.length(pg_catalog.set_config('default_transaction_read_only', 'on', false))$$;
     CREATE DOMAIN public.noted AS int CHECK (public.note('literal') AND pg_catalog.clock_timestamp() IS NOT NULL)
         CONSTRAINT built_in CHECK (pg_catalog.set_config('application_name', 'trap', true) IS NOT NULL);
+    CREATE FUNCTION public.not_inlined(int) RETURNS bool LANGUAGE sql
+        AS $$SELECT 1 / pg_catalog.texteq(CURRENT_USER::text, 'tenant')::int IS NOT NULL FROM pg_catalog.generate_series(1, 1)$$;
+    CREATE FUNCTION public.inlined(int) RETURNS bool LANGUAGE sql AS $$SELECT public.not_inlined($1)$$;
+    ALTER DOMAIN public.noted ADD CONSTRAINT in_sql CHECK (public.inlined(VALUE));
     CREATE TABLE public.computed (
         notes public.noted[] DEFAULT '{1}', n int GENERATED ALWAYS AS (public.with_role() + public.with_setting()) STORED)"#;
+
+/// pg_upgrade accepts this schema. The index needs an inlined function, and the domain needs a privilege that is restored after the statistics.
+const ORDINARY: &str = "
+    CREATE ROLE app; CREATE SCHEMA util; GRANT USAGE ON SCHEMA util TO app; GRANT CREATE ON SCHEMA public TO app;
+    CREATE FUNCTION util.smallest() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN 0; END';
+    SET ROLE app;
+    CREATE FUNCTION normalized(text) RETURNS text LANGUAGE sql AS 'SELECT lower(btrim($1))';
+    CREATE FUNCTION is_valid(int) RETURNS bool IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN $1 > util.smallest(); END';
+    CREATE DOMAIN valid AS int CHECK (is_valid(VALUE));
+    CREATE TABLE users (mail text, key text GENERATED ALWAYS AS (normalized(mail)) STORED, level valid);
+    CREATE UNIQUE INDEX ON users (normalized(mail));
+    INSERT INTO users (mail, level) SELECT ' A' || n, n % 3 + 1 FROM generate_series(1, 100) n;
+    ANALYZE users";
 
 fn as_tenant(node: &Node, sql: &str) -> Result<Rows> {
     Session::open_as("tenant", &node.address, DATABASE, LONG_ENOUGH)?.query(sql)
@@ -202,5 +219,42 @@ fn a_major_upgrade_runs_no_code_of_the_owner_with_its_privileges() {
         Commands::everywhere(cluster, &[])?.expect(0, "runs PostgreSQL")?;
         ensure!(as_tenant(expect_version(cluster, true)?, CONTENT)? == content, "the rows have changed");
         expect_no_escalation(cluster)
+    });
+}
+
+#[test]
+fn a_major_upgrade_accepts_inlined_functions_and_the_statistics_of_domains() {
+    require(Need::LaterPostgres);
+    run(test_name!(), Cluster::builder().nodes(1).small_segments(), &fault_lines(), |cluster, _| {
+        let node = cluster.settle()?;
+        node.query(ORDINARY)?;
+        node.query("UPDATE pg_statistic SET stawidth = 77 WHERE starelid = 'users'::regclass")?;
+        allow_earlier_release(node)?;
+        Commands::everywhere(cluster, &[])?.expect(0, "runs PostgreSQL")?;
+        let node = expect_version(cluster, true)?;
+        let found =
+            node.value("SET enable_seqscan = off; SELECT key FROM users WHERE normalized(mail) = 'a7'")?;
+        ensure!(found == "a7", "the index finds {found}");
+        // Another width would come from ANALYZE.
+        let statistic = "SELECT avg_width || ' ' || array_length(most_common_freqs, 1) FROM pg_stats WHERE attname = 'level' AND tablename = 'users'";
+        ensure!(node.value(statistic)? == "77 3", "the statistic was not restored");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_major_upgrade_runs_the_code_of_trusted_owners_as_pg_upgrade_does() {
+    require(Need::LaterPostgres);
+    run(test_name!(), Cluster::builder().nodes(1).small_segments(), &fault_lines(), |cluster, _| {
+        let node = cluster.settle()?;
+        node.query(&format!(
+            "{ORDINARY}; CREATE TABLE computed (b bool GENERATED ALWAYS AS (is_valid(1)) STORED)"
+        ))?;
+        allow_earlier_release(node)?;
+        let said =
+            Commands::everywhere(cluster, &["--dry-run"])?.expect(1, "permission denied for schema util")?;
+        ensure!(said[0].contains("--accept owners:trusted"), "{said:?}");
+        Commands::everywhere(cluster, &["--accept", "owners:trusted"])?.expect(0, "runs PostgreSQL")?;
+        expect_version(cluster, true).map(drop)
     });
 }

@@ -243,13 +243,17 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<Task>, bool)> {
     if leads {
         ui::say("rehearsing on a copy of the schema");
         let begin = Instant::now();
-        let rehearsed = pg_upgrade::check(host).and_then(|()| pg_upgrade::rehearse(host, &private));
-        interrupt::check()?;
-        rehearsed.map_err(|error| {
+        let refusal = |error: anyhow::Error, more: &str| {
             refused(format!(
-                "{error:#}\nHINT:  Nothing was changed. Correct the cause, and repeat the command."
+                "{error:#}\nHINT:  Nothing was changed. Correct the cause, and repeat the command.{more}"
             ))
-        })?;
+        };
+        let checked = pg_upgrade::check(host);
+        interrupt::check()?;
+        checked.map_err(|error| refusal(error, ""))?;
+        let rehearsed = pg_upgrade::rehearse(host, &private, &args.accept);
+        interrupt::check()?;
+        rehearsed.map_err(|error| refusal(error, &pg_upgrade::hint_about_owners(&args.accept)))?;
         let seconds = (begin.elapsed() + FIXED_PAUSE).as_secs() + 1;
         report::set("forecast_seconds", seconds);
         ui::result(&format!("writes will pause for about {seconds} s"));

@@ -213,7 +213,7 @@ impl Session<'_> {
         }
         ui::say("running pg_upgrade");
         let begin = Instant::now();
-        pg_upgrade::link(host)?;
+        pg_upgrade::link(host, &self.journal.plan()?.accepted)?;
         report::set("pg_upgrade_seconds", begin.elapsed().as_secs_f64());
         if let Some(defaults) = &self.journal.global_defaults {
             pg_upgrade::restore_global_defaults(host, defaults)?;

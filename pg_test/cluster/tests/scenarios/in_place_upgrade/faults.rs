@@ -144,6 +144,15 @@ fn failures_before_the_commit_point_roll_back() {
             leader.query("CREATE TABLE odd (f regproc)").map(drop)
         })?;
         leader.query("DROP TABLE odd")?;
+        // Only pg_restore notices this, and it prints the long statement after the error.
+        expect_rollback(cluster, 1, "frozen", "unrecognized parameter \"odd\"", |_| {
+            let columns: Vec<String> = (0..30).map(|number| format!("c{number} int")).collect();
+            leader.query(&format!("CREATE TABLE odd ({})", columns.join(", ")))?;
+            leader.query("UPDATE pg_class SET reloptions = '{odd=1}' WHERE relname = 'odd'").map(drop)
+        })?;
+        leader.query("DROP TABLE odd")?;
+        let logs = leader.data.join("pg_biha/upgrade_logs");
+        ensure!(fs::read_dir(&logs)?.count() == 1, "the logs of the last failure are not kept");
         expect_rollback(cluster, 2, "locked", "wrong checksum", |_| {
             Ok(fs::write(leader.data.join("pg_biha/pgsql_tmp.upgrade/bundle.tar.gz"), "damaged")?)
         })?;
@@ -152,6 +161,7 @@ fn failures_before_the_commit_point_roll_back() {
         expect_version(cluster, false)?;
         Commands::everywhere(cluster, &[])?.expect(0, "runs PostgreSQL")?;
         expect_version(cluster, true)?;
+        ensure!(!logs.exists(), "the logs have outlived the upgrade");
         oracle.wait_acks(5, LONG_ENOUGH)?;
         judge(cluster, &oracle.stop()?)?.expect_nothing_lost()
     });
