@@ -54,6 +54,7 @@ const STOP_SIGNAL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Registers the worker. To be called in `_PG_init`, on a member of a cluster only.
 pub fn register() {
+    replaced_expiry::register();
     worker::register("biha agent", "biha_agent_main");
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use pgrx::warning;
 
-use super::replaced_expiry::{self, Expiry};
+use super::replaced_expiry::{Expiry, Policy};
 use crate::board;
 use crate::files::disk_usage::DiskUsage;
 use crate::pg::worker;
@@ -18,7 +18,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// Receives the state of the file systems from a thread, which may hang with a tablespace.
 pub struct SpaceWatch {
     rounds: Receiver<Round>,
-    retention: Sender<Option<Duration>>,
+    policy: Sender<Policy>,
     warned_at: Option<Instant>,
     has_expiry_failed: bool,
 }
@@ -26,17 +26,18 @@ pub struct SpaceWatch {
 struct Round {
     fullest: Option<DiskUsage>,
     log: Vec<String>,
-    expiry: io::Result<()>,
+    /// The bytes of the replaced data that remains.
+    expiry: io::Result<u64>,
 }
 
 impl SpaceWatch {
     pub fn start() -> Self {
-        let ((sender, rounds), (retention, retentions)) = (mpsc::sync_channel(1), mpsc::channel());
+        let ((sender, rounds), (policy, policies)) = (mpsc::sync_channel(1), mpsc::channel());
         let watch = move || {
             let mut expiry = Expiry::default();
             let mut round = || {
                 let (disks, mut log) = (DiskUsage::of_server(), Vec::new());
-                let expiry = expiry.run(retentions.try_iter().last().flatten(), &disks, &mut log);
+                let expiry = expiry.run(policies.try_iter().last().unwrap_or_default(), &disks, &mut log);
                 let disks = if log.is_empty() { disks } else { DiskUsage::of_server() };
                 Round {
                     fullest: disks.into_iter().min_by(|a, b| a.free_ratio().total_cmp(&b.free_ratio())),
@@ -51,14 +52,17 @@ impl SpaceWatch {
         if let Err(error) = worker::spawn_without_signals("biha space", Box::new(watch)) {
             warning!("could not start the thread that monitors disk space: {error}");
         }
-        SpaceWatch { rounds, retention, warned_at: None, has_expiry_failed: false }
+        SpaceWatch { rounds, policy, warned_at: None, has_expiry_failed: false }
     }
 
     pub fn report(&mut self) {
         let Ok(Round { fullest, log, expiry }) = self.rounds.try_recv() else { return };
         // The thread ends only after this receiver.
-        let _ = self.retention.send(replaced_expiry::retention());
+        let _ = self.policy.send(Policy::current());
         log.iter().for_each(|line| pgrx::log!("{line}"));
+        if let Ok(bytes) = expiry {
+            board::disks().replaced_bytes.store(bytes, SeqCst);
+        }
         if let (false, Err(error)) = (std::mem::replace(&mut self.has_expiry_failed, expiry.is_err()), expiry)
         {
             pgrx::log!("could not remove replaced data: {error}");

@@ -15,6 +15,8 @@ pub struct Disks {
     pub error: AtomicI32,
     /// The used share of the fullest file system.
     pub used_permille: AtomicU32,
+    /// The disk space of the replaced data on all file systems.
+    pub replaced_bytes: AtomicU64,
 }
 
 // SAFETY: there are only atomics.

@@ -127,6 +127,16 @@ impl Status {
         self.standings.get(&id).copied().unwrap_or_default()
     }
 
+    /// Whether the replaced data may be removed for its disk space. The data may be the only intact copy until the operator has decided
+    /// a dispute, or while no node that is free of doubt leads.
+    pub fn may_give_up_replaced_data(&self) -> bool {
+        let has_trusted_leader = self.leader.is_some_and(|id| !self.standing(id).is_in_doubt());
+        let is_settled = |standing: &Standing| {
+            !standing.is_in_doubt() || has_trusted_leader && *standing != Standing::Disputed
+        };
+        self.standings.values().all(is_settled)
+    }
+
     /// Whether this member would leave an election to a follower that replays faster.
     pub fn is_slow(&self, id: NodeId) -> bool {
         self.standings.is_empty() && self.replay.is_slow(id, &self.config.settings)

@@ -17,6 +17,7 @@ pub mod rule_lines;
 pub mod secrets;
 pub mod server_conf;
 pub mod slot_directory;
+pub mod space;
 pub mod standby_signal;
 pub mod state_files;
 

@@ -2,15 +2,18 @@
 //!
 //! No check can prove that the source of a repair is intact, so every repair keeps what it overwrites.
 
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use biha_io::replaced::{DIRECTORY, Kind, LAST_REPAIR, NOT_IN_BACKUPS, Set, last_repair};
+use biha_io::replaced::{
+    DIRECTORY, Kind, LAST_REPAIR, NOT_IN_BACKUPS, Set, last_repair, outside_name, parts, remove_part,
+};
+use rustix::fs::{FlockOperation, flock};
 
 use super::disk_usage::DiskUsage;
-use super::{disk_usage, entries, entry_exists, move_over, remove, sync_parent, with_path};
+use super::{disk_usage, entry_exists, move_over, sync_parent, with_path};
 
 /// The sets are removed before a disk is reported as nearly full.
 const MIN_FREE_RATIO: f64 = 0.15;
@@ -90,19 +93,6 @@ pub fn move_into(set: &Path, part: &Path, entry: &Path, home: &Path) -> io::Resu
     }
 }
 
-/// The name has the set's inode, so that a copy of the data directory does not remove the files of the original.
-fn outside_name(set: &Path) -> io::Result<String> {
-    Ok(format!("biha.replaced-{}", set.metadata()?.ino()))
-}
-
-/// The set's directories on other mounts, followed by the set itself.
-fn parts(set: &Path) -> io::Result<Vec<PathBuf>> {
-    let (name, tablespaces) = (outside_name(set)?, set.join("pg_tblspc"));
-    let links =
-        entries(&tablespaces)?.into_iter().map(|oid| tablespaces.join(oid)).chain([set.join("pg_wal")]);
-    Ok(links.flat_map(fs::read_link).filter(|target| target.ends_with(&name)).chain([set.into()]).collect())
-}
-
 /// The bytes that a set occupies on the file system of this directory.
 pub fn bytes_on(set: &Set, directory: &Path) -> io::Result<u64> {
     let device = directory.metadata()?.dev();
@@ -110,10 +100,22 @@ pub fn bytes_on(set: &Set, directory: &Path) -> io::Result<u64> {
     parts(&set.path)?.iter().filter(is_there).map(|part| disk_usage(part)).sum()
 }
 
+/// Removes a set, and returns a line for the log with this reason.
+pub fn give_up(set: &Set, reason: &str) -> io::Result<String> {
+    remove_set(set)?;
+    Ok(format!("removed the replaced data in \"{}\", because {reason}", set.path.display()))
+}
+
 /// The set is renamed first, so that an interruption leaves no incomplete set.
-pub fn remove_set(set: &Set) -> io::Result<()> {
+fn remove_set(set: &Set) -> io::Result<()> {
+    // The agent, the startup process and a session can need the space at the same time.
+    let directory = File::open(set.path.parent().unwrap_or(&set.path))?;
+    flock(&directory, FlockOperation::LockExclusive)?;
     let removed = set.path.with_file_name(REMOVED);
     remove_parts(&removed)?;
+    if !entry_exists(&set.path) {
+        return Ok(());
+    }
     move_over(&set.path, &removed)?;
     sync_parent(&removed)?;
     remove_parts(&removed)
@@ -125,7 +127,10 @@ pub fn remove_leftovers(data: &Path) -> io::Result<()> {
 }
 
 fn remove_parts(set: &Path) -> io::Result<()> {
-    if entry_exists(set) { parts(set)?.iter().try_for_each(|part| remove(part)) } else { Ok(()) }
+    if !entry_exists(set) {
+        return Ok(());
+    }
+    parts(set)?.iter().try_for_each(|part| remove_part(part).map_err(|error| with_path(part, &error)))
 }
 
 #[cfg(test)]
@@ -149,12 +154,13 @@ mod tests {
             begin(&root.path().join(name)).and_then(|_| finish(&root.path().join(name), Kind::Reclone))
         };
         let (original, copy) = (create("original")?, create("copy")?);
-        let outside = root.path().join(outside_name(&original.path)?);
-        fs::create_dir(&outside)?;
+        let home = root.path().join(NOT_IN_BACKUPS);
+        let outside = home.join(outside_name(&original.path)?);
+        fs::create_dir_all(&outside)?;
         for (set, stays) in [(copy, true), (original, false)] {
             symlink(&outside, set.path.join("pg_wal"))?;
             remove_set(&set)?;
-            assert_eq!((set.path.exists(), outside.exists()), (false, stays));
+            assert_eq!((set.path.exists(), outside.exists(), home.exists()), (false, stays, stays));
         }
         Ok(())
     }

@@ -15,8 +15,15 @@ pub fn report(level: PgLogLevel, text: String, hint: Option<&str>) {
 }
 
 /// Logs a step of a restart in place.
+#[cfg(not(test))]
 pub fn log(text: &str, hint: Option<&str>) {
     report(PgLogLevel::LOG, text.to_string(), hint);
+}
+
+/// The same in a unit test, which has no server to link with.
+#[cfg(test)]
+pub fn log(text: &str, hint: Option<&str>) {
+    eprintln!("{text} {hint:?}");
 }
 
 /// Warns of an error that stops nothing: "could not `what`".

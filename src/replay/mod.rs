@@ -17,7 +17,7 @@ mod wait;
 
 use std::fmt::{self, Display, Formatter};
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -155,14 +155,37 @@ fn missing_volume(data: &Path, tablespace: u32, needs_files: bool) -> Option<Str
     (!needed.is_dir()).then(|| format!("the files of a tablespace are not in \"{}\"", target.display()))
 }
 
-/// Why this server could not copy so many bytes into a tablespace. Until this standby is `consistent`, a later DROP TABLESPACE may
-/// have removed the files already.
-fn missing_disk_space(data: &Path, tablespace: u32, bytes: u64, consistent: bool) -> Option<String> {
+/// Whether the replaced data may give up its disk space now.
+fn may_give_up_replaced_data() -> bool {
+    crate::board::status().is_some_and(|status| status.may_give_up_replaced_data())
+}
+
+/// Lets the replaced data give up the space for so many bytes of a database's copy.
+fn make_room(tablespace: u32, bytes: u64) {
+    let place = place(Path::new("."), tablespace);
+    if place.is_dir()
+        && may_give_up_replaced_data()
+        && let Err(error) =
+            files::space::make_room(&place, bytes, "the copy of a database", |line| pgrx::log!("{line}"))
+    {
+        pgrx::log!("could not remove replaced data: {error}");
+    }
+}
+
+/// Why this server could not copy so many bytes into a tablespace, on whose file system `measure` finds the usable bytes. Until this
+/// standby is `consistent`, a later DROP TABLESPACE may have removed the files already.
+fn missing_disk_space(
+    data: &Path,
+    tablespace: u32,
+    bytes: u64,
+    consistent: bool,
+    measure: fn(&Path) -> io::Result<u64>,
+) -> Option<String> {
     if let Some(missing) = missing_volume(data, tablespace, consistent) {
         return Some(missing);
     }
     let place = place(data, tablespace);
-    let free = files::free_bytes(&place).ok()?;
+    let free = measure(&place).ok()?;
     (free < bytes).then(|| {
         let shown = fs::read_link(&place).unwrap_or(place);
         let megabytes = |bytes: u64| bytes >> 20;
@@ -215,26 +238,28 @@ mod tests {
         let data = root.path();
         fs::create_dir_all(data.join("base")).unwrap();
         fs::create_dir_all(data.join("pg_tblspc")).unwrap();
-        assert_eq!(missing_disk_space(data, DEFAULT_TABLESPACE, 1, true), None);
+        assert_eq!(missing_disk_space(data, DEFAULT_TABLESPACE, 1, true, files::free_bytes), None);
         assert!(
-            missing_disk_space(data, DEFAULT_TABLESPACE, u64::MAX, true).unwrap().contains("MB are free")
+            missing_disk_space(data, DEFAULT_TABLESPACE, u64::MAX, true, files::free_bytes)
+                .unwrap()
+                .contains("MB are free")
         );
         assert_eq!(
-            missing_disk_space(data, 16400, 1, true),
+            missing_disk_space(data, 16400, 1, true, files::free_bytes),
             None,
             "PostgreSQL knows what to do without a link"
         );
         symlink(data.join("disk"), data.join("pg_tblspc/16400")).unwrap();
-        assert!(missing_disk_space(data, 16400, 1, false).unwrap().contains("disk"));
+        assert!(missing_disk_space(data, 16400, 1, false, files::free_bytes).unwrap().contains("disk"));
         // A disk that is not mounted.
         fs::create_dir(data.join("disk")).unwrap();
-        assert!(missing_disk_space(data, 16400, 1, true).unwrap().contains("disk"));
+        assert!(missing_disk_space(data, 16400, 1, true, files::free_bytes).unwrap().contains("disk"));
         assert_eq!(
-            missing_disk_space(data, 16400, 1, false),
+            missing_disk_space(data, 16400, 1, false, files::free_bytes),
             None,
             "DROP TABLESPACE may have removed its files"
         );
         fs::create_dir(data.join("disk").join(version_directory())).unwrap();
-        assert_eq!(missing_disk_space(data, 16400, 1, true), None);
+        assert_eq!(missing_disk_space(data, 16400, 1, true, files::free_bytes), None);
     }
 }

@@ -7,7 +7,8 @@ use std::path::Path;
 
 use biha_core::NodeId;
 
-use super::{Need, missing_disk_space, own_user, unusable};
+use super::{Need, may_give_up_replaced_data, missing_disk_space, own_user, unusable};
+use crate::files::{free_bytes, space};
 use crate::members::psql::PsqlError;
 use crate::pg::checked_setting::Checked;
 use crate::pg::client::Client;
@@ -85,7 +86,8 @@ fn missing(need: &Need) -> Option<String> {
         Need::InPlace => (settings::get(c"allow_in_place_tablespaces").as_deref() != Some("on"))
             .then(|| "allow_in_place_tablespaces is off".to_owned()),
         Need::DiskSpace { tablespace, bytes } => {
-            missing_disk_space(Path::new("."), *tablespace, *bytes, true)
+            let measure = if may_give_up_replaced_data() { space::available } else { free_bytes };
+            missing_disk_space(Path::new("."), *tablespace, *bytes, true, measure)
         }
     }
 }

@@ -9,7 +9,7 @@ use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, Spi, pg_sys, spi};
 
 use super::question::{self, Answer, SETTING};
-use super::{DEFAULT_TABLESPACE, Need};
+use super::{DEFAULT_TABLESPACE, Need, make_room};
 use crate::board::{self, Status};
 use crate::files;
 use crate::members::psql::{self, Psql, PsqlError};
@@ -40,11 +40,12 @@ pub fn refuse_what_others_cannot_replay(statement: &UtilityStatement) {
         .filter(|(id, member)| **id != status.node && member.mode == Mode::Regular)
         .map(|(id, _)| *id)
         .collect();
-    if others.is_empty() && !matches!(place, NewPlace::InPlace) {
-        return;
-    }
-    if let Some(need) = need(&place) {
+    let Some(need) = need(&place) else { return };
+    if !others.is_empty() || need == Need::InPlace {
         ask(&status, &others, &need);
+    }
+    if let Need::DiskSpace { tablespace, bytes } = need {
+        make_room(tablespace, bytes);
     }
 }
 

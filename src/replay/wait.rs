@@ -9,7 +9,7 @@ use once_cell::sync::OnceCell;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{GucFlags, PgLogLevel, PgSqlErrorCode};
 
-use super::{RESERVE, missing_disk_space, own_user, unusable};
+use super::{RESERVE, make_room, missing_disk_space, own_user, unusable};
 use crate::files;
 use crate::pg::intercept::redo::{self, Record};
 use crate::pg::recovery;
@@ -106,7 +106,14 @@ fn missing(record: &Record, copied: u64) -> Option<String> {
         Record::NewDatabase { tablespace, .. } => {
             // Even a database whose pages follow in the WAL begins with a few files.
             let needed = copied.max(if recovery::accepts_sessions() { RESERVE } else { 0 });
-            missing_disk_space(Path::new("."), *tablespace, needed, recovery::is_consistent())
+            make_room(*tablespace, needed);
+            missing_disk_space(
+                Path::new("."),
+                *tablespace,
+                needed,
+                recovery::is_consistent(),
+                files::free_bytes,
+            )
         }
     }
 }

@@ -116,6 +116,7 @@ fn now() -> Now {
         lease: board::gate().lease_remaining(),
         disk_silence: (written_at != 0).then(|| time.saturating_sub(written_at)),
         disk_used_permille: board::disks().used_permille.load(SeqCst),
+        replaced_bytes: board::disks().replaced_bytes.load(SeqCst),
 
         disk_fails: board::disks().error.load(SeqCst) != 0,
     }

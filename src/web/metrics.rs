@@ -43,6 +43,8 @@ pub struct Now {
     /// Whether the disks refuse writes.
     pub disk_fails: bool,
     pub disk_used_permille: u32,
+    /// The disk space of the data that repairs have replaced.
+    pub replaced_bytes: u64,
 }
 
 /// Builds the text.
@@ -184,6 +186,11 @@ fn node(page: &mut Page, seen: &Snapshot, now: Now) {
         "disk_used_ratio",
         "Used share of the fullest file system of the data, the WAL and the tablespaces.",
         Some(f64::from(now.disk_used_permille) / 1000.0),
+    );
+    page.gauge(
+        "replaced_data_bytes",
+        "Disk space of the data that repairs have replaced and kept.",
+        Some(now.replaced_bytes),
     );
     if let Some(status) = &seen.status {
         page.family(

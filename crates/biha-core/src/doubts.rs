@@ -90,6 +90,11 @@ impl Doubts {
         self.about(id).map_or(Standing::Trusted, |doubt| doubt.standing)
     }
 
+    /// Whether any node is in doubt, even a node that has been removed.
+    pub fn has_node_in_doubt(&self) -> bool {
+        self.0.keys().any(|id| self.standing(*id).is_in_doubt())
+    }
+
     /// A stamp that precedes no doubt that is known in this term, and precedes every doubt that is raised later.
     pub fn stamp(&self, term: Term) -> Stamp {
         let known = || self.0.values().flat_map(|entry| [entry.raised, entry.ended]);

@@ -1,5 +1,6 @@
 //! The layout of the data that repairs have replaced. A server writes one *set* for each repair, and bihactl restores it.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -10,6 +11,8 @@ use serde::{Deserialize, Serialize};
 /// pg_basebackup, pgBackRest and Barman skip a directory of this name wherever it is. PostgreSQL empties it only in `base` and in a
 /// tablespace's version directory.
 pub const NOT_IN_BACKUPS: &str = "pgsql_tmp";
+/// The beginning of the name of a set's directory on another mount, where it lies in a directory [`NOT_IN_BACKUPS`].
+pub const OUTSIDE_PREFIX: &str = "biha.replaced-";
 /// The directory of the sets, relative to the data directory.
 pub const DIRECTORY: &str = paths::REPLACED;
 /// The file with the [`Manifest`], in the set of a rewind.
@@ -32,6 +35,50 @@ pub fn last_repair(data: &Path) -> io::Result<u32> {
         Some(last) => stored.filter(|number| *number >= last.number).unwrap_or(last.number.saturating_add(1)),
         None => stored.unwrap_or(0),
     })
+}
+
+/// The name of a set's directories on other mounts. It has the set's inode, so that a copy of the data directory does not remove the
+/// files of the original.
+pub fn outside_name(set: &Path) -> io::Result<String> {
+    Ok(format!("{OUTSIDE_PREFIX}{}", set.metadata()?.ino()))
+}
+
+/// The targets of a set's links to its WAL and its tablespaces.
+pub fn link_targets(set: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut links = vec![set.join("pg_wal")];
+    match fs::read_dir(set.join("pg_tblspc")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        entries => {
+            for entry in entries? {
+                links.push(entry?.path());
+            }
+        }
+    }
+    Ok(links.iter().flat_map(fs::read_link).collect())
+}
+
+/// A set's own directories on other mounts, followed by the set itself.
+pub fn parts(set: &Path) -> io::Result<Vec<PathBuf>> {
+    let name = outside_name(set)?;
+    let mut parts = link_targets(set)?;
+    parts.retain(|target| target.ends_with(&name));
+    parts.push(set.into());
+    Ok(parts)
+}
+
+/// Removes a directory of a set if it exists. On another mount, its parent is removed too when it becomes empty.
+pub fn remove_part(part: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(part) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        removed => removed?,
+    }
+    let is_outside =
+        part.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(OUTSIDE_PREFIX.as_bytes()));
+    if let Some(parent) = part.parent().filter(|_| is_outside) {
+        // This fails while the directory has the parts of other sets.
+        let _ = fs::remove_dir(parent);
+    }
+    Ok(())
 }
 
 /// The repair that has replaced the data.

@@ -75,6 +75,9 @@ fn cells(view: &ClusterView, node: &NodeView) -> [String; 10] {
         notes.push(format!("was {last}"));
     }
     notes.extend(node.replay_waits_for.iter().map(|reason| format!("replay waits: {reason}")));
+    if let Some(size) = node.replaced_bytes.filter(|size| *size > 0) {
+        notes.push(format!("keeps {} of replaced data", bytes(size)));
+    }
     if let Some(settings) = node.waiting_settings.as_deref().filter(|settings| !settings.is_empty()) {
         notes.push(format!("settings wait: {settings}"));
     }
@@ -231,6 +234,7 @@ pub fn json(view: &ClusterView) -> Value {
                 "joining": node.joining,
                 "can_be_leader": node.can_be_leader,
                 "can_vote": node.can_vote,
+                "replaced_data_bytes": node.replaced_bytes,
                 "waiting_settings": node.waiting_settings,
                 "kept_slots": node.kept_slots.as_ref().map(|slots| {
                     slots.iter().map(|slot| json!({
@@ -333,6 +337,7 @@ pub(crate) mod tests {
             replay_lag: Some(2048),
             waiting_settings: None,
             replay_waits_for: None,
+            replaced_bytes: None,
             kept_slots: None,
             sends: Vec::new(),
         }
@@ -466,7 +471,7 @@ leader 1, term 7, nquorum 2, minnodes 2; not lossless: asynchronous";
         let mut names: Vec<_> = value["nodes"][0].as_object().expect("object").keys().cloned().collect();
         names.sort();
         let expected = "biha_port can_be_leader can_vote connection host id joining kept_slots lag_bytes last_known_state leader mode \
-                        online port replay_lag_bytes round_trip_ms since_last_hb_ms site state term transfer waiting_settings wal_source";
+                        online port replaced_data_bytes replay_lag_bytes round_trip_ms since_last_hb_ms site state term transfer waiting_settings wal_source";
         assert_eq!(names.join(" "), expected);
     }
 

@@ -398,6 +398,13 @@ impl Cluster {
         Ok(mount)
     }
 
+    /// Like [`Cluster::add_volume`], with a disk of this size.
+    pub fn add_small_volume(&mut self, id: u32, name: &str, bytes: u64) -> Result<PathBuf> {
+        let mount = self.directory.join(format!("{name}{id}"));
+        self.volumes.push((id, Disk::create_small(&mount, bytes)?));
+        Ok(mount)
+    }
+
     /// Cuts the power of these nodes' hosts at once: all their processes end, and their disks lose what was not synced. The disks are
     /// usable again afterwards.
     pub fn cut_power(&self, ids: &[u32]) -> Result<()> {

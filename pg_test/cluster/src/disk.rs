@@ -64,18 +64,23 @@ pub struct Disk {
 impl Disk {
     /// Makes a disk and mounts it at `mount`.
     pub fn create(mount: &Path) -> Result<Disk> {
-        Disk::create_with(mount, 0)
+        Disk::create_with(mount, 0, SIZE)
+    }
+
+    /// Makes a disk of this size, of which the file system uses about 25 MB.
+    pub fn create_small(mount: &Path, bytes: u64) -> Result<Disk> {
+        Disk::create_with(mount, 0, bytes)
     }
 
     /// Makes a disk on which time alone makes no change of names durable, so that a slow machine hides no missing sync.
     pub fn create_lazy(mount: &Path) -> Result<Disk> {
-        Disk::create_with(mount, 3600)
+        Disk::create_with(mount, 3600, SIZE)
     }
 
-    fn create_with(mount: &Path, commit_interval: u32) -> Result<Disk> {
+    fn create_with(mount: &Path, commit_interval: u32, bytes: u64) -> Result<Disk> {
         expect_declared(&Need::Disk)?;
         let image = mount.with_extension("image");
-        fs::File::create(&image)?.set_len(SIZE)?;
+        fs::File::create(&image)?.set_len(bytes)?;
         let mut make = Command::new("mkfs.ext4");
         make.args(["-q", "-m", "0", "-J", "size=16", "-E", "lazy_itable_init=1,lazy_journal_init=1"]);
         run(make.arg(&image))?;

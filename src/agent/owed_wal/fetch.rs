@@ -10,7 +10,7 @@ use std::path::Path;
 use biha_core::wal::SegmentSize;
 use biha_core::{Lsn, NodeId, Timeline};
 
-use crate::files::{free_bytes, remove};
+use crate::files::{free_bytes, remove, space};
 use crate::members::query::select_in_thread;
 use crate::wal::DIR;
 
@@ -47,6 +47,7 @@ pub struct Fetch {
     /// Every other member with data is among the sources.
     pub has_all_members: bool,
     pub size: SegmentSize,
+    pub may_give_up_replaced_data: bool,
 }
 
 #[derive(Debug, Default)]
@@ -57,11 +58,21 @@ pub struct Outcome {
     /// The other segments that were not fetched.
     pub postponed: BTreeSet<u64>,
     pub error: Option<String>,
+    /// Lines for the log about the replaced data that has given up its space.
+    pub removals: Vec<String>,
 }
 
 impl Fetch {
     pub fn run(&self, install: Install<'_>) -> Outcome {
         let (mut outcome, mut listings) = (Outcome::default(), Vec::new());
+        if self.may_give_up_replaced_data {
+            let needed = (RESERVED_SEGMENTS + 1) * self.size.bytes();
+            if let Err(error) =
+                space::make_room(Path::new(DIR), needed, "fetched WAL", |line| outcome.removals.push(line))
+            {
+                outcome.removals.push(format!("could not remove replaced data: {error}"));
+            }
+        }
         for source in &self.sources {
             match select_in_thread(&source.conninfo, &format!("SELECT pg_ls_dir('{DIR}', true, false)")) {
                 Ok(names) => listings.push((source, BTreeSet::from_iter(names.into_iter().flatten()))),

@@ -69,6 +69,7 @@ impl OwedWal {
             return None;
         }
         let outcome = self.running.take_if(|running| running.thread.is_finished())?.thread.join().ok()?;
+        outcome.removals.iter().for_each(|line| log!("{line}"));
         if let (Some(first), Some(last)) = (outcome.fetched.first(), outcome.fetched.last()) {
             log!(
                 "fetched the WAL from \"{first}\" to \"{last}\", which the archive or a replication slot needs"
@@ -163,5 +164,11 @@ fn plan(status: &Status, unarchived: Option<Lsn>, gaps: &BTreeSet<u64>) -> Optio
     });
     let (mut sources, site) = (Vec::from_iter(usable), |id| configured(id).map(|member| &member.site));
     sources.sort_by_key(|source| (site(source.id) != site(status.node), Some(source.id) == status.leader));
-    Some(Fetch { wanted, has_all_members: sources.len() == others.count(), sources, size })
+    Some(Fetch {
+        wanted,
+        has_all_members: sources.len() == others.count(),
+        sources,
+        size,
+        may_give_up_replaced_data: status.may_give_up_replaced_data(),
+    })
 }

@@ -13,7 +13,7 @@ use biha_core::{HistoryEntry, Position, Timeline};
 use pgrx::PgLogLevel;
 
 use super::lost_commits;
-use crate::files::{create_private_directory, free_bytes, sync_directory, sync_parent, with_suffix};
+use crate::files::{create_private_directory, free_bytes, space, sync_directory, sync_parent, with_suffix};
 use crate::lifecycle::messages::{log, report, warn_could_not};
 use crate::lifecycle::restart::signals::operator_stop_came;
 use crate::pg::xlog;
@@ -228,7 +228,11 @@ impl Keeper<'_> {
     /// this node's, and the source's may be as large.
     fn check_space(&self, directory: &Path, bytes: u64, freed: u64) -> Result<(), String> {
         let measured = lost::bytes_in(&self.data.join(wal::DIR)).and_then(|wal| {
-            let free = free_bytes(directory.parent().unwrap_or(self.data))?;
+            let parent = directory.parent().unwrap_or(self.data);
+            space::make_room(parent, (bytes + wal).saturating_sub(freed), "the discarded WAL", |line| {
+                log(&line, None)
+            })?;
+            let free = free_bytes(parent)?;
             Ok((wal, free.saturating_add(freed)))
         });
         match measured {

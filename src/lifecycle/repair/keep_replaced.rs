@@ -5,7 +5,7 @@
 //! relations, and those other files. It also has the catalogs, which the cluster will soon change. Its size depends
 //! on the amount of WAL, and hardly on the size of the tables.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -15,7 +15,8 @@ use biha_io::replaced::{Kind, MANIFEST, Manifest, Set};
 use biha_pgdata::directories::{self, TRANSACTION_STATE};
 use pgrx::pg_sys;
 
-use super::source_server::Source;
+use super::disk_space::Demand;
+use super::source_files::Lengths;
 use crate::files::disk_usage::DiskUsage;
 use crate::files::{entries, replaced, with_path};
 use crate::lifecycle::data_directory::DataDirectory;
@@ -71,7 +72,7 @@ pub struct Overwritten {
 impl Overwritten {
     /// `None` if nothing is to be kept.
     pub fn list(
-        source: &Source<'_>,
+        source: &Lengths,
         footprint: &Footprint,
         discarded: Option<&(Discarded, ControlFile)>,
     ) -> Result<Option<Overwritten>, RepairFailure> {
@@ -92,7 +93,7 @@ impl Overwritten {
     }
 
     fn read(
-        source: &Source<'_>,
+        source: &Lengths,
         footprint: &Footprint,
         Discarded { fork, common, end, .. }: &Discarded,
     ) -> io::Result<Overwritten> {
@@ -133,9 +134,9 @@ impl Overwritten {
 
         let mut changed: Vec<_> =
             whole.into_iter().filter(|file| file.is_file()).map(|file| (file, 0)).collect();
-        let (theirs, mut shared, mut removed) = (lengths_on(source, &databases)?, Vec::new(), Vec::new());
+        let (mut shared, mut removed) = (Vec::new(), Vec::new());
         for file in relations {
-            let Some(&Some(length)) = theirs.get(&file) else {
+            let Some(&length) = source.get(&file) else {
                 removed.push(file);
                 continue;
             };
@@ -155,8 +156,8 @@ impl Overwritten {
     }
 
     /// `saved_wal` has copies of some WAL files already. A failure does not prevent the rewind, because the cluster may need this node.
-    pub fn keep(&self, data: &Path, saved_wal: Option<&Path>) -> Option<Set> {
-        let error = match self.write(data, saved_wal) {
+    pub fn keep(&self, data: &Path, saved_wal: Option<&Path>, rewind: &Demand) -> Option<Set> {
+        let error = match self.write(data, saved_wal, rewind) {
             Ok(set) => return Some(set).inspect(announce),
             Err(error) => replaced::remove_leftovers(data).err().unwrap_or(error),
         };
@@ -166,7 +167,7 @@ impl Overwritten {
         None
     }
 
-    fn write(&self, data: &Path, saved_wal: Option<&Path>) -> io::Result<Set> {
+    fn write(&self, data: &Path, saved_wal: Option<&Path>, rewind: &Demand) -> io::Result<Set> {
         let set = replaced::begin(data)?;
         for directory in directories::all().map(PathBuf::from).chain(self.databases.iter().cloned()) {
             replaced::create_directories(&set.join(directory))?;
@@ -191,6 +192,7 @@ impl Overwritten {
                 .iter()
                 .map(|(file, offset)| Ok(file.metadata()?.len() - offset))
                 .sum::<io::Result<u64>>()?,
+            rewind,
         )?;
         for (file, offset) in copies {
             if operator_stop_came() {
@@ -211,25 +213,11 @@ fn is_catalog_in_use(Place { database, file, .. }: Place) -> bool {
     file < pg_sys::FirstNormalObjectId && !TEMPLATES.contains(&database)
 }
 
-/// The lengths of the source's main forks in these directories. A file that is removed meanwhile has no length.
-fn lengths_on(
-    source: &Source<'_>,
-    databases: &BTreeSet<PathBuf>,
-) -> io::Result<BTreeMap<PathBuf, Option<u64>>> {
-    // These paths consist of numbers and PostgreSQL's own names, so they need no quoting.
-    let lengths = source.value_of_long(&format!(
-        "(SELECT coalesce(json_object_agg(directory || '/' || name, (pg_stat_file(directory || '/' || name, true)).size), '{{}}') \
-          FROM json_array_elements_text('{}') AS directory, pg_ls_dir(directory, true, false) AS name WHERE name ~ '^[0-9.]+$')",
-        serde_json::to_string(databases)?
-    ))?;
-    Ok(lengths)
-}
-
-/// pg_rewind copies the source's WAL before it removes this node's, so as much space again must stay free.
-fn check_space(bytes: u64) -> io::Result<()> {
+/// Fails if a set of so many bytes would have to give up its space at once, to the rewind or as on any nearly full disk.
+fn check_space(bytes: u64, rewind: &Demand) -> io::Result<()> {
     let Some(disk) = DiskUsage::of_server().into_iter().next() else { return Ok(()) };
     let rest = DiskUsage { free: disk.free.saturating_sub(bytes), ..disk.clone() };
-    if replaced::is_too_much(bytes, &rest) || rest.free < wal::lost::bytes_in(wal::DIR.as_ref())? {
+    if replaced::is_too_much(bytes, &rest) || rest.free < rewind.on(&disk.directory)? {
         return Err(io::Error::other(format!("it has {} MB, and only {disk}", bytes >> 20)));
     }
     Ok(())

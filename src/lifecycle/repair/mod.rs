@@ -22,6 +22,7 @@ pub mod resume;
 pub mod rewind;
 mod rewind_progress;
 pub mod site_turn;
+mod source_files;
 mod source_follower;
 mod source_history;
 pub mod source_server;

@@ -13,10 +13,12 @@ use std::path::{Path, PathBuf};
 use biha_core::{Position, RepairFailure, Timeline, TimelineEntry};
 
 use super::disk_error::disk_error;
+use super::disk_space::Demand;
 use super::keep_lost_wal::{self, Kept};
+use super::source_files::Lengths;
 use super::source_server::{CopySlot, Facts, Failure, Source, Version};
 use super::{disk_space, keep_replaced, result, source_follower};
-use crate::files::{disk_usage, remove, remove_contents, replaced, state_files};
+use crate::files::{remove, remove_contents, replaced, state_files};
 use crate::lifecycle::data_directory::{DataDirectory, Stage, version_0_1, wal_and_tablespaces};
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::lifecycle::restart::signals::operator_stop_came;
@@ -109,21 +111,29 @@ fn copy(data: &DataDirectory, old: OldDatabase, source: &Source<'_>) -> Result<O
     let leader = source.facts()?;
     leader.check(&known_version()?)?;
     let standings = source.check_may_overwrite()?;
+    let found = source.tablespaces()?;
+    let own_directory =
+        |oid: &str, theirs: &Path| wal_and_tablespaces::tablespace_of_copy(data.path(), oid, theirs);
+    // A re-clone is the remedy if the members lack the privileges for this list. The data directory must then have space for everything.
+    let lengths =
+        if found.is_empty() { Lengths::new() } else { source.relation_lengths().unwrap_or_default() };
+    let sizes = found
+        .iter()
+        .map(|(oid, theirs)| (own_directory(oid, theirs), disk_space::bytes_in_tablespace(&lengths, oid)));
+    let demand = Demand::of_copy(data.path(), leader.bytes, &sizes.collect::<Vec<_>>())
+        .map_err(|e| disk_error("determine the free disk space", &e))?;
     if let OldDatabase::HalfRewound = old {
-        free_disk_space(data, &leader)?;
+        free_disk_space(data, &demand)?;
     }
-    leader.check_space(disk_space::available_for_copy(data.path())?)?;
+    demand.check(data.path(), &[])?;
     source.prepare_slot()?;
     let wal = wal_and_tablespaces::wal_of_copy(data.path()).map_err(|e| disk_error("find the WAL", &e))?;
-    let tablespaces = source.tablespaces()?.into_iter().map(|(oid, theirs)| {
-        let new = wal_and_tablespaces::tablespace_of_copy(data.path(), &oid, &theirs);
-        (theirs, new)
-    });
-    let tablespaces: Vec<(PathBuf, PathBuf)> = tablespaces.collect();
+    let tablespaces: Vec<(PathBuf, PathBuf)> =
+        found.iter().map(|(oid, theirs)| (theirs.clone(), own_directory(oid, theirs))).collect();
     fail_if_stopped()?;
     let new = data.at(Stage::Copying);
     let make_copy = |source: &Source<'_>, slot| {
-        disk_space::remove_replaced_data(data.path(), |free| leader.check_space(free).is_ok())?;
+        demand.make_room("the re-clone")?;
         source.copy(slot, &new, Some(&wal), &tablespaces)?;
         fail_if_stopped()?;
         // A copy can take hours, in which a comparison may have found a difference.
@@ -180,20 +190,20 @@ fn fail_if_stopped() -> Result<(), Failure> {
 
 /// Removes the half rewound database if the copy needs its space, and only if the copy then fits. It may be all that is
 /// left of this database anywhere. Otherwise it is kept with the replaced data.
-fn free_disk_space(data: &DataDirectory, leader: &Facts) -> Result<(), Failure> {
-    let free = disk_space::available_for_copy(data.path())?;
-    if leader.check_space(free).is_ok() {
+fn free_disk_space(data: &DataDirectory, demand: &Demand) -> Result<(), Failure> {
+    if demand.check(data.path(), &[]).is_ok() {
         return Ok(());
     }
-    let seeing = |e| disk_error("determine the disk space that the rewind has left", &e);
-    let mut directories = wal_and_tablespaces::half_rewound(data.path()).map_err(seeing)?;
+    let mut directories = wal_and_tablespaces::half_rewound(data.path())
+        .map_err(|e| disk_error("determine the disk space that the rewind has left", &e))?;
     directories.push(data.at(Stage::Rewinding));
     let of_version_0_1 = version_0_1::half_rewound(data.path());
-    let all = directories.iter().chain(&of_version_0_1);
-    let size = all.into_iter().try_fold(0, |sum, path| Ok(sum + disk_usage(path)?)).map_err(seeing)?;
-    if let Err(Failure::Full { text, needed }) = leader.check_space(free.saturating_add(size)) {
-        let text = format!("{text}, with what the rewind has left");
-        return Err(Failure::Full { text, needed: needed.saturating_sub(size) });
+    let all: Vec<PathBuf> = directories.iter().chain(&of_version_0_1).cloned().collect();
+    match demand.check(data.path(), &all) {
+        Err(Failure::Full { text, needed }) => {
+            return Err(Failure::Full { text: format!("{text}, with what the rewind has left"), needed });
+        }
+        checked => checked?,
     }
     // The directories stay: their names say that the data directory is a stub.
     directories

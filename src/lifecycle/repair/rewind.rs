@@ -18,6 +18,7 @@ use pgrx::PgLogLevel;
 use super::child_process::{ChildProcess, Tick};
 use super::common_wal::CommonWal;
 use super::disk_error::disk_error;
+use super::disk_space::Demand;
 use super::keep_lost_wal::{self, Kept};
 use super::keep_replaced::{self, Overwritten};
 use super::lost_hints::LostHints;
@@ -26,6 +27,7 @@ use super::pg_rewind_output::{self, Ending, Verdict, verdict};
 use super::pg15_control_file::{self, DryRunTarget};
 use super::program_output::ProgramOutput;
 use super::rewind_progress::RewindProgress;
+use super::source_files::Lengths;
 use super::source_follower::Follower;
 use super::source_server::{self, Source};
 use super::source_standing::Standings;
@@ -230,8 +232,8 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
             .check_history_for_rewind(&footprint, wal, file)
             .map_err(unless_stopped)?;
     }
-    let overwritten = Overwritten::list(&Source { conninfo: source }, &footprint, discarded.as_ref())
-        .map_err(unless_stopped)?;
+    let (lengths, demand) = measure(data.path(), source, &wal).map_err(unless_stopped)?;
+    let overwritten = Overwritten::list(&lengths, &footprint, discarded.as_ref()).map_err(unless_stopped)?;
     let listing = |error| disk_error("list what the discarded WAL has changed", &error);
     let outcomes = discarded
         .map_or(Ok(LostOutcomes::default()), |(wal, file)| LostOutcomes::find(wal, &file))
@@ -245,11 +247,22 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     count_repair(data.path()).map_err(|error| disk_error("record the repair", &error))?;
     let kept = keep_lost_wal::keep_before("the rewind", data.path(), timeline, fork)
         .map_err(|keep_lost_wal::Stopped| NotBegun::Stopped)?;
-    let replaced = overwritten.and_then(|files| files.keep(data.path(), kept.as_ref().map(Kept::directory)));
+    demand.make_room("the rewind")?;
+    let replaced =
+        overwritten.and_then(|files| files.keep(data.path(), kept.as_ref().map(Kept::directory), &demand));
     if replaced.is_none() && operator_stop_came() {
         return Err(NotBegun::Stopped);
     }
     Ok(Prepared { kept, replaced, wal, fork: Some(fork), hints })
+}
+
+/// The lengths of the source's relation files, and the disk space that the rewind needs for those files and for the WAL.
+fn measure(data: &Path, source: &str, wal: &CommonWal) -> Result<(Lengths, Demand), RepairFailure> {
+    let source = Source { conninfo: source };
+    let (lengths, wal_bytes) = (source.relation_lengths()?, source.wal_bytes_from(wal.first_copied)?);
+    let demand = Demand::of_rewind(data, &lengths, wal_bytes)
+        .map_err(|e| disk_error("determine the free disk space", &e))?;
+    Ok((lengths, demand))
 }
 
 /// Fails if the source has removed WAL without which the rewound server would never become consistent. An archive is no help:

@@ -32,11 +32,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 const TIMELINE: &str = "CASE WHEN pg_is_in_recovery() THEN 0 \
                         ELSE ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint END";
 
-/// What a copy needs in addition to the size of the databases, for WAL and for what grows meanwhile: so many
-/// bytes, and the databases' size divided by this number.
-const MARGIN_BYTES: u64 = 32 << 20;
-const MARGIN_DIVISOR: u64 = 16;
-
 /// Why a re-clone has not replaced the data directory.
 #[derive(Debug)]
 pub enum Failure {
@@ -127,7 +122,7 @@ pub struct Facts {
     #[serde(flatten)]
     pub version: Version,
     /// Bytes in all databases.
-    bytes: u64,
+    pub bytes: u64,
 }
 
 impl Facts {
@@ -137,16 +132,6 @@ impl Facts {
             return Err("the source is no longer a primary".to_string().into());
         }
         Ok(self.version.check(known)?)
-    }
-
-    /// Fails if `free` bytes are too few for a copy.
-    pub fn check_space(&self, free: u64) -> Result<(), Failure> {
-        let needed = self.bytes + self.bytes / MARGIN_DIVISOR + MARGIN_BYTES;
-        if needed <= free {
-            return Ok(());
-        }
-        let text = format!("a re-clone needs {needed} bytes, and {free} are free beside the data directory");
-        Err(Failure::Full { text, needed })
     }
 }
 
@@ -412,10 +397,6 @@ mod tests {
         let facts = parsed(false, u64::MAX, 7);
         assert_eq!(facts, Facts { in_recovery: false, version: known, bytes: 1000 });
         facts.check(&known).unwrap();
-        let enough = 1000 + 1000 / MARGIN_DIVISOR + MARGIN_BYTES;
-        facts.check_space(enough).unwrap();
-        let Err(Failure::Full { text, needed }) = facts.check_space(enough - 1) else { panic!("it fits") };
-        assert!(needed == enough && text.contains(&format!("{} are free", enough - 1)), "{text}");
         for (answer, why) in [
             (parsed(true, u64::MAX, 0), "no longer a primary"),
             (parsed(false, 1, 7), "another database system: 1"),

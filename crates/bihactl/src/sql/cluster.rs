@@ -60,6 +60,8 @@ pub struct NodeView {
     pub waiting_settings: Option<String>,
     /// What its replay waits for, if it was asked.
     pub replay_waits_for: Option<String>,
+    /// The disk space of the data that its repairs have replaced; `None` if it was not asked, or does not know.
+    pub replaced_bytes: Option<i64>,
     /// The slots that it keeps for backup servers and other consumers; `None` if it was not asked, or does not know.
     pub kept_slots: Option<Vec<KeptSlot>>,
     /// The copies and rewinds of which it is the source, each with the receiving node.
@@ -393,6 +395,7 @@ fn read_members(client: &mut Client) -> Result<ClusterView> {
             replay_lag: None,
             waiting_settings: None,
             replay_waits_for: None,
+            replaced_bytes: None,
             kept_slots: None,
             sends: Vec::new(),
         });
@@ -565,6 +568,8 @@ fn ask(node: &mut NodeView, login: &Login) -> Result<()> {
     // Servers of older versions lack these settings.
     node.replay_waits_for =
         client.query_one("SELECT nullif(current_setting('biha.replay_waits_for', true), '')", &[])?.get(0);
+    node.replaced_bytes =
+        client.query_one("SELECT current_setting('biha.replaced_data_bytes', true)::bigint", &[])?.get(0);
     node.waiting_settings =
         client.query_one("SELECT current_setting('biha.waiting_settings', true)", &[])?.get(0);
     if node.waiting_settings.as_ref().is_some_and(|settings| !settings.is_empty()) {

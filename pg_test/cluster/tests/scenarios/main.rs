@@ -128,6 +128,7 @@ mod rehearsal;
 mod relaxed_mode;
 mod repair_source;
 mod replaced_data;
+mod replaced_space;
 mod replication_clients;
 mod restart_in_place;
 mod restore;

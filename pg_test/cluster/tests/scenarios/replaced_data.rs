@@ -22,7 +22,7 @@ use crate::repair_source::{
 const VERIFICATION: &str = include_str!("../../../../docs/operate/verification.md");
 const PAID: &str = "SELECT count(*) FROM invoice WHERE is_paid";
 
-fn has_set(node: &Node, set: &str) -> bool {
+pub fn has_set(node: &Node, set: &str) -> bool {
     node.data.join("pg_biha/pgsql_tmp").join(set).exists()
 }
 

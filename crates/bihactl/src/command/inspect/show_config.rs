@@ -13,7 +13,7 @@ use crate::ui;
 const OF_NODES: [&str; 10] =
     ["id", "host", "port", "biha_port", "mode", "priority", "can_be_leader", "can_vote", "joining", "site"];
 /// `biha.config()` never gets further columns, so the later cluster settings are read from pg_settings. These read-only settings are states.
-const STATES: &str = "'archive_behind', 'data_standings', 'replay_waits_for', 'round_trips', 'sites', 'sync_sites_behind', \
+const STATES: &str = "'archive_behind', 'data_standings', 'replaced_data_bytes', 'replay_waits_for', 'round_trips', 'sites', 'sync_sites_behind', \
     'sync_sites_now', 'unverified_nodes', 'waiting_settings', 'wal_sources'";
 const NODES: &str = "SELECT *, nullif(current_setting('biha.sites', true), '')::json ->> id::text AS site FROM biha.config() ORDER BY id";
 

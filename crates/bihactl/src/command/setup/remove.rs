@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
+use biha_io::{StoredDoubts, replaced};
 use biha_pgdata::Procedure;
 use clap::Args;
 
@@ -253,6 +254,8 @@ fn take_out(args: &Remove, leaving: &Leaving) -> Result<()> {
     if args.dry_run {
         return Ok(());
     }
+    let is_free_of_doubt =
+        StoredDoubts::read(&dir.path).is_some_and(|stored| !stored.doubts.has_node_in_doubt());
     let mut undo = Undo::default();
     tls.copy_certificate(&dir.path, &mut undo)?;
     leaving.edit(Procedure::Removal, &aside, &mut undo)?;
@@ -270,7 +273,30 @@ fn take_out(args: &Remove, leaving: &Leaving) -> Result<()> {
     interrupt::check()?;
     undo.disarm();
     report::record_change();
+    remove_replaced_data(&aside, is_free_of_doubt);
     tell(dir, *writable || !dir.standby, obstacles)
+}
+
+/// Without biha, the data that repairs have replaced would never expire. During a doubt it may be the only intact copy.
+fn remove_replaced_data(aside: &Path, is_free_of_doubt: bool) {
+    for set in replaced::Set::all(aside).unwrap_or_default() {
+        let name = set.path.display();
+        let hint =
+            "Delete it when you no longer need it, together with the directories to which its links lead.";
+        if !is_free_of_doubt {
+            ui::warn(
+                &format!("keeping the replaced data in \"{name}\", because a node may be in doubt"),
+                hint,
+            );
+            continue;
+        }
+        ui::say(&format!("removing the replaced data in \"{name}\""));
+        let removed = replaced::parts(&set.path)
+            .and_then(|parts| parts.iter().try_for_each(|part| replaced::remove_part(part)));
+        if let Err(error) = removed {
+            ui::warn(&format!("could not remove \"{name}\": {error}"), hint);
+        }
+    }
 }
 
 /// Fails if applications could not use the server.
