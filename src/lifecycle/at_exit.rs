@@ -24,7 +24,6 @@ use crate::lifecycle::{POSTMASTER_STATE, PostmasterState, failed_start, server_l
 use crate::pg::control::{self, State};
 use crate::pg::{postmaster, recovery, signal};
 use crate::settings::guc;
-use crate::wal::footprint::Maps;
 use crate::web::StandIn;
 
 /// How the exit continues.
@@ -117,9 +116,7 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
                 _ if control::read().is_none_or(|file| file.needs_crash_recovery()) => {
                     log("postponing the rewind until crash recovery has ended", None)
                 }
-                Some(fork) if unreplayed_wal::was_never_replayed(fork) => {
-                    unreplayed_wal::discard_after(fork, Maps::Unaffected)
-                }
+                Some(fork) if unreplayed_wal::was_never_replayed(fork) => unreplayed_wal::discard_after(fork),
                 _ => rewind_or_copy(&source),
             }
         }

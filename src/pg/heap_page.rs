@@ -247,16 +247,18 @@ pub struct RowDigests {
     pub kinds_of_xmax: u64,
     /// The updating member of each multixact.
     pub updaters: u64,
+    /// Why the page's bits in the visibility map are wrong. The page itself may be right.
+    pub map_defect: Option<&'static str>,
 }
 
 /// Checks the hints of a page, which may differ between servers but must be true on each. `map_bits` are the page's bits in the
 /// visibility map. Afterwards the flag for combo command IDs is cleared, which replay does not set and `heap_mask` leaves in frozen rows.
 pub fn check_hints(page: &mut Page, map_bits: u8, log: &mut XactLog) -> Result<RowDigests, String> {
     let is_all_visible = u32::from(page.field(FLAGS)) & pg_sys::PD_ALL_VISIBLE != 0;
-    if map_bits & ALL_VISIBLE != 0 && !is_all_visible {
-        return Err("the visibility map wrongly marks the page as all-visible".into());
-    }
     let mut digests = RowDigests::default();
+    if map_bits & ALL_VISIBLE != 0 && !is_all_visible {
+        digests.map_defect = Some("the visibility map wrongly marks the page as all-visible");
+    }
     for item in 0..item_count(page) {
         let Some(row) = row(page, item) else {
             // An index-only scan would return the index entries that still point here.
@@ -265,8 +267,10 @@ pub fn check_hints(page: &mut Page, map_bits: u8, log: &mut XactLog) -> Result<R
             }
             continue;
         };
-        if map_bits & ALL_FROZEN != 0 && (!row.is_frozen() || row.xmax != 0) {
-            return Err("the visibility map wrongly marks the page as all-frozen".into());
+        // A row lock clears the bit on a standby only if the primary had it. CREATE DATABASE gives standbys empty maps, so plain replication
+        // leaves the bit on a former primary.
+        if map_bits & ALL_FROZEN != 0 && (!row.is_frozen() || row.has_deleter()) {
+            digests.map_defect.get_or_insert("the visibility map wrongly marks the page as all-frozen");
         }
         row.check_insertion(is_all_visible, log)?;
         let deleter = row.check_deletion(page, is_all_visible, log)?;

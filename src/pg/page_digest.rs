@@ -71,6 +71,8 @@ pub enum Defect {
     /// PostgreSQL refuses to read the page.
     Unreadable(String),
     Wrong(String),
+    /// Only the page's bits in the visibility map are wrong, and the page has this digest.
+    InMap(String, u64),
 }
 
 /// Computes the digests of this server's current pages. To be used in a transaction, for a short time.
@@ -108,7 +110,7 @@ impl PageDigests {
         let read = self.pages.read(place, &mut self.scratch[0]);
         let lsn = self.scratch[0].lsn();
         let read = read.map_err(|why| Defect::Unreadable(format!("the page is corrupt: {why}")));
-        (lsn, read.and_then(|()| self.digest(place, method, increment).map_err(Defect::Wrong)))
+        (lsn, read.and_then(|()| self.digest(place, method, increment)))
     }
 
     /// The bits of a heap page in the visibility map. PostgreSQL treats a corrupt page of the map as empty.
@@ -120,32 +122,34 @@ impl PageDigests {
         visibility_map::bits(page, heap.block)
     }
 
-    fn digest(&mut self, place: &Place, method: Method, increment: Option<i64>) -> Result<u64, String> {
+    fn digest(&mut self, place: &Place, method: Method, increment: Option<i64>) -> Result<u64, Defect> {
         let (page, mut masked_flags, mut extension) = (&mut self.scratch[0], 0, 0);
+        let mut map_defect = None;
         match method {
             _ if !page.has_content() => return Ok(EMPTY),
             _ if page.field(LOWER) < HEADER_SIZE => {
-                return Err("the page is corrupt: its header is invalid".into());
+                return Err(Defect::Wrong("the page is corrupt: its header is invalid".into()));
             }
             // These two methods initialize pages without WAL.
             Method::Heap | Method::SpGist if page.field(LOWER) == HEADER_SIZE => return Ok(EMPTY),
             Method::Sequence => match increment {
-                Some(increment) => advance_to_logged_value(page, increment)?,
+                Some(increment) => advance_to_logged_value(page, increment).map_err(Defect::Wrong)?,
                 None => return Ok(page.lsn().0),
             },
             Method::Btree | Method::Hash | Method::Gist => extension = masked_index_fields(page, method),
             Method::SpGist if place.block == 0 && spgist::is_metapage(page) => {
                 let highest_cached = spgist::take_cache(page);
                 if highest_cached >= live_pages::block_count(place) {
-                    return Err("the metapage refers to a block beyond the end of the index".into());
+                    return Err(Defect::Wrong(
+                        "the metapage refers to a block beyond the end of the index".into(),
+                    ));
                 }
             }
             Method::Heap => {
                 let bits = self.map_bits(place);
-                // The map may have changed since it was read.
                 let rows = heap_page::check_hints(&mut self.scratch[0], bits, &mut self.log)
-                    .inspect_err(|_| self.map.0 = None)?;
-                (masked_flags, extension) = (rows.kinds_of_xmax, rows.updaters);
+                    .map_err(Defect::Wrong)?;
+                (masked_flags, extension, map_defect) = (rows.kinds_of_xmax, rows.updaters, rows.map_defect);
             }
             _ => {}
         }
@@ -156,9 +160,13 @@ impl PageDigests {
         }
         // The mask of an unused page erases its whole content.
         let is_extended = self.is_extended && self.scratch[0].field(LOWER) != 0;
-        Ok(XxHash3_64::oneshot(self.scratch[0].bytes())
+        let digest = XxHash3_64::oneshot(self.scratch[0].bytes())
             ^ masked_flags
-            ^ if is_extended { extension } else { 0 })
+            ^ if is_extended { extension } else { 0 };
+        let Some(why) = map_defect else { return Ok(digest) };
+        // The map may have changed since it was read.
+        self.map.0 = None;
+        Err(Defect::InMap(why.into(), digest))
     }
 }
 

@@ -211,15 +211,20 @@ impl Reader {
                 .map_or_else(xlog::inserted, |end| end.lsn);
         }
         let is_unreadable = matches!(digest, Err(Defect::Unreadable(_)));
+        let mut digest_without_map = None;
         let value = match digest {
             // Replay would skip the next changes of such a page.
-            Ok(_) if lsn > self.wal_end => {
+            Ok(_) | Err(Defect::InMap(..)) if lsn > self.wal_end => {
                 Value::Defect("the page's LSN is beyond the end of the WAL".into())
             }
             Ok(digest) => Value::Digest(digest),
+            Err(Defect::InMap(why, digest)) => {
+                digest_without_map = Some(digest);
+                Value::Defect(why)
+            }
             Err(Defect::Unreadable(why) | Defect::Wrong(why)) => Value::Defect(why),
         };
-        Reading { lsn, is_unreadable, ..Reading::new(value) }
+        Reading { lsn, is_unreadable, digest_without_map, ..Reading::new(value) }
     }
 }
 

@@ -24,6 +24,7 @@ struct Entry {
     listed_in: u32,
     /// See [`Relation::increment`].
     increment: Option<i64>,
+    is_index: bool,
 }
 
 #[derive(Default)]
@@ -65,6 +66,7 @@ impl Catalog {
             name,
             listed_in: database.oid,
             increment: relation.increment,
+            is_index: relation.is_index,
         });
         if represents_map(relation) {
             self.relation_maps.insert(Item::single(Target::RelationMap(storage), 0));
@@ -77,6 +79,11 @@ impl Catalog {
             .and_then(|storage| self.relations.get(&storage))
             .map(|entry| entry.name.clone())
             .unwrap_or_default()
+    }
+
+    /// Whether the target is the file or the contents of an index.
+    pub fn is_index(&self, target: Target) -> bool {
+        matches!(target, Target::File(storage) | Target::Blocks(storage) if self.relations.get(&storage).is_some_and(|entry| entry.is_index))
     }
 
     /// The target for the contents of a relation, with digests of this revision.

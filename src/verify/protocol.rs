@@ -78,7 +78,7 @@ pub enum Target {
     Blocks(Storage),
     /// The blocks of a sequence with this increment, including its value. It needs revision 1.
     Sequence(Storage, i64),
-    /// The bits of these blocks in the visibility map. A follower must have at least the leader's.
+    /// The bits of these blocks in the visibility map. Only nodes before version 0.7.0 ask for them.
     MapBits(Storage),
     /// The file `pg_filenode.map` in the directory of this catalog.
     RelationMap(Storage),
@@ -168,6 +168,9 @@ pub struct Reading {
     /// The defect is a page that PostgreSQL refuses to read, so that it causes no wrong result.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unreadable: bool,
+    /// The digest of a page whose only defect is in the visibility map.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest_without_map: Option<u64>,
     /// For a single page of a table, on request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writes: Option<EarlierWrites>,
@@ -190,6 +193,7 @@ impl Reading {
             blocks: None,
             other_digests: Vec::new(),
             is_unreadable: false,
+            digest_without_map: None,
             writes: None,
         }
     }

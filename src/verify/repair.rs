@@ -10,7 +10,7 @@ use super::comparison::Comparison;
 use super::connection::Addresses;
 use super::databases::{self, Selection, list_or_report};
 use super::nodes::{Limits, Nodes};
-use super::protocol::{Item, Target};
+use super::protocol::{Item, Request, Target};
 use super::repair_verdict::{Outcome, Participants, about};
 use super::report::{Kind, Verdict};
 use super::{Caller, Error};
@@ -34,7 +34,7 @@ pub fn verify(
         comparison.repaired_at = Some(footprint.fork);
         match footprint.unknown {
             Some(_) => databases::compare(&mut comparison, &Selection::default())?,
-            None => compare(&mut comparison, footprint, leads)?,
+            None => compare(&mut comparison, footprint)?,
         }
         comparison
             .nodes
@@ -52,7 +52,13 @@ pub fn verify(
         }
     }
     let (findings, for_record) = (report.findings(), report.for_record(addresses.began, false));
-    if let Some(outcome) = participants.objection(&findings) {
+    if let Some(outcome) = participants.outcome(&findings) {
+        if let Outcome::NeedsRebuild(_) = outcome {
+            // No standing reports this difference, so the repair passes only when the leader has stored it.
+            let limits = Limits { max_rate: None, max_lag: Duration::ZERO };
+            Nodes::connect(addresses, [], limits, caller)
+                .ask_leader::<()>(&Request::Record(report.summary()))?;
+        }
         return Ok((outcome, for_record));
     }
     let equal = about(&findings, Verdict::Equal, me);
@@ -67,7 +73,7 @@ pub fn verify(
     Ok((passed, for_record))
 }
 
-fn compare(comparison: &mut Comparison<'_>, footprint: &Footprint, leads: bool) -> Result<(), Error> {
+fn compare(comparison: &mut Comparison<'_>, footprint: &Footprint) -> Result<(), Error> {
     let overview = comparison.nodes.begin()?;
     let is_whole = |database| footprint.databases.contains(&database);
     let touched_databases: std::collections::BTreeSet<u32> =
@@ -100,8 +106,6 @@ fn compare(comparison: &mut Comparison<'_>, footprint: &Footprint, leads: bool) 
             .insert(if is_whole(storage.locator.database()) { 0 } else { *lengths.start() }..=u32::MAX);
         if storage.method != Method::Heap {
             touched.blocks.insert(0..=0);
-        } else if !leads {
-            items.extend(items_of(Target::MapBits(storage), &touched.cleared_in_map));
         }
         touched.blocks.remove(*lengths.end()..=u32::MAX);
         items.extend(items_of(Target::Blocks(storage), &touched.blocks));

@@ -9,6 +9,8 @@ use super::report::{Finding, Verdict};
 pub enum Outcome {
     /// The text says what was compared.
     Passed(String),
+    /// The only differences are in data that must be rebuilt on the leader.
+    NeedsRebuild(Vec<Finding>),
     /// This node agrees with the majority, from which the leader differs.
     LeaderDiffers(Vec<Finding>),
     /// This node is wrong, and no other node is in doubt.
@@ -51,7 +53,14 @@ impl Participants {
     }
 
     /// The outcome, unless the repair has passed.
-    pub fn objection(&self, findings: &[Finding]) -> Option<Outcome> {
+    pub fn outcome(&self, findings: &[Finding]) -> Option<Outcome> {
+        let (to_rebuild, others): (Vec<_>, Vec<_>) =
+            findings.iter().cloned().partition(|found| found.needs_rebuild);
+        self.objection(&others).or((!to_rebuild.is_empty()).then_some(Outcome::NeedsRebuild(to_rebuild)))
+    }
+
+    /// What these findings would mean if none of the data could be rebuilt.
+    fn objection(&self, findings: &[Finding]) -> Option<Outcome> {
         let differences = findings.iter().filter(|found| found.verdict == Verdict::Different);
         if !about(findings, Verdict::Different, self.me).is_empty() {
             let is_only_suspect = differences.clone().all(|found| found.node == Some(self.me));
@@ -78,6 +87,8 @@ impl Participants {
 
 #[cfg(test)]
 mod tests {
+    use std::mem::discriminant;
+
     use super::super::report::Kind;
     use super::*;
 
@@ -106,7 +117,7 @@ mod tests {
                 };
                 let is_suspect = has_tie || own == Verdict::Different;
                 let is_source_in_doubt = has_tie || others.contains(&Verdict::Different);
-                let outcome = participants.objection(&findings);
+                let outcome = participants.outcome(&findings);
                 let is_right = match outcome {
                     Some(Outcome::Failed(_)) => is_suspect && !is_source_in_doubt,
                     Some(Outcome::Undecided(_)) => is_suspect && is_source_in_doubt,
@@ -114,9 +125,18 @@ mod tests {
                     Some(Outcome::LeaderDiffers(_)) => {
                         !is_suspect && is_compared && others[0] == Verdict::Different
                     }
+                    Some(Outcome::NeedsRebuild(_)) => false,
                     Some(Outcome::Passed(_)) | None => !is_suspect && is_compared,
                 };
                 assert!(is_right, "leader {leader}, {results:?}, tie: {has_tie}: {outcome:?}");
+
+                // Data that needs a rebuild is reported, and changes no other outcome.
+                findings.push(Finding { needs_rebuild: true, ..finding(Verdict::Different, None) });
+                let expected = outcome.unwrap_or(Outcome::NeedsRebuild(Vec::new()));
+                assert_eq!(
+                    participants.outcome(&findings).as_ref().map(discriminant),
+                    Some(discriminant(&expected))
+                );
             }
         }
     }

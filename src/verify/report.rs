@@ -71,6 +71,9 @@ pub struct Finding {
     pub count: u64,
     pub detail: String,
     pub hint: String,
+    /// The difference is in data that the hint's statement rebuilds on all nodes, and the leader's copy is not known to be right. A
+    /// re-clone would not help, so no node comes into doubt.
+    pub needs_rebuild: bool,
     /// What each node has read of the first element.
     pub evidence: Vec<(NodeId, Reading)>,
 }
@@ -93,6 +96,7 @@ impl Finding {
             count: 1,
             detail,
             hint,
+            needs_rebuild: false,
             evidence: Vec::new(),
         }
     }
@@ -106,7 +110,10 @@ impl Finding {
         let is_next = |(own, its): (Item, Item)| {
             own.target == its.target && u64::from(own.first) + self.count == u64::from(its.first)
         };
-        self.node == next.node && self.detail == next.detail && self.item.zip(next.item).is_some_and(is_next)
+        self.node == next.node
+            && self.needs_rebuild == next.needs_rebuild
+            && self.detail == next.detail
+            && self.item.zip(next.item).is_some_and(is_next)
     }
 }
 
@@ -126,7 +133,8 @@ impl Display for Finding {
 #[derive(Debug, Default)]
 pub struct Report {
     listed: BTreeMap<Verdict, Vec<Finding>>,
-    unlisted: BTreeMap<(Verdict, Option<NodeId>, Kind), (u64, String)>,
+    /// The count and a hint, by the verdict, the node, the kind and [`Finding::needs_rebuild`].
+    unlisted: BTreeMap<(Verdict, Option<NodeId>, Kind, bool), (u64, String)>,
     /// The first of the worst differences of each node.
     suspects: BTreeMap<NodeId, Doubt>,
 }
@@ -134,7 +142,7 @@ pub struct Report {
 impl Report {
     /// Counts the elements of an item without listing them.
     pub(super) fn count(&mut self, verdict: Verdict, node: NodeId, item: Item) {
-        self.unlisted.entry((verdict, Some(node), Kind::of(item.target))).or_default().0 +=
+        self.unlisted.entry((verdict, Some(node), Kind::of(item.target), false)).or_default().0 +=
             u64::from(item.count);
     }
 
@@ -149,15 +157,17 @@ impl Report {
         } else if listed.len() < MAX_LISTED || finding.kind == Kind::Node {
             listed.push(finding);
         } else {
-            let (count, hint) =
-                self.unlisted.entry((finding.verdict, finding.node, finding.kind)).or_default();
+            let (count, hint) = self
+                .unlisted
+                .entry((finding.verdict, finding.node, finding.kind, finding.needs_rebuild))
+                .or_default();
             (*count, *hint) = (*count + finding.count, finding.hint);
         }
     }
 
-    /// Adds a difference, which gives these nodes this standing.
+    /// Adds a difference, which gives these nodes this standing unless it needs a rebuild.
     pub(super) fn add_difference(&mut self, finding: Finding, nodes: &[NodeId], standing: Standing) {
-        for id in nodes {
+        for id in nodes.iter().filter(|_| !finding.needs_rebuild) {
             let known = self.suspects.entry(*id).or_default();
             if standing > known.standing {
                 *known = Doubt::new(standing, &Finding { node: None, ..finding.clone() }.to_string());
@@ -179,21 +189,22 @@ impl Report {
 
     /// All findings, the differences first.
     pub fn findings(&self) -> Vec<Finding> {
-        let totals = self.unlisted.iter().map(|(&(verdict, node, kind), (count, hint))| {
+        let totals = self.unlisted.iter().map(|(&(verdict, node, kind, needs_rebuild), (count, hint))| {
             let detail = if verdict == Verdict::Equal {
                 String::new()
             } else {
                 format!("these {}s are not listed individually", kind.name())
             };
-            Finding { count: *count, ..Finding::new(verdict, node, kind, detail, hint) }
+            Finding { count: *count, needs_rebuild, ..Finding::new(verdict, node, kind, detail, hint) }
         });
         let mut all: Vec<Finding> = self.listed.values().flatten().cloned().chain(totals).collect();
-        all.sort_by_key(|finding| finding.verdict);
+        all.sort_by_key(|finding| (finding.verdict, finding.needs_rebuild));
         // A node that is wrong in one place can have the only intact copy of a disputed place, so no re-clone is advised.
-        let tie = all.iter().find(|finding| finding.verdict == Verdict::Different && finding.node.is_none());
+        let is_grave = |finding: &Finding| finding.verdict == Verdict::Different && !finding.needs_rebuild;
+        let tie = all.iter().find(|finding| is_grave(finding) && finding.node.is_none());
         if let Some(hint) = tie.map(|tie| tie.hint.clone()) {
             all.iter_mut()
-                .filter(|finding| finding.verdict == Verdict::Different)
+                .filter(|finding| is_grave(finding))
                 .for_each(|finding| finding.hint.clone_from(&hint));
         }
         all

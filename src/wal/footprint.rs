@@ -35,17 +35,6 @@ pub struct Footprint {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Touched {
     pub blocks: RangeInclusiveSet<u32>,
-    /// The blocks whose bits in the visibility map were cleared.
-    pub cleared_in_map: RangeInclusiveSet<u32>,
-}
-
-/// What a repair does with the visibility maps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Maps {
-    /// The server has cleared bits in memory, and keeps its files.
-    Kept,
-    /// The files are copied, or the server has cleared no bit. Intact servers can have different bits, so none are compared.
-    Unaffected,
 }
 
 impl Footprint {
@@ -76,11 +65,11 @@ impl Footprint {
 
     /// The saved list with the WAL after `fork` added. The server must be down. There is no [`Discarded`] if that WAL cannot be read, in
     /// which case all data will be compared.
-    pub fn extended(fork: Position, maps: Maps) -> (Footprint, Option<Discarded>) {
+    pub fn extended(fork: Position) -> (Footprint, Option<Discarded>) {
         let mut footprint = Footprint::load().unwrap_or_default();
         footprint.fork = footprint.fork.max(fork.lsn);
         let control = control::read().ok_or_else(|| "the control file is corrupt".to_owned());
-        let discarded = control.and_then(|control| footprint.read_wal(&control, fork, maps));
+        let discarded = control.and_then(|control| footprint.read_wal(&control, fork));
         let discarded = discarded.map_err(|reason| footprint.unknown = Some(reason)).ok();
         (footprint, discarded)
     }
@@ -91,7 +80,7 @@ impl Footprint {
         Footprint { fork: saved.fork.max(end), unknown: Some(reason), ..saved }.save()
     }
 
-    fn read_wal(&mut self, control: &ControlFile, fork: Position, maps: Maps) -> Result<Discarded, String> {
+    fn read_wal(&mut self, control: &ControlFile, fork: Position) -> Result<Discarded, String> {
         let unreadable = |lsn| format!("the WAL at {lsn} cannot be read");
         let timeline = control.timeline.max(fork.timeline);
         let mut reader = super::own_reader(control, timeline)?;
@@ -100,7 +89,7 @@ impl Footprint {
         reader.seek(end).ok_or_else(|| unreadable(end))?;
         while let Some((record, contents)) = reader.next_decoded() {
             end = record.end;
-            ended.extend(self.add_record(&contents, maps));
+            ended.extend(self.add_record(&contents));
             pruned.extend(contents.pages().map(|page| page.place).filter(|_| contents.may_prune()));
             let outcome = contents.outcome().filter(|outcome| !outcome.is_plain_rollback);
             revocable.extend(outcome.into_iter().flat_map(|outcome| outcome.transactions));
@@ -131,18 +120,9 @@ impl Footprint {
     }
 
     /// Returns the transactions that the record ends.
-    fn add_record(&mut self, record: &Decoded<'_>, maps: Maps) -> Vec<u32> {
+    fn add_record(&mut self, record: &Decoded<'_>) -> Vec<u32> {
         self.add_pages(record);
         self.databases.extend(record.database());
-        if maps == Maps::Kept {
-            for (heap, _) in record.cleared_map_bits() {
-                self.relations
-                    .entry(heap.locator())
-                    .or_default()
-                    .cleared_in_map
-                    .insert(heap.block..=heap.block);
-            }
-        }
         let (ended, removed) =
             record.outcome().map(|end| (end.transactions, end.removed_relations)).unwrap_or_default();
         for (locator, length) in removed.iter().map(|locator| (*locator, 0)).chain(record.resized_relation())

@@ -90,6 +90,13 @@ impl RepairVerifier {
                     "this node is intact, but the leader is not, so run \"bihactl verify\": {text}"
                 ));
             }
+            Ok(Outcome::NeedsRebuild(findings)) => {
+                let text = save_evidence(&findings);
+                warning!("the nodes hold different data: {text}");
+                return pass(format!(
+                    "the tables are equal, but an index or a map must be rebuilt, so run \"bihactl verify\": {text}"
+                ));
+            }
             Ok(Outcome::Failed(findings)) => {
                 failures.retry_at = now + MAX_RETRY;
                 let text = save_evidence(&findings);

@@ -43,7 +43,7 @@ use crate::members::conninfo;
 use crate::pg::intercept::source_view;
 use crate::pg::{control, exec, postmaster, xlog};
 use crate::settings::guc;
-use crate::wal::footprint::{Footprint, Maps};
+use crate::wal::footprint::Footprint;
 use crate::wal::lost_outcomes::LostOutcomes;
 use crate::wal::saved_slots;
 
@@ -225,7 +225,7 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
     let first =
         if wal.first_copied > 0 { wal.first_copied } else { xlog::segment_size().containing(fork.lsn) };
     check_wal(source, first).map_err(unless_stopped)?;
-    let (footprint, discarded) = Footprint::extended(fork, Maps::Unaffected);
+    let (footprint, discarded) = Footprint::extended(fork);
     let discarded = discarded.zip(control);
     if let Some((wal, file)) = discarded.as_ref().filter(|_| standings.requires_history_check()) {
         Source { conninfo: source }

@@ -16,7 +16,7 @@ use crate::files::{self, slot_directory, sync_directory};
 use crate::lifecycle::messages::log;
 use crate::pg::control::{self, ControlFile, State};
 use crate::pg::xlog;
-use crate::wal::footprint::{Footprint, Maps};
+use crate::wal::footprint::Footprint;
 use crate::wal::{self, archive_status, tail};
 
 /// Whether this standby has provably never replayed past `fork`. pg_rewind would then find nothing to do, so `biha.autowaltrim` does
@@ -35,7 +35,7 @@ pub fn trim_after_crash(fork: Position) {
     log("trimming the WAL before the restart in place", None);
     pause_point::reach("trim-slots");
     match wal::saved_slots::save(Some(fork)).and_then(|()| drop_slots()) {
-        Ok(()) => discard_after(fork, Maps::Kept),
+        Ok(()) => discard_after(fork),
         Err(error) => result::write(Err(&disk_error("drop the replication slots", &error))),
     }
 }
@@ -52,13 +52,13 @@ fn drop_slots() -> io::Result<()> {
 }
 
 /// Saves the WAL after `fork`, removes it from pg_wal, and notes the result for the next start.
-pub fn discard_after(fork: Position, maps: Maps) {
+pub fn discard_after(fork: Position) {
     let run = |data: &Path| {
         pause_point::reach("trim-save");
         if keep_lost_wal::keep_before("the rewind", data, fork.timeline, fork).is_err() {
             return Ok(false);
         }
-        Footprint::extended(fork, maps).0.save()?;
+        Footprint::extended(fork).0.save()?;
         pause_point::reach("trim-cut");
         truncate(&data.join(wal::DIR), fork, xlog::segment_size()).map(|()| true)
     };

@@ -6,13 +6,23 @@ use biha_core::{NodeId, Standing};
 
 use super::{Comparison, Open};
 use crate::pg::page_digest::Method;
+use crate::verify::catalog::Name;
 use crate::verify::protocol::{Target, Value};
 use crate::verify::report::{Finding, Verdict};
+
+/// A statement that rebuilds data on all nodes.
+#[derive(Clone, Copy)]
+enum Rebuild {
+    Index,
+    /// VACUUM clears a wrong bit without WAL. The second run logs the bit when it sets it, which makes the followers' bits true too.
+    Map,
+}
 
 impl Comparison<'_> {
     /// A node with a defect is wrong. Among the other nodes, those outside the majority are wrong.
     pub(super) fn blame(&mut self, mut open: Open) {
         self.apply_file_defects(&mut open);
+        let map_defects = separate_map_defects(&mut open);
         let (item, leaders) = (open.item, open.readings[0].1.clone());
         let is_same_version = open
             .readings
@@ -67,7 +77,8 @@ impl Comparison<'_> {
                     .extend(groups.iter().flatten().map(|id| (vec![*id], Standing::Differs, detail.clone())));
                 // A single intact copy was compared with nothing.
                 if majority.len() > 1 {
-                    majority.iter().for_each(|id| self.report.count(Verdict::Equal, *id, item));
+                    let intact = majority.iter().filter(|id| !map_defects.contains_key(id));
+                    intact.for_each(|id| self.report.count(Verdict::Equal, *id, item));
                 }
             }
             None if groups.is_empty() => {}
@@ -80,23 +91,58 @@ impl Comparison<'_> {
                 ));
             }
         }
-        for (nodes, standing, detail) in wrong {
+        let is_leader_right = majority.as_ref().is_some_and(|majority| majority.contains(&self.nodes.leader));
+        let rebuild = self.catalog.is_index(item.target).then_some(Rebuild::Index);
+        let mut differences: Vec<_> =
+            wrong.into_iter().map(|wrong| (wrong, rebuild, is_leader_right)).collect();
+        // The other findings cover a node whose page is wrong too.
+        let is_leaders_map_right = is_leader_right && !map_defects.contains_key(&self.nodes.leader);
+        for (id, why) in map_defects
+            .into_iter()
+            .filter(|(id, _)| majority.as_ref().is_some_and(|majority| majority.contains(id)))
+        {
+            differences.push(((vec![id], Standing::Differs, why), Some(Rebuild::Map), is_leaders_map_right));
+        }
+        for ((nodes, standing, detail), rebuild, is_leader_right) in differences {
             let node = nodes.first().copied().filter(|_| standing != Standing::Disputed);
-            let hint = match (node, &majority) {
-                (Some(id), Some(_)) if id == self.nodes.leader => format!(
-                    "Node {id} is the leader. Switch over to a node without differences with \"bihactl switchover --to\", and then run \
-                     \"bihactl reclone --id {id}\"."
-                ),
-                (Some(id), Some(_)) => format!("Run \"bihactl reclone --id {id}\". Until then the node gets no readers, and leads only if no other can."),
-                _ => "No node is known to be right. Back up every node, and check the relation on each with amcheck. Then name the intact \
-                      node with \"SELECT biha.declare_intact(N)\", make it the leader, and re-clone the others."
-                    .to_owned(),
+            let hint = match rebuild {
+                Some(rebuild) => self.rebuild_hint(rebuild, item.target, node.filter(|_| is_leader_right)),
+                None => self.reclone_hint(node.filter(|_| majority.is_some())),
             };
             let finding = Finding {
+                needs_rebuild: rebuild.is_some() && !is_leader_right,
                 evidence: open.readings.clone(),
                 ..self.finding(Verdict::Different, node, item, &detail, &hint)
             };
             self.report.add_difference(finding, &nodes, standing);
+        }
+    }
+
+    /// The remedy for data that a statement rebuilds. `follower` is the only wrong node, if a re-clone would help too.
+    fn rebuild_hint(&self, rebuild: Rebuild, target: Target, follower: Option<NodeId>) -> String {
+        let Name { database, relation } = self.catalog.name(target);
+        let database = database.map_or("any database".into(), |name| format!("database \"{name}\""));
+        let other_way =
+            follower.map(|id| format!(" Or run \"bihactl reclone --id {id}\".")).unwrap_or_default();
+        let relation = relation.unwrap_or_default();
+        let statement = match rebuild {
+            Rebuild::Index => format!("\"REINDEX INDEX {relation}\""),
+            Rebuild::Map => format!("\"VACUUM (FREEZE, DISABLE_PAGE_SKIPPING) {relation}\" twice"),
+        };
+        format!("On the leader, run {statement} in {database}, and repeat the verification.{other_way}")
+    }
+
+    /// The remedy for other data. `outvoted` is the wrong node, if another node is known to be right.
+    fn reclone_hint(&self, outvoted: Option<NodeId>) -> String {
+        match outvoted {
+            Some(id) if id == self.nodes.leader => format!(
+                "Node {id} is the leader. Switch over to a node without differences with \"bihactl switchover --to\", and then run \
+                 \"bihactl reclone --id {id}\"."
+            ),
+            Some(id) => format!("Run \"bihactl reclone --id {id}\". Until then the node gets no readers, and leads only if no other can."),
+            None => "No node is known to be right. Back up every node, and check the relation on each with amcheck. Then name the intact \
+                     node with \"SELECT biha.declare_intact(N)\", make it the leader, and re-clone the others."
+                .to_owned(),
         }
     }
 
@@ -117,6 +163,18 @@ impl Comparison<'_> {
             }
         }
     }
+}
+
+/// Returns the defects that are only in a visibility map, and lets those nodes vote with their pages.
+fn separate_map_defects(open: &mut Open) -> BTreeMap<NodeId, String> {
+    let mut defects = BTreeMap::new();
+    for (id, reading) in &mut open.readings {
+        if let (Value::Defect(why), Some(digest)) = (&reading.value, reading.digest_without_map) {
+            defects.insert(*id, why.clone());
+            reading.value = Value::Digest(digest);
+        }
+    }
+    defects
 }
 
 fn subject(target: Target) -> &'static str {

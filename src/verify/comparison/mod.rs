@@ -245,10 +245,7 @@ impl<'a> Comparison<'a> {
             return false;
         }
         let (item, leaders) = (open.item, &readings[&self.nodes.leader][index]);
-        let are_bits = matches!(item, Item { target: Target::MapBits(_), count: 1, .. });
-        let is_leaders = |digest: u64| {
-            leaders.digests().any(|wanted| wanted == if are_bits { digest & wanted } else { digest })
-        };
+        let is_leaders = |digest: u64| leaders.digests().any(|wanted| wanted == digest);
         open.undecided.retain(|id| {
             match readings.get(id) {
                 Some(own) if !own[index].digests().any(is_leaders) => return true,

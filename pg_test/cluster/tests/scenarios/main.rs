@@ -120,6 +120,7 @@ mod procedures;
 mod promotion_by_hand;
 mod proven_changes;
 mod quick_start;
+mod rebuilt_data;
 mod receiver_stop;
 mod recipes;
 mod referee;

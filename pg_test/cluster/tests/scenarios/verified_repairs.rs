@@ -231,12 +231,9 @@ fn lose_a_lock_of_a_frozen_row(cluster: &Cluster) -> Result<&Node> {
 
 #[test]
 fn a_cleared_bit_of_the_visibility_map_does_not_survive() {
-    run(test_name!(), builder(), &lines(), |cluster, _| {
+    run(test_name!(), builder(), &failover_lines(), |cluster, _| {
         create_tables(cluster)?;
-        expect_rewound(&expect_verified(cluster, lose_a_lock_of_a_frozen_row(cluster)?)?, "_vm\"")?;
-        let old = lose_a_lock_of_a_frozen_row(cluster)?;
-        inject(old, "skip-cut-proof")?;
-        expect_caught(cluster, old, "entry in the visibility map")
+        expect_rewound(&expect_verified(cluster, lose_a_lock_of_a_frozen_row(cluster)?)?, "_vm\"")
     });
 }
 

@@ -1,0 +1,135 @@
+//! A difference that plain replication also has is no damage, and a difference in data that can be rebuilt stops no repair.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use biha_cluster_tests::client;
+use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::logs::{Expected, expect};
+use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_until;
+
+use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader};
+use crate::repair_source::{builder, fail_over};
+
+const VERIFIED: &str = "verified this node's repair";
+
+fn lines() -> Vec<Expected> {
+    let more = vec![
+        expect("the nodes hold different data", "a file is outdated"),
+        expect(
+            "WARNING:  page is not marked all-visible but visibility map bit is set",
+            "VACUUM corrects the map",
+        ),
+    ];
+    [fault_lines(), more].concat()
+}
+
+/// Starts a diverged node, which must be rewound and follow without any node in doubt.
+fn expect_repair(cluster: &Cluster, node: &Node) -> Result<()> {
+    let mark = node.log_mark();
+    node.start_unawaited()?;
+    node.wait_log(mark, VERIFIED, LONG_ENOUGH)?;
+    ensure!(!node.log_since(mark)?.contains("re-cloning"), "the node was re-cloned");
+    cluster.settle()?.wait_value("no standings", "SHOW biha.data_standings", "{}", LONG_ENOUGH)
+}
+
+#[test]
+fn a_row_lock_in_a_copied_database_raises_no_doubt_after_a_switchover() {
+    run(test_name!(), builder(), &fault_lines(), |cluster, _| {
+        let first = cluster.settle()?;
+        let ask = |node: &Node, database, sql| client::query(&node.address, database, sql, LONG_ENOUGH);
+        first.query("CREATE DATABASE model")?;
+        ask(
+            first,
+            "model",
+            "CREATE EXTENSION pg_visibility; CREATE TABLE country AS SELECT generate_series(1, 200) AS id",
+        )?;
+        ask(first, "model", "VACUUM FREEZE country")?;
+        first.query("CREATE DATABASE shop TEMPLATE model")?;
+        let second = make_leader(cluster, 2)?;
+        let lock = "SELECT FROM country WHERE id = 1 FOR KEY SHARE";
+        ask(second, "shop", lock)?;
+        second.query("CHECKPOINT")?;
+        cluster.settle()?;
+        let is_frozen = |node| {
+            client::single(ask(node, "shop", "SELECT all_frozen FROM pg_visibility_map('country', 0)")?)
+        };
+        // A release of PostgreSQL that corrects its maps fails this check, and would allow a stricter comparison.
+        ensure!(is_frozen(first)? == "t" && is_frozen(second)? == "f", "the maps are equal");
+        expect_exit(cluster, second, &["verify"], 0)?;
+
+        second.freeze_walsenders()?;
+        ask(second, "shop", lock)?;
+        second.query("CHECKPOINT")?;
+        second.kill_all()?;
+        cluster.wait_leader_other_than(second.id, LONG_ENOUGH)?;
+        expect_repair(cluster, second)
+    });
+}
+
+/// Gives node 2 a file as it was before `change`. `path` is an SQL expression.
+fn lose_change_of_file(cluster: &Cluster, path: &str, change: &str) -> Result<()> {
+    let (leader, node) = (cluster.settle()?, cluster.node(2));
+    let write_pages = || {
+        leader.query("CHECKPOINT")?;
+        cluster.settle()?;
+        node.query("CHECKPOINT")
+    };
+    let file = node.data.join(leader.value(&format!("SELECT {path}"))?);
+    write_pages()?;
+    let outdated = fs::read(&file)?;
+    leader.query(change)?;
+    write_pages()?;
+    node.stop(StopMode::Fast)?;
+    fs::write(&file, outdated)?;
+    node.start()?;
+    cluster.settle().map(drop)
+}
+
+/// The comparison must name a statement and put no node in doubt, and that statement must end the difference.
+fn follow_the_hint(cluster: &Cluster, statement: &str) -> Result<()> {
+    let leader = cluster.settle()?;
+    let said = expect_exit(cluster, leader, &["verify"], 1)?;
+    let (_, rest) = said.split_once("On the leader, run \"").with_context(|| said.clone())?;
+    let hinted = rest.split('"').next().unwrap_or_default();
+    ensure!(hinted == statement && !said.contains("reclone"), "{said}");
+    ensure!(leader.value("SHOW biha.data_standings")? == "{}", "a node is in doubt");
+    leader.query(hinted)?;
+    if rest.contains("\" twice") {
+        leader.query(hinted)?;
+    }
+    expect_exit(cluster, leader, &["verify"], 0).map(drop)
+}
+
+#[test]
+fn a_leader_with_an_outdated_index_rewinds_others_and_is_told_to_reindex() {
+    run(test_name!(), builder(), &lines(), |cluster, _| {
+        cluster.settle()?.query("CREATE TABLE t (n int); CREATE INDEX ON t (n); INSERT INTO t VALUES (1)")?;
+        lose_change_of_file(cluster, "pg_relation_filepath('t_n_idx')", "INSERT INTO t VALUES (2)")?;
+        expect_exit(cluster, cluster.node(1), &["verify"], 1)?;
+        fail_over(cluster, "SELECT")?;
+        expect_repair(cluster, cluster.node(1))?;
+        follow_the_hint(cluster, "REINDEX INDEX public.t_n_idx")
+    });
+}
+
+#[test]
+fn a_wrong_visibility_map_that_a_rewind_copies_is_reported_and_corrected_by_vacuum() {
+    run(test_name!(), builder().setting("biha.autowaltrim", "off"), &lines(), |cluster, _| {
+        let first = cluster.settle()?;
+        first.query("CREATE TABLE t AS SELECT generate_series(1, 10) AS n")?;
+        first.query("VACUUM FREEZE t")?;
+        lose_change_of_file(cluster, "pg_relation_filepath('t') || '_vm'", "DELETE FROM t WHERE n = 1")?;
+        let leader = fail_over(cluster, "SELECT FROM t WHERE n = 2 FOR UPDATE")?;
+        expect_repair(cluster, first)?;
+        wait_until("the problem", LONG_ENOUGH, || {
+            let detail =
+                leader.biha_value("SELECT detail FROM biha.problems() WHERE code = 'data_differs'")?;
+            ensure!(detail.contains("the visibility map wrongly marks"), "{detail}");
+            Ok(())
+        })?;
+        follow_the_hint(cluster, "VACUUM (FREEZE, DISABLE_PAGE_SKIPPING) public.t")
+    });
+}
