@@ -44,6 +44,7 @@ pub extern "C-unwind" fn _PG_init() {
     settings::guc::register();
     replay::register();
     agent::trial_start::register();
+    agent::replaced_expiry::register();
     agent::archive::shown::register();
     if !lifecycle::manages_this_server() {
         return;

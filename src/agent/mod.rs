@@ -18,7 +18,7 @@ pub mod parameters;
 pub mod prewarm;
 mod promotion;
 pub mod receive;
-mod replaced_expiry;
+pub mod replaced_expiry;
 mod schedule;
 mod slots;
 mod space_watch;
@@ -54,7 +54,6 @@ const STOP_SIGNAL_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Registers the worker. To be called in `_PG_init`, on a member of a cluster only.
 pub fn register() {
-    replaced_expiry::register();
     worker::register("biha agent", "biha_agent_main");
 }
 

@@ -26,11 +26,12 @@ struct Size;
 
 impl Shown for Size {
     fn value() -> String {
-        board::disks().replaced_bytes.load(SeqCst).to_string()
+        let bytes = if board::exists() { board::disks().replaced_bytes.load(SeqCst) } else { 0 };
+        bytes.to_string()
     }
 }
 
-/// Defines `biha.replaced_data_bytes`. Called in `_PG_init` of a member.
+/// Defines `biha.replaced_data_bytes`. Called in `_PG_init`.
 pub fn register() {
     Size::define(
         c"biha.replaced_data_bytes",
