@@ -311,7 +311,12 @@ mod tests {
                 // What the shell does with the output is not for bihactl.
                 let ends = |word: &String| word.starts_with(['|', '>', '<', '&', ';']);
                 let own = words.iter().take_while(|word| !ends(word)).map(|word| word.trim_end_matches(')'));
-                if let Err(error) = Cli::try_parse_from(own) {
+                // The pages assume a cluster of Debian's packages, which is the default data directory. This machine may have none.
+                let is_right_with_cluster = crate::local_server::debian::usual_pgdata().is_none()
+                    && Cli::try_parse_from(own.clone().chain(["-D", "/data/pg"])).is_ok();
+                if let Err(error) = Cli::try_parse_from(own)
+                    && !is_right_with_cluster
+                {
                     wrong.push(format!("{command}: {error}"));
                 }
             }
