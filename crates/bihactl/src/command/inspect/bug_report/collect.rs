@@ -25,8 +25,9 @@ pub const SERVER_LOG: &str = "server.log";
 const REPAIR_LOGS: [&str; 3] = [paths::REWIND_LOG, paths::RECLONE_LOG, paths::RECEIVE_LOG];
 /// How many bytes are taken from the end of each log.
 const LOG_BYTES: u32 = 2 << 20;
-/// A program's messages precede its debugging information, which can be far larger than this.
-const PROGRAM_BYTES: u64 = 16 << 20;
+/// A program's messages precede its debugging information, which can be far larger than this. GNU ld puts the messages after the code,
+/// which has 11 MB in a release build and 26 MB in a debug build.
+const PROGRAM_BYTES: u64 = 40 << 20;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The string settings that cannot contain a secret. All other strings are hidden.
 const PUBLIC_STRINGS: [&str; 14] = [
