@@ -30,11 +30,14 @@ fn expected() -> Vec<Expected> {
 
 /// The inodes of the spare files for a node's settings. Their blocks are on disk already, unlike those of a new file.
 fn spares(node: &Node) -> Result<Vec<u64>> {
-    let inode = |number| -> Result<u64> {
-        let path = node.data.join(format!("pg_biha/server.conf.spare{number}"));
-        Ok(fs::metadata(&path).with_context(|| path.display().to_string())?.ino())
-    };
-    wait_until(&format!("spare files of node {}", node.id), LONG_ENOUGH, || (1..=SPARES).map(inode).collect())
+    wait_until(&format!("spare files of node {}", node.id), LONG_ENOUGH, || {
+        (1..=SPARES).map(|number| spare(node, number)).collect()
+    })
+}
+
+fn spare(node: &Node, number: usize) -> Result<u64> {
+    let path = node.data.join(format!("pg_biha/server.conf.spare{number}"));
+    Ok(fs::metadata(&path).with_context(|| path.display().to_string())?.ino())
 }
 
 /// Both followers lose their power as soon as the new leader takes writes. By then they have rewritten their settings
@@ -64,13 +67,14 @@ fn power_loss_of_followers_after_a_change_of_leader() {
             let leader = cluster.wait_healthy(LONG_ENOUGH)?;
             let target = cluster.others(leader.id)[0];
             let third = cluster.others(leader.id)[1];
-            let spares = spares(third)?;
+            let mut known = spares(third)?;
             cluster.set_leader(target, target.id)?;
-            cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?;
-            // The old leader's vote is enough, so the third node may not have changed its settings yet.
-            wait_until("the settings to be in a spare file", LONG_ENOUGH, || {
+            // The old leader's vote is enough, so the third node may change its settings later. During a slow promotion it renews its spares.
+            wait_until("the new leader, and the settings to be in a spare file", LONG_ENOUGH, || {
+                known.extend((1..=SPARES).flat_map(|number| spare(third, number)));
+                ensure!(target.own_status()?.state == "LEADER_RW", "node {} does not lead", target.id);
                 let settings = fs::metadata(third.data.join("pg_biha/server.conf"))?.ino();
-                ensure!(spares.contains(&settings), "the settings of node {} are in a new file", third.id);
+                ensure!(known.contains(&settings), "the settings of node {} are in a new file", third.id);
                 Ok(())
             })?;
             lose_followers(cluster, target.id)?;
