@@ -109,6 +109,9 @@ fn an_operator_can_name_the_leader_as_the_intact_node() {
         create_tables(cluster)?;
         let damaged = crash_after(cluster, &[UPDATE, EVICT])?;
         inject(damaged, "skip-cut-proof")?;
+        // A page whose LSN is beyond the end of the WAL would be wrong in itself, and would need no decision.
+        let leader = cluster.wait_leader_other_than(damaged.id, LONG_ENOUGH)?;
+        leader.query("SELECT pg_logical_emit_message(false, 'test', repeat('x', 1000000)); CHECKPOINT")?;
         expect_undecided(cluster, damaged)?;
         damaged.biha("SELECT biha.reclone()")?;
         expect_leaders_data(cluster, damaged)?;
