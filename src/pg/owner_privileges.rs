@@ -150,7 +150,7 @@ unsafe extern "C-unwind" fn on_access(
         }
         EXECUTED.with_borrow_mut(|executed| executed.insert(object.to_u32()));
         let portal = pg_sys::ActivePortal;
-        if !portal.as_ref().is_some_and(|portal| portal.status == pg_sys::PortalStatus::PORTAL_ACTIVE) {
+        if portal.as_ref().is_none_or(|portal| portal.status != pg_sys::PortalStatus::PORTAL_ACTIVE) {
             if object.to_u32() < pg_sys::FirstGenbkiObjectId
                 && RESTORE_STATISTICS.contains(&CStr::from_ptr(pg_sys::get_func_name(object)))
             {

@@ -130,11 +130,14 @@ impl Display for Finding {
     }
 }
 
+/// The findings that are counted together: their verdict, node and kind, and [`Finding::needs_rebuild`].
+type Group = (Verdict, Option<NodeId>, Kind, bool);
+
 #[derive(Debug, Default)]
 pub struct Report {
     listed: BTreeMap<Verdict, Vec<Finding>>,
-    /// The count and a hint, by the verdict, the node, the kind and [`Finding::needs_rebuild`].
-    unlisted: BTreeMap<(Verdict, Option<NodeId>, Kind, bool), (u64, String)>,
+    /// The count and a hint.
+    unlisted: BTreeMap<Group, (u64, String)>,
     /// The first of the worst differences of each node.
     suspects: BTreeMap<NodeId, Doubt>,
 }

@@ -14,7 +14,7 @@ use crate::verify::report::{Finding, Verdict};
 #[derive(Clone, Copy)]
 enum Rebuild {
     Index,
-    /// VACUUM clears a wrong bit without WAL. The second run logs the bit when it sets it, which makes the followers' bits true too.
+    /// VACUUM alone would clear a wrong bit without WAL, and so only on the leader.
     Map,
 }
 
@@ -127,7 +127,10 @@ impl Comparison<'_> {
         let relation = relation.unwrap_or_default();
         let statement = match rebuild {
             Rebuild::Index => format!("\"REINDEX INDEX {relation}\""),
-            Rebuild::Map => format!("\"VACUUM (FREEZE, DISABLE_PAGE_SKIPPING) {relation}\" twice"),
+            Rebuild::Map => format!(
+                "\"SELECT pg_truncate_visibility_map('{}')\" (from the extension pg_visibility) and then \"VACUUM {relation}\"",
+                relation.replace('\'', "''")
+            ),
         };
         format!("On the leader, run {statement} in {database}, and repeat the verification.{other_way}")
     }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use biha_cluster_tests::client;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::{Expected, expect};
@@ -16,14 +16,7 @@ use crate::repair_source::{builder, fail_over};
 const VERIFIED: &str = "verified this node's repair";
 
 fn lines() -> Vec<Expected> {
-    let more = vec![
-        expect("the nodes hold different data", "a file is outdated"),
-        expect(
-            "WARNING:  page is not marked all-visible but visibility map bit is set",
-            "VACUUM corrects the map",
-        ),
-    ];
-    [fault_lines(), more].concat()
+    [fault_lines(), vec![expect("the nodes hold different data", "a file is outdated")]].concat()
 }
 
 /// Starts a diverged node, which must be rewound and follow without any node in doubt.
@@ -88,17 +81,15 @@ fn lose_change_of_file(cluster: &Cluster, path: &str, change: &str) -> Result<()
     cluster.settle().map(drop)
 }
 
-/// The comparison must name a statement and put no node in doubt, and that statement must end the difference.
-fn follow_the_hint(cluster: &Cluster, statement: &str) -> Result<()> {
+/// The comparison must name these statements and put no node in doubt, and the statements must end the difference.
+fn follow_the_hint(cluster: &Cluster, statements: &[&str]) -> Result<()> {
     let leader = cluster.settle()?;
     let said = expect_exit(cluster, leader, &["verify"], 1)?;
-    let (_, rest) = said.split_once("On the leader, run \"").with_context(|| said.clone())?;
-    let hinted = rest.split('"').next().unwrap_or_default();
-    ensure!(hinted == statement && !said.contains("reclone"), "{said}");
+    ensure!(!said.contains("reclone"), "{said}");
     ensure!(leader.value("SHOW biha.data_standings")? == "{}", "a node is in doubt");
-    leader.query(hinted)?;
-    if rest.contains("\" twice") {
-        leader.query(hinted)?;
+    for statement in statements {
+        ensure!(said.contains(&format!("\"{statement}\"")), "{said}");
+        leader.query(statement)?;
     }
     expect_exit(cluster, leader, &["verify"], 0).map(drop)
 }
@@ -111,15 +102,16 @@ fn a_leader_with_an_outdated_index_rewinds_others_and_is_told_to_reindex() {
         expect_exit(cluster, cluster.node(1), &["verify"], 1)?;
         fail_over(cluster, "SELECT")?;
         expect_repair(cluster, cluster.node(1))?;
-        follow_the_hint(cluster, "REINDEX INDEX public.t_n_idx")
+        follow_the_hint(cluster, &["REINDEX INDEX public.t_n_idx"])
     });
 }
 
 #[test]
-fn a_wrong_visibility_map_that_a_rewind_copies_is_reported_and_corrected_by_vacuum() {
+fn a_wrong_visibility_map_that_a_rewind_copies_is_reported_with_its_remedy() {
     run(test_name!(), builder().setting("biha.autowaltrim", "off"), &lines(), |cluster, _| {
         let first = cluster.settle()?;
-        first.query("CREATE TABLE t AS SELECT generate_series(1, 10) AS n")?;
+        first
+            .query("CREATE EXTENSION pg_visibility; CREATE TABLE t AS SELECT generate_series(1, 10) AS n")?;
         first.query("VACUUM FREEZE t")?;
         lose_change_of_file(cluster, "pg_relation_filepath('t') || '_vm'", "DELETE FROM t WHERE n = 1")?;
         let leader = fail_over(cluster, "SELECT FROM t WHERE n = 2 FOR UPDATE")?;
@@ -130,6 +122,6 @@ fn a_wrong_visibility_map_that_a_rewind_copies_is_reported_and_corrected_by_vacu
             ensure!(detail.contains("the visibility map wrongly marks"), "{detail}");
             Ok(())
         })?;
-        follow_the_hint(cluster, "VACUUM (FREEZE, DISABLE_PAGE_SKIPPING) public.t")
+        follow_the_hint(cluster, &["SELECT pg_truncate_visibility_map('public.t')", "VACUUM public.t"])
     });
 }
