@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant, SystemTime};
 
 use biha_io::replaced::{NOT_IN_BACKUPS, OUTSIDE_PREFIX, Set, link_targets, remove_part};
-use biha_pgdata::tablespaces;
+use biha_pgdata::{paths, tablespaces};
 use pgrx::GucFlags;
 
 use crate::files::disk_usage::DiskUsage;
@@ -90,7 +90,7 @@ impl Expiry {
             && self.orphans_searched_at.is_none_or(|at| at.elapsed() > ORPHAN_INTERVAL)
         {
             self.orphans_searched_at = Some(Instant::now());
-            remove_orphans(policy, &sets, log)?;
+            remove_orphans(policy, log)?;
         }
         // After a removal, the figures of all disks are outdated until the next round.
         for disk in disks {
@@ -142,9 +142,16 @@ impl Expiry {
 
 /// Removes the expired directories beside the WAL and the tablespaces to which no set leads. They remain if the operator deletes a set, or
 /// if the data directory has been moved to another file system.
-fn remove_orphans(policy: Policy, sets: &[(Set, SystemTime)], log: &mut Vec<String>) -> io::Result<()> {
+fn remove_orphans(policy: Policy, log: &mut Vec<String>) -> io::Result<()> {
+    let mut sets = Set::all(Path::new("."))?;
+    // The removal of biha from this directory may have kept sets during a doubt.
+    for name in entries(Path::new("."))? {
+        if name.to_string_lossy().starts_with(paths::REMOVED_NODE) {
+            sets.extend(Set::all(name.as_ref())?);
+        }
+    }
     let mut in_use = Vec::new();
-    for (set, _) in sets {
+    for set in sets {
         in_use.extend(link_targets(&set.path)?.iter().flat_map(fs::canonicalize));
     }
     let homes = tablespaces::list(Path::new("."))?.into_iter().chain([PathBuf::from(wal::DIR)]);

@@ -31,7 +31,7 @@ type Function = unsafe extern "C-unwind" fn(pg_sys::FunctionCallInfo) -> pg_sys:
 thread_local! {
     /// The function that the function manager is about to call through [`call_as_owner`].
     static NEXT_CALL: Cell<Option<Function>> = const { Cell::new(None) };
-    /// The functions that the executor has prepared to call in this session.
+    /// The functions that the executor has prepared to call in this process.
     static EXECUTED: RefCell<BTreeSet<u32>> = const { RefCell::new(BTreeSet::new()) };
     /// The start time of the last statement that has restored statistics.
     static STATISTICS_STATEMENT: Cell<Option<pg_sys::TimestampTz>> = const { Cell::new(None) };
@@ -63,9 +63,37 @@ fn ordinary_owner(function: pg_sys::Oid) -> Option<pg_sys::Oid> {
 /// is immutable. The planner never calls such a function, and the executor announces it before it asks [`needs_hook`].
 fn may_be_inlined(function: pg_sys::Oid) -> bool {
     !EXECUTED.with_borrow(|executed| executed.contains(&function.to_u32()))
+        && !is_planning_domain_constraint()
         && PgProc::new(function).is_some_and(|row| {
             row.prolang().to_u32() == SQL_LANGUAGE && row.provolatile() != ProVolatile::Immutable
         })
+}
+
+/// A domain's constraints are the only planned expressions that pg_restore executes, so no body may become part of them. typcache.c
+/// plans them in a memory context of this name, below which each inlined function has another context.
+fn is_planning_domain_constraint() -> bool {
+    // SAFETY: the current context and its ancestors are valid, and each has a name.
+    unsafe {
+        let mut contexts =
+            std::iter::successors(pg_sys::CurrentMemoryContext.as_ref(), |context| context.parent.as_ref());
+        contexts.any(|context| CStr::from_ptr(context.name) == c"Domain constraints")
+    }
+}
+
+/// Whether a constraint makes this call for the value of a statistic. A call with constant arguments may instead be part of an index's
+/// definition, which PostgreSQL caches.
+///
+/// # Safety
+/// `call` is valid.
+unsafe fn checks_a_statistic(call: pg_sys::FunctionCallInfo) -> bool {
+    // SAFETY: the caller guarantees `call`, and with it the function's description.
+    unsafe {
+        let function = (*call).flinfo;
+        STATISTICS_STATEMENT.get() == Some(pg_sys::GetCurrentStatementStartTimestamp())
+            && !(*function).fn_retset
+            && !(*function).fn_expr.is_null()
+            && (0..(*call).nargs).any(|argument| !pg_sys::get_fn_expr_arg_stable(function, argument.into()))
+    }
 }
 
 /// The planner inlines no function for which this is true.
@@ -112,9 +140,7 @@ unsafe extern "C-unwind" fn call_as_owner(call: pg_sys::FunctionCallInfo) -> pg_
     unsafe {
         // The old server has accepted the values of its statistics. NULL satisfies a constraint, and if the constraint fails all the
         // same, PostgreSQL only omits that statistic.
-        if STATISTICS_STATEMENT.get() == Some(pg_sys::GetCurrentStatementStartTimestamp())
-            && !(*(*call).flinfo).fn_retset
-        {
+        if checks_a_statistic(call) {
             (*call).isnull = true;
             return pg_sys::Datum::null();
         }

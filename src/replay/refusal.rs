@@ -44,9 +44,17 @@ pub fn refuse_what_others_cannot_replay(statement: &UtilityStatement) {
     if !others.is_empty() || need == Need::InPlace {
         ask(&status, &others, &need);
     }
-    if let Need::DiskSpace { tablespace, bytes } = need {
+    // PostgreSQL has not checked the privileges yet, and the mere owner of a database must not be able to remove replaced data.
+    if let Need::DiskSpace { tablespace, bytes } = need
+        && may_create_databases()
+    {
         make_room(tablespace, bytes);
     }
+}
+
+fn may_create_databases() -> bool {
+    const QUERY: &str = "SELECT rolsuper OR rolcreatedb FROM pg_catalog.pg_roles WHERE rolname OPERATOR(pg_catalog.=) current_user";
+    Spi::connect(|client| client.select(QUERY, Some(1), &[])?.first().get_one()) == Ok(Some(true))
 }
 
 /// What every member needs for this; `None` if that goes without saying, or if PostgreSQL refuses the statement.

@@ -16,7 +16,7 @@ use biha_pgdata::tablespaces;
 use super::disk_error::disk_error;
 use super::source_files::Lengths;
 use super::source_server::Failure;
-use crate::files::{disk_usage, free_bytes, paths, remove, space};
+use crate::files::{disk_usage, paths, remove, space};
 use crate::lifecycle::data_directory::wal_and_tablespaces;
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::pg::xlog;
@@ -59,8 +59,13 @@ impl Demand {
     }
 
     /// The demand of a rewind against a source with these files. pg_rewind copies new files and the ends of longer files before it
-    /// truncates or removes any file.
-    pub fn of_rewind(data: &Path, source: &Lengths, wal_bytes: u64) -> io::Result<Demand> {
+    /// truncates or removes any file. It puts a new tablespace at the source's location, which `locations` has by OID.
+    pub fn of_rewind(
+        data: &Path,
+        source: &Lengths,
+        locations: &[(String, PathBuf)],
+        wal_bytes: u64,
+    ) -> io::Result<Demand> {
         let mut growth: BTreeMap<&Path, u64> = BTreeMap::new();
         for (file, length) in source {
             let own = data.join(file).metadata().map_or(0, |own| own.len());
@@ -70,7 +75,14 @@ impl Demand {
         demand.add(data, MARGIN_BYTES)?;
         demand.add(&data.join(wal::DIR), wal_bytes + SEGMENTS * xlog::segment_size().bytes())?;
         for (directory, bytes) in growth {
-            demand.add(&data.join(directory), bytes)?;
+            let is_new_and_has_it = |(oid, _): &&(String, PathBuf)| {
+                let link = Path::new(tablespaces::DIR).join(oid);
+                directory.starts_with(&link) && !data.join(link).exists()
+            };
+            match locations.iter().find(is_new_and_has_it) {
+                Some((_, location)) => demand.add(location, bytes)?,
+                None => demand.add(&data.join(directory), bytes)?,
+            }
         }
         Ok(demand)
     }
@@ -144,9 +156,8 @@ fn available_for_copy(data: &Path) -> io::Result<u64> {
 pub fn check_for_rewind(data: &Path) -> Result<(), RepairFailure> {
     let needed = SEGMENTS * xlog::segment_size().bytes() + MARGIN_BYTES;
     for directory in [data.to_path_buf(), data.join(wal::DIR)] {
-        let free = space::make_room(&directory, needed, "the rewind", |line| log(&line, None))
-            .and_then(|()| free_bytes(&directory))
-            .map_err(|e| disk_error("determine the free disk space", &e))?;
+        let free =
+            space::available(&directory).map_err(|e| disk_error("determine the free disk space", &e))?;
         if free < needed {
             let text = format!(
                 "the disk is full: a rewind needs {needed} bytes, and {free} are free in \"{}\"",

@@ -260,7 +260,7 @@ fn prepare(data: &DataDirectory, source: &str) -> Result<Prepared, NotBegun> {
 fn measure(data: &Path, source: &str, wal: &CommonWal) -> Result<(Lengths, Demand), RepairFailure> {
     let source = Source { conninfo: source };
     let (lengths, wal_bytes) = (source.relation_lengths()?, source.wal_bytes_from(wal.first_copied)?);
-    let demand = Demand::of_rewind(data, &lengths, wal_bytes)
+    let demand = Demand::of_rewind(data, &lengths, &source.tablespaces()?, wal_bytes)
         .map_err(|e| disk_error("determine the free disk space", &e))?;
     Ok((lengths, demand))
 }

@@ -25,13 +25,18 @@ impl Source<'_> {
         ))
     }
 
-    /// The bytes of the WAL segments from this number on, on any timeline.
+    /// The bytes of the WAL segments from this number to the current one, on any timeline. Later files are only recycled.
     pub fn wal_bytes_from(&self, first: u64) -> Result<u64, Failure> {
         let size = xlog::segment_size();
+        let end: u64 = self.value(
+            "CASE WHEN pg_is_in_recovery() THEN greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) \
+             ELSE pg_current_wal_lsn() END - '0/0'",
+        )?;
         let segments: u64 = self.value(&format!(
             "(SELECT count(*) FROM pg_ls_dir('pg_wal', true, false) AS name \
-              WHERE name ~ '^[0-9A-F]{{24}}' AND substr(name, 9, 16) COLLATE \"C\" >= '{}')",
-            size.number_text(first)
+              WHERE name ~ '^[0-9A-F]{{24}}' AND substr(name, 9, 16) COLLATE \"C\" BETWEEN '{}' AND '{}')",
+            size.number_text(first),
+            size.number_text(end / size.bytes())
         ))?;
         Ok(segments * size.bytes())
     }

@@ -31,12 +31,14 @@ const RESTORED: &str = r#"
         CONSTRAINT built_in CHECK (pg_catalog.set_config('application_name', 'trap', true) IS NOT NULL);
     CREATE FUNCTION public.not_inlined(int) RETURNS bool LANGUAGE sql
         AS $$SELECT 1 / pg_catalog.texteq(CURRENT_USER::text, 'tenant')::int IS NOT NULL FROM pg_catalog.generate_series(1, 1)$$;
-    CREATE FUNCTION public.inlined(int) RETURNS bool LANGUAGE sql AS $$SELECT public.not_inlined($1)$$;
+    CREATE FUNCTION public.inlined(int) RETURNS bool LANGUAGE sql
+        AS $$SELECT 1 / pg_catalog.texteq(CURRENT_USER::text, 'tenant')::int IS NOT NULL AND public.not_inlined($1)$$;
     ALTER DOMAIN public.noted ADD CONSTRAINT in_sql CHECK (public.inlined(VALUE));
     CREATE TABLE public.computed (
         notes public.noted[] DEFAULT '{1}', n int GENERATED ALWAYS AS (public.with_role() + public.with_setting()) STORED)"#;
 
 /// pg_upgrade accepts this schema. The index needs an inlined function, and the domain needs a privilege that is restored after the statistics.
+/// The statistics of the partition's index are restored before that index is attached.
 const ORDINARY: &str = "
     CREATE ROLE app; CREATE SCHEMA util; GRANT USAGE ON SCHEMA util TO app; GRANT CREATE ON SCHEMA public TO app;
     CREATE FUNCTION util.smallest() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN 0; END';
@@ -47,7 +49,10 @@ const ORDINARY: &str = "
     CREATE TABLE users (mail text, key text GENERATED ALWAYS AS (normalized(mail)) STORED, level valid);
     CREATE UNIQUE INDEX ON users (normalized(mail));
     INSERT INTO users (mail, level) SELECT ' A' || n, n % 3 + 1 FROM generate_series(1, 100) n;
-    ANALYZE users";
+    CREATE FUNCTION step() RETURNS int IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN 1; END';
+    CREATE TABLE parted (n int) PARTITION BY RANGE (n); CREATE TABLE part PARTITION OF parted DEFAULT;
+    CREATE INDEX ON parted ((n + step())); INSERT INTO parted SELECT generate_series(1, 100);
+    ANALYZE users, parted";
 
 fn as_tenant(node: &Node, sql: &str) -> Result<Rows> {
     Session::open_as("tenant", &node.address, DATABASE, LONG_ENOUGH)?.query(sql)

@@ -110,7 +110,14 @@ fn the_leaders_own_database_copy_takes_the_space() {
     scenario(test_name!(), Cluster::builder(), |cluster, node| {
         reclone(cluster, node)?;
         let mark = node.log_mark();
-        make_leader(cluster, 1)?.query(COPY)?;
+        make_leader(cluster, 1)?.query("CREATE ROLE owner; ALTER DATABASE shop OWNER TO owner")?;
+        let session = client::Session::open(&node.address, "postgres", LONG_ENOUGH)?;
+        session.query("SET ROLE owner")?;
+        ensure!(
+            session.query(COPY).is_err() && has_set(node, SET),
+            "a refused statement has removed the data"
+        );
+        node.query(COPY)?;
         wait_given_up(node, mark, "the copy of a database")
     });
 }
@@ -188,11 +195,19 @@ fn the_size_is_shown_and_the_removal_of_biha_deletes_all_parts() {
 fn the_part_of_a_deleted_set_on_another_mount_expires() {
     scenario(test_name!(), Cluster::builder(), |cluster, node| {
         reclone(cluster, node)?;
-        fs::remove_dir_all(node.data.join("pg_biha/pgsql_tmp").join(SET))?;
+        // The removal of biha keeps a set in this place during a doubt.
+        let aside = "pg_biha.removed/pg_biha/pgsql_tmp";
+        shell(node, &format!("mkdir -p {aside} && mv pg_biha/pgsql_tmp/{SET} {aside}"))?;
         let part = volume(cluster).join("pgsql_tmp");
-        ensure!(part.exists(), "the set had no part on the volume");
+        shell(node, &format!("mkdir {}/biha.replaced-0", part.display()))?;
         node.set("biha.keep_replaced_data", "0")?;
         node.restart(StopMode::Fast)?;
+        node.wait_log(0, "biha.replaced-0\", because it is older", LONG_ENOUGH)?;
+        node.stop(StopMode::Fast)?;
+        ensure!(part.exists(), "the part of a kept set was removed");
+
+        fs::remove_dir_all(node.data.join("pg_biha.removed"))?;
+        node.start()?;
         wait_for("the removal", LONG_ENOUGH, || !part.exists())
     });
 }
