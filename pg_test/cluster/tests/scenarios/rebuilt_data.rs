@@ -19,6 +19,18 @@ fn lines() -> Vec<Expected> {
     [fault_lines(), vec![expect("the nodes hold different data", "a file is outdated")]].concat()
 }
 
+/// Freezes the first page of a table. A snapshot of the probe or of a check can keep one VACUUM from doing so.
+fn freeze(leader: &Node, database: &str, table: &str) -> Result<()> {
+    let ask = |sql: String| client::query(&leader.address, database, &sql, LONG_ENOUGH);
+    wait_until("the frozen page", LONG_ENOUGH, || {
+        ask(format!("VACUUM FREEZE {table}"))?;
+        let is_frozen =
+            client::single(ask(format!("SELECT all_frozen FROM pg_visibility_map('{table}', 0)"))?)?;
+        ensure!(is_frozen == "t", "the page is not frozen");
+        Ok(())
+    })
+}
+
 /// Starts a diverged node, which must be rewound and follow without any node in doubt.
 fn expect_repair(cluster: &Cluster, node: &Node) -> Result<()> {
     let mark = node.log_mark();
@@ -39,7 +51,7 @@ fn a_row_lock_in_a_copied_database_raises_no_doubt_after_a_switchover() {
             "model",
             "CREATE EXTENSION pg_visibility; CREATE TABLE country AS SELECT generate_series(1, 200) AS id",
         )?;
-        ask(first, "model", "VACUUM FREEZE country")?;
+        freeze(first, "model", "country")?;
         first.query("CREATE DATABASE shop TEMPLATE model")?;
         let second = make_leader(cluster, 2)?;
         let lock = "SELECT FROM country WHERE id = 1 FOR KEY SHARE";
@@ -112,7 +124,7 @@ fn a_wrong_visibility_map_that_a_rewind_copies_is_reported_with_its_remedy() {
         let first = cluster.settle()?;
         first
             .query("CREATE EXTENSION pg_visibility; CREATE TABLE t AS SELECT generate_series(1, 10) AS n")?;
-        first.query("VACUUM FREEZE t")?;
+        freeze(first, "postgres", "t")?;
         lose_change_of_file(cluster, "pg_relation_filepath('t') || '_vm'", "DELETE FROM t WHERE n = 1")?;
         let leader = fail_over(cluster, "SELECT FROM t WHERE n = 2 FOR UPDATE")?;
         expect_repair(cluster, first)?;
