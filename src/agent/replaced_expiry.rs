@@ -152,7 +152,14 @@ fn remove_orphans(policy: Policy, log: &mut Vec<String>) -> io::Result<()> {
     }
     let mut in_use = Vec::new();
     for set in sets {
-        in_use.extend(link_targets(&set.path)?.iter().flat_map(fs::canonicalize));
+        for target in link_targets(&set.path)? {
+            match fs::canonicalize(target) {
+                Ok(part) => in_use.push(part),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                // The part to which this link leads would look unused.
+                Err(error) => return Err(error),
+            }
+        }
     }
     let homes = tablespaces::list(Path::new("."))?.into_iter().chain([PathBuf::from(wal::DIR)]);
     for directory in homes.flat_map(|home| fs::canonicalize(home.join(NOT_IN_BACKUPS))) {
