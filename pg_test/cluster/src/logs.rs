@@ -53,11 +53,12 @@ pub const fn expect(pattern: &'static str, why: &'static str) -> Expected {
 
 /// Lines that every scenario may cause. The oracle's clients connect to servers that start and stop, and write to
 /// followers. A server with biha starts as a standby that does not know its leader yet.
-pub const ANYWHERE: [Expected; 14] = [
+pub const ANYWHERE: [Expected; 15] = [
     expect("walsender*FATAL:  releasing ref with pending data", "PostgreSQL's own fault at a clean shutdown"),
     expect("walreceiver*FATAL:  releasing ref with pending data", "the WAL sender has passed that error on"),
     expect("WARNING:  disk space is low", "the machine or the scenario has filled a disk"),
     expect("autovacuum worker*ERROR:  canceling autovacuum task", "a statement needs the table"),
+    expect("biha callbacks 57014 ERROR:  canceling statement", "a slow read of biha.callbacks is repeated"),
     expect("FATAL:  canceling authentication due to timeout", "the server stops during a session's login"),
     expect("client backend*FATAL:  connection to client lost", "a client gave up waiting"),
     expect("startup*WARNING:  specified neither primary_conninfo nor restore_command", "every start of biha"),
