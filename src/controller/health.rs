@@ -117,6 +117,7 @@ impl Controller {
         for member in &mut cluster.members {
             member.difference = self.node.doubts().about(member.id).map(|doubt| doubt.detail.clone());
         }
+        cluster.doubt_remedy = self.node.doubt_remedy();
         let mut own = cluster.own_problems();
         own.extend(self.server_problems(status).into_iter().map(|problem| problem.on(status.node)));
         own.extend(self.replay.problem(status));

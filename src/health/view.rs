@@ -31,6 +31,7 @@ pub fn of(status: &Status) -> Cluster {
             needs_operator: wal.needs_operator(),
         }),
         rotation: rotation(),
+        doubt_remedy: None,
         indispensable: if status.leader == Some(status.node) { status.indispensable() } else { Vec::new() },
     }
 }

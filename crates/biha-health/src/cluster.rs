@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use biha_core::{
-    Level, NodeId, NodeState, ProbeFailure, Standing, WhenUnavailable, commits_wait_for,
+    Advice, DoubtRemedy, Level, NodeId, NodeState, ProbeFailure, Standing, WhenUnavailable, commits_wait_for,
     commits_wait_for_sites,
 };
 
@@ -118,6 +118,8 @@ pub struct Cluster {
     pub error: Option<OwnError>,
     pub awaited_wal: Option<AwaitedWal>,
     pub rotation: Option<Rotation>,
+    /// The next step if a member's data is in doubt, and if the observing node can tell.
+    pub doubt_remedy: Option<DoubtRemedy>,
     /// On the leader: the members whose failure would stop writes, each with the reason.
     pub indispensable: Vec<(NodeId, String)>,
 }
@@ -284,28 +286,30 @@ impl Cluster {
         let (id, leads) = (member.id, self.leader == Some(member.id));
         let mut detail = member.standing.describe(id);
         detail.extend(member.difference.iter().flat_map(|difference| [": ", difference]));
-        let problem = |severity, remedy: &str| Problem::new(Code::DataDiffers, severity, &detail, remedy);
-        Some(match member.standing {
+        let (severity, consequence) = match member.standing {
             Standing::Trusted | Standing::Pending => return None,
-            Standing::Corrupt => problem(
-                Severity::of_fault(leads),
-                "No node is rewound or re-cloned from this node. Replace the pages with \"bihactl repair\". Afterwards",
-            )
-            .with_command("bihactl verify"),
-            Standing::Disputed => problem(
-                Critical,
-                "Either copy may be the only intact one, so none is rewound or re-cloned. Back up every node, and compare the named \
-                 relations on each. Name the intact node with \"SELECT biha.declare_intact(N)\", make it the leader, and re-clone the others.",
-            ),
-            Standing::Differs if leads => problem(
-                Critical,
-                "Clients may read wrong rows, and no node is rewound or re-cloned from this leader. Re-clone it after a switchover",
-            )
-            .with_command("bihactl switchover"),
-            Standing::Differs => {
-                problem(Error, "The node gets no readers, and leads only if no other node can. To replace its data")
-                    .with_command(format!("bihactl reclone --id {id}"))
+            Standing::Corrupt => {
+                (Severity::of_fault(leads), "No node is rewound or re-cloned from this node.")
             }
+            Standing::Disputed => {
+                (Critical, "Either copy may be the only intact one, so none is rewound or re-cloned.")
+            }
+            Standing::Differs if leads => (
+                Critical,
+                "Clients may read wrong rows, and no node is rewound or re-cloned from this leader.",
+            ),
+            Standing::Differs => (Error, "The node gets no readers, and leads only if no other node can."),
+        };
+        let Advice { text, command } = match &self.doubt_remedy {
+            Some(remedy) => remedy.advice(),
+            None => {
+                Advice { text: "For the remedy, see docs/operate/verification.md.".to_owned(), command: None }
+            }
+        };
+        let problem = Problem::new(Code::DataDiffers, severity, &detail, format!("{consequence} {text}"));
+        Some(match command {
+            Some(command) => problem.with_command(command),
+            None => problem,
         })
     }
 

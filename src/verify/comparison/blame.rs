@@ -18,6 +18,19 @@ enum Rebuild {
     Map,
 }
 
+/// What speaks against one node, or against all nodes of a dispute.
+struct Suspicion {
+    nodes: Vec<NodeId>,
+    standing: Standing,
+    detail: String,
+}
+
+impl Suspicion {
+    fn against(id: NodeId, standing: Standing, detail: &str) -> Suspicion {
+        Suspicion { nodes: vec![id], standing, detail: detail.to_owned() }
+    }
+}
+
 impl Comparison<'_> {
     /// A node with a defect is wrong. Among the other nodes, those outside the majority are wrong.
     pub(super) fn blame(&mut self, mut open: Open) {
@@ -46,9 +59,9 @@ impl Comparison<'_> {
             match &reading.value {
                 Value::Digest(digest) => groups.entry(*digest).or_default().push(*id),
                 Value::Defect(why) if reading.is_unreadable => {
-                    wrong.push((vec![*id], Standing::Corrupt, why.clone()))
+                    wrong.push(Suspicion::against(*id, Standing::Corrupt, why))
                 }
-                Value::Defect(why) => wrong.push((vec![*id], Standing::Differs, why.clone())),
+                Value::Defect(why) => wrong.push(Suspicion::against(*id, Standing::Differs, why)),
                 Value::Truncated => {}
             }
         }
@@ -73,8 +86,9 @@ impl Comparison<'_> {
         match &majority {
             Some(majority) => {
                 let detail = format!("{what} differs from that of {}", names(majority));
-                wrong
-                    .extend(groups.iter().flatten().map(|id| (vec![*id], Standing::Differs, detail.clone())));
+                wrong.extend(
+                    groups.iter().flatten().map(|id| Suspicion::against(*id, Standing::Differs, &detail)),
+                );
                 // A single intact copy was compared with nothing.
                 if majority.len() > 1 {
                     let intact = majority.iter().filter(|id| !map_defects.contains_key(id));
@@ -84,38 +98,45 @@ impl Comparison<'_> {
             None if groups.is_empty() => {}
             None => {
                 let sides: Vec<String> = groups.iter().map(|group| names(group)).collect();
-                wrong.push((
-                    groups.concat(),
-                    Standing::Disputed,
-                    format!("{what} differs between {}", sides.join(" and ")),
-                ));
+                let detail = format!("{what} differs between {}", sides.join(" and "));
+                wrong.push(Suspicion { nodes: groups.concat(), standing: Standing::Disputed, detail });
             }
         }
-        let is_leader_right = majority.as_ref().is_some_and(|majority| majority.contains(&self.nodes.leader));
         let rebuild = self.catalog.is_index(item.target).then_some(Rebuild::Index);
-        let mut differences: Vec<_> =
-            wrong.into_iter().map(|wrong| (wrong, rebuild, is_leader_right)).collect();
+        let majority = majority.unwrap_or_default();
+        for suspicion in wrong {
+            self.report_difference(&open, suspicion, rebuild, &majority);
+        }
         // The other findings cover a node whose page is wrong too.
-        let is_leaders_map_right = is_leader_right && !map_defects.contains_key(&self.nodes.leader);
-        for (id, why) in map_defects
-            .into_iter()
-            .filter(|(id, _)| majority.as_ref().is_some_and(|majority| majority.contains(id)))
-        {
-            differences.push(((vec![id], Standing::Differs, why), Some(Rebuild::Map), is_leaders_map_right));
+        let (wrong_maps, right_maps): (Vec<NodeId>, Vec<NodeId>) =
+            majority.iter().partition(|id| map_defects.contains_key(id));
+        for id in wrong_maps {
+            let suspicion = Suspicion::against(id, Standing::Differs, &map_defects[&id]);
+            self.report_difference(&open, suspicion, Some(Rebuild::Map), &right_maps);
         }
-        for ((nodes, standing, detail), rebuild, is_leader_right) in differences {
-            let node = nodes.first().copied().filter(|_| standing != Standing::Disputed);
-            let hint = match rebuild {
-                Some(rebuild) => self.rebuild_hint(rebuild, item.target, node.filter(|_| is_leader_right)),
-                None => self.reclone_hint(node.filter(|_| majority.is_some())),
-            };
-            let finding = Finding {
-                needs_rebuild: rebuild.is_some() && !is_leader_right,
-                evidence: open.readings.clone(),
-                ..self.finding(Verdict::Different, node, item, &detail, &hint)
-            };
-            self.report.add_difference(finding, &nodes, standing);
-        }
+    }
+
+    /// `right` has the nodes that are known to be right about this element.
+    fn report_difference(
+        &mut self,
+        open: &Open,
+        suspicion: Suspicion,
+        rebuild: Option<Rebuild>,
+        right: &[NodeId],
+    ) {
+        let Suspicion { nodes, standing, detail } = suspicion;
+        let is_leader_right = right.contains(&self.nodes.leader);
+        let node = nodes.first().copied().filter(|_| standing != Standing::Disputed);
+        let hint = match rebuild {
+            Some(rebuild) => self.rebuild_hint(rebuild, open.item.target, node.filter(|_| is_leader_right)),
+            None => self.reclone_hint(node.filter(|_| !right.is_empty())),
+        };
+        let finding = Finding {
+            needs_rebuild: rebuild.is_some() && !is_leader_right,
+            evidence: open.readings.clone(),
+            ..self.finding(Verdict::Different, node, open.item, &detail, &hint)
+        };
+        self.report.add_difference(finding, &nodes, standing);
     }
 
     /// The remedy for data that a statement rebuilds. `follower` is the only wrong node, if a re-clone would help too.
@@ -143,8 +164,8 @@ impl Comparison<'_> {
                  \"bihactl reclone --id {id}\"."
             ),
             Some(id) => format!("Run \"bihactl reclone --id {id}\". Until then the node gets no readers, and leads only if no other can."),
-            None => "No node is known to be right. Back up every node, and check the relation on each with amcheck. Then name the intact \
-                     node with \"SELECT biha.declare_intact(N)\", make it the leader, and re-clone the others."
+            None => "No node is known to be right. Back up every node, and check the relation on each with amcheck. Then follow the remedy \
+                     of \"bihactl status\", which asks for the intact node."
                 .to_owned(),
         }
     }

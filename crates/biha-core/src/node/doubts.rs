@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 
 use crate::command::CommandResult;
+use crate::doubt_remedy::DataNode;
 use crate::{
-    Doubt, DoubtChange, Doubts, EventKind, Mode, NodeErrorKind, NodeId, Standing, why_not_overwritten,
+    Doubt, DoubtChange, DoubtRemedy, Doubts, EventKind, Mode, NodeErrorKind, NodeId, Standing,
+    why_not_overwritten,
 };
 
 use super::{Node, invalid};
@@ -42,6 +44,27 @@ impl Node {
     pub fn standings(&self) -> BTreeMap<NodeId, Standing> {
         let all = self.config.members.keys().map(|id| (*id, self.standing(*id)));
         all.filter(|(_, standing)| *standing != Standing::Trusted).collect()
+    }
+
+    /// The operator's next step, or `None` if the record has no doubt about a member.
+    pub fn doubt_remedy(&self) -> Option<DoubtRemedy> {
+        let mut nodes = Vec::new();
+        for seen in self.member_views() {
+            let Some(member) =
+                self.config.members.get(&seen.id).filter(|member| member.mode == Mode::Regular)
+            else {
+                continue;
+            };
+            // The other members know of this node's own error only that its data is unverified, and all must name the same step.
+            let standing = self.doubts.standing(seen.id).max(self.standing(seen.id).min(Standing::Pending));
+            nodes.push(DataNode {
+                id: seen.id,
+                standing,
+                state: seen.state,
+                is_electable: member.is_electable(),
+            });
+        }
+        DoubtRemedy::choose(&nodes, self.leader())
     }
 
     /// Whether this member is not trusted. Releases before 0.6.0 know no more than this of a standing.
@@ -91,13 +114,8 @@ impl Node {
             && others.all(|id| self.standing(*id) != Standing::Disputed);
         if let Some(why) = why_not_overwritten((me, Standing::Differs), (leader, source)).filter(|_| !decides)
         {
-            return Err(invalid(
-                format!("the leader must not be copied: {why}"),
-                format!(
-                    "Switch over to a node without differences first. If the leader's data is right nevertheless, call \
-                     biha.declare_intact({leader})."
-                ),
-            ));
+            let hint = self.doubt_remedy().map(|remedy| remedy.advice().into_hint()).unwrap_or_default();
+            return Err(invalid(format!("the leader must not be copied: {why}"), hint));
         }
         if decides {
             self.change_doubts(&DoubtChange::DeclareIntact(leader));

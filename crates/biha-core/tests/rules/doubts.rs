@@ -11,17 +11,17 @@ enum Copy {
     Absent,
 }
 
-fn leader(cluster: &Cluster) -> Option<NodeId> {
+pub fn leader(cluster: &Cluster) -> Option<NodeId> {
     cluster.hosts.values().find(|host| host.state() == Some(NodeState::LeaderRw)).map(|host| host.id)
 }
 
-fn await_leader(cluster: &mut Cluster) -> Option<NodeId> {
+pub fn await_leader(cluster: &mut Cluster) -> Option<NodeId> {
     cluster.run_until(cluster.now + 30_000, |cluster| leader(cluster).is_some());
     leader(cluster)
 }
 
 /// Two nodes with data get a referee.
-fn start(count: u32) -> Cluster {
+pub fn start(count: u32) -> Cluster {
     let member = |id| {
         let mode = if id > count { Mode::Referee } else { Mode::Regular };
         (NodeId(id), crate::sim::member(mode, -1))

@@ -185,6 +185,7 @@ fn cluster(client: &mut Client, view: &ClusterView) -> Result<Cluster> {
             detail: wal.detail,
         }),
         rotation: view.rotation.clone(),
+        doubt_remedy: None,
         indispensable: indispensable.unwrap_or_default(),
     })
 }

@@ -87,7 +87,10 @@ fn an_absent_node_learns_of_a_dispute_and_a_third_copy_decides_it() {
         make_leader(cluster, third.id)?;
         wait_standings(&[first, damaged, third], r#"{"1":"disputed","2":"disputed"}"#)?;
         let said = expect_exit(cluster, third, &["status"], 1)?;
-        ensure!(said.contains("CRITICAL data_differs") && said.contains("biha.declare_intact"), "{said}");
+        ensure!(
+            said.contains("CRITICAL data_differs") && said.contains("To compare the nodes: bihactl verify"),
+            "{said}"
+        );
 
         // A partial comparison ends no doubt. A new node with the same ID starts without the doubt.
         cluster.settle()?;

@@ -250,7 +250,10 @@ fn a_missing_file_is_no_vote_against_the_only_other_copy() {
         follower.query("CHECKPOINT")?;
         fs::remove_file(follower.data.join(leader.value("SELECT pg_relation_filepath('t')")?))?;
         let said = expect_exit(cluster, leader, &["verify", "--table", "t"], 1)?;
-        ensure!(said.contains("the file is missing") && !said.contains("declare_intact"), "{said}");
+        ensure!(
+            said.contains("the file is missing") && !said.contains("No node is known to be right"),
+            "{said}"
+        );
         reclone(cluster, follower)?;
         expect_all_rows(follower, "postgres")
     });
