@@ -30,7 +30,7 @@ pub fn item_count(page: &Page) -> usize {
         / size_of::<pg_sys::ItemIdData>()
 }
 
-fn word(page: &Page, at: usize) -> u32 {
+pub(super) fn word(page: &Page, at: usize) -> u32 {
     let bytes = page.bytes();
     u32::from_ne_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
@@ -40,19 +40,23 @@ pub fn item_state(page: &Page, item: usize) -> u32 {
     (word(page, HEADER_SIZE as usize + 4 * item) >> 15) & 0b11
 }
 
+/// The bytes to which a line pointer leads, counted from 0, unless it is unused, dead or invalid.
+pub(super) fn item_bytes(page: &Page, item: usize) -> Option<std::ops::Range<usize>> {
+    // The bit fields of `ItemIdData`: 15 bits of offset, 2 of flags and 15 of length.
+    let pointer = word(page, HEADER_SIZE as usize + 4 * item);
+    let (low, high) = ((pointer & 0x7FFF) as usize, (pointer >> 17) as usize);
+    let (start, length) = if cfg!(target_endian = "little") { (low, high) } else { (high, low) };
+    (item_state(page, item) == pg_sys::LP_NORMAL && start + length <= SIZE).then_some(start..start + length)
+}
+
 /// The row version to which a line pointer leads, counted from 0.
 pub fn row(page: &Page, item: usize) -> Option<Row> {
     let word = |at| word(page, at);
-    // The bit fields of `ItemIdData`: 15 bits of offset, 2 of flags and 15 of length.
-    let pointer = word(HEADER_SIZE as usize + 4 * item);
-    let (low, high) = ((pointer & 0x7FFF) as usize, (pointer >> 17) as usize);
-    let (start, length) = if cfg!(target_endian = "little") { (low, high) } else { (high, low) };
-    if item_state(page, item) != pg_sys::LP_NORMAL || length < ROW_HEADER_SIZE || start + length > SIZE {
-        return None;
-    }
+    let std::ops::Range { start, end } =
+        item_bytes(page, item).filter(|bytes| bytes.len() >= ROW_HEADER_SIZE)?;
     Some(Row {
         start,
-        end: start + length,
+        end,
         xmin: word(start),
         xmax: word(start + 4),
         flags: page.field(start + INFOMASK).into(),

@@ -9,6 +9,7 @@ pub mod archiver;
 pub mod backends;
 pub mod block;
 pub mod block_range;
+mod brin;
 pub mod buffer_cache;
 pub mod catalog_files;
 pub mod checked_setting;

@@ -10,7 +10,7 @@ use super::block::{HEADER_SIZE, LOWER, Page, Place, SPECIAL};
 use super::live_pages::{self, LivePages};
 use super::wal_effects::resource_manager;
 use super::xact_log::XactLog;
-use super::{heap_page, spgist, visibility_map};
+use super::{brin, heap_page, spgist, visibility_map};
 
 /// The digest of a page that has no content, or does not exist. The extension of a relation is not logged.
 const EMPTY: u64 = 0;
@@ -78,8 +78,9 @@ pub enum Defect {
 /// Computes the digests of this server's current pages. To be used in a transaction, for a short time.
 pub struct PageDigests {
     pub log: XactLog,
-    /// The digests also cover what those of version 0.5.0 omit.
-    is_extended: bool,
+    /// The kind of digests that all compared nodes can compute.
+    revision: u32,
+    is_leader: bool,
     pages: LivePages,
     /// The page that is being masked, followed by spare pages.
     scratch: Vec<Page>,
@@ -89,9 +90,10 @@ pub struct PageDigests {
 }
 
 impl PageDigests {
-    pub fn new(is_extended: bool) -> Self {
+    pub fn new(revision: u32, is_leader: bool) -> Self {
         PageDigests {
-            is_extended,
+            revision,
+            is_leader,
             log: XactLog::default(),
             pages: LivePages::new(),
             scratch: vec![*Page::empty(); PAGES_IN_REACH],
@@ -145,6 +147,10 @@ impl PageDigests {
                     ));
                 }
             }
+            Method::Brin if self.revision >= 2 => {
+                brin::check_and_mask(page, place, &mut self.pages, self.is_leader)
+                    .map_err(|why| Defect::Wrong(why.into()))?;
+            }
             Method::Heap => {
                 let bits = self.map_bits(place);
                 let rows = heap_page::check_hints(&mut self.scratch[0], bits, &mut self.log)
@@ -159,7 +165,7 @@ impl PageDigests {
             unsafe { pg_guard_ffi_boundary(|| mask(page.cast(), place.block)) };
         }
         // The mask of an unused page erases its whole content.
-        let is_extended = self.is_extended && self.scratch[0].field(LOWER) != 0;
+        let is_extended = self.revision >= 1 && self.scratch[0].field(LOWER) != 0;
         let digest = XxHash3_64::oneshot(self.scratch[0].bytes())
             ^ masked_flags
             ^ if is_extended { extension } else { 0 };

@@ -104,7 +104,9 @@ fn overview() -> Result<Overview, String> {
 
 fn read_all(items: &[Item], watch: bool, revision: u32) -> Readings {
     let (began, images_since) = (Instant::now(), xlog::images_since());
-    let mut reader = Reader { pages: PageDigests::new(revision > 0), wal_end: Lsn(0) };
+    // A restored server is no member, and has no followers.
+    let is_leader = crate::board::exists() && !recovery::in_progress();
+    let mut reader = Reader { pages: PageDigests::new(revision, is_leader), wal_end: Lsn(0) };
     let mut readings: Vec<Reading> = items.iter().map(|item| reader.read(*item)).collect();
     while watch && began.elapsed() < WATCH_TIME {
         std::thread::sleep(WATCH_PAUSE);

@@ -13,6 +13,7 @@ use biha_cluster_tests::wait::wait_until;
 use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader};
 use crate::repair_source::{builder, fail_over};
 
+const PAGE_SIZE: usize = 8192;
 const VERIFIED: &str = "verified this node's repair";
 
 fn lines() -> Vec<Expected> {
@@ -74,8 +75,77 @@ fn a_row_lock_in_a_copied_database_raises_no_doubt_after_a_switchover() {
     });
 }
 
+const BRIN_INDEX: &str = "CREATE TABLE t AS SELECT generate_series(1, 2000) AS n;
+    CREATE INDEX ranges ON t USING brin (n) WITH (pages_per_range = 1)";
+
+#[test]
+fn a_copied_brin_index_is_reported_only_when_a_node_without_its_map_leads() {
+    run(test_name!(), builder(), &lines(), |cluster, _| {
+        let first = cluster.settle()?;
+        let ask = |node: &Node, sql: &str| client::query(&node.address, "shop", sql, LONG_ENOUGH);
+        client::query(
+            &first.address,
+            "template1",
+            &format!("CREATE EXTENSION pageinspect; {BRIN_INDEX}"),
+            LONG_ENOUGH,
+        )?;
+        first.query("CREATE DATABASE shop")?;
+        cluster.settle()?;
+        let entries = "SELECT FROM brin_revmap_data(get_raw_page('ranges', 1)) WHERE pages <> '(0,0)'";
+        // A release of PostgreSQL that logs these entries fails this check, and would allow a plain comparison.
+        ensure!(
+            !ask(first, entries)?.is_empty() && ask(cluster.node(2), entries)?.is_empty(),
+            "the maps are equal"
+        );
+        expect_exit(cluster, first, &["verify"], 0)?;
+
+        let second = make_leader(cluster, 2)?;
+        ask(second, "INSERT INTO t VALUES (999999)")?;
+        cluster.settle()?;
+        let search = "SET enable_seqscan = off; SELECT n FROM t WHERE n = 999999";
+        ensure!(ask(first, search)?.is_empty(), "the former leader's index is harmless");
+        let said = expect_exit(cluster, second, &["verify"], 1)?;
+        ensure!(said.contains("\"REINDEX INDEX public.ranges\"") && !said.contains("reclone"), "{said}");
+        ensure!(second.value("SHOW biha.data_standings")? == "{}", "a node is in doubt");
+        ask(second, "REINDEX INDEX public.ranges")?;
+        cluster.settle()?;
+        ensure!(ask(first, search)?.len() == 1, "the index still misses the row");
+        expect_exit(cluster, second, &["verify"], 0).map(drop)
+    });
+}
+
+#[test]
+fn a_wrong_entry_in_the_map_of_a_brin_index_is_found() {
+    run(test_name!(), builder(), &lines(), |cluster, _| {
+        cluster.settle()?.query(BRIN_INDEX)?;
+        // Only the map is outdated, so no other page shows the loss.
+        lose_change_of_block(cluster, "ranges", 1, "SELECT brin_desummarize_range('ranges', 3)")?;
+        make_leader(cluster, 2)?;
+        follow_the_hint(cluster, &["REINDEX INDEX public.ranges"])
+    });
+}
+
+/// Gives node 2 one block of a relation as it was before `change`.
+fn lose_change_of_block(cluster: &Cluster, relation: &str, block: usize, change: &str) -> Result<()> {
+    let bytes = block * PAGE_SIZE..(block + 1) * PAGE_SIZE;
+    lose_change(cluster, &format!("pg_relation_filepath('{relation}')"), change, |outdated, mut current| {
+        current[bytes.clone()].copy_from_slice(&outdated[bytes]);
+        current
+    })
+}
+
 /// Gives node 2 a file as it was before `change`. `path` is an SQL expression.
 fn lose_change_of_file(cluster: &Cluster, path: &str, change: &str) -> Result<()> {
+    lose_change(cluster, path, change, |outdated, _| outdated)
+}
+
+/// `combine` makes the file's new content from its contents before and after the change.
+fn lose_change(
+    cluster: &Cluster,
+    path: &str,
+    change: &str,
+    combine: impl FnOnce(Vec<u8>, Vec<u8>) -> Vec<u8>,
+) -> Result<()> {
     let (leader, node) = (cluster.settle()?, cluster.node(2));
     let write_pages = || {
         leader.query("CHECKPOINT")?;
@@ -88,7 +158,7 @@ fn lose_change_of_file(cluster: &Cluster, path: &str, change: &str) -> Result<()
     leader.query(change)?;
     write_pages()?;
     node.stop(StopMode::Fast)?;
-    fs::write(&file, outdated)?;
+    fs::write(&file, combine(outdated, fs::read(&file)?))?;
     node.start()?;
     cluster.settle().map(drop)
 }

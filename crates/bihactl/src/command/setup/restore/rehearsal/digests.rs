@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::sql::{Client, describe};
 
 /// The newest revision of the digests that this client can use.
-pub const REVISION: u32 = 1;
+pub const REVISION: u32 = 2;
 /// The most elements that share a digest.
 pub const FANOUT: u32 = 64;
 const TIMEOUT: Duration = Duration::from_secs(120);
