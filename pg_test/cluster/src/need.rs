@@ -38,6 +38,10 @@ pub enum Need {
     Release(String),
     /// A later major version of PostgreSQL with biha, to upgrade to.
     LaterPostgres,
+    /// PostgreSQL's own test suites.
+    RegressionSuites,
+    /// The same of [`Need::LaterPostgres`].
+    LaterRegressionSuites,
     /// At least this major version of PostgreSQL.
     Postgres(u32),
     /// A PostgreSQL that is built with support for systemd.
@@ -56,6 +60,8 @@ impl fmt::Display for Need {
             Need::Program(name) | Need::External(name) => write!(f, "{name}"),
             Need::Release(version) => write!(f, "biha {version}"),
             Need::LaterPostgres => write!(f, "a later PostgreSQL"),
+            Need::RegressionSuites => write!(f, "PostgreSQL's test suites"),
+            Need::LaterRegressionSuites => write!(f, "the test suites of a later PostgreSQL"),
             Need::Postgres(major) => write!(f, "PostgreSQL {major}"),
             Need::Systemd => write!(f, "a PostgreSQL with systemd support"),
             Need::IdleProcessors => write!(f, "idle processors"),

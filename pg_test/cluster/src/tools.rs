@@ -10,6 +10,7 @@ use rustix::process::Signal;
 
 use crate::need::{Need, require};
 use crate::process;
+use crate::run::private_directory;
 
 /// Declares that the scenario needs this program, and returns its path.
 pub fn program(name: &str) -> PathBuf {
@@ -26,6 +27,16 @@ pub fn find(name: &str) -> Option<PathBuf> {
 pub fn external(name: &str) -> PathBuf {
     require(Need::External(name.into()));
     Path::new(&env::var_os("BIHA_TOOLS").unwrap_or_default()).join(name)
+}
+
+/// The part of PostgreSQL's source that [`Need::RegressionSuites`] provides.
+pub fn regression_suites() -> PathBuf {
+    private_directory().join("suites")
+}
+
+/// The same for [`Need::LaterRegressionSuites`].
+pub fn later_regression_suites() -> PathBuf {
+    private_directory().join("later-suites")
 }
 
 /// A program that runs until it is dropped.

@@ -111,6 +111,7 @@ mod partition_of_leader;
 mod patroni;
 mod pooler;
 mod poolers;
+mod postgres_suites;
 mod power_loss;
 mod prepared_transactions;
 mod prewarm;

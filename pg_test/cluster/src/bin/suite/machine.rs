@@ -76,8 +76,12 @@ impl Machine {
             match need {
                 Need::Postgres(least) if *least <= major => return Ok(Answer::Met),
                 Need::LaterPostgres if server == Server::Previous => {}
-                // Earlier releases are built only for the current server, and conda-forge builds without systemd.
-                Need::Postgres(_) | Need::LaterPostgres | Need::Release(_) | Need::Systemd => {
+                // Earlier releases and the suites are provided only for the current server, and conda-forge builds without systemd.
+                Need::Postgres(_)
+                | Need::LaterPostgres
+                | Need::Release(_)
+                | Need::RegressionSuites
+                | Need::Systemd => {
                     return Ok(Answer::Inapplicable);
                 }
                 _ => {}
@@ -128,6 +132,18 @@ impl Machine {
                 let pg_config = env::var_os("NEWEST_PG_CONFIG").unwrap_or_default();
                 let arguments = [NEWEST.to_string().into(), Server::Newest.directory(), pg_config.into()];
                 self.prepare(need, "build-version", &arguments, true)
+            }
+            Need::RegressionSuites => {
+                self.prepare(need, "regression-suites", &[tools::regression_suites()], false)
+            }
+            Need::LaterRegressionSuites => {
+                let server = env::var_os("NEWEST_PG_CONFIG").unwrap_or_else(|| NEWEST.to_string().into());
+                self.prepare(
+                    need,
+                    "regression-suites",
+                    &[tools::later_regression_suites(), server.into()],
+                    false,
+                )
             }
             Need::Postgres(least) => applies(self.major >= *least),
             Need::Systemd => applies(
