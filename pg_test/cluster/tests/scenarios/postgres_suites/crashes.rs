@@ -149,11 +149,13 @@ fn a_few_crashes_need_no_operator() {
 }
 
 #[test]
+#[ignore = "make soak SOAK=repairs"]
 fn crashes_throughout_the_suites_need_no_operator() {
     crash_during_suites(test_name!(), builder(), 2, |_| true);
 }
 
 #[test]
+#[ignore = "make soak SOAK=repairs"]
 fn crashes_throughout_the_suites_need_no_operator_beside_a_referee() {
     crash_during_suites(test_name!(), builder().nodes(2).referee(), 3, |_| true);
 }

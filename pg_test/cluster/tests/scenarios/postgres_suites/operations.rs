@@ -170,6 +170,7 @@ fn rehearse(cluster: &Cluster, archive: &Archive, backup: &Path) -> Result<()> {
 }
 
 #[test]
+#[ignore = "make soak SOAK=repairs"]
 fn the_databases_go_through_every_operation() {
     let archive = Archive::make().expect("the archive's directory");
     // A page that is written in the background would turn the trim into a rewind.
@@ -217,6 +218,7 @@ fn prepare_for_upgrade(leader: &Node) -> Result<()> {
 }
 
 #[test]
+#[ignore = "make soak SOAK=repairs"]
 fn the_databases_go_through_a_major_upgrade() {
     require(Need::LaterPostgres);
     require(Need::LaterRegressionSuites);
