@@ -16,7 +16,7 @@ use crate::pg::raw_catalog::{Database, Storage};
 
 /// The newest digests that this version computes. A comparison uses the newest that all of its nodes have. Revision 1 adds the values of
 /// sequences, the updaters in multixacts, and fields of index pages that their masks clear. Revision 2 omits the entries of BRIN's range
-/// maps, which each node checks by itself.
+/// maps, which each node checks locally.
 pub const REVISION: u32 = 2;
 /// The most items in one request.
 pub const MAX_ITEMS: usize = 2048;
