@@ -59,10 +59,10 @@ fn expect_results_of_a_plain_server(name: &str, suite: Suite) {
 
 #[test]
 fn the_regression_suite_gives_the_results_of_a_plain_server() {
-    expect_results_of_a_plain_server(test_name!(), Suite::regression().as_postgres());
+    expect_results_of_a_plain_server(test_name!(), Suite::regression().with_initial_superuser());
 }
 
 #[test]
 fn the_isolation_suite_gives_the_results_of_a_plain_server() {
-    expect_results_of_a_plain_server(test_name!(), Suite::isolation().as_postgres());
+    expect_results_of_a_plain_server(test_name!(), Suite::isolation().with_initial_superuser());
 }

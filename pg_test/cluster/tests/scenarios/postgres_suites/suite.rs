@@ -78,7 +78,7 @@ impl Suite {
     }
 
     /// The suite as the superuser that initdb has created, which a few expected outputs assume.
-    pub fn as_postgres(self) -> Suite {
+    pub fn with_initial_superuser(self) -> Suite {
         Suite { user: "postgres", ..self }
     }
 
