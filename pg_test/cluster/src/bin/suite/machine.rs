@@ -133,6 +133,8 @@ impl Machine {
                 let arguments = [NEWEST.to_string().into(), Server::Newest.directory(), pg_config.into()];
                 self.prepare(need, "build-version", &arguments, true)
             }
+            // No suite of Debian has the source of this version.
+            Need::RegressionSuites if self.major == 16 => Answer::Inapplicable,
             Need::RegressionSuites => {
                 self.prepare(need, "regression-suites", &[tools::regression_suites()], false)
             }
