@@ -48,6 +48,9 @@ impl Node {
 
     /// The operator's next step, or `None` if the record has no doubt about a member.
     pub fn doubt_remedy(&self) -> Option<DoubtRemedy> {
+        if !self.doubts.has_node_in_doubt() {
+            return None;
+        }
         let mut nodes = Vec::new();
         for seen in self.member_views() {
             let Some(member) =
