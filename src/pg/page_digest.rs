@@ -132,8 +132,6 @@ impl PageDigests {
             _ if page.field(LOWER) < HEADER_SIZE => {
                 return Err(Defect::Wrong("the page is corrupt: its header is invalid".into()));
             }
-            // These two methods initialize pages without WAL.
-            Method::Heap | Method::SpGist if page.field(LOWER) == HEADER_SIZE => return Ok(EMPTY),
             Method::Sequence => match increment {
                 Some(increment) => advance_to_logged_value(page, increment).map_err(Defect::Wrong)?,
                 None => return Ok(page.lsn().0),
@@ -147,6 +145,8 @@ impl PageDigests {
                     ));
                 }
             }
+            // These two methods initialize pages without WAL.
+            Method::Heap | Method::SpGist if page.field(LOWER) == HEADER_SIZE => return Ok(EMPTY),
             Method::Brin if self.revision >= 2 => {
                 brin::check_and_mask(page, place, &mut self.pages, self.is_leader)
                     .map_err(|why| Defect::Wrong(why.into()))?;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::block::{HEADER_SIZE, Page, SIZE, SPECIAL};
+use super::block::{HEADER_SIZE, LOWER, Page, SIZE, SPECIAL};
 
 const MAGIC: u32 = 0xBA0B_ABEE;
 /// The last two bytes of every page of such an index.
@@ -21,7 +21,30 @@ pub fn is_metapage(page: &Page) -> bool {
 
 /// Empties the cache of a metapage, and returns the highest block number that it had.
 pub fn take_cache(metapage: &mut Page) -> Option<u32> {
+    // A metapage from before version 11 lacks this value, until the leader sets it together with the cache.
+    metapage.bytes_mut()[LOWER..LOWER + 2].copy_from_slice(&(CACHE.end as u16).to_ne_bytes());
     let entries = metapage.bytes_mut()[CACHE].as_chunks_mut().0.iter_mut();
     let old = entries.map(|entry| std::mem::replace(entry, UNUSED_ENTRY));
     old.map(|[a, b, c, d, ..]| u32::from_ne_bytes([a, b, c, d])).filter(|block| *block != u32::MAX).max()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn metapage(lower: u16, cached_block: u32) -> Box<Page> {
+        let mut page = Page::empty();
+        page.bytes_mut()[LOWER..LOWER + 2].copy_from_slice(&lower.to_ne_bytes());
+        page.bytes_mut()[CACHE][..4].copy_from_slice(&cached_block.to_ne_bytes());
+        page
+    }
+
+    #[test]
+    fn a_metapage_from_before_version_11_equals_the_leaders_updated_one() {
+        let (mut on_standby, mut on_leader) = (metapage(HEADER_SIZE, 3), metapage(92, 7));
+        assert_eq!(take_cache(&mut on_standby), Some(3));
+        assert_eq!(take_cache(&mut on_leader), Some(7));
+        assert_eq!(on_standby.bytes(), on_leader.bytes());
+        assert_eq!(on_leader.field(LOWER), 92);
+    }
 }
