@@ -147,23 +147,46 @@ fn a_file_that_a_follower_has_begun_to_fetch_is_archived_after_its_promotion() {
     });
 }
 
-#[test]
-fn a_damaged_copy_of_owed_wal_is_not_archived() {
-    let damage = |cluster: &Cluster, files: &[String]| {
-        // These bytes belong to the first record, so the page's header stays valid.
-        let file =
-            fs::File::options().write(true).open(cluster.node(3).data.join("pg_wal").join(&files[1]))?;
-        Ok(file.write_all_at(&[0xA5; 4], 60)?)
-    };
-    let steps = Steps { before_failover: damage, ..USUAL_STEPS };
-    with_steps(test_name!(), Cluster::builder(), &steps, |cluster, archive, files| {
+/// `spoil` changes node 3's copy of the second owed file, so the leader must wait for the former leader's copy.
+fn expect_intact_file_in_archive(name: &str, spoil: fn(&Cluster, &[String]) -> Result<()>) {
+    let steps = Steps { before_failover: spoil, ..USUAL_STEPS };
+    with_steps(name, Cluster::builder(), &steps, |cluster, archive, files| {
         let (old, leader) = (cluster.node(1), cluster.node(2));
         let intact = fs::read(old.data.join("pg_wal").join(&files[1]))?;
         leader.wait_log(0, &format!("copy of \"{}\" is not valid WAL", files[1]), LONG_ENOUGH)?;
         old.start()?;
         expect_no_gap(cluster, archive, files)?;
-        ensure!(fs::read(archive.path().join(&files[1]))? == intact, "the archive has the damaged file");
+        ensure!(fs::read(archive.path().join(&files[1]))? == intact, "the archive has the wrong file");
         Ok(())
+    });
+}
+
+fn overwrite_on_node_3(cluster: &Cluster, file: &str, offset: u64, bytes: &[u8]) -> Result<()> {
+    let file = fs::File::options().write(true).open(cluster.node(3).data.join("pg_wal").join(file))?;
+    Ok(file.write_all_at(bytes, offset)?)
+}
+
+#[test]
+fn a_damaged_copy_of_owed_wal_is_not_archived() {
+    expect_intact_file_in_archive(test_name!(), |cluster, files| {
+        // These bytes belong to the first record, so the page's header stays valid.
+        overwrite_on_node_3(cluster, &files[1], 60, &[0xA5; 4])
+    });
+}
+
+#[test]
+fn a_recycled_file_is_not_archived_as_owed_wal() {
+    expect_intact_file_in_archive(test_name!(), |cluster, files| {
+        let earlier = fs::read(cluster.node(3).data.join("pg_wal").join(&files[0]))?;
+        overwrite_on_node_3(cluster, &files[1], 0, &earlier)
+    });
+}
+
+#[test]
+fn a_preallocated_file_is_not_archived_as_owed_wal() {
+    expect_intact_file_in_archive(test_name!(), |cluster, files| {
+        let size = cluster.node(3).data.join("pg_wal").join(&files[1]).metadata()?.len();
+        overwrite_on_node_3(cluster, &files[1], 0, &vec![0; usize::try_from(size)?])
     });
 }
 
