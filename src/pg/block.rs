@@ -286,20 +286,25 @@ impl Locked {
     ///
     /// The image has the checksum 0, so that each node can tell its buffer from one that was read from a damaged file.
     pub fn log(self) -> Lsn {
+        // SAFETY: the buffer is pinned and locked exclusively. PostgreSQL computes the checksum when it writes the page.
+        unsafe { pg_sys::BufferGetPage(self.0).byte_add(CHECKSUM).write_bytes(0, size_of::<u16>()) };
+        let end = self.log_whole_page();
+        self.write();
+        self.release();
+        end
+    }
+
+    /// Writes the page to the WAL without leaving out its hole, because not every kind of page has a hole.
+    pub fn log_whole_page(&self) -> Lsn {
         // SAFETY: the buffer is pinned and locked, as these functions need it. Within the critical section an ERROR is a
-        // PANIC: a page that is changed and not in the WAL must not remain. The page is logged without leaving out its hole,
-        // because not every kind of page has one.
-        let end = unsafe {
+        // PANIC: a page that is changed and not in the WAL must not remain.
+        unsafe {
             pg_sys::CritSectionCount += 1;
-            pg_sys::BufferGetPage(self.0).byte_add(CHECKSUM).write_bytes(0, size_of::<u16>());
             pg_sys::MarkBufferDirty(self.0);
             let end = pg_sys::log_newpage_buffer(self.0, false);
             pg_sys::CritSectionCount -= 1;
-            pg_sys::FlushOneBuffer(self.0);
-            end
-        };
-        self.release();
-        Lsn(end)
+            Lsn(end)
+        }
     }
 
     pub fn release(self) {

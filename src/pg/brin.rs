@@ -1,8 +1,8 @@
 //! The range map of a BRIN index, whose entries lead to the summaries of the table's block ranges (brin_page.h).
 //!
-//! The entries lie between `pd_lower` and `pd_upper`. `CREATE DATABASE` logs every page without that part, so standbys get empty maps. A
-//! scan reads all blocks of a range without an entry, and so a standby may lack entries. A primary must have them all: it does not update
-//! a summary without an entry, and a server that has the entry then misses rows.
+//! The entries lie between `pd_lower` and `pd_upper`. Standbys have empty maps in a database that was created without
+//! [`super::copied_maps`]. A scan reads all blocks of a range without an entry, and so a standby may lack entries. A primary must have them
+//! all: it does not update a summary without an entry, and a server that has the entry then misses rows.
 
 use std::ops::Range;
 
@@ -97,6 +97,11 @@ impl Index<'_> {
         }
         false
     }
+}
+
+/// Whether this is the metapage or a page of the map. Those are the first pages of an index.
+pub fn precedes_summaries(page: &Page) -> bool {
+    [METAPAGE, RANGE_MAP].contains(&kind(page))
 }
 
 fn kind(page: &Page) -> u16 {

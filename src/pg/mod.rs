@@ -18,6 +18,7 @@ pub mod client_rules;
 pub mod clock;
 pub mod compat;
 pub mod control;
+pub mod copied_maps;
 pub mod database_check;
 pub mod database_worker;
 pub mod decoding;

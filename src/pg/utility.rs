@@ -175,6 +175,20 @@ impl UtilityStatement {
         found.into_iter().collect()
     }
 
+    /// The OID of the database that this statement has created with the strategy `wal_log`. To be called after its execution.
+    pub fn database_copied_through_wal(&self) -> Option<u32> {
+        // SAFETY: PostgreSQL uses this struct for this tag, and its list has options only. The transaction is still open.
+        unsafe {
+            let statement = self.downcast::<pg_sys::CreatedbStmt>(pg_sys::NodeTag::T_CreatedbStmt)?;
+            if option(statement.options, "strategy")
+                .is_some_and(|name| name.eq_ignore_ascii_case("file_copy"))
+            {
+                return None;
+            }
+            Some(pg_sys::get_database_oid(statement.dbname, true).to_u32()).filter(|oid| *oid != 0)
+        }
+    }
+
     /// The place that the statement needs on every standby; `None` if it needs none.
     pub fn new_place(&self) -> Option<NewPlace> {
         use pg_sys::NodeTag::{T_AlterDatabaseStmt, T_CreateTableSpaceStmt, T_CreatedbStmt};

@@ -2,16 +2,18 @@
 //!
 //! [`crate::session::guard`] refuses what would harm the cluster, and [`crate::replay`] what other members could not replay.
 //! [`crate::members::role`] maintains the members' role once roles have changed. [`crate::session::gate`] refuses what would write on a
-//! node that may not write, and confirms COMMIT PREPARED. All are called from here, so that none depends on another one
-//! having installed the hook.
+//! node that may not write, and confirms COMMIT PREPARED. [`copied_maps`] completes a new database for the standbys. All are called from
+//! here, so that none depends on another one having installed the hook.
 
 use std::ffi::c_char;
 
 use once_cell::sync::OnceCell;
 use pgrx::{pg_guard, pg_sys};
 
+use crate::files::fault;
 use crate::members::role;
 use crate::pg::client::Client;
+use crate::pg::copied_maps;
 use crate::pg::utility::{NewPlace, UtilityStatement};
 use crate::session::{gate, guard};
 use crate::{board, replay};
@@ -63,6 +65,7 @@ unsafe extern "C-unwind" fn process_utility(
         // BEGIN and COMMIT are in every transaction, and neither the guard nor the gate has anything else to do for them.
         let transaction_control = gate::is_transaction_control((*planned).utilityStmt);
         let to_confirm = !transaction_control && before_statement(planned);
+        let is_new_database = (*(*planned).utilityStmt).type_ == pg_sys::NodeTag::T_CreatedbStmt;
         let next = match PREVIOUS.get() {
             Some(Some(previous)) => *previous,
             _ => standard_ProcessUtility,
@@ -70,6 +73,9 @@ unsafe extern "C-unwind" fn process_utility(
         next(planned, query, read_only_tree, context, params, environment, destination, completion);
         if to_confirm {
             after_statement();
+        }
+        if is_new_database {
+            after_new_database(planned);
         }
     }
 }
@@ -97,4 +103,19 @@ unsafe extern "C-unwind" fn before_statement(planned: *mut pg_sys::PlannedStmt) 
 #[pg_guard]
 unsafe extern "C-unwind" fn after_statement() {
     gate::confirm_utility_statement();
+}
+
+#[pg_guard]
+unsafe extern "C-unwind" fn after_new_database(planned: *mut pg_sys::PlannedStmt) {
+    // SAFETY: as in `before_statement`.
+    let statement = unsafe { UtilityStatement::new(planned) };
+    // An ERROR would leave the files of the database behind.
+    if let Some(database) = statement.database_copied_through_wal()
+        && !fault::is_injected("empty-maps")
+        && let Err(error) = copied_maps::log(database)
+    {
+        pgrx::warning!(
+            "could not send the visibility maps and BRIN maps of the new database to the standbys: {error}"
+        );
+    }
 }

@@ -10,7 +10,7 @@ use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 
-use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader};
+use crate::common::{IN_PLACE, LONG_ENOUGH, expect_exit, fault_lines, make_leader, shell};
 use crate::repair_source::{builder, fail_over};
 
 const PAGE_SIZE: usize = 8192;
@@ -41,6 +41,12 @@ fn expect_repair(cluster: &Cluster, node: &Node) -> Result<()> {
     cluster.settle()?.wait_value("no standings", "SHOW biha.data_standings", "{}", LONG_ENOUGH)
 }
 
+/// Creates the database `shop` as earlier releases did, which gives the standbys empty maps.
+fn copy_as_plain_postgresql(leader: &Node, template: &str) -> Result<()> {
+    shell(leader, "touch pg_biha/fault.empty-maps")?;
+    leader.query(&format!("CREATE DATABASE shop TEMPLATE {template}")).map(drop)
+}
+
 #[test]
 fn a_row_lock_in_a_copied_database_raises_no_doubt_after_a_switchover() {
     run(test_name!(), builder(), &fault_lines(), |cluster, _| {
@@ -53,7 +59,7 @@ fn a_row_lock_in_a_copied_database_raises_no_doubt_after_a_switchover() {
             "CREATE EXTENSION pg_visibility; CREATE TABLE country AS SELECT generate_series(1, 200) AS id",
         )?;
         freeze(first, "model", "country")?;
-        first.query("CREATE DATABASE shop TEMPLATE model")?;
+        copy_as_plain_postgresql(first, "model")?;
         let second = make_leader(cluster, 2)?;
         let lock = "SELECT FROM country WHERE id = 1 FOR KEY SHARE";
         ask(second, "shop", lock)?;
@@ -79,6 +85,40 @@ const BRIN_INDEX: &str = "CREATE TABLE t AS SELECT generate_series(1, 2000) AS n
     CREATE INDEX ranges ON t USING brin (n) WITH (pages_per_range = 1)";
 
 #[test]
+fn the_standbys_get_the_maps_of_a_copied_database() {
+    let builder = builder().setting("allow_in_place_tablespaces", "on");
+    run(test_name!(), builder, &[fault_lines(), vec![IN_PLACE]].concat(), |cluster, _| {
+        let first = cluster.settle()?;
+        let ask = |node: &Node, database, sql: &str| client::query(&node.address, database, sql, LONG_ENOUGH);
+        first.query("CREATE TABLESPACE other LOCATION ''")?;
+        first.query("CREATE DATABASE model")?;
+        // The range map of this table has two pages.
+        let tables = "CREATE EXTENSION pg_visibility;
+            CREATE TABLE t (n int, filler char(900) DEFAULT '') WITH (fillfactor = 10);
+            INSERT INTO t SELECT generate_series(1, 1500);
+            CREATE INDEX ranges ON t USING brin (n) WITH (pages_per_range = 1) TABLESPACE other;
+            CREATE UNLOGGED TABLE cache AS SELECT generate_series(1, 2000) AS n;
+            CREATE INDEX ON cache USING brin (n)";
+        ask(first, "model", tables)?;
+        ask(first, "model", "VACUUM cache")?;
+        freeze(first, "model", "t")?;
+        first.query("CREATE DATABASE shop TEMPLATE model")?;
+        let unlogged = client::single(ask(first, "shop", "SELECT pg_relation_filepath('cache')")?)?;
+        cluster.settle()?;
+        let map = "SELECT * FROM pg_visibility_map('t')";
+        ensure!(ask(first, "shop", map)? == ask(cluster.node(2), "shop", map)?, "the visibility maps differ");
+        ensure!(!cluster.node(2).data.join(unlogged + "_vm").exists(), "an unlogged map was logged");
+
+        let second = make_leader(cluster, 2)?;
+        ask(second, "shop", "UPDATE t SET n = -n WHERE n IN (1, 1500)")?;
+        cluster.settle()?;
+        let found = ask(first, "shop", "SET enable_seqscan = off; SELECT n FROM t WHERE n < 0")?;
+        ensure!(found.len() == 2, "the former leader's index finds {found:?}");
+        expect_exit(cluster, second, &["verify"], 0).map(drop)
+    });
+}
+
+#[test]
 fn a_copied_brin_index_is_reported_only_when_a_node_without_its_map_leads() {
     run(test_name!(), builder(), &lines(), |cluster, _| {
         let first = cluster.settle()?;
@@ -89,7 +129,7 @@ fn a_copied_brin_index_is_reported_only_when_a_node_without_its_map_leads() {
             &format!("CREATE EXTENSION pageinspect; {BRIN_INDEX}"),
             LONG_ENOUGH,
         )?;
-        first.query("CREATE DATABASE shop")?;
+        copy_as_plain_postgresql(first, "template1")?;
         cluster.settle()?;
         let entries = "SELECT FROM brin_revmap_data(get_raw_page('ranges', 1)) WHERE pages <> '(0,0)'";
         // A release of PostgreSQL that logs these entries fails this check, and would allow a plain comparison.

@@ -1,0 +1,52 @@
+//! Gives standbys the maps of a database that `CREATE DATABASE … STRATEGY wal_log` has copied.
+//!
+//! That statement logs every page without the bytes between `pd_lower` and `pd_upper` (`RelationCopyStorageUsingBuffer` in bufmgr.c).
+//! Visibility maps and the range maps of BRIN indexes have their entries there, so standbys get empty maps. Once such a standby leads, it
+//! does not log the changes that the other nodes' maps would need, and queries on those nodes return wrong rows.
+
+use std::io;
+use std::path::Path;
+
+use biha_pgdata::tablespaces;
+use pgrx::pg_sys;
+
+use super::block::{self, Page};
+use super::brin;
+use super::live_pages::block_count;
+use super::place::{Fork, Place, database_directory, parse_name};
+use crate::files;
+
+/// Logs the whole pages of these maps. To be called before the statement commits, when no other session can use the database.
+pub fn log(database: u32) -> io::Result<()> {
+    let mut tablespaces = vec![pg_sys::DEFAULTTABLESPACE_OID.to_u32()];
+    for link in tablespaces::list(Path::new("."))? {
+        tablespaces.extend(link.file_name().and_then(|name| name.to_str()?.parse::<u32>().ok()));
+    }
+    for tablespace in tablespaces {
+        for name in files::entries(&database_directory(database, tablespace))? {
+            if let Some((file, fork, 0)) = name.to_str().and_then(parse_name) {
+                log_fork(&Place { tablespace, database, file, fork, block: 0 });
+            }
+        }
+    }
+    Ok(())
+}
+
+fn log_fork(first: &Place) {
+    let is_unlogged = Place { fork: Fork::Init, ..*first }.path().exists();
+    let is_map_page: fn(&Page) -> bool = match first.fork {
+        _ if is_unlogged => return,
+        Fork::Visibility => |_| true,
+        Fork::Main => brin::precedes_summaries,
+        // PostgreSQL corrects a wrong free space map automatically.
+        Fork::FreeSpace | Fork::Init => return,
+    };
+    for block in 0..block_count(first).unwrap_or(0) {
+        let buffer = block::read_buffer(&Place { block, ..*first });
+        if !is_map_page(&buffer.page()) {
+            return buffer.release();
+        }
+        buffer.log_whole_page();
+        buffer.release();
+    }
+}
