@@ -52,6 +52,8 @@ pub struct ControlFile {
     pub in_backup: bool,
     /// The newest timeline whose WAL was replayed or written.
     pub timeline: u32,
+    /// `track_commit_timestamp` is on, but was off at the last checkpoint.
+    pub enables_commit_timestamps_later: bool,
     /// Whether data pages have checksums.
     pub checksums: bool,
     /// As of the last checkpoint, the first change of a page writes a full-page image, even if it only sets a hint bit.
@@ -119,6 +121,8 @@ pub fn read_in(data: &CStr) -> Option<ControlFile> {
         min_recovery: Lsn(file.minRecoveryPoint),
         in_backup: file.backupEndRequired || (file.backupStartPoint, file.backupEndPoint) != (0, 0),
         timeline: file.checkPointCopy.ThisTimeLineID.max(file.minRecoveryPointTLI),
+        enables_commit_timestamps_later: file.track_commit_timestamp
+            && file.checkPointCopy.oldestCommitTsXid == pg_sys::InvalidTransactionId,
         checksums: file.data_checksum_version != 0,
         logs_page_images: file.checkPointCopy.fullPageWrites
             && (file.wal_log_hints || file.data_checksum_version != 0),
@@ -215,6 +219,7 @@ mod tests {
             min_recovery: Lsn(min_recovery),
             in_backup,
             timeline: 1,
+            enables_commit_timestamps_later: false,
             checksums: false,
             logs_page_images: true,
             limits: [0; 5],

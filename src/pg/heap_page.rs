@@ -115,6 +115,20 @@ pub fn predates(page: &Page, xid: u32) -> bool {
         && !rows(page).any(|row| row.has_deleter() && row.has(pg_sys::HEAP_XMAX_IS_MULTI))
 }
 
+/// The OIDs of the databases in this page of pg_database whose removal has begun (`DATCONNLIMIT_INVALID_DB`).
+pub fn invalid_databases(page: &Page) -> Vec<u32> {
+    const LIMIT: usize = std::mem::offset_of!(pg_sys::FormData_pg_database, datconnlimit);
+    const INVALID: i32 = -2;
+    let mut databases = Vec::new();
+    for row in rows(page) {
+        let columns = row.data(page);
+        if columns.get(LIMIT..).is_some_and(|limit| limit.starts_with(&INVALID.to_ne_bytes())) {
+            databases.extend(columns.first_chunk().copied().map(u32::from_ne_bytes));
+        }
+    }
+    databases
+}
+
 impl Row {
     /// The place of the columns in the page.
     pub fn data_range(&self, page: &Page) -> std::ops::Range<usize> {

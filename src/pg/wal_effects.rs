@@ -19,14 +19,16 @@ const HEAP_DELETE: u32 = 0x10;
 const HEAP_UPDATE: u32 = 0x20;
 const HEAP_HOT_UPDATE: u32 = 0x40;
 const HEAP_LOCK: u32 = 0x60;
+const HEAP_INPLACE: u32 = 0x70;
 const HEAP2_REWRITE: u32 = 0x00;
 const HEAP2_MULTI_INSERT: u32 = 0x50;
 const HEAP2_LOCK_UPDATED: u32 = 0x60;
 /// `XLOG_SMGR_CREATE` (storage_xlog.h).
 pub(super) const STORAGE_CREATE: u8 = 0x10;
 
-/// `XLOG_DBASE_CREATE_FILE_COPY` (dbcommands_xlog.h).
+/// `XLOG_DBASE_CREATE_FILE_COPY` and `XLOG_DBASE_DROP` (dbcommands_xlog.h).
 const DATABASE_CREATE_FILE_COPY: u32 = 0x00;
+const DATABASE_DROP: u32 = 0x20;
 
 /// The record that copies a database's directory in one tablespace.
 #[derive(Clone, Copy, Debug)]
@@ -123,6 +125,11 @@ impl<'a> Decoded<'a> {
     /// The transaction or subtransaction that has written the record; 0 if none has.
     pub fn xid(&self) -> u32 {
         self.header.xl_xid.into_inner()
+    }
+
+    pub fn end(&self) -> Lsn {
+        // SAFETY: the record is valid as long as its reader is borrowed.
+        Lsn(unsafe { (*self.record).next_lsn })
     }
 
     /// Where the preceding record begins.
@@ -233,6 +240,19 @@ impl<'a> Decoded<'a> {
         self.word(0).filter(|_| self.manager() == RmgrIds::RM_DBASE_ID)
     }
 
+    /// The database whose directory the record removes.
+    pub fn removed_database(&self) -> Option<u32> {
+        self.database().filter(|_| self.kind() == DATABASE_DROP)
+    }
+
+    /// The page of pg_database in which the record overwrites a row. No other shared catalog is updated in place.
+    pub fn overwritten_database_page(&self) -> Option<Place> {
+        if self.manager() != RmgrIds::RM_HEAP_ID || self.kind() & HEAP_OPERATION != HEAP_INPLACE {
+            return None;
+        }
+        self.pages().next().map(|page| page.place).filter(|place| place.database == 0)
+    }
+
     pub fn directory_copy(&self) -> Option<DirectoryCopy> {
         if self.manager() != RmgrIds::RM_DBASE_ID || self.kind() != DATABASE_CREATE_FILE_COPY {
             return None;
@@ -242,8 +262,7 @@ impl<'a> Decoded<'a> {
             tablespace: self.word(1)?,
             source_database: self.word(2)?,
             source_tablespace: self.word(3)?,
-            // SAFETY: the record is valid as long as its reader is borrowed.
-            end: Lsn(unsafe { (*self.record).next_lsn }),
+            end: self.end(),
         })
     }
 

@@ -9,7 +9,7 @@ use biha_io::replaced::RECOVERY_SIGNAL;
 use biha_pgdata::tablespaces;
 use pgrx::prelude::*;
 
-use super::{database_copies, place};
+use super::{commit_timestamps, database_copies, place};
 use crate::pg::intercept::redo;
 use crate::pg::postmaster::{data_directory, version_directory};
 
@@ -19,6 +19,7 @@ pub fn install_if_requested() -> bool {
         return false;
     }
     redo::relocate_tablespaces(location);
+    commit_timestamps::install();
     // Such a recovery begins before the last checkpoint, so the source of a copy may have been changed or removed since.
     if data_directory().join(RECOVERY_SIGNAL).exists() {
         redo::filter_directory_copies(|copy| !copy.destination().join("PG_VERSION").exists());

@@ -5,8 +5,10 @@
 //! away at that moment, or has lost a directory since, waits in its replay until it has what is missing ([`wait`]).
 //!
 //! Replay also needs the file numbers of new relations to be free ([`orphaned_files`]), and space for new pages ([`growth`]). The
-//! copy of a database needs its source as it was at that time ([`database_copies`]).
+//! copy of a database needs its source as it was at that time ([`database_copies`]), and commits need the setting that they had
+//! ([`commit_timestamps`]).
 
+mod commit_timestamps;
 pub mod confinement;
 mod database_copies;
 mod growth;
@@ -46,6 +48,7 @@ pub fn register() {
 /// Installs the hooks of the startup process. Called in `_PG_init` of a member.
 pub fn install() {
     wait::install();
+    commit_timestamps::install();
     database_copies::install(await_reclone);
     redo::before_new_pages(growth::await_space);
     redo::before_new_fork(|place| {

@@ -10,6 +10,7 @@ use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::slice;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use once_cell::sync::OnceCell;
@@ -55,8 +56,7 @@ static BEFORE: OnceCell<fn(&Record)> = OnceCell::new();
 static RELOCATE: OnceCell<fn(u32, &Path) -> PathBuf> = OnceCell::new();
 static TABLESPACE_REDO: OnceCell<Redo> = OnceCell::new();
 static DATABASE_REDO: OnceCell<Redo> = OnceCell::new();
-static AROUND: OnceCell<[fn(); 2]> = OnceCell::new();
-static AROUND_DATABASES: OnceCell<[fn(); 2]> = OnceCell::new();
+static AROUND: Mutex<Vec<[fn(); 2]>> = Mutex::new(Vec::new());
 static COPY_FILTER: OnceCell<fn(&DirectoryCopy) -> bool> = OnceCell::new();
 static FILTERED_REDO: OnceCell<Redo> = OnceCell::new();
 static BEFORE_ANY: OnceCell<fn(&Decoded<'_>)> = OnceCell::new();
@@ -134,8 +134,13 @@ unsafe extern "C-unwind" fn replay_if_wanted(record: *mut pg_sys::XLogReaderStat
 #[pg_guard]
 unsafe extern "C-unwind" fn is_wanted(record: *mut pg_sys::XLogReaderState) -> bool {
     // SAFETY: the record is decoded.
-    let copy = unsafe { Decoded::new((*record).record) }.directory_copy();
-    copy.zip(COPY_FILTER.get()).is_none_or(|(copy, filter)| filter(&copy))
+    let record = unsafe { Decoded::new((*record).record) };
+    if record.removed_database().is_some() {
+        // SAFETY: during replay this only advances the minimum recovery point, at which a base backup of a standby ends. PostgreSQL does
+        // so before it removes a relation's files, but not before it removes a database.
+        unsafe { pg_sys::XLogFlush(record.end().0) };
+    }
+    record.directory_copy().zip(COPY_FILTER.get()).is_none_or(|(copy, filter)| filter(&copy))
 }
 
 /// Has `before` called for each further record, including those of extensions. Only for the startup process, whose table is its own, so
@@ -233,41 +238,27 @@ pub fn drop_relation_files(place: &Place) {
     unsafe { pg_guard_ffi_boundary(|| DropRelationFiles(&raw mut locator, 1, true)) };
 }
 
-/// Has these functions called in the startup process before the first record and after the last one. Called as [`install`] is.
+/// Has these functions called in the startup process before the first record and after the last one, each after those of earlier calls.
+/// Called as [`install`] is.
 pub fn around_replay(before: fn(), after: fn()) {
-    if AROUND.set([before, after]).is_ok() {
-        // SAFETY: as in `replace`. This resource manager has no such functions of its own (rmgrlist.h).
-        unsafe {
-            let entry = (&raw mut pg_sys::RmgrTable)
-                .cast::<pg_sys::RmgrData>()
-                .add(pg_sys::RmgrIds::RM_XLOG_ID as usize);
-            (*entry).rm_startup = Some(start_replay);
-            (*entry).rm_cleanup = Some(end_replay);
-        }
+    AROUND.lock().unwrap_or_else(PoisonError::into_inner).push([before, after]);
+    // SAFETY: as in `replace`. This resource manager has no such functions of its own (rmgrlist.h).
+    unsafe {
+        let table = (&raw mut pg_sys::RmgrTable).cast::<pg_sys::RmgrData>();
+        let entry = table.add(pg_sys::RmgrIds::RM_XLOG_ID as usize);
+        (*entry).rm_startup = Some(start_replay);
+        (*entry).rm_cleanup = Some(end_replay);
     }
 }
 
-/// As [`around_replay`], for a second pair of functions, each of which is called after that of the first pair.
-pub fn around_database_replay(before: fn(), after: fn()) {
-    if AROUND_DATABASES.set([before, after]).is_ok() {
-        // SAFETY: as in `around_replay`.
-        unsafe {
-            let table = (&raw mut pg_sys::RmgrTable).cast::<pg_sys::RmgrData>();
-            let entry = table.add(pg_sys::RmgrIds::RM_DBASE_ID as usize);
-            (*entry).rm_startup = Some(start_database_replay);
-            (*entry).rm_cleanup = Some(end_database_replay);
-        }
-    }
+fn functions_around_replay() -> Vec<[fn(); 2]> {
+    AROUND.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-#[pg_guard]
-extern "C-unwind" fn start_database_replay() {
-    AROUND_DATABASES.get().inspect(|[before, _]| before());
-}
-
-#[pg_guard]
-extern "C-unwind" fn end_database_replay() {
-    AROUND_DATABASES.get().inspect(|[_, after]| after());
+/// Turns commit timestamps off, as the replay of that change does. Only for the startup process.
+pub fn deactivate_commit_timestamps() {
+    // SAFETY: the function takes the locks that it needs.
+    unsafe { pg_sys::CommitTsParameterChange(false, true) };
 }
 
 /// Whether the checkpoint record that is about to be replayed can become a restartpoint (`RecoveryRestartPoint` in xlog.c).
@@ -278,12 +269,16 @@ pub fn accepts_restartpoint() -> bool {
 
 #[pg_guard]
 extern "C-unwind" fn end_replay() {
-    AROUND.get().inspect(|[_, after]| after());
+    for [_, after] in functions_around_replay() {
+        after();
+    }
 }
 
 #[pg_guard]
 extern "C-unwind" fn start_replay() {
-    AROUND.get().inspect(|[before, _]| before());
+    for [before, _] in functions_around_replay() {
+        before();
+    }
 }
 
 fn replace(manager: pg_sys::RmgrIds::Type, original: &OnceCell<Redo>, replacement: Redo) {

@@ -1,7 +1,7 @@
 //! A database that replay creates by copying a directory is right, whatever has happened to the source directory since.
 
-use std::fs;
 use std::path::PathBuf;
+use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::{Session, query, single};
@@ -97,6 +97,39 @@ fn the_copy_of_an_unchanged_template_needs_no_reclone() {
         let read = |leader: &Node| in_database(leader, "shop", "SELECT count(*) FROM pg_class").map(drop);
         ensure!(!rewind_across_copy(cluster, read)?, "the node was re-cloned");
         Ok(())
+    });
+}
+
+#[test]
+fn a_copy_that_was_dropped_before_its_template_changed_needs_no_reclone() {
+    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+        let use_another_template = |leader: &Node| {
+            leader.query("CREATE DATABASE temporary TEMPLATE template1 STRATEGY file_copy")?;
+            leader.query("DROP DATABASE temporary")?;
+            query(&leader.address, "template1", "CREATE TABLE added ()", LONG_ENOUGH).map(drop)
+        };
+        ensure!(!rewind_across_copy(cluster, use_another_template)?, "the node was re-cloned");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_follower_that_must_repeat_a_copy_from_a_changed_template_is_recloned() {
+    run(test_name!(), Cluster::builder().small_segments(), &damage_lines(), |cluster, _| {
+        let (leader, follower) = (cluster.settle()?, cluster.node(2));
+        create_shop(leader)?;
+        make_restartpoint(cluster, follower)?;
+        // PostgreSQL accepts no restartpoint while the WAL refers to pages that later records remove.
+        shell(follower, "touch pg_biha/fault.no-restartpoint")?;
+        leader.query(COPY)?;
+        change_shop(leader)?;
+        cluster.settle()?;
+        expect_all_rows(follower, "copy")?;
+        follower.kill_all()?;
+        follower.start_unawaited()?;
+        follower.wait_log(0, "was replaced by a copy", LONG_ENOUGH)?;
+        cluster.settle()?;
+        expect_all_rows(follower, "copy")
     });
 }
 
@@ -229,11 +262,47 @@ fn a_restore_reports_a_database_that_was_copied_during_the_backup() {
         ensure!(said.contains(&damage), "{said}");
         fs::remove_dir_all(&node.data)?;
 
+        let (backup, copy, wal) = (wrong.display(), node.data.display(), archive.path().display());
+        shell(leader, &format!("cp -a {backup} {copy}; cp {wal}/0* {copy}/pg_wal"))?;
+        let (port, bindir) = (node.address.port.to_string(), node.bindir.to_string_lossy());
+        let clone =
+            ["clone", "--host", &node.address.host, "-p", &port, "--bindir", &bindir, "-U", "postgres"];
+        let said = expect_exit(cluster, &node, &clone, 2)?;
+        ensure!(said.contains(&damage), "{said}");
+        fs::remove_dir_all(&node.data)?;
+
         write_magic(cluster)?;
         let from_backup = format!("--from-backup=cp -a {}/. %d", wrong.display());
         let added = output(add_command(cluster, &node).args([&from_backup, "--no-network-check"]))?;
         let said = both_streams(&added);
         ensure!(added.status.code() == Some(1) && said.contains(&damage), "{said}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_restore_reports_a_copy_whose_template_was_being_dropped_at_the_end_of_the_backup() {
+    let builder = Cluster::builder().nodes(1).small_segments().setting("wal_keep_size", "100MB");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let node = cluster.next_node()?;
+        let leader = cluster.settle()?;
+        create_shop(leader)?;
+        let checkpointer = wait_process(leader, "checkpointer", LONG_ENOUGH)?.pid;
+        let backup = thread::scope(|scope| {
+            let backup = backup_across(cluster, "backup", |_| {
+                leader.query(COPY)?;
+                // The statement waits for the checkpointer before it removes the files.
+                stop(checkpointer)?;
+                scope.spawn(move || query(&leader.address, "postgres", "DROP DATABASE shop", LONG_ENOUGH));
+                let is_invalid = "SELECT datconnlimit FROM pg_database WHERE datname = 'shop'";
+                leader.wait_value("the removal", is_invalid, "-2", LONG_ENOUGH)
+            });
+            signal(checkpointer, Signal::CONT).and(backup)
+        })?;
+        shell(leader, &format!("cp pg_wal/0* {}/pg_wal", backup.display()))?;
+        let said = recover(cluster, &node, &backup, &["restore", "-U", "postgres", "--yes"], 0)?;
+        node.stop(StopMode::Fast)?;
+        ensure!(said.contains(DAMAGE), "{said}");
         Ok(())
     });
 }

@@ -37,6 +37,7 @@ mod client_outcomes;
 mod cluster_parameters;
 mod cluster_settings;
 mod coming_from;
+mod commit_timestamps;
 mod common;
 mod configuration_files;
 mod configuration_tour;
