@@ -42,6 +42,8 @@ pub enum Need {
     RegressionSuites,
     /// The same of [`Need::LaterPostgres`].
     LaterRegressionSuites,
+    /// An extension that is installed for this PostgreSQL.
+    Extension(String),
     /// At least this major version of PostgreSQL.
     Postgres(u32),
     /// A PostgreSQL that is built with support for systemd.
@@ -62,6 +64,7 @@ impl fmt::Display for Need {
             Need::LaterPostgres => write!(f, "a later PostgreSQL"),
             Need::RegressionSuites => write!(f, "PostgreSQL's test suites"),
             Need::LaterRegressionSuites => write!(f, "the test suites of a later PostgreSQL"),
+            Need::Extension(name) => write!(f, "the extension {name}"),
             Need::Postgres(major) => write!(f, "PostgreSQL {major}"),
             Need::Systemd => write!(f, "a PostgreSQL with systemd support"),
             Need::IdleProcessors => write!(f, "idle processors"),

@@ -3,16 +3,14 @@
 
 mod crashes;
 mod databases;
+mod extensions;
 mod operations;
 mod suite;
 
-use std::collections::BTreeSet;
-
-use anyhow::{Result, ensure};
+use anyhow::ensure;
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::need::{Need, require};
-use biha_cluster_tests::node::Node;
 use biha_cluster_tests::provision;
 use biha_cluster_tests::scenario::run;
 
@@ -27,17 +25,17 @@ fn builder() -> Builder {
     builder.setting("allow_in_place_tablespaces", "on")
 }
 
+/// The suites provoke internal errors. Any other internal error could be biha's.
 fn lines() -> Vec<Expected> {
-    let provoked = [
-        expect("client backend XX000 ERROR:  *", "the suites provoke internal errors"),
-        expect("parallel worker XX000 ERROR:  *", "the suites provoke internal errors"),
-        IN_PLACE,
-    ];
-    [fault_lines().as_slice(), &provoked].concat()
-}
-
-fn failed_tests(cluster: &Cluster, node: &Node, suite: &Suite) -> Result<BTreeSet<String>> {
-    suite.start(cluster, node, &suite.schedule()?)?.failed_tests()
+    let mut lines = fault_lines();
+    lines.push(IN_PLACE);
+    // The runner collects a scenario's needs before it provides the suites.
+    let suites =
+        [Suite::regression(), Suite::isolation()].into_iter().chain(Suite::contrib().unwrap_or_default());
+    for message in suites.flat_map(|suite| suite.provoked_errors().unwrap_or_default()) {
+        lines.push(expect(format!(" XX000 ERROR:  {message}").leak(), "the suites expect this error"));
+    }
+    lines
 }
 
 fn expect_results_of_a_plain_server(name: &str, suite: Suite) {
@@ -45,14 +43,25 @@ fn expect_results_of_a_plain_server(name: &str, suite: Suite) {
         let plain = cluster.next_node()?;
         provision::plain_primary(cluster, &plain)?;
         let leader = cluster.settle()?;
-        let on_plain = failed_tests(cluster, &plain, &suite)?;
-        let on_leader = failed_tests(cluster, leader, &suite)?;
-        let tests = suite.schedule()?.concat().len();
+        let schedule = suite.schedule()?;
+        let mut on_plain = suite.start(cluster, &plain, &schedule)?;
+        let failed_on_plain = on_plain.failed_tests()?;
+        let mut on_leader = suite.start(cluster, leader, &schedule)?;
+        let failed_on_leader = on_leader.failed_tests()?;
+        let tests = schedule.concat().len();
         figures.note("tests", tests);
-        figures.note("failed on the plain server", format!("{on_plain:?}"));
-        ensure!(20 * on_plain.len() < tests, "the plain server is no control, because too many tests fail");
-        let only_on_leader: Vec<&String> = on_leader.difference(&on_plain).collect();
-        ensure!(only_on_leader.is_empty(), "these tests fail only on the leader: {only_on_leader:?}");
+        figures.note("failed on the plain server", format!("{failed_on_plain:?}"));
+        ensure!(
+            20 * failed_on_plain.len() < tests,
+            "the plain server is no control, because too many tests fail"
+        );
+        let mut different = Vec::new();
+        for test in failed_on_leader {
+            if on_leader.result(&test)? != on_plain.result(&test)? {
+                different.push(test);
+            }
+        }
+        ensure!(different.is_empty(), "the leader's results differ from the plain server's in {different:?}");
         databases::expect_healthy(cluster, "the suite").map(drop)
     });
 }

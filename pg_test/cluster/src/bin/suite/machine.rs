@@ -147,6 +147,9 @@ impl Machine {
                     false,
                 )
             }
+            Need::Extension(name) => {
+                applies(private_directory().join(format!("current/extensions/{name}.control")).exists())
+            }
             Need::Postgres(least) => applies(self.major >= *least),
             Need::Systemd => applies(
                 run(Command::new(pg_bindir()?.join("pg_config")).arg("--configure"))?

@@ -8,7 +8,7 @@ use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::comparison::repairs;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::random::Random;
-use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::scenario::{Figures, run};
 use biha_cluster_tests::wait::{poll_servers, wait_for};
 
 use super::databases::{expect_equal_dumps, expect_healthy, prepare, sql};
@@ -61,30 +61,34 @@ fn set_up(cluster: &Cluster, random: &mut Random) -> Result<Vec<Part>> {
     Ok(parts)
 }
 
-/// Kills the leader during these tests. Its last WAL usually reaches no follower.
-fn crash(cluster: &Cluster, leader: &Node, part: &Part, random: &mut Random) -> Result<()> {
-    let tests = part.schedule.concat();
-    let moment = &tests[random.index(tests.len())];
+/// Kills the leader under a workload. Its last WAL usually reaches no follower.
+pub fn kill_during(leader: &Node, random: &mut Random, mut has_ended: impl FnMut() -> bool) -> Result<()> {
     let (lost_wal, diverges, writes_pages) =
         (random.below(MAX_LOST_WAL), random.below(8) > 0, random.below(3) == 0);
-    let mut running = part.suite.start(cluster, leader, &part.schedule)?;
-    wait_for(&format!("the test {moment}"), LONG_ENOUGH, || {
-        running.has_begun(moment) || running.has_ended()
-    })?;
     if diverges {
         leader.freeze_walsenders()?;
     }
     let end = leader.value(&format!("SELECT pg_current_wal_lsn() + {lost_wal}"))?;
     let began = Instant::now();
     poll_servers("the WAL that is lost", LONG_ENOUGH, || {
-        let is_over = running.has_ended() || began.elapsed() > MAX_LOST_TIME;
+        let is_over = has_ended() || began.elapsed() > MAX_LOST_TIME;
         ensure!(is_over || leader.value(&format!("SELECT pg_current_wal_lsn() >= '{end}'"))? == "t");
         Ok(())
     })?;
     if writes_pages {
         leader.query("CHECKPOINT")?;
     }
-    leader.kill_all()?;
+    leader.kill_all()
+}
+
+fn crash(cluster: &Cluster, leader: &Node, part: &Part, random: &mut Random) -> Result<()> {
+    let tests = part.schedule.concat();
+    let moment = &tests[random.index(tests.len())];
+    let mut running = part.suite.start(cluster, leader, &part.schedule)?;
+    wait_for(&format!("the test {moment}"), LONG_ENOUGH, || {
+        running.has_begun(moment) || running.has_ended()
+    })?;
+    kill_during(leader, random, || running.has_ended())?;
     running.wait()
 }
 
@@ -112,12 +116,29 @@ fn recover(cluster: &Cluster, crashed: &Node, part: &Part, random: &mut Random) 
     roll_back_prepared_transactions(leader)
 }
 
+/// The generator for the seed that `SEED` names.
+pub fn seeded(default_seed: u64, figures: &mut Figures) -> Result<Random> {
+    let seed = env::var("SEED").map_or(Ok(default_seed), |text| text.parse())?;
+    figures.note("seed", seed);
+    Ok(Random::new(seed))
+}
+
+/// Fails unless the crashes have needed repairs, and most of those have succeeded without a re-clone.
+pub fn expect_repairs(cluster: &Cluster, crashes: usize, figures: &mut Figures) -> Result<()> {
+    let logs = cluster.nodes().iter().map(|node| node.log_since(0)).collect::<Result<String>>()?;
+    let (repairs, reclones) = (repairs(cluster)?, logs.matches("re-cloning from ").count());
+    figures.note("crashes", crashes);
+    figures.note("repairs", repairs);
+    figures.note("re-clones", reclones);
+    ensure!(repairs > 0 && 3 * repairs >= crashes, "too few crashes have needed a repair");
+    ensure!(4 * reclones <= repairs, "too many rewinds have failed");
+    Ok(())
+}
+
 fn crash_during_suites(name: &str, builder: Builder, default_seed: u64, is_selected: fn(&Part) -> bool) {
     let builder = builder.setting("autovacuum", "on").setting("autovacuum_naptime", "10s");
     run(name, builder, &lines(), |cluster, figures| {
-        let seed = env::var("SEED").map_or(Ok(default_seed), |text| text.parse())?;
-        figures.note("seed", seed);
-        let mut random = Random::new(seed);
+        let mut random = seeded(default_seed, figures)?;
         let mut parts = set_up(cluster, &mut random)?;
         parts.retain(is_selected);
         let mut leader = cluster.settle()?;
@@ -128,14 +149,9 @@ fn crash_during_suites(name: &str, builder: Builder, default_seed: u64, is_selec
                 .and_then(|()| recover(cluster, leader, part, &mut random))
                 .context(what.clone())?;
             leader = expect_healthy(cluster, &what)?;
+            eprintln!("{} repairs after {what}", repairs(cluster)?);
         }
-        let logs = cluster.nodes().iter().map(|node| node.log_since(0)).collect::<Result<String>>()?;
-        let (repairs, reclones) = (repairs(cluster)?, logs.matches("re-cloning from ").count());
-        figures.note("crashes", parts.len());
-        figures.note("repairs", repairs);
-        figures.note("re-clones", reclones);
-        ensure!(repairs > 0 && 3 * repairs >= parts.len(), "too few crashes have needed a repair");
-        ensure!(4 * reclones <= repairs, "too many rewinds have failed");
+        expect_repairs(cluster, parts.len(), figures)?;
         expect_equal_dumps(cluster)
     });
 }

@@ -64,6 +64,11 @@ pub fn create_all(cluster: &Cluster) -> Result<()> {
         10 * failed.len() < tests,
         "the databases lack too much, because these tests have failed: {failed:?}"
     );
+    make_copies(leader)
+}
+
+/// Makes the other [`COPIES`] of the regression database.
+pub fn make_copies(leader: &Node) -> Result<()> {
     leader.query("CREATE DATABASE by_wal TEMPLATE regression STRATEGY wal_log")?;
     leader.query("CREATE DATABASE by_files TEMPLATE regression STRATEGY file_copy")?;
     leader.query(&format!("CREATE DATABASE owned TEMPLATE regression OWNER {TESTER}"))?;

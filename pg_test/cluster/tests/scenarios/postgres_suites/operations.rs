@@ -3,14 +3,14 @@
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Result, bail, ensure};
-use biha_cluster_tests::client::{Session, single};
-use biha_cluster_tests::cluster::Cluster;
+use anyhow::{Result, ensure};
+use biha_cluster_tests::client::Session;
+use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::provision;
 use biha_cluster_tests::run::{both_streams, output, pg_major, run as run_program};
-use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::scenario::{Figures, run};
 use biha_cluster_tests::tools::later_regression_suites;
 
 use super::databases::{COPIES, create_all, expect_equal_dumps, expect_healthy, sql};
@@ -23,12 +23,14 @@ use crate::in_place_upgrade::commands::{
 };
 use crate::wal_trimming::{expect_trimmed, stop_replication};
 
-/// Changes a few rows of every table, as far as its constraints and triggers allow.
+/// Changes a few rows of every table that no extension owns, as far as its constraints and triggers allow.
 const CHANGE_ALL_TABLES: &str = r"
     DO $$ DECLARE target record; statement text; BEGIN
         FOR target IN
             SELECT c.oid::regclass AS name, min(a.attname::text) AS any_column FROM pg_class c JOIN pg_attribute a ON a.attrelid = c.oid
-            WHERE c.relkind = 'r' AND c.oid >= 16384 AND a.attnum > 0 AND NOT a.attisdropped GROUP BY c.oid ORDER BY c.oid
+            WHERE c.relkind = 'r' AND c.oid >= 16384 AND a.attnum > 0 AND NOT a.attisdropped
+                AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')
+            GROUP BY c.oid ORDER BY c.oid
         LOOP
             FOREACH statement IN ARRAY ARRAY[
                 'UPDATE ONLY %1$s SET %2$I = %2$I WHERE ctid = ANY (ARRAY(SELECT ctid FROM ONLY %1$s LIMIT 5))',
@@ -50,6 +52,9 @@ const ADJUSTMENTS: &str = r#"
     use PostgreSQL::Test::AdjustUpgrade;
     my $statements = adjust_database_contents(PostgreSQL::Version->new($ARGV[0]), regression => 1);
     print "$_;\n" for @{ $statements->{regression} }"#;
+
+/// Returns a statement that updates so many rows of a table.
+type Update = fn(u32) -> String;
 
 fn change_all_tables(leader: &Node) -> Result<()> {
     for database in COPIES.into_iter().chain(["contrib"]) {
@@ -80,23 +85,9 @@ fn rejoin(cluster: &Cluster, crashed: &Node, after: &str) -> Result<String> {
     Ok(log)
 }
 
-/// The strategy wal_log gives standbys no maps of BRIN indexes, which returns wrong rows after a promotion, as it does without biha.
 fn switch_over(cluster: &Cluster) -> Result<()> {
-    let leader = make_leader(cluster, 2)?;
-    change_all_tables(leader)?;
-    cluster.settle()?;
-    let differences = "SET statement_timeout = 0; SELECT DISTINCT database, relation FROM biha.verify() WHERE result = 'different'";
-    for row in leader.biha(differences)? {
-        let [Some(database), Some(index)] = &row[..] else { bail!("the nodes differ in {row:?}") };
-        let method = format!(
-            "SELECT amname FROM pg_class c JOIN pg_am a ON a.oid = relam WHERE c.oid = '{index}'::regclass"
-        );
-        let is_known = ["by_wal", "owned"].contains(&database.as_str())
-            && single(sql(leader, database, &method)?)? == "brin";
-        ensure!(is_known, "the nodes differ in {index} of {database}");
-        ensure!(leader.value("SHOW biha.data_standings")? == "{}", "a node is in doubt");
-        sql(leader, database, &format!("REINDEX INDEX {index}"))?;
-    }
+    let follower = cluster.others(cluster.settle()?.id)[0];
+    change_all_tables(make_leader(cluster, follower.id)?)?;
     expect_done(&mut bihactl_for(cluster, expect_healthy(cluster, "the switchover")?, &["verify"]))
 }
 
@@ -132,19 +123,19 @@ fn recover_lost_rows_and_rewind(cluster: &Cluster, archive: &Archive) -> Result<
     Ok(())
 }
 
-fn trim(cluster: &Cluster) -> Result<()> {
+fn trim(cluster: &Cluster, update: Update) -> Result<()> {
     let old = cluster.settle()?;
     let mut sessions = Vec::new();
     for database in COPIES {
         let session = Session::open(&old.address, database, LONG_ENOUGH)?;
         // The update must find its catalogs in the session's cache, and no hint bit or visibility map to change.
-        session.query("UPDATE tenk1 SET ten = ten WHERE unique1 < 50")?;
+        session.query(&update(50))?;
         sessions.push(session);
     }
     old.query("CHECKPOINT")?;
     stop_replication(cluster, old)?;
     for session in &sessions {
-        session.query("UPDATE tenk1 SET ten = ten WHERE unique1 < 5")?;
+        session.query(&update(5))?;
     }
     old.kill_all()?;
     cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
@@ -169,19 +160,23 @@ fn rehearse(cluster: &Cluster, archive: &Archive, backup: &Path) -> Result<()> {
     expect_done(command.arg("-D").arg(cluster.directory.join("rehearsal")))
 }
 
-#[test]
-#[ignore = "make soak SOAK=repairs"]
-fn the_databases_go_through_every_operation() {
+/// Takes the [`COPIES`] that `create` makes through all operations except the major upgrade.
+pub fn go_through_operations(
+    name: &str,
+    builder: Builder,
+    create: impl FnOnce(&Cluster, &mut Figures) -> Result<()> + Send,
+    update: Update,
+) {
     let archive = Archive::make().expect("the archive's directory");
     // A page that is written in the background would turn the trim into a rewind.
-    let builder = builder().nodes(2).referee().setting("bgwriter_lru_maxpages", "0");
+    let builder = builder.nodes(2).referee().setting("bgwriter_lru_maxpages", "0");
     let builder = archive.that_takes_all(builder.setting("restore_command", &archive.restore_command()));
-    run(test_name!(), builder, &lines(), |cluster, _| {
-        create_all(cluster)?;
+    run(name, builder, &lines(), |cluster, figures| {
+        create(cluster, figures)?;
         let backup = base_backup(cluster, expect_healthy(cluster, "the copies")?)?;
         switch_over(cluster)?;
         recover_lost_rows_and_rewind(cluster, &archive)?;
-        trim(cluster)?;
+        trim(cluster, update)?;
         reclone(cluster)?;
         provision::write_magic(cluster)?;
         cluster.add_node()?;
@@ -189,6 +184,13 @@ fn the_databases_go_through_every_operation() {
         rehearse(cluster, &archive, &backup)?;
         expect_equal_dumps(cluster)
     });
+}
+
+#[test]
+#[ignore = "make soak SOAK=repairs"]
+fn the_databases_go_through_every_operation() {
+    let update = |rows| format!("UPDATE tenk1 SET ten = ten WHERE unique1 < {rows}");
+    go_through_operations(test_name!(), builder(), |cluster, _| create_all(cluster), update);
 }
 
 /// Removes what the later version no longer supports, and gives the functions in C the later version's library.
@@ -214,7 +216,21 @@ fn prepare_for_upgrade(leader: &Node) -> Result<()> {
         sql(leader, database, &adjustments)?;
         sql(leader, database, &relink)?;
     }
-    allow_earlier_release(leader)
+    Ok(())
+}
+
+/// Upgrades a cluster with the [`COPIES`] to the later major version.
+pub fn go_through_upgrade(cluster: &mut Cluster) -> Result<()> {
+    allow_earlier_release(cluster.settle()?)?;
+    cluster.settle()?;
+    Commands::everywhere(cluster, &[])?.expect(0, "runs PostgreSQL")?;
+    change_nodes(cluster, |node| {
+        node.bindir = new_bindir();
+        Ok(())
+    })?;
+    change_all_tables(expect_version(cluster, true)?)?;
+    expect_healthy(cluster, "the upgrade")?;
+    expect_equal_dumps(cluster)
 }
 
 #[test]
@@ -225,14 +241,6 @@ fn the_databases_go_through_a_major_upgrade() {
     run(test_name!(), builder().nodes(2), &lines(), |cluster, _| {
         create_all(cluster)?;
         prepare_for_upgrade(cluster.settle()?)?;
-        cluster.settle()?;
-        Commands::everywhere(cluster, &[])?.expect(0, "runs PostgreSQL")?;
-        change_nodes(cluster, |node| {
-            node.bindir = new_bindir();
-            Ok(())
-        })?;
-        change_all_tables(expect_version(cluster, true)?)?;
-        expect_healthy(cluster, "the upgrade")?;
-        expect_equal_dumps(cluster)
+        go_through_upgrade(cluster)
     });
 }

@@ -93,6 +93,18 @@ impl Suite {
         Ok(groups.map(|group| group.split_whitespace().map(str::to_owned).collect()).collect())
     }
 
+    /// The messages of the errors that the suite's expected outputs contain.
+    pub fn provoked_errors(&self) -> Result<BTreeSet<String>> {
+        let mut messages = BTreeSet::new();
+        for entry in fs::read_dir(self.path().join("expected"))? {
+            let output = fs::read(entry?.path())?;
+            for line in String::from_utf8_lossy(&output).lines() {
+                messages.extend(line.split_once("ERROR:  ").map(|(_, message)| message.to_owned()));
+            }
+        }
+        Ok(messages)
+    }
+
     /// Starts these tests against a server. The output stays in a numbered directory of the cluster.
     pub fn start(&self, cluster: &Cluster, node: &Node, schedule: &[Vec<String>]) -> Result<Run> {
         static RUNS: AtomicU32 = AtomicU32::new(1);
@@ -161,24 +173,39 @@ impl Run {
         self.wait()?;
         // The exit status 1 means that a test has failed.
         let has_run = matches!(self.process.0.wait()?.code(), Some(0 | 1));
+        let omitted: Vec<&String> = self.tests.iter().filter(|test| !self.has_connected(test)).collect();
         ensure!(
-            has_run && self.tests.iter().all(|test| self.has_begun(test)),
-            "the suite has not run: {}",
+            has_run && omitted.is_empty(),
+            "the suite has not run, or has omitted {omitted:?}: {}",
             fs::read_to_string(self.output.join("log"))?
         );
         Ok(())
     }
 
+    /// The output of a test that has run.
+    pub fn result(&self, test: &str) -> Result<Vec<u8>> {
+        fs::read(self.result_file(test)).with_context(|| format!("the result of {test}"))
+    }
+
+    /// The outputs with which a test passes.
+    fn expected_results(&self, test: &str) -> Vec<Vec<u8>> {
+        let names = (0..=9).map(|number| format!("{test}_{number}.out")).chain([format!("{test}.out")]);
+        names.filter_map(|name| fs::read(self.expected.join(name)).ok()).collect()
+    }
+
+    /// psql echoes the first line of a script only if it has connected.
+    fn has_connected(&self, test: &str) -> bool {
+        let Ok(result) = self.result(test) else { return false };
+        let first_line = result.split_inclusive(|byte| *byte == b'\n').next().unwrap_or(b"\n");
+        self.expected_results(test).iter().any(|expected| expected.starts_with(first_line))
+    }
+
     /// Waits for the end, and returns the tests whose output is none of their expected outputs.
-    pub fn failed_tests(mut self) -> Result<BTreeSet<String>> {
+    pub fn failed_tests(&mut self) -> Result<BTreeSet<String>> {
         self.finish()?;
         let mut failed = BTreeSet::new();
         for test in &self.tests {
-            let result = fs::read(self.result_file(test)).with_context(|| format!("the result of {test}"))?;
-            let mut names =
-                (0..=9).map(|number| format!("{test}_{number}.out")).chain([format!("{test}.out")]);
-            if !names.any(|name| fs::read(self.expected.join(name)).is_ok_and(|expected| expected == result))
-            {
+            if !self.expected_results(test).contains(&self.result(test)?) {
                 failed.insert(test.clone());
             }
         }
