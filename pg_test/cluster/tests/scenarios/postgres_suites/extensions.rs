@@ -106,6 +106,8 @@ impl Extension {
 
     fn create<'a>(&self, cluster: &'a Cluster) -> Result<&'a Node> {
         let leader = prepare(cluster)?;
+        // The operations expect changes in this database too, which has no extension.
+        sql(leader, "contrib", "CREATE TABLE numbers AS SELECT generate_series(1, 10) AS n")?;
         leader.query("CREATE DATABASE regression")?;
         sql(leader, "regression", &format!("CREATE EXTENSION {}", self.name))?;
         sql(leader, "regression", &format!("SET ROLE {TESTER}; {}", self.schema))?;
