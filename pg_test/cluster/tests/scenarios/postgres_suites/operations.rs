@@ -98,6 +98,8 @@ fn recover_lost_rows_and_rewind(cluster: &Cluster, archive: &Archive) -> Result<
     // The follower would get a part of the WAL from the archive.
     archive.take_down()?;
     change_all_tables(old)?;
+    // Without a written page, the WAL would only be trimmed.
+    old.query("CHECKPOINT")?;
     old.kill_all()?;
     archive.bring_up()?;
     let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
