@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use biha_core::{NodeId, OrderId, OrderResult, Timeline, newest_timelines};
+use biha_io::secret_text::SecretText;
 
 use super::order::OrderError;
 use super::receive::final_replay::STALL_TIMEOUT;
@@ -118,7 +119,7 @@ fn has_term_ended(timeline: Timeline) -> bool {
 /// Runs the fence_command until it succeeds. It is tried again in the same term, because each election uses a timeline number up: a
 /// restore of a streamed archive to the latest timeline stops at the first number that was left out. Another node, which may reach more,
 /// gets its turn after [`FENCING`].
-fn fence(command: &str, former: NodeId, timeline: Timeline) -> Result<(), String> {
+fn fence(command: &SecretText, former: NodeId, timeline: Timeline) -> Result<(), String> {
     let end = Instant::now() + FENCING;
     let has_ended = || has_term_ended(timeline);
     loop {

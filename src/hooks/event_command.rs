@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use biha_core::{NodeId, NodeState, Term};
+use biha_io::secret_text::SecretText;
 use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, pg_guard, pg_sys};
@@ -93,7 +94,7 @@ pub extern "C-unwind" fn biha_events_main(_argument: pg_sys::Datum) {
                 continue;
             }
         };
-        failure = match expand(&setting, |letter| value(letter, event, &now)) {
+        failure = match expand(setting.expose(), |letter| value(letter, event, &now)) {
             Ok(command) => {
                 let started = Instant::now();
                 let end = shell::run(&command, COMMAND_TIMEOUT);
@@ -127,7 +128,7 @@ fn tell_stop(told: Option<Situation>) {
     let hands_over = [&now, &told].into_iter().flatten().any(|situation| situation.hands_over);
     let (Some(setting), Some(now), false) = (guc::event_command(), now, hands_over) else { return };
     let now = Situation { state: NodeState::Unknown, ..now };
-    if let Ok(command) = expand(&setting, |letter| value(letter, "stop", &now)) {
+    if let Ok(command) = expand(setting.expose(), |letter| value(letter, "stop", &now)) {
         let started = Instant::now();
         let end = shell::run_while_stopping(&command, TIMEOUT_AT_STOP);
         report(
@@ -145,7 +146,7 @@ fn tell_stop(told: Option<Situation>) {
 struct Failure {
     event: &'static str,
     /// `biha.event_command` as it was.
-    setting: String,
+    setting: SecretText,
     /// The pause before the next run.
     pause: Duration,
     /// When it is run again; `None` if it cannot succeed before the setting has changed.
@@ -153,8 +154,8 @@ struct Failure {
 }
 
 impl Failure {
-    fn is_due(&self, setting: &str) -> bool {
-        self.setting != setting || self.again.is_some_and(|again| again <= Instant::now())
+    fn is_due(&self, setting: &SecretText) -> bool {
+        self.setting != *setting || self.again.is_some_and(|again| again <= Instant::now())
     }
 
     /// How long to wait for it, or for something else to happen.

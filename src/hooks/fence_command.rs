@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use biha_core::NodeId;
+use biha_io::secret_text::SecretText;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
@@ -15,7 +16,7 @@ use crate::settings::guc;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the command against the former leader. An error means that this node must not be promoted.
-pub fn run(setting: &str, former: NodeId) -> Result<(), String> {
+pub fn run(setting: &SecretText, former: NodeId) -> Result<(), String> {
     let server = board::status().as_ref().and_then(|status| {
         let member = status.config.members.get(&former)?;
         Some((member.host.clone(), member.port))
@@ -29,7 +30,7 @@ pub fn run(setting: &str, former: NodeId) -> Result<(), String> {
         'n' => Some(me.to_string()),
         _ => None,
     };
-    let command = match expand(setting, value) {
+    let command = match expand(setting.expose(), value) {
         Ok(command) => command,
         Err(placeholder) => {
             let problem = format!("has an unknown placeholder {placeholder}");

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::ptr;
 
 use biha_core::{Lsn, Position, Replay, Timeline};
+use biha_io::secret_text::SecretText;
 use pgrx::pg_sys;
 use pgrx::pg_sys::WaitEventActivity::WAIT_EVENT_RECOVERY_WAL_STREAM;
 use pgrx::pg_sys::WaitEventIPC::{
@@ -72,7 +73,7 @@ pub fn wake() {
 
 /// The operator's `restore_command`, read from the configuration files without the file `ours`. The value in force
 /// may come from that file, which biha writes.
-pub fn restore_command(ours: &str) -> Option<String> {
+pub fn restore_command(ours: &str) -> Option<SecretText> {
     let main = CString::new(postmaster::config_file().into_os_string().into_vec()).ok()?;
     let files = [main.as_c_str(), c"postgresql.auto.conf"];
     let mut command = None;
@@ -98,7 +99,7 @@ pub fn restore_command(ours: &str) -> Option<String> {
         }
         pg_sys::FreeConfigVariables(head);
     }
-    command.filter(|command| !command.is_empty())
+    command.filter(|command| !command.is_empty()).map(SecretText::from)
 }
 
 /// Ends a pause of replay, as `pg_wal_replay_resume()` does.

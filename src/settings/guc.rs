@@ -9,6 +9,7 @@ use std::ffi::CString;
 use std::time::Duration;
 
 use biha_core::{Millis, NodeId};
+use biha_io::secret_text::SecretText;
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum, pg_sys};
 
 use crate::board;
@@ -511,13 +512,13 @@ fn interval(seconds: &GucSetting<i32>) -> Option<Duration> {
 }
 
 /// `biha.event_command`, if it is set.
-pub fn event_command() -> Option<String> {
-    text(&EVENT_COMMAND)
+pub fn event_command() -> Option<SecretText> {
+    text(&EVENT_COMMAND).map(SecretText::from)
 }
 
 /// `biha.fence_command`, if it is set.
-pub fn fence_command() -> Option<String> {
-    text(&FENCE_COMMAND)
+pub fn fence_command() -> Option<SecretText> {
+    text(&FENCE_COMMAND).map(SecretText::from)
 }
 
 /// `biha.callbacks_timeout`, in ms.

@@ -18,6 +18,7 @@ mod net;
 pub mod passfile;
 pub mod replaced;
 pub mod routing;
+pub mod secret_text;
 pub mod secrets;
 mod statefiles;
 mod stored_doubts;

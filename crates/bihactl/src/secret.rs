@@ -1,11 +1,10 @@
 //! Values of options that may contain a password or a key: shell commands, connection strings and the magic string.
-//!
-//! These types have no `Display`, and their `Debug` shows nothing, so a message cannot contain such a value by accident.
 
 use std::convert::Infallible;
-use std::fmt;
 use std::str::FromStr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use biha_io::secret_text::SecretText;
 
 use crate::hint::{self, CommandLine, Placeholder, Word};
 use crate::sql::Parameters;
@@ -17,51 +16,28 @@ fn given() -> MutexGuard<'static, Vec<(String, Word)>> {
     GIVEN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A text of which no part is ever shown.
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct Secret(String);
-
-impl Secret {
-    /// `placeholder` replaces the text in [`own_command_line`].
-    pub fn given(text: &str, placeholder: Placeholder) -> Secret {
-        given().push((text.to_owned(), placeholder.into()));
-        Secret(text.to_owned())
-    }
-
-    /// The text, for a program, a server or a private file, and never for a message.
-    pub fn expose(&self) -> &str {
-        &self.0
-    }
-}
-
-impl From<String> for Secret {
-    fn from(text: String) -> Secret {
-        Secret(text)
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("(hidden)")
-    }
+/// The value of an option. `placeholder` replaces the text in [`own_command_line`].
+pub fn of_option(text: &str, placeholder: Placeholder) -> SecretText {
+    given().push((text.to_owned(), placeholder.into()));
+    text.to_owned().into()
 }
 
 /// Parses the value of an option that is a shell command.
-pub fn command(text: &str) -> Result<Secret, Infallible> {
-    Ok(Secret::given(text, Placeholder::Command))
+pub fn command(text: &str) -> Result<SecretText, Infallible> {
+    Ok(of_option(text, Placeholder::Command))
 }
 
 /// A connection string, or the name of a database or a directory in its place.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConnectionString(Secret);
+pub struct ConnectionString(SecretText);
 
 impl ConnectionString {
     /// A value that no user has typed.
     pub fn new(text: &str) -> ConnectionString {
-        ConnectionString(Secret(text.to_owned()))
+        ConnectionString(text.to_owned().into())
     }
 
-    /// As [`Secret::expose`].
+    /// As [`SecretText::expose`].
     pub fn expose(&self) -> &str {
         self.0.expose()
     }

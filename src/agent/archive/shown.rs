@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use biha_io::secret_text::SecretText;
 use pgrx::GucFlags;
 
 use super::command::expand;
@@ -80,10 +81,10 @@ fn refusal() -> Option<String> {
     let last = Some(archiver::work().last_archived).filter(|name| !name.is_empty());
     let own_history = || xlog::timeline_in_production().map(history::file_name);
     let file = last.filter(is_here).or_else(|| own_history().filter(is_here))?;
-    let command = settings::get(c"archive_command").filter(|command| !command.is_empty())?;
-    let command = expand(&command, &[('p', &format!("{}/{file}", wal::DIR)), ('f', &file)]);
+    let setting = settings::get(c"archive_command").filter(|command| !command.is_empty())?;
+    let command = SecretText::from(expand(&setting, &[('p', &format!("{}/{file}", wal::DIR)), ('f', &file)]));
     let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", &command]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    shell.args(["-c", command.expose()]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = match OwnedChild::start(&mut shell) {
         Ok(child) => child,
         Err(error) => return Some(format!("archive_command could not be started: {error}")),

@@ -60,8 +60,12 @@ impl ArchivedTimelines {
         self.asked = Some(Instant::now());
         let Some(command) = recovery::restore_command(paths::SERVER_CONF) else { return };
         let known = board::agent().archived_timeline.load(Ordering::SeqCst).max(status.term.0);
-        match Fetch::start(&command, &history::file_name(known + 1), paths::ARCHIVED_HISTORY, COMMAND_TIMEOUT)
-        {
+        match Fetch::start(
+            command.expose(),
+            &history::file_name(known + 1),
+            paths::ARCHIVED_HISTORY,
+            COMMAND_TIMEOUT,
+        ) {
             Ok(fetch) => self.question = Some((known + 1, fetch)),
             Err(error) => warning!("could not run restore_command: {error}"),
         }

@@ -5,6 +5,8 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
+use biha_io::secret_text::SecretText;
+
 use super::command::{Fetch, Outcome};
 use crate::files::{self, paths};
 use crate::pg::recovery;
@@ -35,9 +37,9 @@ pub struct Verification {
 
 impl Verification {
     pub fn start(name: &str, directory: &'static str) -> io::Result<Self> {
-        let start = |command: String| {
+        let start = |command: SecretText| {
             files::create_private_directory(directory.as_ref())?;
-            Fetch::start(&command, name, &format!("{directory}/{name}"), TIMEOUT)
+            Fetch::start(command.expose(), name, &format!("{directory}/{name}"), TIMEOUT)
         };
         let fetch = recovery::restore_command(paths::SERVER_CONF).map(start).transpose()?;
         Ok(Verification { name: name.to_owned(), directory, fetch })

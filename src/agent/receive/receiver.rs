@@ -12,6 +12,7 @@ use biha_core::standby::{Action, Following, Reason, RecoverySnapshot};
 use biha_core::{
     Lsn, Millis, Mode, NodeId, NodeState, OrderId, OrderResult, Position, SyncRule, newest_timelines,
 };
+use biha_io::secret_text::SecretText;
 use pgrx::log;
 
 use super::server_settings::{ServerSettings, reload_recovery};
@@ -373,8 +374,8 @@ impl Receiver {
         } else {
             None
         };
-        let limited = |command: String| {
-            restore_command::limited(&command, &chain, replayed.timeline, xlog::segment_size())
+        let limited = |command: SecretText| {
+            restore_command::limited(command.expose(), &chain, replayed.timeline, xlog::segment_size())
         };
         let command = command.map(limited);
         (command.is_none(), command)

@@ -12,10 +12,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use biha_io::secret_text::SecretText;
 use rustix::process::{Pid, test_kill_process_group};
 use tempfile::TempDir;
 
-use crate::secret::Secret;
 use crate::tools::{Failed, Show, run_in_group};
 use crate::{files, interrupt};
 
@@ -47,7 +47,7 @@ pub fn shell(command: &str, values: &[(char, &str)]) -> String {
 
 /// What a restore_command reaches.
 pub struct Archive {
-    command: Secret,
+    command: SecretText,
     pgdata: PathBuf,
     /// The file where the recovery begins: `%r` of the command, which may remove older ones.
     oldest: String,

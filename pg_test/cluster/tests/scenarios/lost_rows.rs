@@ -15,6 +15,7 @@ use biha_cluster_tests::scenario::run;
 use serde_json::Value;
 
 use crate::common::{LONG_ENOUGH, expect_exit, fault_lines};
+use crate::secrets_in_commands::{MARKER, expect_no_marker};
 
 const ACCOUNTS: u64 = 300;
 
@@ -101,6 +102,10 @@ fn the_script_restores_every_acknowledged_change() {
         old.start()?;
         cluster.settle()?;
         ensure!(!lost(cluster, old, "refused", &[], 1)?.exists());
+        let failed = cluster.directory.join("failed").display().to_string();
+        let failing = format!("KEY={MARKER} false %d");
+        let said = expect_exit(cluster, old, &["lost", "-o", &failed, "--from-backup", &failing], 2)?;
+        expect_no_marker("the failed restore", &said)?;
         let of_backup = lost(cluster, old, "of_backup", &["--from-backup", &restore], 0)?;
         let script = |output: &Path| fs::read_to_string(output.join("postgres/lost.sql"));
         ensure!(script(&of_node)? == script(&of_backup)?);

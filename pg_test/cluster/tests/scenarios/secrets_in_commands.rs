@@ -36,6 +36,22 @@ fn fail_rehearsal(cluster: &Cluster, leader: &Node) -> Result<String> {
     Ok(said)
 }
 
+/// `bihactl run` takes the backup's command and the password from its environment.
+fn fail_start_of_container(cluster: &Cluster, leader: &Node) -> Result<String> {
+    let mut command = leader.runner.command(&cluster.bihactl);
+    command.env("PATH", format!("{}:/usr/bin:/bin", leader.bindir.display()));
+    command.env("PGDATA", cluster.directory.join("container"));
+    command.env("BIHA_NODES", format!("{}:{}", leader.address.host, leader.address.port + 5));
+    command.envs([("BIHA_NODE_ID", "1"), ("BIHA_LEADER_PORT", "off"), ("BIHA_FOLLOWER_PORT", "off")]);
+    command.env("BIHA_HTTP_LISTEN", format!("{}:{}", leader.address.host, leader.address.port + 7));
+    command
+        .env("POSTGRES_PASSWORD", MARKER)
+        .env("BIHA_FROM_BACKUP", format!("KEY={MARKER} sh -c 'exit 47' %d"));
+    let said = both_streams(&output(command.arg("run"))?);
+    ensure!(said.contains("exit status 47"), "the backup's command has not run: {said}");
+    Ok(said)
+}
+
 /// Searches what a monitoring role can read, and the files that hold the shared records.
 fn search_records(node: &Node) -> Result<()> {
     for sql in [
@@ -120,6 +136,7 @@ fn no_output_and_no_shared_record_has_the_text_of_a_command() {
                 expect_no_marker(&format!("bihactl {line}"), &said)?;
             }
         }
+        expect_no_marker("bihactl run", &fail_start_of_container(cluster, leader)?)?;
         expect_no_marker("the rehearsal", &fail_rehearsal(cluster, leader)?)?;
         let state = leader.value("SHOW biha.backup_state")?;
         ensure!(state.contains("the backup's command (exit status 1)"), "{state}");

@@ -11,6 +11,7 @@ use biha_core::wal::history;
 use biha_core::{
     Event, EventKind, EventRecord, Incarnation, NodeId, Step, Term, Timeline, history_file_name,
 };
+use biha_io::secret_text::SecretText;
 use biha_io::{ArchiveProgress, History};
 use biha_pgdata::paths;
 use clap::Args;
@@ -20,7 +21,7 @@ use crate::connect::{self, Connect};
 use crate::datadir::{self, DataDir};
 use crate::local_server::LocalServer;
 use crate::outcome::refused;
-use crate::secret::{self, Secret};
+use crate::secret;
 use crate::sql::{Client, WAL_CHECK_EVENT, describe};
 use crate::wal::archive::Archive;
 use crate::wal::check::{Report, WHOLE, WHOLE_WITHOUT_ARCHIVE, Wal, check};
@@ -56,7 +57,7 @@ pub struct VerifyWal {
     pub from: Option<String>,
     /// Command that fetches a file from the archive, like restore_command [default: the node's restore_command].
     #[arg(long, value_name = "COMMAND", value_parser = secret::command)]
-    pub restore_command: Option<Secret>,
+    pub restore_command: Option<SecretText>,
     /// Check only the node's own WAL.
     #[arg(long, conflicts_with_all = ["from", "restore_command"])]
     pub no_archive: bool,
@@ -302,7 +303,7 @@ fn wal(dir: &DataDir, server: &LocalServer, client: Option<&mut Client>) -> Resu
 }
 
 /// The operator's `restore_command`. biha overrules it at times, in a file of its own.
-fn restore_command(args: &VerifyWal, dir: &DataDir, server: &LocalServer) -> Option<Secret> {
+fn restore_command(args: &VerifyWal, dir: &DataDir, server: &LocalServer) -> Option<SecretText> {
     let of_biha = || {
         let text = files::read_text(&dir.file(BIHA_CONF_FILE)).ok().flatten()?;
         BihaConf::parse(&text).get("restore_command").map(str::to_owned)
@@ -311,6 +312,6 @@ fn restore_command(args: &VerifyWal, dir: &DataDir, server: &LocalServer) -> Opt
         |source: &Source| source.name == "restore_command" && !source.file.ends_with(paths::SERVER_CONF);
     let of_files =
         || sources(&server.config_file, &server.pgdata).into_iter().rfind(is_own).map(|source| source.value);
-    let command = args.restore_command.clone().or_else(|| of_files().or_else(of_biha).map(Secret::from));
+    let command = args.restore_command.clone().or_else(|| of_files().or_else(of_biha).map(SecretText::from));
     command.filter(|command| !command.expose().trim().is_empty())
 }

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use biha_core::{is_valid_site, not_a_site};
 use biha_io::ListenAddress;
+use biha_io::secret_text::SecretText;
 
 use crate::hint;
-use crate::secret::Secret;
 use crate::sql::os_user;
 
 const PASSWORD: &str = "POSTGRES_PASSWORD";
@@ -76,7 +76,7 @@ pub struct Environment {
     /// The level of durability of a new cluster, as `--durability` takes it.
     pub durability: Option<String>,
     /// The command that restores the backup from which a new cluster is created.
-    pub from_backup: Option<Secret>,
+    pub from_backup: Option<SecretText>,
     /// Does a new cluster encrypt replication and copies?
     pub encryption: bool,
     /// Does a node that was removed from the cluster join it again?
@@ -166,7 +166,7 @@ impl Environment {
                 Some(site) if !is_valid_site(&site) => bail!("BIHA_SITE is \"{site}\": {}", not_a_site()),
                 site => site,
             },
-            from_backup: variable("BIHA_FROM_BACKUP").map(Secret::from),
+            from_backup: variable("BIHA_FROM_BACKUP").map(SecretText::from),
             durability: variable("BIHA_DURABILITY")
                 .map(|text| match crate::parse::durability(&text) {
                     Ok(_) => Ok(text),

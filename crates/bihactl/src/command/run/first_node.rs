@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use biha_io::secret_text::SecretText;
 
 use super::configuration::{check_data_directory, effective, is_writable, socket_directories};
 use super::environment::Environment;
@@ -20,7 +21,6 @@ use crate::datadir::{self, State};
 use crate::local_server::LocalServer;
 use crate::local_server::arguments::Arguments;
 use crate::ops::setup::init;
-use crate::secret::Secret;
 use crate::sql::{Login, MEMBER_USER, describe, superuser_session};
 use crate::steps::{self, PrivateServer, staging};
 use crate::tools::Tools;
@@ -72,7 +72,7 @@ fn check_variables(environment: &Environment) -> Result<()> {
 }
 
 /// Creates the node from a backup. Until its conversion the copy is a node of the lost cluster, so it must not start after an interruption.
-fn restore(environment: &Environment, arguments: &Arguments, command: &Secret) -> Result<()> {
+fn restore(environment: &Environment, arguments: &Arguments, command: &SecretText) -> Result<()> {
     let staged = Environment { pgdata: staging::begin(&environment.pgdata)?, ..environment.clone() };
     let mut words = super::node_words("init", &staged);
     words.extend([format!("--username={}", environment.user), format!("--from-backup={}", command.expose())]);

@@ -29,6 +29,7 @@ use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use biha_io::secret_text::SecretText;
 use clap::Args;
 
 use self::journal::Journal;
@@ -40,7 +41,7 @@ use crate::hint::bihactl;
 use crate::local_server::debian::usual_pgdata;
 use crate::outcome::refused;
 use crate::report::Format;
-use crate::secret::{self, Secret};
+use crate::secret;
 use crate::tools::Tools;
 use crate::ui;
 
@@ -65,10 +66,10 @@ pub struct Upgrade {
     pub dry_run: bool,
     /// The new version's archive_command, which must lead to another archive.
     #[arg(long, value_name = "COMMAND", value_parser = secret::command, help_heading = "Archive options")]
-    pub archive_command: Option<Secret>,
+    pub archive_command: Option<SecretText>,
     /// The new version's restore_command.
     #[arg(long, value_name = "COMMAND", value_parser = secret::command, help_heading = "Archive options")]
-    pub restore_command: Option<Secret>,
+    pub restore_command: Option<SecretText>,
     /// Upgrade despite the loss that a refusal has named so. Can be repeated, and is given on the leader's host.
     #[arg(long, value_name = "NAME")]
     pub accept: Vec<String>,

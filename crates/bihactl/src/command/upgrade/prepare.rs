@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use biha_core::{Mode, NodeId};
+use biha_io::secret_text::SecretText;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::control_file::ControlFile;
@@ -15,7 +16,6 @@ use super::session::{Session, named};
 use super::{archive, archive_trial, bundle, losses, pg_upgrade, preflight, proof, slots, tasks};
 use crate::checks::Findings;
 use crate::directory_state::upgrade::Stage;
-use crate::secret::Secret;
 use crate::sql::describe;
 use crate::{hint, random, report, ui};
 
@@ -91,7 +91,7 @@ impl Session<'_> {
         ensure!(own == leaders, "this host would upgrade to {own}, but the leader to {leaders}");
         ensure!(self.journal.members == proposal.members, "the members have changed since the checks");
         let (plan, args) = (proposal.plan()?, self.args);
-        let agrees = |name: &str, given: &Option<Secret>| {
+        let agrees = |name: &str, given: &Option<SecretText>| {
             given
                 .as_ref()
                 .is_none_or(|given| plan.archive.get(name).is_some_and(|planned| planned == given.expose()))

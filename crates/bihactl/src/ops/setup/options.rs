@@ -4,12 +4,13 @@ use std::path::PathBuf;
 
 use biha_core::{Lsn, Timeline};
 use biha_io::ListenAddress;
+use biha_io::secret_text::SecretText;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 
 use super::without_effect::WithoutEffect;
 use crate::local_server::debian;
-use crate::secret::{self, Secret};
+use crate::secret;
 use crate::steps::inherited::Successor;
 use crate::wal::target::{Point, Target};
 use crate::{parse, report};
@@ -178,11 +179,11 @@ impl Recovery {
 pub struct Backup {
     /// Start from a backup: a shell command that restores it into the directory %d.
     #[arg(long, value_name = "COMMAND", value_parser = secret::command, help_heading = "Backup options")]
-    pub from_backup: Option<Secret>,
+    pub from_backup: Option<SecretText>,
     /// With --from-backup: command that fetches a WAL file %f from the archive to %p [default: the restored server's
     /// restore_command].
     #[arg(long, value_name = "COMMAND", value_parser = secret::command, requires = "from_backup", help_heading = "Backup options")]
-    pub restore_command: Option<Secret>,
+    pub restore_command: Option<SecretText>,
 }
 
 fn http_listen(text: &str) -> Result<ListenAddress, String> {

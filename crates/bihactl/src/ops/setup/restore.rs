@@ -12,6 +12,7 @@ use biha_core::confinement::NewTablespaces;
 use biha_core::wal::{RecoveryStart, SegmentSize, history};
 use biha_core::{Lsn, Position, Timeline, history_file_name};
 use biha_io::database_copies::DatabaseCopies;
+use biha_io::secret_text::SecretText;
 use biha_pgdata::Procedure;
 
 use super::options::Recovery;
@@ -27,7 +28,6 @@ use crate::message_texts::server as logged;
 use crate::node_files::NodeFiles;
 use crate::ops::plain_server::Tls;
 use crate::outcome::refused;
-use crate::secret::Secret;
 use crate::sql::{Login, LossyText, describe, os_user, parameters, superuser_session};
 use crate::steps::confinement::{self, ChangeTime, Links};
 use crate::steps::inherited::Inherited;
@@ -88,7 +88,7 @@ impl Place<'_> {
         Ok((shared::without_private_server(dir, &server)?, server))
     }
 
-    pub fn command(&self) -> Secret {
+    pub fn command(&self) -> SecretText {
         self.recovery.backup.from_backup.clone().unwrap_or_default()
     }
 
@@ -633,7 +633,7 @@ fn short_of_target(log: &str, noun: &str) -> Result<String> {
 }
 
 /// Has the command of `--from-backup` fill this directory.
-pub fn run_backup_command(command: &Secret, directory: &Path) -> Result<()> {
+pub fn run_backup_command(command: &SecretText, directory: &Path) -> Result<()> {
     let text = shell(command.expose(), &[('d', &hint::quoted(directory))]);
     let mut shell = Command::new("sh");
     tools::run(shell.args(["-c", &text]).stdin(Stdio::null()), Show::All)

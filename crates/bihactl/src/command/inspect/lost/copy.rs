@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use biha_core::confinement::NewTablespaces;
 use biha_core::wal::{RecoveryStart, history};
 use biha_core::{Lsn, Position, history_file_name};
+use biha_io::secret_text::SecretText;
 use biha_pgdata::{ControlData, paths, tablespaces};
 use tempfile::TempDir;
 
@@ -18,7 +19,6 @@ use crate::conf::{self, STANDBY_LIMITS, setting_line, without_biha};
 use crate::local_server::LocalServer;
 use crate::ops::setup::restore::run_backup_command;
 use crate::outcome::refused;
-use crate::secret::Secret;
 use crate::sql::{Login, NoAnswer, Refusal};
 use crate::steps::confinement::{Links, copy_tree};
 use crate::steps::control_file;
@@ -155,8 +155,8 @@ impl<'a> WorkingCopy<'a> {
         node: &LocalServer,
         branch: &'a Branch,
         output: &Path,
-        command: &Secret,
-        restore_command: Option<&Secret>,
+        command: &SecretText,
+        restore_command: Option<&SecretText>,
     ) -> Result<Self> {
         if !command.expose().contains("%d") {
             return Err(refused(
@@ -175,7 +175,7 @@ impl<'a> WorkingCopy<'a> {
             .rfind(|line| line.name == "restore_command" && !line.value.is_empty());
         let archive = Archive::new(
             restore_command
-                .map(Secret::expose)
+                .map(SecretText::expose)
                 .or(own.as_ref().map(|line| line.value.as_str()))
                 .unwrap_or_default(),
             &pgdata,

@@ -28,6 +28,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use biha_io::secret_text::SecretText;
 use clap::Args;
 
 use self::branch::Branch;
@@ -41,7 +42,7 @@ use crate::connect::{self, Connect};
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::outcome::{Incomplete, refused};
-use crate::secret::{self, Secret};
+use crate::secret;
 use crate::sql::{Login, MEMBER_USER, os_user};
 use crate::undo::Undo;
 use crate::{files, interrupt, prompt, ui};
@@ -63,10 +64,10 @@ pub struct Lost {
     pub output: PathBuf,
     /// A shell command that restores a base backup into the directory %d.
     #[arg(long, value_name = "COMMAND", value_parser = secret::command)]
-    pub from_backup: Option<Secret>,
+    pub from_backup: Option<SecretText>,
     /// Command that fetches a WAL file %f from the archive to %p [default: the node's restore_command].
     #[arg(long, value_name = "COMMAND", value_parser = secret::command, requires = "from_backup")]
-    pub restore_command: Option<Secret>,
+    pub restore_command: Option<SecretText>,
     /// Directory of the saved WAL, as biha.lost_transactions() names it [default: the newest].
     #[arg(long, value_name = "DIR", requires = "from_backup")]
     pub wal: Option<PathBuf>,

@@ -5,13 +5,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Error, Result, anyhow, bail};
 use biha_io::Magic;
+use biha_io::secret_text::SecretText;
 use clap::Args;
 
 use crate::certs;
 use crate::hint::{self, Placeholder};
 use crate::local_server::LocalServer;
 use crate::outcome::{Refused, refused};
-use crate::secret::{ConnectionString, Secret};
+use crate::secret::{self, ConnectionString};
 use crate::sql::{Client, Login, Parameters, SqlError, Variables, describe, os_user};
 
 /// How a new node finds the cluster.
@@ -20,7 +21,7 @@ use crate::sql::{Client, Login, Parameters, SqlError, Variables, describe, os_us
 pub struct Source {
     /// Magic string printed by "bihactl init" or biha.get_magic_string(); "-" reads it from standard input.
     #[arg(short = 's', long, value_name = "STRING", value_parser = magic_string, help_heading = "Connection options")]
-    pub magic_string: Option<Secret>,
+    pub magic_string: Option<SecretText>,
     /// File that contains the magic string.
     #[arg(short = 'f', long, value_name = "FILE", help_heading = "Connection options")]
     pub magic_file: Option<PathBuf>,
@@ -31,9 +32,9 @@ pub struct Source {
 
 /// The magic string as typed, or that on standard input. The list of processes shows what is typed to everybody, and a file
 /// that one user has written may be closed to the one who runs the server.
-fn magic_string(text: &str) -> Result<Secret, String> {
+fn magic_string(text: &str) -> Result<SecretText, String> {
     if text != "-" {
-        return Ok(Secret::given(text, Placeholder::MagicString));
+        return Ok(secret::of_option(text, Placeholder::MagicString));
     }
     let read = std::io::read_to_string(std::io::stdin()).map_err(|error| error.to_string())?;
     let line = read.lines().map(str::trim).rfind(|line| !line.is_empty());
