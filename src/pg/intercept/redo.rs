@@ -51,12 +51,19 @@ pub struct Message<'a> {
 type RedoFunction = unsafe extern "C-unwind" fn(*mut pg_sys::XLogReaderState);
 type Redo = Option<RedoFunction>;
 
+/// The functions that are called before the first record and after the last one.
+#[derive(Clone, Copy)]
+struct Around {
+    before: fn(),
+    after: fn(),
+}
+
 /// What is called before each such record.
 static BEFORE: OnceCell<fn(&Record)> = OnceCell::new();
 static RELOCATE: OnceCell<fn(u32, &Path) -> PathBuf> = OnceCell::new();
 static TABLESPACE_REDO: OnceCell<Redo> = OnceCell::new();
 static DATABASE_REDO: OnceCell<Redo> = OnceCell::new();
-static AROUND: Mutex<Vec<[fn(); 2]>> = Mutex::new(Vec::new());
+static AROUND: Mutex<Vec<Around>> = Mutex::new(Vec::new());
 static COPY_FILTER: OnceCell<fn(&DirectoryCopy) -> bool> = OnceCell::new();
 static FILTERED_REDO: OnceCell<Redo> = OnceCell::new();
 static BEFORE_ANY: OnceCell<fn(&Decoded<'_>)> = OnceCell::new();
@@ -241,7 +248,7 @@ pub fn drop_relation_files(place: &Place) {
 /// Has these functions called in the startup process before the first record and after the last one, each after those of earlier calls.
 /// Called as [`install`] is.
 pub fn around_replay(before: fn(), after: fn()) {
-    AROUND.lock().unwrap_or_else(PoisonError::into_inner).push([before, after]);
+    AROUND.lock().unwrap_or_else(PoisonError::into_inner).push(Around { before, after });
     // SAFETY: as in `replace`. This resource manager has no such functions of its own (rmgrlist.h).
     unsafe {
         let table = (&raw mut pg_sys::RmgrTable).cast::<pg_sys::RmgrData>();
@@ -251,7 +258,7 @@ pub fn around_replay(before: fn(), after: fn()) {
     }
 }
 
-fn functions_around_replay() -> Vec<[fn(); 2]> {
+fn functions_around_replay() -> Vec<Around> {
     AROUND.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
@@ -269,14 +276,14 @@ pub fn accepts_restartpoint() -> bool {
 
 #[pg_guard]
 extern "C-unwind" fn end_replay() {
-    for [_, after] in functions_around_replay() {
+    for Around { after, .. } in functions_around_replay() {
         after();
     }
 }
 
 #[pg_guard]
 extern "C-unwind" fn start_replay() {
-    for [before, _] in functions_around_replay() {
+    for Around { before, .. } in functions_around_replay() {
         before();
     }
 }
