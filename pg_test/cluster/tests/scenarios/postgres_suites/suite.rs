@@ -193,11 +193,12 @@ impl Run {
         names.filter_map(|name| fs::read(self.expected.join(name)).ok()).collect()
     }
 
-    /// psql echoes the first line of a script only if it has connected.
+    /// psql echoes the first line of a script only if it has connected. The notice of a login trigger can precede that line.
     fn has_connected(&self, test: &str) -> bool {
         let Ok(result) = self.result(test) else { return false };
-        let first_line = result.split_inclusive(|byte| *byte == b'\n').next().unwrap_or(b"\n");
-        self.expected_results(test).iter().any(|expected| expected.starts_with(first_line))
+        let expected = self.expected_results(test);
+        let is_expected_start = |line: &[u8]| expected.iter().any(|output| output.starts_with(line));
+        result.split_inclusive(|byte| *byte == b'\n').take(2).any(is_expected_start)
     }
 
     /// Waits for the end, and returns the tests whose output is none of their expected outputs.
