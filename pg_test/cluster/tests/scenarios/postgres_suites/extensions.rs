@@ -41,8 +41,6 @@ struct Extension {
     schema: &'static str,
     /// Statements that follow [`CHANGES`].
     further_changes: &'static str,
-    /// Ends the extension's own sessions, which would prevent a copy of the database.
-    before_copy: &'static str,
     /// A query that uses the extension's index.
     search: &'static str,
 }
@@ -57,7 +55,6 @@ const PGVECTOR: Extension = Extension {
              CREATE UNLOGGED TABLE cache AS TABLE items;
              CREATE INDEX ON cache USING hnsw (value vector_l2_ops) WITH (m = 4, ef_construction = 8)",
     further_changes: "",
-    before_copy: "",
     search: "(SELECT id FROM items ORDER BY value <-> '[0.5,0.5,0.5]' LIMIT 10)
              UNION ALL (SELECT id FROM items ORDER BY value <=> '[0.5,0.5,0.5]' LIMIT 10)",
 };
@@ -75,7 +72,6 @@ const POSTGIS: Extension = Extension {
              CREATE INDEX ON items USING gist ((value::geography));
              CREATE INDEX ON items USING gist (ST_Transform(value, 3857))",
     further_changes: "",
-    before_copy: "",
     search: "SELECT id FROM items ORDER BY value <-> ST_Point(40, 40, 4326) LIMIT 10",
 };
 
@@ -87,7 +83,6 @@ const TIMESCALEDB: Extension = Extension {
              INSERT INTO items (n) SELECT 0 FROM generate_series(1, 1000);
              CREATE INDEX ON items (value)",
     further_changes: "SELECT max(id) - 1000 AS oldest FROM items \\gset\nSELECT drop_chunks('items', older_than => :oldest);",
-    before_copy: "SELECT _timescaledb_functions.stop_background_workers()",
     search: "SELECT id FROM items ORDER BY value LIMIT 10",
 };
 
@@ -98,9 +93,10 @@ impl Extension {
         if !self.is_preloaded {
             return builder();
         }
-        // TimescaleDB starts a worker for each database, and must send no telemetry.
-        let builder =
-            builder().setting("max_worker_processes", "32").setting("timescaledb.telemetry_level", "off");
+        // TimescaleDB's worker for a database would prevent its copy, so only the launcher may run. No telemetry must be sent.
+        let builder = builder()
+            .setting("timescaledb.max_background_workers", "1")
+            .setting("timescaledb.telemetry_level", "off");
         builder.setting("shared_preload_libraries", &format!("biha, {}", self.name))
     }
 
@@ -112,13 +108,6 @@ impl Extension {
         sql(leader, "regression", &format!("CREATE EXTENSION {}", self.name))?;
         sql(leader, "regression", &format!("SET ROLE {TESTER}; {}", self.schema))?;
         Ok(leader)
-    }
-
-    fn copy(&self, leader: &Node) -> Result<()> {
-        if !self.before_copy.is_empty() {
-            sql(leader, "regression", self.before_copy)?;
-        }
-        make_copies(leader)
     }
 
     /// Kills the leader during the changes, and makes further changes on the new leader before the crashed node returns.
@@ -169,7 +158,7 @@ fn crash_and_operate(name: &str, extension: &Extension) {
             extension.expect_equal_search_results(cluster, "regression")?;
         }
         expect_repairs(cluster, CRASHES, figures)?;
-        extension.copy(cluster.settle()?)
+        make_copies(cluster.settle()?)
     };
     let update = |rows| {
         format!("UPDATE items SET n = n WHERE id IN (SELECT id FROM items ORDER BY id DESC LIMIT {rows})")
@@ -180,7 +169,7 @@ fn crash_and_operate(name: &str, extension: &Extension) {
 fn upgrade(name: &str, extension: &Extension) {
     require(Need::LaterPostgres);
     run(name, extension.builder().nodes(2), &lines(), |cluster, _| {
-        extension.copy(extension.create(cluster)?)?;
+        make_copies(extension.create(cluster)?)?;
         go_through_upgrade(cluster)?;
         COPIES.iter().try_for_each(|database| extension.expect_equal_search_results(cluster, database))
     });
