@@ -10,6 +10,10 @@ use crate::verify::catalog::Name;
 use crate::verify::protocol::{Target, Value};
 use crate::verify::report::{Finding, Verdict};
 
+/// The leader's writes reach all nodes, so a later comparison may no longer show what the index has caused.
+const WRONG_INDEX_ON_LEADER: &str = " Do so at once, because a wrong unique index on the leader accepts duplicate rows. If REINDEX finds \
+    such rows, remove them and repeat it, even if the nodes have become equal.";
+
 /// A statement that rebuilds data on all nodes.
 #[derive(Clone, Copy)]
 enum Rebuild {
@@ -127,10 +131,13 @@ impl Comparison<'_> {
         let Suspicion { nodes, standing, detail } = suspicion;
         let is_leader_right = right.contains(&self.nodes.leader);
         let node = nodes.first().copied().filter(|_| standing != Standing::Disputed);
-        let hint = match rebuild {
+        let mut hint = match rebuild {
             Some(rebuild) => self.rebuild_hint(rebuild, open.item.target, node.filter(|_| is_leader_right)),
             None => self.reclone_hint(node.filter(|_| !right.is_empty())),
         };
+        if matches!(rebuild, Some(Rebuild::Index)) && !is_leader_right {
+            hint.push_str(WRONG_INDEX_ON_LEADER);
+        }
         let finding = Finding {
             needs_rebuild: rebuild.is_some() && !is_leader_right,
             evidence: open.readings.clone(),

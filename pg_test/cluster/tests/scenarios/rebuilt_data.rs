@@ -211,6 +211,7 @@ fn follow_the_hint(cluster: &Cluster, statements: &[&str]) -> Result<()> {
     ensure!(leader.value("SHOW biha.data_standings")? == "{}", "a node is in doubt");
     for statement in statements {
         ensure!(said.contains(&format!("\"{statement}\"")), "{said}");
+        ensure!(said.contains("duplicate rows") == statement.starts_with("REINDEX"), "{said}");
         leader.query(statement)?;
     }
     expect_exit(cluster, leader, &["verify"], 0).map(drop)
