@@ -5,31 +5,20 @@
 //! does not log the changes that the other nodes' maps would need, and queries on those nodes return wrong rows.
 
 use std::io;
-use std::path::Path;
-
-use biha_pgdata::tablespaces;
-use pgrx::pg_sys;
 
 use super::block::{self, Page};
-use super::brin;
 use super::live_pages::block_count;
-use super::place::{Fork, Place, database_directory, parse_name};
-use crate::files;
+use super::place::{Fork, Place};
+use super::{brin, page_scan};
 
 /// Logs the whole pages of these maps. To be called before the statement commits, when no other session can use the database.
 pub fn log(database: u32) -> io::Result<()> {
-    let mut tablespaces = vec![pg_sys::DEFAULTTABLESPACE_OID.to_u32()];
-    for link in tablespaces::list(Path::new("."))? {
-        tablespaces.extend(link.file_name().and_then(|name| name.to_str()?.parse::<u32>().ok()));
-    }
-    for tablespace in tablespaces {
-        for name in files::entries(&database_directory(database, tablespace))? {
-            if let Some((file, fork, 0)) = name.to_str().and_then(parse_name) {
-                log_fork(&Place { tablespace, database, file, fork, block: 0 });
-            }
+    page_scan::for_each_file_of(database, |_, first| {
+        if first.block == 0 {
+            log_fork(&first);
         }
-    }
-    Ok(())
+        Ok(())
+    })
 }
 
 fn log_fork(first: &Place) {

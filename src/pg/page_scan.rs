@@ -25,16 +25,32 @@ pub fn scan(mut found: impl FnMut(Place), mut pause: impl FnMut()) -> io::Result
 /// Calls `visit` with the path and the first block of each relation file in a data directory.
 pub fn for_each_file(data: &Path, mut visit: impl FnMut(&Path, Place) -> io::Result<()>) -> io::Result<()> {
     visit_directory(&data.join("global"), pg_sys::GLOBALTABLESPACE_OID.to_u32(), 0, &mut visit)?;
-    let default = (pg_sys::DEFAULTTABLESPACE_OID.to_u32(), data.join("base"));
-    let others = numbered(&data.join("pg_tblspc"))?
-        .into_iter()
-        .map(|(oid, path)| (oid, path.join(version_directory())));
-    for (tablespace, directory) in std::iter::once(default).chain(others) {
+    for (tablespace, directory) in tablespaces(data)? {
         for (database, path) in numbered(&directory)? {
             visit_directory(&path, tablespace, database, &mut visit)?;
         }
     }
     Ok(())
+}
+
+/// As [`for_each_file`], for one database of this server.
+pub fn for_each_file_of(
+    database: u32,
+    mut visit: impl FnMut(&Path, Place) -> io::Result<()>,
+) -> io::Result<()> {
+    for (tablespace, directory) in tablespaces(Path::new("."))? {
+        visit_directory(&directory.join(database.to_string()), tablespace, database, &mut visit)?;
+    }
+    Ok(())
+}
+
+/// The number of each tablespace with databases, and the directory that contains those.
+fn tablespaces(data: &Path) -> io::Result<Vec<(u32, std::path::PathBuf)>> {
+    let mut found = vec![(pg_sys::DEFAULTTABLESPACE_OID.to_u32(), data.join("base"))];
+    for (tablespace, link) in numbered(&data.join("pg_tblspc"))? {
+        found.push((tablespace, link.join(version_directory())));
+    }
+    Ok(found)
 }
 
 /// The entries of a directory whose names are numbers. One that is gone has none.
