@@ -48,7 +48,7 @@ fn fail_start_of_container(cluster: &Cluster, leader: &Node) -> Result<String> {
         .env("POSTGRES_PASSWORD", MARKER)
         .env("BIHA_FROM_BACKUP", format!("KEY={MARKER} sh -c 'exit 47' %d"));
     let said = both_streams(&output(command.arg("run"))?);
-    ensure!(said.contains("exit status 47"), "the backup's command has not run: {said}");
+    ensure!(said.contains("exit status: 47"), "the backup's command has not run: {said}");
     Ok(said)
 }
 
