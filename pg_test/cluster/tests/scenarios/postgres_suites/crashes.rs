@@ -126,7 +126,9 @@ pub fn seeded(default_seed: u64, figures: &mut Figures) -> Result<Random> {
 /// Fails unless the crashes have needed repairs, and most of those have succeeded without a re-clone.
 pub fn expect_repairs(cluster: &Cluster, crashes: usize, figures: &mut Figures) -> Result<()> {
     let logs = cluster.nodes().iter().map(|node| node.log_since(0)).collect::<Result<String>>()?;
-    let (repairs, reclones) = (repairs(cluster)?, logs.matches("re-cloning from ").count());
+    let reclones = logs.matches("re-cloning this node before the restart").count();
+    // Both the controller and the postmaster log the source of a re-clone.
+    let repairs = repairs(cluster)? - logs.matches("re-cloning from ").count() + reclones;
     figures.note("crashes", crashes);
     figures.note("repairs", repairs);
     figures.note("re-clones", reclones);
