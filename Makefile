@@ -135,7 +135,7 @@ else
 	@$(TESTS) JOBS=$(or $(JOBS),1) scripts/test/run scenarios chaos::
 endif
 
-# Builds all that `make check-full` needs, and packs it with this checkout, so that other machines can run shards without compiling.
+# Builds all that `make check-full` needs, and packs it with this checkout, so that other machines can run shards and compile only the extension.
 .PHONY: pack-tests
 pack-tests: deps
 	@$(TESTS) scripts/test/run prepare
