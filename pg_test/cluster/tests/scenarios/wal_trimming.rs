@@ -16,7 +16,7 @@ use biha_cluster_tests::pgbench;
 use biha_cluster_tests::process::{has_pending, signal, stop};
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_for;
+use biha_cluster_tests::wait::{wait_for, wait_until};
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, failover_lines, make_leader, wait_process};
@@ -138,7 +138,11 @@ fn wal_is_trimmed_unless_a_page_was_written() {
                 !node.query("SELECT 1 FROM pg_replication_slots WHERE slot_name = 'only_here'")?.is_empty(),
             )
         };
-        ensure!(!has_slot(old)? || has_slot(cluster.leader()?)?, "a slot is left");
+        // The agent compares the slots with the leader's once a second, and only on the leader's timeline.
+        wait_until("the removal of the slot", LONG_ENOUGH, || {
+            ensure!(!has_slot(old)? || has_slot(cluster.leader()?)?, "a slot is left");
+            Ok(())
+        })?;
 
         let old = crash_after(cluster, &[UPDATE, EVICT])?;
         expect_rewound(&rejoin(cluster, old)?, "was written after the fork")
