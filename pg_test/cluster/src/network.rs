@@ -146,6 +146,13 @@ impl Namespaces {
         nft(&self.name(node), &format!("add rule ip biha losing iifname eth0 {from} {expression} drop\n"))
     }
 
+    /// Drops the next `count` requests for a connection that the clients' host sends to this port of a node.
+    pub fn lose_clients_connections(&self, node: u32, port: u16, count: u32) -> Result<()> {
+        let request = format!("ip saddr {} tcp dport {port} tcp flags == syn", address(CLIENT));
+        let rule = format!("add rule ip biha losing {request} numgen inc mod 1000000 < {count} drop\n");
+        nft(&self.name(node), &rule)
+    }
+
     /// Delays each packet that other nodes send to this one by a random time of up to `longest` ms, so that packets
     /// change their order.
     pub fn delay(&self, node: u32, longest: u64, seed: u64) -> Result<()> {

@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use biha_cluster_tests::client::Session;
 use biha_cluster_tests::entry_points::{HAPROXY, expect_behind, local, start_haproxy};
-use biha_cluster_tests::http::with_http;
+use biha_cluster_tests::http::{PORT as HTTP_PORT, with_http};
 use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::scenario::{judge, run};
@@ -63,9 +63,13 @@ fn clients_of_haproxy_follow_the_leader() {
         }
         expect_little_lost(&judge(cluster, &record)?)?;
 
-        // A leader that is cut off keeps its sessions, and they can be of no use any more.
+        // HAProxy's next three checks get no connection, as during a short loss of packets.
         let old = cluster.leader()?;
         let through = Session::open(&local(HAPROXY), "postgres", LONG_ENOUGH)?;
+        cluster.network()?.lose_clients_connections(old.id, HTTP_PORT, 3)?;
+        through.query("SELECT pg_sleep(2)").context("a short loss of packets has ended the session")?;
+
+        // A leader that is cut off keeps its sessions, and they can be of no use any more.
         let direct = Session::open(&old.address, "postgres", LONG_ENOUGH)?;
         cluster.partition(old.id)?;
         let cut = Instant::now();

@@ -7,8 +7,9 @@ use crate::hint::bihactl;
 use crate::outcome::refused;
 use crate::sql::{NodeView, read_cluster};
 
-/// A member that does not answer must not hold up the others.
-const CONNECT_TIMEOUT: &str = "connect_timeout=5";
+/// A member that does not answer must not hold up the others. pg_receivewal has no timeout of its own, and would wait for a failed host for
+/// a quarter of an hour.
+const TIMEOUTS: &str = "connect_timeout=5 keepalives_idle=10 keepalives_interval=5 tcp_user_timeout=30000";
 
 /// Reads the members, and gives the file. Barman needs no health checks.
 pub fn read(args: &Connect, site: Option<&str>) -> anyhow::Result<String> {
@@ -35,9 +36,7 @@ fn list(servers: &[&NodeView], field: fn(&NodeView) -> String) -> String {
 fn conninfo(servers: &[&NodeView], target: &str) -> String {
     let (hosts, ports) =
         (list(servers, |node| node.host.clone()), list(servers, |node| node.port.to_string()));
-    format!(
-        "host={hosts} port={ports} dbname=postgres user=barman {CONNECT_TIMEOUT} target_session_attrs={target}"
-    )
+    format!("host={hosts} port={ports} dbname=postgres user=barman {TIMEOUTS} target_session_attrs={target}")
 }
 
 /// A slot's name has only lowercase letters, digits and underscores. A checksum keeps other names of sites apart.
@@ -56,8 +55,10 @@ fn slot_of(site: &str) -> String {
 }
 
 fn file(servers: &[&NodeView], site: Option<&str>) -> String {
-    let (near, far): (Vec<&NodeView>, _) =
+    let (mut near, far): (Vec<&NodeView>, _) =
         servers.iter().partition(|node| site.is_none_or(|site| node.site == site));
+    // libpq takes the first follower. A node that must not lead may be a delayed replica, whose backup would begin in the past.
+    near.sort_by_key(|node| !node.can_be_leader);
     // The nodes of a lost site would delay each connection, so they come last.
     let (follower, leader) =
         (conninfo(&near, "prefer-standby"), conninfo(&[near, far].concat(), "read-write"));
@@ -164,6 +165,14 @@ mod tests {
         }
         assert_ne!(slot_of("eu-1"), slot_of("EU_1"));
         assert_eq!(slot_of(&"x".repeat(63)).len(), 63);
+    }
+
+    #[test]
+    fn a_node_that_must_not_lead_is_the_last_source() {
+        let (mut delayed, mut other) = (node(1, "FOLLOWER"), node(2, "FOLLOWER"));
+        (delayed.host, delayed.can_be_leader, other.host, other.can_be_leader) =
+            ("db1".into(), false, "db2".into(), true);
+        assert!(file(&[&delayed, &other], None).contains("\nconninfo = host=db2,db1 "));
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub fn file(cluster: &ReachableMembers, options: &ConfigHaproxy) -> String {
     let health = options.http_listen.map(|address| health(address, options)).unwrap_or_default();
     let lookup = if cluster.members.iter().any(|member| member.host.parse::<IpAddr>().is_err()) {
         "\n    # Names are resolved when HAProxy starts. An unresolvable name must not prevent the \
-         start.\n    default-server init-addr last,libc,none"
+         start, but its server stays down until a reload.\n    default-server init-addr last,libc,none"
     } else {
         ""
     };
@@ -72,7 +72,11 @@ defaults
     timeout server 7d
     option clitcpka
     option srvtcpka
-    # A check fails after this time if the node is unreachable and the connection is not refused.
+    # After a reload the old process runs no checks, so only these keepalives end its sessions with a failed host.
+    srvtcpka-idle 10s
+    srvtcpka-intvl 5s
+    srvtcpka-cnt 3
+    # A check waits for its connection as long as its interval, and then this time for the answer.
     timeout check 1s
     # A node is checked twice a second, and again immediately when the result changes.
     default-server inter 500ms fastinter 100ms downinter 200ms rise 1 fall 2{lookup}
@@ -84,6 +88,8 @@ listen write
     http-check expect status 200
 {pooler}{bypass}    # A new leader is found within 100 ms. One refused connection makes HAProxy check the old leader immediately.
     default-server inter 250ms fastinter 50ms downinter 100ms observe layer4 error-limit 1 on-error sudden-death
+    # An unreachable leader is down after six checks, or about 2 s. A shorter loss of packets must not end all sessions.
+    default-server fall 6
     # Clients of a former leader are disconnected, because it no longer accepts writes.
     default-server on-marked-down shutdown-sessions
 {servers}
@@ -142,6 +148,7 @@ backend direct
     default-server inter 250ms fastinter 250ms downinter 250ms rise 8 fall 1 on-marked-down shutdown-sessions
     # Further clients wait, so that the server keeps connections for its administration.
     default-server maxconn {maxconn}
+    timeout queue 120s
 {servers}"
     )
 }

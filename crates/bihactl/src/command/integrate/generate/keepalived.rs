@@ -45,6 +45,9 @@ impl ConfigAddress {
     }
 }
 
+/// Starts each check, so that the link to bihactl is followed anew after an upgrade.
+pub const ENV: &str = "/usr/bin/env";
+
 /// The machine's programs, on which the file depends.
 pub struct Programs {
     /// This program, by the name that it keeps when it is upgraded.
@@ -92,8 +95,8 @@ global_defs {{
 }}
 
 vrrp_script biha_primary {{
-    # Without this program Keepalived would ignore the check, and assign the address to any member.
-    script \"{bihactl} leads {server}\"
+    # Keepalived resolves the path of a program only at its start, and ignores the check if the program is missing then. env prevents both.
+    script \"{ENV} {bihactl} leads {server}\"
     # Seconds. From version 2.3.2 on Keepalived accepts 0.2, which gives a new leader the address sooner.
     interval {interval}
     timeout 2
@@ -162,7 +165,7 @@ mod tests {
         cluster.members[1].http_host = None;
         let text = file(&cluster, wanted("192.0.2.100/24")).expect("a file");
         for line in [
-            "    script \"/usr/bin/bihactl leads --http 127.0.0.1:8008\"\n",
+            "    script \"/usr/bin/env /usr/bin/bihactl leads --http 127.0.0.1:8008\"\n",
             "    interval 1\n",
             "        192.0.2.100/24\n",
         ] {

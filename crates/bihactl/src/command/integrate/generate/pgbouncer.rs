@@ -109,6 +109,8 @@ auth_file = /etc/pgbouncer/userlist.txt
 
 {script}; Without a leader clients get an error immediately. PgBouncer retries at this interval, in seconds; the default is 15.
 server_login_retry = 0.2
+; The default of version 1.18 is no encryption, which hostssl rules refuse.
+server_tls_sslmode = prefer
 ; JDBC drivers send this parameter.
 ignore_startup_parameters = extra_float_digits
 ; Otherwise each health check of Keepalived or HAProxy is logged. Errors are logged in any case.
