@@ -44,6 +44,7 @@ pub fn state() -> BackupState {
         unbroken_since,
         unbroken_until: unbroken_until.filter(|until| unbroken_since.is_some_and(|since| since <= *until)),
         archived,
+        unconfirmed_files: record.unconfirmed().map_or(0, |(first, last)| last.saturating_sub(first) + 1),
         rehearsal: record.rehearsal().cloned(),
     }
 }

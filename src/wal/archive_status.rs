@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use biha_core::Timeline;
 use biha_core::wal::timeline_of_file;
 
-use super::DIR;
+use super::{DIR, history};
 use crate::board::{self, leader_wal};
 use crate::files::{self, sync_directory};
 use crate::pg::{archiver, settings, xact, xlog};
@@ -173,9 +173,9 @@ pub fn give(name: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives the archiver all files that were set aside.
-pub fn give_all() -> io::Result<()> {
-    noted(Note::SetAside)?.iter().try_for_each(|name| give(name))
+/// Gives the archiver these files, except for placeholders. Those wait until the archive is known to lack their names.
+pub fn give_unless_placeholder(names: &[String]) -> io::Result<()> {
+    names.iter().filter(|name| !history::is_placeholder(name)).try_for_each(|name| give(name))
 }
 
 /// Notes that a file which was set aside is archived. If the archiver has been given the file meanwhile, it finishes

@@ -15,6 +15,12 @@ pub fn path(timeline: Timeline) -> String {
     format!("{DIR}/{}", file_name(timeline))
 }
 
+/// Whether the file of this name in `pg_wal` is a placeholder that has its line.
+pub fn is_placeholder(name: &str) -> bool {
+    timeline_of_history_file(name)
+        .is_some_and(|timeline| fs::read(path(timeline)).is_ok_and(|text| text == NOBODY_LED.as_bytes()))
+}
+
 /// All timelines with a history file in `pg_wal`, placeholders included, ascending.
 pub fn timelines() -> io::Result<Vec<Timeline>> {
     timelines_in(DIR.as_ref())

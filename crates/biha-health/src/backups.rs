@@ -110,6 +110,8 @@ pub struct BackupState {
     pub unbroken_until: Option<WallTime>,
     /// The end of that file.
     pub archived: Option<Lsn>,
+    /// How many WAL files were archived after a failure or during a backlog, and have not been fetched from the archive since.
+    pub unconfirmed_files: u64,
     pub rehearsal: Option<Rehearsal>,
 }
 
@@ -120,12 +122,15 @@ pub struct Record {
     /// The newest first.
     incidents: Vec<Incident>,
     unbroken_since: (u32, Option<WallTime>),
+    /// The first and the last segment that may be unconfirmed. The range also includes the segments between two incidents.
+    unconfirmed: (u32, Option<(u64, u64)>),
     rehearsal: Option<(u32, Rehearsal, Progress)>,
 }
 
 impl Record {
     pub fn merge(&mut self, other: &Record) {
         self.unbroken_since = self.unbroken_since.max(other.unbroken_since);
+        self.unconfirmed = self.unconfirmed.max(other.unconfirmed);
         let mut theirs = other.rehearsal.clone();
         if let Some((_, rehearsal, _)) = &mut theirs {
             rehearsal.remove_private_text();
@@ -177,6 +182,31 @@ impl Record {
     /// `None` means that nothing is archived.
     pub fn set_unbroken_since(&mut self, since: Option<WallTime>) {
         self.unbroken_since = (self.unbroken_since.0.saturating_add(1), since);
+        if since.is_none() {
+            self.confirm_up_to(u64::MAX);
+        }
+    }
+
+    /// The first and the last segment that count as archived, but that the archive's tool may have discarded.
+    pub fn unconfirmed(&self) -> Option<(u64, u64)> {
+        self.unconfirmed.1
+    }
+
+    pub fn add_unconfirmed(&mut self, first: u64, last: u64) {
+        let (known_first, known_last) = self.unconfirmed().unwrap_or((first, last));
+        self.set_unconfirmed(Some((first.min(known_first), last.max(known_last))));
+    }
+
+    /// The segments up to this one are in the archive, or no longer matter.
+    pub fn confirm_up_to(&mut self, segment: u64) {
+        let rest = self.unconfirmed().filter(|(_, last)| *last > segment);
+        self.set_unconfirmed(rest.map(|(first, last)| (first.max(segment + 1), last)));
+    }
+
+    fn set_unconfirmed(&mut self, range: Option<(u64, u64)>) {
+        if range != self.unconfirmed.1 {
+            self.unconfirmed = (self.unconfirmed.0.saturating_add(1), range);
+        }
     }
 
     pub fn rehearsal(&self) -> Option<&Rehearsal> {
@@ -313,6 +343,20 @@ mod tests {
         }
         record.acknowledge(&["3".into()]);
         assert!(record.is_gap_accepted("4") && !record.is_gap_accepted("6"));
+    }
+
+    #[test]
+    fn an_old_copy_does_not_bring_back_confirmed_segments() {
+        let mut record = Record::default();
+        record.add_unconfirmed(5, 6);
+        record.add_unconfirmed(9, 9);
+        let old = record.clone();
+        record.confirm_up_to(5);
+        record.merge(&old);
+        assert_eq!(record.unconfirmed(), Some((6, 9)));
+        record.confirm_up_to(9);
+        record.merge(&old);
+        assert_eq!(record.unconfirmed(), None);
     }
 
     #[test]

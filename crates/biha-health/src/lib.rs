@@ -10,6 +10,7 @@ pub mod clients;
 pub mod cluster;
 pub mod losses;
 mod problem;
+pub mod releases;
 pub mod text;
 pub mod transfer;
 pub mod upgrade_tasks;

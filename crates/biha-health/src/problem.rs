@@ -138,6 +138,8 @@ codes! {
     ClockSkew "clock_skew" "clock",
     SlotWithoutFailover "slot_without_failover" "logical_slots",
     ArchiveNotRepeatable "archive_not_repeatable" "archive_command",
+    ArchiveCleaned "archive_cleaned" "archive_command",
+    IncrementalBackupsFaulty "incremental_backups_faulty" "postgresql_version",
     TimelineSkipped "timeline_skipped" "timelines",
     WalCheckFailed "wal_check_failed" "wal_files",
 }

@@ -6,6 +6,8 @@
 #![warn(missing_docs)]
 
 mod amount;
+pub mod archive_command;
+pub mod archive_inquiry;
 mod archive_progress;
 pub mod certs;
 pub mod database_copies;

@@ -37,6 +37,12 @@ pub const ARCHIVE_PROGRESS: &str = "pg_biha/archive.progress";
 pub const ARCHIVE_VERIFICATION: &str = "pg_biha/archive.verify";
 /// The same for a segment that this node no longer has.
 pub const ARCHIVE_GAP_SEARCH: &str = "pg_biha/archive.search";
+/// The same for a segment that was archived after a failure or during a backlog.
+pub const ARCHIVE_CONFIRMATION: &str = "pg_biha/archive.confirm";
+/// The same for a history file of which this node has only a placeholder.
+pub const PLACEHOLDER_SEARCH: &str = "pg_biha/archive.placeholder";
+/// The limit on replication origins, if replay has needed more than the configured number.
+pub const ORIGIN_LIMIT: &str = "pg_biha/origin_limit";
 /// PostgreSQL's lock file.
 pub const PID_FILE: &str = "postmaster.pid";
 /// A hard link to it, which exists while the server runs and restarts in place.

@@ -27,6 +27,7 @@ use crate::hint;
 use crate::local_server::service::service_of;
 use crate::outcome::exit_status;
 use crate::report::{self, Format};
+use crate::wal::archive::relay::Relay;
 
 /// Create, inspect and administer a biha cluster.
 ///
@@ -118,6 +119,9 @@ pub enum Command {
     /// Report by the exit status whether a local balancer or pooler works. Keepalived runs this check.
     #[command(hide = true)]
     CheckBalancer(balancer_check::CheckBalancer),
+    /// Fetch a WAL file for a recovery that bihactl has started. The server runs this command.
+    #[command(hide = true)]
+    RestoreWal(Relay),
     #[command(about = "Create or start the local node, as a container's first process")]
     Run(run::Run),
     /// BiHA-compatible names of the cluster commands.
@@ -225,6 +229,7 @@ pub fn run(cli: &Cli) -> Result<()> {
         Command::Vip(args) => return vip::run(args),
         Command::Leads(args) => return vip::leads::run(args),
         Command::CheckBalancer(args) => return balancer_check::run(args),
+        Command::RestoreWal(args) => return args.run(),
         Command::Run(args) => return run::run(args),
         Command::Upgrade(args) => return upgrade::run(args),
         Command::Off(args) => return off::off(args),

@@ -46,10 +46,26 @@ impl fmt::Display for Incomplete {
 
 impl std::error::Error for Incomplete {}
 
+/// A failure of bihactl as a server's `restore_command`. It ends with exit status 255, with which PostgreSQL stops the server but does not
+/// end the recovery.
+#[derive(Debug)]
+pub struct AbortRecovery(pub String);
+
+impl fmt::Display for AbortRecovery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for AbortRecovery {}
+
 /// Exit status 1: a condition was not met. 2: failure. 3: done, but commits may be lost. 4: an incomplete comparison.
 pub fn exit_status(error: &anyhow::Error) -> u8 {
     if error.is::<CommitsLost>() {
         return 3;
+    }
+    if error.is::<AbortRecovery>() {
+        return u8::MAX;
     }
     if error.is::<Incomplete>() {
         return 4;

@@ -62,6 +62,8 @@ pub enum Step {
     RemoveCopied,
     /// Copy the leader's settings and client rules, where the base backup has not brought them.
     CopyConfiguration,
+    /// Replace the settings of the copied follower or backup by the leader's.
+    ReplaceSettings,
     /// Run the server so that only bihactl can connect.
     StartPrivate,
     /// Make roles, database and extension.
@@ -117,6 +119,7 @@ impl Step {
             }
             Step::BaseBackup(copy) => format!("copying the leader: {}", hint::program("pg_basebackup").args(&copy.leader)),
             Step::RemoveCopied => "removing the other node's own files from the copy".to_owned(),
+            Step::ReplaceSettings => "giving the copy the leader's settings".to_owned(),
             Step::CopyConfiguration => {
                 format!("copying the leader's settings to \"{}\", and its client rules", config_file.display())
             }
@@ -217,10 +220,10 @@ pub fn add(backup: CopyOf, content: Content, finish: Finish) -> Vec<Step> {
     steps
 }
 
-/// The steps of a further node, with the leader's settings and client rules. They come before biha's own lines in the same files.
-pub fn with_leaders_configuration(mut steps: Vec<Step>) -> Vec<Step> {
+/// The steps of a further node, with a step that copies the leader's configuration. It comes before biha's own lines in the same files.
+pub fn with_leaders_configuration(mut steps: Vec<Step>, step: Step) -> Vec<Step> {
     if let Some(place) = steps.iter().position(|step| *step == FILES[0]) {
-        steps.insert(place, Step::CopyConfiguration);
+        steps.insert(place, step);
     }
     steps
 }

@@ -152,6 +152,13 @@ fn summary(view: &ClusterView) -> String {
                 utc(since)
             ),
         });
+    let archive = match view.backups.unconfirmed_files {
+        0 => archive,
+        files => format!(
+            "{archive}, except that up to {files} WAL files are unconfirmed after a failure or a backlog; the leader confirms them if \
+             restore_command is set"
+        ),
+    };
     let discarded = view.missing_wal.as_ref().filter(|wal| wal.is_discarded());
     let missing = discarded.map_or(String::new(), |wal| format!("\n{}", missing_wal(wal)));
     let scheduled = view.scheduled.iter().map(|job| {
@@ -262,6 +269,7 @@ pub fn json(view: &ClusterView) -> Value {
         "archive_behind_files": view.archive_behind,
         "archive_unbroken_since": view.backups.unbroken_since.map(utc),
         "archive_unbroken_until": view.backups.unbroken_until.map(utc),
+        "archive_unconfirmed_files": view.backups.unconfirmed_files,
         "sync_standbys": view.sync_standbys,
         "sync_standbys_now": view.sync_standbys_now,
         "sync_sites": view.sync_sites,

@@ -1,9 +1,11 @@
-//! Runs the operator's `restore_command` and `archive_command` with the placeholders that PostgreSQL gives them.
+//! Runs the operator's `restore_command` in the background.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+
+use biha_io::archive_command::{NO_SEGMENT, expand};
 
 use crate::files;
 use crate::members::libpq_environment;
@@ -11,30 +13,15 @@ use crate::pg::{exec, signal, wait};
 
 /// How long a killed command may take to end when the server stops.
 const KILL_TIMEOUT: Duration = Duration::from_millis(500);
-/// `%r` of the command: the file before which it may remove others from the archive. PostgreSQL gives this name as long as none
-/// may be removed.
-const REMOVE_NOTHING: &str = "000000000000000000000000";
-
-/// Replaces the placeholders. Any other percent sign is passed on, as PostgreSQL 15 does (`BuildRestoreCommand`).
-pub fn expand(command: &str, values: &[(char, &str)]) -> String {
-    let mut text = String::new();
-    let mut rest = command;
-    while let Some((before, after)) = rest.split_once('%') {
-        let mut known = values.iter().chain(&[('%', "%")]);
-        let found = known.find_map(|(letter, value)| Some((*value, after.strip_prefix(*letter)?)));
-        let (value, after) = found.unwrap_or(("%", after));
-        text.extend([before, value]);
-        rest = after;
-    }
-    text + rest
-}
 
 /// How a [`Fetch`] has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Fetched,
-    /// The archive does not have the file, or cannot be reached. The exit status does not tell which.
-    Failed,
+    /// The command has exited with this status. The archive lacks the file, or cannot be reached.
+    Failed(i32),
+    /// A signal has ended the command.
+    Killed,
     TimedOut,
 }
 
@@ -50,7 +37,7 @@ pub struct Fetch {
 impl Fetch {
     /// Begins to fetch the archive's file `name` to `path`.
     pub fn start(command: &str, name: &str, path: &str, timeout: Duration) -> io::Result<Fetch> {
-        let command = expand(command, &[('f', name), ('p', path), ('r', REMOVE_NOTHING)]);
+        let command = expand(command, &[('f', name), ('p', path), ('r', NO_SEGMENT)]);
         files::remove(Path::new(path))?;
         exec::close_others_on_exec()?;
         let mut shell = Command::new("/bin/sh");
@@ -78,7 +65,7 @@ impl Fetch {
         Some(match ended {
             Some(status) if status.success() && self.path.exists() => Outcome::Fetched,
             _ if self.killed => Outcome::TimedOut,
-            _ => Outcome::Failed,
+            ended => ended.and_then(|status| status.code()).map_or(Outcome::Killed, Outcome::Failed),
         })
     }
 }
@@ -91,16 +78,5 @@ impl Drop for Fetch {
         }
         // If this fails, the next fetch reports it.
         let _ = files::remove(&self.path);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_percent_sign_that_is_no_placeholder_is_passed_on() {
-        let expanded = expand("cp my%20wal/%f %p %%f %ä 5%", &[('f', "F"), ('p', "%f")]);
-        assert_eq!(expanded, "cp my%20wal/F %f %f %ä 5%");
     }
 }

@@ -50,7 +50,7 @@ impl Inheritance {
         let named = |number| Some((number, history::file_of(history, number, size)?));
         let segments: Vec<_> = unreported(progress, history, own, size).filter_map(named).collect();
         archive_status::mark_unarchived(histories.iter().chain(segments.iter().map(|(_, name)| name)))?;
-        histories.iter().try_for_each(|name| archive_status::give(name))?;
+        archive_status::give_unless_placeholder(&histories)?;
         let backlog: Vec<_> = earlier_backlog(progress, history, own, size).filter_map(named).collect();
         // This node may have fetched such a file since it last led, and has then given it no note.
         let fetched = || {

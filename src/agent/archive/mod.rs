@@ -5,13 +5,18 @@
 //! - The next leader gives its own archiver what was left ([`inheritance`]), and fetches the files that it lacks ([`gaps`]).
 //! - A file counts as archived only if an archiver has succeeded with it, or if it can be fetched from the archive
 //!   ([`refusals`]).
+//! - Files that were archived after a failure or during a backlog are fetched once ([`confirmation`]).
+//! - A placeholder replaces no archived history file ([`placeholders`]).
 //! - Once the new leader has archived these files, the former one no longer keeps them for its archiver.
 
-pub(super) mod command;
+mod command;
+mod confirmation;
 mod gaps;
 mod inheritance;
+mod placeholders;
 mod progress;
 mod refusals;
+mod search;
 pub mod shown;
 #[cfg(test)]
 mod simulation;
@@ -29,8 +34,10 @@ use biha_core::{HistoryEntry, Lsn, NodeId, Position, Timeline};
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, warning};
 
+use self::confirmation::Confirmation;
 use self::gaps::Gaps;
 use self::inheritance::Inheritance;
+use self::placeholders::Placeholders;
 use self::progress::{Progress, ProgressFile};
 use self::refusals::Refusals;
 use self::timelines::ArchivedTimelines;
@@ -38,13 +45,15 @@ use super::owed_wal::Outcome;
 use crate::board::leader_wal::{Told, told};
 use crate::board::{self, Status};
 use crate::files::paths;
-use crate::pg::{clock, recovery, wal_page, xlog};
+use crate::pg::{archiver, clock, recovery, wal_page, xlog};
 use crate::settings::guc;
 use crate::wal::archive_status::Note;
-use crate::wal::{self, archive_status, history, partial_segment};
+use crate::wal::{self, archive_status, history, partial_segment, summaries};
 
 /// How long a new leader may take to say what it has archived. One of biha 0.2.0 never does.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How often a running search in the archive is polled.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What this node does for the archive.
 pub struct Archive {
@@ -57,8 +66,9 @@ pub struct Archive {
     /// The segment for which [`Archive::publish`] has last published a time.
     published: Option<u64>,
     leads: Option<Leadership>,
-    /// The timeline for which renamed segments have been restored.
-    names_restored: Option<Timeline>,
+    placeholders: Placeholders,
+    /// The timeline for which the last segments of its ancestors have been provided, and whether WAL was summarized then.
+    ends_provided: Option<(Timeline, bool)>,
     /// A leader that has not said yet what it has archived, and since when it leads.
     silent: Option<(NodeId, Instant)>,
     left_reported: bool,
@@ -71,6 +81,7 @@ struct Leadership {
     history: Vec<HistoryEntry>,
     inheritance: Option<Inheritance>,
     refusals: Refusals,
+    confirmation: Confirmation,
     /// The segment up to which the former leader has reported that all is archived; 0 without a report.
     archived_before: u64,
     /// The same for history files.
@@ -91,7 +102,8 @@ impl Archive {
             progress,
             published: None,
             leads: None,
-            names_restored: None,
+            placeholders: Placeholders::default(),
+            ends_provided: None,
             silent: None,
             left_reported: false,
             timelines: ArchivedTimelines::default(),
@@ -104,7 +116,48 @@ impl Archive {
             self.follow(status);
         }
         self.timelines.maintain(status);
+        self.provide_timeline_ends();
+        self.search();
         self.publish();
+    }
+
+    /// Advances a running search, which needs several commands for each file. Returns the delay until the next call, if one is needed.
+    pub fn continue_search(&mut self) -> Option<Duration> {
+        if self.is_searching() {
+            self.search();
+        }
+        self.is_searching().then_some(SEARCH_INTERVAL)
+    }
+
+    fn is_searching(&self) -> bool {
+        self.placeholders.is_searching()
+            || self.leads.as_ref().is_some_and(|leads| leads.confirmation.is_searching())
+    }
+
+    fn search(&mut self) {
+        let Some(timeline) = xlog::timeline_in_production().filter(|_| xlog::archiving()) else { return };
+        if let Err(error) = self.placeholders.maintain(timeline) {
+            self.placeholders = Placeholders::default();
+            warning!("could not archive a placeholder for a timeline history file: {error}");
+        }
+        if let Some(leads) = &mut self.leads
+            && let Err(error) = leads.confirmation.maintain(&leads.history)
+        {
+            leads.confirmation.pause();
+            warning!("could not confirm archived WAL: {error}");
+        }
+    }
+
+    /// See [`partial_segment`]. On a follower only the WAL summarizer needs these files.
+    fn provide_timeline_ends(&mut self) {
+        let (leads, summarizes) = (xlog::timeline_in_production(), summaries::are_written());
+        let replays = recovery::replayed().filter(|_| summarizes).map(|end| end.timeline);
+        let Some(timeline) = leads.or(replays) else { return };
+        if self.ends_provided.replace((timeline, summarizes)) != Some((timeline, summarizes))
+            && let Err(error) = provide_ends(timeline, summarizes)
+        {
+            warning!("could not copy the last WAL segment of an earlier timeline: {error}");
+        }
     }
 
     /// Publishes how far the archive is complete. The time is that of this node's file.
@@ -154,9 +207,6 @@ impl Archive {
     /// segment up to which all is archived.
     pub fn lead(&mut self) -> Option<(Timeline, u64)> {
         let timeline = xlog::timeline_in_production()?;
-        if self.names_restored.replace(timeline) != Some(timeline) {
-            restore_segment_names(timeline);
-        }
         if !archive_status::leader_archives() {
             if board::backups::record().unbroken_since().is_some() {
                 board::backups::edit(|record| record.set_unbroken_since(None));
@@ -198,6 +248,7 @@ impl Archive {
             }
         });
         if let Some((history, segment)) = archived {
+            leads.confirmation.observe(segment, leads.archived_before);
             self.progress.set(Some(Progress { leader: own, term: timeline, history, segment }));
         }
         Ok(archived)
@@ -266,7 +317,7 @@ impl Archive {
 
 impl Leadership {
     fn begin(own: NodeId, timeline: Timeline, progress: Option<Progress>) -> io::Result<Self> {
-        archive_status::give_all()?;
+        archive_status::give_unless_placeholder(&archive_status::noted(Note::SetAside)?)?;
         let history = history::read(timeline)?.or_no_ancestors();
         let (inheritance, archived_before) = match progress {
             Some(progress) => (
@@ -277,7 +328,16 @@ impl Leadership {
         };
         let (refusals, history_before) =
             (Refusals::default(), progress.map_or(0, |progress| progress.history));
-        Ok(Leadership { timeline, history, inheritance, refusals, archived_before, history_before })
+        let confirmation = Confirmation::default();
+        Ok(Leadership {
+            timeline,
+            history,
+            inheritance,
+            refusals,
+            confirmation,
+            archived_before,
+            history_before,
+        })
     }
 
     fn gaps(&self) -> BTreeSet<u64> {
@@ -307,13 +367,22 @@ fn first_gap(progress: Progress) -> Option<u64> {
         .pop_first()
 }
 
-fn restore_segment_names(timeline: Timeline) {
-    let restore = |history: Vec<HistoryEntry>| {
-        partial_segment::restore_names(wal::DIR.as_ref(), &history, xlog::segment_size())
-    };
-    if let Err(error) = history::read(timeline).map(history::Stored::or_no_ancestors).and_then(restore) {
-        warning!("could not copy a partial WAL segment that is needed to stream earlier timelines: {error}");
+fn provide_ends(timeline: Timeline, summarizes: bool) -> io::Result<()> {
+    let (directory, size) = (Path::new(wal::DIR), xlog::segment_size());
+    let history = history::read(timeline)?.or_no_ancestors();
+    if !summarizes {
+        return partial_segment::restore_names(
+            directory,
+            &Vec::from_iter(history::short_timelines(&history, size)),
+            size,
+        );
     }
+    let ends = Vec::from_iter(history::switch_points(&history));
+    if let Some(fork) = ends.last().filter(|_| !recovery::in_progress() && xlog::archiving()) {
+        partial_segment::archive_copy(directory, *fork, size)?;
+        archiver::wake();
+    }
+    partial_segment::restore_names(directory, &ends, size)
 }
 
 /// Is this file one of the segments of `history` up to the number `last`?

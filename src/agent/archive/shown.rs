@@ -1,14 +1,16 @@
 //! Settings that show how the archive is doing, for `bihactl`.
 
-use std::path::Path;
+use std::path::{self, Path};
 use std::process::{Command, Stdio};
 use std::time::Duration;
+use std::{fs, io, process};
 
+use biha_io::archive_command::{expand, private_environment, stage};
 use biha_io::secret_text::SecretText;
 use pgrx::GucFlags;
 
-use super::command::expand;
 use crate::board;
+use crate::files;
 use crate::pg::exec::OwnedChild;
 use crate::pg::shown_setting::Shown;
 use crate::pg::{archiver, recovery, settings, wait, xlog};
@@ -17,6 +19,8 @@ use crate::wal::{self, archive_status, history};
 
 /// How long `archive_command` may run when it is tried.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// PostgreSQL's directory for temporary files.
+const TEMPORARY_FILES: &str = "base/pgsql_tmp";
 
 /// Defines the settings. To be called in `_PG_init`.
 pub fn register() {
@@ -82,22 +86,28 @@ fn refusal() -> Option<String> {
     let own_history = || xlog::timeline_in_production().map(history::file_name);
     let file = last.filter(is_here).or_else(|| own_history().filter(is_here))?;
     let setting = settings::get(c"archive_command").filter(|command| !command.is_empty())?;
-    let command = SecretText::from(expand(&setting, &[('p', &format!("{}/{file}", wal::DIR)), ('f', &file)]));
+    // Base backups skip such a directory, and a start of the server removes it.
+    let directory = Path::new(TEMPORARY_FILES).join(format!("pgsql_tmp{}.archive", process::id()));
+    let failure = archive_again(&SecretText::from(setting), &file, &directory);
+    // If this fails, the next start removes the directory.
+    let _ = files::remove(&directory);
+    failure.unwrap_or_else(|error| Some(format!("archive_command could not be started: {error}")))
+}
+
+/// Archives a copy of the file from a separate directory, because a mark in pg_wal would also wake the archiver.
+fn archive_again(setting: &SecretText, file: &str, directory: &Path) -> io::Result<Option<String>> {
+    let copy = stage(directory, file)?;
+    fs::copy(Path::new(wal::DIR).join(file), &copy)?;
+    let command = SecretText::from(expand(setting.expose(), &[('p', &copy.to_string_lossy()), ('f', file)]));
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", command.expose()]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    let mut child = match OwnedChild::start(&mut shell) {
-        Ok(child) => child,
-        Err(error) => return Some(format!("archive_command could not be started: {error}")),
-    };
+    shell.envs(private_environment(&path::absolute(directory)?));
+    let mut child = OwnedChild::start(&mut shell)?;
     if !wait::until(COMMAND_TIMEOUT, || !child.is_running()) {
-        return Some(format!(
-            "archive_command has not ended after {} s for \"{file}\"",
-            COMMAND_TIMEOUT.as_secs()
-        ));
+        let seconds = COMMAND_TIMEOUT.as_secs();
+        return Ok(Some(format!("archive_command has not ended after {seconds} s for \"{file}\"")));
     }
-    match child.0.wait() {
-        Ok(status) if status.success() => None,
-        Ok(status) => Some(format!("archive_command fails for \"{file}\", which it has archived: {status}")),
-        Err(error) => Some(error.to_string()),
-    }
+    let status = child.0.wait()?;
+    Ok((!status.success())
+        .then(|| format!("archive_command fails for \"{file}\", which it has archived: {status}")))
 }

@@ -3,17 +3,15 @@
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
-use std::time::Duration;
 
 use biha_io::secret_text::SecretText;
 
 use super::command::{Fetch, Outcome};
+use super::search::TIMEOUT;
 use crate::files::{self, paths};
 use crate::pg::recovery;
 use crate::wal::{self, history};
 
-/// How long `restore_command` may take for one segment.
-const TIMEOUT: Duration = Duration::from_secs(300);
 /// How many bytes are compared at a time.
 const CHUNK: u64 = 1 << 20;
 
@@ -50,7 +48,7 @@ impl Verification {
         let Some(fetch) = &mut self.fetch else { return Some(Ok(Verdict::NoRestoreCommand)) };
         Some(match fetch.poll()? {
             Outcome::Fetched => compare(wal::DIR.as_ref(), self.directory.as_ref(), &self.name),
-            Outcome::Failed | Outcome::TimedOut => Ok(Verdict::NotFetched),
+            Outcome::Failed(_) | Outcome::Killed | Outcome::TimedOut => Ok(Verdict::NotFetched),
         })
     }
 }

@@ -30,6 +30,11 @@ pub fn replace_setting(text: &[u8], name: &str, value: &str, comment: &str) -> V
 
 /// Writes a setting that a new node takes from the leader. The value may have any encoding.
 pub fn copy_setting(text: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
+    put(text, name, &[&bytes_line(name, value)[..], b" # copied from the leader"].concat())
+}
+
+/// A line that makes a setting, without its end. The value may have any encoding.
+pub fn bytes_line(name: &str, value: &[u8]) -> Vec<u8> {
     let mut line = format!("{name} = '").into_bytes();
     for byte in value {
         match byte {
@@ -38,8 +43,8 @@ pub fn copy_setting(text: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
             _ => line.push(*byte),
         }
     }
-    line.extend(b"' # copied from the leader");
-    put(text, name, &line)
+    line.push(b'\'');
+    line
 }
 
 /// Puts a line in such a place that a line which the operator adds later overrules it: into the last line that

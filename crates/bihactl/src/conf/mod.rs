@@ -19,7 +19,7 @@ pub use auto::clean_auto_conf;
 pub use biha::{BihaConf, CLUSTER_FILE as CLUSTER_CONF_FILE, FILE as BIHA_CONF_FILE, insert_before_includes};
 pub use hba::{FILE as HBA_COPY_FILE, admits_members, block as hba_block, insert_hba, remove_hba};
 pub use include::{include_line, insert_include, remove_include};
-pub use kept::{copy_setting, forget_setting, keep_setting, replace_setting};
+pub use kept::{bytes_line, copy_setting, forget_setting, keep_setting, replace_setting};
 pub use libraries::{items, lists_biha, with_biha_first, without_biha};
 pub use parameters::{Change, NodeValue, Parameters, RULE_FILES, Role};
 pub use per_node::is_per_node;

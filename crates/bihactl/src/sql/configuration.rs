@@ -88,6 +88,11 @@ pub struct Configuration {
 }
 
 impl Configuration {
+    /// The value in force; `None` if it is not known.
+    pub fn value(&self, name: &str) -> Option<&str> {
+        Some(self.settings.as_ref().ok()?.get(name)?.value.as_str())
+    }
+
     pub fn read(client: &mut Client) -> Configuration {
         let text = |row: &Row| lossy(row, 0);
         Configuration {

@@ -189,6 +189,7 @@ impl Work {
             Step::CreateSlot => self.create_slot(),
             Step::BaseBackup(copy) => self.base_backup(copy),
             Step::RemoveCopied => self.remove_copied(),
+            Step::ReplaceSettings => self.replace_sources_settings(),
             Step::CopyConfiguration => self.copy_configuration(),
             Step::StartPrivate => self.start_private(),
             Step::CreateObjects => self.check_hba().and_then(|()| self.create_objects()),

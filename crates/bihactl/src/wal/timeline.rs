@@ -42,16 +42,18 @@ impl Descendant {
 }
 
 impl Timelines {
-    /// `read` gives a history file by its name, if the archive has it.
+    /// `read_first` gives the index and the content of the first of some history files that the archive has.
     pub fn search(
         begin: &RecoveryStart,
-        read: impl Fn(&str) -> Result<Option<Vec<u8>>>,
+        read_first: impl Fn(&[String]) -> Result<Option<(usize, Vec<u8>)>>,
     ) -> Result<Timelines> {
         let mut found = Timelines { own: begin.timeline, later: Vec::new(), skipped: Vec::new() };
-        let (mut seen, mut number) = (begin.timeline, begin.timeline);
-        while number - seen < LONGEST_GAP {
-            number = number.checked_add(1).context("there is no higher timeline")?;
-            let Some(text) = read(&history_file_name(number))? else { continue };
+        let mut seen = begin.timeline;
+        loop {
+            let last = seen.checked_add(LONGEST_GAP).context("there is no higher timeline")?;
+            let names: Vec<String> = (seen + 1..=last).map(history_file_name).collect();
+            let Some((index, text)) = read_first(&names)? else { break };
+            let number = seen + 1 + Timeline::try_from(index)?;
             found.skipped.extend(seen + 1..number);
             seen = number;
             // PostgreSQL could not recover along an invalid history file.
@@ -152,7 +154,12 @@ mod tests {
     fn search(histories: &[(Timeline, &str)]) -> Timelines {
         let archive: BTreeMap<String, &str> =
             histories.iter().map(|(number, text)| (history_file_name(*number), *text)).collect();
-        let read = |name: &str| Ok(archive.get(name).map(|text| text.as_bytes().to_vec()));
+        let read = |names: &[String]| {
+            Ok(names
+                .iter()
+                .enumerate()
+                .find_map(|(index, name)| Some((index, archive.get(name)?.as_bytes().to_vec()))))
+        };
         Timelines::search(&RecoveryStart::of_label(LABEL).expect("a label"), read).expect("found")
     }
 

@@ -204,7 +204,9 @@ fn check_archive(
     let number = |name: &Option<String>| wal.segment(name.as_ref()?);
     let found = number(&report.first).zip(number(&report.last));
     match found {
-        None => add(format!("{} to {} are missing", wal.file(from), wal.file(to))),
+        None => {
+            add(format!("{} to {} are missing, or the archive does not answer", wal.file(from), wal.file(to)))
+        }
         Some((first, last)) => {
             // Without --from, the oldest files may have expired with their backup.
             if args.from.is_some() && first != from {

@@ -5,13 +5,14 @@ use std::process::{Command, Stdio};
 
 use anyhow::Result;
 use biha_health::upgrade_tasks::Evidence;
+use biha_io::archive_command::{NO_SEGMENT, expand, private_environment, stage};
 
 use super::archive::Commands;
 use super::host::Host;
 use super::losses::Loss;
 use super::tasks::Task;
 use crate::tools::{Show, run_supervised};
-use crate::wal::archive::{Archive, shell};
+use crate::wal::archive::{Archive, private_directory};
 use crate::{interrupt, random};
 
 /// Files that the old archive probably has: the last one that this server has archived, the segment before the last checkpoint's, and the
@@ -23,8 +24,6 @@ SELECT name FROM pg_stat_archiver, pg_control_checkpoint(), pg_control_init(),
                   upper(lpad(to_hex(timeline_id), 8, '0') || lpad(to_hex(segment / per_id), 8, '0') || lpad(to_hex(segment % per_id), 8, '0')),
                   upper(lpad(to_hex(timeline_id), 8, '0')) || '.history', '00000002.history']) AS name
 WHERE name IS NOT NULL";
-/// No recovery reads timeline 0, and as `%r` this name lets a command remove nothing.
-const NO_SEGMENT: &str = "000000000000000000000000";
 
 const SHARED: &str = "archive:shared";
 const UNKNOWN: &str = "archive:unknown";
@@ -78,7 +77,7 @@ pub fn run(host: &Host, new: &Commands, accepted: &[String]) -> Result<Vec<Loss>
     for row in session.query(OLD_FILES, &[])? {
         let name: &str = row.get(0);
         // A command that cannot run at all fails the trial below.
-        if evidence.is_none() && matches!(new_archive.has(name), Ok(true)) {
+        if evidence.is_none() && matches!(new_archive.try_read(name), Ok(Some(_))) {
             evidence = Some(format!("the new restore_command already finds \"{name}\""));
         }
     }
@@ -89,11 +88,11 @@ pub fn run(host: &Host, new: &Commands, accepted: &[String]) -> Result<Vec<Loss>
         let name = format!("{NO_SEGMENT}.{:08X}.backup", random::number()? >> 32);
         let content = format!("LABEL: trial of bihactl upgrade, {name}\n").into_bytes();
         let fetched = archive(host, store, &name, &content).and_then(|()| {
-            if losses.is_empty() && matches!(old_archive.has(&name), Ok(true)) {
+            if losses.is_empty() && matches!(old_archive.try_read(&name), Ok(Some(_))) {
                 losses
                     .push(shared(host, "the old restore_command finds what the new archive_command stores"));
             }
-            new_archive.read(&name)
+            new_archive.try_read(&name)
         });
         match fetched {
             Err(error) => losses.push(untested(host, &format!("{error:#}"))),
@@ -113,13 +112,15 @@ pub fn run(host: &Host, new: &Commands, accepted: &[String]) -> Result<Vec<Loss>
     Ok(losses)
 }
 
-/// Runs an archive_command as PostgreSQL does: in the data directory, and with a relative path.
+/// Runs an archive_command as PostgreSQL does: in the data directory, and with the relative path of a file that is marked as ready.
 fn archive(host: &Host, command: &str, name: &str, content: &[u8]) -> Result<()> {
-    let file = host.work(name);
     host.create_directory(&host.work(""))?;
+    let directory = tempfile::tempdir_in(host.work(""))?;
+    let file = stage(directory.path(), name)?;
     fs::write(&file, content)?;
-    let line = shell(command, &[('f', name), ('p', &file.strip_prefix(&host.pgdata)?.to_string_lossy())]);
-    let mut shell = Command::new("sh");
+    let line = expand(command, &[('f', name), ('p', &file.strip_prefix(&host.pgdata)?.to_string_lossy())]);
+    let (mut shell, private) = (Command::new("sh"), private_directory()?);
     shell.args(["-c", &line]).current_dir(&host.pgdata).stdin(Stdio::null());
+    shell.envs(private_environment(private.path()));
     run_supervised(&mut shell, Show::Failure).map(drop).map_err(|error| error.context("archive_command"))
 }

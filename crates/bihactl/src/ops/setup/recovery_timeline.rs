@@ -16,7 +16,7 @@ use crate::{datadir, files, ui};
 /// The search is announced because it takes a minute with a command that needs a second for each answer.
 pub fn search(begin: &RecoveryStart, archive: &Archive) -> Result<Timelines> {
     ui::say("searching the archive for the newest timeline");
-    Timelines::search(begin, |name| archive.read(name))
+    Timelines::search(begin, |names| archive.read_first(names))
 }
 
 pub fn choose(

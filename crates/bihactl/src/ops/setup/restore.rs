@@ -11,6 +11,7 @@ use anyhow::{Context, Result, anyhow, bail};
 use biha_core::confinement::NewTablespaces;
 use biha_core::wal::{RecoveryStart, SegmentSize, history};
 use biha_core::{Lsn, Position, Timeline, history_file_name};
+use biha_io::archive_command::{expand, private_environment};
 use biha_io::database_copies::DatabaseCopies;
 use biha_io::secret_text::SecretText;
 use biha_pgdata::Procedure;
@@ -35,7 +36,7 @@ use crate::steps::restore_mark::Mark;
 use crate::steps::{self, PrivateServer};
 use crate::tools::{self, Show};
 use crate::undo::Undo;
-use crate::wal::archive::{Archive, shell};
+use crate::wal::archive::{Archive, private_directory};
 use crate::wal::last_record;
 use crate::wal::target::{self, Target};
 use crate::wal::timeline::later_segments;
@@ -273,7 +274,7 @@ impl Place<'_> {
         // With a time that never comes PostgreSQL stops at the end of the WAL, and the server can follow another one.
         let mut settings =
             vec![format!("recovery_target_timeline={timeline}"), format!("recovery_target_time={NEVER}")];
-        settings.extend(archive.instead());
+        settings.push(archive.setting()?);
         let log = match PrivateServer::recover(&server, self.timeout, self.new_tablespaces(), &settings)? {
             steps::Recovery::Broken(log) => log,
             steps::Recovery::Done(private) => {
@@ -439,7 +440,7 @@ impl Place<'_> {
                 "recovery_target_action=promote".to_owned(),
             ];
             settings.extend(target.take().into_iter().flat_map(Target::settings));
-            settings.extend(archive.instead());
+            settings.push(archive.setting()?);
             match PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &settings)? {
                 steps::Recovery::Done(private) => break private,
                 steps::Recovery::Broken(log) => {
@@ -475,20 +476,19 @@ impl Place<'_> {
             write_settings(dir, &[("restore_command", command.expose().to_owned())])?;
         }
         let command = server.setting("restore_command")?;
-        let archive = Archive::new(&command, &dir.path, &begin.segment)?;
+        let archive = Archive::new(&command, &dir.path, &begin.segment)?.with_patience(self.timeout);
+        // If the leader changed within that segment, the next timeline repeats it, and the promotion has archived it as partial.
+        let first_segments = [begin.segment.clone(), format!("{}.partial", begin.segment)];
+        let has_first_segment = archive.find(&first_segments)?.is_some();
         if self.purpose == Purpose::Standby {
             // The leader may have what is missing.
             return Ok(archive);
         }
-        // If the leader changed within that segment, the next timeline repeats it, and the promotion has archived it as partial.
-        let has_first_segment = || -> Result<bool> {
-            Ok(archive.has(&begin.segment)? || archive.has(&format!("{}.partial", begin.segment))?)
-        };
         let why = if command.is_empty() {
             "no restore_command is known, so only the backup itself is restored, without what was written later".to_owned()
-        } else if !has_first_segment()? {
+        } else if !has_first_segment {
             format!(
-                "the archive does not have {}, with which the backup begins, so what was written later may be missing",
+                "the archive does not have {}, with which the backup begins, or does not answer, so what was written later may be missing",
                 begin.segment
             )
         } else {
@@ -603,14 +603,11 @@ fn missing(reached: &Reached, wanted: Timeline, archive: &Archive) -> Result<Opt
             "WAL is missing in the archive: timeline {parent} ends at {at}, before the change to timeline {wanted}"
         )));
     }
-    for name in later_segments(parent, reached.read_up_to, reached.segment_size) {
-        if archive.has(&name)? {
-            return Ok(Some(format!(
-                "WAL is missing in the archive: recovery has ended at {at}, but there is {name}, too"
-            )));
-        }
-    }
-    Ok(None)
+    let later = later_segments(parent, reached.read_up_to, reached.segment_size);
+    let found = archive.find(&later)?;
+    Ok(found.map(|name| {
+        format!("WAL is missing in the archive: recovery has ended at {at}, but there is {name}, too")
+    }))
 }
 
 /// What PostgreSQL says when the WAL ends before the point that was asked for. Anything else is an error.
@@ -634,8 +631,9 @@ fn short_of_target(log: &str, noun: &str) -> Result<String> {
 
 /// Has the command of `--from-backup` fill this directory.
 pub fn run_backup_command(command: &SecretText, directory: &Path) -> Result<()> {
-    let text = shell(command.expose(), &[('d', &hint::quoted(directory))]);
-    let mut shell = Command::new("sh");
+    let text = expand(command.expose(), &[('d', &hint::quoted(directory))]);
+    let (mut shell, private) = (Command::new("sh"), private_directory()?);
+    shell.envs(private_environment(private.path()));
     tools::run(shell.args(["-c", &text]).stdin(Stdio::null()), Show::All)
         .context("the backup's command has failed")?;
     Ok(())

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use biha_health::releases::{CORRECT_INCREMENTAL_BACKUPS, has_faulty_incremental_backups};
+
 use super::{Code, Judged, Obstacle, Subject, differences};
 use crate::conf::{BIHA_CONF_FILE, insert_include};
 use crate::hint::bihactl;
@@ -126,6 +128,17 @@ pub(super) fn postgresql_version(subject: &Subject<'_>) -> Answer<Judged> {
                  here, too; then: {}",
                 newest.postgresql,
                 bihactl("restart --rolling")
+            ),
+        );
+    }
+    let summarizes = subject.facts.configuration.value("summarize_wal") == Some("on");
+    if summarizes && has_faulty_incremental_backups(own.number.cast_unsigned()) {
+        judged.warn(
+            Code::IncrementalBackupsFaulty,
+            format!("summarize_wal is on, and incremental backups of {} can restore wrong rows", own.postgresql),
+            format!(
+                "biha refuses an incremental backup across a restart or a change of leader, and after some truncations. Install PostgreSQL \
+                 {CORRECT_INCREMENTAL_BACKUPS} or a later release, and take a new full backup."
             ),
         );
     }

@@ -58,8 +58,7 @@ pub(super) fn logical_slots(subject: &Subject<'_>) -> Answer<Judged> {
 
 /// The assignments that a node needs in order to have these values.
 fn lacking(configuration: &Configuration, needed: &[(&str, &str)]) -> Vec<String> {
-    let value = |name: &str| Some(configuration.settings.as_ref().ok()?.get(name)?.value.as_str());
-    let lacking = needed.iter().filter(|(name, wanted)| value(name) != Some(wanted));
+    let lacking = needed.iter().filter(|(name, wanted)| configuration.value(name) != Some(wanted));
     lacking.map(|(name, wanted)| format!("{name}={wanted}")).collect()
 }
 
@@ -111,7 +110,18 @@ fn judge_logical_slots(
 }
 
 pub(super) fn archive_command(subject: &Subject<'_>) -> Answer<Judged> {
-    Ok(judge_archive_command(subject.facts.archive_refusal.as_ref()?.as_deref()))
+    let mut judged = judge_archive_command(subject.facts.archive_refusal.as_ref()?.as_deref());
+    for (node, facts) in subject.cluster.with_data() {
+        if facts.configuration.value("archive_cleanup_command").is_some_and(|command| !command.is_empty()) {
+            judged.warn(
+                Code::ArchiveCleaned,
+                format!("archive_cleanup_command is set on node {}", node.id),
+                "A node runs that command whenever it follows. The command can remove WAL that backups and the other nodes need, and a \
+                 restart of the node waits for the command. Remove the setting, and let the backup tool expire the archive.",
+            );
+        }
+    }
+    Ok(judged)
 }
 
 fn judge_archive_command(refusal: Option<&str>) -> Judged {

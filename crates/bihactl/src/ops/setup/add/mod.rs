@@ -287,8 +287,15 @@ fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluste
             (standby_command_line(args, &dir, &server, &conf)?, Vec::new())
         }
     };
+    let copies_follower = |step: &Step| matches!(step, Step::BaseBackup(copy) if copy.follower.is_some());
+    if (args.is_restored || steps.iter().any(copies_follower))
+        && origin != FilesOrigin::Own
+        && ServerFiles::can_be_read(&mut cluster.leader.client.borrow_mut())?
+    {
+        steps = plan::with_leaders_configuration(steps, Step::ReplaceSettings);
+    }
     if origin == FilesOrigin::Leader {
-        steps = plan::with_leaders_configuration(steps);
+        steps = plan::with_leaders_configuration(steps, Step::CopyConfiguration);
     }
     if !args.no_network_check && !args.node.dry_run {
         let new_node =

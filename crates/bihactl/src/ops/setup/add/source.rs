@@ -10,7 +10,7 @@ use rustix::process::geteuid;
 use tokio_postgres::error::SqlState;
 
 use crate::checks::Findings;
-use crate::conf::{BIHA_CONF_FILE, BihaConf};
+use crate::conf::{BIHA_CONF_FILE, BihaConf, clean_auto_conf, is_per_node};
 use crate::datadir::{DataDir, control};
 use crate::hint::{self, bihactl};
 use crate::render::bytes;
@@ -228,9 +228,18 @@ fn mappings(options: &[String]) -> Vec<(PathBuf, PathBuf)> {
 
 /// Reads the leader's postgresql.biha.conf, from which a further node takes most of its settings.
 pub fn conf(client: &mut Client) -> Result<BihaConf> {
-    let row = client.query_one("SELECT pg_read_binary_file($1)", &[&BIHA_CONF_FILE]);
-    let bytes: Vec<u8> = row.map_err(|e| anyhow!(describe(&e)))?.get(0);
-    Ok(BihaConf::parse(&String::from_utf8_lossy(&bytes)))
+    let mut read = |file: &str| {
+        let row =
+            client.query_one("SELECT coalesce(pg_read_binary_file($1, 0, 100000000, true), '')", &[&file]);
+        anyhow::Ok(row.map_err(|e| anyhow!(describe(&e)))?.get::<_, Vec<u8>>(0))
+    };
+    let mut conf = BihaConf::parse(&String::from_utf8_lossy(&read(BIHA_CONF_FILE)?));
+    // ALTER SYSTEM overrides that file on the leader, and the node that is copied or converted may never have had those values.
+    let (_, overriding) = clean_auto_conf(&read("postgresql.auto.conf")?, &conf.names());
+    for (name, value) in overriding.iter().filter(|(name, _)| !is_per_node(name)) {
+        conf.set(name, &conf.reconcile(name, value));
+    }
+    Ok(conf)
 }
 
 /// Beginnings of the names that PostgreSQL itself makes in a data directory. The server can read these files.

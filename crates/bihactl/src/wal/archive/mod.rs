@@ -1,0 +1,226 @@
+//! Asks a `restore_command` for files, as PostgreSQL does: one file at a time, and always into the same directory.
+//!
+//! Backup tools rely on both. The asynchronous mode of pgBackRest has one queue, which each call clears for itself. WAL-G
+//! prefetches the next segments into the directory of `%p`.
+//!
+//! Once the archive has supplied a file, it must demonstrably answer before another file counts as missing. A caller whose first request finds
+//! nothing must not conclude anything about the archive.
+
+mod command;
+pub mod relay;
+mod search;
+
+use std::cell::RefCell;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use biha_io::archive_inquiry::Reply;
+use tempfile::TempDir;
+
+use self::command::{RestoreCommand, remove};
+use self::search::Search;
+use crate::files;
+
+/// For how long a failing command is retried, unless the caller has a timeout.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// What a restore_command reaches.
+pub struct Archive {
+    command: RestoreCommand,
+    /// The directory of `%p`.
+    directory: TempDir,
+    /// The file that the archive has supplied last.
+    witness: RefCell<Option<String>>,
+    patience: Duration,
+}
+
+/// A temporary directory that only this user can read.
+pub fn private_directory() -> Result<TempDir> {
+    let private = Permissions::from_mode(0o700);
+    let directory = tempfile::Builder::new().prefix("bihactl-wal-").permissions(private).tempdir();
+    directory.context("could not create a temporary directory")
+}
+
+impl Archive {
+    /// `oldest` is the file where the recovery begins.
+    pub fn new(command: &str, pgdata: &Path, oldest: &str) -> Result<Archive> {
+        let directory = private_directory()?;
+        let command = RestoreCommand::new(command.to_owned().into(), pgdata, oldest, directory.path());
+        Ok(Archive { command, directory, witness: RefCell::default(), patience: PATIENCE })
+    }
+
+    /// Has a failing command retried for this time.
+    #[must_use]
+    pub fn with_patience(mut self, patience: Duration) -> Archive {
+        self.patience = patience;
+        self
+    }
+
+    /// The setting with which a server recovers from this archive, as long as this value exists.
+    pub fn setting(&self) -> Result<String> {
+        if self.is_absent() {
+            // PostgreSQL wants some command.
+            return Ok("restore_command=false".to_owned());
+        }
+        let (command, witness) = (self.command.text.expose().to_owned(), self.witness.borrow().clone());
+        let relay =
+            relay::State { command, witness, patience: self.patience }.install(self.directory.path())?;
+        Ok(format!("restore_command={relay}"))
+    }
+
+    /// The content of a file, if the archive has it.
+    pub fn read(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        Ok(self.read_first(&[name.to_owned()])?.map(|(_, content)| content))
+    }
+
+    /// The index and the content of the first of these files that the archive has.
+    pub fn read_first(&self, names: &[String]) -> Result<Option<(usize, Vec<u8>)>> {
+        self.fetch(names, |path| Ok(files::read(path)?.unwrap_or_default()))
+    }
+
+    /// Copies a file to this place. False if the archive does not have it.
+    pub fn fetch_to(&self, name: &str, place: &Path) -> Result<bool> {
+        let copy = |path: &Path| {
+            // The directory may be on another file system.
+            let copied = fs::rename(path, place).or_else(|_| fs::copy(path, place).map(drop));
+            copied.with_context(|| format!("could not write \"{}\"", place.display()))
+        };
+        Ok(self.fetch(&[name.to_owned()], copy)?.is_some())
+    }
+
+    /// The first of these files that the archive has.
+    pub fn find<'a>(&self, names: &'a [String]) -> Result<Option<&'a str>> {
+        Ok(self.fetch(names, |_| Ok(()))?.map(|(index, ())| names[index].as_str()))
+    }
+
+    /// Asks only once, for a trial of the command. `None` also stands for a failure.
+    pub fn try_read(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        let path = self.path_of(name);
+        if self.is_absent() || self.command.run(name, &path)?.0 != Reply::File {
+            return Ok(None);
+        }
+        let content = files::read(&path)?;
+        remove(&path)?;
+        Ok(content)
+    }
+
+    fn is_absent(&self) -> bool {
+        self.command.text.expose().is_empty()
+    }
+
+    fn path_of(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    fn fetch<T>(
+        &self,
+        names: &[String],
+        read: impl FnOnce(&Path) -> Result<T>,
+    ) -> Result<Option<(usize, T)>> {
+        if self.is_absent() {
+            return Ok(None);
+        }
+        let (witness, path_of) = (self.witness.borrow().clone(), |name: &str| self.path_of(name));
+        let search = Search {
+            command: &self.command,
+            witness: witness.as_deref(),
+            patience: self.patience,
+            path_of: &path_of,
+        };
+        let Some(index) = search.first_of(names)? else { return Ok(None) };
+        let path = self.path_of(&names[index]);
+        let content = read(&path)?;
+        remove(&path)?;
+        self.witness.replace(Some(names[index].clone()));
+        Ok(Some((index, content)))
+    }
+}
+
+impl Drop for Archive {
+    /// A process that still prefetches would create the directory again, and its files would stay.
+    fn drop(&mut self) {
+        self.command.await_background();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+    use std::time::Instant;
+
+    use super::command::{POLL_INTERVAL, PREFETCH_TIMEOUT};
+    use super::*;
+
+    #[test]
+    fn a_file_that_is_missing_is_told_from_a_command_that_does_not_work() {
+        let dir = tempfile::tempdir().expect("directory");
+        fs::write(dir.path().join("one"), "1").expect("written");
+        // The command runs in the data directory.
+        let archive = |command: &str| Archive::new(command, dir.path(), "").expect("an archive");
+        assert_eq!(archive("cp %f %p").read("none").expect("an answer"), None);
+        assert_eq!(archive("cp %f %p").read("one").expect("an answer"), Some(b"1".to_vec()));
+        for broken in ["no-such-program %f %p", "exit 255", "kill -9 $$"] {
+            assert!(archive(broken).read("one").is_err(), "{broken}");
+        }
+    }
+
+    /// The archive has the history files 2 and 5. It is unreachable for `length` requests, from the request `start` on.
+    fn search_during_outage(
+        failure: u8,
+        start: u32,
+        length: u32,
+        patience: Duration,
+    ) -> Result<Option<usize>> {
+        let dir = tempfile::tempdir()?;
+        for name in ["00000002.history", "00000005.history"] {
+            fs::write(dir.path().join(name), name)?;
+        }
+        let end = start + length;
+        let command = format!(
+            "echo >>log; n=$(wc -l <log); [ $n -le {start} ] || [ $n -gt {end} ] || exit {failure}; cp %f %p"
+        );
+        let archive = Archive::new(&command, dir.path(), "")?.with_patience(patience);
+        assert!(archive.read("00000002.history")?.is_some());
+        let found = archive.read_first(&[3, 4, 5, 6].map(biha_core::history_file_name))?;
+        assert!(found.iter().all(|(_, content)| content == b"00000005.history"));
+        Ok(found.map(|(index, _)| index))
+    }
+
+    #[test]
+    fn an_outage_is_retried_and_hides_no_file() -> Result<()> {
+        for start in 1..8 {
+            assert_eq!(search_during_outage(103, start, 1, PATIENCE)?, Some(2), "request {start}");
+            assert_eq!(search_during_outage(1, start, 8, PATIENCE)?, Some(2), "from request {start}");
+        }
+        for failure in [1, 103] {
+            let error = search_during_outage(failure, 1, 1000, Duration::ZERO).expect_err("no answer");
+            assert!(
+                error.to_string().contains("unknown whether the archive has 00000003.history"),
+                "{error}"
+            );
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn prefetched_files_are_used_and_removed() {
+        let dir = tempfile::tempdir().expect("directory");
+        // Like WAL-G, the command leaves a process behind that puts the next file beside the requested one.
+        let command = "d=$(dirname %p)/prefetch; mv $d/%f %p || echo downloaded >%p; \
+                       (sleep 0.2; mkdir -p $d; echo prefetched >$d/$((%f + 1)); touch finished-%f) &";
+        let archive = Archive::new(command, dir.path(), "").expect("an archive");
+        assert_eq!(archive.read("1").expect("an answer"), Some(b"downloaded\n".to_vec()));
+        let deadline = Instant::now() + PREFETCH_TIMEOUT;
+        while !dir.path().join("finished-1").exists() {
+            assert!(Instant::now() < deadline, "nothing was prefetched");
+            thread::sleep(POLL_INTERVAL);
+        }
+        assert_eq!(archive.read("2").expect("an answer"), Some(b"prefetched\n".to_vec()));
+        let directory = archive.directory.path().to_owned();
+        drop(archive);
+        assert!(dir.path().join("finished-2").exists() && !directory.exists());
+    }
+}
