@@ -59,6 +59,7 @@ pub extern "C-unwind" fn _PG_init() {
     pg::log_hook::on_idle_orphan(session::exit::delay_idle_orphan);
     pg::after_libraries::run(install_outer_hooks);
     lifecycle::init();
+    board::leader_wal::init();
     if let Some(mismatch) = pg::internals::mismatch() {
         warning!("{mismatch}");
     }

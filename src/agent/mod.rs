@@ -165,6 +165,7 @@ impl Agent {
                 self.next_due(),
                 verifier_due,
                 self.owed_wal.install_download(&self.archive),
+                self.archive.continue_search(),
             ];
             wait::latch(due.into_iter().flatten().fold(MAINTENANCE, Duration::min));
         }
@@ -245,7 +246,7 @@ impl Agent {
         if let Some((slots, logical)) = self.slots.maintain(status, needed) {
             // The controller sends this to the followers beside the heartbeats.
             let archived = self.archive.lead();
-            board::leader_wal::set_own(&LeaderWal { archived, slots, logical }.limited());
+            board::leader_wal::set_own(LeaderWal { archived, slots, logical, page: None });
         }
         if let Some(outcome) =
             self.owed_wal.maintain(status, needed.filter(|_| recovery::in_progress()), &self.archive.gaps())

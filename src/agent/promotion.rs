@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use biha_core::{NodeId, OrderId, OrderResult, Timeline, newest_timelines};
+use biha_health::releases::promotion_awaits_slot_sync;
 use biha_io::secret_text::SecretText;
 
 use super::order::OrderError;
@@ -22,10 +23,10 @@ use crate::board;
 use crate::files::pause_point;
 use crate::files::standby_signal;
 use crate::hooks::fence_command;
-use crate::pg::{control, recovery, wait, xlog};
+use crate::pg::{activity, backends, compat, control, recovery, wait, xlog};
 use crate::settings::guc;
 use crate::settings::log_level::AGENT;
-use crate::wal::{self, history};
+use crate::wal::{self, archive_status, history, partial_segment, summaries};
 
 /// How long a postmaster that fails the probe may take to pass the request on to an idle startup process.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -92,6 +93,7 @@ pub fn promote(
     write_placeholders(timeline, first_placeholder)
         .map_err(|e| format!("could not make placeholders: {e}"))?;
     steps.done("placeholders");
+    keep_last_segment();
     request_promotion().map_err(|e| format!("could not create file \"{}\": {e}", xlog::PROMOTE_FILE))?;
     await_production()?;
     steps.done("promotion");
@@ -163,6 +165,16 @@ fn check_next_timeline(timeline: Timeline, first_placeholder: Timeline) -> Resul
     }
 }
 
+/// The WAL summarizer may not have opened the last segment yet, and the promotion does not wait for that process.
+fn keep_last_segment() {
+    let Some(end) = recovery::replayed().filter(|_| summaries::are_written() && xlog::archiving()) else {
+        return;
+    };
+    if let Err(error) = partial_segment::prevent_renaming(wal::DIR.as_ref(), end, xlog::segment_size()) {
+        pgrx::warning!("could not keep the last WAL segment for the WAL summarizer: {error}");
+    }
+}
+
 fn request_promotion() -> io::Result<()> {
     File::create(xlog::PROMOTE_FILE)?;
     xlog::signal_postmaster(libc::SIGUSR1);
@@ -180,6 +192,10 @@ fn await_production() -> Result<(), String> {
         !recovery::in_progress() || wait::stop_requested()
     };
     while !wait::until(POLL_INTERVAL, is_over) {
+        if promotion_awaits_slot_sync(compat::server_version()) {
+            let workers = activity::sessions().into_iter().filter(|session| session.synchronizes_slots);
+            workers.for_each(|worker| backends::terminate(worker.pid));
+        }
         if requested_at.elapsed() > RELAY_TIMEOUT && is_request_ignored() {
             return Err("the postmaster does not respond".to_owned());
         }
@@ -197,8 +213,8 @@ fn is_request_ignored() -> bool {
         && board::status().is_some_and(|status| status.probe_detail.is_some())
 }
 
-/// Gives the placeholders a line that says what they are, and tells the archiver to archive them. PostgreSQL itself archives
-/// only the new timeline's own history file.
+/// Gives the placeholders a line that says what they are, and marks them as not archived. PostgreSQL itself archives only the new
+/// timeline's own history file.
 ///
 /// Until the new timeline is open they must be empty: the next start removes those of a promotion that did not happen.
 fn archive_placeholders(timeline: Timeline, first: Timeline) -> io::Result<()> {
@@ -210,11 +226,13 @@ fn archive_placeholders(timeline: Timeline, first: Timeline) -> io::Result<()> {
             fs::write(&new, history::NOBODY_LED)?;
             fs::rename(&new, &path)?;
         }
-        if xlog::archiving() {
-            xlog::archive(&history::file_name(number));
-        }
     }
-    Ok(())
+    if !xlog::archiving() {
+        return Ok(());
+    }
+    let names: Vec<String> = (first..timeline).map(history::file_name).collect();
+    archive_status::mark_unarchived(names.iter())?;
+    archive_status::give_unless_placeholder(&names)
 }
 
 /// Makes standby.signal again, which the promotion has removed, if another member could lead while this server is down.

@@ -7,7 +7,7 @@ use biha_core::{Lsn, Position};
 use pgrx::{PGRXSharedMemory, PgAtomic, pg_guard, pg_shmem_init, pg_sys};
 
 use crate::pg::intercept::{receiver_view, server_tls};
-use crate::pg::{postmaster, process, recovery, settings};
+use crate::pg::{compat, postmaster, process, recovery, settings};
 
 /// What the agent tells others, and what it is told. No two of these values have to agree exactly, so atomics are enough.
 /// An assign hook of the startup process, which must not wait for a lock, writes some of them.
@@ -98,6 +98,10 @@ pub unsafe extern "C-unwind" fn receiver_epoch_assigned(value: i32, _extra: *mut
         // `server.conf` cannot do this, because ALTER SYSTEM takes precedence over that file.
         let delay = agent().suspends_apply_delay.load(Ordering::SeqCst).then_some(c"0");
         settings::set_for_process(c"recovery_min_apply_delay", delay);
+        if compat::HAS_WAL_SUMMARIZER {
+            // This process reads the setting only to wait for the summarizer at a promotion, and exits if that wait fails.
+            settings::set_for_process(c"summarize_wal", Some(c"off"));
+        }
         agent().recovery_target.store(recovery::target_timeline(), Ordering::SeqCst);
         agent().is_startup_detached.store(receiver_view::update(), Ordering::SeqCst);
         agent().receiver_epoch_seen.store(value, Ordering::SeqCst);

@@ -3,46 +3,77 @@
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
 
-use biha_core::wire::MAX_BODY;
-use biha_core::{LeaderWal, NodeId, Term};
+use biha_core::{LeaderWal, NodeId, Page, Term};
 use pgrx::{PGRXSharedMemory, PgAtomic, PgLwLock, pg_guard, pg_shmem_init, pg_sys};
-use serde::{Deserialize, Serialize};
 
-use super::blob::Blob;
+use super::page_list::{Header, PageList};
+use crate::pg::settings;
+
+/// A leader may have so many more slots than this node can have, because `biha.keep_slots` may select only some.
+const FURTHER_SLOTS: usize = 1024;
 
 /// What a leader has told this node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Told {
     pub leader: NodeId,
     pub term: Term,
     /// What it has said.
     pub wal: LeaderWal,
+    /// False if the leader may have further slots.
+    pub is_complete: bool,
 }
 
 // SAFETY: no other library uses this name.
-static OWN: PgLwLock<Blob<MAX_BODY>> = unsafe { PgLwLock::new(c"biha own leader wal") };
+static OWN_HEADER: PgLwLock<Header<()>> = unsafe { PgLwLock::new(c"biha own leader wal") };
 // SAFETY: as above.
-static TOLD: PgLwLock<Blob<MAX_BODY>> = unsafe { PgLwLock::new(c"biha told leader wal") };
+static TOLD_HEADER: PgLwLock<Header<(NodeId, Term, bool)>> =
+    unsafe { PgLwLock::new(c"biha told leader wal") };
+static OWN: PageList<()> = PageList::new(&OWN_HEADER);
+static TOLD: PageList<(NodeId, Term, bool)> = PageList::new(&TOLD_HEADER);
+
+/// Maps the memory for the lists. To be called in `_PG_init`, once `max_replication_slots` has its final value.
+pub fn init() {
+    let slots: usize =
+        settings::get(c"max_replication_slots").and_then(|value| value.parse().ok()).unwrap_or(0);
+    let (own, told) = (LeaderWal::pages_for(slots), LeaderWal::pages_for(slots + FURTHER_SLOTS));
+    if let Err(error) = OWN.map(own).and_then(|()| TOLD.map(told)) {
+        pgrx::error!("could not map shared memory for the lists of replication slots: {error}");
+    }
+}
 
 /// Stores what the other members are to be told as long as this node leads. Called by the agent.
-pub fn set_own(wal: &LeaderWal) {
-    Blob::store(&OWN, wal);
+pub fn set_own(wal: LeaderWal) {
+    OWN.store(&wal.into_pages(), drop);
 }
 
 /// What the other members are to be told as long as this node leads.
 pub fn own() -> Option<LeaderWal> {
-    Blob::load(&OWN)
+    LeaderWal::join(OWN.load().0)
+}
+
+/// The same as messages. `None` if they still have this serial number.
+pub fn own_pages(known: Option<u32>) -> Option<Vec<LeaderWal>> {
+    if known == Some(OWN.serial()) {
+        return None;
+    }
+    let (mut pages, serial, ()) = OWN.load();
+    let count = u32::try_from(pages.len()).ok()?;
+    for (index, wal) in (0..).zip(&mut pages) {
+        wal.page = Some(Page { serial, index, count });
+    }
+    Some(pages)
 }
 
 /// Stores what the leader has said. Called by the controller.
-pub fn set_told(told: &Told) {
-    Blob::store(&TOLD, told);
+pub fn set_told(leader: NodeId, term: Term, pages: &[LeaderWal], is_complete: bool) {
+    TOLD.store(pages, |all_fit| (leader, term, is_complete && all_fit));
 }
 
 /// What the last leader that this node has heard has said last; `None` if it has said nothing since shared memory was
 /// made, as a leader of biha 0.2.0. This stays when the leader is lost, and when this node takes its place.
 pub fn told() -> Option<Told> {
-    Blob::load(&TOLD)
+    let (pages, _, (leader, term, is_complete)) = TOLD.load();
+    Some(Told { leader, term, wal: LeaderWal::join(pages)?, is_complete })
 }
 
 /// What was left in the archive's way when a leader was stopped. WAL files are named by their segments' numbers.
@@ -106,6 +137,6 @@ pub fn heard_unarchived(from: NodeId, file: u64) {
 
 pub(super) fn register() {
     pg_shmem_init!(LEFT);
-    pg_shmem_init!(OWN);
-    pg_shmem_init!(TOLD);
+    pg_shmem_init!(OWN_HEADER);
+    pg_shmem_init!(TOLD_HEADER);
 }

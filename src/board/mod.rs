@@ -34,6 +34,7 @@ pub mod mailbox;
 pub mod max_loss;
 pub mod orders;
 pub mod outcomes;
+mod page_list;
 pub mod parameters;
 pub mod secrets;
 mod status;

@@ -71,6 +71,12 @@ pub fn fail_unfinished() -> OrderId {
     id
 }
 
+/// Whether an order waits for the agent. Long maintenance ends early then, because an election may depend on the order.
+pub fn is_pending() -> bool {
+    let slot = ORDER.share();
+    slot.id > slot.finished
+}
+
 /// Whether a newer order than `id` has been given.
 pub fn is_superseded(id: OrderId) -> bool {
     ORDER.share().id > id

@@ -3,52 +3,105 @@
 //! which WAL they may send to consumers.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
-use biha_core::{Envelope, LeaderWal, Message, Millis, NodeId};
+use biha_core::{Envelope, LeaderWal, Message, Millis, NodeId, Page, ReceivedPages};
 
 use super::Controller;
-use crate::board::leader_wal::{self, Told};
+use crate::board::leader_wal;
 use crate::pg::clock;
 
 /// It is sent again after so many ms, even if nothing has changed.
 const PERIOD: Millis = 1000;
+/// So many pages accompany one heartbeat. They fill at most half of the queue for a member.
+const PAGES_AT_ONCE: usize = 4;
 
-/// What each member was told last, and when.
+/// The lists that are being sent and received.
 #[derive(Default)]
-pub(super) struct LastTold(BTreeMap<NodeId, (Millis, LeaderWal)>);
+pub(super) struct Exchange {
+    /// The newest pages of this node's agent.
+    own: Rc<[LeaderWal]>,
+    sending: BTreeMap<NodeId, Transfer>,
+    receiving: BTreeMap<NodeId, ReceivedPages>,
+}
+
+/// A list on its way to one member. It is completed before a newer list is begun, because the slots may change at any time.
+#[derive(Default)]
+struct Transfer {
+    pages: Rc<[LeaderWal]>,
+    sent: usize,
+    begun_at: Millis,
+}
+
+impl Exchange {
+    fn own(&mut self) -> Rc<[LeaderWal]> {
+        let known = self.own.first().and_then(|first| first.page).map(|page| page.serial);
+        if let Some(pages) = leader_wal::own_pages(known) {
+            self.own = pages.into();
+        }
+        Rc::clone(&self.own)
+    }
+}
+
+impl Transfer {
+    /// The pages to send now.
+    fn advance(&mut self, newest: Rc<[LeaderWal]>, now: Millis) -> Vec<LeaderWal> {
+        if self.sent == self.pages.len() && (newest != self.pages || now >= self.begun_at + PERIOD) {
+            *self = Transfer { pages: newest, sent: 0, begun_at: now };
+        }
+        let due: Vec<LeaderWal> = self.pages.iter().skip(self.sent).take(PAGES_AT_ONCE).cloned().collect();
+        self.sent += due.len();
+        due
+    }
+}
 
 impl Controller {
     /// Sends it to the node that has just got this heartbeat, or the answer to one, if it has changed or was sent a second
     /// ago.
     pub(super) fn tell_leader_wal(&mut self, beside: &Envelope) {
-        let wal = match &beside.message {
-            Message::Heartbeat(_) => leader_wal::own(),
-            Message::HeartbeatAck(ack) => leader_wal::unarchived().map(|file| {
+        let to = beside.to;
+        let newest = match &beside.message {
+            Message::Heartbeat(_) if self.reads_pages(to) => self.leader_wal.own(),
+            Message::Heartbeat(_) => self.leader_wal.own().iter().take(1).cloned().collect(),
+            Message::HeartbeatAck(ack) => {
                 let timeline = ack.position.map_or(0, |position| position.timeline);
-                LeaderWal { archived: Some((timeline, file - 1)), ..LeaderWal::default() }
-            }),
+                let report =
+                    |file: u64| LeaderWal { archived: Some((timeline, file - 1)), ..LeaderWal::default() };
+                leader_wal::unarchived().map(report).into_iter().collect()
+            }
             _ => return,
         };
-        let Some(wal) = wal else { return };
-        let (to, now) = (beside.to, clock::boottime());
-        if self.last_told.0.get(&to).is_some_and(|(at, last)| *last == wal && now < at + PERIOD) {
-            return;
+        for page in self.leader_wal.sending.entry(to).or_default().advance(newest, clock::boottime()) {
+            self.send(&self.node.envelope(to, Message::LeaderWal(page)));
         }
-        self.send(&self.node.envelope(to, Message::LeaderWal(wal.clone())));
-        self.last_told.0.insert(to, (now, wal));
+    }
+
+    fn reads_pages(&self, member: NodeId) -> bool {
+        self.network.revision_of(member) >= Page::REVISION
     }
 
     /// Keeps for the agent what the leader says, or a follower says to this leader.
-    pub(super) fn take_leader_wal(&self, envelope: &Envelope) {
+    pub(super) fn take_leader_wal(&mut self, envelope: &Envelope) {
         let Message::LeaderWal(wal) = &envelope.message else { return };
         let (from, term, leader) = (envelope.from, envelope.term, self.node.view().leader);
-        if leader == Some(from) {
-            leader_wal::set_told(&Told { leader: from, term, wal: wal.clone().limited() });
+        if leader == Some(from) && !self.reads_pages(from) && wal.page.is_none() {
+            leader_wal::set_told(from, term, &[wal.clone().limited()], !wal.is_full());
+        } else if leader == Some(from) {
+            if let Some(pages) = self.leader_wal.receiving.entry(from).or_default().add(wal.clone()) {
+                leader_wal::set_told(from, term, &pages, true);
+            }
         } else if leader == Some(self.node.hard().node)
             && term == self.node.hard().term
             && let Some((_, archived)) = wal.archived
         {
             leader_wal::heard_unarchived(from, archived.saturating_add(1));
+        }
+    }
+
+    /// A follower of an earlier release knows only the slots of the first page, and reports that its copies are ready.
+    pub(super) fn note_unlisted_slots(&self, envelope: &mut Envelope) {
+        if let Message::HeartbeatAck(ack) = &mut envelope.message {
+            ack.lacks_slots |= self.leader_wal.own.len() > 1 && !self.reads_pages(envelope.from);
         }
     }
 }

@@ -36,7 +36,7 @@ use pgrx::{PgSqlErrorCode, ereport, pg_guard, pg_sys, warning};
 use self::certificates::Certificates;
 use self::health::Health;
 use self::incidents::Incidents;
-use self::leader_wal::LastTold;
+use self::leader_wal::Exchange;
 use self::observer::Observer;
 use self::peers::Dialled;
 use self::probe::Probe;
@@ -101,7 +101,7 @@ struct Controller {
     health: Health,
     incidents: Incidents,
     dialled: Dialled,
-    last_told: LastTold,
+    leader_wal: Exchange,
     /// When the status was published last (CLOCK_BOOTTIME ms), and what was essential in it.
     published_at: Millis,
     published: Essentials,
@@ -175,7 +175,7 @@ impl Controller {
             replay: ReplayWatch::default(),
             certificates,
             dialled: Dialled::new(),
-            last_told: LastTold::default(),
+            leader_wal: Exchange::default(),
             published_at: 0,
             published: Essentials::default(),
             missing_space,

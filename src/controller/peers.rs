@@ -34,12 +34,13 @@ impl Controller {
             }
             NetEvent::Unreached(peer) => self.feed(Input::Unreached(peer)),
             NetEvent::Found(peer, host, port) => self.feed(Input::Found(peer, host, port)),
-            NetEvent::Message(envelope) => {
+            NetEvent::Message(mut envelope) => {
                 self.take_secrets(&envelope);
                 self.take_health(&envelope);
                 self.observer.received(&envelope, self.node.config());
                 log_message("from", envelope.from, &envelope.message);
                 self.take_leader_wal(&envelope);
+                self.note_unlisted_slots(&mut envelope);
                 // Some events could not be sent before the peer had announced that it reads them.
                 if envelope.message == Message::Reads(3) {
                     self.send_newest_events(envelope.from);

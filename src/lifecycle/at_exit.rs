@@ -15,6 +15,7 @@ use super::repair::failed_replay::reclone_if_repeated;
 use super::restart::reexec::Image;
 use super::restart::request::Repair;
 use super::restart::signals;
+use super::start::origin_limit;
 use crate::files::fault;
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::lifecycle::repair::rewind::{self, HalfRewound};
@@ -93,6 +94,9 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
         && life.page.failed_replay.position().is_some_and(reclone_if_repeated)
         && !stopping()
     {
+        start_again(&life.image);
+    }
+    if code == 1 && !stopping() && life.page.failed_replay.lacks_origins() && origin_limit::record_higher() {
         start_again(&life.image);
     }
     let Some(request) = life.page.take_request().filter(|_| life.has_started()) else {

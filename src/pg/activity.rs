@@ -13,6 +13,8 @@ const BACKUP_STREAMED: usize = 2;
 pub struct Session {
     pub pid: i32,
     pub application_name: String,
+    /// The process copies the primary's failover slots.
+    pub synchronizes_slots: bool,
     /// As in `pg_stat_progress_basebackup`, once a base backup has begun to send files.
     pub backup_streamed: Option<i64>,
 }
@@ -33,6 +35,7 @@ pub fn sessions() -> Vec<Session> {
             .map(|status| Session {
                 pid: status.st_procpid,
                 application_name: CStr::from_ptr(status.st_appname).to_string_lossy().into_owned(),
+                synchronizes_slots: compat::is_slot_sync_worker(status.st_backendType),
                 backup_streamed: Some(status.st_progress_param[BACKUP_STREAMED]).filter(|bytes| {
                     *bytes > 0
                         && status.st_progress_command

@@ -409,6 +409,27 @@ fn has_standby_bits(version: u32) -> bool {
 /// (`synchronized_standby_slots`)?
 pub const HAS_FAILOVER_SLOTS: bool = by_version([false, false, true, true, true]);
 
+/// Whether this kind of process copies the failover slots.
+#[cfg(any(feature = "pg15", feature = "pg16"))]
+pub fn is_slot_sync_worker(_kind: pg_sys::BackendType::Type) -> bool {
+    false
+}
+
+/// Whether this kind of process copies the failover slots.
+#[cfg(any(feature = "pg17", feature = "pg18", feature = "pg19"))]
+pub fn is_slot_sync_worker(kind: pg_sys::BackendType::Type) -> bool {
+    kind == pg_sys::BackendType::B_SLOTSYNC_WORKER
+}
+
+/// The setting that limits the number of replication origins.
+pub const ORIGIN_LIMIT: &CStr = {
+    let (old, new) = (c"max_replication_slots", c"max_active_replication_origins");
+    by_version([old, old, old, new, new])
+};
+
+/// Whether the server can summarize WAL for incremental backups.
+pub const HAS_WAL_SUMMARIZER: bool = by_version([false, false, true, true, true]);
+
 /// Forgets that `transaction_timeout`, a setting that exists since version 17, has expired, because the
 /// transaction that it was for is over.
 #[cfg(any(feature = "pg17", feature = "pg18", feature = "pg19"))]

@@ -50,11 +50,17 @@ pub fn install(seen: Seen) {
 
 /// Whether this process writes messages of this level, WARNING or worse, to the log. PostgreSQL calls the hook only for those messages.
 pub fn sees(level: PgLogLevel) -> bool {
-    // For the server log, LOG ranks between ERROR and FATAL (`is_log_level_output`, elog.c).
-    match super::compat::log_level() {
-        least if least == PgLogLevel::LOG as i32 => level as i32 >= PgLogLevel::FATAL as i32,
-        least => level as i32 >= least,
-    }
+    is_logged(level as i32, super::compat::log_level())
+}
+
+/// Whether a message of this level is logged if `log_min_messages` is `least` (`is_log_level_output` in elog.c).
+pub(super) fn is_logged(level: i32, least: i32) -> bool {
+    // For the server log, LOG ranks between ERROR and FATAL.
+    let rank = |level: i32| match level.cast_unsigned() {
+        pg_sys::LOG | pg_sys::LOG_SERVER_ONLY => 2 * pg_sys::PGERROR + 1,
+        other => 2 * other,
+    };
+    rank(level) >= rank(least)
 }
 
 static IDLE_ORPHAN: OnceCell<fn()> = OnceCell::new();

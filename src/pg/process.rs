@@ -109,6 +109,11 @@ pub fn is_extension_worker() -> bool {
     worker_library().is_some_and(|library| library != c"biha" && library != c"postgres")
 }
 
+/// Is this a parallel worker or a worker of logical replication?
+pub fn is_builtin_worker() -> bool {
+    worker_library() == Some(c"postgres")
+}
+
 /// Whether this process serves a connection.
 pub fn has_client() -> bool {
     // SAFETY: the variable is set at the start of the process.

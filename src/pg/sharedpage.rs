@@ -20,21 +20,30 @@ unsafe impl<const N: usize> Shareable for [AtomicU8; N] {}
 /// Maps a value whose bytes are all zero, and shares it with all children that are forked from now on. It is never
 /// unmapped. A process loses it with `execv`.
 pub fn map<T: Shareable>() -> io::Result<&'static T> {
+    let address = map_zeros(size_of::<T>())?;
+    // SAFETY: the mapping is aligned to a page, large enough, and never unmapped. `Shareable` says that zeros are a
+    // valid value.
+    Ok(unsafe { &*address.cast::<T>() })
+}
+
+/// As [`map`], for a size that depends on the settings. The kernel provides only the pages that are used.
+pub fn map_bytes(size: usize) -> io::Result<&'static [AtomicU8]> {
+    let address = map_zeros(size)?;
+    // SAFETY: the mapping has this size and is never unmapped, and any byte is a valid atomic.
+    Ok(unsafe { std::slice::from_raw_parts(address.cast(), size) })
+}
+
+fn map_zeros(size: usize) -> io::Result<*mut libc::c_void> {
     // SAFETY: this makes a new anonymous mapping where the kernel finds space, and changes no other one.
     let address = unsafe {
         libc::mmap(
             ptr::null_mut(),
-            size_of::<T>(),
+            size,
             libc::PROT_READ | libc::PROT_WRITE,
             libc::MAP_SHARED | libc::MAP_ANONYMOUS,
             -1,
             0,
         )
     };
-    if address == libc::MAP_FAILED {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the mapping is aligned to a page, large enough, and never unmapped. `Shareable` says that zeros are a
-    // valid value.
-    Ok(unsafe { &*address.cast::<T>() })
+    if address == libc::MAP_FAILED { Err(io::Error::last_os_error()) } else { Ok(address) }
 }

@@ -151,9 +151,14 @@ impl Stored {
         (data.persistency == pg_sys::ReplicationSlotPersistency::RS_PERSISTENT).then(|| Stored {
             restart: Lsn(data.restart_lsn),
             is_logical: data.database != pg_sys::InvalidOid,
-            is_synchronized: compat::is_failover_slot(&data) && !compat::slot_is_of_a_primary(&data),
+            is_synchronized: is_synchronized(&data),
         })
     }
+}
+
+/// Whether PostgreSQL has copied the slot from a primary.
+fn is_synchronized(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
+    compat::is_failover_slot(data) && !compat::slot_is_of_a_primary(data)
 }
 
 fn all(is_wanted: impl Fn(&pg_sys::ReplicationSlotPersistentData) -> bool) -> Vec<Slot> {
@@ -328,11 +333,14 @@ impl Drop for DatabaseLock {
 
 /// Drops a slot that nobody uses.
 pub fn drop(name: &str) -> Result<(), String> {
-    let database = each(|data, _| (text(&data.name) == name).then(|| data.database.to_u32()));
-    let _database = match database.first() {
-        Some(database) if *database != 0 => Some(DatabaseLock::take(*database)?),
-        _ => None,
-    };
+    let data = each(|data, _| (text(&data.name) == name).then_some(*data)).pop();
+    let database = data.map(|data| data.database.to_u32()).filter(|database| *database != 0);
+    let _database = database.map(DatabaseLock::take).transpose()?;
+    if recovery::in_progress() && data.as_ref().is_some_and(is_synchronized) {
+        // `ReplicationSlotDrop` refuses such a copy, but PostgreSQL drops any ephemeral slot when that slot is released.
+        let ephemeral = pg_sys::ReplicationSlotPersistency::RS_EPHEMERAL;
+        return hold(name, compat::acquire_slot, |slot| slot.write(|slot| slot.data.persistency = ephemeral));
+    }
     let name = CString::new(name).map_err(|e| e.to_string())?;
     wait::caught(move || {
         // SAFETY: this process has acquired no slot. The call raises an ERROR if another process uses this one.

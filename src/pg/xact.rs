@@ -95,6 +95,20 @@ pub fn status(full_id: u64) -> Option<String> {
     unsafe { pgrx::direct_function_call(pg_sys::pg_xact_status, &[Some(pg_sys::Datum::from(full_id))]) }
 }
 
+/// Keeps the abort of this transaction from advancing the session's replication origin, as it does since version 16. The client would
+/// otherwise resume after a transaction that was never committed.
+pub fn forget_origin_position() {
+    if super::recovery::in_progress() {
+        return;
+    }
+    // SAFETY: the functions have no arguments. The second raises no ERROR if the session has an origin.
+    unsafe {
+        if pgrx::direct_function_call(pg_sys::pg_replication_origin_session_is_setup, &[]) == Some(true) {
+            pgrx::direct_function_call_as_datum(pg_sys::pg_replication_origin_xact_reset, &[]);
+        }
+    }
+}
+
 /// Whether this session is in a transaction block or in a subtransaction.
 pub fn in_block() -> bool {
     // SAFETY: both functions only read this process's memory.

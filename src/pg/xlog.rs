@@ -135,14 +135,13 @@ pub fn archiving() -> bool {
 /// Treats a file of pg_wal as the WAL receiver treats what it has received: the former leader has archived it, and this
 /// server does so only if `archive_mode` is `always`.
 pub fn archive_received(name: &str) {
-    // SAFETY: this is a plain variable of this process.
-    if unsafe { pg_sys::XLogArchiveMode } == pg_sys::ArchiveMode::ARCHIVE_MODE_ALWAYS as i32 {
-        return archive(name);
-    }
-    if let Ok(name) = CString::new(name) {
-        // SAFETY: the name is NUL-terminated. The function creates or renames a file in pg_wal/archive_status. If it raises
-        // an ERROR, the boundary turns that into a panic.
-        unsafe { pg_guard_ffi_boundary(|| XLogArchiveForceDone(name.as_ptr())) };
+    let Ok(name) = CString::new(name) else { return };
+    // SAFETY: the mode is a plain variable, and the name is NUL-terminated. Both functions create or rename a file in pg_wal/archive_status.
+    // If one raises an ERROR, the boundary turns that into a panic.
+    unsafe {
+        let is_always = pg_sys::XLogArchiveMode == pg_sys::ArchiveMode::ARCHIVE_MODE_ALWAYS as i32;
+        let mark = if is_always { XLogArchiveNotify } else { XLogArchiveForceDone };
+        pg_guard_ffi_boundary(|| mark(name.as_ptr()));
     }
 }
 
@@ -156,16 +155,6 @@ pub fn removed_up_to() -> Lsn {
 pub fn max_slot_wal_keep_size() -> u64 {
     // SAFETY: this is a plain variable of this process. -1 stands for no limit.
     u64::try_from(unsafe { pg_sys::max_slot_wal_keep_size_mb }).map_or(u64::MAX, |mb| mb << 20)
-}
-
-/// Tells the archiver to archive a file of pg_wal. If the file cannot be marked for the archiver, PostgreSQL logs
-/// that.
-pub fn archive(name: &str) {
-    if let Ok(name) = CString::new(name) {
-        // SAFETY: the name is NUL-terminated. The function creates a file in pg_wal/archive_status and wakes the
-        // archiver. If it raises an ERROR, the boundary turns that into a panic.
-        unsafe { pg_guard_ffi_boundary(|| XLogArchiveNotify(name.as_ptr())) };
-    }
 }
 
 /// Sends the postmaster a signal.

@@ -49,6 +49,7 @@ pub fn register() {
 pub fn install() {
     wait::install();
     commit_timestamps::install();
+    redo::around_replay(|| {}, redo::observe_assigned_transactions);
     database_copies::install(await_reclone);
     redo::before_new_pages(growth::await_space);
     redo::before_new_fork(|place| {

@@ -15,7 +15,7 @@ use crate::members::role;
 use crate::pg::intercept::source_view;
 use crate::pg::{compat, probe_session};
 use crate::session::gate::{hold, logins};
-use crate::session::{consumer, consumer_limits, exit, outcomes};
+use crate::session::{consumer, consumer_limits, exit, incremental_backup, outcomes};
 
 /// The role with which members and bihactl connect.
 const USER: &CStr = c"biha_replication_user";
@@ -97,6 +97,7 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
     }
     if sends_wal && !has_database {
         consumer::begin();
+        incremental_backup::begin();
     } else if sends_wal {
         consumer::begin_decoding();
     }

@@ -8,6 +8,7 @@ pub mod consumer_limits;
 pub mod exit;
 pub mod gate;
 mod guard;
+mod incremental_backup;
 pub mod login;
 pub mod outcomes;
 pub mod utility;

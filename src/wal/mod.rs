@@ -16,6 +16,8 @@ pub mod rate;
 pub mod report;
 pub mod saved_slots;
 pub mod slots;
+pub mod summaries;
+pub mod summary_merge;
 pub mod tail;
 
 use biha_core::Timeline;

@@ -1,15 +1,17 @@
 //! What the leader tells the others of the WAL that is still needed outside the cluster. No decision about roles
 //! depends on it: the core only carries it.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
-use crate::{Lsn, NodeId, Timeline};
+use crate::{Lsn, NodeId, Revision, Timeline};
 
-/// The most slots of each kind in a [`LeaderWal`].
+/// The most slots of each kind in one message.
 const MAX_SLOTS: usize = 64;
 /// The longest name of a slot, in bytes: PostgreSQL has no longer ones.
 const MAX_NAME: usize = 63;
-/// The most bytes of decoding states in a [`LeaderWal`]. One has some hundred, and four more for each transaction that has changed
+/// The most bytes of decoding states in one message. One has some hundred, and four more for each transaction that has changed
 /// the catalog beside a long one. With this limit the largest message still fits into a frame. Version 0.3.0 ignores the states
 /// beyond 8 kB.
 const MAX_STATES: usize = 32 * 1024;
@@ -24,6 +26,46 @@ pub struct LeaderWal {
     pub slots: Vec<KeptSlot>,
     /// Its logical ones. Where PostgreSQL copies them itself, only the failover slots are listed, without states.
     pub logical: LogicalSlots,
+    /// The place of this message among those that list all slots; `None` from a release that sends only the first message.
+    #[serde(skip)]
+    pub page: Option<Page>,
+}
+
+/// One of the messages into which a [`LeaderWal`] is divided.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Page {
+    /// Identifies the list. A full queue drops messages, and the pages of two lists must not be joined.
+    pub serial: u32,
+    /// The number of this page, from 0.
+    pub index: u32,
+    /// The number of pages in the list.
+    pub count: u32,
+}
+
+impl Page {
+    /// The first revision that sends and reads more than one page.
+    pub const REVISION: Revision = 6;
+}
+
+/// The pages of a list that have arrived so far.
+#[derive(Debug, Default)]
+pub struct ReceivedPages(Vec<LeaderWal>);
+
+impl ReceivedPages {
+    /// Adds a page. Returns all pages if this is the last, and none was lost.
+    pub fn add(&mut self, wal: LeaderWal) -> Option<Vec<LeaderWal>> {
+        let page = wal.page?;
+        let expected =
+            self.0.last().and_then(|last| last.page).map(|last| Page { index: last.index + 1, ..last });
+        if expected != Some(page) {
+            self.0.clear();
+            if page.index != 0 {
+                return None;
+            }
+        }
+        self.0.push(wal.limited());
+        (page.index + 1 >= page.count).then(|| std::mem::take(&mut self.0))
+    }
 }
 
 /// A physical replication slot on the leader.
@@ -82,6 +124,48 @@ pub struct DecodingState {
 }
 
 impl LeaderWal {
+    /// The number of pages for so many slots.
+    pub fn pages_for(slots: usize) -> usize {
+        slots.div_ceil(MAX_SLOTS).max(1)
+    }
+
+    /// Divides the slots into messages, which have no [`Page`] yet. Each decoding state goes with the first slot that needs it.
+    pub fn into_pages(self) -> Vec<LeaderWal> {
+        let LogicalSlots { slots, states, rewritten, rows_kept } = self.logical;
+        let count = LeaderWal::pages_for(self.slots.len().max(slots.len()));
+        let mut states: BTreeMap<Lsn, DecodingState> =
+            states.into_iter().map(|state| (state.lsn, state)).collect();
+        let (mut physical, mut logical) = (self.slots.chunks(MAX_SLOTS), slots.chunks(MAX_SLOTS));
+        let mut pages = Vec::new();
+        for _ in 0..count {
+            let slots = logical.next().unwrap_or_default().to_vec();
+            let states = slots.iter().filter_map(|slot| states.remove(&slot.restart_lsn)).collect();
+            let page = LeaderWal {
+                archived: self.archived,
+                slots: physical.next().unwrap_or_default().to_vec(),
+                logical: LogicalSlots { slots, states, rewritten, rows_kept: rows_kept.clone() },
+                page: None,
+            };
+            pages.push(page.limited());
+        }
+        pages
+    }
+
+    /// Undoes [`LeaderWal::into_pages`]; `None` without a page.
+    pub fn join(pages: impl IntoIterator<Item = LeaderWal>) -> Option<LeaderWal> {
+        pages.into_iter().reduce(|mut all, page| {
+            all.slots.extend(page.slots);
+            all.logical.slots.extend(page.logical.slots);
+            all.logical.states.extend(page.logical.states);
+            all
+        })
+    }
+
+    /// Whether a further slot of one kind would not fit into this message.
+    pub fn is_full(&self) -> bool {
+        self.slots.len().max(self.logical.slots.len()) >= MAX_SLOTS
+    }
+
     /// Leaves out the slots and states that do not fit into a message, and slots with names that PostgreSQL does not allow: the names get
     /// into files.
     #[must_use]
@@ -109,20 +193,58 @@ impl LeaderWal {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_largest_message_fits_into_a_frame() {
-        let name = "x".repeat(MAX_NAME);
-        let logical = LogicalSlot {
-            name: name.clone(),
+    fn logical_slot(name: &str, restart: u64) -> LogicalSlot {
+        LogicalSlot {
+            name: name.to_owned(),
             database: 5,
-            plugin: name.clone(),
+            plugin: name.to_owned(),
             two_phase: false,
             two_phase_at: Lsn(0),
-            restart_lsn: Lsn(1),
+            restart_lsn: Lsn(restart),
             catalog_xmin: 3,
             confirmed_flush: Lsn(1),
             has_state: true,
+        }
+    }
+
+    #[test]
+    fn the_pages_have_every_slot_and_state() {
+        for (physical, logical) in [(0, 0), (64, 1), (65, 0), (3, 1000)] {
+            let kept = |number| KeptSlot { name: format!("p{number}"), restart_lsn: Lsn(number) };
+            let logical = LogicalSlots {
+                slots: (0..logical).map(|number| logical_slot(&format!("l{number}"), number)).collect(),
+                states: (0..logical)
+                    .map(|number| DecodingState { lsn: Lsn(number), content: vec![1; 200] })
+                    .collect(),
+                rewritten: Lsn(1),
+                rows_kept: vec![(NodeId(2), 3)],
+            };
+            let wal = LeaderWal {
+                archived: Some((1, 1)),
+                slots: (0..physical).map(kept).collect(),
+                logical,
+                page: None,
+            };
+            assert_eq!(LeaderWal::join(wal.clone().into_pages()), Some(wal));
+        }
+    }
+
+    #[test]
+    fn a_list_with_a_lost_page_is_not_used() {
+        let mut received = ReceivedPages::default();
+        let mut add = |serial, index| {
+            let page = Some(Page { serial, index, count: 3 });
+            received.add(LeaderWal { page, ..LeaderWal::default() }).map(|pages| pages.len())
         };
+        assert_eq!([add(1, 0), add(1, 2)], [None; 2]);
+        assert_eq!([add(1, 0), add(2, 1), add(2, 2)], [None; 3]);
+        assert_eq!([add(2, 0), add(3, 0), add(3, 1), add(3, 2)], [None, None, None, Some(3)]);
+    }
+
+    #[test]
+    fn the_largest_message_fits_into_a_frame() {
+        let name = "x".repeat(MAX_NAME);
+        let logical = logical_slot(&name, 1);
         let logical = LogicalSlots {
             slots: vec![logical; MAX_SLOTS],
             states: vec![DecodingState { lsn: Lsn(1), content: vec![0; MAX_STATES / MAX_SLOTS] }; MAX_SLOTS],
@@ -130,7 +252,7 @@ mod tests {
             rows_kept: vec![(NodeId(1), 3); 64],
         };
         let slots = vec![KeptSlot { name, restart_lsn: Lsn(1) }; MAX_SLOTS];
-        let packed = crate::wire::pack(&LeaderWal { archived: Some((1, 1)), slots, logical });
+        let packed = crate::wire::pack(&LeaderWal { archived: Some((1, 1)), slots, logical, page: None });
         assert!(packed.is_ok_and(|bytes| bytes.len() + 1024 < crate::wire::MAX_BODY));
     }
 
@@ -142,7 +264,7 @@ mod tests {
         let state = |length| DecodingState { lsn: Lsn(1), content: vec![0; length] };
         let states = vec![state(500), state(MAX_STATES), state(MAX_STATES - 500)];
         let logical = LogicalSlots { states, ..LogicalSlots::default() };
-        let limited = LeaderWal { archived: None, slots, logical }.limited();
+        let limited = LeaderWal { archived: None, slots, logical, page: None }.limited();
         assert_eq!(limited.slots, vec![slot(MAX_NAME); MAX_SLOTS]);
         assert_eq!(limited.logical.states, [state(500), state(MAX_STATES - 500)]);
     }

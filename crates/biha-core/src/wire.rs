@@ -25,10 +25,12 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::formats::codec::{MAX_BODY, PROTOCOL_VERSION, WireError, pack, unpack};
 use crate::formats::{self, EnvelopeV1, EnvelopeV2, EnvelopeV3, EnvelopeV4, Fields};
-use crate::{ClusterId, Command, Envelope, Incarnation, Message, NodeId, Revision, ScheduleEdit, Setting};
+use crate::{
+    ClusterId, Command, Envelope, Incarnation, Message, NodeId, Page, Revision, ScheduleEdit, Setting,
+};
 
 /// What this release reads.
-pub const REVISION: Revision = 5;
+pub const REVISION: Revision = 6;
 /// What a node is taken to read until it says more.
 pub const UNANNOUNCED: Revision = 2;
 /// What a node sends after its hello. Release 0.3.0 understands only the first message.
@@ -112,6 +114,8 @@ pub fn encode_for(envelope: &Envelope, reader: Revision) -> Result<Vec<u8>, Wire
 pub fn can_read(reader: Revision, message: &Message) -> bool {
     match message {
         Message::Health(_) => reader >= 5,
+        // An earlier release would take this page for the whole list.
+        Message::LeaderWal(wal) if wal.page.is_some_and(|page| page.index > 0) => reader >= Page::REVISION,
         Message::Forward { command: Command::Schedule(edit, _), .. }
             if matches!(**edit, ScheduleEdit::AddSwitchoverFrom(..)) =>
         {

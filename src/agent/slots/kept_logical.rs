@@ -12,7 +12,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use biha_core::{DecodingState, LogicalSlot, LogicalSlots, Lsn, NodeId, Position, Timeline, TimelineEntry};
+use biha_core::{
+    DecodingState, LogicalSlot, LogicalSlots, Lsn, Member, NodeId, Position, Timeline, TimelineEntry,
+};
 use biha_health::backups::SlotFate;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
@@ -67,12 +69,36 @@ impl KeptLogicalSlots {
             drop_overtaken(replayed);
         }
         // Before sessions are let in, the replay drops databases without a lock, and this process could hold a slot of one.
-        if !compat::HAS_FAILOVER_SLOTS
-            && recovery::accepts_sessions()
-            && let Err(error) = self.copy(status)
-        {
+        if !recovery::accepts_sessions() {
+            return;
+        }
+        let result = if is_cascaded(status) {
+            self.drop_copies()
+        } else if compat::HAS_FAILOVER_SLOTS {
+            Ok(())
+        } else {
+            self.copy(status)
+        };
+        if let Err(error) = result {
             warning!("could not copy the leader's logical replication slots: {error}");
         }
+    }
+
+    fn drop_copies(&mut self) -> io::Result<()> {
+        let copies: Vec<String> = if compat::HAS_FAILOVER_SLOTS {
+            slots::failover().into_iter().map(|copy| copy.slot.name).collect()
+        } else {
+            files::read_good()?.into_keys().collect()
+        };
+        let is_unused_copy = |slot: &&Slot| slot.user.is_none() && !slot.lost && copies.contains(&slot.name);
+        for Slot { name, .. } in slots::logical().iter().filter(is_unused_copy) {
+            let dropped = slots::drop(name);
+            if dropped.is_ok() {
+                AGENT.log(&format!("dropped the copy of logical replication slot \"{name}\": this node streams from a follower"));
+            }
+            self.report(name, dropped);
+        }
+        Ok(())
     }
 
     fn copy(&mut self, status: &Status) -> io::Result<()> {
@@ -121,7 +147,10 @@ impl KeptLogicalSlots {
         let LogicalSlots { slots: mut wanted, states, rewritten, .. } = heard;
         wanted.retain(|slot| files::are_kept() && keep_slots::names(&slot.name));
         let here = Here { timeline, oldest: kept::begins_at(replayed)?, rewritten, rows_kept };
-        for step in steps(&wanted, &own, &good, &states, here) {
+        for step in steps(&wanted, &own, &good, &states, here)
+            .into_iter()
+            .take_while(|_| !board::orders::is_pending())
+        {
             let result = carry_out(step, &states, &mut good, timeline);
             self.report(step.name(), result);
         }
@@ -145,6 +174,13 @@ impl KeptLogicalSlots {
             Err(_) => {}
         }
     }
+}
+
+/// Whether this node cannot lead and streams from a follower. Its copies would stop advancing, while its feedback would still carry their
+/// `catalog_xmin` to the leader.
+fn is_cascaded(status: &Status) -> bool {
+    let may_lead = status.config.members.get(&status.node).is_some_and(Member::is_electable);
+    !may_lead && status.wal_sources.contains_key(&status.node)
 }
 
 /// The slots of this leader, for the others; `None` if one moves on at this moment.

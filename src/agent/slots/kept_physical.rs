@@ -139,7 +139,9 @@ impl KeptPhysicalSlots {
         let owed = wanted.iter().map(|slot| slot.restart_lsn).filter(|restart| *restart >= fetchable);
         let wal =
             FollowerWal { oldest: owed.fold(kept::begins_at(replayed)?, Lsn::min), replayed: replayed.lsn };
-        for step in steps(&wanted, &own, &copies, wal) {
+        for step in
+            steps(&wanted, &own, &copies, wal).into_iter().take_while(|_| !board::orders::is_pending())
+        {
             self.carry_out(step);
         }
         // A promotion would recreate a dropped copy that is still listed.

@@ -27,7 +27,8 @@ pub fn report(status: &Status) {
         let mut all = slots::made_by_users().into_iter().chain(pg_slots::logical());
         board::agent().has_consumers.store(all.any(|slot| slot.user.is_some()), Ordering::Relaxed);
     } else if recovery::is_consistent() && slots::told(status).is_some() {
-        set(kept_slots::all(status).iter().any(|slot| slot.lacking));
+        let has_unknown_slots = board::leader_wal::told().is_some_and(|told| !told.is_complete);
+        set(has_unknown_slots || kept_slots::all(status).iter().any(|slot| slot.lacking));
     }
 }
 

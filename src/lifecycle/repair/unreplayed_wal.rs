@@ -17,7 +17,7 @@ use crate::lifecycle::messages::log;
 use crate::pg::control::{self, ControlFile, State};
 use crate::pg::xlog;
 use crate::wal::footprint::Footprint;
-use crate::wal::{self, archive_status, tail};
+use crate::wal::{self, archive_status, summaries, tail};
 
 /// Whether this standby has provably never replayed past `fork`. pg_rewind would then find nothing to do, so `biha.autowaltrim` does
 /// not apply.
@@ -60,6 +60,11 @@ pub fn discard_after(fork: Position) {
         }
         Footprint::extended(fork).0.save()?;
         pause_point::reach("trim-cut");
+        let removed = summaries::discard_after(&data.join(wal::DIR), fork)?;
+        if removed > 0 {
+            let hint = "If the WAL before the fork cannot be summarized again, the next incremental backup of this node is refused.";
+            log(&format!("removed {removed} WAL summaries that include WAL after {fork}"), Some(hint));
+        }
         truncate(&data.join(wal::DIR), fork, xlog::segment_size()).map(|()| true)
     };
     match std::env::current_dir().and_then(|data| run(&data)) {

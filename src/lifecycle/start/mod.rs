@@ -4,6 +4,7 @@
 mod logical_copies;
 mod lowered_settings;
 pub mod minimum_settings;
+pub mod origin_limit;
 mod own_address;
 mod passed_forks;
 mod prepared_transactions;
@@ -55,6 +56,7 @@ pub struct Refusal {
 pub fn correct_settings(image: &Image) {
     lowered_settings::apply_if_possible(image);
     minimum_settings::raise();
+    origin_limit::raise();
     required_settings::put_in_force();
 }
 
@@ -78,6 +80,7 @@ pub fn prepare(first: bool) -> Result<(), Refusal> {
     if first {
         minimum_settings::report_waiting();
         required_settings::report_ignored();
+        origin_limit::report_raised();
         reclone::remove_leftovers();
     }
     let could_not = |what: &str, error: &io::Error| Refusal {
@@ -87,6 +90,8 @@ pub fn prepare(first: bool) -> Result<(), Refusal> {
     // A node that starts is finished, even if the bihactl that made it was cut short.
     remove(Path::new(paths::UNFINISHED)).map_err(|e| could_not("remove bihactl's mark", &e))?;
     standby_signal::write().map_err(|e| could_not("create file \"standby.signal\"", &e))?;
+    // PostgreSQL removes the request only at the first start, and would obey it after a crash without an election.
+    remove(Path::new(xlog::PROMOTE_FILE)).map_err(|e| could_not("remove a request for a promotion", &e))?;
     if !referee::is_referee() {
         note_unelected_promotion().map_err(|e| could_not("record a promotion without an election", &e))?;
     }
@@ -115,6 +120,7 @@ pub fn prepare(first: bool) -> Result<(), Refusal> {
     wal::saved_slots::restore()
         .unwrap_or_else(|error| pgrx::log!("could not restore a replication slot: {error}"));
     log_removed("copies of logical replication slots, as wal_level is not logical", logical_copies::clear())?;
+    log_removed("a replication slot that only a primary advances", logical_copies::clear_reserved())?;
     if compat::FORGETS_PREPARED_TRANSACTIONS {
         log_removed(
             "files of transactions that recovery prepares again",

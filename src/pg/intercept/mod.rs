@@ -10,5 +10,6 @@ pub mod receiver_view;
 pub mod redo;
 pub mod server_tls;
 pub mod source_view;
+pub mod summary_reads;
 mod throttle;
 pub mod wal_stream;

@@ -268,6 +268,23 @@ pub fn deactivate_commit_timestamps() {
     unsafe { pg_sys::CommitTsParameterChange(false, true) };
 }
 
+/// Has a hot standby create the pages of pg_subtrans for all transaction IDs that the primary has assigned. Only for the startup process,
+/// after the last record.
+///
+/// A standby creates such a page when it sees a record of a transaction in that page, but it also takes the next ID from checkpoints. If the
+/// transactions have written no WAL, the page is missing after the promotion, and subtransactions fail.
+pub fn observe_assigned_transactions() {
+    let last = pg_sys::TransactionId::from((crate::pg::xact::next_full_id() as u32).wrapping_sub(1));
+    // SAFETY: the variable belongs to this process. Replay calls the same function before each record.
+    unsafe {
+        if pg_sys::standbyState != pg_sys::HotStandbyState::STANDBY_DISABLED
+            && last >= pg_sys::FirstNormalTransactionId
+        {
+            pg_sys::RecordKnownAssignedTransactionIds(last);
+        }
+    }
+}
+
 /// Whether the checkpoint record that is about to be replayed can become a restartpoint (`RecoveryRestartPoint` in xlog.c).
 pub fn accepts_restartpoint() -> bool {
     // SAFETY: the function only reads this process's memory.

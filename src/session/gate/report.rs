@@ -8,6 +8,7 @@ use pgrx::{PgLogLevel, PgSqlErrorCode};
 
 use crate::board::{self, Status, counts};
 use crate::pg::postmaster;
+use crate::pg::{process, xact};
 
 const NO_LEADER: &str = "No leader is known now; try again when one has been elected.";
 
@@ -20,6 +21,7 @@ const NOBODY_CHOSEN: &str =
 /// and 40P01 would say that this may be done at once and on this server, and 40003 that the outcome is unknown.
 pub fn refuse_commit(command: &str) -> ! {
     let code = PgSqlErrorCode::ERRCODE_TRANSACTION_ROLLBACK;
+    xact::forget_origin_position();
     raise(code, format!("cannot execute {command}: this node does not accept writes now"))
 }
 
@@ -78,7 +80,9 @@ fn raise(code: PgSqlErrorCode, message: String) -> ! {
     let (detail, hint) = explain_refusal().unwrap_or_else(|missing| {
         (missing.to_owned(), "Connect to another node, or try again later.".to_owned())
     });
-    ErrorReport::new(code, message, "biha").set_detail(detail).set_hint(hint).report(PgLogLevel::ERROR);
+    // Such a worker exits in any case. After an ERROR it would first try to disable a subscription that has `disable_on_error`.
+    let level = if process::is_builtin_worker() { PgLogLevel::FATAL } else { PgLogLevel::ERROR };
+    ErrorReport::new(code, message, "biha").set_detail(detail).set_hint(hint).report(level);
     unreachable!("an ERROR does not return")
 }
 

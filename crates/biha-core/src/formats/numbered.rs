@@ -70,6 +70,8 @@ const SET_MAX_REPLAY_LAG: u16 = 26;
 const REPLAY_REPORT: u16 = 27;
 /// Field of [`Heartbeat::replay`](crate::Heartbeat::replay).
 const REPLAY_OUTLOOK: u16 = 28;
+/// Field of [`LeaderWal::page`](crate::LeaderWal::page).
+const PAGE: u16 = 29;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -151,6 +153,7 @@ impl Fields {
             Message::Forward { command: Command::SetLeaderWithDrain(_, drain), .. } => {
                 none.with(DRAIN, &Some(*drain))
             }
+            Message::LeaderWal(wal) => none.with(PAGE, &wal.page),
             Message::Secrets(secrets) => none.with(SECRETS, &Some(secrets)),
             Message::Health(report) => none.with(HEALTH, &Some(report)),
             _ => Ok(none),
@@ -202,6 +205,7 @@ impl Fields {
                 let max_loss: Option<_> = self.take(SET_MAX_LOSS)?;
                 settings.extend(max_loss.map(|(max_loss, when)| Setting::MaxLoss(max_loss, when)));
             }
+            Message::LeaderWal(wal) => wal.page = self.take(PAGE)?,
             Message::ForwardReply { .. } => {
                 if let Some(secrets) = self.take(SECRETS)? {
                     *message = Message::Secrets(secrets);

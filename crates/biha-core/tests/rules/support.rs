@@ -291,7 +291,7 @@ impl Numbers {
         };
         let command = Command::SetMember(NodeId(2), MemberSetting::Site("north".to_owned()));
         vec![
-            Message::LeaderWal(LeaderWal { archived, slots: vec![slot], logical }),
+            Message::LeaderWal(LeaderWal { archived, slots: vec![slot], logical, page: None }),
             Message::Config(Box::new(self.config_with_sites())),
             Message::Forward { request: self.n(), command },
         ]

@@ -81,6 +81,21 @@ fn a_health_report_goes_only_to_nodes_that_read_it() {
 }
 
 #[test]
+fn only_the_first_page_of_the_slots_goes_to_an_earlier_release() {
+    let mut all = Vec::new();
+    for (index, first_reader) in [(0, 3), (1, 6)] {
+        let page = Some(biha_core::Page { serial: 7, index, count: 2 });
+        let message = Message::LeaderWal(biha_core::LeaderWal { page, ..Default::default() });
+        assert_eq!((1..=wire::REVISION).find(|reader| wire::can_read(*reader, &message)), Some(first_reader));
+        let envelope = Numbers::counting().envelope(message);
+        let bytes = wire::encode(&envelope).unwrap();
+        assert_eq!(wire::decode(&bytes), Ok(Some((envelope, bytes.len()))));
+        all.extend(bytes);
+    }
+    crate::support::golden("wire-v4-slot-pages", &all);
+}
+
+#[test]
 fn only_a_drain_other_than_the_default_needs_version_4() {
     let forward = |drain| Message::Forward { request: 1, command: Command::set_leader(NodeId(2), drain) };
     assert!(wire::can_read(wire::UNANNOUNCED, &forward(Drain::DEFAULT)));
