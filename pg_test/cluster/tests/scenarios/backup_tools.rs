@@ -266,8 +266,7 @@ fn barman_goes_on_with_the_printed_configuration() {
 }
 
 /// The nodes share one repository. The leader is killed after the backup, and a follower is backed up, too. Then all nodes are lost.
-#[test]
-fn pgbackrest_brings_a_cluster_back() {
+fn bring_back_with_pgbackrest(name: &str, option: &str) {
     require(Need::External("barman".into()));
     require(Need::Program("rsync".into()));
     require(Need::Program("pgbackrest".into()));
@@ -276,9 +275,10 @@ fn pgbackrest_brings_a_cluster_back() {
     let mut expected = failover_lines();
     expected.push(expect("archiving is not configured", "pgBackRest's stanza has to be there first"));
     let builder = Cluster::builder().setting("archive_mode", "on");
-    run(test_name!(), builder, &expected, |cluster, figures| {
+    run(name, builder, &expected, |cluster, figures| {
         let begun = Instant::now();
-        let paths = format!("{place}\nlog-path={place}\nlock-path={place}/lock\nspool-path={place}/spool");
+        let paths =
+            format!("{place}\nlog-path={place}\nlock-path={place}/lock\nspool-path={place}/spool\n{option}");
         let configuration = recipe("pgbackrest-configuration").text.replace("/backup/pgbackrest", &paths);
         let file = repository.path().join("pgbackrest.conf");
         fs::write(&file, &configuration)?;
@@ -376,4 +376,14 @@ fn pgbackrest_brings_a_cluster_back() {
         ensure!(rows == "1,2,3,4", "the rows: {rows}");
         on(cluster, &node, "check").map(drop)
     });
+}
+
+#[test]
+fn pgbackrest_brings_a_cluster_back() {
+    bring_back_with_pgbackrest(test_name!(), "archive-async=n");
+}
+
+#[test]
+fn pgbackrest_brings_a_cluster_back_from_an_asynchronous_archive() {
+    bring_back_with_pgbackrest(test_name!(), "archive-async=y");
 }

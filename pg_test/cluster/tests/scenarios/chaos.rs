@@ -3,6 +3,7 @@
 //! `SEED=`, `FAULTS=`, `PLANNED=`, `DIVERGING=` and `SHAPE=` change a round.
 
 mod generated_states;
+mod incremental_backups;
 mod short;
 
 use std::env;

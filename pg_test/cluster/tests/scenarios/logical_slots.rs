@@ -128,7 +128,7 @@ fn decodes_on_demand() -> bool {
 }
 
 /// Lets the only node decode, and adds two more.
-fn make_logical(cluster: &mut Cluster) -> Result<()> {
+pub fn make_logical(cluster: &mut Cluster) -> Result<()> {
     let first = cluster.leader()?;
     if !decodes_on_demand() {
         // Further nodes get the value in this file, too.

@@ -11,7 +11,6 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::Address;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
-use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::run::{both_streams, run as run_program};
 use biha_cluster_tests::scenario::run;
@@ -109,13 +108,10 @@ fn single_user_mode_is_postgresqls_own() {
 }
 
 /// Takes a base backup, incremental if there is one that it can build on.
-fn back_up(node: &Node, to: &Path, earlier: Option<&Path>) -> Result<()> {
+fn back_up(node: &Node, to: &Path) -> Result<()> {
     let mut backup = node.program("pg_basebackup");
     backup.args(["-h", &node.address.host, "-p", &node.address.port.to_string()]);
     backup.args(["-U", "postgres", "-c", "fast", "-X", "stream", "-D"]).arg(to);
-    if let Some(earlier) = earlier {
-        backup.arg("--incremental").arg(earlier.join("backup_manifest"));
-    }
     run_program(&mut backup).map(drop)
 }
 
@@ -126,12 +122,7 @@ impl Copy {
     /// Takes the backup, and adds these settings to its configuration.
     fn of(cluster: &Cluster, node: &Node, settings: &str) -> Result<Copy> {
         let data = cluster.directory.join(format!("copy{}", node.id));
-        back_up(node, &data, None)?;
-        Self::at(cluster, data, node, settings)
-    }
-
-    /// The same with a backup that is there.
-    fn at(cluster: &Cluster, data: PathBuf, node: &Node, settings: &str) -> Result<Copy> {
+        back_up(node, &data)?;
         let address = Address { port: node.address.port + 5, ..node.address.clone() };
         let log = cluster.directory.join(format!("copy{}.log", node.id));
         let copy = Copy(Node { address, data, log, ..node.clone() });
@@ -189,33 +180,6 @@ fn a_restored_copy_of_any_member_is_a_server_of_its_own() {
         }
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.own_status()? == before, "the leader or its term changed");
         ensure!(leader.value("SELECT sum(n) FROM kept")? == "42", "a copy's rows came to the cluster");
-        Ok(())
-    });
-}
-
-/// PostgreSQL 17 and later: the summaries of WAL that it needs are there on each node, also across a change of leader.
-#[test]
-fn an_incremental_backup_builds_on_one_of_the_former_leader() {
-    let name = test_name!();
-    require(Need::Postgres(17));
-    run(name, Cluster::builder().setting("summarize_wal", "on"), &failover_lines(), |cluster, _| {
-        let old = cluster.leader()?;
-        old.query("CREATE TABLE kept AS SELECT 40 AS n")?;
-        let [full, more, whole] = ["full", "more", "whole"].map(|name| cluster.directory.join(name));
-        back_up(old, &full, None)?;
-        old.query("INSERT INTO kept VALUES (1)")?;
-        cluster.set_leader(old, cluster.others(old.id)[0].id)?;
-        let new = cluster.wait_healthy(LONG_ENOUGH)?;
-        ensure!(new.id != old.id, "the leader is the same");
-        new.query("INSERT INTO kept VALUES (1)")?;
-        back_up(new, &more, Some(&full))?;
-        run_program(new.program("pg_combinebackup").args([&full, &more]).arg("-o").arg(&whole))?;
-
-        let copy = Copy::at(cluster, whole, new, "restore_command = 'false'\n")?;
-        let Copy(server) = &copy;
-        run_program(new.runner.command("touch").arg(server.data.join("recovery.signal")))?;
-        copy.start("recovery.signal")?;
-        ensure!(server.value("SELECT sum(n) FROM kept")? == "42", "other rows than those of the backup");
         Ok(())
     });
 }
