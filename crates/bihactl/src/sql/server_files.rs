@@ -44,6 +44,12 @@ impl ServerFiles {
         Ok(client.query_one(IS_SUPPORTED, &[])?.try_get(0)?)
     }
 
+    /// The content of a file in the server's data directory; empty if the file does not exist.
+    pub fn content(client: &mut Client, file: &str) -> Result<Vec<u8>, SqlError> {
+        let sql = "SELECT coalesce(pg_read_binary_file($1, 0, 100000000, true), '')";
+        Ok(client.query_one(sql, &[&file])?.try_get(0)?)
+    }
+
     pub fn read(client: &mut Client) -> Result<ServerFiles, SqlError> {
         client.batch_execute(WITHOUT_CONVERSION)?;
         let rows = client.query(SETTINGS, &[]);

@@ -64,6 +64,12 @@ impl Work {
             text.push(b'\n');
         }
         files::edit(&path, &text, SECRET, &mut self.undo)?;
+        // The node would otherwise need a restart for the cluster parameters that have changed since the backup.
+        let leader = self.leader.clone().context("no connection to the leader")?;
+        let parameters = leader.run(|client| ServerFiles::content(client, CLUSTER_CONF_FILE))?;
+        if !parameters.is_empty() {
+            files::edit(&self.file(CLUSTER_CONF_FILE), &parameters, SECRET, &mut self.undo)?;
+        }
         self.copy_settings(&leaders)
     }
 

@@ -14,10 +14,11 @@ use crate::common::{LONG_ENOUGH, base_backup, expect_exit, failover_lines, shell
 use crate::replaced_data::reclone;
 
 /// The settings that identify a node or its files.
-const OF_THE_NODE: [&str; 10] = [
+const OF_THE_NODE: [&str; 11] = [
     "biha.host",
     "biha.id",
     "biha.port",
+    "biha.replaced_data_bytes",
     "cluster_name",
     "config_file",
     "data_directory",

@@ -14,7 +14,7 @@ use crate::conf::{BIHA_CONF_FILE, BihaConf, clean_auto_conf, is_per_node};
 use crate::datadir::{DataDir, control};
 use crate::hint::{self, bihactl};
 use crate::render::bytes;
-use crate::sql::{Client, SqlError, describe};
+use crate::sql::{Client, ServerFiles, SqlError, describe};
 use crate::tools::{Show, Tools, run};
 
 /// What the leader's server reports.
@@ -228,11 +228,7 @@ fn mappings(options: &[String]) -> Vec<(PathBuf, PathBuf)> {
 
 /// Reads the leader's postgresql.biha.conf, from which a further node takes most of its settings.
 pub fn conf(client: &mut Client) -> Result<BihaConf> {
-    let mut read = |file: &str| {
-        let row =
-            client.query_one("SELECT coalesce(pg_read_binary_file($1, 0, 100000000, true), '')", &[&file]);
-        anyhow::Ok(row.map_err(|e| anyhow!(describe(&e)))?.get::<_, Vec<u8>>(0))
-    };
+    let mut read = |file: &str| ServerFiles::content(client, file).map_err(|e| anyhow!(describe(&e)));
     let mut conf = BihaConf::parse(&String::from_utf8_lossy(&read(BIHA_CONF_FILE)?));
     // ALTER SYSTEM overrides that file on the leader, and the node that is copied or converted may never have had those values.
     let (_, overriding) = clean_auto_conf(&read("postgresql.auto.conf")?, &conf.names());
