@@ -38,6 +38,8 @@ pub struct Confirmation {
     uses_newest_file: bool,
     /// The first and the last of the consecutive segments that were found missing, and are not reported yet.
     missing: Option<(u64, u64)>,
+    /// The last segment for which the archive has answered, and whether it has that segment or an earlier segment of this series of searches.
+    answered: Option<(u64, bool)>,
 }
 
 impl Confirmation {
@@ -84,7 +86,11 @@ impl Confirmation {
             return Ok(());
         }
         let Some((first, _)) = backups::record().unconfirmed() else { return Ok(()) };
-        let number = self.missing.map_or(first, |(_, last)| last + 1);
+        // A series begins with the preceding segment. If that is missing too, the archive's retention may have removed both.
+        self.answered =
+            self.answered.filter(|(last, _)| last + 1 >= first && (*last < first || self.missing.is_some()));
+        self.missing = self.missing.filter(|_| self.answered.is_some());
+        let number = self.answered.map_or(first.saturating_sub(1), |(last, _)| last + 1);
         let Some(command) = recovery::restore_command(paths::SERVER_CONF) else {
             self.pause();
             return Ok(());
@@ -104,18 +110,28 @@ impl Confirmation {
     }
 
     fn conclude(&mut self, number: u64, answer: Answer, history: &[HistoryEntry]) {
+        let follows_archived = self.answered.is_some_and(|(_, has_found)| has_found);
+        let range = backups::record().unconfirmed();
         match answer {
             Answer::Failed => {
                 self.uses_newest_file = !self.uses_newest_file;
                 return self.pause();
             }
-            Answer::Missing(_) => {
+            Answer::Missing(_) if follows_archived => {
+                self.answered = Some((number, true));
                 self.missing = Some((self.missing.map_or(number, |(first, _)| first), number));
-                if backups::record().unconfirmed().is_some_and(|(_, last)| number < last) {
+                if range.is_some_and(|(_, last)| number < last) {
                     return;
                 }
             }
-            Answer::Found => {}
+            Answer::Missing(_) => {
+                self.answered = Some((number, false));
+                // The segment may have expired, or may have been discarded.
+                if range.is_some_and(|(first, _)| number >= first) {
+                    backups::edit(|record| record.set_unbroken_since(Some(clock::wall())));
+                }
+            }
+            Answer::Found => self.answered = Some((number, true)),
         }
         if let Some((first, last)) = self.missing.take() {
             let name = |number| history::file_of(history, number, xlog::segment_size()).unwrap_or_default();

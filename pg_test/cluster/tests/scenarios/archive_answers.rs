@@ -161,6 +161,25 @@ fn files_that_were_archived_after_an_outage_are_confirmed() {
     });
 }
 
+#[test]
+fn unconfirmed_files_that_have_expired_are_no_gap() {
+    let archive = Archive::make().expect("the archive's directory");
+    run(test_name!(), dropping(&archive), &[failover_lines(), REFUSED.to_vec()].concat(), |cluster, _| {
+        let leader = cluster.settle()?;
+        let files = outage(leader, &archive, &[])?;
+        ensure!(leader.value(UNCONFIRMED)? != "0", "no file is unconfirmed");
+        for entry in fs::read_dir(archive.path())? {
+            let name = entry?.file_name().to_string_lossy().into_owned();
+            if name.len() == files[1].len() && name <= files[1] {
+                fs::remove_file(archive.path().join(name))?;
+            }
+        }
+        leader.prepend("postgresql.conf", &format!("restore_command = '{}'\n", archive.restore_command()))?;
+        leader.wait_value("the confirmation", UNCONFIRMED, "0", LONG_ENOUGH)?;
+        wait_subjects(leader, Code::ArchiveGap, "")
+    });
+}
+
 /// The archive's command overwrites files, as pgBackRest does with history files.
 #[test]
 fn a_placeholder_replaces_no_archived_history_file() {

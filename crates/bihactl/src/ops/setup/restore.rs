@@ -441,7 +441,9 @@ impl Place<'_> {
             ];
             settings.extend(target.take().into_iter().flat_map(Target::settings));
             settings.push(archive.setting()?);
-            match PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &settings)? {
+            let recovery = PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &settings)?;
+            archive.continue_after_recovery()?;
+            match recovery {
                 steps::Recovery::Done(private) => break private,
                 steps::Recovery::Broken(log) => {
                     self.doubt(&short_of_target(&log, noun)?, "nothing was changed")?

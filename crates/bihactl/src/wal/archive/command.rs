@@ -20,6 +20,8 @@ pub(super) const PREFETCH_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// From this exit status on a command has not run, or was ended (`wait_result_is_any_signal`).
 const BROKEN: i32 = 126;
+/// The exit status of `ssh` without a connection. The command may work again, and this status never means that a file is missing.
+pub(super) const ABORTED: i32 = 255;
 
 /// A `restore_command`, with the state of its runs.
 pub(super) struct RestoreCommand {
@@ -64,7 +66,9 @@ impl RestoreCommand {
             Err(error) => error,
         };
         match error.downcast_ref::<Failed>().map(Failed::code) {
-            Some(Some(code)) if code < BROKEN => Ok((Reply::Status(code), format!("{error:#}"))),
+            Some(Some(code)) if code < BROKEN || code == ABORTED => {
+                Ok((Reply::Status(code), format!("{error:#}")))
+            }
             Some(_) => bail!("restore_command does not work: {error:#}"),
             None => Err(error).context("could not run restore_command"),
         }

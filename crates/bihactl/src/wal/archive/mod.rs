@@ -71,6 +71,14 @@ impl Archive {
         Ok(format!("restore_command={relay}"))
     }
 
+    /// To be called after a recovery with [`Archive::setting`], during which the archive may have lost its older files.
+    pub fn continue_after_recovery(&self) -> Result<()> {
+        if !self.is_absent() {
+            self.witness.replace(relay::State::read(self.directory.path())?.witness);
+        }
+        Ok(())
+    }
+
     /// The content of a file, if the archive has it.
     pub fn read(&self, name: &str) -> Result<Option<Vec<u8>>> {
         Ok(self.read_first(&[name.to_owned()])?.map(|(_, content)| content))
@@ -163,7 +171,7 @@ mod tests {
         assert_eq!(archive("cp %f %p").read("none").expect("an answer"), None);
         assert_eq!(archive("cp %f %p").read("one").expect("an answer"), Some(b"1".to_vec()));
         for broken in ["no-such-program %f %p", "exit 255", "kill -9 $$"] {
-            assert!(archive(broken).read("one").is_err(), "{broken}");
+            assert!(archive(broken).with_patience(Duration::ZERO).read("one").is_err(), "{broken}");
         }
     }
 
@@ -192,7 +200,9 @@ mod tests {
     #[test]
     fn an_outage_is_retried_and_hides_no_file() -> Result<()> {
         for start in 1..8 {
-            assert_eq!(search_during_outage(103, start, 1, PATIENCE)?, Some(2), "request {start}");
+            for failure in [1, 103, 255] {
+                assert_eq!(search_during_outage(failure, start, 1, PATIENCE)?, Some(2), "request {start}");
+            }
             assert_eq!(search_during_outage(1, start, 8, PATIENCE)?, Some(2), "from request {start}");
         }
         for failure in [1, 103] {

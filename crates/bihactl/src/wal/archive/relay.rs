@@ -49,6 +49,11 @@ impl State {
         Ok(format!("{} %f %p %r", start.replace('%', "%%")))
     }
 
+    pub(super) fn read(directory: &Path) -> Result<State> {
+        let stored = files::read(&directory.join(STATE_FILE))?;
+        Ok(serde_json::from_slice(&stored.context("the command that began this recovery has ended")?)?)
+    }
+
     /// The file is not flushed, because it does not outlive its server.
     fn write(&self, directory: &Path) -> Result<()> {
         Ok(std::fs::write(directory.join(STATE_FILE), serde_json::to_vec(self)?)?)
@@ -66,9 +71,7 @@ impl Relay {
     }
 
     fn fetch(&self) -> Result<bool> {
-        let stored = files::read(&self.directory.join(STATE_FILE))?;
-        let mut state: State =
-            serde_json::from_slice(&stored.context("the command that began this recovery has ended")?)?;
+        let mut state = State::read(&self.directory)?;
         let command =
             RestoreCommand::new(state.command.clone().into(), Path::new("."), &self.oldest, &self.directory);
         let path_of = |_: &str| self.path.clone();

@@ -7,7 +7,7 @@ use anyhow::{Result, anyhow};
 use biha_core::wal::history::timeline_of_history_file;
 use biha_io::archive_inquiry::{Answer, Inquiry, Reply};
 
-use super::command::{RestoreCommand, remove};
+use super::command::{ABORTED, RestoreCommand, remove};
 use crate::{interrupt, ui};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -50,7 +50,8 @@ impl Search<'_> {
             if failing_since.get_or_insert_with(Instant::now).elapsed() >= self.patience {
                 return Err(anyhow!(
                     "it is unknown whether the archive has {name}, because restore_command has failed for {seconds} s: {}\n\
-                     HINT:  Make the archive available, and repeat the command.",
+                     HINT:  Make the archive available, and repeat the command. If that file is damaged and has no other copy, \
+                     move it out of the archive.",
                     failure.trim_end()
                 ));
             }
@@ -59,7 +60,7 @@ impl Search<'_> {
         }
     }
 
-    /// Only the first name gets a whole [`Inquiry`], after the others, because a search for timelines asks for 64 missing files.
+    /// All names share the [`Inquiry`] for the first name, because a search for timelines asks for 64 missing files.
     fn pass(&self, names: &[String]) -> Result<Pass> {
         let mut failures = Vec::new();
         for name in names {
@@ -67,6 +68,9 @@ impl Search<'_> {
                 (Reply::File, _) => break,
                 (Reply::Status(status), text) => failures.push((status, text)),
             }
+        }
+        if let Some(index) = failures.iter().position(|(status, _)| *status == ABORTED) {
+            return Ok(Pass::Failed(names[index].clone(), failures.swap_remove(index).1));
         }
         let found = Some(failures.len()).filter(|index| *index < names.len());
         // A history file is the cheaper witness.
@@ -84,6 +88,14 @@ impl Search<'_> {
         };
         if let Some(index) = failures.iter().position(|(status, _)| Some(*status) != missing) {
             return Ok(Pass::Failed(names[index].clone(), failures.swap_remove(index).1));
+        }
+        // A short outage may have hidden one of the other names.
+        for (index, name) in names.iter().enumerate().take(failures.len()).skip(1) {
+            match self.command.run(name, &(self.path_of)(name))? {
+                (Reply::File, _) => return Ok(Pass::Answered(Some(index))),
+                (Reply::Status(status), _) if Some(status) == missing => {}
+                (Reply::Status(_), text) => return Ok(Pass::Failed(name.clone(), text)),
+            }
         }
         match found {
             // The inquiry may have removed the file.
