@@ -109,6 +109,12 @@ pub fn forget_origin_position() {
     }
 }
 
+/// Whether this session is in a subtransaction.
+pub fn in_subtransaction() -> bool {
+    // SAFETY: the function only reads this process's memory.
+    unsafe { pg_sys::IsSubTransaction() }
+}
+
 /// Whether this session is in a transaction block or in a subtransaction.
 pub fn in_block() -> bool {
     // SAFETY: both functions only read this process's memory.

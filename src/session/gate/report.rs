@@ -28,6 +28,10 @@ pub fn refuse_commit(command: &str) -> ! {
 /// Refuses a statement before it has done anything.
 pub fn refuse_statement(command: &str) -> ! {
     let code = PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION;
+    // After an error in a subtransaction the transaction may still commit, and then needs its position.
+    if !xact::in_subtransaction() {
+        xact::forget_origin_position();
+    }
     raise(code, format!("cannot execute {command}: this node does not accept writes now"))
 }
 

@@ -134,7 +134,7 @@ fn a_refused_commit_neither_advances_an_origin_nor_disables_a_subscription() {
         publisher.restart(StopMode::Fast)?;
         publisher.query("CREATE TABLE t (i int); CREATE PUBLICATION p FOR TABLE t")?;
         let (leader, follower) = (make_leader(cluster, 1)?, cluster.node(2));
-        leader.query("CREATE TABLE t (i int); SELECT pg_replication_origin_create('client')")?;
+        leader.query("CREATE TABLE t (i int)")?;
         let source = format!(
             "host={} port={} user=postgres dbname=postgres",
             publisher.address.host, publisher.address.port
@@ -142,20 +142,30 @@ fn a_refused_commit_neither_advances_an_origin_nor_disables_a_subscription() {
         leader.query(&format!("CREATE SUBSCRIPTION s CONNECTION '{source}' PUBLICATION p WITH (disable_on_error, copy_data = false)"))?;
         publisher.query("INSERT INTO t VALUES (1)")?;
         leader.wait_value("the first row", "SELECT count(*) FROM t", "1", LONG_ENOUGH)?;
-        let client = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
-        client.query("SELECT pg_replication_origin_session_setup('client')")?;
-        client.query(
-            "BEGIN; INSERT INTO t VALUES (-1); SELECT pg_replication_origin_xact_setup('0/100', now())",
-        )?;
+        let mut clients = Vec::new();
+        for (origin, refused) in [("a", "COMMIT"), ("b", "INSERT INTO t VALUES (-2)")] {
+            leader.query(&format!("SELECT pg_replication_origin_create('{origin}')"))?;
+            let client = Session::open(&leader.address, "postgres", LONG_ENOUGH)?;
+            client.query(&format!("SELECT pg_replication_origin_session_setup('{origin}')"))?;
+            client.query(
+                "BEGIN; INSERT INTO t VALUES (-1); SELECT pg_replication_origin_xact_setup('0/100', now())",
+            )?;
+            clients.push((client, refused));
+        }
 
         let mark = leader.log_mark();
         follower.stop(StopMode::Fast)?;
         leader.wait_state(&["LEADER_RO"], LONG_ENOUGH)?;
-        ensure!(client.query("COMMIT").is_err(), "a leader without a quorum has committed");
-        let progress = single(
-            client.query("SELECT coalesce(pg_replication_origin_session_progress(false), '0/0') = '0/0'")?,
-        )?;
-        ensure!(progress == "t", "the origin has passed a transaction that was rolled back");
+        for (client, refused) in clients {
+            ensure!(client.query(refused).is_err(), "a leader without a quorum has accepted {refused}");
+            client.query("ROLLBACK")?;
+            let progress = "SELECT coalesce(pg_replication_origin_session_progress(false), '0/0')";
+            let progress = single(client.query(progress)?)?;
+            ensure!(
+                progress == "0/0",
+                "after {refused} the origin has passed a transaction that was rolled back"
+            );
+        }
         publisher.query("INSERT INTO t VALUES (2)")?;
         leader.wait_log(mark, "FATAL:  cannot execute COMMIT", LONG_ENOUGH)?;
         follower.start()?;
@@ -191,7 +201,9 @@ fn no_promotion_waits_for_the_synchronization_of_slots() {
         .nodes(1)
         .setting("hot_standby_feedback", "on")
         .setting("sync_replication_slots", "on");
-    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+    let mut lines = fault_lines();
+    lines.push(expect("slotsync worker XX000 ERROR:  could not fetch failover", "the leader is lost"));
+    run(test_name!(), builder, &lines, |cluster, _| {
         make_logical(cluster)?;
         let old = make_leader(cluster, 1)?;
         let sessions = "SELECT pid FROM pg_stat_activity WHERE usename = 'biha_replication_user' AND query ~ 'WHERE failover'";
