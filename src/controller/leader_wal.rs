@@ -62,6 +62,10 @@ impl Controller {
         let to = beside.to;
         let newest = match &beside.message {
             Message::Heartbeat(_) if self.reads_pages(to) => self.leader_wal.own(),
+            // Until the member has announced what it reads, it would take the first page for the whole list.
+            Message::Heartbeat(_) if self.network.revision_of(to) < 4 && self.leader_wal.own().len() > 1 => {
+                return;
+            }
             Message::Heartbeat(_) => self.leader_wal.own().iter().take(1).cloned().collect(),
             Message::HeartbeatAck(ack) => {
                 let timeline = ack.position.map_or(0, |position| position.timeline);

@@ -33,6 +33,7 @@ fn lines() -> Vec<Expected> {
     let mut lines = failover_lines();
     lines.extend([
         expect("slotsync worker*ERROR:  ", "the leader is away, or the node streams from a follower"),
+        expect("slotsync worker XX000 ERROR:  could not fetch", "the leader is away"),
         expect("WARNING:  replication slot \"biha_node_", "decoding waits for a standby that is not there"),
         expect("WARNING:  dropped logical replication slot", "a former leader replaces its slots by copies"),
     ]);
@@ -109,7 +110,14 @@ fn no_switchover_with_an_earlier_release_destroys_the_further_slots() {
                 LONG_ENOUGH,
             )?;
         }
-        make_leader(cluster, older.id).map(drop)
+
+        // The changelog recommends this upgrade instead.
+        create_physical(make_leader(cluster, older.id)?, 70)?;
+        older.biha("SELECT biha.service_mode(true)")?;
+        cluster.install_this_release(older.id)?;
+        older.restart(StopMode::Fast)?;
+        older.wait_state(&["LEADER_RW"], LONG_ENOUGH)?;
+        newer.wait_biha_value("all copies", READY, "70", LONG_ENOUGH)
     });
 }
 
