@@ -177,6 +177,9 @@ fn an_incremental_backup_across_a_switchover_is_right_or_refused() {
         let mut chain = Chain::begin(cluster, new)?;
         new.query("INSERT INTO t VALUES (0)")?;
         finish_file(new)?;
+        // The copy begins at its source's last restartpoint.
+        prepare_backup(cluster)?;
+        cluster.node(3).query("CHECKPOINT")?;
         reclone(cluster, old)?;
         prepare_backup(cluster)?;
         let refusal =
