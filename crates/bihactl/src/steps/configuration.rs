@@ -6,6 +6,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
+use biha_core::Mode;
 use biha_pgdata::paths::SERVER_CONF;
 
 use super::Work;
@@ -48,6 +49,18 @@ impl Work {
         self.leader.clone().context("no connection to the leader")?.run(ServerFiles::read)
     }
 
+    /// A new data node would otherwise need a restart for the cluster parameters that have changed since its files were copied.
+    pub(super) fn copy_cluster_parameters(&mut self) -> Result<()> {
+        let Some(leader) = self.leader.clone().filter(|_| self.node.mode == Mode::Regular) else {
+            return Ok(());
+        };
+        let parameters = leader.run(|client| ServerFiles::content(client, CLUSTER_CONF_FILE))?;
+        if parameters.is_empty() {
+            return Ok(());
+        }
+        files::edit(&self.file(CLUSTER_CONF_FILE), &parameters, SECRET, &mut self.undo)
+    }
+
     /// Replaces the settings that have come with the copy of a follower or with a backup.
     pub(super) fn replace_sources_settings(&mut self) -> Result<()> {
         let leaders = self.leaders_files()?;
@@ -64,12 +77,6 @@ impl Work {
             text.push(b'\n');
         }
         files::edit(&path, &text, SECRET, &mut self.undo)?;
-        // The node would otherwise need a restart for the cluster parameters that have changed since the backup.
-        let leader = self.leader.clone().context("no connection to the leader")?;
-        let parameters = leader.run(|client| ServerFiles::content(client, CLUSTER_CONF_FILE))?;
-        if !parameters.is_empty() {
-            files::edit(&self.file(CLUSTER_CONF_FILE), &parameters, SECRET, &mut self.undo)?;
-        }
         self.copy_settings(&leaders)
     }
 

@@ -198,7 +198,7 @@ impl Work {
                 Ok(())
             }
             Step::WriteIdentity => self.write_identity(),
-            Step::WriteBihaConf => self.write_biha_conf(),
+            Step::WriteBihaConf => self.copy_cluster_parameters().and_then(|()| self.write_biha_conf()),
             Step::CleanAutoConf => self.clean_auto_conf(),
             Step::InsertHba => self.insert_hba(),
             Step::InsertInclude => self.insert_include(),
