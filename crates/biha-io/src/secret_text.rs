@@ -7,7 +7,7 @@ use std::fmt;
 pub struct SecretText(String);
 
 impl SecretText {
-    /// The text, for a program, a server or a private file. No output and no record that the nodes share may contain it.
+    /// The text, for a program, a server or a private file. The server log may show it; a report or a record that the nodes share must not.
     pub fn expose(&self) -> &str {
         &self.0
     }

@@ -478,7 +478,7 @@ impl Place<'_> {
             write_settings(dir, &[("restore_command", command.expose().to_owned())])?;
         }
         let command = server.setting("restore_command")?;
-        let archive = Archive::new(&command, &dir.path, &begin.segment)?.with_patience(self.timeout);
+        let archive = Archive::new(&command, &dir.path, &begin.segment)?.with_timeout(self.timeout);
         // If the leader changed within that segment, the next timeline repeats it, and the promotion has archived it as partial.
         let first_segments = [begin.segment.clone(), format!("{}.partial", begin.segment)];
         let has_first_segment = archive.find(&first_segments)?.is_some();

@@ -25,7 +25,7 @@ use self::search::Search;
 use crate::files;
 
 /// For how long a failing command is retried, unless the caller has a timeout.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a restore_command reaches.
 pub struct Archive {
@@ -34,7 +34,7 @@ pub struct Archive {
     directory: TempDir,
     /// The file that the archive has supplied last.
     witness: RefCell<Option<String>>,
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// A temporary directory that only this user can read.
@@ -49,13 +49,13 @@ impl Archive {
     pub fn new(command: &str, pgdata: &Path, oldest: &str) -> Result<Archive> {
         let directory = private_directory()?;
         let command = RestoreCommand::new(command.to_owned().into(), pgdata, oldest, directory.path());
-        Ok(Archive { command, directory, witness: RefCell::default(), patience: PATIENCE })
+        Ok(Archive { command, directory, witness: RefCell::default(), timeout: RETRY_TIMEOUT })
     }
 
     /// Has a failing command retried for this time.
     #[must_use]
-    pub fn with_patience(mut self, patience: Duration) -> Archive {
-        self.patience = patience;
+    pub fn with_timeout(mut self, timeout: Duration) -> Archive {
+        self.timeout = timeout;
         self
     }
 
@@ -67,7 +67,7 @@ impl Archive {
         }
         let (command, witness) = (self.command.text.expose().to_owned(), self.witness.borrow().clone());
         let relay =
-            relay::State { command, witness, patience: self.patience }.install(self.directory.path())?;
+            relay::State { command, witness, timeout: self.timeout }.install(self.directory.path())?;
         Ok(format!("restore_command={relay}"))
     }
 
@@ -135,7 +135,7 @@ impl Archive {
         let search = Search {
             command: &self.command,
             witness: witness.as_deref(),
-            patience: self.patience,
+            timeout: self.timeout,
             path_of: &path_of,
         };
         let Some(index) = search.first_of(names)? else { return Ok(None) };
@@ -171,7 +171,7 @@ mod tests {
         assert_eq!(archive("cp %f %p").read("none").expect("an answer"), None);
         assert_eq!(archive("cp %f %p").read("one").expect("an answer"), Some(b"1".to_vec()));
         for broken in ["no-such-program %f %p", "exit 255", "kill -9 $$"] {
-            assert!(archive(broken).with_patience(Duration::ZERO).read("one").is_err(), "{broken}");
+            assert!(archive(broken).with_timeout(Duration::ZERO).read("one").is_err(), "{broken}");
         }
     }
 
@@ -180,7 +180,7 @@ mod tests {
         failure: u8,
         start: u32,
         length: u32,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Option<usize>> {
         let dir = tempfile::tempdir()?;
         for name in ["00000002.history", "00000005.history"] {
@@ -190,7 +190,7 @@ mod tests {
         let command = format!(
             "echo >>log; n=$(wc -l <log); [ $n -le {start} ] || [ $n -gt {end} ] || exit {failure}; cp %f %p"
         );
-        let archive = Archive::new(&command, dir.path(), "")?.with_patience(patience);
+        let archive = Archive::new(&command, dir.path(), "")?.with_timeout(timeout);
         assert!(archive.read("00000002.history")?.is_some());
         let found = archive.read_first(&[3, 4, 5, 6].map(biha_core::history_file_name))?;
         assert!(found.iter().all(|(_, content)| content == b"00000005.history"));
@@ -201,9 +201,13 @@ mod tests {
     fn an_outage_is_retried_and_hides_no_file() -> Result<()> {
         for start in 1..8 {
             for failure in [1, 103, 255] {
-                assert_eq!(search_during_outage(failure, start, 1, PATIENCE)?, Some(2), "request {start}");
+                assert_eq!(
+                    search_during_outage(failure, start, 1, RETRY_TIMEOUT)?,
+                    Some(2),
+                    "request {start}"
+                );
             }
-            assert_eq!(search_during_outage(1, start, 8, PATIENCE)?, Some(2), "from request {start}");
+            assert_eq!(search_during_outage(1, start, 8, RETRY_TIMEOUT)?, Some(2), "from request {start}");
         }
         for failure in [1, 103] {
             let error = search_during_outage(failure, 1, 1000, Duration::ZERO).expect_err("no answer");

@@ -37,7 +37,7 @@ pub struct Relay {
 pub(super) struct State {
     pub command: String,
     pub witness: Option<String>,
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 impl State {
@@ -78,7 +78,7 @@ impl Relay {
         let search = Search {
             command: &command,
             witness: state.witness.as_deref(),
-            patience: state.patience,
+            timeout: state.timeout,
             path_of: &path_of,
         };
         if search.first_of(std::slice::from_ref(&self.name))?.is_none() {

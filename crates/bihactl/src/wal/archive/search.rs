@@ -19,7 +19,7 @@ pub(super) struct Search<'a> {
     /// A file that the archive has supplied. Without such a file, a failure cannot be distinguished from a missing file.
     pub witness: Option<&'a str>,
     /// For how long failures are retried.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Gives `%p` for each name.
     pub path_of: &'a dyn Fn(&str) -> PathBuf,
 }
@@ -41,13 +41,13 @@ impl Search<'_> {
                 Pass::Answered(index) => return Ok(index),
                 Pass::Failed(name, failure) => (name, failure),
             };
-            let seconds = self.patience.as_secs();
+            let seconds = self.timeout.as_secs();
             if failing_since.is_none() {
                 ui::note(&format!(
                     "the archive has failed to answer for {name}; retrying for up to {seconds} s"
                 ));
             }
-            if failing_since.get_or_insert_with(Instant::now).elapsed() >= self.patience {
+            if failing_since.get_or_insert_with(Instant::now).elapsed() >= self.timeout {
                 return Err(anyhow!(
                     "it is unknown whether the archive has {name}, because restore_command has failed for {seconds} s: {}\n\
                      HINT:  Make the archive available, and repeat the command. If that file is damaged and has no other copy, \
