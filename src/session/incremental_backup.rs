@@ -14,7 +14,8 @@ use crate::wal;
 use crate::wal::summaries::Summary;
 use crate::wal::summary_merge::{self, Hazard, Merge};
 
-const HINT: &CStr = c"Take a full backup, or back up another node. A node has no summaries of the WAL before it was added or \
+const HINT: &CStr = c"Take a full backup, or back up another node. A follower must first replay the earlier backup's WAL. \
+    A node has no summaries of the WAL before it was added or \
     re-cloned, and a rewind discards summaries together with the diverged WAL. A backup of that diverged WAL cannot be continued.";
 
 thread_local! {

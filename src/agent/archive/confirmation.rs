@@ -145,7 +145,7 @@ fn report_gap(first: String, last: String) {
     let text = format!("the archive has a gap: it lacks the WAL files \"{first}\" to \"{last}\"");
     ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
         .set_detail("The files were reported as archived, but restore_command does not find them. The archive's tool may limit its queue.")
-        .set_hint("Take a new base backup: a restore from an older backup ends before these files.")
+        .set_hint("If a node still has these files in pg_wal, archive them by hand. Otherwise take a new base backup: a restore from an older backup ends before these files.")
         .report(PgLogLevel::WARNING);
     backups::report(Lost::Wal { first, last, is_final: true });
     backups::edit(|record| record.set_unbroken_since(Some(clock::wall())));

@@ -496,11 +496,12 @@ impl Place<'_> {
         } else {
             return Ok(archive);
         };
-        self.doubt(
-            &why,
-            "nothing was changed\nHINT:  Specify with --restore-command how to fetch a file from the \
-             archive.",
-        )?;
+        let hint = if command.is_empty() {
+            "Specify with --restore-command how to fetch a file from the archive."
+        } else {
+            "Run the restore_command by hand for that file. --restore-command sets another command."
+        };
+        self.doubt(&why, &format!("nothing was changed\nHINT:  {hint}"))?;
         Ok(archive)
     }
 
