@@ -123,8 +123,12 @@ pub fn recover(cluster: &Cluster, node: &Node, backup: &Path, words: &[&str], co
 }
 
 /// Log lines of a fenced leader, of a crashed one, and of one that was lost at once.
-const FENCED: [Expected; 8] = [
+const FENCED: [Expected; 9] = [
     expect("ERROR:  cannot execute*: this node does not accept writes now", "a fenced leader is written to"),
+    expect(
+        "logical replication *FATAL:  cannot execute*: this node does not accept writes now",
+        "a fenced leader applies changes",
+    ),
     expect(
         "ERROR:  cannot execute biha.commit_token() in a read-only transaction",
         "a drill's transaction has begun just before the promotion",
