@@ -106,6 +106,7 @@ fn every_new_node_has_the_leaders_settings() {
             text.replace("geqo_threshold = 11", "maintenance_work_mem = 33MB")
                 .replace("join_collapse_limit = 7", "join_collapse_limit = 6")
         })?;
+        leader.append("postgresql.conf", "wal_keep_size = 900MB\n")?;
         for change in [
             "SET wal_level = logical",
             "SET max_replication_slots = 31",

@@ -51,7 +51,9 @@ fn a_logical_slot_ends_with_the_next_leader() {
 
         cluster.add_node()?;
         let (first, second) = (cluster.node(1), cluster.node(2));
-        cluster.wait_healthy(LONG_ENOUGH)?;
+        second.set("wal_level", "replica")?;
+        second.restart(StopMode::Fast)?;
+        cluster.settle()?;
         let mark = first.log_mark();
         cluster.set_leader(first, second.id)?;
         cluster.wait_healthy(LONG_ENOUGH)?;

@@ -85,16 +85,17 @@ fn hundreds_of_slots_survive_a_switchover() {
 /// That release lists only the first 64 slots, and its followers report that their copies are ready.
 #[test]
 fn no_switchover_with_an_earlier_release_destroys_the_further_slots() {
-    let builder = Cluster::builder()
-        .nodes(2)
-        .release(Release::require("0.6.0"))
-        .setting("max_replication_slots", "100");
+    let builder = Cluster::builder().nodes(2).release(Release::require("0.6.0"));
     let mut lines = failover_lines();
     lines.push(expect("ERROR:  *slot", "the switchover is refused"));
     run(test_name!(), builder, &lines, |cluster, _| {
         let (older, newer) = (cluster.node(1), cluster.node(2));
         cluster.install_this_release(newer.id)?;
-        newer.restart(StopMode::Fast)?;
+        for node in [newer, older] {
+            cluster.settle()?;
+            node.set("max_replication_slots", "100")?;
+            node.restart(StopMode::Fast)?;
+        }
         for (leader, target) in [(older, newer), (newer, older)] {
             make_leader(cluster, leader.id)?;
             create_physical(leader, 70)?;

@@ -10,7 +10,7 @@ use rustix::process::geteuid;
 use tokio_postgres::error::SqlState;
 
 use crate::checks::Findings;
-use crate::conf::{BIHA_CONF_FILE, BihaConf, clean_auto_conf, is_per_node};
+use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, clean_auto_conf, is_per_node};
 use crate::datadir::{DataDir, control};
 use crate::hint::{self, bihactl};
 use crate::render::bytes;
@@ -230,8 +230,18 @@ fn mappings(options: &[String]) -> Vec<(PathBuf, PathBuf)> {
 pub fn conf(client: &mut Client) -> Result<BihaConf> {
     let mut read = |file: &str| ServerFiles::content(client, file).map_err(|e| anyhow!(describe(&e)));
     let mut conf = BihaConf::parse(&String::from_utf8_lossy(&read(BIHA_CONF_FILE)?));
-    // ALTER SYSTEM overrides that file on the leader, and the node that is copied or converted may never have had those values.
-    let (_, overriding) = clean_auto_conf(&read("postgresql.auto.conf")?, &conf.names());
+    // ALTER SYSTEM and the lines after the include override that file on the leader, but would not do so on the new node.
+    let (_, mut overriding) = clean_auto_conf(&read("postgresql.auto.conf")?, &conf.names());
+    if ServerFiles::can_be_read(client).map_err(|e| anyhow!(describe(&e)))? {
+        let lines = ServerFiles::read(client).map_err(|e| anyhow!(describe(&e)))?.settings;
+        let later = lines.iter().skip_while(|line| !line.file.ends_with(BIHA_CONF_FILE));
+        let is_operators =
+            |file: &Path| !file.ends_with(BIHA_CONF_FILE) && !file.ends_with(CLUSTER_CONF_FILE);
+        overriding = later
+            .filter(|line| is_operators(&line.file) && conf.get(&line.name).is_some())
+            .map(|line| (line.name.clone(), String::from_utf8_lossy(&line.value).into_owned()))
+            .collect();
+    }
     for (name, value) in overriding.iter().filter(|(name, _)| !is_per_node(name)) {
         conf.set(name, &conf.reconcile(name, value));
     }
