@@ -137,7 +137,7 @@ fn time_failover(cluster: &Cluster, summarizes: bool) -> Result<Duration> {
     let (others, began) = (cluster.others(old.id), Instant::now());
     old.kill_postmaster()?;
     // The pauses of `wait_until` would be as long as the tolerance.
-    while others.iter().all(|node| node.query("SELECT pg_logical_emit_message(true, 'test', '')").is_err()) {
+    while others.iter().all(|node| node.query("CREATE TEMP TABLE probe ()").is_err()) {
         ensure!(began.elapsed() < LONG_ENOUGH, "no node accepts writes");
     }
     let time = began.elapsed();
