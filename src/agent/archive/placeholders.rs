@@ -1,25 +1,22 @@
-//! Archives a placeholder only if the archive lacks a history file of that name.
+//! Archives a placeholder only if the archive lacks a history file of that name, provided that `restore_command` can tell.
 //!
 //! A leader that this node has never heard of may have opened the timeline. Some tools, such as pgBackRest, replace a history file without
 //! comparing it, and the timeline could then no longer be restored.
 
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use biha_core::Timeline;
-use biha_core::wal::timeline_of_file;
 use biha_io::archive_inquiry::Answer;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use super::search::Search;
-use crate::board;
 use crate::files::paths;
 use crate::pg::recovery;
 use crate::wal::archive_status::{self, Note};
-use crate::wal::{history, slots};
+use crate::wal::history;
 
 /// The pause after a search that has had no answer.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -53,7 +50,9 @@ impl Placeholders {
         waiting.retain(|name| !self.given.contains(name) && history::is_placeholder(name));
         let Some(first) = waiting.iter().min() else { return Ok(()) };
         let Some(command) = recovery::restore_command(paths::SERVER_CONF) else {
-            return waiting.into_iter().try_for_each(|name| self.decide_without_archive(name));
+            // The archive cannot be asked. A withheld placeholder would end PostgreSQL's search for the latest timeline early, and a
+            // restore would silently lack all later transactions.
+            return waiting.into_iter().try_for_each(|name| self.give(name));
         };
         // The leader's own history file is the witness, so it must be archived first.
         let witness = history::file_name(own);
@@ -72,30 +71,11 @@ impl Placeholders {
             Answer::Missing(_) => self.give(name),
             Answer::Failed => {
                 if self.failed_at.replace(Instant::now()).is_none() {
-                    let detail = "restore_command fails, so it is unknown whether the archive has a history file of this name.";
-                    warn(&name, detail, "Check restore_command. The request is repeated.");
+                    warn_of_failure(&name);
                 }
                 Ok(())
             }
         }
-    }
-
-    /// Without the placeholder, PostgreSQL's own search for the latest timeline ends early. So it is withheld only if there is a sign
-    /// that the timeline exists.
-    fn decide_without_archive(&mut self, name: String) -> io::Result<()> {
-        let timeline = timeline_of_file(&name).unwrap_or_default();
-        let is_opened = slots::leader_of(timeline).is_some()
-            || timeline <= board::agent().archived_timeline.load(Ordering::SeqCst);
-        if !is_opened {
-            return self.give(name);
-        }
-        let detail = "Another node has opened that timeline, and restore_command is not set.";
-        warn(
-            &name,
-            detail,
-            "If the archive lacks the file, restore with bihactl, or name the timeline of the restore.",
-        );
-        archive_status::release(&name)
     }
 
     fn give(&mut self, name: String) -> io::Result<()> {
@@ -105,10 +85,12 @@ impl Placeholders {
     }
 }
 
-fn warn(name: &str, detail: &str, hint: &str) {
+fn warn_of_failure(name: &str) {
     let text = format!("the placeholder \"{name}\" is not archived");
     ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
-        .set_detail(detail)
-        .set_hint(hint)
+        .set_detail(
+            "restore_command fails, so it is unknown whether the archive has a history file of this name.",
+        )
+        .set_hint("Check restore_command. The request is repeated.")
         .report(PgLogLevel::WARNING);
 }
