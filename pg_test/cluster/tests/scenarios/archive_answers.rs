@@ -83,6 +83,10 @@ fn a_restore_does_not_take_an_outage_for_the_end_of_the_archive() {
             restore(with_outage(&archive, file, requests, status)?, 0)?;
             expect_all_rows()?;
         }
+        // The outage begins with the first request.
+        let said = restore(with_outage(&archive, "%f", 4, 1)?, 0)?;
+        ensure!(!said.contains("what was written later may be missing"), "{said}");
+        expect_all_rows()?;
         let said = restore(with_outage(&archive, &last, u32::MAX, 1)?, 2)?;
         ensure!(said.contains(&format!("it is unknown whether the archive has {last}")), "{said}");
         let said = restore(with_outage(&archive, &last, 0, 1)?, 0)?;

@@ -481,11 +481,12 @@ impl Place<'_> {
         let archive = Archive::new(&command, &dir.path, &begin.segment)?.with_timeout(self.timeout);
         // If the leader changed within that segment, the next timeline repeats it, and the promotion has archived it as partial.
         let first_segments = [begin.segment.clone(), format!("{}.partial", begin.segment)];
-        let has_first_segment = archive.find(&first_segments)?.is_some();
         if self.purpose == Purpose::Standby {
-            // The leader may have what is missing.
+            // The leader may have what is missing, so the request only provides a witness.
+            archive.find(&first_segments)?;
             return Ok(archive);
         }
+        let has_first_segment = archive.find_first_file(&first_segments)?.is_some();
         let why = if command.is_empty() {
             "no restore_command is known, so only the backup itself is restored, without what was written later".to_owned()
         } else if !has_first_segment {

@@ -14,7 +14,7 @@ use std::cell::RefCell;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use biha_io::archive_inquiry::Reply;
@@ -22,10 +22,13 @@ use tempfile::TempDir;
 
 use self::command::{RestoreCommand, remove};
 use self::search::Search;
-use crate::files;
+use crate::{files, interrupt};
 
 /// For how long a failing command is retried, unless the caller has a timeout.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// For how long the first request is repeated. The time is short, because an archive may lack the file for good.
+const FIRST_FILE_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_FILE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a restore_command reaches.
 pub struct Archive {
@@ -104,6 +107,18 @@ impl Archive {
         Ok(self.fetch(names, |_| Ok(()))?.map(|(index, ())| names[index].as_str()))
     }
 
+    /// Like [`Archive::find`], for the first request. A failure cannot be distinguished from a missing file yet, so both are retried briefly.
+    pub fn find_first_file<'a>(&self, names: &'a [String]) -> Result<Option<&'a str>> {
+        let deadline = Instant::now() + self.timeout.min(FIRST_FILE_TIMEOUT);
+        loop {
+            let found = self.find(names)?;
+            if found.is_some() || self.is_absent() || Instant::now() >= deadline {
+                return Ok(found);
+            }
+            interrupt::pause(FIRST_FILE_INTERVAL)?;
+        }
+    }
+
     /// Asks only once, for a trial of the command. `None` also stands for a failure.
     pub fn try_read(&self, name: &str) -> Result<Option<Vec<u8>>> {
         let path = self.path_of(name);
@@ -157,7 +172,6 @@ impl Drop for Archive {
 #[cfg(test)]
 mod tests {
     use std::thread;
-    use std::time::Instant;
 
     use super::command::{POLL_INTERVAL, PREFETCH_TIMEOUT};
     use super::*;
