@@ -228,24 +228,30 @@ fn mappings(options: &[String]) -> Vec<(PathBuf, PathBuf)> {
 
 /// Reads the leader's postgresql.biha.conf, from which a further node takes most of its settings.
 pub fn conf(client: &mut Client) -> Result<BihaConf> {
-    let mut read = |file: &str| ServerFiles::content(client, file).map_err(|e| anyhow!(describe(&e)));
-    let mut conf = BihaConf::parse(&String::from_utf8_lossy(&read(BIHA_CONF_FILE)?));
-    // ALTER SYSTEM and the lines after the include override that file on the leader, but would not do so on the new node.
-    let (_, mut overriding) = clean_auto_conf(&read("postgresql.auto.conf")?, &conf.names());
-    if ServerFiles::can_be_read(client).map_err(|e| anyhow!(describe(&e)))? {
-        let lines = ServerFiles::read(client).map_err(|e| anyhow!(describe(&e)))?.settings;
-        let later = lines.iter().skip_while(|line| !line.file.ends_with(BIHA_CONF_FILE));
-        let is_operators =
-            |file: &Path| !file.ends_with(BIHA_CONF_FILE) && !file.ends_with(CLUSTER_CONF_FILE);
-        overriding = later
-            .filter(|line| is_operators(&line.file) && conf.get(&line.name).is_some())
-            .map(|line| (line.name.clone(), String::from_utf8_lossy(&line.value).into_owned()))
-            .collect();
-    }
+    let row = client.query_one("SELECT pg_read_binary_file($1)", &[&BIHA_CONF_FILE]);
+    let content: Vec<u8> = row.map_err(|e| anyhow!(describe(&e)))?.get(0);
+    let mut conf = BihaConf::parse(&String::from_utf8_lossy(&content));
+    let overriding = overriding_settings(client, &conf).map_err(|e| anyhow!(describe(&e)))?;
     for (name, value) in overriding.iter().filter(|(name, _)| !is_per_node(name)) {
         conf.set(name, &conf.reconcile(name, value));
     }
     Ok(conf)
+}
+
+/// ALTER SYSTEM and the lines after the include override `conf` on the leader, but would not do so on the new node.
+fn overriding_settings(client: &mut Client, conf: &BihaConf) -> Result<Vec<(String, String)>, SqlError> {
+    if !ServerFiles::can_be_read(client)? {
+        let auto_conf = ServerFiles::content(client, "postgresql.auto.conf")?;
+        let (_, overriding) = clean_auto_conf(&auto_conf, &conf.names());
+        return Ok(overriding);
+    }
+    let lines = ServerFiles::read(client)?.settings;
+    let later = lines.iter().skip_while(|line| !line.file.ends_with(BIHA_CONF_FILE));
+    let is_operators = |file: &Path| !file.ends_with(BIHA_CONF_FILE) && !file.ends_with(CLUSTER_CONF_FILE);
+    Ok(later
+        .filter(|line| is_operators(&line.file) && conf.get(&line.name).is_some())
+        .map(|line| (line.name.clone(), String::from_utf8_lossy(&line.value).into_owned()))
+        .collect())
 }
 
 /// Beginnings of the names that PostgreSQL itself makes in a data directory. The server can read these files.
