@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use biha_core::{Envelope, LeaderWal, Message, Millis, NodeId, Page, ReceivedPages};
+use biha_core::{Envelope, LeaderWal, Message, Millis, NodeId, Page, ReceivedPages, wire};
 
 use super::Controller;
 use crate::board::leader_wal;
@@ -63,7 +63,10 @@ impl Controller {
         let newest = match &beside.message {
             Message::Heartbeat(_) if self.reads_pages(to) => self.leader_wal.own(),
             // Until the member has announced what it reads, it would take the first page for the whole list.
-            Message::Heartbeat(_) if self.network.revision_of(to) < 4 && self.leader_wal.own().len() > 1 => {
+            Message::Heartbeat(_)
+                if self.network.revision_of(to) <= wire::FIRST_ANNOUNCED
+                    && self.leader_wal.own().len() > 1 =>
+            {
                 return;
             }
             Message::Heartbeat(_) => self.leader_wal.own().iter().take(1).cloned().collect(),

@@ -33,8 +33,10 @@ use crate::{
 pub const REVISION: Revision = 6;
 /// What a node is taken to read until it says more.
 pub const UNANNOUNCED: Revision = 2;
+/// The first of a node's [`ANNOUNCEMENTS`], which a higher revision may follow.
+pub const FIRST_ANNOUNCED: Revision = 3;
 /// What a node sends after its hello. Release 0.3.0 understands only the first message.
-pub const ANNOUNCEMENTS: [Message; 2] = [Message::Reads(3), Message::Reads(REVISION)];
+pub const ANNOUNCEMENTS: [Message; 2] = [Message::Reads(FIRST_ANNOUNCED), Message::Reads(REVISION)];
 /// Size of a frame's header in bytes.
 pub const HEADER_SIZE: usize = 22;
 /// Largest frame in bytes.
