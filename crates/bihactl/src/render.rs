@@ -155,7 +155,7 @@ fn summary(view: &ClusterView) -> String {
     let archive = match view.backups.unconfirmed_files {
         0 => archive,
         files => format!(
-            "{archive}, except that up to {files} WAL files are unconfirmed after a failure or a backlog; the leader confirms them if \
+            "{archive}, except that WAL files are unconfirmed after a failure or a backlog (at most {files}); the leader confirms them if \
              restore_command is set"
         ),
     };

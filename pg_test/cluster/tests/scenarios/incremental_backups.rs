@@ -189,7 +189,7 @@ fn an_incremental_backup_across_a_switchover_is_right_or_refused() {
     });
 }
 
-/// The order of a directory depends on the file system, so the summaries are linked anew in both orders.
+/// The order of a directory depends on the file system, so the summaries are linked again in both orders.
 #[test]
 fn an_incremental_backup_after_a_truncation_is_right_or_refused() {
     run(test_name!(), summarizing().nodes(2), &lines(), |cluster, figures| {

@@ -45,7 +45,7 @@ impl ConfigAddress {
     }
 }
 
-/// Starts each check, so that the link to bihactl is followed anew after an upgrade.
+/// Starts each check, so that the link to bihactl is resolved again after an upgrade.
 pub const ENV: &str = "/usr/bin/env";
 
 /// The machine's programs, on which the file depends.
