@@ -38,7 +38,13 @@ impl Lock {
 
     fn mismatch(self) -> Option<String> {
         let found = self.name_in_server();
-        (found != self.name).then(|| format!("lock {} is {found:?} instead of {:?}", self.index, self.name))
+        (!self.is_called(found))
+            .then(|| format!("lock {} is {found:?} instead of {:?}", self.index, self.name))
+    }
+
+    /// The releases 17.0 to 17.2 append "Lock" to the names of the individual locks.
+    fn is_called(self, name: &CStr) -> bool {
+        matches!(name.to_bytes().strip_prefix(self.name.to_bytes()), Some(b"" | b"Lock"))
     }
 }
 
@@ -69,4 +75,17 @@ pub fn mismatch() -> Option<&'static str> {
         })
     };
     FOUND.get_or_init(examine).as_deref()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lock_is_recognized_with_and_without_its_suffix() {
+        assert!(WAL_WRITE.is_called(c"WALWrite"));
+        assert!(WAL_WRITE.is_called(c"WALWriteLock"));
+        assert!(!WAL_WRITE.is_called(c"WALWriter"));
+        assert!(!WAL_WRITE.is_called(c"ControlFileLock"));
+    }
 }
