@@ -165,7 +165,7 @@ impl<'a> Server<'a> {
     }
 
     fn start(&self, configuration: &Configuration) -> Result<Running> {
-        volume::correct_pid_file(&self.pgdata)?;
+        volume::correct_lock_files(&self.pgdata)?;
         let mut command = Command::new(&self.program);
         command.args(configuration.words()).env("PGDATA", &self.pgdata);
         command.envs(self.routing_socket.iter().map(|name| (SOCKET_VARIABLE, name)));

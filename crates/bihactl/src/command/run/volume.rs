@@ -20,7 +20,7 @@ use crate::datadir::{Content, DataDir};
 use crate::hint::{self, Placeholder, bihactl};
 use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
-use crate::pid_file::{Owner, PidFile};
+use crate::pid_file::{Line, Owner, PidFile};
 use crate::steps::{self, staging};
 use crate::tools::Tools;
 use crate::{files, ui};
@@ -330,17 +330,28 @@ fn is_removed(node: &NodeFiles, ask: bool) -> bool {
     others.and_then(|login| find_cluster(&login).ok()).is_some_and(|(_, view)| view.member(node.id).is_none())
 }
 
-/// Lets the server start although its former postmaster.pid names what is a thread of this process now. Process IDs
+/// Lets the server start although its former lock files name what is a thread of this process now. Process IDs
 /// start over in each container, and PostgreSQL would take that for another server. It ignores its parent, and still
 /// checks shared memory.
-pub fn correct_pid_file(pgdata: &Path) -> Result<()> {
-    let file = pgdata.join("postmaster.pid");
-    let Some(text) = files::read_text(&file)? else { return Ok(()) };
+pub fn correct_lock_files(pgdata: &Path) -> Result<()> {
+    let former = PidFile::read(pgdata)?;
+    let sockets = former.line(Line::SocketDirectory);
+    // An abstract socket has no lock file.
+    if !sockets.is_empty() && !sockets.starts_with('@') {
+        let name = format!(".s.PGSQL.{}.lock", former.line(Line::Port));
+        // The server may no longer use that directory. Otherwise it reports an unusable lock file itself.
+        let _ = correct_lock_file(&pgdata.join(sockets).join(name));
+    }
+    correct_lock_file(&pgdata.join("postmaster.pid"))
+}
+
+fn correct_lock_file(file: &Path) -> Result<()> {
+    let Some(text) = files::read_text(file)? else { return Ok(()) };
     let (pid, rest) = text.split_once('\n').unwrap_or((&text, ""));
     let is_own =
         pid.trim().parse::<u32>().is_ok_and(|pid| Path::new(&format!("/proc/self/task/{pid}")).exists());
     if is_own {
-        files::replace(&file, format!("{}\n{rest}", std::process::id()).as_bytes(), 0o600)?;
+        files::replace(file, format!("{}\n{rest}", std::process::id()).as_bytes(), 0o600)?;
     }
     Ok(())
 }
@@ -417,14 +428,18 @@ mod tests {
     #[test]
     fn an_old_number_that_is_a_thread_now_is_no_server() {
         let dir = tempfile::tempdir().expect("directory");
-        let file = dir.path().join("postmaster.pid");
-        let corrected = |pid: i32| {
-            fs::write(&file, format!("{pid}\n/d\n1\n")).expect("written");
-            correct_pid_file(dir.path()).expect("looked");
-            fs::read_to_string(&file).expect("read")
-        };
-        let thread = rustix::thread::gettid().as_raw_nonzero().get();
-        assert_eq!(corrected(thread), format!("{}\n/d\n1\n", std::process::id()));
-        assert_eq!(corrected(1), "1\n/d\n1\n", "another process");
+        let files = ["postmaster.pid", ".s.PGSQL.5432.lock"].map(|name| dir.path().join(name));
+        let content = |pid: i64| format!("{pid}\n/d\n1\n5432\n{}\n", dir.path().display());
+        let thread = i64::from(rustix::thread::gettid().as_raw_nonzero().get());
+        // Process 1 is another process, so its lock files stay.
+        for (before, after) in [(thread, i64::from(std::process::id())), (1, 1)] {
+            for file in &files {
+                fs::write(file, content(before)).expect("written");
+            }
+            correct_lock_files(dir.path()).expect("looked");
+            for file in &files {
+                assert_eq!(fs::read_to_string(file).expect("read"), content(after), "{}", file.display());
+            }
+        }
     }
 }
