@@ -23,6 +23,7 @@ durability: ""
 # Settings of PostgreSQL, such as shared_buffers: 1GB
 settings: {}
 # Further variables of docs/install/containers.md, such as BIHA_REJOIN: "on"
+# In settings and variables, Kubernetes replaces $(NAME) with that variable's value, and $$ with $. Write $$$$ for $$.
 variables: {}
 # Files that run once, when the cluster is created, such as 1-shop.sql: CREATE DATABASE shop
 initScripts: {}
