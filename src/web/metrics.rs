@@ -103,7 +103,7 @@ impl Page {
 }
 
 /// Escapes a label's value as the format demands.
-fn escaped(text: &str) -> String {
+pub(super) fn escaped(text: &str) -> String {
     text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
 

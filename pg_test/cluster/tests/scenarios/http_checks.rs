@@ -341,3 +341,20 @@ fn only_liveness_passes_during_a_smart_shutdown() {
         Ok(())
     });
 }
+
+#[test]
+fn every_label_escapes_the_name_of_the_cluster() {
+    run(test_name!(), with_http().nodes(1), &[], |cluster, _| {
+        let node = cluster.leader()?;
+        node.set("biha.cluster_name", r#"Shop "EU""#)?;
+        let mut lines = Vec::new();
+        wait_until("the name in Patroni's metrics", LONG_ENOUGH, || {
+            let body = ask(http::address(node)?, "GET", "/metrics")?.body;
+            lines = body.lines().filter(|line| line.contains("Shop")).map(str::to_owned).collect();
+            ensure!(lines.iter().any(|line| line.starts_with("patroni_")), "{lines:?}");
+            Ok(())
+        })?;
+        ensure!(lines.iter().all(|line| line.contains(r#"="Shop \"EU\"""#)), "{lines:?}");
+        Ok(())
+    });
+}
