@@ -1,14 +1,12 @@
 //! Files in the data directory that the server cannot read. A base backup copies all that lies there, whoever owns it,
 //! and fails half-way at the first such file (basebackup.c:sendDir). So they must be found before it begins.
 
-use std::ffi::c_char;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
 use biha_pgdata::directories::{self, NOT_IN_BACKUP};
 use biha_pgdata::tablespaces;
-use pgrx::{pg_guard, pg_sys};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
@@ -17,14 +15,9 @@ use super::postmaster::version_directory;
 /// How many files are named at most.
 const MAX_NAMED: usize = 10;
 
-/// Show hook of the setting `biha.unreadable_files`. It is a setting, and not a function, so that `SHOW` works in every
-/// database and over a replication connection.
-#[pg_guard]
-pub unsafe extern "C-unwind" fn show() -> *const c_char {
-    let text = names(&in_directory(Path::new(".")));
-    // SAFETY: the text is as long as stated. The copy lies in the current memory context, which lives longer than the
-    // caller needs it.
-    unsafe { pg_sys::pnstrdup(text.as_ptr().cast(), text.len()) }
+/// The names of such files in this server's data directory; empty if there is none.
+pub fn list() -> String {
+    names(&in_directory(Path::new(".")))
 }
 
 /// The files and directories that a copy of this data directory would read and this process cannot.

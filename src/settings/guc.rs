@@ -13,7 +13,7 @@ use biha_io::secret_text::SecretText;
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, PostgresGucEnum, pg_sys};
 
 use crate::board;
-use crate::pg::unreadable;
+use crate::settings::unreadable_files;
 use crate::settings::{cluster, keep_slots, log_level, shadows};
 
 /// A value of `biha.switchover_shutdown`.
@@ -110,8 +110,6 @@ static CALLBACKS_TIMEOUT: GucSetting<i32> = GucSetting::<i32>::new(10_000);
 static RECEIVER_EPOCH: GucSetting<i32> = GucSetting::<i32>::new(0);
 /// `biha.parameters_version`: the version of the cluster parameters that this process has loaded; 0 if there is none.
 pub static PARAMETERS_VERSION: GucSetting<i32> = GucSetting::<i32>::new(0);
-/// `biha.unreadable_files`: files at which a base backup of this server would fail. See [`crate::pg::unreadable`].
-static UNREADABLE_FILES: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
 
 /// Defines the settings. Called in `_PG_init`, after all others that define settings of biha.
 pub fn register() {
@@ -403,21 +401,7 @@ pub fn register() {
             None,
         );
     }
-    // SAFETY: the function has the signature of a show hook, and returns a NUL-terminated text.
-    unsafe {
-        GucRegistry::define_string_guc_with_hooks(
-            c"biha.unreadable_files",
-            c"Shows the files in the data directory that the server cannot read.",
-            c"While such files exist, this server cannot be copied.",
-            &UNREADABLE_FILES,
-            GucContext::Internal,
-            // The data directory is searched each time that the setting is shown. SHOW ALL must not take that long.
-            GucFlags::NO_SHOW_ALL | GucFlags::SUPERUSER_ONLY | GucFlags::DISALLOW_IN_FILE,
-            None,
-            None,
-            Some(unreadable::show),
-        );
-    }
+    unreadable_files::register();
     keep_slots::register();
     log_level::register();
     shadows::register();

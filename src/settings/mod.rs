@@ -9,6 +9,7 @@ pub mod log_level;
 pub mod parameters;
 pub mod programs;
 pub mod shadows;
+mod unreadable_files;
 
 /// Why a cluster parameter or a client rule cannot be set.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,7 +1,7 @@
-//! Settings whose `SHOW` starts a program: who may read them, and when the program runs.
+//! Settings whose `SHOW` starts a program or reads files: who may read them, and when that work is done.
 //!
 //! PostgreSQL 15 computes the value of every setting for `pg_settings`, including those that it then hides (`GetConfigOptionByNum` in
-//! guc.c). A show hook is not told why it is called, so each query of that view by any user would start the programs. The settings are
+//! guc.c). A show hook is not told why it is called, so each query of that view by any user would do that work. The settings are
 //! visited in alphabetical order, however. So each of these settings is directly preceded by a hidden marker setting, whose show hook
 //! announces the scan. Later versions call neither hook.
 
@@ -28,7 +28,7 @@ pub fn define_marker(name: &'static CStr) {
     unsafe {
         GucRegistry::define_string_guc_with_hooks(
             name,
-            c"Internal: keeps a scan of pg_settings from starting a program.",
+            c"Internal: keeps a scan of pg_settings from computing the next setting.",
             c"",
             &VALUE,
             GucContext::Internal,
@@ -40,10 +40,15 @@ pub fn define_marker(name: &'static CStr) {
     }
 }
 
+/// Whether the value is going to be discarded. To be called once, and first, in the show hook of a setting that has a marker.
+pub fn is_scan() -> bool {
+    FOLLOWS_MARKER.swap(false, Relaxed)
+}
+
 /// To be called first in the show hook of `setting`. Returns false if the value is going to be discarded, and raises an ERROR if the user
 /// may not start the program.
 pub fn is_requested(setting: &str, function: &str) -> bool {
-    if FOLLOWS_MARKER.swap(false, Relaxed) {
+    if is_scan() {
         return false;
     }
     require_manager(setting, function);

@@ -7,8 +7,9 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::scenario::run;
+use rustix::fs::inotify;
 
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, failover_lines, shell};
 
 /// Waits until each node shows this value.
 fn wait_shown(cluster: &Cluster, setting: &str, wanted: &str) -> Result<()> {
@@ -101,5 +102,24 @@ fn a_nodes_own_files_say_whether_it_may_lead() {
         ensure!(why.contains("can_be_leader is off"), "a switchover to node {} lacks: {why}", third.id);
         cluster.set_leader(leader, second.id)?;
         second.wait_biha_value("the old leader's setting", &can_be_leader(leader), "f", LONG_ENOUGH)
+    });
+}
+
+#[test]
+fn a_query_of_pg_settings_does_not_search_the_data_directory() {
+    run(test_name!(), Cluster::builder().nodes(1), &[], |cluster, _| {
+        let node = cluster.leader()?;
+        shell(node, "mkdir other; touch other/closed; chmod 0 other/closed")?;
+        let events = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
+        inotify::add_watch(&events, node.data.join("other"), inotify::WatchFlags::OPEN)?;
+        let was_opened = || rustix::io::read(&events, &mut [0; 4096]).is_ok();
+
+        node.query("SELECT * FROM pg_settings; SHOW ALL")?;
+        ensure!(!was_opened(), "the query has searched the data directory");
+        let shown = node.value(
+            "SELECT current_setting('biha.unreadable_files') FROM (SELECT count(*) FROM pg_settings) AS scan",
+        )?;
+        ensure!(shown == r#""other/closed""# && was_opened(), "{shown}");
+        shell(node, "rm -rf other").map(drop)
     });
 }
