@@ -15,7 +15,7 @@ use biha_core::Millis;
 use pgrx::{log, warning};
 
 use super::space_watch::SpaceWatch;
-use crate::files::{free_bytes, paths};
+use crate::files::{free_bytes, lacks_inodes, paths};
 use crate::pg::{clock, worker};
 use crate::settings::guc;
 use crate::{board, wal};
@@ -96,7 +96,7 @@ fn probe() -> io::Result<()> {
 }
 
 fn write_to(directory: &Path) -> io::Result<()> {
-    if free_bytes(directory)? < biha_health::MIN_FREE_SPACE {
+    if free_bytes(directory)? < biha_health::MIN_FREE_SPACE || lacks_inodes(directory)? {
         return Err(io::Error::from_raw_os_error(libc::ENOSPC));
     }
     let mut file: File =

@@ -153,6 +153,12 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(status.f_bavail.saturating_mul(status.f_frsize))
 }
 
+/// Whether the file system of this path has too few free inodes.
+pub fn lacks_inodes(path: &Path) -> io::Result<bool> {
+    let status = rustix::fs::statvfs(path)?;
+    Ok(biha_health::lacks_inodes(status.f_files, status.f_favail))
+}
+
 /// Makes a directory's entries durable: files made, renamed or removed there.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::{RESERVE, wait};
-use crate::files::free_bytes;
+use crate::files::{free_bytes, lacks_inodes};
 use crate::pg::block::{self, Place};
 use crate::pg::live_pages::block_count;
 use crate::pg::postmaster::version_directory;
@@ -17,8 +17,6 @@ use crate::pg::wal_effects::Decoded;
 /// With so much free space, a tablespace is not checked again for the interval.
 const AMPLE: u64 = 1 << 30;
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The inodes for a relation's forks and for biha's state files.
-const RESERVED_INODES: u64 = 16;
 const HINT: &str = "Free space on that file system, or enlarge it. Replay resumes automatically.";
 
 thread_local! {
@@ -49,9 +47,7 @@ pub fn await_inode(place: &Place) {
     await_volume(place);
     let directory = directory(place);
     wait::while_missing(HINT, || {
-        // A file system without a fixed number of inodes reports a total of 0.
-        let status = rustix::fs::statvfs(&directory).ok().filter(|status| status.f_files > 0)?;
-        (status.f_favail < RESERVED_INODES && recovery::accepts_sessions())
+        (lacks_inodes(&directory).ok()? && recovery::accepts_sessions())
             .then(|| format!("the file system of \"{}\" has too few free inodes", directory.display()))
     });
 }

@@ -2,7 +2,7 @@
 //! others replace it.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -23,6 +23,9 @@ use crate::common::{
     LONG_ENOUGH, expect_little_lost, failover_lines, judge_failover, step_until, wait_process,
 };
 
+/// How many files a [`Mounted`] file system can have.
+const INODES: u32 = 1000;
+
 /// A small file system in memory. It is unmounted when this is dropped.
 struct Mounted(PathBuf);
 
@@ -33,7 +36,8 @@ impl Mounted {
         let (wal, away) = (node.data.join("pg_wal"), node.data.with_extension("wal"));
         fs::rename(&wal, &away)?;
         fs::create_dir(&wal)?;
-        run_program(Command::new("mount").args(["-t", "tmpfs", "-o", "size=256m", "tmpfs"]).arg(&wal))?;
+        let options = format!("size=256m,nr_inodes={INODES}");
+        run_program(Command::new("mount").args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(&wal))?;
         let mounted = Mounted(wal.clone());
         run_program(Command::new("cp").arg("-a").arg(format!("{}/.", away.display())).arg(&wal))?;
         run_program(Command::new("chown").arg("--reference").arg(&node.data).arg(&wal))?;
@@ -90,8 +94,28 @@ fn with_disks(
 
 #[test]
 fn sick_leader_full_wal_disk() {
+    full_wal_disk(test_name!(), |directory| {
+        // dd fails when there is no room left, as it should.
+        let of = format!("of={}", directory.join("zeros").display());
+        let filled = run_program(Command::new("dd").args(["if=/dev/zero", "bs=1M", &of]));
+        ensure!(filled.is_err(), "the disk is not full");
+        Ok(())
+    });
+}
+
+#[test]
+fn sick_leader_wal_disk_without_inodes() {
+    full_wal_disk(test_name!(), |directory| {
+        let has_failed = (0..INODES).any(|number| fs::write(directory.join(number.to_string()), "").is_err());
+        ensure!(has_failed, "the disk still has inodes");
+        Ok(())
+    });
+}
+
+/// `fill` fills the disk of the leader's WAL with files in the given directory.
+fn full_wal_disk(name: &str, fill: fn(&Path) -> Result<()>) {
     require(Need::Mounts);
-    run(test_name!(), builder(), &expected(), |cluster, figures| {
+    run(name, builder(), &expected(), |cluster, figures| {
         let sick = cluster.others(cluster.leader()?.id)[0];
         sick.stop(StopMode::Fast)?;
         let wal = Mounted::wal_of(sick)?;
@@ -102,16 +126,14 @@ fn sick_leader_full_wal_disk() {
         ensure!(cluster.leader()?.id == sick.id, "the switchover went wrong");
         let oracle = Oracle::start(cluster, Load { rate: Some(20), ..Load::default() })?;
         let fault = Instant::now();
-        // dd fails when there is no room left, as it should.
         let filler = wal.0.join("filler");
-        let of = format!("of={}", filler.display());
-        let filled = run_program(Command::new("dd").args(["if=/dev/zero", "bs=1M", &of]));
-        ensure!(filled.is_err(), "the disk is not full");
+        fs::create_dir(&filler)?;
+        fill(&filler)?;
         let new = cluster.wait_leader_other_than(sick.id, LONG_ENOUGH)?;
         figures.time("another leads after", fault.elapsed());
         oracle.wait_acks(50, LONG_ENOUGH)?;
         let mended = Instant::now();
-        fs::remove_file(filler)?;
+        fs::remove_dir_all(filler)?;
         sick.start_if_down()?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == new.id, "the mended node leads again");
         let record = oracle.stop()?;

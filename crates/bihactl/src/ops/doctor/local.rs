@@ -57,6 +57,7 @@ pub fn fault(pgdata: &Path) -> Option<Obstacle> {
 }
 
 fn is_full(path: &Path) -> bool {
-    rustix::fs::statvfs(path)
-        .is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < biha_health::MIN_FREE_SPACE)
+    let Ok(disk) = rustix::fs::statvfs(path) else { return false };
+    disk.f_bavail.saturating_mul(disk.f_frsize) < biha_health::MIN_FREE_SPACE
+        || biha_health::lacks_inodes(disk.f_files, disk.f_favail)
 }
