@@ -17,54 +17,92 @@ pub struct Source {
     pub line: usize,
 }
 
+/// A line of a file that can include other files.
+enum Line<T> {
+    File(PathBuf),
+    Directory(PathBuf),
+    Entry(T),
+}
+
+/// Parses the content of the file with this path.
+type Parser<T> = fn(&Path, &[u8]) -> Vec<Line<T>>;
+
+/// The includes are nested deeper than PostgreSQL allows, usually because they form a loop.
+struct TooDeep;
+
 /// All settings in the order in which PostgreSQL reads them: of one name the last counts. What cannot be read is left
 /// out; the server itself complains of it.
 pub fn sources(config_file: &Path, pgdata: &Path) -> Vec<Source> {
-    let mut found = Vec::new();
-    read(config_file, 0, &mut found);
-    read(&pgdata.join("postgresql.auto.conf"), 0, &mut found);
+    let mut found = entries(config_file, parse_settings);
+    found.extend(entries(&pgdata.join("postgresql.auto.conf"), parse_settings));
     found
-}
-
-fn read(file: &Path, depth: u32, found: &mut Vec<Source>) {
-    let Ok(text) = fs::read(file) else { return };
-    if depth > DEPTH {
-        return;
-    }
-    let directory = file.parent().unwrap_or(Path::new("/"));
-    for (n, (_, line)) in lines(&text).enumerate() {
-        let Some((name, value)) = directive(&line) else { continue };
-        match name.as_str() {
-            "include" | "include_if_exists" => read(&directory.join(value), depth + 1, found),
-            "include_dir" => {
-                for file in config_files(&directory.join(value)) {
-                    read(&file, depth + 1, found);
-                }
-            }
-            _ => found.push(Source { name, value, file: file.to_owned(), line: n + 1 }),
-        }
-    }
 }
 
 /// The lines of a pg_hba.conf and of the files that it includes, without blank lines and comments.
 pub fn hba_rules(file: &Path) -> Vec<String> {
-    read_rules(file, 0)
+    entries(file, parse_rules)
 }
 
-fn read_rules(file: &Path, depth: u32) -> Vec<String> {
-    let text = fs::read(file).ok().filter(|_| depth <= DEPTH).unwrap_or_default();
-    let expand = |rule: String| {
+/// The entries of a main file and of the files that it includes.
+fn entries<T>(main_file: &Path, parse: Parser<T>) -> Vec<T> {
+    let mut found = Vec::new();
+    for line in read(main_file, parse) {
+        // Reading continues only in the main file, because a loop through several files has exponentially many paths.
+        let (Ok(()) | Err(TooDeep)) = expand(line, 0, parse, &mut found);
+    }
+    found
+}
+
+/// Adds the entries for which a line stands. `depth` is that of the line's own file.
+fn expand<T>(line: Line<T>, depth: u32, parse: Parser<T>, found: &mut Vec<T>) -> Result<(), TooDeep> {
+    let files = match line {
+        Line::Entry(entry) => {
+            found.push(entry);
+            return Ok(());
+        }
+        Line::File(file) => vec![file],
+        Line::Directory(directory) => config_files(&directory),
+    };
+    for file in files {
+        if depth == DEPTH {
+            return Err(TooDeep);
+        }
+        for line in read(&file, parse) {
+            expand(line, depth + 1, parse, found)?;
+        }
+    }
+    Ok(())
+}
+
+fn read<T>(file: &Path, parse: Parser<T>) -> Vec<Line<T>> {
+    parse(file, &fs::read(file).unwrap_or_default())
+}
+
+fn parse_settings(file: &Path, text: &[u8]) -> Vec<Line<Source>> {
+    let directory = file.parent().unwrap_or(Path::new("/"));
+    let mut parsed = Vec::new();
+    for (n, (_, line)) in lines(text).enumerate() {
+        let Some((name, value)) = directive(&line) else { continue };
+        parsed.push(match name.as_str() {
+            "include" | "include_if_exists" => Line::File(directory.join(value)),
+            "include_dir" => Line::Directory(directory.join(value)),
+            _ => Line::Entry(Source { name, value, file: file.to_owned(), line: n + 1 }),
+        });
+    }
+    parsed
+}
+
+fn parse_rules(file: &Path, text: &[u8]) -> Vec<Line<String>> {
+    let parse = |rule: String| {
         let (keyword, rest) = rule.split_once(char::is_whitespace).unwrap_or_default();
         let path = file.with_file_name(rest.split('#').next().unwrap_or_default().trim().trim_matches('"'));
         match keyword {
-            "include" | "include_if_exists" => read_rules(&path, depth + 1),
-            "include_dir" => {
-                config_files(&path).iter().flat_map(|file| read_rules(file, depth + 1)).collect()
-            }
-            _ => vec![rule],
+            "include" | "include_if_exists" => Line::File(path),
+            "include_dir" => Line::Directory(path),
+            _ => Line::Entry(rule),
         }
     };
-    rule_lines(&String::from_utf8_lossy(&text)).into_iter().flat_map(expand).collect()
+    rule_lines(&String::from_utf8_lossy(text)).into_iter().map(parse).collect()
 }
 
 /// The lines of a text without blank lines and comments.
@@ -110,5 +148,20 @@ mod tests {
         assert_eq!(ports, ["1", "2", "3"]);
         assert_eq!((found[2].file.clone(), found[2].line), (path("conf.d/b.conf"), 3));
         assert_eq!(found.last().map(|source| source.value.as_str()), Some("4"));
+    }
+
+    #[test]
+    fn a_loop_through_many_files_is_followed_once() {
+        let dir = tempfile::tempdir().expect("directory");
+        let (main, included) = (dir.path().join("main.conf"), dir.path().join("conf.d"));
+        fs::create_dir(&included).expect("made");
+        fs::write(&main, "include_dir conf.d\nport 2\n").expect("written");
+        for number in 0..20 {
+            fs::write(included.join(format!("{number}.conf")), "port 1\ninclude_dir .\n").expect("written");
+        }
+        let mut expected = vec!["port 1"; DEPTH as usize];
+        expected.push("port 2");
+        assert_eq!(hba_rules(&main), expected);
+        assert_eq!(sources(&main, dir.path()).len(), expected.len());
     }
 }
