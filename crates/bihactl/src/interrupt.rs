@@ -23,9 +23,20 @@ pub fn install() -> Result<()> {
     for signal in [SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::clone(flag()))?;
     }
-    let hangup = signal_hook::flag::register(SIGHUP, Arc::clone(flag()))?;
-    let _ = HANGUP.set(hangup);
+    // nohup ignores SIGHUP before it starts the program. A handler would undo that, also for the programs that bihactl runs.
+    if !is_ignored(SIGHUP) {
+        let hangup = signal_hook::flag::register(SIGHUP, Arc::clone(flag()))?;
+        let _ = HANGUP.set(hangup);
+    }
     Ok(())
+}
+
+/// Whether this process ignores a signal. The lowest bit of the mask stands for signal 1 (proc_pid_status(5)).
+fn is_ignored(signal: i32) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|digits| u128::from_str_radix(digits.trim(), 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
 }
 
 /// From now on SIGHUP interrupts nothing: it means something else.
