@@ -13,7 +13,7 @@ use biha_pgdata::paths;
 use crate::datadir::{Content, Control, DataDir, State, UNFINISHED};
 use crate::files;
 use crate::hint::{self, Placeholder, bihactl};
-use crate::local_server::service;
+use crate::local_server::{LocalServer, service};
 use crate::outcome::refused;
 use crate::plan::NodeSpec;
 use crate::settings::ServerSettings;
@@ -275,6 +275,13 @@ pub fn log(findings: &mut Findings, file: &Path) {
             format!("the server's log \"{}\" cannot be written: {reason}", file.display()),
             "Specify another file with --log.",
         );
+    }
+}
+
+/// Checks the paths with which pg_ctl is going to start a server.
+pub fn start_paths(findings: &mut Findings, server: &LocalServer, log: &Path) {
+    if let Err(refusal) = server.check_start_paths(log) {
+        findings.error(refusal.to_string(), "");
     }
 }
 

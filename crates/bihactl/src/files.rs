@@ -1,17 +1,37 @@
 //! Edits of files in place, each as one step that a crash leaves done or not done.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 use tempfile::NamedTempFile;
 
 use crate::undo::Undo;
+
+/// The size of the largest input that [`read_small`] accepts, in bytes.
+const MAX_INPUT_SIZE: u64 = 1 << 20;
+
+/// Reads a file or a stream that an operator has named. A wrong name may be that of a backup, or of an endless device.
+pub fn read_small(source: impl Read) -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(MAX_INPUT_SIZE + 1).read_to_end(&mut bytes)?;
+    ensure!(bytes.len() as u64 <= MAX_INPUT_SIZE, "it is larger than {} MB", MAX_INPUT_SIZE >> 20);
+    Ok(bytes)
+}
+
+/// The last `size` bytes of a file, such as a log.
+pub fn read_end(path: &Path, size: u64) -> io::Result<Vec<u8>> {
+    let mut file = File::open(path)?;
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(size)))?;
+    let mut bytes = Vec::new();
+    file.take(size).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
 
 /// A file's content; `None` if there is no such file.
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {

@@ -119,3 +119,20 @@ fn a_shell_reads_back_random_words() {
         assert_eq!(read, given, "seed {seed}: {}", String::from_utf8_lossy(&output.stderr));
     }
 }
+
+#[test]
+fn a_text_counts_as_literal_if_a_shell_leaves_it_unchanged() {
+    let characters = ["", "$", "\\", "\"", "a", "1", " ", "%", "'", "-", "/", "\n", "é"];
+    for first in characters {
+        for second in characters {
+            let text = format!("x{first}{second}");
+            let output =
+                Command::new("sh").env_clear().args(["-c", &format!("printf %s \"{text}\"")]).output();
+            let is_unchanged = output.expect("sh runs").stdout == text.as_bytes();
+            assert_eq!(super::is_literal_in_double_quotes(&text), is_unchanged, "{text:?}");
+        }
+    }
+    for text in ["`true`", "$(true)", "${x}"] {
+        assert!(!super::is_literal_in_double_quotes(text), "{text}");
+    }
+}

@@ -108,6 +108,24 @@ pub fn join(words: impl IntoIterator<Item = impl Into<Word>>) -> String {
     texts.collect::<Vec<_>>().join(" ")
 }
 
+/// Whether a shell leaves a text unchanged that is put between double quotes without any escaping.
+pub fn is_literal_in_double_quotes(text: impl AsRef<OsStr>) -> bool {
+    let bytes = text.as_ref().as_bytes();
+    for (index, byte) in bytes.iter().enumerate() {
+        let next = bytes.get(index + 1);
+        let is_special = match byte {
+            b'"' | b'`' => true,
+            b'\\' => next.is_none_or(|next| b"$`\"\\\n".contains(next)),
+            b'$' => next.is_some_and(|next| next.is_ascii_alphanumeric() || b"_{([@*#?$!-".contains(next)),
+            _ => false,
+        };
+        if is_special {
+            return false;
+        }
+    }
+    true
+}
+
 /// An argument as a shell reads it back.
 pub fn quoted(word: impl AsRef<OsStr>) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "+,-./:=@_".contains(c);

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -11,6 +12,7 @@ use super::LocalServer;
 use super::debian::DebianCluster;
 use crate::datadir::{self, DataDir};
 use crate::hint;
+use crate::outcome::refused;
 use crate::tools::{Show, plain_command, run, run_through};
 use crate::ui;
 
@@ -70,6 +72,29 @@ impl LocalServer {
     /// pg_ctl for this server, still without an action.
     pub fn pg_ctl(&self) -> hint::CommandLine {
         hint::program(self.tools.bindir.join("pg_ctl")).on(&self.pgdata)
+    }
+
+    /// A pg_ctl with the action `start` or `restart`, which waits up to `timeout` for the server.
+    pub fn pg_ctl_starting(&self, action: &str, log: &Path, timeout: Duration) -> Result<Command> {
+        self.check_start_paths(log)?;
+        let mut command = self.tools.command("pg_ctl");
+        command.args([action, "-w", "-t", &timeout.as_secs().to_string()]);
+        command.arg("-D").arg(&self.pgdata).arg("-l").arg(log);
+        Ok(command)
+    }
+
+    /// pg_ctl passes these paths to a shell in double quotes (`start_postmaster` in pg_ctl.c).
+    pub fn check_start_paths(&self, log: &Path) -> Result<()> {
+        for path in [&self.pgdata, &self.tools.bindir, log] {
+            if !hint::is_literal_in_double_quotes(path) {
+                return Err(refused(format!(
+                    "pg_ctl would pass \"{}\" to a shell without quoting its special characters\n\
+                     HINT:  Use a path without the characters \", $, ` and \\.",
+                    path.display()
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Warns if systemd does not start the server again after its postmaster was killed, and shows the settings that its

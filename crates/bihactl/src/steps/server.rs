@@ -289,9 +289,8 @@ fn pg_ctl_start(
     recovery: Option<NewTablespaces>,
 ) -> Result<()> {
     let pgdata = &server.pgdata;
-    let mut command = server.tools.command("pg_ctl");
+    let mut command = server.pg_ctl_starting("start", log, timeout)?;
     command.envs(recovery.map(|tablespaces| (VARIABLE, tablespaces.name())));
-    command.args(["start", "-w", "-t", &timeout.as_secs().to_string(), "-D"]).arg(pgdata).arg("-l").arg(log);
     command.args(["-o", &hint::join(options)]);
     let result = unless_slow(run_through(&mut command).map(drop), pgdata);
     result.with_context(|| format!("the server did not start; its log says:\n{}", tail(log)))
@@ -324,7 +323,9 @@ fn expect_running(pgdata: &Path) -> Result<()> {
 }
 
 fn tail(log: &Path) -> String {
-    let text = fs::read(log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
+    const MAX_BYTES: u64 = 64 << 10;
+    let bytes = crate::files::read_end(log, MAX_BYTES).unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(12)..].join("\n")
 }
@@ -491,10 +492,8 @@ impl Work {
         if let Some(cluster) = cluster(&self.server, &self.log) {
             return service::restart(&cluster, self.timeout);
         }
-        let timeout = self.timeout.as_secs().to_string();
-        let mut command = self.server.tools.command("pg_ctl");
-        command.args(["restart", "-w", "-m", "fast", "-t", &timeout, "-D"]).arg(&self.server.pgdata);
-        command.arg("-l").arg(&self.log);
+        let mut command = self.server.pg_ctl_starting("restart", &self.log, self.timeout)?;
+        command.args(["-m", "fast"]);
         let CommandLine { given, kept } = &self.command_line;
         if given != kept {
             command.args(["-o", &hint::join(self.server.options().iter().chain(kept))]);

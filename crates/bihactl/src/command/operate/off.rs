@@ -226,9 +226,8 @@ impl<'a> Place<'a> {
             let file = format!("config_file={}", self.server.config_file.display());
             options.extend(["-c".to_owned(), hint::quoted(file)]);
         }
-        let mut command = self.server.tools.command("pg_ctl");
-        command.args(["start", "-w", "-t", &limit.as_secs().to_string(), "-D"]).arg(&self.dir.path);
-        command.arg("-l").arg(self.log()).arg("-o").arg(options.join(" "));
+        let mut command = self.server.pg_ctl_starting("start", &self.log(), limit)?;
+        command.arg("-o").arg(options.join(" "));
         let started = run_through(&mut command);
         if started.is_err() && self.runs()? {
             bail!(

@@ -202,7 +202,11 @@ pub fn run(args: &InitOptions) -> Result<()> {
     if let Some(file) = &args.magic_file {
         checks::writable(&mut findings, file);
     }
-    shared::check_log(&mut findings, &args.node, &dir, args.no_restart);
+    shared::check_start(&mut findings, &args.node, &dir, &server, args.no_restart);
+    if dir.running.is_none() && !args.node.start {
+        // The extension is created in a temporary server, whose log is in a temporary directory.
+        checks::start_paths(&mut findings, &server, &std::env::temp_dir());
+    }
     common_settings(&mut findings, args);
     if args.recovery.backup.from_backup.is_some() {
         findings.report()?;

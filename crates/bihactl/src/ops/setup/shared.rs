@@ -79,11 +79,19 @@ pub fn log_file(node: &NodeOptions, pgdata: &Path) -> PathBuf {
     })
 }
 
-/// Checks the log of a server that is going to be started. A server does not start if it cannot write its log, and
+/// Checks the paths of a server that is going to be started. A server does not start if it cannot write its log, and
 /// that must be known before the running server is stopped.
-pub fn check_log(findings: &mut Findings, node: &NodeOptions, dir: &DataDir, no_restart: bool) {
+pub fn check_start(
+    findings: &mut Findings,
+    node: &NodeOptions,
+    dir: &DataDir,
+    server: &LocalServer,
+    no_restart: bool,
+) {
     if finish_existing(dir, node.start, no_restart).0 != Finish::Nothing {
-        checks::log(findings, &log_file(node, &dir.path));
+        let log = log_file(node, &dir.path);
+        checks::log(findings, &log);
+        checks::start_paths(findings, server, &log);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -190,10 +190,7 @@ fn remote_tail(client: &mut Client, path: &str) -> Result<Option<String>> {
 
 /// The end of a file.
 pub fn tail(path: &Path) -> io::Result<String> {
-    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
-    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_BYTES.into())))?;
-    file.take(LOG_BYTES.into()).read_to_end(&mut bytes)?;
-    Ok(whole_lines(&bytes))
+    Ok(whole_lines(&crate::files::read_end(path, LOG_BYTES.into())?))
 }
 
 /// A line that begins within a quoted value could not be filtered.

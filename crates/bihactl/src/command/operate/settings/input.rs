@@ -6,14 +6,12 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
 use super::cluster_settings::{Wanted, is_cluster_setting};
 use crate::conf::{NodeValue, Parameters, Role};
+use crate::files;
 use crate::outcome::refused;
-
-/// The largest file, in bytes. Most of it may be comments.
-const MAX_FILE_SIZE: u64 = 1 << 20;
 
 /// Parses `NAME=VALUE`.
 pub fn assignment(text: &str) -> Result<(String, String), String> {
@@ -26,9 +24,7 @@ pub fn read(file: &Path) -> Result<(Parameters, Wanted)> {
     let parse = || -> Result<(Parameters, Vec<NodeValue>)> {
         let source: Box<dyn Read> =
             if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file)?) };
-        let mut bytes = Vec::new();
-        source.take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes)?;
-        ensure!(bytes.len() as u64 <= MAX_FILE_SIZE, "it is larger than {} MB", MAX_FILE_SIZE >> 20);
+        let bytes = files::read_small(source)?;
         // UTF-16 has NUL bytes, and may be valid UTF-8 with them.
         let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
         Parameters::parse_with_nodes(&text.context("it is not encoded in UTF-8")?)

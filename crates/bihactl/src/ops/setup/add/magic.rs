@@ -1,6 +1,6 @@
 //! Reads the magic string, and finds the cluster that it names.
 
-use std::fs;
+use std::fs::File;
 use std::path::PathBuf;
 
 use anyhow::{Context, Error, Result, anyhow, bail};
@@ -8,12 +8,12 @@ use biha_io::Magic;
 use biha_io::secret_text::SecretText;
 use clap::Args;
 
-use crate::certs;
 use crate::hint::{self, Placeholder};
 use crate::local_server::LocalServer;
 use crate::outcome::{Refused, refused};
 use crate::secret::{self, ConnectionString};
 use crate::sql::{Client, Login, Parameters, SqlError, Variables, describe, os_user};
+use crate::{certs, files};
 
 /// How a new node finds the cluster.
 #[derive(Clone, Debug, Args)]
@@ -36,7 +36,9 @@ fn magic_string(text: &str) -> Result<SecretText, String> {
     if text != "-" {
         return Ok(secret::of_option(text, Placeholder::MagicString));
     }
-    let read = std::io::read_to_string(std::io::stdin()).map_err(|error| error.to_string())?;
+    let bytes = files::read_small(std::io::stdin())
+        .map_err(|error| format!("could not read standard input: {error}"))?;
+    let read = String::from_utf8_lossy(&bytes);
     let line = read.lines().map(str::trim).rfind(|line| !line.is_empty());
     line.map(|line| line.to_owned().into())
         .ok_or_else(|| "there is no magic string on standard input".to_owned())
@@ -47,7 +49,8 @@ pub fn read(source: &Source) -> Result<Magic> {
     match source {
         Source { magic_string: Some(text), .. } => Ok(Magic::decode(text.expose())?),
         Source { magic_file: Some(file), .. } => {
-            let bytes = fs::read(file).with_context(|| format!("could not read \"{}\"", file.display()))?;
+            let read = || files::read_small(File::open(file)?);
+            let bytes = read().with_context(|| format!("could not read \"{}\"", file.display()))?;
             Magic::read(&bytes).with_context(|| format!("\"{}\"", file.display()))
         }
         Source { use_leader: Some(conninfo), .. } => {

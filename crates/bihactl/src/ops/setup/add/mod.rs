@@ -152,7 +152,7 @@ fn add(args: &AddOptions) -> Result<()> {
     } else if args.backup.from_backup.is_none() && !debian::is_unused(&dir, &server.tools)? {
         shared::new_directory(&mut findings, &dir);
     }
-    shared::check_log(&mut findings, &args.node, &dir, args.no_restart);
+    shared::check_start(&mut findings, &args.node, &dir, &server, args.no_restart);
     findings.report()?;
     let mut findings = Findings::default();
     let old_port = match (&dir.running, args.convert_standby) {

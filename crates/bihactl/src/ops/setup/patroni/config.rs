@@ -12,8 +12,6 @@ use crate::conf::is_true;
 /// A first line with which Patroni does not start, because no YAML token begins with "@".
 pub const GUARD: &str = "@biha manages this server, so Patroni must not start. Delete this line only after \"bihactl remove -D\".\n";
 
-const MAX_FILE_SIZE: u64 = 1 << 20;
-
 /// The environment variables that override the keys which a conversion needs.
 const VARIABLES: [(&str, &[&str]); 11] = [
     ("PATRONI_NAME", &["name"]),
@@ -95,12 +93,8 @@ fn yaml_files(path: &Path) -> Result<Vec<PathBuf>> {
 }
 
 fn read_limited(file: &Path) -> Result<Vec<u8>> {
-    let metadata = fs::metadata(file)?;
-    ensure!(
-        metadata.is_file() && metadata.len() <= MAX_FILE_SIZE,
-        "it is not a regular file of at most 1 MB"
-    );
-    Ok(fs::read(file)?)
+    ensure!(fs::metadata(file)?.is_file(), "it is not a regular file");
+    crate::files::read_small(fs::File::open(file)?)
 }
 
 fn parse(bytes: &[u8]) -> Result<Value> {
