@@ -36,6 +36,22 @@ pub fn termination_pending() -> bool {
     unsafe { (&raw const pg_sys::ProcDiePending).read_volatile() != 0 }
 }
 
+/// Does what PostgreSQL's own handler of SIGTERM does (`die` in postgres.c). Async-signal-safe.
+pub fn request_termination() {
+    // The binding of pgrx would change PostgreSQL's error stack, which the interrupted code may be using.
+    unsafe extern "C-unwind" {
+        fn SetLatch(latch: *mut pg_sys::Latch);
+    }
+    // SAFETY: these variables of this process are meant for signal handlers, and SetLatch raises no error.
+    unsafe {
+        (&raw mut pg_sys::InterruptPending).write_volatile(1);
+        (&raw mut pg_sys::ProcDiePending).write_volatile(1);
+        let errno = *libc::__errno_location();
+        SetLatch(pg_sys::MyLatch);
+        *libc::__errno_location() = errno;
+    }
+}
+
 /// Has the client closed its connection, or has its machine? May reset this process's latch.
 pub fn client_is_gone() -> bool {
     // SAFETY: a process with a port has a client, and the wait event set that the function looks at.

@@ -181,4 +181,8 @@ extern "C" fn on_signal(signo: c_int, info: *mut siginfo_t, context: *mut c_void
     {
         usual[index].call(signo, info, context);
     }
+    // The worker of another extension may have a handler that only sets its own flag, which the wait for standbys ignores.
+    if signo == SIGTERM {
+        interrupts::request_termination();
+    }
 }
