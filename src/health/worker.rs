@@ -1,6 +1,7 @@
 //! The worker "biha checks", which runs the checks that need a session, periodically and on request.
 //!
 //! It is permanent, so that parallel queries cannot take its slot. The agent starts it, so that a server without a free slot still starts.
+//! It gives up its slot to callbacks and other necessary work that finds no other slot.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::SeqCst;
@@ -21,6 +22,7 @@ use crate::board::{self, Status};
 use crate::members::role::DATABASE;
 use crate::pg::{
     backends, clock, database_check, database_worker, process, quiet_session, recovery, wait, worker,
+    worker_shortage,
 };
 
 /// How often all checks run.
@@ -77,6 +79,11 @@ impl Launcher {
         if std::mem::replace(&mut self.role, Role::of(status)) != self.role {
             shared().wake();
         }
+        if worker_shortage::is_lasting() {
+            shared().dismiss();
+            shared().lacks_slot.store(true, SeqCst);
+            return;
+        }
         match &self.started {
             Some((_, at)) if at.elapsed() < SHORT_INTERVAL => {}
             // A worker that hangs on a disk ignores the signal, and must keep further workers from taking all slots.
@@ -88,8 +95,8 @@ impl Launcher {
                 }
             }
             _ if recovery::accepts_sessions() && !status.handover_has_begun => {
-                self.started =
-                    database_worker::start("biha checks", "biha_checks_main").zip(Some(Instant::now()));
+                let worker = database_worker::start_with("biha checks", "biha_checks_main", "");
+                self.started = worker.zip(Some(Instant::now()));
                 shared().lacks_slot.store(self.started.is_none(), SeqCst);
             }
             _ => {}

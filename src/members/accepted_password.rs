@@ -54,7 +54,7 @@ impl Checker {
             _ => MIN_BACKOFF,
         };
         self.worker = database_worker::start("biha password", "biha_password_main");
-        self.last = Some((login, Instant::now()));
+        self.last = self.worker.is_some().then(|| (login, Instant::now()));
     }
 }
 

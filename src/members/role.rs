@@ -28,8 +28,6 @@ pub const ROLE: &str = biha_io::passfile::MEMBER_ROLE;
 pub const DATABASE: &str = "biha_db";
 /// How often it is checked when nobody seems to have changed anything.
 const PERIOD: Duration = Duration::from_secs(300);
-/// How soon it is tried again if no worker was free.
-const RETRY: Duration = Duration::from_secs(5);
 /// Pause between two checks where many transactions change rights.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the worker may take. Somebody may have locked the catalog.
@@ -118,7 +116,7 @@ fn maintain_since(last: &mut Last) {
     }
     last.started = Some(Instant::now());
     last.worker = database_worker::start("biha own role", "biha_own_role_main");
-    last.due = Some(Instant::now() + if last.worker.is_some() { PERIOD } else { RETRY });
+    last.due = last.worker.is_some().then(|| Instant::now() + PERIOD);
     if last.worker.is_none() && !mem::replace(&mut last.warned, true) {
         log!("role \"{ROLE}\" is not checked: there is no free background worker (max_worker_processes)");
     }

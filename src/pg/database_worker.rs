@@ -7,15 +7,15 @@ use std::time::Duration;
 use pgrx::bgworkers::{BackgroundWorker, BgWorkerStartTime, DynamicBackgroundWorker, SignalWakeFlags};
 use pgrx::pg_sys;
 
-use crate::pg::{compat, settings, worker};
+use crate::pg::{compat, settings, worker, worker_shortage};
 
 /// Starts such a worker as soon as the server can answer queries. `None` if there is no free worker
-/// (`max_worker_processes`).
+/// (`max_worker_processes`). The checks give up their worker if the agent repeats the attempt every second.
 pub fn start(name: &str, main: &str) -> Option<DynamicBackgroundWorker> {
-    start_with(name, main, "")
+    worker_shortage::note(start_with(name, main, ""))
 }
 
-/// As [`start`]. The worker gets a text of up to 127 bytes.
+/// As [`start`], but the checks keep their worker. The worker gets a text of up to 127 bytes.
 pub fn start_with(name: &str, main: &str, task: &str) -> Option<DynamicBackgroundWorker> {
     worker::builder(name, main)
         .set_extra(task)

@@ -75,6 +75,7 @@ pub mod walreader;
 pub mod walreceiver;
 pub mod walsender;
 pub mod worker;
+pub mod worker_shortage;
 pub mod xact;
 pub mod xact_log;
 pub mod xlog;

@@ -10,7 +10,7 @@ use pgrx::bgworkers::{
 };
 use pgrx::pg_sys;
 
-use crate::pg::{compat, postmaster, settings};
+use crate::pg::{compat, postmaster, settings, worker_shortage};
 
 /// Why a wait has ended.
 #[derive(Clone, Copy, Debug)]
@@ -28,7 +28,7 @@ pub fn register(name: &str, main: &str) {
 /// Starts such a worker while the server runs. The postmaster does not start it again. Returns `None` if there is no free
 /// worker (`max_worker_processes`).
 pub fn start_watched(name: &str, main: &str) -> Option<DynamicBackgroundWorker> {
-    builder(name, main).set_restart_time(None).load_dynamic().ok()
+    worker_shortage::note(builder(name, main).set_restart_time(None).load_dynamic().ok())
 }
 
 /// Whether a worker is running or waiting to be started.

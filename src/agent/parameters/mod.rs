@@ -143,7 +143,7 @@ impl Scheduler {
         }
         (self.role, self.is_reloaded) = (own_role(), false);
         self.worker = database_worker::start("biha parameters", "biha_parameters_main");
-        self.due = self.worker.is_none().then(|| Instant::now() + RETRY_INTERVAL);
+        self.due = self.worker.is_none().then(Instant::now);
     }
 
     /// A worker that has raised an ERROR leaves no outcome.

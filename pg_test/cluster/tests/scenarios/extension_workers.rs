@@ -5,8 +5,9 @@ use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_for;
 
-use crate::common::{LONG_ENOUGH, compile_library, fault_lines};
+use crate::common::{LONG_ENOUGH, compile_library, fault_lines, wait_process};
 
 /// Compiles the worker's library beside the data directories, and creates the SQL objects.
 fn install(cluster: &Cluster, leader: &Node) -> Result<()> {
@@ -67,5 +68,44 @@ fn workers_wait_while_the_leader_accepts_no_writes() {
         leader.stop(StopMode::Fast)?;
         [leader, absent].into_iter().try_for_each(Node::start_unawaited)?;
         cluster.settle().map(drop)
+    });
+}
+
+#[test]
+fn a_worker_that_waits_for_standbys_does_not_keep_a_replaced_leader_down() {
+    let builder = Cluster::builder().sync_standbys(1).setting("max_worker_processes", "16");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let old = cluster.settle()?;
+        install(cluster, old)?;
+        old.freeze_walsenders()?;
+        old.query("SELECT start_worker('INSERT INTO ticks DEFAULT VALUES', false)")?;
+        await_workers(old, "IPC", "1")?;
+        old.freeze()?;
+        let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
+        old.thaw()?;
+        ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == new.id, "the replaced node leads again");
+        Ok(())
+    });
+}
+
+#[test]
+fn the_checks_give_their_worker_to_a_callback() {
+    run(test_name!(), Cluster::builder(), &fault_lines(), |cluster, _| {
+        let leader = cluster.leader()?;
+        install(cluster, leader)?;
+        leader.query("CREATE FUNCTION note(n integer) RETURNS void LANGUAGE plpgsql AS 'BEGIN RAISE LOG $$told of node %$$, n; END'")?;
+        leader.biha("SELECT biha.register_callback('NODE_REMOVED', 'note', 'postgres')")?;
+        wait_process(leader, "biha checks", LONG_ENOUGH)?;
+        // The controller, the agent, the checks and the logical replication launcher have the other four workers.
+        for _ in 0..4 {
+            wait_for("a free worker", LONG_ENOUGH, || {
+                leader.query("SELECT start_worker('SELECT 1', false)").is_ok()
+            })?;
+        }
+        let removed = cluster.others(leader.id)[0];
+        removed.stop(StopMode::Fast)?;
+        leader.biha(&format!("SELECT biha.remove_node({})", removed.id))?;
+        leader.wait_log(0, &format!("told of node {}", removed.id), LONG_ENOUGH)?;
+        wait_process(leader, "biha checks", LONG_ENOUGH).map(drop)
     });
 }
