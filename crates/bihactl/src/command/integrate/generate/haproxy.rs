@@ -64,7 +64,8 @@ defaults
     option tcplog
     # Log the members' state changes and failed connections, not every connection.
     option dontlog-normal
-    timeout connect 2s
+    # A lost SYN is repeated after 1 s. A client that connects to a failed host before it is marked down waits for this timeout.
+    timeout connect 1200ms
     # If the server is down, the client gets an error immediately and reconnects. Each retry would delay it by a second.
     retries 0
     # Sessions may be idle, and queries may take long. TCP keepalives detect dead clients and servers.
