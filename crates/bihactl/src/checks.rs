@@ -279,8 +279,8 @@ pub fn log(findings: &mut Findings, file: &Path) {
 }
 
 /// Checks the paths with which pg_ctl is going to start a server.
-pub fn start_paths(findings: &mut Findings, server: &LocalServer, log: &Path) {
-    if let Err(refusal) = server.check_start_paths(log) {
+pub fn start_paths(findings: &mut Findings, server: &LocalServer) {
+    if let Err(refusal) = server.check_start_paths() {
         findings.error(refusal.to_string(), "");
     }
 }

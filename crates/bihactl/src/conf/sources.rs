@@ -53,7 +53,7 @@ fn entries<T>(main_file: &Path, parse: Parser<T>) -> Vec<T> {
     found
 }
 
-/// Adds the entries for which a line stands. `depth` is that of the line's own file.
+/// Expands a line into its entries. `depth` is that of the line's own file.
 fn expand<T>(line: Line<T>, depth: u32, parse: Parser<T>, found: &mut Vec<T>) -> Result<(), TooDeep> {
     let files = match line {
         Line::Entry(entry) => {

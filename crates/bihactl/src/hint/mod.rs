@@ -10,7 +10,9 @@ use std::fmt;
 use serde::{Serialize, Serializer};
 
 pub use self::target::{Connection, Target, begin, takes_connection, with_options, with_route};
-pub use self::word::{Placeholder, Word, is_literal_in_double_quotes, join, quoted};
+pub use self::word::{
+    Placeholder, Word, escaped_for_double_quotes, is_literal_in_double_quotes, join, quoted,
+};
 
 const BIHACTL: &str = "bihactl";
 

@@ -1,7 +1,7 @@
 //! The words of a command line, and their quoting.
 
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use biha_core::NodeId;
@@ -124,6 +124,18 @@ pub fn is_literal_in_double_quotes(text: impl AsRef<OsStr>) -> bool {
         }
     }
     true
+}
+
+/// The form of a text that a shell reads back between double quotes.
+pub fn escaped_for_double_quotes(text: impl AsRef<OsStr>) -> OsString {
+    let mut escaped = Vec::new();
+    for byte in text.as_ref().as_bytes() {
+        if b"$`\"\\".contains(byte) {
+            escaped.push(b'\\');
+        }
+        escaped.push(*byte);
+    }
+    OsString::from_vec(escaped)
 }
 
 /// An argument as a shell reads it back.

@@ -76,16 +76,18 @@ impl LocalServer {
 
     /// A pg_ctl with the action `start` or `restart`, which waits up to `timeout` for the server.
     pub fn pg_ctl_starting(&self, action: &str, log: &Path, timeout: Duration) -> Result<Command> {
-        self.check_start_paths(log)?;
+        self.check_start_paths()?;
         let mut command = self.tools.command("pg_ctl");
         command.args([action, "-w", "-t", &timeout.as_secs().to_string()]);
-        command.arg("-D").arg(&self.pgdata).arg("-l").arg(log);
+        command.arg("-D").arg(&self.pgdata);
+        // Unlike the other paths, that of the log is used only by the shell, so it can be escaped.
+        command.arg("-l").arg(hint::escaped_for_double_quotes(log));
         Ok(command)
     }
 
     /// pg_ctl passes these paths to a shell in double quotes (`start_postmaster` in pg_ctl.c).
-    pub fn check_start_paths(&self, log: &Path) -> Result<()> {
-        for path in [&self.pgdata, &self.tools.bindir, log] {
+    pub fn check_start_paths(&self) -> Result<()> {
+        for path in [&self.pgdata, &self.tools.bindir] {
             if !hint::is_literal_in_double_quotes(path) {
                 return Err(refused(format!(
                     "pg_ctl would pass \"{}\" to a shell without quoting its special characters\n\

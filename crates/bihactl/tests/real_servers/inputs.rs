@@ -61,5 +61,7 @@ fn a_path_is_refused_only_if_the_shell_of_pg_ctl_would_change_it() {
         }
     }
     let harmless = world.path("pg 100% $").display().to_string();
-    assert!(init(&world, &harmless, &ports(), &["--start"]).status.success());
+    let log = r#"$main `id` "\\.log"#;
+    assert!(init(&world, &harmless, &ports(), &["--start", "--log", log]).status.success());
+    assert!(fs::metadata(world.path(log)).is_ok_and(|file| file.len() > 0));
 }

@@ -204,8 +204,8 @@ pub fn run(args: &InitOptions) -> Result<()> {
     }
     shared::check_start(&mut findings, &args.node, &dir, &server, args.no_restart);
     if dir.running.is_none() && !args.node.start {
-        // The extension is created in a temporary server, whose log is in a temporary directory.
-        checks::start_paths(&mut findings, &server, &std::env::temp_dir());
+        // The extension is created in a temporary server.
+        checks::start_paths(&mut findings, &server);
     }
     common_settings(&mut findings, args);
     if args.recovery.backup.from_backup.is_some() {

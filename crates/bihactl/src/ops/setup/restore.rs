@@ -129,6 +129,7 @@ impl Place<'_> {
     pub fn check_directory(&self) -> Result<Option<Mark>> {
         let (dir, server) = self.probe()?;
         let path = dir.path.display();
+        server.check_start_paths()?;
         let mut findings = Findings::default();
         let mark = DirectoryState::of(&dir.path).into_iter().find_map(|state| match state {
             DirectoryState::UnfinishedRestore(mark) => Some(mark),

@@ -89,9 +89,8 @@ pub fn check_start(
     no_restart: bool,
 ) {
     if finish_existing(dir, node.start, no_restart).0 != Finish::Nothing {
-        let log = log_file(node, &dir.path);
-        checks::log(findings, &log);
-        checks::start_paths(findings, server, &log);
+        checks::log(findings, &log_file(node, &dir.path));
+        checks::start_paths(findings, server);
     }
 }
 

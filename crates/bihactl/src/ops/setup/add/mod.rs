@@ -153,6 +153,10 @@ fn add(args: &AddOptions) -> Result<()> {
         shared::new_directory(&mut findings, &dir);
     }
     shared::check_start(&mut findings, &args.node, &dir, &server, args.no_restart);
+    if args.mode != Mode::Regular && !args.node.start {
+        // A referee's database is prepared in a temporary server.
+        checks::start_paths(&mut findings, &server);
+    }
     findings.report()?;
     let mut findings = Findings::default();
     let old_port = match (&dir.running, args.convert_standby) {
