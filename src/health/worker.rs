@@ -1,7 +1,7 @@
 //! The worker "biha checks", which runs the checks that need a session, periodically and on request.
 //!
 //! It is permanent, so that parallel queries cannot take its slot. The agent starts it, so that a server without a free slot still starts.
-//! It gives up its slot to callbacks and other necessary work that finds no other slot.
+//! It gives up its slot only to callbacks and other necessary work that finds no other slot.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::SeqCst;
@@ -79,10 +79,9 @@ impl Launcher {
         if std::mem::replace(&mut self.role, Role::of(status)) != self.role {
             shared().wake();
         }
-        if worker_shortage::is_lasting() {
+        let gives_way = worker_shortage::is_lasting();
+        if gives_way {
             shared().dismiss();
-            shared().lacks_slot.store(true, SeqCst);
-            return;
         }
         match &self.started {
             Some((_, at)) if at.elapsed() < SHORT_INTERVAL => {}
@@ -94,6 +93,7 @@ impl Launcher {
                     running.pid().into_iter().for_each(backends::terminate);
                 }
             }
+            _ if gives_way => shared().lacks_slot.store(true, SeqCst),
             _ if recovery::accepts_sessions() && !status.handover_has_begun => {
                 let worker = database_worker::start_with("biha checks", "biha_checks_main", "");
                 self.started = worker.zip(Some(Instant::now()));

@@ -115,8 +115,19 @@ fn maintain_since(last: &mut Last) {
         changed.store(false, SeqCst);
     }
     last.started = Some(Instant::now());
-    last.worker = database_worker::start("biha own role", "biha_own_role_main");
-    last.due = last.worker.is_some().then(|| Instant::now() + PERIOD);
+    let (name, main) = ("biha own role", "biha_own_role_main");
+    // A periodic check can wait until parallel queries have ended.
+    let is_periodic = !changed && last.due.is_some();
+    last.worker = if is_periodic {
+        database_worker::start_with(name, main, "")
+    } else {
+        database_worker::start(name, main)
+    };
+    if last.worker.is_some() {
+        last.due = Some(Instant::now() + PERIOD);
+    } else if !is_periodic {
+        last.due = None;
+    }
     if last.worker.is_none() && !mem::replace(&mut last.warned, true) {
         log!("role \"{ROLE}\" is not checked: there is no free background worker (max_worker_processes)");
     }

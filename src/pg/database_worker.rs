@@ -10,7 +10,7 @@ use pgrx::pg_sys;
 use crate::pg::{compat, settings, worker, worker_shortage};
 
 /// Starts such a worker as soon as the server can answer queries. `None` if there is no free worker
-/// (`max_worker_processes`). The checks give up their worker if the agent repeats the attempt every second.
+/// (`max_worker_processes`). If attempts keep failing, the checks give up their worker.
 pub fn start(name: &str, main: &str) -> Option<DynamicBackgroundWorker> {
     worker_shortage::note(start_with(name, main, ""))
 }

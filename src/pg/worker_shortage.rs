@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use pgrx::bgworkers::DynamicBackgroundWorker;
 
-/// Short tasks can occupy the last worker for so long.
+/// Short tasks can occupy the last worker for this long.
 const USUAL_WAIT: Duration = Duration::from_millis(1500);
-/// Work that waits tries again every second. So a shortage has ended if no attempt has failed for so long.
+/// Work that waits tries again every second. So a shortage has ended if no attempt has failed for this long.
 const END_DELAY: Duration = Duration::from_millis(2500);
 
 /// When the first and the last attempt of a series have failed.
@@ -31,7 +31,7 @@ pub(super) fn note(worker: Option<DynamicBackgroundWorker>) -> Option<DynamicBac
     worker
 }
 
-/// Whether the work has waited for longer than short tasks explain.
+/// Whether the work has waited for longer than [`USUAL_WAIT`].
 pub fn is_lasting() -> bool {
     current().is_some_and(|failures| failures.last - failures.first >= USUAL_WAIT)
 }

@@ -86,6 +86,8 @@ pub struct Scheduler {
     worker: Option<DynamicBackgroundWorker>,
     /// When the next worker is to start; `None` if only an announcement starts one.
     due: Option<Instant>,
+    /// The next worker only repeats a check, so it can wait until parallel queries have ended.
+    is_periodic: bool,
     /// This node's role when the last worker was started.
     role: Role,
     /// Whether the cluster has parameters, as far as this node knows.
@@ -103,6 +105,7 @@ impl Scheduler {
         Scheduler {
             worker: None,
             due: Some(Instant::now()),
+            is_periodic: false,
             role: Role::Follower,
             is_used: Path::new(paths::CLUSTER_CONF).exists(),
             checks_at_reload: false,
@@ -137,12 +140,18 @@ impl Scheduler {
             || self.checks_at_reload && self.is_reloaded
         {
             self.due = Some(Instant::now());
+            self.is_periodic = false;
         }
         if self.due.is_none_or(|due| Instant::now() < due) || !recovery::accepts_sessions() {
             return;
         }
         (self.role, self.is_reloaded) = (own_role(), false);
-        self.worker = database_worker::start("biha parameters", "biha_parameters_main");
+        let (name, main) = ("biha parameters", "biha_parameters_main");
+        self.worker = if self.is_periodic {
+            database_worker::start_with(name, main, "")
+        } else {
+            database_worker::start(name, main)
+        };
         self.due = self.worker.is_none().then(Instant::now);
     }
 
@@ -156,6 +165,7 @@ impl Scheduler {
             Some(Outcome::Uncommitted) => COMMIT_POLL_INTERVAL,
             Some(Outcome::Behind) | None => RETRY_INTERVAL,
         };
+        self.is_periodic = !matches!(outcome, Some(Outcome::Uncommitted | Outcome::Behind) | None);
         self.due = self.is_used.then(|| Instant::now() + pause);
     }
 }
