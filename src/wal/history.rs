@@ -77,6 +77,18 @@ pub fn read_in(directory: &Path, timeline: Timeline) -> io::Result<Stored> {
     }
 }
 
+/// Writes the history file of an earlier `timeline` if this node, which is on timeline `own`, lacks that file. A base backup brings only
+/// the file of its own timeline. A timeline that is no ancestor gets a placeholder.
+pub fn provide(timeline: Timeline, own: Timeline) -> io::Result<()> {
+    let wanted = path(timeline);
+    if Path::new(&wanted).try_exists()? {
+        return Ok(());
+    }
+    let descendant = fs::read_to_string(path(own))?;
+    let text = text_of_ancestor(&descendant, timeline).unwrap_or(NOBODY_LED);
+    biha_io::durable_write(wanted.as_ref(), text.as_bytes())
+}
+
 /// Corrects the history file that a promotion has written, if necessary.
 ///
 /// PostgreSQL names the recovery target timeline as the parent, even if the WAL ended before that timeline began. A standby could then

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::ops::Range;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use biha_core::wal::SegmentSize;
@@ -43,9 +42,12 @@ impl Inheritance {
         // A node's own marks are exact for the time in which it led.
         let archived = if progress.leader == own { progress.term } else { progress.history };
         // The promotion has marked the history files after the parent's.
-        let histories =
-            (archived + 1..=parent.timeline).filter(|number| Path::new(&history::path(*number)).exists());
-        let histories: Vec<String> = histories.map(history::file_name).collect();
+        let timelines = archived.max(1) + 1..=parent.timeline;
+        // The next report would cover a file that this node lacks, and no later leader would archive that file.
+        for timeline in timelines.clone() {
+            history::provide(timeline, newest.timeline)?;
+        }
+        let histories: Vec<String> = timelines.map(history::file_name).collect();
         let size = xlog::segment_size();
         let named = |number| Some((number, history::file_of(history, number, size)?));
         let segments: Vec<_> = unreported(progress, history, own, size).filter_map(named).collect();

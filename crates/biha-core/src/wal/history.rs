@@ -91,6 +91,22 @@ pub fn without_unreached_parents(text: &str) -> Option<String> {
     Some(entries.iter().zip(ends).map(line).collect())
 }
 
+/// The text of an ancestor's history file, taken from the `text` of a descendant's file; `None` if `timeline` is no ancestor.
+///
+/// A promotion copies the parent's file, and appends a line break and the parent's line (`writeTimeLineHistory` in timeline.c).
+pub fn text_of_ancestor(text: &str, timeline: Timeline) -> Option<&str> {
+    let mut length = 0;
+    for line in text.split_inclusive('\n') {
+        let parent = line.split_whitespace().next().and_then(|field| field.parse().ok());
+        if parent == Some(timeline) {
+            let before = &text[..length];
+            return Some(if before.ends_with("\n\n") { &before[..length - 1] } else { before });
+        }
+        length += line.len();
+    }
+    None
+}
+
 /// Does this history (oldest timeline first) lead through that position?
 pub fn contains(history: &[HistoryEntry], position: Position) -> bool {
     ancestry(position, history) == Ancestry::Contained
@@ -174,6 +190,17 @@ mod tests {
         ] {
             assert_eq!(timeline_of_history_file(other), None, "{other}");
         }
+    }
+
+    #[test]
+    fn the_file_of_an_ancestor_is_the_beginning_of_its_descendants_file() {
+        let second = "1\t0/3000000\tno recovery target specified\n";
+        let fifth = format!("{second}\n2\t0/4000000\tat restore point \"5\"\n");
+        let sixth = format!("{fifth}\n5\t0/5000000\tno recovery target specified\n");
+        assert_eq!(text_of_ancestor(&sixth, 2), Some(second));
+        assert_eq!(text_of_ancestor(&sixth, 5), Some(fifth.as_str()));
+        assert_eq!(text_of_ancestor(&sixth.replace("\n\n", "\n"), 2), Some(second));
+        assert_eq!(text_of_ancestor(&sixth, 3), None);
     }
 
     #[test]

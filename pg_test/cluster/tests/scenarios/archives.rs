@@ -12,7 +12,9 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 
 use crate::archive::{Archive, REFUSED, base_backup, restore};
-use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
+use crate::common::{LONG_ENOUGH, failover_lines, fault_lines, make_leader};
+use crate::replaced_data::reclone;
+use crate::timeline_gap::make_gap;
 
 /// The file in which a node keeps the leader's report on the archive.
 const REPORT: &str = "pg_biha/archive.progress";
@@ -231,6 +233,57 @@ fn files_of_a_stopped_leader_are_passed_on_at_a_switchover() {
         archive.wait_for(&finish_file(second)?)?;
         wait_until("the switchover", LONG_ENOUGH, || cluster.set_leader(second, third.id))?;
         archive.wait_for(&left)
+    });
+}
+
+/// A copy has only the history file of its own timeline. The archive lacks the files of two earlier timelines, of which one is no
+/// ancestor, when the copy becomes the leader.
+#[test]
+fn a_copied_node_archives_history_files_that_it_has_never_had() {
+    let archive = Archive::make().expect("the archive's directory");
+    let mut expected = fault_lines();
+    expected.extend(REFUSED);
+    run(test_name!(), archive.that_takes_all(Cluster::builder()), &expected, |cluster, _| {
+        let first = cluster.leader()?;
+        first.query("CREATE TABLE t AS SELECT 1 AS n")?;
+        let backup = base_backup(cluster, first)?;
+        archive_all(cluster, &archive)?;
+        let others = cluster.others(first.id);
+        let (second, third) = (others[0], others[1]);
+        let name = |timeline: u32| format!("{timeline:08X}.history");
+        let skipped = name(first.timeline()? + 1);
+        archive.refuse(&skipped, true)?;
+        archive.take_down()?;
+        let (_, timeline) = make_gap(cluster, first, [second, third])?;
+        let ancestor = name(timeline);
+        archive.refuse(&ancestor, true)?;
+        archive.bring_up()?;
+        first.start()?;
+        cluster.wait_healthy(LONG_ENOUGH)?;
+        make_leader(cluster, third.id)?;
+        reclone(cluster, first)?;
+        for file in [&skipped, &ancestor] {
+            ensure!(!first.data.join("pg_wal").join(file).exists(), "the copy has {file}");
+        }
+        // The report shows that the copy has heard of the missing files.
+        wait_until("the leader's report", LONG_ENOUGH, || {
+            let report = fs::read_to_string(first.data.join(REPORT))?;
+            let leadership = format!("{:08X} {:08X} ", third.id, third.timeline()?);
+            ensure!(report.starts_with(&leadership), "the report is {report}");
+            Ok(())
+        })?;
+        make_leader(cluster, first.id)?;
+        archive.refuse(&skipped, false)?;
+        archive.refuse(&ancestor, false)?;
+        first.query("INSERT INTO t VALUES (2)")?;
+        let last = finish_file(first)?;
+        archive.wait_for(&last)?;
+        first.wait_value("a complete archive", "SHOW biha.archive_behind", "0", LONG_ENOUGH)?;
+        let (rows, _) = restore(first, &backup, archive.path())?;
+        ensure!(rows == "2", "{rows} of 2 rows were restored");
+        let original = fs::read(second.data.join("pg_wal").join(&ancestor))?;
+        ensure!(fs::read(archive.path().join(&ancestor))? == original, "the archive has another {ancestor}");
+        Ok(())
     });
 }
 

@@ -58,7 +58,7 @@ fn burn_numbers(leader: &Node, nodes: &[&Node]) -> Result<u32> {
 }
 
 /// Makes a gap, and then lets `nodes[0]` be promoted. Gives the timelines before and after the gap.
-fn make_gap(cluster: &Cluster, leader: &Node, nodes: [&Node; 2]) -> Result<(u32, u32)> {
+pub fn make_gap(cluster: &Cluster, leader: &Node, nodes: [&Node; 2]) -> Result<(u32, u32)> {
     let before = burn_numbers(leader, &nodes)?;
     fs::remove_file(trigger(nodes[0]))?;
     wait_until("the promotion", LONG_ENOUGH, || cluster.leader_among(&nodes).map(drop))?;
