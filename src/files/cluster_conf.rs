@@ -19,7 +19,7 @@ pub const VERSION: &str = "biha.parameters_version";
 pub fn text(version: i32, values: &Values) -> String {
     let mut text = String::from("# Written by biha; changes are lost. Use \"bihactl settings\".\n");
     for (name, value) in values {
-        text.push_str(&format!("{name} = '{}'\n", value.replace('\\', "\\\\").replace('\'', "''")));
+        text.push_str(&format!("{name} = {}\n", biha_io::quote::conf_value(value)));
     }
     text + &format!("{VERSION} = '{version}'\n")
 }

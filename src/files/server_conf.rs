@@ -48,8 +48,7 @@ impl ServerConf {
     pub fn text(&self) -> String {
         let mut text = String::from("# Written by biha; changes are lost.\n");
         let mut line = |name: &str, value: &str| {
-            let value = value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n");
-            text.push_str(&format!("{name} = '{value}'\n"));
+            text.push_str(&format!("{name} = {}\n", biha_io::quote::conf_value(value)));
         };
         line("primary_conninfo", &self.primary_conninfo);
         line("primary_slot_name", &self.primary_slot_name);

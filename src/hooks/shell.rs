@@ -48,8 +48,9 @@ pub fn expand(command: &str, value: impl Fn(char) -> Option<String>) -> Result<S
 
 /// A host as one word of the shell. Names and addresses need no quotes.
 pub fn word(host: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || ".:-_%".contains(c);
-    if host.chars().all(plain) { host.to_owned() } else { format!("'{}'", host.replace('\'', r"'\''")) }
+    // An IPv6 address may name its interface after a percent sign.
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || ".:-_%".contains(c);
+    if host.chars().all(is_plain) { host.to_owned() } else { biha_io::quote::shell_word(host) }
 }
 
 /// Runs the command with a shell until it ends. It is killed, with its children, after `limit`, and when the server

@@ -44,7 +44,7 @@ pub fn qualified<'a>(parts: impl IntoIterator<Item = &'a String>) -> String {
         let is_plain = |c: char| c.is_ascii_lowercase() || c == '_';
         match part.starts_with(is_plain) && part.chars().all(|c| is_plain(c) || c.is_ascii_digit()) {
             true => part.clone(),
-            false => format!("\"{}\"", part.replace('"', "\"\"")),
+            false => biha_io::quote::identifier(part),
         }
     };
     parts.into_iter().map(quote).collect::<Vec<_>>().join(".")

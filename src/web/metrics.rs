@@ -61,7 +61,7 @@ impl Page {
     fn value(&mut self, name: &str, labels: &[(&str, &dyn Display)], value: impl Display) {
         let labels: Vec<String> = labels
             .iter()
-            .map(|(name, value)| format!("{name}=\"{}\"", escaped(&value.to_string())))
+            .map(|(name, value)| format!("{name}=\"{}\"", biha_io::quote::label_value(&value.to_string())))
             .collect();
         let labels = if labels.is_empty() { String::new() } else { format!("{{{}}}", labels.join(",")) };
         let _ = writeln!(self.0, "biha_{name}{labels} {value}");
@@ -100,11 +100,6 @@ impl Page {
         self.value(&format!("{name}_sum"), labels, seconds(distribution.sum));
         self.value(&format!("{name}_count"), labels, count);
     }
-}
-
-/// Escapes a label's value as the format demands.
-pub(super) fn escaped(text: &str) -> String {
-    text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
 
 fn seconds(us: u64) -> f64 {

@@ -4,7 +4,6 @@ use std::fmt::Write;
 
 use serde_json::Value;
 
-use super::metrics::escaped;
 use super::patroni::LIKE;
 use super::snapshot::Snapshot;
 
@@ -71,7 +70,7 @@ pub fn text(seen: &Snapshot, node: &Value) -> String {
         ("pending_restart", "1 if changed settings need a restart.", flag(node["pending_restart"] == true)),
         ("is_paused", "1 while service mode is on.", flag(node["pause"] == true)),
     ];
-    let label = |name: &str| escaped(node["patroni"][name].as_str().unwrap_or_default());
+    let label = |name: &str| biha_io::quote::label_value(node["patroni"][name].as_str().unwrap_or_default());
     let labels = format!("scope=\"{}\",name=\"{}\"", label("scope"), label("name"));
     let mut text = String::new();
     for (name, help, value) in metrics {

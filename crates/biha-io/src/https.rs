@@ -4,7 +4,6 @@
 //! certificate is only for the client to judge, so it is shown as it is. Keys of other kinds than ring's cannot be used.
 
 use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use rustls::crypto::ring::sign::any_supported_type;
@@ -47,7 +46,8 @@ impl Files {
             reason: reason.to_string(),
             hint,
         };
-        let read = |path: &Path| fs::read(path).map_err(|error| unusable(path, &error, CORRECTION));
+        let read =
+            |path: &Path| crate::read_user_file(path).map_err(|error| unusable(path, &error, CORRECTION));
         let chain = CertificateDer::pem_slice_iter(&read(&self.certificate)?)
             .collect::<Result<Vec<_>, _>>()
             .map_err(|error| unusable(&self.certificate, &error, CORRECTION))?;

@@ -5,7 +5,7 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use rustix::process::geteuid;
@@ -13,15 +13,9 @@ use tempfile::NamedTempFile;
 
 use crate::undo::Undo;
 
-/// The size of the largest input that [`read_small`] accepts, in bytes.
-const MAX_INPUT_SIZE: u64 = 1 << 20;
-
-/// Reads a file or a stream that an operator has named. A wrong name may be that of a backup, or of an endless device.
+/// Reads a magic string or a file of Patroni.
 pub fn read_small(source: impl Read) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    source.take(MAX_INPUT_SIZE + 1).read_to_end(&mut bytes)?;
-    ensure!(bytes.len() as u64 <= MAX_INPUT_SIZE, "it is larger than {} MB", MAX_INPUT_SIZE >> 20);
-    Ok(bytes)
+    Ok(biha_io::read_at_most(source, 1)?)
 }
 
 /// The last `size` bytes of a file, such as a log.
@@ -33,9 +27,9 @@ pub fn read_end(path: &Path, size: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A file's content; `None` if there is no such file.
+/// The content of a file of limited size; `None` if there is no such file.
 pub fn read(path: &Path) -> Result<Option<Vec<u8>>> {
-    match fs::read(path) {
+    match biha_io::read_user_file(path) {
         Ok(content) => Ok(Some(content)),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e).with_context(|| format!("could not read \"{}\"", path.display())),
@@ -132,7 +126,7 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
 /// Like [`replace`], and remembers how to put the old content back, or to remove a file that did not exist. Does
 /// nothing if the content is the same.
 pub fn edit(path: &Path, content: &[u8], mode: u32, undo: &mut Undo) -> Result<()> {
-    let old = match fs::read(path) {
+    let old = match biha_io::read_user_file(path) {
         Ok(old) if old == content => return Ok(()),
         Ok(old) => Some(old),
         Err(e) if e.kind() == io::ErrorKind::NotFound => None,

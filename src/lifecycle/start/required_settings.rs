@@ -117,8 +117,8 @@ pub fn put_in_force() {
 /// it for ever, or end the server: PostgreSQL takes status 127 for a signal (`ExecuteRecoveryCommand` in xlogarchive.c). As all
 /// nodes have the same command, nobody would lead.
 fn limited(command: &str) -> String {
-    let quoted = command.replace('\'', r"'\''");
-    format!("timeout -k 1 {END_COMMAND_TIMEOUT} sh -c '{quoted}' || exit 1")
+    let quoted = biha_io::quote::shell_word(command);
+    format!("timeout -k 1 {END_COMMAND_TIMEOUT} sh -c {quoted} || exit 1")
 }
 
 /// How many replication slots this server has. With a lower limit it does not start.

@@ -156,8 +156,8 @@ impl Comparison<'_> {
         let statement = match rebuild {
             Rebuild::Index => format!("\"REINDEX INDEX {relation}\""),
             Rebuild::Map => format!(
-                "\"SELECT pg_truncate_visibility_map('{}')\" (from the extension pg_visibility) and then \"VACUUM {relation}\"",
-                relation.replace('\'', "''")
+                "\"SELECT pg_truncate_visibility_map({})\" (from the extension pg_visibility) and then \"VACUUM {relation}\"",
+                biha_io::quote::sql_literal(&relation)
             ),
         };
         format!("On the leader, run {statement} in {database}, and repeat the verification.{other_way}")

@@ -124,7 +124,7 @@ impl TlsConfig {
     /// Reads the files with the texts for [`TlsConfig::from_pem`].
     pub fn load(authority: &Path, certificate: &Path, key: &Path) -> Result<TlsConfig, TlsError> {
         let read = |path: &Path| {
-            std::fs::read(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
+            crate::read_user_file(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
         };
         TlsConfig::from_pem(&read(authority)?, &read(certificate)?, &read(key)?)
     }

@@ -1,6 +1,8 @@
 //! The one line that postgresql.conf gets. It stays last, because the last setting of a name wins.
 
-use super::{BIHA_CONF_FILE, directive, lines, quoted};
+use biha_io::quote::conf_value;
+
+use super::{BIHA_CONF_FILE, directive, lines};
 
 const MARK: &str = "# biha: keep this line last";
 
@@ -18,13 +20,13 @@ pub fn insert_include(text: &[u8], file: &str) -> Vec<u8> {
     if !text.is_empty() && !text.ends_with(b"\n") {
         text.push(b'\n');
     }
-    text.extend(format!("include {} {MARK}\n", quoted(file)).into_bytes());
+    text.extend(format!("include {} {MARK}\n", conf_value(file)).into_bytes());
     text
 }
 
 /// A line that includes a file if it exists.
 pub fn include_line(file: &str) -> String {
-    format!("include_if_exists {}\n", quoted(file))
+    format!("include_if_exists {}\n", conf_value(file))
 }
 
 pub fn remove_include(text: &[u8]) -> Vec<u8> {

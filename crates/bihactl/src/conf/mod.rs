@@ -115,12 +115,7 @@ fn value(text: &str) -> String {
 
 /// A line of postgresql.conf that makes a setting.
 pub fn setting_line(name: &str, value: &str) -> String {
-    format!("{name} = {}\n", quoted(value))
-}
-
-/// A value between quotes, as guc-file.l reads it back.
-fn quoted(value: &str) -> String {
-    format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
+    format!("{name} = {}\n", biha_io::quote::conf_value(value))
 }
 
 /// PostgreSQL accepts any unambiguous prefix of a Boolean value.

@@ -75,7 +75,7 @@ fn expand<T>(line: Line<T>, depth: u32, parse: Parser<T>, found: &mut Vec<T>) ->
 }
 
 fn read<T>(file: &Path, parse: Parser<T>) -> Vec<Line<T>> {
-    parse(file, &fs::read(file).unwrap_or_default())
+    parse(file, &biha_io::read_user_file(file).unwrap_or_default())
 }
 
 fn parse_settings(file: &Path, text: &[u8]) -> Vec<Line<Source>> {

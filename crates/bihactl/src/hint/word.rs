@@ -1,5 +1,6 @@
 //! The words of a command line, and their quoting.
 
+pub use biha_io::quote::shell_word as quoted;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -64,7 +65,7 @@ impl Word {
     /// In the first word of a command line, an equals sign could make an assignment.
     pub(super) fn as_program(&self) -> String {
         match self {
-            Word::Text(text) if text.as_bytes().contains(&b'=') => in_quotes(text),
+            Word::Text(text) if text.as_bytes().contains(&b'=') => biha_io::quote::in_shell_quotes(text),
             word => join([word]),
         }
     }
@@ -136,27 +137,4 @@ pub fn escaped_for_double_quotes(text: impl AsRef<OsStr>) -> OsString {
         escaped.push(*byte);
     }
     OsString::from_vec(escaped)
-}
-
-/// An argument as a shell reads it back.
-pub fn quoted(word: impl AsRef<OsStr>) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "+,-./:=@_".contains(c);
-    match word.as_ref().to_str() {
-        // zsh expands a leading equals sign.
-        Some(text) if !text.is_empty() && !text.starts_with('=') && text.chars().all(is_plain) => {
-            text.to_owned()
-        }
-        _ => in_quotes(word.as_ref()),
-    }
-}
-
-fn in_quotes(word: &OsStr) -> String {
-    let mut text = String::new();
-    for chunk in word.as_bytes().utf8_chunks() {
-        // Only a NUL cannot be quoted, and no argument can contain one.
-        text += &shlex::Quoter::new().allow_nul(true).quote(chunk.valid()).unwrap_or_default();
-        // A path may have bytes that the message cannot contain.
-        text.extend(chunk.invalid().iter().map(|byte| format!("\"$(printf '\\{byte:o}')\"")));
-    }
-    if text.is_empty() { "''".to_owned() } else { text }
 }

@@ -184,7 +184,7 @@ fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 /// The value that postgresql.conf itself gives to a setting. Its comments may have any encoding.
 fn value(config_file: &Path, name: &str) -> Option<String> {
-    let bytes = fs::read(config_file).ok()?;
+    let bytes = biha_io::read_user_file(config_file).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     text.lines().filter_map(setting).rfind(|(found, _)| found == name).map(|(_, value)| value)
 }

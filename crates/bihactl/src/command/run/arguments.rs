@@ -30,7 +30,7 @@ pub fn read(words: &[String], environment: &Environment) -> Result<Arguments> {
         let Some(file) = arguments.path(name)? else { continue };
         // A file in the data directory may not have been created yet.
         if !file.starts_with(&environment.pgdata)
-            && let Err(error) = fs::read(&file)
+            && let Err(error) = biha_io::read_user_file(&file)
         {
             bail!(
                 "could not read {name} \"{}\": {error}\nHINT:  Mount the file there, readable by user {}.",

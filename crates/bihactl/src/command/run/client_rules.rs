@@ -80,7 +80,8 @@ impl RuleCopy {
 }
 
 fn read(source: &Path) -> Result<Vec<u8>> {
-    fs::read(source).with_context(|| format!("could not read hba_file \"{}\"", source.display()))
+    biha_io::read_user_file(source)
+        .with_context(|| format!("could not read hba_file \"{}\"", source.display()))
 }
 
 /// A line in which `@file` and include directives no longer depend on the directory of their file. Quotes may stand anywhere in a

@@ -106,7 +106,8 @@ impl Configuration {
             !is_same_file(file, &server.config_file) && !includes_biha(&conf::sources(file, &server.pgdata))
         });
         if let Some(file) = &included {
-            fs::read(file).with_context(|| format!("could not read config_file \"{}\"", file.display()))?;
+            biha_io::read_user_file(file)
+                .with_context(|| format!("could not read config_file \"{}\"", file.display()))?;
             command_line.take("config_file");
         }
         let mut this =

@@ -242,7 +242,8 @@ fn setting(variable: &impl Fn(&str) -> Option<String>, name: &str) -> Result<Opt
     match (variable(name), variable(&file_name)) {
         (Some(_), Some(_)) => bail!("both {name} and {file_name} are set: unset one of them"),
         (None, Some(file)) => {
-            let text = fs::read_to_string(&file)
+            let text = biha_io::read_user_file(&file)
+                .and_then(|bytes| String::from_utf8(bytes).map_err(std::io::Error::other))
                 .with_context(|| format!("could not read \"{file}\", which {file_name} names"))?;
             let text = text.trim_end_matches(['\r', '\n']);
             if text.is_empty() && name == PASSWORD {

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use biha_io::quote::identifier;
 use biha_io::secret_text::SecretText;
 
 use super::configuration::{check_data_directory, effective, is_writable, socket_directories};
@@ -167,9 +168,8 @@ fn let_clients_in(environment: &Environment, method: &str) -> Result<()> {
     if environment.is_own_name() {
         return Ok(());
     }
-    let token = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
-    let superuser = token(&environment.user);
-    let map = format!("superuser {} {superuser}\n", token(&crate::sql::os_user()));
+    let superuser = identifier(&environment.user);
+    let map = format!("superuser {} {superuser}\n", identifier(&crate::sql::os_user()));
     edit(&environment.pgdata.join("pg_ident.conf"), |text| [text, map.as_bytes()].concat())?;
     let rule = format!("local all {superuser} peer map=superuser\n");
     edit(&hba, |text| {
@@ -214,9 +214,7 @@ fn create_database(login: &Login, name: &str) -> Result<()> {
     let failed = |error| anyhow!("could not create database \"{name}\": {}", describe(&error));
     let mut session = superuser_session(login)?;
     if session.query_opt("SELECT FROM pg_database WHERE datname = $1", &[&name]).map_err(failed)?.is_none() {
-        session
-            .batch_execute(&format!("CREATE DATABASE \"{}\"", name.replace('"', "\"\"")))
-            .map_err(failed)?;
+        session.batch_execute(&format!("CREATE DATABASE {}", identifier(name))).map_err(failed)?;
     }
     Ok(())
 }

@@ -1,6 +1,5 @@
 //! Whether a new cluster begins with encryption. It does unless that could fail, or would overrule what the operator has configured.
 
-use std::fs;
 use std::path::Path;
 
 use biha_core::Encryption;
@@ -15,7 +14,7 @@ use crate::ui;
 
 /// Decides for a first node with these lines in its configuration, and says why if encryption stays off.
 pub fn choose(server: &LocalServer, settings: &[Source], hba_file: Option<&Path>) -> Encryption {
-    let rules = hba_file.and_then(|file| fs::read(file).ok()).unwrap_or_default();
+    let rules = hba_file.and_then(|file| biha_io::read_user_file(file).ok()).unwrap_or_default();
     let obstacle = obstacle(&server.pgdata, settings, &String::from_utf8_lossy(&rules));
     unless(server, obstacle, Encryption::Require)
 }
@@ -119,7 +118,7 @@ mod tests {
         {
             let key = rcgen::KeyPair::generate_for(algorithm).expect("key");
             let certificate = rcgen::CertificateParams::default().self_signed(&key).expect("certificate");
-            fs::write(directory.path().join("server.crt"), certificate.pem()).expect("written");
+            std::fs::write(directory.path().join("server.crt"), certificate.pem()).expect("written");
             let found = obstacle_of(directory.path(), &[("ssl", "True")], "hostssl all all all md5\n");
             assert_eq!(found.is_none(), is_usable, "{found:?}");
         }

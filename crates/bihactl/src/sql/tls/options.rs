@@ -138,7 +138,7 @@ fn existing(file: &Option<PathBuf>) -> Option<&Path> {
 /// The objects of one type in a PEM file; there is at least one.
 fn read_pem<T: PemObject>(file: &Path) -> Result<Vec<T>> {
     let read = || {
-        let content = fs::read(file)?;
+        let content = biha_io::read_user_file(file)?;
         let content = content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&content);
         let objects = T::pem_slice_iter(content).collect::<Result<Vec<_>, _>>()?;
         if objects.is_empty() {
@@ -157,7 +157,7 @@ fn read_key(file: &Path) -> Result<PrivateKeyDer<'static>> {
     if metadata.mode() & if metadata.uid() == 0 { 0o037 } else { 0o077 } != 0 {
         bail!("it has group or world access\nHINT:  Its mode must be 0600, or 0640 if it belongs to root.");
     }
-    let content = fs::read(file)?;
+    let content = biha_io::read_user_file(file)?;
     let key = PrivateKeyDer::from_pem_slice(&content).ok().or_else(|| content.try_into().ok());
     key.context("it has no unencrypted key in PEM or DER format")
 }

@@ -22,7 +22,7 @@ use tempfile::TempDir;
 
 use self::command::{RestoreCommand, remove};
 use self::search::Search;
-use crate::{files, interrupt};
+use crate::interrupt;
 
 /// For how long a failing command is retried, unless the caller has a timeout.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -89,7 +89,7 @@ impl Archive {
 
     /// The index and the content of the first of these files that the archive has.
     pub fn read_first(&self, names: &[String]) -> Result<Option<(usize, Vec<u8>)>> {
-        self.fetch(names, |path| Ok(files::read(path)?.unwrap_or_default()))
+        self.fetch(names, read_fetched)
     }
 
     /// Copies a file to this place. False if the archive does not have it.
@@ -125,9 +125,9 @@ impl Archive {
         if self.is_absent() || self.command.run(name, &path)?.0 != Reply::File {
             return Ok(None);
         }
-        let content = files::read(&path)?;
+        let content = read_fetched(&path)?;
         remove(&path)?;
-        Ok(content)
+        Ok(Some(content))
     }
 
     fn is_absent(&self) -> bool {
@@ -167,6 +167,11 @@ impl Drop for Archive {
     fn drop(&mut self) {
         self.command.await_background();
     }
+}
+
+/// A WAL file can have up to 1 GB, which is more than [`crate::files::read`] accepts.
+fn read_fetched(path: &Path) -> Result<Vec<u8>> {
+    fs::read(path).with_context(|| format!("could not read \"{}\"", path.display()))
 }
 
 #[cfg(test)]

@@ -10,8 +10,10 @@ use anyhow::{Context, Result};
 
 use super::cluster_settings::{Wanted, is_cluster_setting};
 use crate::conf::{NodeValue, Parameters, Role};
-use crate::files;
 use crate::outcome::refused;
+
+/// Twice the limit of the parameters as JSON, because a file may have comments.
+const MAX_MEGABYTES: u64 = 2 * (biha_core::parameters::MAX_SIZE as u64 >> 20);
 
 /// Parses `NAME=VALUE`.
 pub fn assignment(text: &str) -> Result<(String, String), String> {
@@ -24,7 +26,7 @@ pub fn read(file: &Path) -> Result<(Parameters, Wanted)> {
     let parse = || -> Result<(Parameters, Vec<NodeValue>)> {
         let source: Box<dyn Read> =
             if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file)?) };
-        let bytes = files::read_small(source)?;
+        let bytes = biha_io::read_at_most(source, MAX_MEGABYTES)?;
         // UTF-16 has NUL bytes, and may be valid UTF-8 with them.
         let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
         Parameters::parse_with_nodes(&text.context("it is not encoded in UTF-8")?)

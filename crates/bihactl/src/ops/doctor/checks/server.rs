@@ -183,9 +183,9 @@ fn judge_collations(own: &[Collation], leader: Option<&[Collation]>, node: i32) 
                 ),
                 format!(
                     "Index scans may miss rows. In that database on the leader, when its tables may be \
-                     locked: REINDEX DATABASE \"{0}\"; ALTER DATABASE \"{0}\" REFRESH \
+                     locked: REINDEX DATABASE {0}; ALTER DATABASE {0} REFRESH \
                      COLLATION VERSION",
-                    database.replace('"', "\"\"")
+                    biha_io::quote::identifier(database)
                 ),
             ),
         }

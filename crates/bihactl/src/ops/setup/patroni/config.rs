@@ -92,6 +92,9 @@ fn yaml_files(path: &Path) -> Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+/// The most values that aliases may repeat. Nested aliases grow exponentially.
+const MAX_REPEATED: usize = 100_000;
+
 fn read_limited(file: &Path) -> Result<Vec<u8>> {
     ensure!(fs::metadata(file)?.is_file(), "it is not a regular file");
     crate::files::read_small(fs::File::open(file)?)
@@ -100,7 +103,8 @@ fn read_limited(file: &Path) -> Result<Vec<u8>> {
 fn parse(bytes: &[u8]) -> Result<Value> {
     ensure!(!bytes.contains(&0), "it is not in UTF-8, which Patroni requires too");
     let text = String::from_utf8_lossy(bytes);
-    let options = serde_saphyr::options! { duplicate_keys: serde_saphyr::DuplicateKeyPolicy::LastWins };
+    let options = serde_saphyr::options! { duplicate_keys: serde_saphyr::DuplicateKeyPolicy::LastWins,
+    alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: MAX_REPEATED } };
     // The parser's message would quote the file, which contains passwords.
     let value: Value = serde_saphyr::from_str_with_options(
         text.trim_start_matches(GUARD).trim_start_matches('\u{feff}'),
@@ -108,8 +112,8 @@ fn parse(bytes: &[u8]) -> Result<Value> {
     )
     .map_err(|error| {
         anyhow!(
-            "it is not valid YAML{}",
-            error.location().map(|place| format!(" near line {}", place.line())).unwrap_or_default()
+            "it is not valid YAML, or has more than 64 levels or more than {MAX_REPEATED} values that aliases repeat{}",
+            error.location().map(|place| format!(", near line {}", place.line())).unwrap_or_default()
         )
     })?;
     ensure!(value.is_object(), "it does not contain a mapping");

@@ -1,6 +1,5 @@
 //! The steps that a primary and a standby have in common: Patroni is stopped, and its files become ordinary configuration files.
 
-use std::fs;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -81,8 +80,9 @@ impl Patroni {
 
     fn stop(&self, work: &mut Work) -> Result<()> {
         // A Patroni that was resumed meanwhile would stop the server when it exits.
-        let dynamic: serde_json::Value =
-            serde_json::from_slice(&fs::read(work.server.pgdata.join("patroni.dynamic.json"))?)?;
+        let dynamic: serde_json::Value = serde_json::from_slice(&biha_io::read_user_file(
+            work.server.pgdata.join("patroni.dynamic.json"),
+        )?)?;
         ensure!(is_on(&dynamic["pause"]), "Patroni has been resumed");
         work.undo.push("tell the operator about Patroni", || {
             ui::warn(
@@ -92,7 +92,7 @@ impl Patroni {
             Ok(())
         });
         // The line comes first, because a service manager may start Patroni again at once.
-        let content = fs::read(&self.config.first_file)?;
+        let content = biha_io::read_user_file(&self.config.first_file)?;
         let guarded = [GUARD.as_bytes(), content.strip_prefix(GUARD.as_bytes()).unwrap_or(&content)].concat();
         files::edit(&self.config.first_file, &guarded, 0o600, &mut work.undo)?;
         self.daemon.as_ref().map_or(Ok(()), |daemon| daemon.stop())
@@ -108,7 +108,7 @@ impl Patroni {
                 (*path == self.server.data_directory.join(format!("{name}.conf"))).then_some(setting),
             );
         }
-        let mut content = clean_auto_conf(&fs::read(file)?, &obsolete).0;
+        let mut content = clean_auto_conf(&biha_io::read_user_file(file)?, &obsolete).0;
         content = content.strip_prefix(HEADER).unwrap_or(&content).to_vec();
         for (name, value) in entries(self.config.postgresql("recovery_conf")) {
             if let Some(value) = text(value)
