@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::client_rules::RuleFile;
 use super::{Invalid, cluster};
 
-pub use biha_core::parameters::MAX_SIZE;
+pub use biha_core::parameters::{MAX_SIZE, SMALL_SIZE};
 
 /// Two identifiers and a dot.
 const MAX_NAME_LENGTH: usize = 127;
@@ -103,8 +103,8 @@ pub fn check(name: &str, value: &str) -> Result<(), Invalid> {
         return Err(Invalid { message, detail: detail.to_owned() });
     }
     let detail = match name {
-        _ if value.len() > MAX_SIZE => {
-            format!("All cluster parameters together are limited to {MAX_SIZE} bytes.")
+        _ if value.len() > SMALL_SIZE => {
+            format!("A value is limited to {SMALL_SIZE} bytes.")
         }
         _ if value.contains(['\n', '\r', '\0']) => "A value must not contain a line break.".to_owned(),
         "shared_preload_libraries" if value.split(',').next().map(str::trim) != Some("biha") => {

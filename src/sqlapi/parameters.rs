@@ -21,7 +21,7 @@ use crate::pg::client::acts_as_superuser;
 use crate::pg::text::{JsonText, Text};
 use crate::pg::{recovery, settings};
 use crate::settings::client_rules::RuleFile;
-use crate::settings::parameters::{self, MAX_SIZE, Parameters, Values};
+use crate::settings::parameters::{self, MAX_SIZE, Parameters, SMALL_SIZE, Values};
 use crate::settings::{Invalid, guc};
 
 /// The nodes that a value is for.
@@ -369,6 +369,12 @@ fn raise_refusals(verdicts: impl IntoIterator<Item = (NodeId, Verdict)>) {
             Verdict::TooOld => error_with_hint(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!("node {id} runs a version of biha without cluster parameters"),
+                "Upgrade biha on that node, and restart it.",
+            ),
+            Verdict::TooLarge => error_with_detail(
+                PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+                "the cluster parameters are too large",
+                &format!("Node {id} runs a version of biha that limits them to {SMALL_SIZE} bytes as JSON."),
                 "Upgrade biha on that node, and restart it.",
             ),
             Verdict::NoAnswer(error) => {

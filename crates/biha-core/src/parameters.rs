@@ -92,5 +92,8 @@ pub fn rule_block(rules: &[String]) -> String {
 /// node's Unix-domain socket.
 pub const CONNECTION_TYPES: [&str; 5] = ["host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc"];
 
-/// The most bytes of JSON. A follower with biha 0.4.0 reads them in hexadecimal from the leader, through a pipe of 64 kB.
-pub const MAX_SIZE: usize = 30_000;
+/// The most bytes of JSON.
+pub const MAX_SIZE: usize = 4 << 20;
+/// The same up to biha 0.6.0. Such a follower cannot try a larger proposal, and as the leader it could change nothing. It is also the most
+/// bytes of one value.
+pub const SMALL_SIZE: usize = 30_000;

@@ -15,7 +15,7 @@ use super::{at_transaction_end, rule_trial, try_start};
 use crate::files::{self, cluster_rules, paths};
 use crate::members::psql::{self, Psql, PsqlError};
 use crate::settings::guc;
-use crate::settings::parameters::Parameters;
+use crate::settings::parameters::{MAX_SIZE, Parameters, SMALL_SIZE};
 
 /// The connections' `application_name`.
 const NAME: &str = "biha_parameter_check";
@@ -23,9 +23,9 @@ const NAME: &str = "biha_parameter_check";
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long a member may take to answer a simple query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Gives `t` if the member's library knows cluster parameters. The SQL objects are replicated, and so do not tell.
-const IS_SUPPORTED: &str =
-    "SELECT EXISTS (SELECT FROM pg_catalog.pg_settings WHERE name = 'biha.parameters_version')";
+/// Settings that came with cluster parameters, and with large ones. The SQL objects are replicated, and so do not tell what a library knows.
+const SINCE_PARAMETERS: &str = "biha.parameters_version";
+const SINCE_LARGE_PARAMETERS: &str = "biha.replaced_data_bytes";
 
 /// What a member has answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +36,8 @@ pub enum Verdict {
     IsHarmed(String),
     /// It runs a release without cluster parameters.
     TooOld,
+    /// It runs a release that is limited to [`SMALL_SIZE`].
+    TooLarge,
     NoAnswer(PsqlError),
 }
 
@@ -70,10 +72,16 @@ pub fn try_on_all(config: &ClusterConfig, parameters: &Parameters) -> io::Result
     publish(parameters)?;
     let others = config.members.iter().filter(|(id, member)| **id != own && member.mode == Mode::Regular);
     let (mut verdicts, mut supporting) = (Vec::new(), Vec::new());
-    for (id, answer) in ask(others.map(|(id, _)| *id), IS_SUPPORTED, QUERY_TIMEOUT) {
+    let (setting, refusal) = if parameters.to_json().len() > SMALL_SIZE {
+        (SINCE_LARGE_PARAMETERS, Verdict::TooLarge)
+    } else {
+        (SINCE_PARAMETERS, Verdict::TooOld)
+    };
+    let is_supported = format!("SELECT pg_catalog.pg_settings_get_flags('{setting}') IS NOT NULL");
+    for (id, answer) in ask(others.map(|(id, _)| *id), &is_supported, QUERY_TIMEOUT) {
         match answer {
             Ok(answer) if answer == "t" => supporting.push(id),
-            Ok(_) => verdicts.push((id, Verdict::TooOld)),
+            Ok(_) => verdicts.push((id, refusal.clone())),
             Err(error) => verdicts.push((id, Verdict::NoAnswer(error))),
         }
     }
@@ -144,7 +152,7 @@ pub fn try_member_logins(config: &ClusterConfig, parameters: &Parameters) -> Res
 /// The parameters that the leader proposes; `None` if it proposes none.
 pub fn fetch(leader: NodeId) -> Result<Option<Parameters>, String> {
     let query = format!(
-        "SELECT pg_catalog.encode(pg_catalog.pg_read_binary_file('{}', 0, 65536, true), 'hex') \
+        "SELECT pg_catalog.encode(pg_catalog.pg_read_binary_file('{}', 0, {MAX_SIZE}, true), 'hex') \
          FROM pg_catalog.pg_locks WHERE relation = 'biha.parameter_versions'::pg_catalog.regclass \
          AND mode = 'ExclusiveLock' AND granted LIMIT 1",
         paths::PROPOSED_PARAMETERS

@@ -103,9 +103,6 @@ impl Patroni {
             {
                 shared.set_rules(file, rules);
             }
-            if shared.json().to_string().len() > MAX_SIZE {
-                shared.set_rules(file, Vec::new());
-            }
         }
         Ok(shared)
     }
@@ -114,7 +111,7 @@ impl Patroni {
         let mut findings = Findings::default();
         if shared.json().to_string().len() > MAX_SIZE {
             findings.error(
-                format!("Patroni's dynamic parameters exceed {MAX_SIZE} bytes"),
+                format!("Patroni's dynamic parameters and client rules exceed {MAX_SIZE} bytes"),
                 "Move long values into each node's file.",
             );
         }
