@@ -14,6 +14,7 @@ pub mod handover;
 mod kept_histories;
 mod order;
 mod owed_wal;
+mod own_conflicts;
 pub mod parameters;
 pub mod prewarm;
 mod promotion;
@@ -299,6 +300,7 @@ impl Agent {
         if !recovery::in_progress() {
             xlog::flush_soon();
         }
+        own_conflicts::resolve();
         self.archive.maintain(status);
         self.damage.save();
         self.auto_repair.maintain(status);

@@ -1,5 +1,7 @@
 //! The sessions of this server, as other processes see and control them.
 
+use std::ffi::CStr;
+
 use biha_core::Lsn;
 use pgrx::pg_sys;
 
@@ -79,4 +81,29 @@ pub fn resume(pid: i32) {
 pub fn exists(pid: i32) -> bool {
     // SAFETY: the call uses no memory of this process, and signal 0 is not delivered.
     pid > 0 && unsafe { libc::kill(pid, 0) } == 0
+}
+
+/// Cancels a process's statement, as `pg_cancel_backend()` does.
+pub fn cancel(pid: i32) {
+    // SAFETY: the call uses no memory of this process.
+    unsafe { libc::kill(pid, libc::SIGINT) };
+}
+
+/// The processes that wait for a lock on a table or an index.
+pub fn waiting_for_tables() -> Vec<i32> {
+    let event = pg_sys::PG_WAIT_LOCK | pg_sys::LockTagType::LOCKTAG_RELATION;
+    // SAFETY: as in `sessions`.
+    let waits = compat::backends().map(|process| unsafe {
+        ((&raw const (*process).pid).read_volatile(), (&raw const (*process).wait_event_info).read_volatile())
+    });
+    waits.filter(|(pid, awaited)| *pid > 0 && *awaited == event).map(|(pid, _)| pid).collect()
+}
+
+/// `None` if the process is no background worker.
+pub fn worker_type(pid: i32) -> Option<String> {
+    // SAFETY: the function returns null, or a NUL-terminated text that is valid until its next call.
+    unsafe {
+        let name = pg_sys::GetBackgroundWorkerTypeByPid(pid);
+        (!name.is_null()).then(|| CStr::from_ptr(name).to_string_lossy().into_owned())
+    }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use once_cell::sync::OnceCell;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::{Builder, Runtime};
+use tokio::task::JoinHandle;
 use tokio::time;
 use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::types::ToSql;
@@ -24,6 +25,8 @@ pub const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Timeout for telling the server to cancel a statement.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for ending a session.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How soon a signal is noticed.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -82,11 +85,15 @@ impl From<tokio_postgres::Error> for SqlError {
 type NoticeHandler = Arc<OnceCell<Box<dyn Fn(&DbError) + Send + Sync>>>;
 
 /// Runs requests. When it is dropped it does not wait for the lookup of a name that hangs.
-struct Waiter(Option<Runtime>);
+struct Waiter {
+    runtime: Option<Runtime>,
+    /// The task that serves the connection, unless the server has failed to answer.
+    connection: Option<JoinHandle<()>>,
+}
 
 impl Waiter {
     fn new() -> std::io::Result<Waiter> {
-        Ok(Waiter(Some(Builder::new_current_thread().enable_all().build()?)))
+        Ok(Waiter { runtime: Some(Builder::new_current_thread().enable_all().build()?), connection: None })
     }
 
     /// The outcome of `work`, unless the timeout or a signal comes first.
@@ -95,7 +102,7 @@ impl Waiter {
         timeout: Duration,
         work: impl Future<Output = Result<T, tokio_postgres::Error>>,
     ) -> Result<T, SqlError> {
-        let Some(runtime) = &self.0 else { return Err(SqlError::Silent(timeout)) };
+        let Some(runtime) = &self.runtime else { return Err(SqlError::Silent(timeout)) };
         runtime.block_on(async {
             let start = Instant::now();
             let mut work = std::pin::pin!(work);
@@ -113,7 +120,7 @@ impl Waiter {
 
     /// Has the connection work for its client.
     fn keep<S, T>(
-        &self,
+        &mut self,
         client: tokio_postgres::Client,
         mut connection: Connection<S, T>,
         notices: NoticeHandler,
@@ -122,15 +129,16 @@ impl Waiter {
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        if let Some(runtime) = &self.0 {
+        if let Some(runtime) = &self.runtime {
             // An error of the connection also fails the next request, and is reported there.
-            runtime.spawn(async move {
+            let task = runtime.spawn(async move {
                 while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
                     if let (AsyncMessage::Notice(notice), Some(handle)) = (message, notices.get()) {
                         handle(&notice);
                     }
                 }
             });
+            self.connection = Some(task);
         }
         client
     }
@@ -138,9 +146,13 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
+        let Some(runtime) = self.runtime.take() else { return };
+        // The client has been dropped, so the task reads the last answers and sends Terminate. If the socket were closed with unread data,
+        // the server would log a reset.
+        if let Some(connection) = self.connection.take() {
+            runtime.block_on(async { drop(time::timeout(CLOSE_TIMEOUT, connection).await) });
         }
+        runtime.shutdown_background();
     }
 }
 
@@ -151,6 +163,7 @@ pub struct Client {
     client: Option<tokio_postgres::Client>,
     /// A cancel request is protected like the connection.
     tls: Tls,
+    /// It is dropped after `client`.
     waiter: Waiter,
     notices: NoticeHandler,
     timeout: Duration,
@@ -168,7 +181,7 @@ impl Client {
         tls: Tls,
         timeout: Duration,
     ) -> Result<Client, SqlError> {
-        let waiter = Waiter::new().map_err(|_| SqlError::Silent(timeout))?;
+        let mut waiter = Waiter::new().map_err(|_| SqlError::Silent(timeout))?;
         let (client, connection) =
             waiter.wait(timeout, config.ssl_mode(tls.negotiation).connect(tls.clone()))?;
         let version = connection.parameter("server_version").unwrap_or_default();
@@ -294,7 +307,8 @@ impl Client {
     /// Tells the server to cancel the statement that was abandoned, and closes the connection.
     fn give_up(&mut self) {
         let Some(client) = self.client.take() else { return };
-        if let Some(runtime) = &self.waiter.0 {
+        self.waiter.connection = None;
+        if let Some(runtime) = &self.waiter.runtime {
             let cancel = client.cancel_token();
             let tls = self.tls.clone();
             runtime.block_on(async { drop(time::timeout(CANCEL_TIMEOUT, cancel.cancel_query(tls)).await) });
