@@ -1,1 +1,12 @@
--- Version 0.7.0 has the same SQL objects as 0.6.0.
+CREATE FUNCTION "acknowledge"(
+    "subject" TEXT DEFAULT NULL
+) RETURNS TABLE (
+    "code" TEXT,
+    "detail" TEXT
+)
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'acknowledge_wrapper';
+
+REVOKE ALL ON FUNCTION biha.acknowledge(text) FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION biha.acknowledge(text) TO "BIHA_CLUSTER_MANAGEMENT_ROLE";

@@ -5,6 +5,16 @@ VOLATILE PARALLEL UNSAFE
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'accept_loss_wrapper';
 
+CREATE FUNCTION "acknowledge"(
+    "subject" TEXT DEFAULT NULL
+) RETURNS TABLE (
+    "code" TEXT,
+    "detail" TEXT
+)
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'acknowledge_wrapper';
+
 CREATE FUNCTION "acknowledge_lost_commits"() RETURNS TABLE (
     "detail" TEXT
 )

@@ -92,7 +92,6 @@ fn install_outer_hooks() {
     });
     session::utility::install();
     session::gate::install_executor_hook();
-    pg::compat::before_planning_writes(session::outcomes::note_writing_statement);
 }
 
 /// The entry point of the web worker. It is here because `web` must not depend on `lifecycle`.

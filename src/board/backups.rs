@@ -2,6 +2,7 @@
 
 use biha_core::{Lsn, WallTime};
 use biha_health::backups::{BackupState, Lost, Record};
+use biha_health::choices;
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 
 use super::blob::Blob;
@@ -46,6 +47,7 @@ pub fn state() -> BackupState {
         archived,
         unconfirmed_files: record.unconfirmed().map_or(0, |(first, last)| last.saturating_sub(first) + 1),
         rehearsal: record.rehearsal().cloned(),
+        absence_acknowledged: super::health::choices().contains(&choices::key(&choices::no_backup())),
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU32;
 use biha_core::{Millis, WallTime};
 use biha_health::Problem;
 use biha_health::checks::Results;
+use biha_health::choices::{Choices, MAX_CHOICES};
 use pgrx::{PgAtomic, PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +42,9 @@ static HTTP: PgLwLock<Blob<2048>> = unsafe { PgLwLock::new(c"biha HTTP problem")
 // SAFETY: as above.
 static COPIES: PgLwLock<Blob<8192>> = unsafe { PgLwLock::new(c"biha stalled copies") };
 // SAFETY: as above.
-static ACKNOWLEDGED: PgLwLock<Blob<8192>> = unsafe { PgLwLock::new(c"biha acknowledgment") };
+static ACKNOWLEDGED: PgLwLock<Blob<SIZE>> = unsafe { PgLwLock::new(c"biha acknowledgment") };
+// SAFETY: as above.
+static CHOICES: PgLwLock<Blob<{ MAX_CHOICES * 256 }>> = unsafe { PgLwLock::new(c"biha choices") };
 // SAFETY: as above.
 static ROLLBACK: PgLwLock<Blob<32>> = unsafe { PgLwLock::new(c"biha rollback") };
 // SAFETY: as above.
@@ -92,14 +95,25 @@ pub fn stalled_copies() -> Vec<Problem> {
     Blob::load(&COPIES).unwrap_or_default()
 }
 
-/// Asks the controller to acknowledge the problems with these subjects. A concurrent request can replace this request.
-pub fn request_acknowledgment(user: &str, subjects: &[String]) {
-    Blob::store(&ACKNOWLEDGED, &Some((user, subjects)));
+/// Asks the controller to acknowledge as many of the first problems as there is space for. A concurrent request can replace this request.
+pub fn request_acknowledgment(user: &str, mut problems: &[Problem]) {
+    while !Blob::try_store(&ACKNOWLEDGED, &Some((user, problems))) {
+        problems = &problems[..problems.len() / 2];
+    }
     super::latches().wake_controller();
 }
 
-pub fn take_acknowledgment() -> Option<(String, Vec<String>)> {
+pub fn take_acknowledgment() -> Option<(String, Vec<Problem>)> {
     Blob::load::<Option<_>>(&ACKNOWLEDGED)?.inspect(|_| Blob::store(&ACKNOWLEDGED, &None::<()>))
+}
+
+/// A copy of the controller's record.
+pub fn choices() -> Choices {
+    Blob::load(&CHOICES).unwrap_or_default()
+}
+
+pub fn set_choices(choices: &Choices) {
+    Blob::store(&CHOICES, choices);
 }
 
 /// The newest request that this node knows.
@@ -127,6 +141,7 @@ pub(super) fn register() {
     pg_shmem_init!(HTTP);
     pg_shmem_init!(COPIES);
     pg_shmem_init!(ACKNOWLEDGED);
+    pg_shmem_init!(CHOICES);
     pg_shmem_init!(ROLLBACK);
     pg_shmem_init!(WEB_SILENCE);
 }

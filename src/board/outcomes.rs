@@ -1,4 +1,4 @@
-//! The outcomes of clients' sessions and writes, by database.
+//! The outcomes of clients' sessions and transactions, by database.
 //!
 //! A process that reports an error may hold any lock, or may have no place in PostgreSQL's shared memory. So there are only atomics, in a
 //! mapping of their own, and counting does not allocate. A race can lose or misplace one attempt, which decides nothing.
@@ -8,13 +8,13 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64};
 
 use biha_core::Millis;
-use biha_health::clients::{Attempts, Database, FAILURE_LIFETIME, Failures};
+use biha_health::clients::{Attempt, Cause, Database, FAILURE_LIFETIME, Failures};
 use once_cell::sync::OnceCell;
 
 use crate::pg::clock;
 use crate::pg::sharedpage::{self, Shareable};
 
-const DATABASES: usize = 512;
+const DATABASES: usize = 2048;
 /// In how many consecutive slots a database can be.
 const CANDIDATES: usize = 8;
 const CLIENTS: usize = 4096;
@@ -52,37 +52,25 @@ impl<const N: usize> Text<N> {
     }
 }
 
-/// Failures without a success between them. The times are CLOCK_BOOTTIME ms.
-pub struct Series {
+/// Failures of one kind. The times are CLOCK_BOOTTIME ms.
+struct Series {
     count: AtomicU32,
     first_at: AtomicU64,
     last_at: AtomicU64,
+    /// The last failure's [`Cause`] and [`Attempt`].
+    cause: AtomicU8,
+    attempt: AtomicU8,
     /// Empty if the error is not known.
     sqlstate: Text<5>,
     message: Text<256>,
 }
 
 impl Series {
-    pub fn count(&self, sqlstate: &[u8], message: &[u8]) {
-        let now = clock::boottime();
-        if self.is_empty() || now >= self.last_at.load(Relaxed) + FAILURE_LIFETIME {
-            self.count.store(0, Relaxed);
-            self.first_at.store(now, Relaxed);
-        }
-        self.last_at.store(now, Relaxed);
-        self.sqlstate.store(sqlstate);
-        self.message.store(message);
-        self.count.fetch_add(1, Release);
-    }
-
-    #[inline]
-    fn is_empty(&self) -> bool {
-        self.count.load(Relaxed) == 0
-    }
-
     fn read(&self, now: Millis) -> Option<Failures> {
-        let count = self.count.load(Acquire);
-        (count > 0).then(|| Failures {
+        let count = Some(self.count.load(Acquire)).filter(|count| *count > 0)?;
+        Some(Failures {
+            cause: *Cause::ALL.get(usize::from(self.cause.load(Relaxed)))?,
+            attempt: *Attempt::ALL.get(usize::from(self.attempt.load(Relaxed)))?,
             count,
             first_age: now.saturating_sub(self.first_at.load(Relaxed)),
             last_age: now.saturating_sub(self.last_at.load(Relaxed)),
@@ -94,53 +82,61 @@ impl Series {
     }
 }
 
-/// The outcomes of one kind of attempt, as in [`Attempts`].
-pub struct Counter {
-    /// CLOCK_BOOTTIME ms, or 0.
-    succeeded_at: AtomicU64,
-    pub failures: Series,
-    pub ambiguous: Series,
-}
-
-impl Counter {
-    #[inline]
-    pub fn count_success(&self) {
-        let now = clock::boottime();
-        let has_failed = !self.failures.is_empty() || !self.ambiguous.is_empty();
-        if has_failed || now >= self.succeeded_at.load(Relaxed) + SUCCESS_RESOLUTION {
-            self.failures.count.store(0, Relaxed);
-            self.ambiguous.count.store(0, Relaxed);
-            self.succeeded_at.store(now, Relaxed);
-        }
-    }
-
-    /// When the last attempt was counted, or 0.
-    fn used_at(&self) -> Millis {
-        let failed_at = self.failures.last_at.load(Relaxed).max(self.ambiguous.last_at.load(Relaxed));
-        self.succeeded_at.load(Relaxed).max(failed_at)
-    }
-
-    fn read(&self, now: Millis) -> Attempts {
-        let succeeded_at = self.succeeded_at.load(Relaxed);
-        Attempts {
-            success_age: (succeeded_at != 0).then(|| now.saturating_sub(succeeded_at)),
-            failures: self.failures.read(now),
-            ambiguous: self.ambiguous.read(now),
-        }
-    }
-}
-
+/// The outcomes in one database.
 pub struct Slot {
     name: Text<64>,
-    pub sessions: Counter,
-    pub writes: Counter,
+    /// The last success of each [`Attempt`], in CLOCK_BOOTTIME ms, or 0.
+    succeeded_at: [AtomicU64; 3],
+    /// The faults of the server, which no success ends.
+    faults: Series,
+    /// The other failures of each [`Attempt`] since its last success.
+    refusals: [Series; 3],
 }
 
 impl Slot {
-    /// The outcomes in an idle slot no longer matter, so another database can take the slot as it is.
+    #[inline]
+    pub fn count_success(&self, attempt: Attempt) {
+        let (now, succeeded_at) = (clock::boottime(), &self.succeeded_at[attempt as usize]);
+        if now >= succeeded_at.load(Relaxed) + SUCCESS_RESOLUTION {
+            succeeded_at.store(now, Relaxed);
+        }
+    }
+
+    pub fn count_failure(&self, cause: Cause, attempt: Attempt, sqlstate: &[u8], message: &[u8]) {
+        let series = if cause.is_fault() { &self.faults } else { &self.refusals[attempt as usize] };
+        let (now, last_at) = (clock::boottime(), series.last_at.load(Relaxed));
+        let has_recovered = !cause.is_fault() && self.succeeded_at[attempt as usize].load(Relaxed) >= last_at;
+        if has_recovered || last_at == 0 || now >= last_at + FAILURE_LIFETIME {
+            series.count.store(0, Relaxed);
+            series.first_at.store(now, Relaxed);
+        }
+        series.last_at.store(now, Relaxed);
+        series.cause.store(cause as u8, Relaxed);
+        series.attempt.store(attempt as u8, Relaxed);
+        series.sqlstate.store(sqlstate);
+        series.message.store(message);
+        series.count.fetch_add(1, Release);
+    }
+
+    fn series(&self) -> impl Iterator<Item = &Series> {
+        self.refusals.iter().chain([&self.faults])
+    }
+
+    /// The outcomes in an idle slot no longer matter, so another database can take the slot as it is. A success matters for as long as a
+    /// failure that has followed within its lifetime.
     fn is_idle(&self, now: Millis) -> bool {
-        let used_at = self.sessions.used_at().max(self.writes.used_at());
-        used_at == 0 || now >= used_at + FAILURE_LIFETIME
+        let times = self.series().map(|series| &series.last_at).chain(&self.succeeded_at);
+        times.map(|time| time.load(Relaxed)).all(|at| at == 0 || now >= at + 2 * FAILURE_LIFETIME)
+    }
+
+    fn read(&self, now: Millis) -> Database {
+        let age =
+            |at: &AtomicU64| Some(at.load(Relaxed)).filter(|at| *at != 0).map(|at| now.saturating_sub(at));
+        Database {
+            name: self.name.load(),
+            success_ages: self.succeeded_at.each_ref().map(age),
+            failures: self.series().filter_map(|series| series.read(now)).collect(),
+        }
     }
 }
 
@@ -187,11 +183,7 @@ pub fn databases() -> Vec<Database> {
     let slots = OUTCOMES.get().into_iter().flat_map(|outcomes| outcomes.keys.iter().zip(&outcomes.slots));
     slots
         .filter(|(key, slot)| key.load(Acquire) != 0 && !slot.is_idle(now))
-        .map(|(_, slot)| Database {
-            name: slot.name.load(),
-            sessions: slot.sessions.read(now),
-            writes: slot.writes.read(now),
-        })
+        .map(|(_, slot)| slot.read(now))
         .collect()
 }
 

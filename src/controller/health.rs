@@ -110,7 +110,7 @@ impl Controller {
     /// Publishes the problems for a status that is about to be published.
     pub(super) fn publish_problems(&mut self, status: &Status) {
         board::checks_worker::shared().note_publication(status.published);
-        self.acknowledge_losses();
+        self.acknowledge();
         self.incidents.shared().doubts.clone_from(self.node.doubts());
         self.incidents.update(status);
         let (mut cluster, checks, now) = (view::of(status), board::health::checks(), status.published);

@@ -1,4 +1,4 @@
-//! What all nodes remember of incidents: lost commits, data in doubt, the state of backups, and a rollback of the cluster parameters that no leader has stored yet.
+//! What all nodes remember of incidents: lost commits, data in doubt, the state of backups, acknowledged warnings, and a rollback of the cluster parameters that no leader has stored yet.
 //!
 //! A thread writes this node's copy, because the disk may hang.
 
@@ -11,6 +11,7 @@ use std::{io, mem};
 use biha_core::{
     ClusterId, DoubtChange, Doubts, Event, EventKind, Input, Level, NodeId, NodeState, Timeline,
 };
+use biha_health::choices::{self, Choices};
 use biha_health::losses::{Ledger, Loss, Succession, Tenure};
 use biha_health::{Problem, backups};
 use parking_lot::Mutex;
@@ -36,6 +37,7 @@ pub(super) struct Shared {
     rollback: Option<Rollback>,
     /// A copy of [`board::backups::record`].
     backups: backups::Record,
+    choices: Choices,
 }
 
 impl Shared {
@@ -107,12 +109,14 @@ impl Incidents {
 
     pub(super) fn merge(&mut self, other: &Shared) {
         self.file.shared.ledger.merge(&other.ledger);
+        self.file.shared.choices.merge(&other.choices);
         board::backups::edit(|record| record.merge(&other.backups));
         other.rollback.into_iter().for_each(board::health::request_rollback);
     }
 
     /// Adds what this node's present state shows, and has changes written.
     pub(super) fn update(&mut self, status: &Status) {
+        board::health::set_choices(&self.file.shared.choices);
         let File { shared: Shared { ledger, rollback, backups, .. }, first_timeline, last_statement, .. } =
             &mut self.file;
         (*rollback, *backups) = (board::health::rollback(), board::backups::record());
@@ -208,15 +212,20 @@ impl Controller {
         );
     }
 
-    /// Executes a session's request to acknowledge losses.
-    pub(super) fn acknowledge_losses(&mut self) {
-        let Some((user, subjects)) = board::health::take_acknowledgment() else { return };
-        let before = self.incidents.shared().problems();
-        self.incidents.shared().ledger.acknowledge(&subjects);
-        board::backups::edit(|record| record.acknowledge(&subjects));
-        let is_named =
-            |problem: &Problem| problem.subject.as_ref().is_some_and(|subject| subjects.contains(subject));
-        for problem in before.into_iter().filter(is_named) {
+    /// Executes a session's request to acknowledge problems. The session repeats its request until it sees the result.
+    pub(super) fn acknowledge(&mut self) {
+        let Some((user, problems)) = board::health::take_acknowledgment() else { return };
+        for problem in problems {
+            let (shared, key) = (self.incidents.shared(), choices::key(&problem));
+            if shared.problems().iter().any(|open| choices::key(open) == key) {
+                let subjects = Vec::from_iter(problem.subject);
+                shared.ledger.acknowledge(&subjects);
+                board::backups::edit(|record| record.acknowledge(&subjects));
+            } else if choices::can_be_chosen(&problem) && !shared.choices.contains(&key) {
+                shared.choices.add(key, clock::wall());
+            } else {
+                continue;
+            }
             self.record_note(EventKind::Config, format!("{user} has acknowledged that {}", problem.detail));
         }
     }

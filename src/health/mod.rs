@@ -36,9 +36,10 @@ pub fn problems() -> Vec<Problem> {
             let detail =
                 "biha's controller is not working on this node, so the state of the cluster is unknown here";
             let remedy = "Query another node. This node's log shows why the controller is not running; if it hangs, restart the server.";
+            let leads = status.is_some_and(|status| status.leader == Some(status.node));
             vec![began_at(
                 published,
-                Problem::new(Code::ControllerUnresponsive, Severity::Critical, detail, remedy)
+                Problem::new(Code::ControllerUnresponsive, Severity::of_fault(leads), detail, remedy)
                     .on(guc::node_id()),
             )]
         }
@@ -58,13 +59,17 @@ pub fn checked_problems(status: &Status, checks: &Checks) -> Vec<Problem> {
         );
         began_at(wait.start, problem.with_command("bihactl status"))
     });
-    let databases = board::outcomes::databases();
-    let found = checks.results.problems().filter(|_| checks.has_led == leads);
-    let predicted = found.map(|problem| clients::refute(problem.clone(), &databases, clock::wall()));
-    let failures = databases.iter().flat_map(|database| database.problems(leads));
-    let failures = failures.map(|(age, problem)| began_at(clock::boottime().saturating_sub(age), problem));
-    let of_node = failures.chain(failing_worker()).map(|problem| problem.on(status.node));
-    predicted.chain(waiting).chain(of_node).collect()
+    let (databases, choices) = (board::outcomes::databases(), board::health::choices());
+    let mut problems = Vec::from_iter(waiting);
+    let found = checks.results.problems().filter(|_| checks.has_led == leads).cloned();
+    for problem in found.chain(failing_worker().map(|problem| problem.on(status.node))) {
+        problems.push(choices.apply(clients::refute(problem, &databases, clock::wall())));
+    }
+    for (age, cause, problem) in clients::problems(&databases, leads) {
+        let problem = began_at(clock::boottime().saturating_sub(age), problem).on(status.node);
+        problems.push(if cause.is_fault() { problem } else { choices.apply(problem) });
+    }
+    problems
 }
 
 fn failing_worker() -> Option<Problem> {

@@ -51,56 +51,6 @@ pub fn permanent_wait_set(events: i32) -> *mut pg_sys::WaitEventSet {
     }
 }
 
-/// Has `callback` called before a statement that writes is planned. It must not raise an ERROR. Called once, in the postmaster.
-pub fn before_planning_writes(callback: fn()) {
-    use pg_sys::{ParamListInfo, PlannedStmt, Query};
-    static HOOKS: OnceCell<(fn(), pg_sys::planner_hook_type)> = OnceCell::new();
-    // pgrx's error boundary would lose an ERROR's position and context.
-    unsafe extern "C-unwind" {
-        fn standard_planner(
-            query: *mut Query,
-            text: *const c_char,
-            options: i32,
-            values: ParamListInfo,
-            #[cfg(feature = "pg19")] explain: *mut pg_sys::ExplainState,
-        ) -> *mut PlannedStmt;
-    }
-    /// Nothing in here has a destructor.
-    #[unsafe(link_section = ".text.hot")]
-    unsafe extern "C-unwind" fn plan(
-        query: *mut Query,
-        text: *const c_char,
-        options: i32,
-        values: ParamListInfo,
-        #[cfg(feature = "pg19")] explain: *mut pg_sys::ExplainState,
-    ) -> *mut PlannedStmt {
-        let hooks = HOOKS.get();
-        let next = hooks.and_then(|(_, next)| *next).unwrap_or(standard_planner);
-        // SAFETY: PostgreSQL passes a valid query, and the arguments are passed on as they came.
-        unsafe {
-            if let Some((callback, _)) = hooks
-                && ((*query).commandType != pg_sys::CmdType::CMD_SELECT || (*query).hasModifyingCTE)
-            {
-                callback();
-            }
-            next(
-                query,
-                text,
-                options,
-                values,
-                #[cfg(feature = "pg19")]
-                explain,
-            )
-        }
-    }
-    // SAFETY: this process has one thread, and PostgreSQL never unloads the library.
-    unsafe {
-        if HOOKS.set((callback, pg_sys::planner_hook)).is_ok() {
-            pg_sys::planner_hook = Some(plan);
-        }
-    }
-}
-
 /// Makes SIGTERM end this process at its next check for interrupts, as in a session.
 pub fn end_session_on_sigterm() {
     unsafe extern "C-unwind" {

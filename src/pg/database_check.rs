@@ -258,7 +258,9 @@ unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
 /// Why the first unusable library in this setting would not load. The database's owner may have named the file, and loading a library
 /// runs its code, so only the file's first bytes are read.
 fn library_error(setting: Preload) -> Option<String> {
-    let names = settings::get(&CString::new(setting.name()).ok()?)?;
+    // The worker's role is not that of any application.
+    let name = CString::new(setting.name()).ok().filter(|name| !settings::is_individual(name))?;
+    let names = settings::get(&name)?;
     // A name that has a quoted comma is not judged.
     let names =
         names.split(',').map(str::trim).filter(|name| !name.is_empty() && name.matches('"').count() != 1);

@@ -1,6 +1,7 @@
 //! Shows biha what the processes of this server write to its log, and keeps the probe's sessions out of the log.
 
-use std::ffi::{CStr, c_char};
+use std::ffi::{CStr, c_char, c_void};
+use std::mem::MaybeUninit;
 
 use once_cell::sync::OnceCell;
 use pgrx::{PgLogLevel, pg_sys};
@@ -18,20 +19,36 @@ pub struct Condition<'a> {
     pub is_panic: bool,
     /// Whether PostgreSQL's storage code has raised the message.
     pub is_from_storage: bool,
-    /// Whether the message is an ERROR or worse that neither SQL nor a procedural language has raised.
-    pub is_server_error: bool,
+    /// Whether the message is an ERROR or worse.
+    pub is_error: bool,
+    /// The source file that has raised the message.
+    file: &'a CStr,
     /// The C function that has raised the message.
     pub routine: &'a CStr,
 }
 
 impl Condition<'_> {
+    /// Whether PostgreSQL's own executable has raised the message. Procedural languages and foreign-data wrappers are libraries, and raise
+    /// or relay any SQLSTATE with any text. The error of a parallel worker has only a copy of its file's name.
+    pub fn is_from_server(self) -> bool {
+        let base = |address: *const c_void| {
+            let mut object = MaybeUninit::<libc::Dl_info>::uninit();
+            // SAFETY: the function accepts any address, and fills the structure if it succeeds.
+            unsafe {
+                (libc::dladdr(address, object.as_mut_ptr()) != 0).then(|| object.assume_init().dli_fbase)
+            }
+        };
+        self.is_from_storage || base(self.file.as_ptr().cast()) == base((&raw const pg_sys::MyProcPid).cast())
+    }
+
     /// The five characters of the SQLSTATE (`unpack_sql_state`).
     pub fn code(self) -> [u8; 5] {
         std::array::from_fn(|index| ((self.sqlstate >> (6 * index)) & 0x3F) as u8 + b'0')
     }
 }
 
-/// A message: its condition, its text in English with places for the values, and the text as it is logged.
+/// A message: its condition, its text in English with places for the values, and the text as it is logged. The English text is empty if
+/// a parallel worker has raised the message.
 type Seen = fn(condition: Condition<'_>, id: &CStr, text: &CStr);
 
 static SEEN: OnceCell<Seen> = OnceCell::new();
@@ -87,24 +104,20 @@ unsafe extern "C-unwind" fn on_message(message: *mut pg_sys::ErrorData) {
         }
         if (*message).elevel >= pg_sys::WARNING as i32
             && !(*message).message.is_null()
-            && !(*message).message_id.is_null()
             && let Some(seen) = SEEN.get()
         {
-            let file = (*message).filename;
-            let is_from_storage = !file.is_null() && STORAGE_FILES.contains(&CStr::from_ptr(file));
             let text = |text: *const c_char| if text.is_null() { c"" } else { CStr::from_ptr(text) };
-            // Each procedural language has a text domain of its own.
-            let is_server_error = (*message).elevel >= pg_sys::PGERROR as i32
-                && text((*message).domain).to_bytes().starts_with(b"postgres");
+            let file = text((*message).filename);
             seen(
                 Condition {
                     sqlstate: (*message).sqlerrcode,
                     is_panic: (*message).elevel == pg_sys::PANIC as i32,
-                    is_from_storage,
-                    is_server_error,
+                    is_from_storage: STORAGE_FILES.contains(&file),
+                    is_error: (*message).elevel >= pg_sys::PGERROR as i32,
+                    file,
                     routine: text((*message).funcname),
                 },
-                CStr::from_ptr((*message).message_id),
+                text((*message).message_id),
                 CStr::from_ptr((*message).message),
             );
         }

@@ -235,6 +235,15 @@ fn time_until(moment: fn(i64, i64) -> i64) -> Option<Millis> {
     Some(Millis::try_from(micros / 1000).unwrap_or(0))
 }
 
+/// Whether `statement_timeout` has expired for the current statement. PostgreSQL keeps the time at which a timeout was last due.
+pub fn has_statement_timed_out() -> bool {
+    // SAFETY: the functions read variables of this process, and the clock.
+    unsafe {
+        pg_sys::StatementTimeout > 0
+            && get_timeout_finish_time(STATEMENT_TIMEOUT) <= pg_sys::GetCurrentTimestamp()
+    }
+}
+
 /// Forgets that `lock_timeout` or `statement_timeout` has expired, because the statement that they were for is over.
 /// Returns false if `statement_timeout` has expired for a statement that continues after the transaction, such as CALL:
 /// that one is not forgotten.

@@ -1,19 +1,19 @@
-//! Counts whether this session starts and whether its writes commit.
+//! Counts whether this session starts and whether its transactions commit.
 //!
-//! A failure counts only if other clients would have it too. So the SQLSTATE must blame the server, or a setting that is not specific to
-//! this role or session. A rule that refuses a client counts only if that client was admitted before, which excludes port scanners.
-//! If the server and the client could equally be at fault, the failure counts as ambiguous.
+//! A failure counts only if it is a fault that the server itself has raised, or if it follows from a policy that applies to other clients
+//! too. A rule that refuses a client counts only if that client was admitted before, which excludes port scanners.
 
 use std::ffi::{CStr, CString};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use biha_health::clients::{Attempt, Cause};
 use once_cell::sync::OnceCell;
 use pgrx::PgLogLevel;
 
 use crate::board::outcomes::{self, ClientHistory, Key, Slot};
 use crate::members::role;
 use crate::pg::log_hook::{self, Condition};
-use crate::pg::{client, recovery, settings};
+use crate::pg::{client, recovery, settings, xact};
 use crate::settings::shadows;
 
 /// A client of an application.
@@ -28,10 +28,8 @@ struct Client {
 static AUTHENTICATED: OnceCell<Option<Client>> = OnceCell::new();
 /// The session is authenticated, and its start is not counted yet.
 static IS_STARTING: AtomicBool = AtomicBool::new(false);
-/// The current transaction has begun a statement that writes.
-static IS_WRITING: AtomicBool = AtomicBool::new(false);
-/// The last such statement was a utility statement.
-static IS_UTILITY: AtomicBool = AtomicBool::new(false);
+/// A utility statement runs, or has failed in the current transaction.
+static IS_IN_UTILITY: AtomicBool = AtomicBool::new(false);
 
 impl Client {
     fn of_this_process() -> Option<Client> {
@@ -61,159 +59,148 @@ pub(super) fn note_authentication(has_succeeded: bool) {
     IS_STARTING.store(AUTHENTICATED.get_or_init(|| client.filter(|_| has_succeeded)).is_some(), Relaxed);
 }
 
+/// Notes whether a utility statement runs, and returns the previous value.
 #[inline]
-pub fn note_writing_statement() {
-    IS_WRITING.store(true, Relaxed);
-    IS_UTILITY.store(false, Relaxed);
+pub(super) fn set_in_utility(is_in_utility: bool) -> bool {
+    let previous = IS_IN_UTILITY.load(Relaxed);
+    IS_IN_UTILITY.store(is_in_utility, Relaxed);
+    previous
 }
 
-pub fn note_writing_utility_statement() {
-    IS_WRITING.store(true, Relaxed);
-    IS_UTILITY.store(true, Relaxed);
-}
-
-/// Counts a failure whose error [`note_error`] cannot see. A rollback looks the same, so the failure is ambiguous.
+/// Counts a failure whose error [`note_error`] cannot see. A rollback looks the same, so the cause is unknown.
 #[cold]
 pub(super) fn note_abort() {
+    IS_IN_UTILITY.store(false, Relaxed);
     let is_login = !client::has_started();
     if log_hook::sees(if is_login { PgLogLevel::FATAL } else { PgLogLevel::ERROR }) {
         return;
     }
     outcomes::set_error_flag();
-    let counter = match AUTHENTICATED.get() {
-        Some(None) => None,
-        _ if is_login => Client::of_this_process()
-            .filter(Client::was_admitted)
-            .and_then(|client| Some(&client.slot()?.sessions)),
-        Some(Some(client)) if IS_WRITING.load(Relaxed) && !recovery::in_progress() => {
-            client.slot().map(|slot| &slot.writes)
+    let (slot, attempt) = match AUTHENTICATED.get() {
+        Some(None) => return,
+        _ if is_login => {
+            let client = Client::of_this_process().filter(Client::was_admitted);
+            (client.and_then(|client| client.slot()), Attempt::Session)
         }
-        _ => None,
+        Some(Some(client)) if !recovery::in_progress() => (client.slot(), Attempt::Transaction),
+        _ => return,
     };
-    if let Some(counter) = counter {
-        counter.ambiguous.count(b"", b"log_min_messages hides the errors");
+    if let Some(slot) = slot {
+        slot.count_failure(Cause::Unknown, attempt, b"", b"log_min_messages hides the errors");
     }
 }
 
 /// PostgreSQL has no hook for the end of a login, so the first transaction of the client stands for it.
 #[inline]
-pub(super) fn note_transaction_end(has_committed_write: bool) {
-    IS_WRITING.store(false, Relaxed);
-    let is_first = IS_STARTING.load(Relaxed) && client::has_started();
-    if (is_first || has_committed_write)
-        && let Some(Some(client)) = AUTHENTICATED.get()
-        && let Some(slot) = client.slot()
-    {
-        if is_first {
-            IS_STARTING.store(false, Relaxed);
-            outcomes::note_admission(client.key);
-            slot.sessions.count_success();
-        }
-        if has_committed_write {
-            slot.writes.count_success();
-        }
+pub(super) fn note_transaction_end(has_committed: bool, has_written: bool) {
+    let Some(Some(client)) = AUTHENTICATED.get() else { return };
+    let Some(slot) = client.slot().filter(|_| client::has_started()) else { return };
+    if IS_STARTING.load(Relaxed) {
+        IS_STARTING.store(false, Relaxed);
+        outcomes::note_admission(client.key);
+        slot.count_success(Attempt::Session);
+    }
+    if has_committed {
+        slot.count_success(Attempt::Transaction);
+    }
+    if has_committed && has_written {
+        slot.count_success(Attempt::Write);
     }
 }
 
 /// To be called for each logged message. `template` is its text with places for the values.
 pub fn note_error(condition: Condition<'_>, template: &CStr, text: &CStr) {
-    if !condition.is_server_error {
+    if !condition.is_error {
         return;
     }
     outcomes::set_error_flag();
-    let series = match AUTHENTICATED.get() {
-        // max_connections and pg_hba.conf refuse a client before its authentication. A full server is an outage for any client.
-        None if matches!(&condition.code(), b"28000" | b"53300") => Client::of_this_process()
-            .filter(|client| &condition.code() == b"53300" || client.was_admitted())
-            .and_then(|client| Some(&client.slot()?.sessions.failures)),
+    let failure = match AUTHENTICATED.get() {
+        Some(Some(client)) if client::has_started() => failure_of_statement(condition)
+            .and_then(|(cause, attempt)| Some((client.slot()?, cause, attempt))),
+        Some(Some(client)) => cause_at_start(client, condition, template)
+            .and_then(|cause| Some((client.slot()?, cause, Attempt::Session))),
+        _ => refusal(condition).map(|(slot, cause)| (slot, cause, Attempt::Session)),
+    };
+    if let Some((slot, cause, attempt)) = failure.filter(|_| condition.is_from_server()) {
+        slot.count_failure(cause, attempt, &condition.code(), text.to_bytes());
+    }
+}
+
+/// The failure of a client that is not authenticated.
+fn refusal(condition: Condition<'_>) -> Option<(&'static Slot, Cause)> {
+    if !matches!(&condition.code(), b"28000" | b"53300") {
+        return None;
+    }
+    let client = Client::of_this_process()?;
+    let has_tried_authentication = AUTHENTICATED.get().is_some();
+    match outcomes::history(client.key) {
+        ClientHistory::Admitted if !has_tried_authentication => Some((client.slot()?, Cause::Policy)),
+        // A full server is a problem for any client, but a stranger may name any text as its database.
+        _ if &condition.code() == b"53300" => Some((outcomes::slot(Key::of(c""), b"")?, Cause::Policy)),
         // A password that PostgreSQL itself rejects has the SQLSTATE 28P01. With the other methods, such as LDAP, an outage of the
         // service looks like a wrong password. On a local socket the method is usually "peer", which needs no service.
-        Some(None) if &condition.code() == b"28000" && client::addresses().is_some() => {
-            Client::of_this_process()
-                .filter(|client| outcomes::history(client.key) == ClientHistory::FailedAuthentication)
-                .and_then(|client| Some(&client.slot()?.sessions.ambiguous))
+        ClientHistory::FailedAuthentication if has_tried_authentication && client::addresses().is_some() => {
+            Some((client.slot()?, Cause::Unknown))
         }
-        Some(Some(client)) if !client::has_started() && prevents_sessions(client, condition, template) => {
-            client.slot().map(|slot| &slot.sessions.failures)
-        }
-        Some(Some(client)) => match blame_for_write(condition, template) {
-            Blame::Client => None,
-            Blame::Either => client.slot().map(|slot| &slot.writes.ambiguous),
-            Blame::Server => client.slot().map(|slot| &slot.writes.failures),
-        },
         _ => None,
-    };
-    if let Some(series) = series {
-        series.count(&condition.code(), text.to_bytes());
     }
 }
 
-fn prevents_sessions(client: &Client, condition: Condition<'_>, template: &CStr) -> bool {
-    match condition.routine.to_bytes() {
+/// Why the session of an authenticated client cannot start. The client has not run any statement yet.
+fn cause_at_start(client: &Client, condition: Condition<'_>, template: &CStr) -> Option<Cause> {
+    let has_own_libraries =
+        [c"session_preload_libraries", c"local_preload_libraries"].into_iter().any(settings::is_individual);
+    match (condition.routine.to_bytes(), &condition.code()) {
         // The role may not log in, or has reached its own limit.
-        b"InitializeSessionUserId" => false,
+        (b"InitializeSessionUserId", _) => None,
         // The database is closed to this client, which may be intended, as for template0.
-        b"CheckMyDatabase" if matches!(&condition.code(), b"55000" | b"42501" | b"53300") => {
-            client.was_admitted()
+        (b"CheckMyDatabase", b"55000" | b"42501" | b"53300") => {
+            client.was_admitted().then_some(Cause::Policy)
         }
-        // Its locale is missing.
-        b"CheckMyDatabase" => true,
-        _ if [c"session_preload_libraries", c"local_preload_libraries"]
-            .into_iter()
-            .any(settings::is_individual) =>
-        {
-            false
-        }
+        // The database's locale is missing.
+        (b"CheckMyDatabase", _) => Some(Cause::Software),
+        // The remaining connections are reserved.
+        (_, b"53300") => Some(Cause::Policy),
+        _ if has_own_libraries => None,
         // Unless its directory is missing, the client has named a database that does not exist.
-        _ if &condition.code() == b"3D000" => client::has_database(),
-        _ => is_fault_of_server(condition, template),
+        (_, b"3D000") => client::has_database().then_some(Cause::Storage),
+        // A file without permissions has the SQLSTATE of a missing privilege, but its message includes `errno`.
+        (_, code) => fault(condition).or_else(|| {
+            let is_of_files = matches!(&code[..2], b"58" | b"XX") || template.to_bytes().ends_with(b"%m");
+            is_of_files.then_some(Cause::Storage)
+        }),
     }
 }
 
-/// Who is responsible for an error.
-#[derive(Clone, Copy)]
-enum Blame {
-    Client,
-    Either,
-    Server,
-}
-
-fn blame_for_write(condition: Condition<'_>, template: &CStr) -> Blame {
-    let server_if = |is_true| if is_true { Blame::Server } else { Blame::Client };
-    // A limit counts only if it is set, and applies to other clients too.
-    let limit = |name, none, blame| match settings::get(name) {
-        Some(value) if value != none && !settings::is_individual(name) => blame,
-        _ => Blame::Client,
-    };
+fn failure_of_statement(condition: Condition<'_>) -> Option<(Cause, Attempt)> {
+    let is_common = |name| !recovery::in_progress() && !settings::is_individual(name);
     match &condition.code() {
-        _ if recovery::in_progress() => Blame::Client,
-        // Only a write has this error, even within a SELECT.
-        b"25006" => server_if(
-            shadows::is_read_only_by_choice() && !settings::is_individual(c"default_transaction_read_only"),
-        ),
-        _ if !IS_WRITING.load(Relaxed) => Blame::Client,
-        b"57014" => limit(c"statement_timeout", "0", Blame::Server),
-        b"25P04" => limit(c"transaction_timeout", "0", Blame::Server),
-        // These limits exist to stop clients that misbehave.
-        b"25P03" => limit(c"idle_in_transaction_session_timeout", "0", Blame::Either),
-        b"53400" => limit(c"temp_file_limit", "-1", Blame::Either),
-        // One transaction can exhaust the memory or the lock table. If the server lacks either, new sessions fail too.
-        b"53200" => Blame::Either,
-        // The library of a trigger, a type or an index is missing or incompatible.
-        _ if condition.routine == c"internal_load_library" => Blame::Server,
-        // Many extensions report invalid input as an internal error.
-        b"XX000" => Blame::Client,
-        // A statement such as COPY or CREATE EXTENSION can name any file.
-        b"58P01" | b"58P02" | b"42501" => server_if(condition.is_from_storage),
-        // So can CREATE TEXT SEARCH DICTIONARY, while an INSERT needs only the files of existing dictionaries.
-        b"F0000" if IS_UTILITY.load(Relaxed) => Blame::Client,
-        _ => server_if(is_fault_of_server(condition, template)),
+        b"25006" if shadows::is_read_only_by_choice() && is_common(c"default_transaction_read_only") => {
+            Some((Cause::Policy, Attempt::Write))
+        }
+        // A cancel request has the same SQLSTATE.
+        b"57014" if xact::has_statement_timed_out() && is_common(c"statement_timeout") => {
+            Some((Cause::Policy, Attempt::Transaction))
+        }
+        b"25P04" if is_common(c"transaction_timeout") => Some((Cause::Policy, Attempt::Transaction)),
+        _ => match fault(condition)? {
+            // A statement such as CREATE FUNCTION, LOAD or COPY can name any file.
+            Cause::Software | Cause::Resources if IS_IN_UTILITY.load(Relaxed) => None,
+            cause => Some((cause, Attempt::Write)),
+        },
     }
 }
 
-fn is_fault_of_server(condition: Condition<'_>, template: &CStr) -> bool {
-    // Insufficient resources, system errors, errors in configuration files, and internal errors.
-    let has_class = matches!(&condition.code()[..2], b"53" | b"58" | b"F0" | b"XX");
-    // A file without permissions has the SQLSTATE of a missing privilege, but its message includes `errno`.
-    has_class || template.to_bytes().ends_with(b"%m")
+/// The fault of the server that an error shows. Other errors of files concern a file that the client has named, and PostgreSQL also
+/// reports races between ordinary statements as internal errors.
+fn fault(condition: Condition<'_>) -> Option<Cause> {
+    let code = condition.code();
+    let is_from_storage = condition.is_from_storage || condition.routine == c"SlruReportIOError";
+    match &code {
+        b"XX001" | b"XX002" => Some(Cause::Storage),
+        b"42501" | [b'5', b'3' | b'8', ..] | b"XX000" if is_from_storage => Some(Cause::Storage),
+        b"53000" | b"53100" | b"53200" => Some(Cause::Resources),
+        b"F0000" => Some(Cause::Software),
+        _ => (condition.routine == c"internal_load_library").then_some(Cause::Software),
+    }
 }

@@ -15,7 +15,7 @@ use crate::members::role;
 use crate::pg::client::Client;
 use crate::pg::copied_maps;
 use crate::pg::utility::{NewPlace, UtilityStatement};
-use crate::session::{gate, guard};
+use crate::session::{gate, guard, outcomes};
 use crate::{board, replay};
 
 /// The hook of another library, which biha's hook calls in its turn.
@@ -70,7 +70,9 @@ unsafe extern "C-unwind" fn process_utility(
             Some(Some(previous)) => *previous,
             _ => standard_ProcessUtility,
         };
+        let was_in_utility = outcomes::set_in_utility(true);
         next(planned, query, read_only_tree, context, params, environment, destination, completion);
+        outcomes::set_in_utility(was_in_utility);
         if to_confirm {
             after_statement();
         }

@@ -1,9 +1,9 @@
-//! `biha.problems()`, and the functions that refresh the list and acknowledge lost commits.
+//! `biha.problems()`, and the functions that refresh the list and acknowledge its problems.
 
 use std::time::{Duration, Instant};
 
 use biha_health::checks::Verdict;
-use biha_health::{Code, Problem};
+use biha_health::{Code, Problem, Severity, choices};
 use pgrx::prelude::*;
 use pgrx::spi;
 
@@ -69,38 +69,64 @@ fn run_checks(
     }))
 }
 
-/// Ends the reports of lost commits on all nodes, and returns those reports.
+/// Ends the reports of incidents on all nodes, and returns those reports.
 #[pg_extern(volatile, parallel_unsafe)]
 fn acknowledge_lost_commits() -> spi::Result<TableIterator<'static, (name!(detail, String),)>> {
     require_member();
-    let listed = || {
-        let observed = board::health::observed().into_iter().flatten();
-        let codes = [
-            Code::LostCommits,
-            Code::LossUnknown,
-            Code::ArchiveGap,
-            Code::SlotDestroyed,
-            Code::RehearsalFailed,
-        ];
-        observed.filter(move |problem| codes.iter().any(|code| problem.is(*code)))
-    };
-    let (subjects, details): (Vec<String>, Vec<_>) =
-        listed().filter_map(|problem| Some((problem.subject?, (problem.detail,)))).unzip();
-    let (user, began) = (
-        Spi::connect(|spi| {
-            spi.select("SELECT SESSION_USER::pg_catalog.text", None, &[])?.first().get_one::<Text>()
-        })?
-        .unwrap_or_default(),
-        Instant::now(),
-    );
-    while listed().any(|problem| problem.subject.is_some_and(|subject| subjects.contains(&subject))) {
+    let problems = acknowledge_listed(incidents)?;
+    Ok(TableIterator::new(problems.into_iter().map(|problem| (problem.detail,))))
+}
+
+/// Ends the reports of incidents, and accepts the warnings about policy, with this subject or with any subject. Returns those problems.
+#[pg_extern(volatile, parallel_unsafe)]
+fn acknowledge(
+    subject: default!(Option<Text>, "NULL"),
+) -> spi::Result<TableIterator<'static, (name!(code, String), name!(detail, Text))>> {
+    require_member();
+    let subject = subject.map(|subject| subject.0);
+    let problems = acknowledge_listed(|| {
+        let mut warnings = health::problems();
+        warnings.retain(|problem| problem.severity == Severity::Warning && choices::can_be_chosen(problem));
+        // Only doctor reports this warning, so the caller may not have seen it unless it is named.
+        if subject.is_some() {
+            warnings.push(choices::no_backup());
+        }
+        let chosen = board::health::choices();
+        warnings.retain(|problem| !chosen.contains(&choices::key(problem)));
+        let mut problems = [incidents(), warnings].concat();
+        problems.retain(|problem| subject.is_none() || problem.subject == subject);
+        problems
+    })?;
+    Ok(TableIterator::new(problems.into_iter().map(|problem| (problem.code, Text(problem.detail)))))
+}
+
+/// The problems that last until they are acknowledged.
+fn incidents() -> Vec<Problem> {
+    let codes =
+        [Code::LostCommits, Code::LossUnknown, Code::ArchiveGap, Code::SlotDestroyed, Code::RehearsalFailed];
+    let mut problems = board::health::observed().unwrap_or_default();
+    problems.retain(|problem| problem.subject.is_some() && codes.iter().any(|code| problem.is(*code)));
+    problems
+}
+
+/// Has the controller acknowledge the problems that `list` returns now, and waits until `list` no longer returns them.
+fn acknowledge_listed(list: impl Fn() -> Vec<Problem>) -> spi::Result<Vec<Problem>> {
+    let query = "SELECT SESSION_USER::pg_catalog.text";
+    let user =
+        Spi::connect(|spi| spi.select(query, None, &[])?.first().get_one::<Text>())?.unwrap_or_default();
+    let (named, began) = (list(), Instant::now());
+    loop {
+        let mut remaining = list();
+        remaining.retain(|problem| named.iter().any(|named| named.key() == problem.key()));
+        if remaining.is_empty() {
+            return Ok(named);
+        }
         if began.elapsed() > ACKNOWLEDGMENT_TIMEOUT {
             let state = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
             error_with_hint(state, "biha's controller does not respond", "Repeat the call on another node.");
         }
-        board::health::request_acknowledgment(&user, &subjects);
+        board::health::request_acknowledgment(&user, &remaining);
         wait::latch(POLL_INTERVAL);
         pgrx::check_for_interrupts!();
     }
-    Ok(TableIterator::new(details))
 }

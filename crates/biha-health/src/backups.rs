@@ -113,6 +113,8 @@ pub struct BackupState {
     /// How many WAL files were archived after a failure or during a backlog, and have not been fetched from the archive since.
     pub unconfirmed_files: u64,
     pub rehearsal: Option<Rehearsal>,
+    /// An administrator has acknowledged that there is no sign of a backup.
+    pub absence_acknowledged: bool,
 }
 
 /// The numbers count the changes of a value, so that the last change prevails in a merge.

@@ -6,6 +6,7 @@
 
 pub mod backups;
 pub mod checks;
+pub mod choices;
 pub mod clients;
 pub mod cluster;
 pub mod losses;

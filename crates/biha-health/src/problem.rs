@@ -8,18 +8,20 @@ use serde::{Deserialize, Serialize};
 
 /// The most bytes of a detail, which may quote a name or an error of any length.
 const MAX_DETAIL: usize = 700;
+/// The end of a detail that is longer.
+const CUT: &str = "...";
 
 /// How urgent a problem is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// A limitation that the operator may have chosen.
+    /// A limitation that the operator may have chosen, or has acknowledged.
     Notice,
     /// The operator should act before harm is done, or should know of an incident.
     Warning,
     /// Clients can write, but the next failover could fail or do harm.
     Error,
-    /// Clients cannot write, or may be using wrong data while an intact copy awaits a decision.
+    /// The cluster does not serve, or data is lost or in danger.
     Critical,
 }
 
@@ -75,6 +77,7 @@ codes! {
     IoStalled "io_stalled" "disks",
     DatabaseUnusable "database_unusable" "databases",
     WritesFailing "writes_failing" "writes",
+    StatementsFailing "statements_failing" "databases",
     Wraparound "wraparound" "wraparound",
     MemberOffline "member_offline" "server",
     NodeError "node_error" "state",
@@ -131,6 +134,7 @@ codes! {
     SettingOverridden "setting_overridden" "overruled_settings",
     CrashSafetyOff "crash_safety_off" "crash_safety",
     WorkersExhausted "workers_exhausted" "worker_processes",
+    WorkersLow "workers_low" "worker_processes",
     VersionOutdated "version_outdated" "biha_version",
     CollationDiffers "collation_differs" "collations",
     ExtensionMissing "extension_missing" "extensions",
@@ -142,6 +146,7 @@ codes! {
     IncrementalBackupsFaulty "incremental_backups_faulty" "postgresql_version",
     TimelineSkipped "timeline_skipped" "timelines",
     WalCheckFailed "wal_check_failed" "wal_files",
+    NoBackup "no_backup" "backups",
 }
 
 impl Code {
@@ -178,14 +183,17 @@ impl Problem {
         detail: impl AsRef<str>,
         remedy: impl Into<String>,
     ) -> Problem {
-        let detail = detail.as_ref();
+        let mut detail = detail.as_ref().replace(char::is_control, " ");
+        if detail.len() > MAX_DETAIL {
+            detail.replace_range(detail.floor_char_boundary(MAX_DETAIL - CUT.len()).., CUT);
+        }
         Problem {
             code: code.name().to_owned(),
             severity,
             node: None,
             subject: None,
             since: None,
-            detail: detail[..detail.floor_char_boundary(MAX_DETAIL)].replace(char::is_control, " "),
+            detail,
             remedy: remedy.into().replace(char::is_control, " "),
             command: None,
             reported_by: NodeId::default(),

@@ -5,15 +5,13 @@ use std::collections::BTreeMap;
 use biha_core::NodeId;
 use biha_io::ListenAddress;
 
-use biha_core::{OWN_WORKERS, effective_workers};
-
 use crate::conf::{BihaConf, Source, without_biha};
 
 const HTTP_LISTEN: &str = "biha.http_listen";
 const SITE: &str = "biha.site";
 
 /// PostgreSQL's default of `max_worker_processes`, which suffices for biha's workers and some others.
-const WORKERS: u32 = 8;
+pub const WORKERS: u32 = 8;
 
 /// Settings of a server that the decisions here and the checks use.
 pub const NAMES: [&str; 18] = [
@@ -57,6 +55,12 @@ impl ServerSettings {
         self.sources.iter().any(|source| source.name == name)
     }
 
+    /// Whether the value comes from ALTER SYSTEM or from the command line, which a line in biha's file does not override.
+    pub fn overrides_biha(&self, name: &str) -> bool {
+        let is_later = |source: &Source| source.line == 0 || source.file.ends_with("postgresql.auto.conf");
+        self.sources.iter().any(|source| source.name == name && is_later(source))
+    }
+
     /// Adds the settings of the server's command line, which overrule the files.
     pub fn overrule(&mut self, command_line: &[(String, String)]) {
         for (name, value) in command_line {
@@ -70,19 +74,7 @@ impl ServerSettings {
         }
     }
 
-    /// What to raise if biha's workers reduce the number that is available to the server's own features.
-    pub fn worker_advice(&self) -> Option<String> {
-        let configured = self.number("max_worker_processes");
-        let (available, needed) = (effective_workers(configured), configured + OWN_WORKERS);
-        (available < needed).then(|| {
-            format!(
-                "biha uses up to {OWN_WORKERS} of the {available} background workers, so subscriptions, extensions and parallel queries may \
-                 find none. Unless that number already includes biha's workers, set max_worker_processes = {needed} on every node and restart"
-            )
-        })
-    }
-
-    fn number(&self, name: &str) -> u32 {
+    pub fn number(&self, name: &str) -> u32 {
         self.get(name).parse().unwrap_or(0)
     }
 }

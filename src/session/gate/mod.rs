@@ -145,7 +145,7 @@ unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_v
         if event == XACT_EVENT_ABORT {
             outcomes::note_abort();
         }
-        outcomes::note_transaction_end(event != XACT_EVENT_ABORT && PASSED.load(Relaxed) != 0);
+        outcomes::note_transaction_end(event != XACT_EVENT_ABORT, PASSED.load(Relaxed) != 0);
         subscription::intercept_feedback();
         throttle::update_debt();
         shadows::exempt_extension_worker();

@@ -16,7 +16,6 @@ use super::{
 };
 use crate::board;
 use crate::pg::{compat, recovery, xact};
-use crate::session::outcomes;
 
 /// The hook of another library, which biha's hook calls in its turn.
 static PREVIOUS: OnceCell<ExecutorStart_hook_type> = OnceCell::new();
@@ -64,7 +63,6 @@ unsafe extern "C-unwind" fn on_executor_start(query: *mut pg_sys::QueryDesc, fla
             before_reading();
         }
         if writes {
-            outcomes::note_writing_statement();
             throttle::pace();
         }
         if writes && !board::gate().seems_open() {
@@ -176,7 +174,6 @@ pub unsafe fn admit_utility_statement(statement: *mut pg_sys::PlannedStmt) -> bo
     // SAFETY: a planned utility statement holds a valid node.
     let need = unsafe { need(node) };
     if matches!(need, Need::Open | Need::Lease) {
-        outcomes::note_writing_utility_statement();
         throttle::pace();
     }
     // Half of the lease, which is 9/10 of the election timeout.

@@ -137,7 +137,7 @@ fn stuck(commits: usize) -> Option<Problem> {
     );
     let remedy = "With synchronous_commit = remote_apply, commits wait for the followers' replay. Run \"bihactl doctor\", which names a \
                   follower whose replay is paused or lags.";
-    (commits > 0).then(|| Problem::new(Code::CommitsWaiting, Critical, detail, remedy))
+    (commits > 0).then(|| Problem::new(Code::CommitsWaiting, Critical, detail, remedy).about("sessions"))
 }
 
 fn missing_confirmations(cluster: &Cluster, standbys: &Standbys) -> Option<Problem> {

@@ -389,7 +389,10 @@ pub(super) const EXAMPLES: &[(&str, [Example; 2])] = &[
         "bihactl acknowledge",
         [
             ("End the reports, after the lost rows have been reviewed", "bihactl acknowledge -D /data/pg"),
-            ("Do the same from another host", "bihactl acknowledge --host db1,db2,db3 -U postgres"),
+            (
+                "From another host, accept that the database \"archive\" is read-only",
+                "bihactl acknowledge --subject archive --host db1,db2,db3 -U postgres",
+            ),
         ],
     ),
     (

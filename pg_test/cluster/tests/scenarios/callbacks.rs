@@ -128,7 +128,8 @@ fn a_callback_waits_for_a_free_worker() {
         expect("parallel worker*FATAL:  terminating", "that query is canceled"),
     ];
     // The stopped agent does not probe the disks.
-    let builder = Cluster::builder().setting("biha.watchdog_timeout", "0");
+    let builder =
+        Cluster::builder().setting("biha.watchdog_timeout", "0").setting("max_worker_processes", "8");
     run(test_name!(), builder, &[failover_lines(), delayed.to_vec()].concat(), |cluster, _| {
         let leader = cluster.leader()?;
         leader.query(&format!(

@@ -2,6 +2,7 @@
 //! not be, no two nodes lead at the same time, the cluster heals without an operator, and its archive can be restored.
 //! `SEED=`, `FAULTS=`, `PLANNED=`, `DIVERGING=` and `SHAPE=` change a round.
 
+mod everyday_states;
 mod generated_states;
 mod incremental_backups;
 mod short;

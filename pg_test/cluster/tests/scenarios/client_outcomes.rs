@@ -8,12 +8,15 @@ use std::{fs, thread};
 use anyhow::{Result, ensure};
 use biha_cluster_tests::client::{Session, single, sqlstate};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::wait_for;
+use biha_cluster_tests::wait::{wait_for, wait_until};
 use biha_health::Code;
 
-use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, listed_severity, shell, wait_severity};
+use crate::common::{
+    LONG_ENOUGH, expect_exit, fault_lines, listed_severity, make_leader, shell, wait_severity,
+};
 
 const INSERT: &str = "INSERT INTO t VALUES (1)";
 
@@ -28,7 +31,8 @@ fn expect_failure(result: Result<()>) -> Result<()> {
 }
 
 fn scenario(name: &str, body: impl FnOnce(&Cluster, &Node) -> Result<()> + Send) {
-    run(name, Cluster::builder().nodes(1), &fault_lines(), |cluster, _| {
+    let lines = [fault_lines(), vec![expect(" XX001 ERROR:  data_corrupted", "a client raises it")]].concat();
+    run(name, Cluster::builder().nodes(1), &lines, |cluster, _| {
         let node = cluster.leader()?;
         node.query("CREATE DATABASE shop")?;
         attempt(node, "postgres", "shop", "CREATE TABLE t (n int); GRANT ALL ON t TO PUBLIC")?;
@@ -44,6 +48,12 @@ fn failures_are_reported_unless_they_are_the_clients_own() {
              CREATE ROLE reader LOGIN; ALTER ROLE reader SET default_transaction_read_only = on;
              CREATE ROLE broken LOGIN; ALTER ROLE broken SET session_preload_libraries = missing",
         )?;
+        node.query(&format!(
+            "CREATE EXTENSION dblink; CREATE VIEW own AS SELECT 'user=postgres host={} port={}' address;
+             CREATE FUNCTION raise_corruption() RETURNS int LANGUAGE plpgsql AS 'BEGIN RAISE data_corrupted; END';
+             ALTER DATABASE postgres SET statement_timeout = '1h'",
+            node.address.host, node.address.port
+        ))?;
         node.prepend("pg_hba.conf", "host all limited,reader,broken all trust\n")?;
         node.query("SELECT pg_reload_conf()")?;
         wait_for("the new rule", LONG_ENOUGH, || attempt(node, "reader", "postgres", "TABLE t").is_ok())?;
@@ -64,6 +74,19 @@ fn failures_are_reported_unless_they_are_the_clients_own() {
                 "CREATE TEXT SEARCH DICTIONARY d (template = simple, stopwords = missing)",
             ),
             ("postgres", "postgres", "DO $$ BEGIN INSERT INTO t VALUES (1); RAISE disk_full; END $$"),
+            ("postgres", "postgres", "SELECT raise_corruption()"),
+            (
+                "postgres",
+                "postgres",
+                "SELECT dblink_exec('dbname=shop ' || address, 'DO $$ BEGIN RAISE disk_full; END $$') FROM own",
+            ),
+            ("postgres", "postgres", "CREATE FUNCTION f() RETURNS int LANGUAGE c AS 'missing'"),
+            ("postgres", "postgres", "INSERT INTO t SELECT length(pg_read_file('missing'))"),
+            (
+                "postgres",
+                "postgres",
+                "INSERT INTO t SELECT 1 FROM pg_cancel_backend(pg_backend_pid()), pg_sleep(60)",
+            ),
         ];
         let make_mistakes = || {
             mistakes
@@ -79,10 +102,11 @@ fn failures_are_reported_unless_they_are_the_clients_own() {
         node.query("CHECKPOINT")?;
         shell(node, &format!("chmod 0 {path}"))?;
         wait_severity(node, Code::WritesFailing, "critical", || {
-            // This statement fails while it is planned.
-            expect_failure(attempt(node, "postgres", "shop", "DELETE FROM t")).and_then(|()| make_mistakes())
+            // The transaction fails before it has tried to write.
+            let transaction = "BEGIN; SELECT FROM t FOR UPDATE; DELETE FROM t; COMMIT";
+            expect_failure(attempt(node, "postgres", "shop", transaction)).and_then(|()| make_mistakes())
         })?;
-        let subjects = "SELECT string_agg(subject, ' ') FROM biha.problems() WHERE code IN ('writes_failing', 'database_unusable')";
+        let subjects = "SELECT string_agg(subject, ' ') FROM biha.problems() WHERE code IN ('writes_failing', 'statements_failing', 'database_unusable')";
         ensure!(
             node.biha_value(subjects)? == "shop",
             "{:?}",
@@ -92,14 +116,106 @@ fn failures_are_reported_unless_they_are_the_clients_own() {
         shell(node, &format!("chmod 600 {path}"))?;
         write()?;
         ensure!(listed_severity(node, Code::WritesFailing)?.is_empty());
+        wait_severity(node, Code::StatementsFailing, "", || Ok(()))
+    });
+}
 
-        let pooled = Session::open(&node.address, "shop", LONG_ENOUGH)?;
-        node.prepend("pg_hba.conf", "host shop all all reject\n")?;
-        node.query("SELECT pg_reload_conf()")?;
-        wait_severity(node, Code::DatabaseUnusable, "warning", || {
-            pooled.query(INSERT).and_then(|_| expect_failure(write()))
-        })?;
-        wait_severity(node, Code::DatabaseUnusable, "critical", || Ok(()))
+#[test]
+fn a_fault_is_listed_for_reads_on_any_node_and_beside_commits() {
+    run(test_name!(), Cluster::builder().nodes(2), &fault_lines(), |cluster, _| {
+        let (leader, follower) = (cluster.settle()?, cluster.node(2));
+        leader.query("CREATE TABLE t (n int); CREATE TABLE heartbeat (); CHECKPOINT")?;
+        let path = leader.value("SELECT pg_relation_filepath('t')")?;
+        cluster.wait_caught_up(LONG_ENOUGH)?;
+        follower.query("CHECKPOINT")?;
+        for (node, severity, exit_status) in [(follower, "error", 0), (leader, "critical", 1)] {
+            shell(node, &format!("chmod 0 {path}"))?;
+            let severities = format!(
+                "SELECT string_agg(severity, ' ') FROM biha.problems() WHERE code = 'statements_failing' AND node = {}",
+                node.id
+            );
+            wait_until("the leader to list the fault", LONG_ENOUGH, || {
+                expect_failure(attempt(node, "postgres", "postgres", "TABLE t"))?;
+                leader.query("INSERT INTO heartbeat DEFAULT VALUES")?;
+                ensure!(leader.biha_value(&severities)? == severity);
+                Ok(())
+            })?;
+            ensure!(expect_exit(cluster, leader, &["status"], exit_status)?.contains(&path));
+            shell(node, &format!("chmod 600 {path}"))?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_policy_is_a_warning_that_can_be_acknowledged_until_no_application_is_served() {
+    run(test_name!(), Cluster::builder().nodes(2), &fault_lines(), |cluster, _| {
+        let leader = cluster.settle()?;
+        for database in ["shop", "retired", "archive"] {
+            leader.query(&format!("CREATE DATABASE {database}"))?;
+            attempt(leader, "postgres", database, "CREATE TABLE t (n int)")?;
+        }
+        leader.query("ALTER DATABASE archive SET default_transaction_read_only = on")?;
+        leader.prepend("pg_hba.conf", "host retired all all reject\n")?;
+        leader.query("SELECT pg_reload_conf()")?;
+        let pooled = Session::open(&leader.address, "shop", LONG_ENOUGH)?;
+        let listed = "SELECT string_agg(concat_ws(' ', subject, code, severity), ', ' ORDER BY subject, code) FROM biha.problems()
+                      WHERE subject IN ('retired', 'archive')";
+        let wait_listed = |is_served: bool, expected: &str| {
+            wait_until(expected, LONG_ENOUGH, || {
+                if is_served {
+                    pooled.query("TABLE t")?;
+                }
+                for database in ["retired", "archive"] {
+                    expect_failure(attempt(leader, "postgres", database, INSERT))?;
+                }
+                let found = leader.biha_value(listed)?;
+                ensure!(found == expected, "{found}");
+                Ok(())
+            })
+        };
+        wait_listed(
+            true,
+            "archive read_only warning, archive writes_failing warning, retired database_unusable warning",
+        )?;
+        expect_exit(cluster, leader, &["status"], 0)?;
+
+        let output = expect_exit(cluster, leader, &["acknowledge", "--subject", "archive"], 0)?;
+        ensure!(output.contains("archive") && !output.contains("retired"), "{output}");
+        wait_listed(
+            true,
+            "archive read_only notice, archive writes_failing notice, retired database_unusable warning",
+        )?;
+        let doctor = expect_exit(cluster, leader, &["doctor"], 0)?;
+        ensure!(doctor.contains("[database_unusable]") && !doctor.contains("[read_only]"), "{doctor}");
+        ensure!(doctor.contains("[no_backup]"), "{doctor}");
+
+        wait_listed(
+            false,
+            "archive read_only notice, archive writes_failing critical, retired database_unusable critical",
+        )?;
+        expect_exit(cluster, leader, &["acknowledge"], 0)?;
+        expect_exit(cluster, leader, &["status"], 1)?;
+
+        // The choices belong to the cluster.
+        ensure!(expect_exit(cluster, leader, &["doctor"], 1)?.contains("[no_backup]"));
+        expect_exit(cluster, leader, &["acknowledge", "--subject", "no_backup"], 0)?;
+        let next = make_leader(cluster, 2)?;
+        wait_severity(next, Code::ReadOnly, "notice", || next.biha("SELECT biha.run_checks(0)").map(drop))?;
+        let doctor = expect_exit(cluster, next, &["doctor"], 0)?;
+        ensure!(!doctor.contains("[no_backup]"), "{doctor}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_timeout_of_the_database_is_an_outage_if_nothing_succeeds() {
+    scenario(test_name!(), |_, node| {
+        node.query("ALTER DATABASE shop SET statement_timeout = 100")?;
+        let job =
+            || expect_failure(attempt(node, "postgres", "shop", "INSERT INTO t SELECT 1 FROM pg_sleep(60)"));
+        wait_severity(node, Code::WritesFailing, "critical", job)?;
+        wait_severity(node, Code::WritesFailing, "warning", || node.query("SELECT").and_then(|_| job()))
     });
 }
 
@@ -215,32 +331,25 @@ fn failures_that_the_server_or_the_client_may_cause_are_unknown() {
         node.query("SELECT pg_reload_conf()")?;
         recover()?;
 
-        // The limit lets PostgreSQL refuse the allocation without exhausting anything that other sessions need.
-        let pooled = Session::open(&node.address, "shop", LONG_ENOUGH)?;
-        let pid = single(pooled.query("SELECT pg_backend_pid()")?)?;
-        shell(node, &format!("prlimit --pid {pid} --data=200000000"))?;
-        let large = "INSERT INTO t SELECT length(repeat('x', 900000000 + pg_backend_pid()))";
-        wait_severity(node, Code::CheckIncomplete, "error", || {
-            expect_failure(pooled.query(large).map(drop))
-        })?;
-        ensure!(listed_severity(node, Code::WritesFailing)?.is_empty());
-        recover()?;
-
-        node.query("ALTER DATABASE shop SET idle_in_transaction_session_timeout = 1")?;
-        wait_severity(node, Code::CheckIncomplete, "error", || {
-            let session = Session::open_as("app", &node.address, "shop", LONG_ENOUGH)?;
-            let pid = single(session.query("SELECT pg_backend_pid()")?)?;
-            session.query(&format!("BEGIN; {INSERT}"))?;
-            let remains = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {pid}");
-            node.wait_value("the timeout", &remains, "0", LONG_ENOUGH)
-        })?;
-        recover()?;
-
         node.query("ALTER DATABASE shop SET log_min_messages = panic")?;
         expect_unknown("INSERT INTO t VALUES (1 / 0)", "log_min_messages")?;
         recover()?;
         node.query("ALTER ROLE app SET session_preload_libraries = missing")?;
         expect_unknown("SELECT", "new sessions in database")
+    });
+}
+
+#[test]
+fn a_lack_of_memory_is_critical_only_if_no_application_is_served() {
+    scenario(test_name!(), |_, node| {
+        // The limit lets PostgreSQL refuse the allocation without exhausting anything that other sessions need.
+        let pooled = Session::open(&node.address, "shop", LONG_ENOUGH)?;
+        let pid = single(pooled.query("SELECT pg_backend_pid()")?)?;
+        shell(node, &format!("prlimit --pid {pid} --data=200000000"))?;
+        let large = "INSERT INTO t SELECT length(repeat('x', 900000000 + pg_backend_pid()))";
+        let write = || expect_failure(pooled.query(large).map(drop));
+        wait_severity(node, Code::WritesFailing, "critical", write)?;
+        wait_severity(node, Code::WritesFailing, "error", || node.query("SELECT").and_then(|_| write()))
     });
 }
 
@@ -261,7 +370,7 @@ fn a_full_server_is_an_outage_also_for_clients_that_it_has_never_admitted() {
             }
             admin
                 .query(
-                    "SELECT FROM biha.problems() WHERE code = 'database_unusable' AND detail LIKE '%53300%'",
+                    "SELECT FROM biha.problems() WHERE code = 'database_unusable' AND detail LIKE '%53300%' AND subject = ''",
                 )
                 .is_ok_and(|rows| !rows.is_empty())
         })

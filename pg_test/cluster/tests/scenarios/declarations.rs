@@ -11,7 +11,7 @@ use biha_cluster_tests::scenario::run;
 
 const BLOCK: &str = "unsafe extern \"C-unwind\" {";
 const HEADERS: &str = "postgres access/twophase access/xact access/xlog access/xlogarchive common/scram-common executor/executor libpq/auth \
-    libpq/crypt libpq/libpq libpq/scram optimizer/planner postmaster/bgwriter replication/message storage/bufmgr storage/checksum storage/md \
+    libpq/crypt libpq/libpq libpq/scram postmaster/bgwriter replication/message storage/bufmgr storage/checksum storage/md \
     storage/pmsignal storage/procarray storage/sinvaladt tcop/tcopprot tcop/utility utils/timeout";
 /// Unlike C, C++ can take the type of a function apart.
 const SHAPES: &str = "

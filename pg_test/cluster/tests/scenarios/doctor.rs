@@ -74,6 +74,7 @@ fn a_healthy_cluster_is_well() {
         let data = leader.data.display().to_string();
         // Data that was never compared has not passed that check.
         bihactl(cluster, leader, "verify", &[])?;
+        bihactl(cluster, leader, "acknowledge", &["--subject", "no_backup"])?;
         let seen = wait_until("the doctor to find nothing", LONG_ENOUGH, || {
             let (mut findings, code) = findings(cluster, leader, &["-D", &data])?;
             // This cluster has no backup whose restore could be rehearsed.
@@ -457,7 +458,7 @@ fn the_advice_on_settings_needs_no_restart() {
         expect("FATAL:  could not access file \"missing\"", "a library for sessions is missing"),
         expect("WARNING:  this server cannot start new sessions", "a library for sessions is missing"),
     ];
-    run(test_name!(), cluster(), &lines, |cluster, _| {
+    run(test_name!(), cluster().setting("max_worker_processes", "8"), &lines, |cluster, _| {
         let leader = cluster.leader()?;
         let follower = cluster.others(leader.id)[0];
         let postmaster = follower.postmaster().context("no postmaster")?;

@@ -5,7 +5,7 @@ mod crashes;
 mod databases;
 mod extensions;
 mod operations;
-mod suite;
+pub mod suite;
 
 use anyhow::ensure;
 use biha_cluster_tests::cluster::{Builder, Cluster};
@@ -18,7 +18,7 @@ use crate::common::{IN_PLACE, fault_lines};
 use suite::Suite;
 
 /// The suites overload the machine, which must not cause an election.
-fn builder() -> Builder {
+pub fn builder() -> Builder {
     require(Need::RegressionSuites);
     let builder = Cluster::builder().heartbeat(200, 50).setting("max_prepared_transactions", "10");
     // The suites set this only in their sessions. biha refuses that, because a standby could not start with such a tablespace.
@@ -26,7 +26,7 @@ fn builder() -> Builder {
 }
 
 /// The suites provoke internal errors. Any other internal error could be biha's.
-fn lines() -> Vec<Expected> {
+pub fn lines() -> Vec<Expected> {
     let mut lines = fault_lines();
     lines.push(IN_PLACE);
     // The runner collects a scenario's needs before it provides the suites.

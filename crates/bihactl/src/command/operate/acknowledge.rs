@@ -8,11 +8,21 @@ use crate::outcome::refused;
 use crate::sql::{describe, health};
 use crate::{report, ui};
 
-/// End the reports of lost commits, archive gaps and destroyed slots on all nodes.
+/// The SQL objects are replicated, so a server with an older library may have a function that it cannot run. The field came with that
+/// function.
+const HAS_SUBJECTS: &str = "\
+SELECT to_regprocedure('biha.acknowledge(text)') IS NOT NULL
+       AND coalesce(nullif(current_setting('biha.backup_state', true), '')::jsonb ? 'absence_acknowledged', false)";
+
+/// End the reports of incidents, and accept the warnings about intended refusals, on all nodes.
 ///
-/// The history keeps the loss, and the saved WAL remains available to "bihactl lost".
+/// Incidents are lost commits, archive gaps, destroyed slots and a failed rehearsal. The history keeps a loss, and the saved WAL remains
+/// available to "bihactl lost". An accepted warning becomes a notice.
 #[derive(Debug, Args)]
 pub struct Acknowledge {
+    /// Acknowledge only the problems with this subject, such as the name of a database or of a slot.
+    #[arg(long)]
+    pub subject: Option<String>,
     /// How to reach the cluster.
     #[command(flatten)]
     pub connect: Connect,
@@ -30,15 +40,24 @@ pub fn run(args: &Acknowledge) -> Result<()> {
              biha_db on the leader: ALTER EXTENSION biha UPDATE",
         ));
     }
-    let rows = client
-        .query("SELECT detail FROM biha.acknowledge_lost_commits()", &[])
-        .map_err(|error| refused(describe(&error)))?;
+    let has_subjects: bool = client.query_one(HAS_SUBJECTS, &[])?.get(0);
+    let rows = match &args.subject {
+        _ if has_subjects => client.query("SELECT detail FROM biha.acknowledge($1)", &[&args.subject]),
+        None => client.query("SELECT detail FROM biha.acknowledge_lost_commits()", &[]),
+        Some(_) => {
+            return Err(refused(
+                "this server cannot acknowledge a single subject\nHINT:  Upgrade biha on all nodes. Then, in biha_db on the leader: ALTER \
+                 EXTENSION biha UPDATE",
+            ));
+        }
+    };
+    let rows = rows.map_err(|error| refused(describe(&error)))?;
     for row in &rows {
         report::record_change();
         ui::result(&format!("acknowledged: {}", row.get::<_, &str>(0)));
     }
     if rows.is_empty() {
-        ui::result("no loss of commits is reported");
+        ui::result("there is nothing to acknowledge");
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ use super::options::{NodeOptions, Recovery};
 use super::patroni::{self, Patroni};
 use super::restore::{Place, Purpose};
 use super::without_effect::InitWithoutEffect;
-use super::{default_encryption, former_config, shared, upgraded};
+use super::{default_encryption, former_config, shared, upgraded, workers};
 use crate::checks::{self, Findings, configuration};
 use crate::conf::{self, Source};
 use crate::datadir::{Control, DataDir, Running, control};
@@ -371,7 +371,7 @@ fn init_new(args: &InitOptions, dir: &DataDir, server: LocalServer, mut findings
             superuser,
             keep_copies: false,
             command_line: CommandLine::default(),
-            additions: Vec::new(),
+            additions: vec![workers::new_default()],
         },
         &steps,
         None,
@@ -548,10 +548,11 @@ fn init_existing(
         ),
     };
     findings.report()?;
-    steps::try_start(&facts.server, &facts.settings, &conf)?;
-    if let Some(advice) = facts.settings.worker_advice() {
-        ui::note(&advice);
+    // The value of a former member includes biha's workers.
+    if args.former_settings.is_none() {
+        workers::add_to_converted(&mut conf, &facts.settings, facts.has_standbys || patroni.is_some());
     }
+    steps::try_start(&facts.server, &facts.settings, &conf)?;
     if args.node.dry_run && dir.running.is_some() {
         steps::warn_of_unlogged_tables(&facts.login)?;
     }
@@ -595,6 +596,8 @@ struct ServerToConvert {
     login: Login,
     port: u16,
     standby: bool,
+    /// A standby is connected, or may have one of the replication slots.
+    has_standbys: bool,
 }
 
 fn superuser(args: &InitOptions, running: &Running) -> Result<Login> {
@@ -626,6 +629,7 @@ fn running_facts(login: Login, dir: &DataDir, server: LocalServer) -> Result<Ser
         hba_mistakes: hba_mistakes(&mut session)?,
         control: control(&server.tools, &dir.path)?,
         standby: running.standby,
+        has_standbys: running.has_standbys,
         port: settings_port(&settings)?,
         settings,
         server,
@@ -647,6 +651,8 @@ fn stopped_facts(args: &InitOptions, dir: &DataDir, server: LocalServer) -> Resu
         login: Login::of_user(user),
         port: settings_port(&settings)?,
         standby: dir.standby,
+        has_standbys: std::fs::read_dir(dir.file("pg_replslot"))
+            .is_ok_and(|mut slots| slots.next().is_some()),
         command_line: configuration::last_command_line(&dir.path),
         // They are checked by the private server that a later step starts.
         hba_mistakes: Vec::new(),

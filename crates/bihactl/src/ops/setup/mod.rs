@@ -16,3 +16,4 @@ pub mod restore;
 pub mod shared;
 mod upgraded;
 mod without_effect;
+mod workers;

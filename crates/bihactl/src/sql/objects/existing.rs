@@ -17,6 +17,8 @@ pub struct RunningServer {
     pub data_directory: PathBuf,
     pub config_file: PathBuf,
     pub standby: bool,
+    /// A standby is connected, or has a replication slot.
+    pub has_standbys: bool,
     pub superuser: bool,
     /// What was set on its command line, which wins over its files.
     pub command_line: Vec<(String, String)>,
@@ -31,7 +33,9 @@ pub fn running_server(client: &mut Client) -> Result<RunningServer> {
     }
     // Paths have no encoding, but the server takes them for text in the database's.
     let paths = "SELECT convert_to(current_setting('data_directory'), getdatabaseencoding()),
-       convert_to(current_setting('config_file'), getdatabaseencoding()), pg_is_in_recovery()";
+       convert_to(current_setting('config_file'), getdatabaseencoding()), pg_is_in_recovery(),
+       EXISTS (SELECT FROM pg_stat_activity WHERE backend_type = 'walsender' AND datid IS NULL)
+       OR EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical')";
     let paths = one(client, paths)?;
     let path = |column| Ok::<_, tokio_postgres::Error>(OsString::from_vec(paths.try_get(column)?).into());
     let query =
@@ -41,6 +45,7 @@ pub fn running_server(client: &mut Client) -> Result<RunningServer> {
         data_directory: path(0)?,
         config_file: path(1)?,
         standby: paths.try_get(2)?,
+        has_standbys: paths.try_get(3)?,
         superuser,
         command_line: command_line
             .iter()

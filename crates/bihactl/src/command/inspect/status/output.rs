@@ -3,7 +3,7 @@
 use anyhow::Result;
 use biha_health::checks::leaves_service_unknown;
 use biha_health::text::utc;
-use biha_health::{Problem, Severity};
+use biha_health::{Code, Problem, Severity};
 use serde_json::Value;
 
 use super::state::State;
@@ -36,10 +36,10 @@ pub fn text(State { view, problems }: &State) -> String {
 /// Fails with exit status 1 if there is a critical problem, or if a check that could find one has no result.
 pub fn conclude(state: &State) -> Result<()> {
     let is_on_leader = |problem: &Problem| problem.node.map(|id| id.0.cast_signed()) == state.view.leader;
-    let critical = state
-        .problems
-        .iter()
-        .filter(|problem| problem.is_critical() || is_on_leader(problem) && leaves_service_unknown(problem));
+    let leaves_unknown = |problem: &Problem| {
+        problem.is(Code::ControllerUnresponsive) || is_on_leader(problem) && leaves_service_unknown(problem)
+    };
+    let critical = state.problems.iter().filter(|problem| problem.is_critical() || leaves_unknown(problem));
     let lines: Vec<String> =
         critical.map(|problem| format!("{}\nHINT:  {}", problem.detail, remedy(problem))).collect();
     if lines.is_empty() { Ok(()) } else { Err(refused(lines.join("\nbihactl: "))) }

@@ -1,7 +1,7 @@
 //! The servers' list of problems as findings.
 
 use biha_health::checks::{self, incomplete};
-use biha_health::{Code, Problem, Severity, merge};
+use biha_health::{Code, Problem, Severity, choices, merge};
 
 use super::{Answers, Finding, Judged, Verdict};
 use crate::sql::{Answer, ServerFacts, health};
@@ -73,6 +73,10 @@ fn problems(cluster: &Answers) -> Vec<Problem> {
 /// Adds each problem under its check. Where bihactl has diagnosed the same fault itself, that finding gets the problem's code.
 pub(super) fn add(cluster: &Answers, findings: &mut Vec<Finding>) {
     for problem in problems(cluster) {
+        let is_acknowledged = problem.severity == Severity::Notice && choices::can_be_chosen(&problem);
+        if is_acknowledged {
+            continue;
+        }
         let (check, node) = place(cluster, &problem);
         let verdict = if problem.severity >= Severity::Error { Verdict::Error } else { Verdict::Warning };
         let (code, since) = (Some(problem.code.clone()), problem.since);

@@ -212,7 +212,7 @@ enum Judge {
 }
 
 /// All checks, in the order in which they are shown. The names are those of `--json`, so they stay.
-const CHECKS: [(&str, Judge); 49] = [
+const CHECKS: [(&str, Judge); 50] = [
     ("leader", Judge::Cluster(members::leader)),
     ("writes", Judge::ByLeader),
     ("service_mode", Judge::Cluster(|_| Ok(Judged::seen("off")))),
@@ -224,6 +224,7 @@ const CHECKS: [(&str, Judge); 49] = [
     ("encryption", Judge::Cluster(members::encryption)),
     ("election_timeout", Judge::Cluster(election_timeout::check)),
     ("verification", Judge::ByLeader),
+    ("backups", Judge::Cluster(wal::backups)),
     ("rehearsal", Judge::ByLeader),
     ("upgrade_tasks", Judge::ByLeader),
     ("server", Judge::Member(members::server)),

@@ -1,5 +1,7 @@
 //! Whether a background worker is free. The server cannot check that, because its checks need a worker themselves.
 
+use biha_core::OWN_WORKERS;
+
 use super::{Code, Judged, Subject};
 use crate::hint::bihactl;
 use crate::sql::{Answer, Settings};
@@ -39,6 +41,22 @@ fn judge_workers(visible: i32, settings: &Settings) -> Answer<Judged> {
                  bihactl("restart --rolling")
             ),
         );
+        return Ok(judged);
+    }
+    // A value above the limit only means that parallel queries may use all workers.
+    let parallel = number(settings, "max_parallel_workers")?;
+    let needed = parallel + OWN_WORKERS.cast_signed();
+    if parallel <= limit && limit < needed {
+        judged.warn(
+            Code::WorkersLow,
+            format!("biha uses up to {OWN_WORKERS} of the {limit} worker processes, so max_parallel_workers cannot be reached"),
+            format!(
+                "Parallel queries, extensions and biha's checks can take each other's workers. First raise the value on any standby \
+                 that is no member. Then run: {} && {}",
+                bihactl("settings set").args([format!("max_worker_processes={}", needed)]),
+                bihactl("restart --rolling")
+            ),
+        );
     }
     Ok(judged)
 }
@@ -51,10 +69,22 @@ mod tests {
     #[test]
     fn workers_without_a_connection_are_counted() {
         let problems = |http: &str| {
-            let values = [("max_worker_processes", "8"), ("biha.http_listen", http)];
+            let values =
+                [("max_worker_processes", "8"), ("max_parallel_workers", "2"), ("biha.http_listen", http)];
             let values = values.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
             judge_workers(5, &Settings { values, waiting: Vec::new() }).expect("judged").problems.len()
         };
         assert_eq!((problems(""), problems("*:8008")), (0, 1));
+    }
+
+    #[test]
+    fn the_limit_must_leave_the_parallel_workers_to_queries() {
+        let codes = |limit: &str| {
+            let values = [("max_worker_processes", limit), ("max_parallel_workers", "8")];
+            let values = values.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+            let judged = judge_workers(2, &Settings { values, waiting: Vec::new() }).expect("judged");
+            Vec::from_iter(judged.problems.into_iter().map(|problem| problem.code))
+        };
+        assert_eq!(["8", "13", "14"].map(codes), [vec![Code::WorkersLow], vec![Code::WorkersLow], vec![]]);
     }
 }

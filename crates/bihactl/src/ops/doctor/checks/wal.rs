@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use biha_core::NodeId;
+use biha_health::choices;
 
-use super::{Code, Judged, Subject};
+use super::{Answers, Code, Judged, Subject};
 use crate::hint::bihactl;
 use crate::sql::{Answer, Configuration, Slot};
 use crate::wal::check::{WHOLE, WHOLE_WITHOUT_ARCHIVE};
@@ -17,12 +18,38 @@ const TO_SYNCHRONIZE: [(&str, &str); 2] = [("hot_standby_feedback", "on"), ("syn
 const WITH_FAILOVER: &str = "The subscriber misses what is written after a failover. On the subscriber, with the \
                              subscription temporarily disabled: ALTER SUBSCRIPTION name SET (failover = true)";
 
+/// A base backup or a dump leaves no trace on the server, so the administrator may have to vouch for those.
+pub(super) fn backups(cluster: &Answers) -> Answer<Judged> {
+    let state = &cluster.leader()?.1.view.as_ref()?.backups;
+    if state.rehearsal.is_some() {
+        return Ok(Judged::seen("a restore has been rehearsed"));
+    }
+    for (node, facts) in cluster.with_data() {
+        if facts.configuration.value("archive_mode").ok_or("archive_mode is not known")? != "off" {
+            return Ok(Judged::seen(format!("node {} is set up to archive WAL", node.id)));
+        }
+        if let Some(slot) = facts.slots.as_ref()?.iter().find(|slot| streams_wal(slot)) {
+            return Ok(Judged::seen(format!("slot \"{}\" streams WAL to another server", slot.name)));
+        }
+    }
+    let problem = choices::no_backup();
+    let mut judged = Judged::seen(format!("{} (acknowledged)", problem.detail));
+    if !state.absence_acknowledged {
+        let command = bihactl("acknowledge").option("--subject", choices::NO_BACKUP);
+        judged.warn(Code::NoBackup, problem.detail, format!("{}: {command}", problem.remedy));
+    }
+    Ok(judged)
+}
+
+fn streams_wal(slot: &Slot) -> bool {
+    !slot.logical && NodeId::from_server_name(&slot.name).is_none()
+}
+
 /// pg_receivewal fetches only the newest history file, and a restore to the latest timeline ends at the first one that is missing.
 pub(super) fn timelines(subject: &Subject<'_>) -> Answer<Judged> {
     let left_out = *subject.facts.timelines_left_out.as_ref()?;
     let value = format!("{left_out} timeline numbers were skipped in the last 7 days");
     let mut judged = Judged::seen(value.clone());
-    let streams_wal = |slot: &Slot| !slot.logical && NodeId::from_server_name(&slot.name).is_none();
     if left_out > 0 && subject.facts.slots.as_ref()?.iter().any(streams_wal) {
         judged.warn(
             Code::TimelineSkipped,
