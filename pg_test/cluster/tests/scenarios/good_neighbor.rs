@@ -21,9 +21,7 @@ fn beside_report(node: &Node, check: impl FnOnce() -> Result<()>) -> Result<()> 
     thread::scope(|scope| {
         scope.spawn(|| Session::open(&node.address, "postgres", LONG_ENOUGH)?.query(REPORT));
         let result = check();
-        node.query(
-            "SELECT pg_terminate_backend(leader_pid) FROM pg_stat_activity WHERE leader_pid IS NOT NULL",
-        )?;
+        node.query("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE wait_event = 'PgSleep'")?;
         result
     })
 }

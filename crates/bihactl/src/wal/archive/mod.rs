@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use biha_io::archive_inquiry::Reply;
+use biha_io::quote::shell_word;
 use tempfile::TempDir;
 
 use self::command::{RestoreCommand, remove};
@@ -40,10 +41,13 @@ pub struct Archive {
     timeout: Duration,
 }
 
-/// A temporary directory that only this user can read.
+/// A temporary directory that only this user can read. An archive's command may use `%p` with or without quotes, so the path must need none.
 pub fn private_directory() -> Result<TempDir> {
+    let preferred = std::env::temp_dir();
+    let parent =
+        if preferred.as_os_str() == shell_word(&preferred).as_str() { preferred } else { "/tmp".into() };
     let private = Permissions::from_mode(0o700);
-    let directory = tempfile::Builder::new().prefix("bihactl-wal-").permissions(private).tempdir();
+    let directory = tempfile::Builder::new().prefix("bihactl-wal-").permissions(private).tempdir_in(parent);
     directory.context("could not create a temporary directory")
 }
 
