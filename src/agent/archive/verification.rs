@@ -70,8 +70,18 @@ fn compare(wal: &Path, fetched: &Path, name: &str) -> io::Result<Verdict> {
     let any_will_do = !own.exists()
         || name.ends_with(".partial")
         || name.ends_with(".history") && fs::read(&own)? == history::NOBODY_LED.as_bytes();
-    let is_archived = any_will_do || has_same_content(&own, &fetched.join(name))?;
+    let archived = fetched.join(name);
+    let is_archived =
+        any_will_do || has_same_content(&own, &archived)? || has_same_history(&own, &archived, name)?;
     Ok(if is_archived { Verdict::Archived } else { Verdict::Different })
+}
+
+/// A history file that was derived from a descendant's file may have other blank lines and reasons than the original.
+fn has_same_history(one: &Path, other: &Path, name: &str) -> io::Result<bool> {
+    let Some(timeline) = history::timeline_of_history_file(name) else { return Ok(false) };
+    let entries = |path| io::Result::Ok(history::parse(timeline, &String::from_utf8_lossy(&fs::read(path)?)));
+    let own = entries(one)?;
+    Ok(own.is_some() && own == entries(other)?)
 }
 
 fn has_same_content(one: &Path, other: &Path) -> io::Result<bool> {
@@ -112,9 +122,10 @@ mod tests {
     }
 
     #[test]
-    fn only_a_placeholder_may_differ_from_the_archived_history_file() {
+    fn only_a_placeholder_may_have_another_history_than_the_archived_file() {
         let other = b"1\t0/3000000\tno recovery target specified\n";
         assert_eq!(verdict("00000002.history", history::NOBODY_LED.as_bytes(), other), Verdict::Archived);
         assert_eq!(verdict("00000002.history", b"1\t0/4000000\treason\n", other), Verdict::Different);
+        assert_eq!(verdict("00000002.history", b"\n1\t0/3000000\treason\n", other), Verdict::Archived);
     }
 }

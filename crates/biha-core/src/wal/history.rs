@@ -91,14 +91,15 @@ pub fn without_unreached_parents(text: &str) -> Option<String> {
     Some(entries.iter().zip(ends).map(line).collect())
 }
 
-/// The text of an ancestor's history file, taken from the `text` of a descendant's file; `None` if `timeline` is no ancestor.
+/// The text of an ancestor's history file, taken from the `text` of a descendant's file; `None` if `timeline` is no ancestor, or if its own
+/// ancestors are unknown.
 ///
 /// A promotion copies the parent's file, and appends a line break and the parent's line (`writeTimeLineHistory` in timeline.c).
 pub fn text_of_ancestor(text: &str, timeline: Timeline) -> Option<&str> {
     let mut length = 0;
     for line in text.split_inclusive('\n') {
         let parent = line.split_whitespace().next().and_then(|field| field.parse().ok());
-        if parent == Some(timeline) {
+        if parent == Some(timeline) && length > 0 {
             let before = &text[..length];
             return Some(if before.ends_with("\n\n") { &before[..length - 1] } else { before });
         }
@@ -201,6 +202,7 @@ mod tests {
         assert_eq!(text_of_ancestor(&sixth, 5), Some(fifth.as_str()));
         assert_eq!(text_of_ancestor(&sixth.replace("\n\n", "\n"), 2), Some(second));
         assert_eq!(text_of_ancestor(&sixth, 3), None);
+        assert_eq!(text_of_ancestor("3\t0/5000000\tthe parent's file was missing\n", 3), None);
     }
 
     #[test]
