@@ -58,21 +58,35 @@ fn header(index: usize) -> (BufferState, pg_sys::BufferTag) {
     }
 }
 
-/// Copies a page whose buffer is newer than its file, and returns whether there is such a buffer. To be called in a transaction.
-///
-/// Unlike `PrefetchSharedBuffer`, this touches no file, so the relation needs no lock.
-pub fn copy_if_dirty(place: &Place, page: &mut Page) -> bool {
+/// Whether a page is in shared buffers at this moment.
+pub fn contains(place: &Place) -> bool {
+    find(place).is_some()
+}
+
+/// The index of a page's buffer, which may be replaced at any time.
+fn find(place: &Place) -> Option<i32> {
     let mut tag = compat::buffer_tag(place);
-    // SAFETY: this is the lookup of `PrefetchSharedBuffer`. The page is copied under a pin and a share lock.
-    unsafe {
+    // SAFETY: this is the lookup of `PrefetchSharedBuffer`.
+    let index = unsafe {
         let hash = pg_sys::BufTableHashCode(&raw mut tag);
         let partition = pg_sys::BUFFER_MAPPING_LWLOCK_OFFSET + hash % pg_sys::NUM_BUFFER_PARTITIONS;
         let lock = &raw mut (*pg_sys::MainLWLockArray.add(partition as usize)).lock;
         pg_sys::LWLockAcquire(lock, pg_sys::LWLockMode::LW_SHARED);
         let index = pg_sys::BufTableLookup(&raw mut tag, hash);
         pg_sys::LWLockRelease(lock);
-        let is_dirty = usize::try_from(index).is_ok_and(|index| header(index).0 & BM_DIRTY != 0);
-        let buffer = index + 1;
+        index
+    };
+    (index >= 0).then_some(index)
+}
+
+/// Copies a page whose buffer is newer than its file, and returns whether there is such a buffer. To be called in a transaction.
+///
+/// Unlike `PrefetchSharedBuffer`, this touches no file, so the relation needs no lock.
+pub fn copy_if_dirty(place: &Place, page: &mut Page) -> bool {
+    let Some(index) = find(place) else { return false };
+    let (is_dirty, buffer) = (header(index.unsigned_abs() as usize).0 & BM_DIRTY != 0, index + 1);
+    // SAFETY: the page is copied under a pin and a share lock.
+    unsafe {
         if !is_dirty || !compat::pin_if_unchanged(place, buffer) {
             return false;
         }

@@ -1,11 +1,13 @@
 //! The follower's session: fetches the leader's list of hot pages, and runs a worker for one database after another.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use biha_core::NodeId;
+use pgrx::pg_sys;
 use serde::Deserialize;
 
 use super::hot_pages::{Batch, MAX_PAGES, Queue};
@@ -23,6 +25,8 @@ const BUFFER_SHARE: usize = 90;
 const SLOT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The limit for fetching the leader's list, unless the load has a shorter limit.
 const LIST_TIMEOUT: Duration = Duration::from_secs(600);
+/// The initial file of pg_largeobject (`LargeObjectRelationId`).
+const LARGE_OBJECTS: u32 = 2613;
 
 /// Why a load has ended before the end of the list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,11 +71,14 @@ impl Load {
     pub fn run(leader: NodeId, timeout: Duration) -> Result<Load, PsqlError> {
         let mut load =
             Load { leader, began: Instant::now(), timeout, listed: 0, loaded: Loaded::default(), stop: None };
-        let batches = match load.fetch() {
+        let mut batches = match load.fetch() {
             Err(PsqlError::Abandoned) => return Ok(load),
             result => result?,
         };
-        let pages = |batches: &[Batch]| batches.iter().map(|batch| batch.blocks().len()).sum::<usize>();
+        // Autovacuum and the checks read the catalogs of every database, even of one that no client uses.
+        let in_use: BTreeSet<u32> =
+            batches.iter().filter(|batch| is_user_data(batch)).map(|batch| batch.place.database).collect();
+        batches.retain(|batch| in_use.contains(&batch.place.database));
         load.listed = pages(&batches);
         let is_same =
             |a: &Batch, b: &Batch| a.is_frequent == b.is_frequent && a.place.database == b.place.database;
@@ -95,6 +102,10 @@ impl Load {
     }
 
     fn load_database(&mut self, batches: &[Batch]) -> Result<(), Stop> {
+        if batches.iter().all(is_cached) {
+            self.loaded.cached += pages(batches);
+            return Ok(());
+        }
         let queue = Queue::create(batches);
         let header = queue.header();
         // A worker ends at an error, such as a corrupt page, and the next one continues after that batch. If a worker has begun no
@@ -137,6 +148,19 @@ impl Load {
             Ok(())
         }
     }
+}
+
+fn pages(batches: &[Batch]) -> usize {
+    batches.iter().map(|batch| batch.blocks().len()).sum()
+}
+
+/// A catalog that has been rewritten counts too, which only costs time.
+fn is_user_data(batch: &Batch) -> bool {
+    batch.place.file >= pg_sys::FirstNormalObjectId || batch.place.file == LARGE_OBJECTS
+}
+
+fn is_cached(batch: &Batch) -> bool {
+    batch.blocks().iter().all(|block| buffer_cache::contains(&Place { block: *block, ..batch.place }))
 }
 
 impl Display for Load {

@@ -397,6 +397,21 @@ fn a_load_waits_for_replay_and_ends_without_a_free_worker() {
 }
 
 #[test]
+fn no_worker_starts_for_a_database_with_nothing_to_load() {
+    run(test_name!(), Cluster::builder().nodes(2), &lines(&[]), |cluster, _| {
+        cluster.leader()?.query("CREATE DATABASE unused")?;
+        let (leader, follower) = hot_and_cold(cluster)?;
+        sql(leader, "unused", "SELECT count(*) FROM pg_depend")?;
+        follower.biha("CALL biha.prewarm()")?;
+        ensure!(cached(follower, "postgres", "hot")? == PAGES, "the table is not loaded");
+        let of_unused = "SELECT count(*) FROM pg_buffercache JOIN pg_database d ON d.oid = reldatabase
+                         WHERE datname = 'unused' AND relfilenode = pg_relation_filenode('pg_depend')";
+        ensure!(follower.value(of_unused)? == "0", "a catalog of the unused database is loaded");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_target_of_an_older_release_takes_over_cold() {
     let release = Release::require("0.3.0");
     let expected = lines(&[
