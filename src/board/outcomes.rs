@@ -87,8 +87,8 @@ pub struct Slot {
     name: Text<64>,
     /// The last success of each [`Attempt`], in CLOCK_BOOTTIME ms, or 0.
     succeeded_at: [AtomicU64; 3],
-    /// The faults of the server, which no success ends.
-    faults: Series,
+    /// The faults of the server by their [`Cause`]. No success ends them.
+    faults: [Series; 3],
     /// The other failures of each [`Attempt`] since its last success.
     refusals: [Series; 3],
 }
@@ -103,7 +103,8 @@ impl Slot {
     }
 
     pub fn count_failure(&self, cause: Cause, attempt: Attempt, sqlstate: &[u8], message: &[u8]) {
-        let series = if cause.is_fault() { &self.faults } else { &self.refusals[attempt as usize] };
+        let series =
+            if cause.is_fault() { &self.faults[cause as usize] } else { &self.refusals[attempt as usize] };
         let (now, last_at) = (clock::boottime(), series.last_at.load(Relaxed));
         let has_recovered = !cause.is_fault() && self.succeeded_at[attempt as usize].load(Relaxed) >= last_at;
         if has_recovered || last_at == 0 || now >= last_at + FAILURE_LIFETIME {
@@ -119,7 +120,7 @@ impl Slot {
     }
 
     fn series(&self) -> impl Iterator<Item = &Series> {
-        self.refusals.iter().chain([&self.faults])
+        self.refusals.iter().chain(&self.faults)
     }
 
     /// The outcomes in an idle slot no longer matter, so another database can take the slot as it is. A success matters for as long as a

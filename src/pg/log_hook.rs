@@ -12,6 +12,9 @@ use super::probe_session;
 /// source file of its procedural language.
 pub(super) const STORAGE_FILES: [&CStr; 4] = [c"bufmgr.c", c"bufpage.c", c"md.c", c"storage.c"];
 
+/// How the source files begin in which PostgreSQL's procedural languages, postgres_fdw and dblink raise errors that others have chosen.
+const RELAYING_FILES: [&[u8]; 6] = [b"pl_", b"plperl", b"plpy", b"pltcl", b"connection.c", b"dblink.c"];
+
 /// What a message reports, apart from its text.
 #[derive(Clone, Copy, Debug)]
 pub struct Condition<'a> {
@@ -29,7 +32,7 @@ pub struct Condition<'a> {
 
 impl Condition<'_> {
     /// Whether PostgreSQL's own executable has raised the message. Procedural languages and foreign-data wrappers are libraries, and raise
-    /// or relay any SQLSTATE with any text. The error of a parallel worker has only a copy of its file's name.
+    /// or relay any SQLSTATE with any text.
     pub fn is_from_server(self) -> bool {
         let base = |address: *const c_void| {
             let mut object = MaybeUninit::<libc::Dl_info>::uninit();
@@ -38,7 +41,11 @@ impl Condition<'_> {
                 (libc::dladdr(address, object.as_mut_ptr()) != 0).then(|| object.assume_init().dli_fbase)
             }
         };
-        self.is_from_storage || base(self.file.as_ptr().cast()) == base((&raw const pg_sys::MyProcPid).cast())
+        match base(self.file.as_ptr().cast()) {
+            // An error that has passed an exception handler, or comes from a parallel worker, has only a copy of its file's name.
+            None => !RELAYING_FILES.iter().any(|start| self.file.to_bytes().starts_with(start)),
+            object => object == base((&raw const pg_sys::MyProcPid).cast()),
+        }
     }
 
     /// The five characters of the SQLSTATE (`unpack_sql_state`).

@@ -54,6 +54,12 @@ pub fn logical() -> Vec<Slot> {
     all(|data| data.database != pg_sys::InvalidOid)
 }
 
+/// Whether this process holds any slot.
+pub fn holds_any() -> bool {
+    // SAFETY: this is a plain variable of this process.
+    !unsafe { pg_sys::MyReplicationSlot }.is_null()
+}
+
 /// Whether this process holds a slot that ends with its session.
 pub fn holds_temporary() -> bool {
     // SAFETY: the pointer is null or the slot that this process holds, whose persistency no other process changes.

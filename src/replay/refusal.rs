@@ -230,7 +230,4 @@ mod tests {
         );
         assert_eq!(without_answer(&PsqlError::Failed("Connection refused".into())), "Connection refused");
     }
-
-    #[test]
-    fn a_path_is_quoted_whatever_is_in_it() {}
 }

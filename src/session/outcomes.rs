@@ -13,7 +13,7 @@ use pgrx::PgLogLevel;
 use crate::board::outcomes::{self, ClientHistory, Key, Slot};
 use crate::members::role;
 use crate::pg::log_hook::{self, Condition};
-use crate::pg::{client, recovery, settings, xact};
+use crate::pg::{client, recovery, settings, slots, xact};
 use crate::settings::shadows;
 
 /// A client of an application.
@@ -28,8 +28,8 @@ struct Client {
 static AUTHENTICATED: OnceCell<Option<Client>> = OnceCell::new();
 /// The session is authenticated, and its start is not counted yet.
 static IS_STARTING: AtomicBool = AtomicBool::new(false);
-/// A utility statement runs, or has failed in the current transaction.
-static IS_IN_UTILITY: AtomicBool = AtomicBool::new(false);
+/// The running statement can name any file or library.
+static NAMES_FILES: AtomicBool = AtomicBool::new(false);
 
 impl Client {
     fn of_this_process() -> Option<Client> {
@@ -59,18 +59,22 @@ pub(super) fn note_authentication(has_succeeded: bool) {
     IS_STARTING.store(AUTHENTICATED.get_or_init(|| client.filter(|_| has_succeeded)).is_some(), Relaxed);
 }
 
-/// Notes whether a utility statement runs, and returns the previous value.
+/// Returns the value for [`set_names_files`] after the statement. A nested statement counts as a part of the outer statement.
 #[inline]
-pub(super) fn set_in_utility(is_in_utility: bool) -> bool {
-    let previous = IS_IN_UTILITY.load(Relaxed);
-    IS_IN_UTILITY.store(is_in_utility, Relaxed);
-    previous
+pub(super) fn begin_utility_statement(names_files: bool) -> bool {
+    let outer = NAMES_FILES.load(Relaxed);
+    set_names_files(outer || names_files);
+    outer
+}
+
+#[inline]
+pub(super) fn set_names_files(names_files: bool) {
+    NAMES_FILES.store(names_files, Relaxed);
 }
 
 /// Counts a failure whose error [`note_error`] cannot see. A rollback looks the same, so the cause is unknown.
 #[cold]
 pub(super) fn note_abort() {
-    IS_IN_UTILITY.store(false, Relaxed);
     let is_login = !client::has_started();
     if log_hook::sees(if is_login { PgLogLevel::FATAL } else { PgLogLevel::ERROR }) {
         return;
@@ -93,6 +97,8 @@ pub(super) fn note_abort() {
 /// PostgreSQL has no hook for the end of a login, so the first transaction of the client stands for it.
 #[inline]
 pub(super) fn note_transaction_end(has_committed: bool, has_written: bool) {
+    // A statement that has failed has not restored the value.
+    set_names_files(false);
     let Some(Some(client)) = AUTHENTICATED.get() else { return };
     let Some(slot) = client.slot().filter(|_| client::has_started()) else { return };
     if IS_STARTING.load(Relaxed) {
@@ -115,7 +121,7 @@ pub fn note_error(condition: Condition<'_>, template: &CStr, text: &CStr) {
     }
     outcomes::set_error_flag();
     let failure = match AUTHENTICATED.get() {
-        Some(Some(client)) if client::has_started() => failure_of_statement(condition)
+        Some(Some(client)) if client::has_started() => failure_of_statement(condition, template)
             .and_then(|(cause, attempt)| Some((client.slot()?, cause, attempt))),
         Some(Some(client)) => cause_at_start(client, condition, template)
             .and_then(|cause| Some((client.slot()?, cause, Attempt::Session))),
@@ -164,28 +170,28 @@ fn cause_at_start(client: &Client, condition: Condition<'_>, template: &CStr) ->
         _ if has_own_libraries => None,
         // Unless its directory is missing, the client has named a database that does not exist.
         (_, b"3D000") => client::has_database().then_some(Cause::Storage),
-        // A file without permissions has the SQLSTATE of a missing privilege, but its message includes `errno`.
-        (_, code) => fault(condition).or_else(|| {
-            let is_of_files = matches!(&code[..2], b"58" | b"XX") || template.to_bytes().ends_with(b"%m");
+        // A file without permissions has the SQLSTATE of a missing privilege.
+        (_, code) => fault(condition, template).or_else(|| {
+            let is_of_files = matches!(&code[..2], b"58" | b"XX") || has_errno(template);
             is_of_files.then_some(Cause::Storage)
         }),
     }
 }
 
-fn failure_of_statement(condition: Condition<'_>) -> Option<(Cause, Attempt)> {
+fn failure_of_statement(condition: Condition<'_>, template: &CStr) -> Option<(Cause, Attempt)> {
     let is_common = |name| !recovery::in_progress() && !settings::is_individual(name);
     match &condition.code() {
         b"25006" if shadows::is_read_only_by_choice() && is_common(c"default_transaction_read_only") => {
             Some((Cause::Policy, Attempt::Write))
         }
-        // A cancel request has the same SQLSTATE.
-        b"57014" if xact::has_statement_timed_out() && is_common(c"statement_timeout") => {
-            Some((Cause::Policy, Attempt::Transaction))
+        // A cancel request has the same SQLSTATE, and so has a COPY that the client ends with a text of its own.
+        b"57014" if condition.routine == c"ProcessInterrupts" && xact::has_statement_timed_out() => {
+            is_common(c"statement_timeout").then_some((Cause::Policy, Attempt::Transaction))
         }
         b"25P04" if is_common(c"transaction_timeout") => Some((Cause::Policy, Attempt::Transaction)),
-        _ => match fault(condition)? {
-            // A statement such as CREATE FUNCTION, LOAD or COPY can name any file.
-            Cause::Software | Cause::Resources if IS_IN_UTILITY.load(Relaxed) => None,
+        _ => match fault(condition, template)? {
+            // The client also names the output plugin of a slot.
+            Cause::Software | Cause::Resources if NAMES_FILES.load(Relaxed) || slots::holds_any() => None,
             cause => Some((cause, Attempt::Write)),
         },
     }
@@ -193,14 +199,21 @@ fn failure_of_statement(condition: Condition<'_>) -> Option<(Cause, Attempt)> {
 
 /// The fault of the server that an error shows. Other errors of files concern a file that the client has named, and PostgreSQL also
 /// reports races between ordinary statements as internal errors.
-fn fault(condition: Condition<'_>) -> Option<Cause> {
+fn fault(condition: Condition<'_>, template: &CStr) -> Option<Cause> {
     let code = condition.code();
     let is_from_storage = condition.is_from_storage || condition.routine == c"SlruReportIOError";
     match &code {
         b"XX001" | b"XX002" => Some(Cause::Storage),
         b"42501" | [b'5', b'3' | b'8', ..] | b"XX000" if is_from_storage => Some(Cause::Storage),
-        b"53000" | b"53100" | b"53200" => Some(Cause::Resources),
-        b"F0000" => Some(Cause::Software),
+        b"53100" | b"53200" => Some(Cause::Resources),
+        // Without a failed system call, these concern a session's own buffers and a user's own dictionary.
+        b"53000" | b"58030" if has_errno(template) => Some(Cause::Resources),
+        b"F0000" if has_errno(template) => Some(Cause::Software),
         _ => (condition.routine == c"internal_load_library").then_some(Cause::Software),
     }
+}
+
+/// Whether a message reports a failed system call.
+fn has_errno(template: &CStr) -> bool {
+    template.to_bytes().ends_with(b"%m")
 }

@@ -70,14 +70,35 @@ unsafe extern "C-unwind" fn process_utility(
             Some(Some(previous)) => *previous,
             _ => standard_ProcessUtility,
         };
-        let was_in_utility = outcomes::set_in_utility(true);
+        let outer_names_files = outcomes::begin_utility_statement(names_files((*planned).utilityStmt));
         next(planned, query, read_only_tree, context, params, environment, destination, completion);
-        outcomes::set_in_utility(was_in_utility);
+        outcomes::set_names_files(outer_names_files);
         if to_confirm {
             after_statement();
         }
         if is_new_database {
             after_new_database(planned);
+        }
+    }
+}
+
+/// Whether a statement can name a file or a library, so that the client is at fault if that is missing.
+///
+/// # Safety
+/// `node` is a utility statement.
+#[inline]
+unsafe fn names_files(node: *const pg_sys::Node) -> bool {
+    use pg_sys::NodeTag as Tag;
+    // SAFETY: the caller promises a valid node, and its tag says which struct it is.
+    unsafe {
+        match (*node).type_ {
+            Tag::T_CopyStmt => !(*node.cast::<pg_sys::CopyStmt>()).filename.is_null(),
+            Tag::T_LoadStmt
+            | Tag::T_CreateFunctionStmt
+            | Tag::T_CreateExtensionStmt
+            | Tag::T_AlterExtensionStmt => true,
+            Tag::T_DefineStmt | Tag::T_AlterTSDictionaryStmt => true,
+            _ => false,
         }
     }
 }

@@ -17,7 +17,7 @@ const SUCCESS_LIFETIME: Millis = 8000;
 /// A process that stays in one I/O wait for so many ms is reported.
 pub const IO_TIMEOUT: Millis = 10_000;
 
-/// Why an attempt has failed. A client's own actions have no cause here.
+/// Why an attempt has failed. A client's own actions have no cause here. The faults come first, because their numbers are indexes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
     /// A file of the database is lost, unreadable or corrupt.
@@ -132,6 +132,10 @@ impl Database {
                 (Code::CheckIncomplete, format!("databases/clients of {}", self.name))
             }
             (Cause::Unknown, _) => (Code::CheckIncomplete, format!("writes/clients of {}", self.name)),
+            // The other codes could be acknowledged as long as they are warnings.
+            (cause, _) if cause.is_fault() && !failures.are_lasting() => {
+                (Code::StatementsFailing, self.name.clone())
+            }
             (_, Attempt::Session) => (Code::DatabaseUnusable, self.name.clone()),
             _ if stops_writes => (Code::WritesFailing, self.name.clone()),
             _ => (Code::StatementsFailing, self.name.clone()),

@@ -29,7 +29,7 @@ use self::screening::Credentials;
 use super::connection::{Content, Peer};
 use super::shared::{News, Shared};
 
-/// Largest request body, in bytes. All cluster parameters together are less than half as large.
+/// Largest request body, in bytes.
 const MAX_BODY: usize = 64 * 1024;
 /// Timeout of each step before the action: reading the body, waiting for a free session, and the login.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);

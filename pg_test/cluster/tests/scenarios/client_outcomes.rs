@@ -78,6 +78,11 @@ fn failures_are_reported_unless_they_are_the_clients_own() {
             (
                 "postgres",
                 "postgres",
+                "DO $$ BEGIN PERFORM raise_corruption(); EXCEPTION WHEN unique_violation THEN END $$",
+            ),
+            (
+                "postgres",
+                "postgres",
                 "SELECT dblink_exec('dbname=shop ' || address, 'DO $$ BEGIN RAISE disk_full; END $$') FROM own",
             ),
             ("postgres", "postgres", "CREATE FUNCTION f() RETURNS int LANGUAGE c AS 'missing'"),
@@ -288,8 +293,10 @@ fn a_missing_library_is_an_outage_and_a_retry_after_a_wrong_password_is_not() {
         let trigger = "CREATE FUNCTION f() RETURNS trigger LANGUAGE C AS '$libdir/plpgsql', 'plpgsql_call_handler';
                        CREATE TRIGGER f BEFORE INSERT ON t EXECUTE FUNCTION f(); UPDATE pg_proc SET probin = 'gone' WHERE proname = 'f'";
         attempt(node, "postgres", "shop", trigger)?;
+        // The error passes a utility statement and an exception handler.
+        let procedure = format!("DO $$ BEGIN {INSERT}; EXCEPTION WHEN unique_violation THEN END $$");
         wait_severity(node, Code::WritesFailing, "critical", || {
-            [attempt(node, "postgres", "shop", INSERT), log_in()].into_iter().try_for_each(expect_failure)
+            [attempt(node, "postgres", "shop", &procedure), log_in()].into_iter().try_for_each(expect_failure)
         })?;
         ensure!(listed_severity(node, Code::DatabaseUnusable)?.is_empty());
         Ok(())

@@ -48,7 +48,7 @@ fn a_former_leader_without_biha_takes_no_writes() {
         let before = fs::read_to_string(&path)?;
         let sockets = cluster.directory.join("sockets");
         let plain = format!(
-            "port = {}\nlisten_addresses = '*'\nunix_socket_directories = '{}'\n",
+            "port = {}\nlisten_addresses = '*'\nunix_socket_directories = '{}'\nmax_worker_processes = 14\n",
             old.address.port,
             sockets.display()
         );
