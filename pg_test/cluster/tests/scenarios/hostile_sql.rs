@@ -95,6 +95,7 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
             ("'terminate'", &["''", "'Cancel'", "repeat('x', 100000)"]),
         ],
     ),
+    ("acknowledge", &[("'shop'", &[])]),
     ("declare_intact", &[("2", NO_NODE)]),
     ("set_ssn", &[("2", NO_NODE)]),
     ("add_to_ssn", &[("2", NO_NODE)]),
@@ -257,7 +258,8 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
 ];
 
 /// The functions with an argument that may be NULL, and its position.
-const NULLABLE: [(&str, usize); 5] = [
+const NULLABLE: [(&str, usize); 6] = [
+    ("acknowledge", 0),
     ("verify", 0),
     ("verify", 1),
     ("schedule_switchover", 1),

@@ -233,7 +233,7 @@ fn plain_standby(cluster: &mut Cluster, settings: &str) -> Result<Node> {
     fs::write(
         node.data.join("postgresql.conf"),
         format!(
-            "port = {port}\nlisten_addresses = '*'\nunix_socket_directories = ''\nmax_wal_senders = 30\n{settings}\n"
+            "port = {port}\nlisten_addresses = '*'\nunix_socket_directories = ''\nmax_wal_senders = 30\nmax_worker_processes = 14\n{settings}\n"
         ),
     )?;
     node.start()?;
