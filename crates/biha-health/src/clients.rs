@@ -115,7 +115,8 @@ impl Database {
             Cause::Storage => Severity::of_fault(leads),
             Cause::Software if has_recovered => Severity::Error,
             Cause::Software => {
-                Severity::of_fault(leads && !failures.are_beside(self.success_age(Attempt::Write)))
+                let has_commits = self.has_succeeded(Attempt::Write, failures.last_age + SUCCESS_LIFETIME);
+                Severity::of_fault(leads && !has_commits)
             }
             Cause::Resources => Severity::of_fault(is_outage),
             Cause::Policy if is_outage => Severity::Critical,
@@ -282,6 +283,11 @@ mod tests {
             let failures = series(Cause::Policy, 9, first_age, last_age);
             assert_eq!(judge(failures, None, Some(success_age), true), Some(expected), "{success_age}");
         }
+    }
+
+    #[test]
+    fn a_library_that_fails_again_is_critical_as_soon_as_the_first_time() {
+        assert_eq!(judge(series(Cause::Software, 9, 20_000, 0), Some(9000), None, true), Some(Critical));
     }
 
     #[test]
