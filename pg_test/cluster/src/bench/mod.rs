@@ -13,6 +13,7 @@ pub mod proxy;
 pub mod rebuild;
 pub mod releases;
 pub mod replay_lag;
+pub mod scale;
 pub mod sites;
 pub mod status;
 pub mod steady;

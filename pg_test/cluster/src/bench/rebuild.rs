@@ -55,9 +55,6 @@ fn crash(cluster: &Cluster, old: &Node) -> Result<()> {
 fn plain(cluster: &Cluster) -> Result<[Cost; 2]> {
     let (first, second) = (cluster.node(1), cluster.node(2));
     let (old, new) = if first.in_recovery()? { (second, first) } else { (first, second) };
-    let streams = |node: &Node| {
-        node.wait_value("the stream", "SELECT status FROM pg_stat_wal_receiver", "streaming", TIMEOUT)
-    };
     new.stop(StopMode::Fast)?;
     fs::remove_dir_all(&new.data)?;
     poll_servers("a free slot", TIMEOUT, || {
@@ -67,15 +64,22 @@ fn plain(cluster: &Cluster) -> Result<[Cost; 2]> {
     crash(cluster, old)?;
     new.promote()?;
     new.query("CHECKPOINT")?;
-    let rewind = timed(|| {
-        let source =
-            format!("host={} port={} user=postgres sslcert=/nonexistent", new.address.host, new.address.port);
-        run(old.program("pg_rewind").args(["-R", "--source-server", &source, "-D"]).arg(&old.data))?;
-        old.append("postgresql.conf", &format!("port = {}\n", old.address.port))?;
-        old.append("postgresql.auto.conf", "primary_slot_name = ''\n")?;
-        old.start().and_then(|()| streams(old))
-    })?;
+    let rewind = timed(|| rewind_plain(old, new))?;
     Ok([copy, rewind])
+}
+
+fn streams(node: &Node) -> Result<()> {
+    node.wait_value("the stream", "SELECT status FROM pg_stat_wal_receiver", "streaming", TIMEOUT)
+}
+
+/// Runs pg_rewind and starts the former primary, until it streams.
+pub(super) fn rewind_plain(old: &Node, new: &Node) -> Result<()> {
+    let source =
+        format!("host={} port={} user=postgres sslcert=/nonexistent", new.address.host, new.address.port);
+    run(old.program("pg_rewind").args(["-R", "--source-server", &source, "-D"]).arg(&old.data))?;
+    old.append("postgresql.conf", &format!("port = {}\n", old.address.port))?;
+    old.append("postgresql.auto.conf", "primary_slot_name = ''\n")?;
+    old.start().and_then(|()| streams(old))
 }
 
 fn add(cluster: &Cluster) -> Result<Cost> {
@@ -107,15 +111,18 @@ fn rewind(cluster: &Cluster) -> Result<Cost> {
     let old = cluster.settle_within(TIMEOUT)?;
     crash(cluster, old)?;
     cluster.wait_leader_other_than(old.id, TIMEOUT)?.query("CHECKPOINT")?;
-    timed(|| {
-        old.start_unawaited()?;
-        old.wait_biha_value(
-            "the verification",
-            "SELECT state FROM biha.repair_verification()",
-            "verified",
-            TIMEOUT,
-        )
-    })
+    timed(|| await_verified_rewind(old))
+}
+
+/// Starts a former leader that has diverged, and waits until its repair is verified.
+pub(super) fn await_verified_rewind(old: &Node) -> Result<()> {
+    old.start_unawaited()?;
+    old.wait_biha_value(
+        "the verification",
+        "SELECT state FROM biha.repair_verification()",
+        "verified",
+        TIMEOUT,
+    )
 }
 
 /// Measures the wanted sizes. This needs up to 40 GB of disk space.

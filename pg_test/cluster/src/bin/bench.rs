@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use biha_cluster_tests::bench::releases::{Contender, alternate};
 use biha_cluster_tests::bench::{
     Figure, Target, busy, entry_points, faults, max_loss, overhead, prewarm, proxy, rebuild, repeat,
-    replay_lag, sites, status, steady, table, throughput, verification,
+    replay_lag, scale, sites, status, steady, table, throughput, verification,
 };
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::network::Network;
@@ -133,7 +133,7 @@ fn measure_faults(options: &Options) -> Result<Vec<Figure>> {
 /// Measures the wanted figures of one kind.
 type Group = fn(&Options, &dyn Fn(&str) -> bool) -> Result<Vec<Figure>>;
 
-const GROUPS: [Group; 12] = [
+const GROUPS: [Group; 13] = [
     |options, _| measure_faults(options),
     |options, wanted| busy::measure(options.times, options.seconds, wanted),
     |options, wanted| entry_points::measure(options.times, wanted),
@@ -145,6 +145,7 @@ const GROUPS: [Group; 12] = [
     |options, wanted| rebuild::measure(options.times, wanted),
     |options, wanted| overhead::measure(options.times, options.seconds, wanted),
     |options, wanted| verification::measure(options.times, wanted),
+    |options, wanted| scale::measure(options.times, wanted),
     |options, wanted| steady::idle_cpu(options.times, wanted),
 ];
 
