@@ -197,12 +197,13 @@ fn is_done_at_once(event: xact::Event) -> bool {
     }
 }
 
-/// Does what [`before_commit`] does at an open gate, unless commits are held back or the session has lowered `synchronous_commit` in a
-/// synchronous cluster. An interrupt raises an ERROR.
+/// Does what [`before_commit`] does at an open gate, unless commits are held back, the session has lowered `synchronous_commit` in a
+/// synchronous cluster, or the process is another extension's worker. An interrupt raises an ERROR.
 #[inline]
 fn passes_at_once(incarnation: u64) -> bool {
     let is_synchronous = synchronous::is_wanted();
-    if is_synchronous && !xact::commits_synchronously() || !pass(incarnation) {
+    let is_lowered = is_synchronous && !xact::commits_synchronously();
+    if is_lowered || process::is_extension_worker() || !pass(incarnation) {
         return false;
     }
     synchronous::note_session_setting();

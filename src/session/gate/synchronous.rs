@@ -15,7 +15,7 @@ use libc::{SIGINT, SIGTERM, c_int, c_void, siginfo_t};
 
 use crate::board;
 use crate::pg::signal::{self, Previous};
-use crate::pg::{compat, interrupts, postmaster, process, walsender, xact};
+use crate::pg::{compat, interrupts, postmaster, process, settings, walsender, xact};
 
 /// The signals that end PostgreSQL's wait for standbys: cancel and termination.
 const HELD_SIGNALS: [c_int; 2] = [SIGINT, SIGTERM];
@@ -57,6 +57,12 @@ pub fn note_commit_end() {
 pub fn begin() {
     note_session_setting();
     if !is_wanted() {
+        // With `lossless = off` the guard holds nothing back, but it still lets SIGTERM end a worker's wait for standbys.
+        let has_standbys =
+            || settings::get(c"synchronous_standby_names").is_some_and(|names| !names.is_empty());
+        if process::is_extension_worker() && has_standbys() {
+            hold_signals();
+        }
         return;
     }
     if LOWERED.load(Relaxed) {
@@ -166,12 +172,13 @@ fn hold_signals() {
 /// Without a controller nobody else could end the wait, so every signal goes to PostgreSQL's handler.
 extern "C" fn on_signal(signo: c_int, info: *mut siginfo_t, context: *mut c_void) {
     let (controller, sender) = (board::gate().controller_pid.load(SeqCst), signal::sender(info));
-    if controller != 0 && signo == SIGINT && sender == postmaster::my_pid() {
+    let holds_back = controller != 0 && is_wanted();
+    if holds_back && signo == SIGINT && sender == postmaster::my_pid() {
         // PostgreSQL's timeouts send SIGINT to their own process.
         TIMED_OUT.store(true, SeqCst);
         return;
     }
-    if controller != 0 && controller != sender {
+    if holds_back && controller != sender {
         HELD_BACK.fetch_or(1 << signo, SeqCst);
         return;
     }

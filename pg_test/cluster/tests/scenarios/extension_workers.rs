@@ -73,8 +73,18 @@ fn workers_wait_while_the_leader_accepts_no_writes() {
 
 #[test]
 fn a_worker_that_waits_for_standbys_does_not_keep_a_replaced_leader_down() {
+    replace_leader_with_waiting_worker(test_name!(), "warn");
+}
+
+#[test]
+fn a_waiting_worker_ends_even_if_lossless_is_off() {
+    replace_leader_with_waiting_worker(test_name!(), "off");
+}
+
+fn replace_leader_with_waiting_worker(name: &str, lossless: &str) {
     let builder = Cluster::builder().sync_standbys(1).setting("max_worker_processes", "16");
-    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+    run(name, builder, &fault_lines(), |cluster, _| {
+        cluster.settle()?.biha(&format!("SELECT biha.set_lossless('{lossless}')"))?;
         let old = cluster.settle()?;
         install(cluster, old)?;
         old.freeze_walsenders()?;
