@@ -5,6 +5,7 @@ mod crashes;
 mod databases;
 mod extensions;
 mod operations;
+mod schedulers;
 pub mod suite;
 
 use anyhow::ensure;
