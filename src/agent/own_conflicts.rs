@@ -1,7 +1,7 @@
 //! Keeps biha's own sessions from holding up replay.
 //!
 //! On a standby, a session that waits for a table's lock waits for replay. If replay in turn waits for that session's snapshot, PostgreSQL
-//! detects no deadlock, and both wait until `max_standby_streaming_delay` has passed. Any other statement of biha has a short timeout.
+//! detects no deadlock, and both wait until `max_standby_streaming_delay` has passed.
 
 use crate::pg::{activity, backends, recovery};
 

@@ -1,6 +1,5 @@
 //! Adds biha's background workers to `max_worker_processes`, so that queries and extensions keep theirs.
 
-use anyhow::Context;
 use biha_core::{OWN_WORKERS, effective_workers};
 
 use crate::conf::BihaConf;
@@ -16,8 +15,7 @@ const SETTING: &str = "max_worker_processes";
 pub fn new_default() -> Addition {
     Addition::new(Some(Step::InsertInclude), "", |work| {
         let path = work.server.config_file.clone();
-        let text = biha_io::read_user_file(&path)
-            .with_context(|| format!("could not read \"{}\"", path.display()))?;
+        let text = files::read(&path)?.unwrap_or_default();
         let line = format!("{SETTING} = {}\t# includes {OWN_WORKERS} for biha\n", WORKERS + OWN_WORKERS);
         files::edit(&path, &[line.as_bytes(), &text].concat(), 0o600, &mut work.undo)
     })
@@ -39,4 +37,27 @@ pub fn add_to_converted(conf: &mut BihaConf, now: &ServerSettings, has_standbys:
     ui::note(&format!(
         "{SETTING} will be {needed}, which includes {OWN_WORKERS} workers for biha. A standby that is no member needs at least that value"
     ));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::conf::Source;
+
+    /// The value in biha's file after the conversion of a server whose `file` sets this value.
+    fn converted(value: &str, file: &str, has_standbys: bool) -> Option<String> {
+        let source = Source { name: SETTING.into(), value: value.into(), file: file.into(), line: 1 };
+        let now = ServerSettings { values: [(SETTING.into(), value.into())].into(), sources: vec![source] };
+        let mut conf = BihaConf::default();
+        add_to_converted(&mut conf, &now, has_standbys);
+        conf.get(SETTING).map(str::to_owned)
+    }
+
+    #[test]
+    fn a_conversion_adds_the_workers_unless_that_would_stop_a_standby_or_have_no_effect() {
+        assert_eq!(converted("20", "postgresql.conf", false).as_deref(), Some("26"));
+        assert_eq!(converted("2", "postgresql.conf", false).as_deref(), Some("14"));
+        assert_eq!(converted("20", "postgresql.conf", true), None);
+        assert_eq!(converted("20", "postgresql.auto.conf", false), None);
+    }
 }
