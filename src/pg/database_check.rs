@@ -15,7 +15,7 @@ use pgrx::bgworkers::{BackgroundWorker, BackgroundWorkerStatus};
 use pgrx::prelude::*;
 
 use super::text::Text;
-use super::{database_worker, settings, wait};
+use super::{database_worker, process, settings, wait};
 
 /// How long the check waits for a free background worker.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -78,6 +78,8 @@ enum Libraries {
 /// The beginning of the shared segment, which a NUL-terminated query follows. A value whose bytes are all zero is valid.
 #[repr(C)]
 struct Report {
+    /// The latch of the process that waits for the report.
+    latch: AtomicUsize,
     kind: AtomicU8,
     length: AtomicUsize,
     text: [AtomicU8; MAX_MESSAGE_BYTES],
@@ -90,6 +92,7 @@ impl Report {
             self.text.iter().zip(text).for_each(|(to, from)| to.store(*from, SeqCst));
             self.length.store(text.len(), SeqCst);
             self.kind.store(kind as u8, SeqCst);
+            process::set_latch(self.latch.load(SeqCst));
         }
     }
 
@@ -155,13 +158,16 @@ fn exists(database: pg_sys::Oid) -> bool {
 }
 
 fn run_worker(task: &str, report: &Report) -> Outcome {
+    report.latch.store(process::my_latch(), SeqCst);
     let start = || database_worker::start_with("biha database check", "biha_database_check_main", task);
     let Some(worker) = poll(SLOT_TIMEOUT, start) else {
         return Outcome::Unknown("no background worker is free (max_worker_processes)".to_owned());
     };
-    // The next check needs the worker's slot, so this waits for the worker's exit and not only for its report.
-    let has_ended =
-        poll(START_TIMEOUT, || matches!(worker.pid(), Err(BackgroundWorkerStatus::Stopped)).then_some(()));
+    // The worker's exit takes a third of its time, so the next check need not wait for that exit unless no other slot is free.
+    let has_ended = poll(START_TIMEOUT, || {
+        let is_done = report.load().is_some() || matches!(worker.pid(), Err(BackgroundWorkerStatus::Stopped));
+        is_done.then_some(())
+    });
     report.load().unwrap_or_else(|| {
         Outcome::Unknown(match has_ended {
             Some(()) => "the session was interrupted".to_owned(),
