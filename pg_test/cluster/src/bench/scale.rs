@@ -1,10 +1,10 @@
 //! Many databases and many tables: a switchover, `status`, `doctor`, a rewind, the idle CPU time and the memory, beside plain PostgreSQL.
 
 use std::env;
-use std::thread::sleep;
+use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 
 use super::cpu_usage::CpuUsage;
 use super::faults;
@@ -56,7 +56,7 @@ impl Size {
                         numbers.map(|number| format!("CREATE TABLE t_{number} AS SELECT 1 AS n;"));
                     session.query(&statements.collect::<String>())?;
                 }
-                session.query("VACUUM ANALYZE")?;
+                session.query("VACUUM")?;
             }
         }
         session.query("CHECKPOINT")?;
@@ -66,8 +66,9 @@ impl Size {
     }
 }
 
+/// Without autovacuum, the CPU time of an idle cluster is that of biha and of replication.
 fn builder() -> Builder {
-    Cluster::builder().nodes(2).setting("autovacuum", "on").setting("wal_keep_size", "1GB")
+    Cluster::builder().nodes(2).setting("autovacuum", "off").setting("wal_keep_size", "1GB")
 }
 
 fn time(work: impl FnOnce() -> Result<()>) -> Result<f64> {
@@ -76,11 +77,15 @@ fn time(work: impl FnOnce() -> Result<()>) -> Result<f64> {
     Ok(ms(start.elapsed()))
 }
 
-/// The CPU time of the data nodes in one idle minute, in ms.
-fn idle_minute(cluster: &Cluster) -> Result<f64> {
-    let before = CpuUsage::read(cluster.nodes())?;
+/// The CPU time of the nodes of both clusters in the same idle minute, in ms.
+fn idle_minute(clusters: [&Cluster; 2]) -> Result<[f64; 2]> {
+    let before = [CpuUsage::read(clusters[0].nodes())?, CpuUsage::read(clusters[1].nodes())?];
     sleep(MINUTE);
-    Ok(CpuUsage::read(cluster.nodes())?.seconds_since(&before).map(|(_, seconds)| seconds * 1e3).sum())
+    let used = |index: usize| -> Result<f64> {
+        let now = CpuUsage::read(clusters[index].nodes())?;
+        Ok(now.seconds_since(&before[index]).map(|(_, seconds)| seconds * 1e3).sum())
+    };
+    Ok([used(0)?, used(1)?])
 }
 
 /// Kills the primary with WAL that only a rewind can undo.
@@ -100,10 +105,18 @@ fn log_in_everywhere(node: &Node) -> Result<()> {
     Ok(())
 }
 
+/// `doctor` visits all nodes at the same time, and here they share the processors.
+fn log_in_on_both(first: &Node, second: &Node) -> Result<()> {
+    thread::scope(|scope| {
+        let other = scope.spawn(|| log_in_everywhere(second));
+        log_in_everywhere(first)?;
+        other.join().map_err(|_| anyhow!("the logins have panicked"))?
+    })
+}
+
 /// The series of plain PostgreSQL, in ms.
 #[derive(Default)]
 struct Plain {
-    idle: Vec<f64>,
     logins: Vec<f64>,
     promotion: Vec<f64>,
     rewind: Vec<f64>,
@@ -113,9 +126,10 @@ fn measure_plain(size: Size, times: usize) -> Result<Plain> {
     let cluster = size.create(builder().plain())?;
     let (mut old, mut new) = (cluster.node(1), cluster.node(2));
     let mut plain = Plain::default();
+    // The first login to a database builds its cache of the catalogs.
+    log_in_on_both(old, new)?;
     for _ in 0..times {
-        plain.idle.push(idle_minute(&cluster)?);
-        plain.logins.push(time(|| log_in_everywhere(old))?);
+        plain.logins.push(time(|| log_in_on_both(old, new))?);
     }
     for _ in 0..times {
         diverge(old)?;
@@ -158,18 +172,20 @@ fn own_memory(cluster: &Cluster) -> Result<f64> {
     Ok(kilobytes as f64 / 1024.0)
 }
 
-/// `empty_cpu` is the idle CPU time that biha adds to an empty cluster.
-fn measure_size(size: Size, times: usize, empty_cpu: f64) -> Result<Vec<Figure>> {
+fn measure_size(size: Size, times: usize) -> Result<Vec<Figure>> {
     let plain = measure_plain(size, times)?;
     let cluster = size.create(builder().referee())?;
+    log_in_on_both(cluster.node(1), cluster.node(2))?;
     let series = |what: &str, once: &dyn Fn() -> Result<f64>| {
         repeat(&format!("{}: {what}", size.name()), times, &cluster, once)
     };
-    let plain_cpu = median(&plain.idle)?;
-    let added_cpu = series("idle", &|| Ok(idle_minute(&cluster)? - plain_cpu))?;
+    let empty = Size::Databases(0).create(builder().referee())?;
+    let minutes = (0..times).map(|_| idle_minute([&cluster, &empty])).collect::<Result<Vec<_>>>()?;
+    drop(empty);
+    let (idle, idle_when_empty): (Vec<f64>, Vec<f64>) = minutes.into_iter().map(<(f64, f64)>::from).unzip();
     let mut rows = vec![
-        ("idle CPU that biha adds in a minute", "ms", Target::AtMost(2.0 * empty_cpu), added_cpu),
-        ("idle CPU in a minute, plain", "ms", Target::Reference, plain.idle),
+        ("idle CPU in a minute", "ms", Target::AtMost(2.0 * median(&idle_when_empty)?), idle),
+        ("idle CPU in a minute, empty", "ms", Target::Reference, idle_when_empty),
     ];
     if env::var_os("BIHA_LONG").is_some() {
         let before = own_memory(&cluster)?;
@@ -211,18 +227,9 @@ fn measure_size(size: Size, times: usize, empty_cpu: f64) -> Result<Vec<Figure>>
 
 /// Measures the wanted sizes. This needs 12 GB of disk space.
 pub fn measure(times: usize, wanted: impl Fn(&str) -> bool) -> Result<Vec<Figure>> {
-    let sizes: Vec<Size> = SIZES.into_iter().filter(|size| wanted(&size.name())).collect();
-    if sizes.is_empty() {
-        return Ok(Vec::new());
-    }
-    let idle_when_empty = |builder| {
-        let cluster = Size::Databases(0).create(builder)?;
-        median(&repeat("scale, empty: idle", times, &cluster, || idle_minute(&cluster))?)
-    };
-    let empty_cpu = idle_when_empty(builder().referee())? - idle_when_empty(builder().plain())?;
     let mut figures = Vec::new();
-    for size in sizes {
-        figures.extend(measure_size(size, times, empty_cpu)?);
+    for size in SIZES.into_iter().filter(|size| wanted(&size.name())) {
+        figures.extend(measure_size(size, times)?);
     }
     Ok(figures)
 }
