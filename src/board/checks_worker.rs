@@ -38,6 +38,8 @@ pub struct ChecksWorker {
     pub begun: AtomicU64,
     /// The number of the last request whose results are published.
     pub answered: AtomicU64,
+    /// How many databases have been checked since the server started.
+    pub checked_databases: AtomicU64,
     /// The agent has found no free background worker.
     pub lacks_slot: AtomicBool,
     /// `default_transaction_read_only` in the controller, which no role or database influences.

@@ -20,6 +20,7 @@ use crate::board::checks_worker::shared;
 use crate::board::health::Checks;
 use crate::board::{self, Status};
 use crate::members::role::DATABASE;
+use crate::pg::progress::Scan;
 use crate::pg::{
     backends, clock, database_check, database_worker, process, quiet_session, recovery, wait, worker,
     worker_shortage,
@@ -42,7 +43,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Has all checks run now; `None` if the worker is missing, busy or hanging. An interrupt raises an ERROR.
 pub fn run_now(databases: u16) -> Option<Results> {
     let (began, number) = (Instant::now(), shared().request(databases));
+    let checked_before = shared().checked_databases.load(SeqCst);
+    let mut scan = Scan::new("checking that sessions can start", "databases");
     while shared().answered.load(SeqCst) < number {
+        scan.advance_to(shared().checked_databases.load(SeqCst) - checked_before);
         let is_queued = shared().begun.load(SeqCst) < number;
         if shared().failing_since().is_some() || is_queued && began.elapsed() > QUEUE_TIMEOUT {
             return None;

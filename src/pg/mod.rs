@@ -45,6 +45,7 @@ pub mod prewarm_queue;
 pub mod probe_session;
 pub mod procedure;
 pub mod process;
+pub mod progress;
 pub mod quiet_session;
 pub mod random;
 pub mod raw_catalog;

@@ -9,6 +9,7 @@ use pgrx::pg_sys;
 use super::block::{Page, Place, has_checksums};
 use super::place::parse_name;
 use super::postmaster::version_directory;
+use super::progress::Scan;
 
 /// How many pages are read between two calls of `pause`.
 const PAGES_PER_PAUSE: u32 = 128;
@@ -16,14 +17,21 @@ const PAGES_PER_PAUSE: u32 = 128;
 /// Calls `found` for each page that seems damaged. One that is being written at that moment may be among them. `pause` is called
 /// again and again.
 pub fn scan(mut found: impl FnMut(Place), mut pause: impl FnMut()) -> io::Result<()> {
-    for_each_file(Path::new("."), |path, first| {
+    for_each_file(Path::new("."), "looking for corrupt pages", |path, first| {
         scan_file(path, first, &mut found, &mut pause);
         Ok(())
     })
 }
 
-/// Calls `visit` with the path and the first block of each relation file in a data directory.
-pub fn for_each_file(data: &Path, mut visit: impl FnMut(&Path, Place) -> io::Result<()>) -> io::Result<()> {
+/// Calls `visit` with the path and the first block of each relation file in a data directory. `activity` names the scan in the reports
+/// of its progress.
+pub fn for_each_file(
+    data: &Path,
+    activity: &str,
+    mut visit: impl FnMut(&Path, Place) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut scan = Scan::new(activity, "files");
+    let mut visit = |path: &Path, first| visit(path, first).map(|()| scan.advance());
     visit_directory(&data.join("global"), pg_sys::GLOBALTABLESPACE_OID.to_u32(), 0, &mut visit)?;
     for (tablespace, directory) in tablespaces(data)? {
         for (database, path) in numbered(&directory)? {

@@ -11,6 +11,7 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 use super::postmaster::version_directory;
+use super::progress::Scan;
 
 /// How many files are named at most.
 const MAX_NAMED: usize = 10;
@@ -23,12 +24,13 @@ pub fn list() -> String {
 /// The files and directories that a copy of this data directory would read and this process cannot.
 fn in_directory(data: &Path) -> Vec<String> {
     let mut found = Vec::new();
-    search(data, Path::new(""), &mut found);
+    let mut scan = Scan::new("looking for unreadable files", "files");
+    search(data, Path::new(""), &mut found, &mut scan);
     found
 }
 
 /// Adds what this process cannot read in a directory of the data directory, and below.
-fn search(data: &Path, directory: &Path, found: &mut Vec<String>) {
+fn search(data: &Path, directory: &Path, found: &mut Vec<String>, scan: &mut Scan) {
     // Of a tablespace only the directory of this PostgreSQL version is copied, and not, say, a lost+found beside it.
     let only = (directory.parent() == Some(Path::new(tablespaces::DIR)) && data.join(directory).is_symlink())
         .then(version_directory);
@@ -39,6 +41,7 @@ fn search(data: &Path, directory: &Path, found: &mut Vec<String>) {
         Err(_) => return found.push(shown(directory)),
     };
     for entry in entries.flatten() {
+        scan.advance();
         let path = directory.join(entry.file_name());
         if only.as_ref().is_some_and(|only| entry.file_name() != only.as_str()) {
             continue;
@@ -47,7 +50,7 @@ fn search(data: &Path, directory: &Path, found: &mut Vec<String>) {
         // A base backup follows no other links than those to tablespaces.
         if kind.is_dir() || (kind.is_symlink() && directory == Path::new(tablespaces::DIR)) {
             if !directories::with(NOT_IN_BACKUP).any(|name| path == Path::new(name)) {
-                search(data, &path, found);
+                search(data, &path, found, scan);
             }
         } else if kind.is_file() && !is_readable(&entry.path()) {
             found.push(shown(&path));

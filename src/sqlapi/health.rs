@@ -1,6 +1,7 @@
 //! Functions that tell what could stop this node at the next change of leader, and what the server itself does not tell.
 
 use std::fs;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::SystemTime;
 
 use pgrx::prelude::*;
@@ -12,7 +13,7 @@ use crate::members::logins;
 use crate::pg::database_check::{self, Outcome};
 use crate::pg::text::Text;
 use crate::pg::{postmaster, settings};
-use crate::{files, wal};
+use crate::{board, files, wal};
 
 /// The free space on the disks without which the server cannot run.
 #[pg_extern(volatile, parallel_safe)]
@@ -58,7 +59,11 @@ fn check_logins() -> TableIterator<'static, (name!(id, i32), name!(error, Option
 fn check_database(
     database: Option<pg_sys::Oid>,
 ) -> TableIterator<'static, (name!(result, &'static str), name!(detail, Option<String>))> {
-    TableIterator::new(database_check::check(require("database", database)).map(|outcome| match outcome {
+    let outcome = database_check::check(require("database", database));
+    if board::exists() {
+        board::checks_worker::shared().checked_databases.fetch_add(1, SeqCst);
+    }
+    TableIterator::new(outcome.map(|outcome| match outcome {
         Outcome::Usable(_) => ("usable", None),
         Outcome::Failed(error) => ("failed", Some(error)),
         Outcome::LibraryFailed(setting, error) => (setting.name(), Some(error)),

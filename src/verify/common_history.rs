@@ -177,7 +177,7 @@ pub fn state(
         Repair::Reclone(Some(fork)) => (control.redo.min(fork), None, TransactionClaims::default()),
     };
     let (mut tables, mut size) = (Vec::new(), 0);
-    page_scan::for_each_file(Path::new("."), |path, first| {
+    page_scan::for_each_file(Path::new("."), "comparing the tables with the source", |path, first| {
         if first.fork == Fork::Main
             && let Some(claim) = TableClaim::of_file(path, first, repair, horizon, control.checksums)?
         {

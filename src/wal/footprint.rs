@@ -15,6 +15,7 @@ use super::lost_outcomes::Discarded;
 use crate::files::{self, paths};
 use crate::pg::control::{self, ControlFile};
 use crate::pg::place::{Locator, Place};
+use crate::pg::progress::Scan;
 use crate::pg::wal_effects::Decoded;
 use crate::pg::xact_log::FIRST_NORMAL;
 
@@ -87,7 +88,9 @@ impl Footprint {
         let (mut end, mut ended, mut revocable) = (fork.lsn, HashSet::new(), HashSet::new());
         let mut pruned = HashSet::new();
         reader.seek(end).ok_or_else(|| unreadable(end))?;
+        let mut scan = Scan::new("reading the WAL that the repair discards", "records");
         while let Some((record, contents)) = reader.next_decoded() {
+            scan.advance();
             end = record.end;
             ended.extend(self.add_record(&contents));
             pruned.extend(contents.pages().map(|page| page.place).filter(|_| contents.may_prune()));
@@ -110,6 +113,7 @@ impl Footprint {
         reader.begin_at(end);
         while end < fork.lsn && !ended.is_empty() {
             let (record, contents) = reader.next_decoded().ok_or_else(|| unreadable(end))?;
+            scan.advance();
             end = record.end;
             has_images &= !contents.changes_full_page_writes();
             if !has_images || ended.contains(&contents.xid()) {

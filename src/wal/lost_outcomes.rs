@@ -13,6 +13,7 @@ use rangemap::RangeInclusiveSet;
 use super::history;
 use crate::pg::control::ControlFile;
 use crate::pg::place::{Fork, Locator, Place};
+use crate::pg::progress::Scan;
 use crate::pg::wal_effects::Checkpoint;
 use crate::pg::walreader::WalReader;
 use crate::pg::xact_log::{FIRST_NORMAL, Status, StoredLog, precedes};
@@ -100,8 +101,10 @@ fn changed_blocks(
     }
     let mut end = first.redo;
     reader.begin_at(end);
+    let mut scan = Scan::new("reading the WAL of the discarded transactions", "records");
     while end < fork {
         let (record, contents) = reader.next_decoded()?;
+        scan.advance();
         end = record.end;
         if transactions.contains(&contents.xid()) {
             for place in contents.pages().map(|page| page.place).filter(|place| place.fork == Fork::Main) {

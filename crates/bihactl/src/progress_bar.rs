@@ -1,7 +1,9 @@
-//! The line on a terminal that shows how far a comparison is.
+//! Shows how far a comparison is: a terminal gets a bar, and any other output gets a line from time to time.
 
 use std::io::{IsTerminal, stderr};
 use std::time::{Duration, Instant};
+
+use biha_io::ScanProgress;
 
 use crate::sql::verification::Progress;
 use crate::{render, ui};
@@ -9,25 +11,38 @@ use crate::{render, ui};
 /// With this many characters in the bar, the line fits into 80 columns.
 const WIDTH: usize = 24;
 
-#[derive(Clone, Copy)]
 pub struct ProgressBar {
     started: Instant,
+    /// `None` on a terminal.
+    lines: Option<ScanProgress>,
 }
 
 impl ProgressBar {
-    /// `None` unless standard error is a terminal that can overwrite a line.
-    pub fn on_terminal() -> Option<ProgressBar> {
-        let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
-        (stderr().is_terminal() && !is_dumb).then(|| ProgressBar { started: Instant::now() })
+    pub fn start() -> ProgressBar {
+        let lines = (!can_overwrite_line()).then(|| ScanProgress::new("comparing the data", "MB"));
+        ProgressBar { started: Instant::now(), lines }
     }
 
-    pub fn draw(self, progress: Progress) {
-        ui::overwrite_line(&line(progress, self.started.elapsed()));
+    pub fn draw(&mut self, progress: Progress) {
+        let Some(lines) = &mut self.lines else {
+            return ui::overwrite_line(&line(progress, self.started.elapsed()));
+        };
+        lines.set_total(progress.total.unsigned_abs() >> 20);
+        if let Some(line) = lines.advance_to(progress.done.unsigned_abs() >> 20) {
+            ui::say(&line);
+        }
     }
 
     pub fn erase() {
-        ui::overwrite_line("");
+        if can_overwrite_line() {
+            ui::overwrite_line("");
+        }
     }
+}
+
+fn can_overwrite_line() -> bool {
+    let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
+    stderr().is_terminal() && !is_dumb
 }
 
 fn line(Progress { done, total }: Progress, elapsed: Duration) -> String {

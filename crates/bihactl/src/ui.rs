@@ -2,11 +2,30 @@
 
 use std::io::{self, Write};
 
+use biha_io::ScanProgress;
+
 use crate::report::{self, Finished};
 
 /// Prints what is being done.
 pub fn say(text: &str) {
     tell(&format!("bihactl: {text}\n"));
+}
+
+/// Passes the items on, and prints the progress if the loop over them takes long.
+pub fn with_progress<Items: IntoIterator>(
+    activity: &str,
+    unit: &'static str,
+    items: Items,
+) -> impl Iterator<Item = Items::Item> + use<Items> {
+    let items = items.into_iter();
+    let mut progress = ScanProgress::new(activity, unit);
+    progress.set_total(items.size_hint().0 as u64);
+    (0..).zip(items).map(move |(done, item)| {
+        if let Some(line) = progress.advance_to(done) {
+            say(&line);
+        }
+        item
+    })
 }
 
 /// Prints something that changes nothing, but that the operator may not expect.

@@ -16,6 +16,7 @@ use super::lost_commits;
 use crate::files::{create_private_directory, free_bytes, space, sync_directory, sync_parent, with_suffix};
 use crate::lifecycle::messages::{log, report, warn_could_not};
 use crate::lifecycle::restart::signals::operator_stop_came;
+use crate::pg::progress::Scan;
 use crate::pg::xlog;
 use crate::settings::guc;
 use crate::wal::lost::{self, Set};
@@ -264,6 +265,7 @@ impl Keeper<'_> {
             sync_parent(directory)?;
         }
         create_private_directory(unfinished)?;
+        let mut scan = Scan::new("keeping the discarded WAL", "files");
         for name in files {
             if operator_stop_came() {
                 return Err(io::Error::other("the server is being stopped"));
@@ -271,6 +273,7 @@ impl Keeper<'_> {
             let to = unfinished.join(name);
             fs::copy(self.wal_file(name), &to)?;
             File::open(to)?.sync_all()?;
+            scan.advance();
         }
         sync_directory(unfinished)
     }

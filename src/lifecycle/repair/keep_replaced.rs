@@ -2,8 +2,8 @@
 //!
 //! pg_rewind replaces the pages that this node's WAL mentions since the last common checkpoint, cuts each relation to the source's length,
 //! and copies all other files (`decide_file_action` in filemap.c). So the set of a rewind has that WAL, the ends of the longer
-//! relations, and those other files. It also has the catalogs, which the cluster will soon change. Its size depends
-//! on the amount of WAL, and hardly on the size of the tables.
+//! relations, and those other files, except the maps of tables. It also has the catalogs, which the cluster will soon change. Its size depends
+//! on the amount of WAL, and hardly on the number or the size of the tables.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -24,6 +24,7 @@ use crate::lifecycle::messages::{log, warn_could_not};
 use crate::lifecycle::restart::signals::operator_stop_came;
 use crate::pg::block::{self, Fork, Place};
 use crate::pg::control::ControlFile;
+use crate::pg::progress::Scan;
 use crate::pg::{exec, page_scan, xlog};
 use crate::settings::guc;
 use crate::wal::footprint::Footprint;
@@ -99,16 +100,16 @@ impl Overwritten {
     ) -> io::Result<Overwritten> {
         let (mut whole, mut relations) = (vec![PathBuf::from("PG_VERSION")], Vec::new());
         let (mut catalogs, mut overwritten) = (BTreeSet::new(), Vec::new());
-        page_scan::for_each_file(Path::new(""), |path, first| {
+        page_scan::for_each_file(Path::new(""), "listing what the rewind replaces", |path, first| {
             overwritten.extend(footprint.relations.get(&first.locator()).map(|_| path.to_owned()));
             match first.fork {
                 Fork::Main if is_catalog_in_use(first) => {
                     catalogs.extend([(path.metadata()?.len(), path.to_owned())])
                 }
                 Fork::Main => relations.push(path.to_owned()),
-                // VACUUM rebuilds this map.
-                Fork::FreeSpace => {}
-                _ => whole.push(path.to_owned()),
+                // VACUUM rebuilds both maps, and a copy would cost a file for each table.
+                Fork::FreeSpace | Fork::Visibility => {}
+                Fork::Init => whole.push(path.to_owned()),
             }
             Ok(())
         })?;
@@ -194,11 +195,13 @@ impl Overwritten {
                 .sum::<io::Result<u64>>()?,
             rewind,
         )?;
+        let mut scan = Scan::new("keeping the replaced data", "files");
         for (file, offset) in copies {
             if operator_stop_came() {
                 return Err(io::ErrorKind::Interrupted.into());
             }
             copy_from(file, offset, &set.join(file)).map_err(|error| with_path(file, &error))?;
+            scan.advance();
         }
         fs::write(set.join(MANIFEST), serde_json::to_vec(&self.manifest)?)?;
         exec::sync_file_system(&set)?;

@@ -71,7 +71,7 @@ impl LostHints {
             );
         }
         let mut changed = 0;
-        page_scan::for_each_file(data, |path, first| {
+        page_scan::for_each_file(data, "clearing hint bits", |path, first| {
             if first.fork == Fork::Main && self.heaps.contains(&first.locator()) {
                 changed += self.clear_segment(path, first, edits)?;
             }
@@ -108,7 +108,7 @@ fn candidates(outcomes: &LostOutcomes) -> io::Result<BTreeSet<Locator>> {
     if outcomes.transactions.is_empty() {
         return Ok(found);
     }
-    page_scan::for_each_file(Path::new(""), |_, first| {
+    page_scan::for_each_file(Path::new(""), "listing the changed relations", |_, first| {
         if outcomes.may_have_changed(first.locator()) {
             found.insert(first.locator());
         }

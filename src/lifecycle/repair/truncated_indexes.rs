@@ -15,7 +15,7 @@ pub struct RelationSizes(Vec<(PathBuf, Place, u64)>);
 impl RelationSizes {
     pub fn read(data: &Path) -> io::Result<Self> {
         let mut sizes = Vec::new();
-        page_scan::for_each_file(data, |path, first| {
+        page_scan::for_each_file(data, "measuring the relations", |path, first| {
             if first.fork == Fork::Main {
                 sizes.push((path.to_owned(), first, length(path)?));
             }

@@ -2,21 +2,20 @@
 
 use std::fmt;
 use std::future::{Future, poll_fn};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use once_cell::sync::OnceCell;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 use tokio::time;
-use tokio_postgres::error::{DbError, SqlState};
+use tokio_postgres::error::{DbError, Severity, SqlState};
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{AsyncMessage, Connection};
 use tokio_postgres::{Row, SimpleQueryMessage};
 
 use super::tls::Tls;
-use crate::{interrupt, report};
+use crate::{interrupt, report, ui};
 
 /// How long an answer may take unless [`Client::set_timeout`] says otherwise.
 pub const STATEMENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -81,22 +80,36 @@ impl From<tokio_postgres::Error> for SqlError {
     }
 }
 
-/// Receives the server's notices. They are discarded while there is no handler.
-type NoticeHandler = Arc<OnceCell<Box<dyn Fn(&DbError) + Send + Sync>>>;
+/// The server's notices on one connection.
+#[derive(Default)]
+struct Notices {
+    /// Notices are discarded while there is no handler.
+    handler: Option<NoticeHandler>,
+    last_at: Option<Instant>,
+}
+
+type NoticeHandler = Box<dyn FnMut(&DbError) + Send>;
+
+fn lock(notices: &Mutex<Notices>) -> MutexGuard<'_, Notices> {
+    notices.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Runs requests. When it is dropped it does not wait for the lookup of a name that hangs.
 struct Waiter {
     runtime: Option<Runtime>,
     /// The task that serves the connection, unless the server has failed to answer.
     connection: Option<JoinHandle<()>>,
+    notices: Arc<Mutex<Notices>>,
 }
 
 impl Waiter {
     fn new() -> std::io::Result<Waiter> {
-        Ok(Waiter { runtime: Some(Builder::new_current_thread().enable_all().build()?), connection: None })
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        Ok(Waiter { runtime: Some(runtime), connection: None, notices: Arc::default() })
     }
 
-    /// The outcome of `work`, unless the timeout or a signal comes first.
+    /// The outcome of `work`, unless the timeout or a signal comes first. Each notice shows that the server works, and restarts the
+    /// timeout.
     fn wait<T>(
         &self,
         timeout: Duration,
@@ -106,7 +119,8 @@ impl Waiter {
         runtime.block_on(async {
             let start = Instant::now();
             let mut work = std::pin::pin!(work);
-            while start.elapsed() < timeout {
+            let silent_since = || lock(&self.notices).last_at.map_or(start, |notice| notice.max(start));
+            while silent_since().elapsed() < timeout {
                 if interrupt::requested() {
                     return Err(SqlError::Interrupted);
                 }
@@ -123,17 +137,20 @@ impl Waiter {
         &mut self,
         client: tokio_postgres::Client,
         mut connection: Connection<S, T>,
-        notices: NoticeHandler,
     ) -> tokio_postgres::Client
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
         T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         if let Some(runtime) = &self.runtime {
+            let notices = Arc::clone(&self.notices);
             // An error of the connection also fails the next request, and is reported there.
             let task = runtime.spawn(async move {
                 while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
-                    if let (AsyncMessage::Notice(notice), Some(handle)) = (message, notices.get()) {
+                    let AsyncMessage::Notice(notice) = message else { continue };
+                    let mut notices = lock(&notices);
+                    notices.last_at = Some(Instant::now());
+                    if let Some(handle) = &mut notices.handler {
                         handle(&notice);
                     }
                 }
@@ -165,7 +182,6 @@ pub struct Client {
     tls: Tls,
     /// It is dropped after `client`.
     waiter: Waiter,
-    notices: NoticeHandler,
     timeout: Duration,
     /// The server's major version; 0 if it is unknown.
     major: u32,
@@ -191,9 +207,8 @@ impl Client {
             .and_then(|digits| digits.parse().ok())
             .unwrap_or(0);
         let is_superuser = connection.parameter("is_superuser") == Some("on");
-        let notices = NoticeHandler::default();
-        let client = Some(waiter.keep(client, connection, Arc::clone(&notices)));
-        let mut client = Client { client, tls, waiter, notices, timeout, major, has_missed_answer: false };
+        let client = Some(waiter.keep(client, connection));
+        let mut client = Client { client, tls, waiter, timeout, major, has_missed_answer: false };
         let settings = client
             .session_settings()
             .filter(|(name, _)| is_superuser || *name != biha_core::PRIVILEGED_SETTING)
@@ -218,6 +233,14 @@ impl Client {
         Ok(())
     }
 
+    /// Runs requests that may take any time, as long as the server reports their progress within the present timeout.
+    pub fn while_progressing<T>(&mut self, requests: impl FnOnce(&mut Client) -> T) -> Result<T, SqlError> {
+        self.batch_execute("SET statement_timeout = 0")?;
+        let result = requests(self);
+        self.set_timeout(self.timeout.saturating_sub(GRACE_PERIOD))?;
+        Ok(result)
+    }
+
     /// Lets statements take any time. TCP keepalives still detect a lost server, and the server ends a statement whose client was killed.
     pub fn remove_timeouts(&mut self) -> Result<(), SqlError> {
         self.batch_execute("SET statement_timeout = 0; SET client_connection_check_interval = '1s'")?;
@@ -226,9 +249,18 @@ impl Client {
     }
 
     /// Passes the server's notices to `handle` while a request waits. A connection keeps its first handler.
-    pub fn on_notice(&mut self, handle: impl Fn(&DbError) + Send + Sync + 'static) -> Result<(), SqlError> {
-        self.notices.get_or_init(|| Box::new(handle));
+    pub fn on_notice(&mut self, handle: impl FnMut(&DbError) + Send + 'static) -> Result<(), SqlError> {
+        lock(&self.waiter.notices).handler.get_or_insert_with(|| Box::new(handle));
         self.batch_execute("SET client_min_messages = notice")
+    }
+
+    /// Prints the notices with which a node reports the progress of long scans.
+    pub fn show_progress_of(&mut self, node: i32) -> Result<(), SqlError> {
+        self.on_notice(move |notice| {
+            if notice.parsed_severity() == Some(Severity::Notice) {
+                ui::say(&format!("node {node}: {}", notice.message()));
+            }
+        })
     }
 
     /// Closes the connection from now on if an answer takes longer. Unlike [`Client::set_timeout`], this needs nothing from the server.

@@ -145,7 +145,7 @@ impl ServerFacts {
             configuration: Configuration::read(client),
             logins: call(client, "biha.check_logins()", LOGINS, |row| Ok((row.try_get(0)?, row.try_get(1)?)))
                 .map(BTreeMap::from_iter),
-            unreadable_files: one(client, UNREADABLE, |row| row.try_get(0)),
+            unreadable_files: unreadable_files(client),
             collations: rows(client, COLLATIONS, |row| {
                 Ok(Collation {
                     database: row.try_get::<_, LossyText>(0)?.0,
@@ -327,6 +327,12 @@ fn check_health(client: &mut Client, view: &ClusterView, timeout: Duration) -> a
         .or_else(|_| Ok(Health { problems: health::listed(client, view)?, ..Health::default() }));
     client.set_timeout(timeout)?;
     health
+}
+
+/// The search takes a second for each 100,000 files, and much longer on a cold disk.
+fn unreadable_files(client: &mut Client) -> Answer<String> {
+    let search = |client: &mut Client| one(client, UNREADABLE, |row| row.try_get(0));
+    client.while_progressing(search).map_err(|error| why(&error))?
 }
 
 fn missing_rights(client: &mut Client) -> Answer<Vec<String>> {

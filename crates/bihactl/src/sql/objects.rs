@@ -104,7 +104,8 @@ pub fn create_objects(objects: &Objects<'_>, created: &mut Created) -> Result<()
         run(&mut session, &format!("ALTER ROLE {USER} SET {name} = '{value}'"))?;
     }
     run(&mut session, &format!("GRANT {groups} TO {USER}"))?;
-    for database in existing::databases(&mut session)? {
+    for database in ui::with_progress("revoking pg_promote", "databases", existing::databases(&mut session)?)
+    {
         if let Err(error) = keep_from_promoting(&at(objects.login, &database), &database, created) {
             interrupt::check()?;
             ui::warn(

@@ -94,7 +94,6 @@ pub struct Request<'a> {
     /// Bytes per second, as `pg_size_bytes()` reads them.
     pub max_rate: &'a str,
     pub max_lag_seconds: u32,
-    pub reports_progress: bool,
 }
 
 impl Request<'_> {
@@ -103,8 +102,8 @@ impl Request<'_> {
         client.remove_timeouts()?;
         let rows = client.query(
             "SELECT * FROM biha.verify(nullif($1::text[], '{}'), nullif($2::text[], '{}'), pg_size_bytes($3), \
-             make_interval(secs => $4), $5)",
-            &[&self.databases, &self.tables, &self.max_rate, &f64::from(self.max_lag_seconds), &self.reports_progress],
+             make_interval(secs => $4), true)",
+            &[&self.databases, &self.tables, &self.max_rate, &f64::from(self.max_lag_seconds)],
         )?;
         Ok(rows.iter().map(Finding::read).collect::<Result<_, _>>()?)
     }

@@ -11,6 +11,7 @@ use tempfile::TempDir;
 
 use crate::message_texts::PG_WALDUMP_ERRORS;
 use crate::tools::{Show, Tools, run};
+use crate::ui;
 
 /// The result if there is no fault.
 pub const WHOLE: &str = "a recovery would find all WAL";
@@ -91,7 +92,7 @@ pub fn check(
     let mut window = Window { tools, wal, directory: tempfile::tempdir()?, segments: Vec::new() };
     let most = usize::try_from(TOGETHER / wal.segment_size.bytes())?.max(2);
     let (mut report, mut missing) = (Report::default(), Vec::new());
-    for segment in from..=to {
+    for segment in ui::with_progress("checking the WAL", "files", from..=to) {
         let name = wal.file(segment);
         if !place(&name, &window.path(segment))? {
             missing.push(name);

@@ -146,6 +146,7 @@ mod restart_in_place;
 mod restore;
 mod rewind_interrupted;
 mod rotation;
+mod scan_progress;
 mod schedule;
 mod secrets_in_commands;
 mod server_features;

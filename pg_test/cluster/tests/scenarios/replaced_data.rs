@@ -101,6 +101,8 @@ fn the_files_that_a_rewind_has_replaced_truncated_or_removed_are_restored() {
         leader.query("CHECKPOINT")?;
         leader.query("TRUNCATE invoice")?;
         rewind(cluster)?;
+        let maps = shell(cluster.node(1), "find pg_biha -name '*_vm' -o -name '*_fsm'")?;
+        ensure!(maps.trim().is_empty(), "the set grows with the number of tables: {maps}");
         ensure!(cluster.node(1).value("TABLE rolled_back")? == "1", "the rewind has copied no damage");
         let counts = ["rolled_back", "dropped", "invoice", "only_here"]
             .map(|table| format!("(SELECT count(*) FROM {table})"));

@@ -134,6 +134,7 @@ fn ask(login: &Login, node: &NodeView, scan: bool) -> Result<Vec<(Page, String)>
     let mut client = login.at(&node.host, node.port).connect().map_err(|e| format!("{e:#}"))?;
     if scan {
         client.set_timeout(SCAN_TIMEOUT).map_err(|e| describe(&e))?;
+        client.show_progress_of(node.id).map_err(|e| describe(&e))?;
     }
     let rows = client.query(FIND, &[&scan]).map_err(|e| match e.code() {
         Some(&SqlState::UNDEFINED_FUNCTION) => "its biha is older than 0.3.0, or the extension was not updated\n\

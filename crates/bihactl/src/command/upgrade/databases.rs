@@ -9,6 +9,7 @@ use super::host::Host;
 use super::tasks::{Goal, Task};
 use crate::checks::Findings;
 use crate::sql::{self, Client, describe};
+use crate::ui;
 
 /// Transform modules need their language's library, whose name is shorter (`library_name_compare` in pg_upgrade).
 const LIBRARIES: &str = "\
@@ -48,7 +49,8 @@ pub fn check(
     let install = format!(
         "Install its package for PostgreSQL {version} on every host, or drop the objects that need it."
     );
-    for database in sql::databases(&mut host.superuser_session("biha_db")?)? {
+    let databases = sql::databases(&mut host.superuser_session("biha_db")?)?;
+    for database in ui::with_progress("checking extensions and collations", "databases", databases) {
         let mut old = host.superuser_session(&database)?;
         for library in old.query(LIBRARIES, &[])?.iter().map(|row| row.get::<_, String>(0)) {
             if loaded.insert(library.clone())

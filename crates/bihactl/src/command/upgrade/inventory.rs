@@ -16,6 +16,7 @@ use crate::checks::Findings;
 use crate::conf::items;
 use crate::local_server::LocalServer;
 use crate::sql::{self, Client, Login, LossyText};
+use crate::ui;
 
 const CHECKSUMS: &str = "Data page checksum version";
 /// A follower's table files are read with the leader's control file, so these fields must be equal everywhere.
@@ -157,7 +158,7 @@ impl Inventory {
             invalidated(host)
         );
         let queries = Vec::from_iter(OF_DATABASE.into_iter().chain([(Kind::Indexes, indexes.as_str())]));
-        for database in sql::databases(&mut first)? {
+        for database in ui::with_progress("reading the catalogs", "databases", sql::databases(&mut first)?) {
             let mut session = open(&database)?;
             queries.iter().try_for_each(|(kind, query)| inventory.read(&mut session, *kind, query))?;
             visit(&database, &mut session)?;

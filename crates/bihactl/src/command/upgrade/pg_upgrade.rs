@@ -11,11 +11,11 @@ use tempfile::TempDir;
 use super::host::{Host, Temporary, entries};
 use crate::conf::{include_line, setting_line};
 use crate::datadir::PRIVATE_PREFIX;
-use crate::files;
 use crate::hint::quoted;
 use crate::local_server::arguments::Arguments;
 use crate::sql::{self, Login};
 use crate::tools::{Show, run_supervised};
+use crate::{files, ui};
 
 /// pg_upgrade's default. Its servers listen only in a private directory, so the port cannot be in use.
 const PORT: u16 = 50432;
@@ -201,7 +201,8 @@ pub fn rehearse(host: &Host, target: &Temporary, accepted: &[String]) -> Result<
     } else {
         &["--schema-only"]
     };
-    for database in sql::databases(&mut host.superuser_session("biha_db")?)? {
+    let databases = sql::databases(&mut host.superuser_session("biha_db")?)?;
+    for database in ui::with_progress("rehearsing the upgrade", "databases", databases) {
         let mut restore = client(host, "pg_restore", &new);
         restore.args(["--create", "--exit-on-error", "--no-tablespaces"]);
         restore.args((host.new.version >= 17).then_some("--transaction-size=1000"));

@@ -411,7 +411,8 @@ fn check_host(findings: &mut Findings, tasks: &mut Vec<Task>, host: &mut Host) -
 /// Fails at once, because the further checks would fill the running server's disk.
 fn check_space(host: &Host) -> Result<()> {
     let mut copied = 0;
-    for database in sql::databases(&mut host.superuser_session("biha_db")?)? {
+    let databases = sql::databases(&mut host.superuser_session("biha_db")?)?;
+    for database in ui::with_progress("measuring the catalogs", "databases", databases) {
         copied +=
             host.superuser_session(&database)?.query_one(CATALOG_BYTES, &[])?.get::<_, i64>(0).unsigned_abs();
     }

@@ -67,6 +67,7 @@ fn ask(login: &Login) -> Result<Answers> {
     client.set_timeout(QUERY_TIMEOUT)?;
     let (view, _) = read_view(&mut client)?;
     let own: i32 = client.query_one(OWN_NUMBER, &[])?.get(0);
+    client.show_progress_of(own)?;
     let servers = thread::scope(|scope| {
         let others = view.nodes.iter().filter(|node| node.id != own);
         let asked: Vec<_> = others.map(|node| (node.id, scope.spawn(|| ask_at(login, node)))).collect();
@@ -94,6 +95,7 @@ fn ask_at(login: &Login, node: &NodeView) -> Result<ServerFacts, Silence> {
     let connected = || -> Result<Client> {
         let mut client = connect_when_open(&login.at(&node.host, node.port))?;
         client.set_timeout(QUERY_TIMEOUT)?;
+        client.show_progress_of(node.id)?;
         match client.query_one(OWN_NUMBER, &[])?.try_get::<_, i32>(0)? {
             id if id == node.id => Ok(client),
             other => Err(anyhow!("node {other} answers at its address, {}:{}", node.host, node.port)),

@@ -81,7 +81,8 @@ pub fn databases(client: &mut Client) -> Result<Vec<String>> {
 /// Databases that have unlogged tables, with their number.
 pub fn unlogged_tables(login: &Login) -> Result<Vec<(String, i64)>> {
     let mut found = Vec::new();
-    for database in databases(&mut superuser_session(login)?)? {
+    let databases = databases(&mut superuser_session(login)?)?;
+    for database in ui::with_progress("looking for unlogged tables", "databases", databases) {
         let query = "SELECT count(*) FROM pg_class WHERE relpersistence = 'u' AND relkind IN ('r', 'm')";
         let count = superuser_session(&at(login, &database))
             .and_then(|mut client| Ok(one(&mut client, query)?.try_get(0)?));

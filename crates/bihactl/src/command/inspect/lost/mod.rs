@@ -172,14 +172,20 @@ fn recover(args: &Lost, node: &LocalServer, branch: &Branch, output: &Path) -> R
     ui::say(&format!("recovering the copy to the fork at {}", branch.fork));
     let private = copy.start_at_fork(&args.libraries, &login.user)?;
     let mut before = BTreeMap::new();
-    for (oid, name) in compare::databases(&private, &copy.records)? {
+    for (oid, name) in ui::with_progress(
+        "saving the rows at the fork",
+        "databases",
+        compare::databases(&private, &copy.records)?,
+    ) {
         before.insert(oid, Before::save(&Login { dbname: name, ..private.clone() }, oid, &copy));
         interrupt::check()?;
     }
     ui::say("replaying the lost WAL");
     let private = copy.start_at_end(&login.user)?;
     summary.gaps.extend(compare::shared_catalogs(&private, &copy.records)?);
-    for (oid, name) in compare::databases(&private, &copy.records)? {
+    for (oid, name) in
+        ui::with_progress("comparing the rows", "databases", compare::databases(&private, &copy.records)?)
+    {
         let mut gaps = Vec::new();
         let compared = before.remove(&oid).unwrap_or_else(|| Ok(Before::default())).and_then(|before| {
             let login = Login { dbname: name.clone(), ..private.clone() };

@@ -65,25 +65,20 @@ pub fn run(args: &Verify) -> Result<()> {
 fn compare(args: &Verify) -> Result<Vec<Finding>> {
     let mut client = connect_to_data_node(&args.connect)?;
     check_function(&mut client)?;
-    let bar = ProgressBar::on_terminal();
-    if let Some(bar) = bar {
-        client.on_notice(move |notice| {
-            if let Some(progress) = Progress::from_notice(notice) {
-                bar.draw(progress);
-            }
-        })?;
-    }
+    let mut bar = ProgressBar::start();
+    client.on_notice(move |notice| {
+        if let Some(progress) = Progress::from_notice(notice) {
+            bar.draw(progress);
+        }
+    })?;
     let request = Request {
         databases: &args.database,
         tables: &args.table,
         max_rate: &args.max_rate,
         max_lag_seconds: args.max_lag,
-        reports_progress: bar.is_some(),
     };
     let findings = request.run(&mut client);
-    if bar.is_some() {
-        ProgressBar::erase();
-    }
+    ProgressBar::erase();
     findings.map_err(|error| match error {
         SqlError::Interrupted => anyhow!("the comparison was interrupted"),
         // The usual hint about locks does not apply.

@@ -180,20 +180,19 @@ impl Comparison {
                 });
             }
         }
-        let (bar, bytes) = (ProgressBar::on_terminal(), |item: &Item<'_>| i64::from(item.count) * PAGE_BYTES);
+        let mut bar = ProgressBar::start();
+        let bytes = |item: &Item<'_>| i64::from(item.count) * PAGE_BYTES;
         let mut progress = Progress { done: 0, total: contents.iter().map(bytes).sum() };
         let mut ranges =
             contents.iter().flat_map(|item| item.split(FANOUT)).enumerate().map(|(index, item)| {
-                if let Some(bar) = bar.filter(|_| index % BATCH == 0) {
+                if index % BATCH == 0 {
                     bar.draw(progress);
                 }
                 progress.done += bytes(&item);
                 item
             });
         let compared = self.compare(&mut ranges);
-        if bar.is_some() {
-            ProgressBar::erase();
-        }
+        ProgressBar::erase();
         compared
     }
 
