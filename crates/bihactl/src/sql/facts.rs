@@ -319,10 +319,14 @@ fn slots(client: &mut Client) -> Answer<Vec<Slot>> {
     })
 }
 
-/// Tries a session in every database, and allows a second for each.
+/// Tries a session in every database.
 fn check_health(client: &mut Client, view: &ClusterView, timeout: Duration) -> anyhow::Result<Health> {
-    let databases: i64 = client.query_one("SELECT count(*) FROM pg_database", &[])?.get(0);
-    client.set_timeout(timeout + Duration::from_secs(databases.unsigned_abs()))?;
+    /// The server ends its checks at the first database that takes longer (`src/pg/database_check.rs`).
+    const SECONDS_PER_DATABASE: u64 = 5;
+    let count = "SELECT count(*) FROM pg_database WHERE NOT datistemplate AND datname <> 'biha_db'";
+    let databases: i64 = client.query_one(count, &[])?.get(0);
+    let allowance = Duration::from_secs(SECONDS_PER_DATABASE * databases.unsigned_abs());
+    client.set_timeout(timeout + allowance)?;
     let health = health::checked(client, view, u16::MAX)
         .or_else(|_| Ok(Health { problems: health::listed(client, view)?, ..Health::default() }));
     client.set_timeout(timeout)?;

@@ -4,7 +4,7 @@ use anyhow::ensure;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::scenario::run;
 
-use crate::common::{LONG_ENOUGH, expect_exit};
+use crate::common::expect_exit;
 
 #[test]
 fn a_slow_comparison_reports_its_progress() {
@@ -25,12 +25,11 @@ fn doctor_reports_the_databases_that_it_has_checked() {
         let node = cluster.leader()?;
         let quick = expect_exit(cluster, node, &["doctor"], 0)?;
         ensure!(!quick.contains(REPORT), "{quick}");
-        for number in 0..11 {
+        for number in 0..6 {
             node.query(&format!("CREATE DATABASE customer_{number}"))?;
         }
-        // Each new worker sleeps for a second.
+        // Each new worker sleeps twice for a second.
         node.set("post_auth_delay", "1")?;
-        node.wait_value("the reload", "SHOW post_auth_delay", "1s", LONG_ENOUGH)?;
         let slow = expect_exit(cluster, node, &["doctor"], 0)?;
         ensure!(slow.contains(REPORT), "{slow}");
         node.set("post_auth_delay", "0")
