@@ -177,7 +177,7 @@ pub fn flushed() -> BTreeMap<i32, Lsn> {
 /// A session relies on a flag that the checkpointer sets when it has read `synchronous_standby_names`, whatever
 /// the session itself has read (syncrep.c:SyncRepWaitForLSN). During an immediate checkpoint, for which somebody
 /// waits, the checkpointer reads no settings.
-fn commits_wait() -> bool {
+pub fn commits_wait() -> bool {
     // SAFETY: the flag follows the array `lsn` in all releases, under different names. Only the checkpointer writes it.
     // Without the lock this may read the former value, as it would have a moment earlier.
     let status = unsafe { (&raw const (*pg_sys::WalSndCtl).lsn).add(1).cast::<u8>().read_volatile() };

@@ -15,7 +15,7 @@ use libc::{SIGINT, SIGTERM, c_int, c_void, siginfo_t};
 
 use crate::board;
 use crate::pg::signal::{self, Previous};
-use crate::pg::{compat, interrupts, postmaster, process, settings, walsender, xact};
+use crate::pg::{compat, interrupts, postmaster, process, walsender, xact};
 
 /// The signals that end PostgreSQL's wait for standbys: cancel and termination.
 const HELD_SIGNALS: [c_int; 2] = [SIGINT, SIGTERM];
@@ -58,9 +58,7 @@ pub fn begin() {
     note_session_setting();
     if !is_wanted() {
         // With `lossless = off` the guard holds nothing back, but it still lets SIGTERM end a worker's wait for standbys.
-        let has_standbys =
-            || settings::get(c"synchronous_standby_names").is_some_and(|names| !names.is_empty());
-        if process::is_extension_worker() && has_standbys() {
+        if process::is_extension_worker() && !LOWERED.load(Relaxed) && walsender::commits_wait() {
             hold_signals();
         }
         return;
