@@ -7,7 +7,7 @@ use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::{AtomicI32, AtomicU8, AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use once_cell::sync::OnceCell;
@@ -15,7 +15,7 @@ use pgrx::bgworkers::{BackgroundWorker, BackgroundWorkerStatus};
 use pgrx::prelude::*;
 
 use super::text::Text;
-use super::{database_worker, process, settings, wait};
+use super::{backends, database_worker, process, settings, wait};
 
 /// How long the check waits for a free background worker.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -157,10 +157,18 @@ fn exists(database: pg_sys::Oid) -> bool {
     }
 }
 
+/// The process ID of this session's last worker, if that worker was still running when it had reported.
+static LAST_WORKER: AtomicI32 = AtomicI32::new(0);
+
 fn run_worker(task: &str, report: &Report) -> Outcome {
     report.latch.store(process::my_latch(), SeqCst);
     let start = || database_worker::start_with("biha database check", "biha_database_check_main", task);
-    let Some(worker) = poll(SLOT_TIMEOUT, start) else {
+    let previous = LAST_WORKER.swap(0, SeqCst);
+    let start_after_previous = || {
+        poll(START_TIMEOUT, || (!backends::exists(previous)).then_some(()));
+        poll(SLOT_TIMEOUT, start)
+    };
+    let Some(worker) = start().or_else(start_after_previous) else {
         return Outcome::Unknown("no background worker is free (max_worker_processes)".to_owned());
     };
     // The worker's exit takes a third of its time, so the next check need not wait for that exit unless no other slot is free.
@@ -168,6 +176,7 @@ fn run_worker(task: &str, report: &Report) -> Outcome {
         let is_done = report.load().is_some() || matches!(worker.pid(), Err(BackgroundWorkerStatus::Stopped));
         is_done.then_some(())
     });
+    LAST_WORKER.store(worker.pid().unwrap_or(0), SeqCst);
     report.load().unwrap_or_else(|| {
         Outcome::Unknown(match has_ended {
             Some(()) => "the session was interrupted".to_owned(),

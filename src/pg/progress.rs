@@ -23,11 +23,16 @@ impl Scan {
 
 #[cfg(not(test))]
 fn report(line: String) {
-    // SAFETY: this is a plain variable of this process.
-    if unsafe { pgrx::pg_sys::IsUnderPostmaster } {
-        pgrx::notice!("{line}");
-    } else {
-        pgrx::log!("{line}");
+    // SAFETY: these are plain variables of this process. Each message ends with CHECK_FOR_INTERRUPTS, whose ERROR would skip the
+    // destructors of the scan, so interrupts are held meanwhile.
+    unsafe {
+        pgrx::pg_sys::InterruptHoldoffCount += 1;
+        if pgrx::pg_sys::IsUnderPostmaster {
+            pgrx::notice!("{line}");
+        } else {
+            pgrx::log!("{line}");
+        }
+        pgrx::pg_sys::InterruptHoldoffCount -= 1;
     }
 }
 
