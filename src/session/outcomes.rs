@@ -48,6 +48,15 @@ impl Client {
     fn slot(&self) -> Option<&'static Slot> {
         outcomes::slot(self.database_key, self.database.to_bytes())
     }
+
+    /// A client may name any text as its database, so the name is used only if the server has found that database.
+    fn slot_at_start(&self) -> Option<&'static Slot> {
+        if client::has_database() || self.was_admitted() { self.slot() } else { nameless_slot() }
+    }
+}
+
+fn nameless_slot() -> Option<&'static Slot> {
+    outcomes::slot(Key::of(c""), b"")
 }
 
 pub(super) fn note_authentication(has_succeeded: bool) {
@@ -124,7 +133,7 @@ pub fn note_error(condition: Condition<'_>, template: &CStr, text: &CStr) {
         Some(Some(client)) if client::has_started() => failure_of_statement(condition, template)
             .and_then(|(cause, attempt)| Some((client.slot()?, cause, attempt))),
         Some(Some(client)) => cause_at_start(client, condition, template)
-            .and_then(|cause| Some((client.slot()?, cause, Attempt::Session))),
+            .and_then(|cause| Some((client.slot_at_start()?, cause, Attempt::Session))),
         _ => refusal(condition).map(|(slot, cause)| (slot, cause, Attempt::Session)),
     };
     if let Some((slot, cause, attempt)) = failure.filter(|_| condition.is_from_server()) {
@@ -142,7 +151,7 @@ fn refusal(condition: Condition<'_>) -> Option<(&'static Slot, Cause)> {
     match outcomes::history(client.key) {
         ClientHistory::Admitted if !has_tried_authentication => Some((client.slot()?, Cause::Policy)),
         // A full server is a problem for any client, but a stranger may name any text as its database.
-        _ if &condition.code() == b"53300" => Some((outcomes::slot(Key::of(c""), b"")?, Cause::Policy)),
+        _ if &condition.code() == b"53300" => Some((nameless_slot()?, Cause::Policy)),
         // A password that PostgreSQL itself rejects has the SQLSTATE 28P01. With the other methods, such as LDAP, an outage of the
         // service looks like a wrong password. On a local socket the method is usually "peer", which needs no service.
         ClientHistory::FailedAuthentication if has_tried_authentication && client::addresses().is_some() => {

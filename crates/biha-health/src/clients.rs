@@ -147,7 +147,8 @@ impl Database {
         let detail = format!("{attempts}{place} fail: {}", failures.error);
         let remedy = match failures.cause {
             Cause::Policy => {
-                "Change the rule or setting that the error names. If the refusal is intended, run \"bihactl acknowledge\"."
+                "Change the rule or setting that the error names. If the refusal is intended, run \"bihactl acknowledge --subject\" \
+                 with the name of the database."
             }
             Cause::Unknown => {
                 "It is unknown whether the server or the clients cause these failures. Read this node's log and the clients' errors."

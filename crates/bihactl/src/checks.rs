@@ -7,6 +7,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use biha_core::{MAX_HOST_LENGTH, is_valid_host};
 use biha_io::ListenAddress;
 use biha_pgdata::paths;
 
@@ -287,10 +288,10 @@ pub fn start_paths(findings: &mut Findings, server: &LocalServer) {
 
 /// Checks the name or address at which the other nodes reach this one.
 pub fn host(findings: &mut Findings, host: &str) {
-    if host.is_empty() || host.contains(|c: char| c.is_whitespace() || c == ',' || c == '/') {
+    if !is_valid_host(host) {
         findings.error(
             format!("\"{host}\" is not a host name or address"),
-            "Give one name or address with --host.",
+            format!("Give one name or address of at most {MAX_HOST_LENGTH} characters with --host."),
         );
     } else if host == "localhost" || host.starts_with("127.") || host == "::1" {
         findings.warn(format!("nodes on other machines cannot reach \"{host}\""), "");
@@ -340,6 +341,18 @@ pub fn standby_names(findings: &mut Findings, now: &ServerSettings) {
 mod tests {
     use super::*;
     use crate::datadir::Running;
+
+    #[test]
+    fn a_host_is_refused_if_a_member_could_not_have_it() {
+        let is_refused = |text: &str| {
+            let mut findings = Findings::default();
+            host(&mut findings, text);
+            !findings.errors.is_empty()
+        };
+        let (longest, too_long) = ("a".repeat(MAX_HOST_LENGTH), "a".repeat(MAX_HOST_LENGTH + 1));
+        assert_eq!(["db_1.example", "fe80::1%eth0", &longest].map(is_refused), [false; 3]);
+        assert_eq!(["", "a b", "a,b", "a'b", "$HOST", &too_long].map(is_refused), [true; 6]);
+    }
 
     fn dir(content: Content) -> DataDir {
         DataDir {

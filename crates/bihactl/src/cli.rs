@@ -68,7 +68,7 @@ pub enum Command {
     Doctor(doctor::Doctor),
     #[command(about = "Show the rows that a failover has lost")]
     Lost(lost::Lost),
-    #[command(about = "End the reports of lost commits")]
+    #[command(about = "Acknowledge incidents and intended refusals")]
     Acknowledge(acknowledge::Acknowledge),
     #[command(about = "Write an archive for a bug report, without secrets")]
     Report(bug_report::Report),

@@ -383,3 +383,24 @@ fn a_full_server_is_an_outage_also_for_clients_that_it_has_never_admitted() {
         })
     });
 }
+
+#[test]
+fn a_problem_names_no_database_that_only_a_client_has_named() {
+    let builder = Cluster::builder()
+        .nodes(1)
+        .setting("max_connections", "30")
+        .setting("superuser_reserved_connections", "25");
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        let node = cluster.leader()?;
+        node.append("pg_hba.conf", "host all app all trust\n")?;
+        node.query("CREATE ROLE app LOGIN; SELECT pg_reload_conf()")?;
+        let open = |_| Session::open(&node.address, "biha_db", LONG_ENOUGH);
+        let admins = (0..5).map(open).collect::<Result<Vec<_>>>()?;
+        let subject = wait_until("the problem", LONG_ENOUGH, || {
+            expect_failure(attempt(node, "app", "secret", "SELECT"))?;
+            single(admins[0].query("SELECT subject FROM biha.problems() WHERE code = 'database_unusable'")?)
+        })?;
+        ensure!(subject.is_empty(), "the problem is about {subject}");
+        Ok(())
+    });
+}

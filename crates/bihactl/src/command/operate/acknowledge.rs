@@ -58,6 +58,12 @@ pub fn run(args: &Acknowledge) -> Result<()> {
     }
     if rows.is_empty() {
         ui::result("there is nothing to acknowledge");
+        if args.subject.is_some() {
+            ui::note(
+                "no incident or warning has that subject; \"bihactl status --json\" lists the subjects. Errors and critical problems \
+                 cannot be acknowledged",
+            );
+        }
     }
     Ok(())
 }

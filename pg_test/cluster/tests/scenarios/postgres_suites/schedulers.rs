@@ -65,9 +65,12 @@ fn pg_cron_and_pg_partman_work_in_a_synchronous_cluster() {
         let old = make_leader(cluster, cluster.others(first.id)[0].id)?;
         expect_work(old)?;
 
+        // biha would replace the frozen senders before the next job.
+        let is_job_near = "SELECT extract(second FROM now()) BETWEEN 50 AND 57";
+        old.wait_value("the end of a minute", is_job_near, "t", JOB_TIMEOUT)?;
         old.freeze_walsenders()?;
         old.query(NEXT_EVENT)?;
-        let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND backend_type ~ 'cron|partman'";
+        let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND client_port IS NULL AND datname = 'postgres'";
         old.wait_value("the commits of both extensions", waiting, "2", JOB_TIMEOUT)?;
         old.freeze()?;
         let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
