@@ -111,7 +111,8 @@ fn only_sessions_of_applications_can_hold_up_replay() {
 
 #[test]
 fn bihactl_ends_its_sessions_without_a_reset() {
-    run(test_name!(), Cluster::builder().nodes(2), &[], |cluster, _| {
+    // Without TLS the server takes a closed socket for an ordinary end.
+    run(test_name!(), Cluster::builder().nodes(2).encrypted(), &[], |cluster, _| {
         let leader = cluster.settle()?;
         let marks = Vec::from_iter(cluster.nodes().iter().map(|node| (node, node.log_mark())));
         for _ in 0..5 {
