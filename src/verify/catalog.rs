@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use pgrx::pg_sys;
 
 use super::Error;
+use super::names::qualified;
 use super::nodes::Nodes;
 use super::protocol::{Item, Request, Target};
 use crate::pg::raw_catalog::{Database, Relation, Storage};
@@ -36,18 +37,6 @@ pub struct Catalog {
 /// The relations of a database, or why its catalogs cannot be read.
 pub fn list(nodes: &mut Nodes<'_>, database: u32) -> Result<Result<Vec<Relation>, String>, Error> {
     nodes.ask_leader(&Request::Relations(database))
-}
-
-/// A qualified name as `biha.verify()` accepts it.
-pub fn qualified<'a>(parts: impl IntoIterator<Item = &'a String>) -> String {
-    let quote = |part: &String| {
-        let is_plain = |c: char| c.is_ascii_lowercase() || c == '_';
-        match part.starts_with(is_plain) && part.chars().all(|c| is_plain(c) || c.is_ascii_digit()) {
-            true => part.clone(),
-            false => biha_io::quote::identifier(part),
-        }
-    };
-    parts.into_iter().map(quote).collect::<Vec<_>>().join(".")
 }
 
 /// Whether the relation map in the directory of this catalog is compared together with the catalog.

@@ -15,7 +15,7 @@ use pgrx::pg_sys;
 use rangemap::RangeInclusiveSet;
 use serde::{Deserialize, Serialize};
 
-use super::catalog::qualified;
+use super::names::qualified;
 use crate::pg::block::{self, Fork, Page, Place};
 use crate::pg::control::ControlFile;
 use crate::pg::live_pages::{self, LivePages};

@@ -4,9 +4,10 @@ use std::collections::{BTreeSet, HashMap};
 
 use biha_core::Findings;
 
-use super::catalog::{self, Name, qualified};
+use super::catalog::{self, Name};
 use super::comparison::Comparison;
 use super::connection::Addresses;
+use super::names::qualified;
 pub use super::nodes::Limits;
 use super::nodes::Nodes;
 use super::protocol::{Item, Overview, Request, Target};

@@ -12,6 +12,7 @@ mod comparison;
 pub mod connection;
 pub mod databases;
 pub mod evidence;
+pub mod names;
 mod nodes;
 pub mod protocol;
 pub mod repair;

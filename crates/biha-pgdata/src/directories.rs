@@ -1,13 +1,7 @@
 //! The directories that PostgreSQL has in a data directory (`subdirs` in initdb.c), and their properties.
 
 use crate::table::TABLE;
-
-/// The directory is often empty, so clean-up jobs remove it, and an empty one can replace it.
-pub const OFTEN_EMPTY: u8 = 1;
-/// A base backup does not read the directory's content (`excludeDirContents` in basebackup.c). That of pg_wal is streamed.
-pub const NOT_IN_BACKUP: u8 = 1 << 1;
-/// The files in the directory have the state of transactions. A rewind keeps a copy of them.
-pub const TRANSACTION_STATE: u8 = 1 << 2;
+pub use crate::table::{NOT_IN_BACKUP, OFTEN_EMPTY, TRANSACTION_STATE};
 
 /// All directories, relative to the data directory, with parents before their children.
 pub fn all() -> impl Iterator<Item = &'static str> {

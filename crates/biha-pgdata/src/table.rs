@@ -7,8 +7,14 @@ use std::path::Path;
 use std::{fs, io};
 
 use self::Action::{Empty, Keep, Parent, Remove, Replace, Step};
-use crate::directories::{NOT_IN_BACKUP, OFTEN_EMPTY, TRANSACTION_STATE};
 use crate::paths;
+
+/// The directory is often empty, so clean-up jobs remove it, and an empty one can replace it.
+pub const OFTEN_EMPTY: u8 = 1;
+/// A base backup does not read the directory's content (`excludeDirContents` in basebackup.c). That of pg_wal is streamed.
+pub const NOT_IN_BACKUP: u8 = 1 << 1;
+/// The files in the directory have the state of transactions. A rewind keeps a copy of them.
+pub const TRANSACTION_STATE: u8 = 1 << 2;
 
 /// A column of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -20,7 +20,7 @@ use crate::pg::page_digest::Method;
 use crate::pg::place::Locator;
 use crate::pg::raw_catalog::Relation;
 use crate::pg::{heap_page, page_scan};
-use crate::verify::catalog::qualified;
+use crate::verify::names::qualified;
 use crate::verify::protocol::Request;
 use crate::wal::lost_outcomes::LostOutcomes;
 

@@ -240,19 +240,54 @@ fn no_part_of_bihactl_uses_a_higher_layer_and_no_command_uses_another() {
     assert!(wrong.is_empty(), "{}", describe(&wrong));
 }
 
-#[test]
-fn the_parts_of_bihactl_form_no_cycle() {
-    let mut uses = uses_in_bihactl();
+/// The uses that lie on a cycle, or between two cycles.
+fn cycles<T: Clone + Ord>(mut uses: BTreeMap<(T, T), String>) -> BTreeMap<(T, T), String> {
     // A part of a cycle both uses and is used. Removing all other parts repeatedly leaves only cycles.
     loop {
-        let (users, used): (BTreeSet<Part>, BTreeSet<Part>) = uses.keys().cloned().unzip();
+        let (users, used): (BTreeSet<T>, BTreeSet<T>) = uses.keys().cloned().unzip();
         let before = uses.len();
         uses.retain(|(from, to), _| used.contains(from) && users.contains(to));
         if uses.len() == before {
-            break;
+            return uses;
         }
     }
+}
+
+#[test]
+fn the_parts_of_bihactl_form_no_cycle() {
+    let uses = cycles(uses_in_bihactl());
     assert!(uses.is_empty(), "{}", describe(&uses));
+}
+
+/// Folders whose own modules form no cycle, each with the source directory of its crate.
+const FOLDERS_WITHOUT_CYCLES: [(&str, &[&str]); 5] = [
+    ("crates/bihactl/src", &["command", "upgrade"]),
+    ("crates/bihactl/src", &["command", "inspect", "lost"]),
+    ("crates/bihactl/src", &["ops", "setup"]),
+    ("src", &["verify"]),
+    ("crates/biha-pgdata/src", &[]),
+];
+
+#[test]
+fn the_modules_within_a_folder_form_no_cycle() {
+    for (source, folder) in FOLDERS_WITHOUT_CYCLES {
+        let source = root().join(source);
+        let child = |path: &[&str]| path.strip_prefix(folder)?.first().map(|name| (*name).to_owned());
+        let mut uses = BTreeMap::new();
+        for (path, code) in sources(&source.join(folder.join("/"))) {
+            let file = path.strip_prefix(&source).unwrap().to_str().unwrap();
+            let module: Vec<&str> =
+                file.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
+            let Some(user) = child(&module) else { continue };
+            for used in named_paths(&module, &code).iter().filter_map(|path| child(path)) {
+                if used != user && !file.ends_with("tests.rs") {
+                    uses.insert((user.clone(), used), file.to_owned());
+                }
+            }
+        }
+        assert!(!uses.is_empty(), "no use was found in {folder:?}");
+        assert_eq!(cycles(uses), BTreeMap::new(), "in {folder:?}");
+    }
 }
 
 #[test]

@@ -4,25 +4,20 @@
 //! The cluster parameters are a table, which cannot change before the commit point. Therefore each node starts with empty commands
 //! in postgresql.auto.conf, and removes them when the new cluster parameters have arrived.
 
-use std::collections::BTreeMap;
-
 use anyhow::Result;
 
-use super::Upgrade;
-use super::host::{Host, entries};
+use super::host::{ArchiveCommands, Host, entries};
+use super::options::Upgrade;
 use crate::checks::Findings;
 use crate::conf::{ARCHIVE_ACCESS, Parameters, Role, clean_auto_conf, setting_line};
 use crate::files;
 use crate::local_server::LocalServer;
 use crate::sql::parameters;
 
-/// Values of the parameters that access the archive.
-pub type Commands = BTreeMap<String, String>;
-
 /// The parameters that are set on this node in either role.
-pub fn in_use(server: &LocalServer, cluster: &Parameters) -> Commands {
+pub fn in_use(server: &LocalServer, cluster: &Parameters) -> ArchiveCommands {
     let lines = server.sources().into_iter().filter(|line| !line.file.ends_with("pg_biha/server.conf"));
-    let mut commands: Commands = lines.map(|line| (line.name, line.value)).collect();
+    let mut commands: ArchiveCommands = lines.map(|line| (line.name, line.value)).collect();
     commands.retain(|_, value| !value.is_empty());
     for (name, value) in [Role::Leader, Role::Follower].into_iter().flat_map(|role| cluster.of(role)) {
         commands.entry(name.clone()).or_insert_with(|| value.clone());
@@ -32,8 +27,8 @@ pub fn in_use(server: &LocalServer, cluster: &Parameters) -> Commands {
 }
 
 /// The values that replace `old`.
-pub fn replacement(findings: &mut Findings, old: &Commands, args: &Upgrade) -> Commands {
-    let mut new: Commands = old.keys().map(|name| (name.clone(), String::new())).collect();
+pub fn replacement(findings: &mut Findings, old: &ArchiveCommands, args: &Upgrade) -> ArchiveCommands {
+    let mut new: ArchiveCommands = old.keys().map(|name| (name.clone(), String::new())).collect();
     for (name, given) in
         [("archive_command", &args.archive_command), ("restore_command", &args.restore_command)]
     {
@@ -61,7 +56,7 @@ pub fn is_incomplete(host: &Host) -> Result<bool> {
     Ok(archives && statuses.iter().any(|path| path.extension().is_some_and(|ending| ending == "ready")))
 }
 
-fn replace_in_auto_conf(host: &Host, new: &Commands, lines: &str) -> Result<()> {
+fn replace_in_auto_conf(host: &Host, new: &ArchiveCommands, lines: &str) -> Result<()> {
     let file = host.pgdata.join("postgresql.auto.conf");
     let names: Vec<&str> = new.keys().map(String::as_str).collect();
     let (kept, _) = clean_auto_conf(&files::read(&file)?.unwrap_or_default(), &names);
@@ -69,17 +64,17 @@ fn replace_in_auto_conf(host: &Host, new: &Commands, lines: &str) -> Result<()> 
 }
 
 /// Keeps the new version away from the old archive. WAL accumulates meanwhile.
-pub fn suspend(host: &Host, new: &Commands) -> Result<()> {
+pub fn suspend(host: &Host, new: &ArchiveCommands) -> Result<()> {
     replace_in_auto_conf(host, new, &new.keys().map(|name| setting_line(name, "")).collect::<String>())
 }
 
 /// Ends the suspension if the new values have arrived, and otherwise stores them if this node leads. Returns whether it has ended.
-pub fn resume(host: &Host, new: &Commands) -> Result<bool> {
+pub fn resume(host: &Host, new: &ArchiveCommands) -> Result<bool> {
     let mut session = host.superuser_session("biha_db")?;
     // The node's file also has the new values during their trial, after which the old values return for a moment.
     let applied = session.query_one("SELECT version FROM biha.parameter_status()", &[])?.get(0);
     let applied = parameters::numbered(&mut session, applied)?.parameters;
-    let present: Commands =
+    let present: ArchiveCommands =
         applied.of_leader().into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     // The operator may have changed a value again before a node that was held back is upgraded.
     let has_arrived = |(name, wanted)| {

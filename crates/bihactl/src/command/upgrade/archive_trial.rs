@@ -7,8 +7,7 @@ use anyhow::Result;
 use biha_health::upgrade_tasks::Evidence;
 use biha_io::archive_command::{NO_SEGMENT, expand, private_environment, stage};
 
-use super::archive::Commands;
-use super::host::Host;
+use super::host::{ArchiveCommands, Host};
 use super::losses::Loss;
 use super::tasks::Task;
 use crate::tools::{Show, run_supervised};
@@ -29,7 +28,7 @@ const SHARED: &str = "archive:shared";
 const UNKNOWN: &str = "archive:unknown";
 const UNTESTED: &str = "archive:untested";
 
-fn command<'a>(commands: &'a Commands, name: &str) -> &'a str {
+fn command<'a>(commands: &'a ArchiveCommands, name: &str) -> &'a str {
     commands.get(name).map_or("", String::as_str)
 }
 
@@ -67,7 +66,7 @@ fn untested(host: &Host, failure: &str) -> Loss {
 }
 
 /// Returns what is wrong with the `new` commands on this host. Writes nothing to an archive that is known to be the old one.
-pub fn run(host: &Host, new: &Commands, accepted: &[String]) -> Result<Vec<Loss>> {
+pub fn run(host: &Host, new: &ArchiveCommands, accepted: &[String]) -> Result<Vec<Loss>> {
     let (store, old_store) = (command(new, "archive_command"), command(&host.archive, "archive_command"));
     let open = |commands| Archive::new(command(commands, "restore_command"), &host.pgdata, NO_SEGMENT);
     let (old_archive, new_archive) = (open(&host.archive)?, open(new)?);

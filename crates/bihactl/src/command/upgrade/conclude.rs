@@ -6,10 +6,10 @@ use anyhow::{Context, Result, anyhow, ensure};
 use biha_core::Mode;
 use biha_health::upgrade_tasks::Evidence;
 
-use super::journal::pause_point;
+use super::pause_point::pause_point;
 use super::session::{Session, named};
-use super::tasks::{self, Task};
-use super::{archive, install, pg_upgrade};
+use super::tasks::Task;
+use super::{archive, debian, install, pg_upgrade, task_list};
 use crate::directory_state::upgrade::Stage;
 use crate::hint::{self, bihactl};
 use crate::outcome::refused;
@@ -132,7 +132,7 @@ impl Session<'_> {
             archive::suspend(self.host(), &self.journal.plan()?.archive)?;
         }
         if let Some(relocation) = self.host().relocation.clone() {
-            relocation.apply(&mut self.journal.host)?;
+            debian::relocate(&relocation, &mut self.journal.host)?;
         }
         Ok(Stage::Installed)
     }
@@ -183,7 +183,7 @@ impl Session<'_> {
 
     fn store_tasks(&self, tasks: &[Task]) -> Result<()> {
         self.retry("the leader to store the remaining tasks", || {
-            tasks::store(self.host(), tasks).map(|()| true)
+            task_list::store(self.host(), tasks).map(|()| true)
         })
     }
 
@@ -198,7 +198,7 @@ impl Session<'_> {
             host.pgdata.display()
         ));
         if self.leads {
-            tasks::list(&self.journal);
+            task_list::print(&self.journal);
         }
         Ok(())
     }

@@ -6,13 +6,19 @@ use std::str::FromStr;
 use anyhow::{Result, ensure};
 use biha_core::Position;
 use biha_pgdata::ControlData;
+use serde::{Deserialize, Serialize};
 
-use super::journal::Checkpoint;
 use crate::conf::{STANDBY_LIMITS, setting_line};
 use crate::tools::Tools;
 
 /// An upper bound for a checkpoint record together with the header of a page that it crosses into.
 const CHECKPOINT_BYTES: u64 = 160;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    pub system_identifier: u64,
+    pub position: Position,
+}
 
 pub struct ControlFile(ControlData);
 

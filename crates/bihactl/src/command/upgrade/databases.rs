@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use postgres_protocol::escape::escape_literal;
 
-use super::host::Host;
+use super::host::{BIHA_VERSION, Host};
 use super::tasks::{Goal, Task};
 use crate::checks::Findings;
 use crate::sql::{self, Client, describe};
@@ -40,9 +40,9 @@ pub fn check(
     let available: BTreeMap<String, Option<String>> =
         available.iter().map(|row| (row.get(0), row.get(1))).collect();
     let (version, mut tasks, mut loaded) = (host.new.version, Vec::new(), BTreeSet::new());
-    if available.get("biha").and_then(Option::as_deref) != Some(super::BIHA_VERSION) {
+    if available.get("biha").and_then(Option::as_deref) != Some(BIHA_VERSION) {
         findings.error(
-            format!("PostgreSQL {version} does not have biha {}", super::BIHA_VERSION),
+            format!("PostgreSQL {version} does not have biha {BIHA_VERSION}"),
             "Install the same version of biha for both versions of PostgreSQL.",
         );
     }

@@ -6,10 +6,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use biha_pgdata::mounts::is_mount_point;
-use serde::{Deserialize, Serialize};
 
 use super::host::{Host, entries};
-use super::journal::{Journal, pause_point};
+use super::journal::Journal;
+use super::pause_point::pause_point;
+use super::relocation::Relocation;
 use crate::checks::Findings;
 use crate::files;
 use crate::hint;
@@ -17,133 +18,90 @@ use crate::local_server::debian::DebianCluster;
 
 const DATA: &str = "/var/lib/postgresql";
 
-/// An old path and a new path.
-type Move = [String; 2];
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Relocation {
-    configuration: Move,
-    /// `None` if the data directory stays where it is.
-    data: Option<Move>,
-    /// The beginning of the names of the cluster's files in /var/run/postgresql.
-    runtime: Move,
+/// Decides which paths change, and checks that the cluster can be moved there.
+pub fn plan_relocation(findings: &mut Findings, host: &Host, cluster: &DebianCluster) -> Result<Relocation> {
+    let (name, new) = (&cluster.name, host.new.version);
+    let both = |prefix: &str, separator: char| {
+        [host.old.version, new].map(|version| format!("{prefix}/{version}{separator}{name}"))
+    };
+    let bindir = format!("/usr/lib/postgresql/{new}/bin");
+    if fs::canonicalize(&bindir).ok() != fs::canonicalize(&host.new.bindir).ok() {
+        findings.error(
+            format!("pg_ctlcluster would start this cluster with the programs in {bindir}"),
+            format!("Specify --to-bindir {bindir}"),
+        );
+    }
+    let mut data = Some(both(DATA, '/')).filter(|[old, _]| Path::new(old) == host.pgdata);
+    let holder = host.pgdata.parent().unwrap_or(&host.pgdata);
+    let mut links = host.tablespaces()?.into_iter().chain([host.pgdata.join("pg_wal")]);
+    let has_inner_link = links.any(|link| {
+        fs::read_link(link).is_ok_and(|target| target.is_relative() || target.starts_with(&host.pgdata))
+    });
+    let is_fixed =
+        has_inner_link || [&host.pgdata, holder].iter().any(|path| path.is_symlink() || is_mount_point(path));
+    if let Some([old, _]) = data.take_if(|_| is_fixed) {
+        findings.warn(
+            format!("the data directory cannot be renamed, and remains \"{old}\""),
+            "Do not delete that directory with the old version.",
+        );
+    }
+    let relocation = Relocation {
+        configuration: both("/etc/postgresql", '/'),
+        data,
+        runtime: both("/run/postgresql", '-'),
+    };
+    for [old, target] in relocation.directories() {
+        let target = Path::new(target);
+        if target.exists() {
+            findings.error(
+                format!("\"{}\" already exists", target.display()),
+                format!(
+                    "If that is the empty cluster of the new package, remove it: {}",
+                    hint::program("sudo").words("pg_dropcluster --stop").arg(new).arg(name)
+                ),
+            );
+        }
+        let holders =
+            [Path::new(old), target].map(|path| path.ancestors().skip(1).find(|path| path.exists()));
+        for directory in holders.into_iter().flatten().chain([Path::new(old)]) {
+            if rustix::fs::access(directory, rustix::fs::Access::WRITE_OK).is_err() {
+                findings.error(
+                    format!("\"{}\" is not writable", directory.display()),
+                    "Give that directory to the cluster's owner.",
+                );
+            }
+        }
+    }
+    for file in configuration_files(host) {
+        if files::read(&file)?.is_some_and(|text| relocation.rewritten(&text) != text) {
+            crate::checks::writable(findings, &file);
+        }
+    }
+    Ok(relocation)
 }
 
-impl Relocation {
-    pub fn plan(findings: &mut Findings, host: &Host, cluster: &DebianCluster) -> Result<Relocation> {
-        let (name, new) = (&cluster.name, host.new.version);
-        let both = |prefix: &str, separator: char| {
-            [host.old.version, new].map(|version| format!("{prefix}/{version}{separator}{name}"))
-        };
-        let bindir = format!("/usr/lib/postgresql/{new}/bin");
-        if fs::canonicalize(&bindir).ok() != fs::canonicalize(&host.new.bindir).ok() {
-            findings.error(
-                format!("pg_ctlcluster would start this cluster with the programs in {bindir}"),
-                format!("Specify --to-bindir {bindir}"),
-            );
-        }
-        let mut data = Some(both(DATA, '/')).filter(|[old, _]| Path::new(old) == host.pgdata);
-        let holder = host.pgdata.parent().unwrap_or(&host.pgdata);
-        let mut links = host.tablespaces()?.into_iter().chain([host.pgdata.join("pg_wal")]);
-        let has_inner_link = links.any(|link| {
-            fs::read_link(link).is_ok_and(|target| target.is_relative() || target.starts_with(&host.pgdata))
-        });
-        let is_fixed = has_inner_link
-            || [&host.pgdata, holder].iter().any(|path| path.is_symlink() || is_mount_point(path));
-        if let Some([old, _]) = data.take_if(|_| is_fixed) {
-            findings.warn(
-                format!("the data directory cannot be renamed, and remains \"{old}\""),
-                "Do not delete that directory with the old version.",
-            );
-        }
-        let relocation = Relocation {
-            configuration: both("/etc/postgresql", '/'),
-            data,
-            runtime: both("/run/postgresql", '-'),
-        };
-        for [old, target] in relocation.directories() {
-            let target = Path::new(target);
-            if target.exists() {
-                findings.error(
-                    format!("\"{}\" already exists", target.display()),
-                    format!(
-                        "If that is the empty cluster of the new package, remove it: {}",
-                        hint::program("sudo").words("pg_dropcluster --stop").arg(new).arg(name)
-                    ),
-                );
-            }
-            let holders =
-                [Path::new(old), target].map(|path| path.ancestors().skip(1).find(|path| path.exists()));
-            for directory in holders.into_iter().flatten().chain([Path::new(old)]) {
-                if rustix::fs::access(directory, rustix::fs::Access::WRITE_OK).is_err() {
-                    findings.error(
-                        format!("\"{}\" is not writable", directory.display()),
-                        "Give that directory to the cluster's owner.",
-                    );
-                }
-            }
-        }
-        for file in configuration_files(host) {
-            if files::read(&file)?.is_some_and(|text| relocation.rewritten(&text) != text) {
-                crate::checks::writable(findings, &file);
-            }
-        }
-        Ok(relocation)
+/// Moves the stopped cluster, and corrects the paths in its configuration and in `host`. This can be repeated.
+pub fn relocate(relocation: &Relocation, host: &mut Host) -> Result<()> {
+    for [old, new] in relocation.directories().filter(|[_, new]| !Path::new(new).exists()) {
+        let holder = Path::new(new).parent().context("the new path has no parent")?;
+        fs::create_dir_all(holder)?;
+        fs::rename(old, new).with_context(|| format!("could not rename \"{old}\" to \"{new}\""))?;
+        holder.ancestors().take(2).try_for_each(files::sync_directory)?;
+        pause_point(new.as_ref(), "relocating");
     }
-
-    fn directories(&self) -> impl Iterator<Item = &Move> {
-        self.data.iter().chain([&self.configuration])
-    }
-
-    /// Replaces the old paths in a text of any encoding.
-    fn rewritten(&self, text: &[u8]) -> Vec<u8> {
-        let (mut rest, mut result) = (text, Vec::new());
-        while let Some((first, tail)) = rest.split_first() {
-            let found =
-                self.directories().map(|paths| (paths, "-_.")).chain([(&self.runtime, "-_")]).find_map(
-                    |([old, new], in_name)| {
-                        let after = rest.strip_prefix(old.as_bytes())?;
-                        let continues = after.first().is_some_and(|next| {
-                            next.is_ascii_alphanumeric() || in_name.as_bytes().contains(next)
-                        });
-                        (!continues).then_some((new.as_bytes(), after))
-                    },
-                );
-            let (replacement, after) = found.unwrap_or((std::slice::from_ref(first), tail));
-            result.extend(replacement);
-            rest = after;
+    host.pgdata = relocation.data.as_ref().map_or(host.pgdata.clone(), |[_, new]| new.into());
+    host.config_file = Path::new(&relocation.configuration[1]).join("postgresql.conf");
+    // An included file is found only after the line that names it has been corrected.
+    let mut done = BTreeSet::new();
+    while let Some(file) = configuration_files(host).into_iter().find(|file| done.insert(file.clone())) {
+        let text = files::read(&file)?.unwrap_or_default();
+        if relocation.rewritten(&text) != text {
+            files::replace(&file, &relocation.rewritten(&text), 0o600)?;
         }
-        result
     }
-
-    /// Moves the stopped cluster, and corrects the paths in its configuration and in `host`. This can be repeated.
-    pub fn apply(&self, host: &mut Host) -> Result<()> {
-        for [old, new] in self.directories().filter(|[_, new]| !Path::new(new).exists()) {
-            let holder = Path::new(new).parent().context("the new path has no parent")?;
-            fs::create_dir_all(holder)?;
-            fs::rename(old, new).with_context(|| format!("could not rename \"{old}\" to \"{new}\""))?;
-            holder.ancestors().take(2).try_for_each(files::sync_directory)?;
-            pause_point(new.as_ref(), "relocating");
-        }
-        host.pgdata = self.data.as_ref().map_or(host.pgdata.clone(), |[_, new]| new.into());
-        host.config_file = Path::new(&self.configuration[1]).join("postgresql.conf");
-        // An included file is found only after the line that names it has been corrected.
-        let mut done = BTreeSet::new();
-        while let Some(file) = configuration_files(host).into_iter().find(|file| done.insert(file.clone())) {
-            let text = files::read(&file)?.unwrap_or_default();
-            if self.rewritten(&text) != text {
-                files::replace(&file, &self.rewritten(&text), 0o600)?;
-            }
-        }
-        host.log =
-            DebianCluster::of(&host.pgdata).context("pg_lsclusters would not find the moved cluster")?.log();
-        Ok(())
-    }
-
-    /// Whether a value names a path that will no longer exist.
-    pub fn affects(&self, value: &str) -> bool {
-        self.rewritten(value.as_bytes()) != value.as_bytes()
-    }
+    host.log =
+        DebianCluster::of(&host.pgdata).context("pg_lsclusters would not find the moved cluster")?.log();
+    Ok(())
 }
 
 fn configuration_files(host: &Host) -> BTreeSet<PathBuf> {
@@ -158,22 +116,4 @@ pub fn moved(pgdata: &Path) -> Option<PathBuf> {
     let mut candidates = entries(DATA.as_ref()).ok()?.into_iter().map(|version| version.join(name));
     candidates
         .find(|path| Journal::read(path).ok().flatten().is_some_and(|journal| journal.first_pgdata == pgdata))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_the_paths_of_this_cluster_change() {
-        let pair = |old: &str| [old.to_owned(), old.replace("15", "18")];
-        let relocation =
-            Relocation { configuration: pair("/etc/15/main"), data: None, runtime: pair("/run/15-main") };
-        assert_eq!(
-            relocation.rewritten(
-                b"'/etc/15/main/hba' \xe4 /etc/15/main2 /etc/15/main.old /var/run/15-main.pid /etc/15/main"
-            ),
-            b"'/etc/18/main/hba' \xe4 /etc/15/main2 /etc/15/main.old /var/run/18-main.pid /etc/18/main"
-        );
-    }
 }

@@ -1,5 +1,6 @@
 //! The local node: its old server, and the new database that is built in a working directory.
 
+use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -10,9 +11,8 @@ use biha_core::{Mode, NodeId};
 use biha_io::UPGRADE_LOCK;
 use serde::{Deserialize, Serialize};
 
-use super::archive::Commands;
 use super::control_file::ControlFile;
-use super::debian::Relocation;
+use super::relocation::Relocation;
 use crate::conf::setting_line;
 use crate::connect::{self, own_server};
 use crate::hint::{self, CommandLine, Placeholder};
@@ -23,9 +23,14 @@ use crate::steps::{self, PrivateServer};
 use crate::tools::{Show, Tools, run_supervised};
 use crate::{datadir, files};
 
+/// Every host must have this version of biha, for both versions of PostgreSQL.
+pub const BIHA_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Base backups and pg_rewind skip names that begin with pgsql_tmp.
 const WORK: &str = "pg_biha/pgsql_tmp.upgrade";
 pub const START_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Values of the parameters that access the archive.
+pub type ArchiveCommands = BTreeMap<String, String>;
 
 /// What the checks have learned from the running server. A repeated command can no longer ask that server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -43,7 +48,7 @@ pub struct Host {
     pub options: Vec<String>,
     /// The settings that the temporary servers of the new version need in order to load the extensions.
     pub library_settings: Vec<(String, String)>,
-    pub archive: Commands,
+    pub archive: ArchiveCommands,
     /// `bihactl run` starts the server.
     pub is_supervised: bool,
     pub relocation: Option<Relocation>,

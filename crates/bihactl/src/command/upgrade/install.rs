@@ -15,7 +15,7 @@ use biha_pgdata::paths;
 
 use super::control_file::ControlFile;
 use super::host::{Host, entries};
-use super::journal::pause_point;
+use super::pause_point::pause_point;
 use crate::checks::Findings;
 use crate::files;
 

@@ -2,16 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-use std::{fs, thread};
 
 use anyhow::{Context, Result};
 use biha_core::{NodeId, Position};
-use rustix::process::{Signal, getpid, kill_process};
 use serde::{Deserialize, Serialize};
 
-use super::archive::Commands;
-use super::host::Host;
+use super::control_file::Checkpoint;
+use super::host::{ArchiveCommands, Host};
 use super::inventory::Inventory;
 use super::losses::Loss;
 use super::tasks::Task;
@@ -30,16 +27,10 @@ pub struct Plan {
     pub held_back: Option<NodeId>,
     /// The operator had enabled service mode, so the upgrade leaves that mode enabled.
     pub keeps_service_mode: bool,
-    pub archive: Commands,
+    pub archive: ArchiveCommands,
     /// The names of the losses that the operator has accepted.
     #[serde(default)]
     pub accepted: Vec<String>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Checkpoint {
-    pub system_identifier: u64,
-    pub position: Position,
 }
 
 /// The leader's description of the file with the new catalogs.
@@ -110,28 +101,6 @@ impl Journal {
     pub fn stage_in(&self, attempt: Attempt) -> Option<Stage> {
         let is_current = self.plan.as_ref().is_some_and(|plan| plan.attempt == attempt);
         is_current.then_some(self.stage).or((self.aborted == Some(attempt)).then_some(Stage::RolledBack))
-    }
-}
-
-/// In a debug build, stops this process if a test has armed the point, as the extension's `files/pause_point.rs` does. If the test asks for
-/// that, only this thread waits, so that the other hosts still get answers.
-pub fn pause_point(pgdata: &Path, name: &str) {
-    if !cfg!(debug_assertions) {
-        return;
-    }
-    let [armed, reached] =
-        ["pause", "paused"].map(|prefix| pgdata.join(format!("pg_biha/{prefix}.upgrade_{name}")));
-    let Ok(scope) = fs::read(&armed) else { return };
-    if fs::remove_file(armed).is_err() || fs::write(&reached, std::process::id().to_string()).is_err() {
-        return;
-    }
-    if scope == b"thread" {
-        while reached.exists() {
-            thread::sleep(Duration::from_millis(20));
-        }
-    } else {
-        // The test fails if the process does not stop.
-        let _ = kill_process(getpid(), Signal::STOP);
     }
 }
 

@@ -11,15 +11,13 @@ use biha_health::upgrade_tasks::Evidence;
 use biha_health::{Code, Problem, Severity};
 
 use super::control_file::ControlFile;
-use super::debian::Relocation;
-use super::host::{Host, Temporary};
+use super::host::{ArchiveCommands, BIHA_VERSION, Host, Temporary};
 use super::inventory::Inventory;
 use super::journal::{Address, Journal};
 use super::losses::{self, Loss, MANUAL};
+use super::options::Upgrade;
 use super::tasks::Task;
-use super::{
-    BIHA_VERSION, Upgrade, archive, archive_trial, databases, install, peers, pg_upgrade, settings, slots,
-};
+use super::{archive, archive_trial, databases, debian, install, peers, pg_upgrade, settings, slots};
 use crate::checks::{self, Findings};
 use crate::conf::{Parameters, without_biha};
 use crate::connect::{self, own_server};
@@ -160,7 +158,7 @@ fn describe(args: &Upgrade, dir: &DataDir, new: Tools) -> Result<Host> {
         superuser,
         options: arguments.words(),
         library_settings,
-        archive: archive::Commands::new(),
+        archive: ArchiveCommands::new(),
         is_supervised: service::is_child_of_bihactl_run(running.pid),
         relocation: None,
         old_tablespace_directory: ControlFile::read(&server.tools, &dir.path)?
@@ -391,7 +389,7 @@ fn check_host(findings: &mut Findings, tasks: &mut Vec<Task>, host: &mut Host) -
     checks::writable(findings, &host.pgdata.join("postgresql.auto.conf"));
     let unit = crate::datadir::running(&host.pgdata)?.and_then(|server| service::service_of(server.pid));
     match (host.server(&host.old).debian(), unit) {
-        (Some(cluster), _) => host.relocation = Some(Relocation::plan(findings, host, &cluster)?),
+        (Some(cluster), _) => host.relocation = Some(debian::plan_relocation(findings, host, &cluster)?),
         (None, Some(unit)) => {
             findings.warn(
                 format!("unit {unit} runs the old programs, so the upgraded server will run outside of systemd"),

@@ -8,10 +8,11 @@ use biha_core::{Mode, NodeId};
 use biha_io::secret_text::SecretText;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::control_file::ControlFile;
+use super::control_file::{Checkpoint, ControlFile};
 use super::decision::may_accept;
 use super::inventory::Inventory;
-use super::journal::{Attempt, Checkpoint, Journal, Plan, pause_point};
+use super::journal::{Attempt, Journal, Plan};
+use super::pause_point::pause_point;
 use super::session::{Session, named};
 use super::{archive, archive_trial, bundle, losses, pg_upgrade, preflight, proof, slots, tasks};
 use crate::checks::Findings;

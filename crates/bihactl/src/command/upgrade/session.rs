@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Error, Result, anyhow, bail};
 use biha_core::NodeId;
 
-use super::Upgrade;
 use super::decision::{Decision, decide, may_accept};
 use super::host::Host;
-use super::journal::{Journal, pause_point};
+use super::journal::Journal;
+use super::options::Upgrade;
+use super::pause_point::pause_point;
 use super::peers::{POLL_INTERVAL, Peer, Peers};
 use crate::directory_state::upgrade::Stage;
 use crate::outcome::refused;

@@ -563,7 +563,12 @@ fn init_existing(
             facts.server.tools.version,
             &mut conf,
         )?,
-        None => upgraded::additions(args).into_iter().chain([super::former_rules::adoption()]).collect(),
+        None => {
+            let is_synchronous = args.durability.is_some() || args.sync_standbys > 0;
+            let mut additions = upgraded::additions(&args.node, is_synchronous);
+            additions.push(super::former_rules::adoption());
+            additions
+        }
     };
     let steps = plan::convert(dir.running.is_some(), finish);
     carry_out(

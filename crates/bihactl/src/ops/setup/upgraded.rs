@@ -4,7 +4,7 @@
 
 use anyhow::Result;
 
-use super::init::InitOptions;
+use super::options::NodeOptions;
 use crate::conf::{ARCHIVE_ACCESS, CLUSTER_CONF_FILE, Parameters, Role, setting_line};
 use crate::hint::{Placeholder, bihactl};
 use crate::plan::Step;
@@ -12,15 +12,12 @@ use crate::sql::{READING, parameters, superuser_session};
 use crate::steps::{self, Addition, Work};
 use crate::{files, interrupt, report, ui};
 
-/// The steps, which do nothing on any other server.
-pub fn additions(args: &InitOptions) -> Vec<Addition> {
+/// The steps, which do nothing on any other server. `is_synchronous` tells whether the conversion sets a durability.
+pub fn additions(node: &NodeOptions, is_synchronous: bool) -> Vec<Addition> {
     let candidates = [
-        (
-            "the durability level or max_loss (REPLICATION IS NOW ASYNCHRONOUS)",
-            args.durability.is_some() || args.sync_standbys > 0,
-        ),
-        ("biha.http_listen, which load balancers and the proxy need", args.node.http_listen.is_some()),
-        ("the nodes' sites", args.node.site.is_some()),
+        ("the durability level or max_loss (REPLICATION IS NOW ASYNCHRONOUS)", is_synchronous),
+        ("biha.http_listen, which load balancers and the proxy need", node.http_listen.is_some()),
+        ("the nodes' sites", node.site.is_some()),
         ("the election timeout, nquorum and minnodes", false),
         ("the nodes' priorities, can_be_leader and can_vote", false),
         ("the members' password and certificate authority", false),

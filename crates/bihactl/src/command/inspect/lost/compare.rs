@@ -9,23 +9,11 @@ use anyhow::Result;
 use super::copy::WorkingCopy;
 use super::privileges::save_rows;
 use super::quote::literal;
-use super::records::{Records, RelationFile};
+use super::records::Records;
+use super::row_history::RelationFile;
+use super::session::session;
 use super::table::{Table, fields, list};
 use crate::sql::{Client, Login};
-
-/// With these settings a value has the same text on every server, and is read back exactly.
-pub const TEXT_SETTINGS: &str = "\
-SET client_encoding = 'UTF8';
-SET standard_conforming_strings = on;
-SET DateStyle = 'ISO, YMD';
-SET IntervalStyle = postgres;
-SET TimeZone = 'UTC';
-SET extra_float_digits = 1;
-SET bytea_output = hex;
-SET lc_monetary = 'C';
-SET array_nulls = on;
-SET xmloption = content;
-";
 
 /// `old` is null for an inserted row, and `new` for a deleted row. `unchanged` has the rows that got their old values back.
 /// The role keeps event triggers from firing.
@@ -38,16 +26,6 @@ CREATE INDEX ON changes (relation, id);
 CREATE INDEX ON changes USING hash (old) WHERE new IS NULL;
 CREATE TEMP TABLE at_fork (file oid, place tid, xid bigint, content jsonb);
 CREATE TEMP TABLE at_end (LIKE at_fork)";
-
-/// A transaction that was open at the fork keeps its locks for ever. Constraint exclusion would evaluate the constraints of users.
-pub fn session(login: &Login) -> Result<Client> {
-    let mut client = login.connect()?;
-    client.remove_timeouts()?;
-    client.batch_execute(&format!(
-        "{TEXT_SETTINGS}SET row_security = off; SET lock_timeout = '2s'; SET enable_tidscan = on; SET constraint_exclusion = off"
-    ))?;
-    Ok(client)
-}
 
 /// The OID and the name of each database that may have changed.
 pub fn databases(login: &Login, records: &Records) -> Result<Vec<(u32, String)>> {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::{Result, anyhow};
 use serde_json::json;
 
-use super::compare::{self, Change, for_each_batch};
+use super::compare::{Change, for_each_batch};
 use super::privileges::query_as_owner;
 use super::quote::{identifier, literal};
 use super::table::{Referrer, Table, fields, list};
@@ -15,7 +15,7 @@ const FOUND: &str = "unnest($1::bigint[], $2::text[]) found (id, value)";
 
 /// A session on the cluster.
 pub fn session(cluster: &Login) -> Result<Client> {
-    let mut client = compare::session(cluster)?;
+    let mut client = super::session::session(cluster)?;
     client.batch_execute("SET default_transaction_read_only = on")?;
     Ok(client)
 }

@@ -7,12 +7,13 @@ use anyhow::Result;
 use tokio_postgres::Row;
 
 use super::copy::WorkingCopy;
-use super::output::SCRIPT_WITHOUT_TRIGGERS;
 use super::plan::{Dependencies, Part};
-use super::records::RelationFile;
-use super::row_history::Slot;
+use super::row_history::{RelationFile, Slot};
 use super::table::{Table, fields};
 use crate::sql::Client;
+
+/// The script that also repeats the changes of tables with triggers or rules.
+pub const SCRIPT_WITHOUT_TRIGGERS: &str = "lost-without-triggers.sql";
 
 /// The rows with a net change, and those that were changed back to their old values.
 const VERSIONS: &str = "\

@@ -19,6 +19,7 @@ mod records;
 mod row_history;
 mod script;
 mod sequences;
+mod session;
 mod statement;
 mod table;
 
@@ -189,7 +190,7 @@ fn recover(args: &Lost, node: &LocalServer, branch: &Branch, output: &Path) -> R
         let mut gaps = Vec::new();
         let compared = before.remove(&oid).unwrap_or_else(|| Ok(Before::default())).and_then(|before| {
             let login = Login { dbname: name.clone(), ..private.clone() };
-            let mut session = compare::session(&login)?;
+            let mut session = session::session(&login)?;
             Ok((before.tables(), before.compare(&mut session, &login, oid, &copy, &mut gaps)?, session))
         });
         match compared {

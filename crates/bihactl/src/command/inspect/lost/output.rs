@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::branch::Branch;
 use super::compare::{Change, for_each_batch};
-use super::dependencies::Losses;
+use super::dependencies::{Losses, SCRIPT_WITHOUT_TRIGGERS};
 use super::quote::{csv_line, file_name};
 use super::script::{Script, Triggers};
 use super::sequences::Sequence;
@@ -24,8 +24,6 @@ use crate::sql::Client;
 
 /// A longer name of a CSV file is replaced by the table's OID.
 const MAX_FILE_NAME: usize = 240;
-/// The script that also repeats the changes of tables with triggers or rules.
-pub const SCRIPT_WITHOUT_TRIGGERS: &str = "lost-without-triggers.sql";
 
 #[derive(Default, Serialize)]
 struct Counts {

@@ -8,9 +8,9 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use tokio_postgres::Row;
 
-use super::compare::session;
 use super::quote::{identifier, literal};
 use super::sequences::Sequence;
+use super::session::session;
 use super::table::{Table, list};
 use crate::sql::{Client, Login};
 
@@ -18,16 +18,6 @@ use crate::sql::{Client, Login};
 const OWNER: &str = "\
 SELECT rolname::text FROM unnest($1::text[]) WITH ORDINALITY listed (name, place), pg_class c JOIN pg_roles r ON r.oid = relowner
 WHERE c.oid = name::regclass AND NOT rolsuper ORDER BY place LIMIT 1";
-
-/// The expression for [`Table::reader`], of `pg_class c`.
-pub const READER: &str = "\
-(SELECT rolname FROM pg_roles WHERE oid = relowner AND NOT rolsuper AND EXISTS (
-    SELECT FROM (SELECT 'pg_class'::regclass::oid, indexrelid FROM pg_index WHERE indrelid = c.oid
-                 UNION ALL SELECT tableoid, oid FROM pg_statistic_ext WHERE stxrelid = c.oid) planned (classid, objid)
-    JOIN pg_depend USING (classid, objid)
-    JOIN (SELECT tableoid, oid, proowner FROM pg_proc UNION ALL SELECT tableoid, oid, oprowner FROM pg_operator
-          UNION ALL SELECT tableoid, oid, typowner FROM pg_type) code (refclassid, refobjid, owner) USING (refclassid, refobjid)
-    JOIN pg_roles author ON author.oid = owner WHERE NOT author.rolsuper))";
 
 /// Runs a query for `(bigint, text)` on the cluster, as the first ordinary owner of these relations. The rollback discards whatever that
 /// role's code has left in the session.

@@ -8,18 +8,11 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail};
 use biha_core::Lsn;
 
-use super::row_history::{RowHistory, Slot, Xid};
+use super::row_history::{RelationFile, RowHistory, Slot, Xid};
 use crate::conf::STANDBY_LIMITS;
 use crate::interrupt;
 use crate::outcome::refused;
 use crate::tools::{self, Show, Tools};
-
-/// The file of a relation. The database is 0 for a shared catalog.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct RelationFile {
-    pub database: u32,
-    pub number: u32,
-}
 
 #[derive(Clone, Copy, Debug)]
 pub struct Checkpoint {

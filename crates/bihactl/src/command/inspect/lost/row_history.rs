@@ -2,7 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use super::records::RelationFile;
+/// The file of a relation. The database is 0 for a shared catalog.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RelationFile {
+    pub database: u32,
+    pub number: u32,
+}
 
 /// The ID of a top-level transaction.
 pub type Xid = u32;

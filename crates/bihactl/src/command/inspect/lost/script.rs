@@ -7,10 +7,11 @@ use std::path::Path;
 
 use anyhow::Result;
 
-use super::compare::{Change, TEXT_SETTINGS, for_each_batch};
+use super::compare::{Change, for_each_batch};
 use super::privileges::script_guard;
 use super::quote::identifier;
 use super::sequences::Sequence;
+use super::session::TEXT_SETTINGS;
 use super::statement::{insert_into, statements, values};
 use super::table::{Table, cycle_at_start, triggers_of};
 use crate::sql::Client;

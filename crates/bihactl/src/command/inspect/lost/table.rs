@@ -5,9 +5,18 @@ use std::collections::BTreeSet;
 use anyhow::{Result, ensure};
 use serde::Deserialize;
 
-use super::privileges::READER;
 use super::quote::{identifier, literal, regclass};
 use crate::sql::Client;
+
+/// The expression for [`Table::reader`], of `pg_class c`.
+const READER: &str = "\
+(SELECT rolname FROM pg_roles WHERE oid = relowner AND NOT rolsuper AND EXISTS (
+    SELECT FROM (SELECT 'pg_class'::regclass::oid, indexrelid FROM pg_index WHERE indrelid = c.oid
+                 UNION ALL SELECT tableoid, oid FROM pg_statistic_ext WHERE stxrelid = c.oid) planned (classid, objid)
+    JOIN pg_depend USING (classid, objid)
+    JOIN (SELECT tableoid, oid, proowner FROM pg_proc UNION ALL SELECT tableoid, oid, oprowner FROM pg_operator
+          UNION ALL SELECT tableoid, oid, typowner FROM pg_type) code (refclassid, refobjid, owner) USING (refclassid, refobjid)
+    JOIN pg_roles author ON author.oid = owner WHERE NOT author.rolsuper))";
 
 /// The columns of an index or a constraint, in order.
 fn names(table: &str, numbers: &str) -> String {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::records::RelationFile;
+use super::super::row_history::RelationFile;
 use super::super::row_history::{RowHistory, Slot};
 use super::*;
 
