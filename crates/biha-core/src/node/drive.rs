@@ -1,31 +1,29 @@
 //! Orders to the server: compares what it should be doing with the last order.
 
+use std::mem::discriminant;
+
 use crate::event::EventKind;
 use crate::hardstate::{NodeErrorKind, PromotionIntent, RepairFailure, RewindState, TimelineEntry};
 use crate::step::{Order, OrderId, OrderResult, Output};
 use crate::{Lsn, Position, Timeline};
 
-use super::stall::Stall;
-use super::{Node, OutstandingOrder, Role, Wal};
-
-/// After an order that failed, no other is given for so many ms.
-const RETRY_AFTER_FAILURE: u64 = 1000;
+use super::{Node, Role, Wal};
 
 impl Node {
     /// Gives the next order, if one is needed. This is the last act of every step, and no other code gives
     /// orders.
     pub(super) fn drive(&mut self) {
-        if self.restarting || self.now < self.no_order_before {
+        if self.restarting || self.orders.pause_end(self.now).is_some() {
             return;
         }
-        if self.order.as_ref().is_some_and(|outstanding| !outstanding.order.may_be_replaced()) {
+        if self.orders.outstanding().is_some_and(|order| !order.may_be_replaced()) {
             return;
         }
-        let Some(order) = self.wanted_order() else { return };
-        let goes_on =
-            |o: &OutstandingOrder| std::mem::discriminant(&o.order) == std::mem::discriminant(&order);
-        if !self.order.as_ref().is_some_and(goes_on) {
-            self.issue_order(order);
+        let Some(wanted) = self.wanted_order() else { return };
+        let is_in_progress =
+            self.orders.outstanding().is_some_and(|order| discriminant(order) == discriminant(&wanted));
+        if !is_in_progress {
+            self.issue_order(wanted);
         }
     }
 
@@ -55,7 +53,7 @@ impl Node {
             return Some(Order::StopReceiving);
         }
         // After a failed order this node refuses pre-votes until another one succeeds, and a candidate may have no other to give.
-        let has_failed = self.order.is_none() && self.agent_busy_since.is_some();
+        let has_failed = self.orders.has_last_failed();
         if has_failed && matches!(self.role, Role::Candidate(_)) && !matches!(self.wal, Wal::Stopped { .. }) {
             return Some(Order::StopReceiving);
         }
@@ -95,13 +93,10 @@ impl Node {
     }
 
     fn issue_order(&mut self, order: Order) {
-        let id = self.next_order;
-        self.next_order += 1;
         match &order {
             // Recorded at once, because WAL may arrive from the moment the order is given.
             Order::Follow { leader } => {
-                self.receiver_starved = false;
-                self.stall.iter_mut().for_each(Stall::note_new_stream);
+                self.stream.note_new_stream();
                 self.wal = Wal::Receiving {
                     leader: *leader,
                     term: self.hard.term,
@@ -124,21 +119,12 @@ impl Node {
             }
             _ => {}
         }
-        if !order.may_be_replaced() {
-            self.agent_busy_since.get_or_insert(self.now);
-        }
-        self.order = Some(OutstandingOrder { id, order: order.clone() });
+        let id = self.orders.issue(order.clone(), self.now);
         self.outputs.push(Output::Order(id, order));
     }
 
     pub(super) fn on_done(&mut self, id: OrderId, result: OrderResult) {
-        if self.order.as_ref().is_none_or(|o| o.id != id) {
-            return;
-        }
-        let Some(OutstandingOrder { order, .. }) = self.order.take() else { return };
-        if !matches!(result, OrderResult::Failed(_)) {
-            self.agent_busy_since = None;
-        }
+        let Some(order) = self.orders.finish(id, &result) else { return };
         match (order, result) {
             (
                 Order::StopReceiving | Order::AwaitEnd | Order::AwaitSealedEnd(_) | Order::Fetch { .. },
@@ -190,7 +176,7 @@ impl Node {
         {
             *failed = true;
         }
-        self.no_order_before = self.now + RETRY_AFTER_FAILURE;
+        self.orders.pause_after_failure(self.now);
     }
 
     /// The receiver has stopped and the end of the WAL is known: elections that waited for it continue.

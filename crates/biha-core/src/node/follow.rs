@@ -314,8 +314,7 @@ impl Node {
             if ending && from_it {
                 return Some(self.sealed_end().map_or(Order::AwaitEnd, Order::AwaitSealedEnd));
             }
-            let awaits_end =
-                self.order.as_ref().is_some_and(|outstanding| outstanding.order == Order::AwaitEnd);
+            let awaits_end = self.orders.outstanding() == Some(&Order::AwaitEnd);
             if from_it && awaits_end && known.death.is_none() {
                 // The switchover was cancelled.
                 return Some(Order::Follow { leader });
@@ -329,7 +328,7 @@ impl Node {
                 return Some(Order::Restart { rewind: None, drain: false });
             }
             let stalled = self.receiver_stalled();
-            self.receiver_starved = stalled;
+            self.stream.set_starved(stalled);
             let stop = !from_it || known.death.is_some() || stalled;
             return stop.then_some(Order::StopReceiving);
         }
@@ -357,7 +356,7 @@ impl Node {
             let oldest = known.heartbeat.oldest_wal;
             // The WAL may still be in an archive. Only when the receiver has failed once is it known to be
             // gone.
-            if self.receiver_starved && position.lsn < oldest {
+            if self.stream.is_starved() && position.lsn < oldest {
                 let text = format!("the WAL ends at {position}, but node {leader} has none before {oldest}");
                 self.enter_node_error(NodeErrorKind::WalRemoved, text);
                 return None;

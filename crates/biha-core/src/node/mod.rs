@@ -22,6 +22,7 @@ mod follow;
 mod handover;
 mod lead;
 mod membership;
+mod orders;
 mod peers;
 mod repair;
 mod replay_lag;
@@ -40,7 +41,7 @@ use crate::config::{ClusterConfig, Mode};
 use crate::event::{Event, EventKind, Step};
 use crate::hardstate::{HardState, NodeError, NodeErrorKind, RepairFailure, Repaired};
 use crate::message::{Envelope, Goodbye, Heartbeat, Message};
-use crate::step::{Input, Order, OrderId, Output, ServerStatus};
+use crate::step::{Input, Output, ServerStatus};
 use crate::{Doubts, Incarnation, Millis, NodeId, Position, RepairCheck, Revision, Term, Timeline};
 
 pub use commit::rule::{CommitRule, LossRule};
@@ -52,6 +53,7 @@ use election::planned_stop::ObservedLeader;
 use lead::Leader;
 use membership::addresses::Addresses;
 use membership::own_settings::OwnSettings;
+use orders::Orders;
 use peers::Peer;
 use requests::origin::Origin;
 pub use sites::sync_sites::SiteRule;
@@ -86,11 +88,7 @@ pub struct Node {
     /// The leader of the current term, once a heartbeat of it has arrived.
     known_leader: Option<KnownLeader>,
     vote_promise: Option<VotePromise>,
-    /// The last leader that was followed sent no WAL for `no_wal_on_follower`.
-    receiver_starved: bool,
-    stall: Option<stall::Stall>,
-    /// WAL has been streamed since the start.
-    has_streamed: bool,
+    stream: stall::StreamWatch,
     /// If the server was promoted without an election: where the WAL of elected leaders ends, if that is certain.
     elected_end: Option<Position>,
     /// The newest leader that has been heard since the start: its term, and the target if it hands over.
@@ -110,11 +108,7 @@ pub struct Node {
     behind: sites::cascade::Behind,
     /// The newest formats that each node has announced, with the incarnation that did so.
     readers: BTreeMap<NodeId, (Incarnation, Revision)>,
-    order: Option<OutstandingOrder>,
-    next_order: OrderId,
-    no_order_before: Millis,
-    /// Since when the agent has had an order to carry out, and has not succeeded with any. Orders that only wait do not count.
-    agent_busy_since: Option<Millis>,
+    orders: Orders,
     restarting: bool,
     stopping: bool,
     pending_requests: Vec<requests::forward::PendingRequest>,
@@ -208,12 +202,6 @@ struct VotePromise {
     until: Millis,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct OutstandingOrder {
-    id: OrderId,
-    order: Order,
-}
-
 impl Node {
     /// A node at the start of its controller. `hard` is the content of the state file. `rewound` is the
     /// result of a rewind or re-clone, if the server was restarted for one. The first outputs make the new
@@ -230,6 +218,8 @@ impl Node {
         let timeline = hard.timelines.keys().next_back().copied().unwrap_or(0);
         let known = hard.term.max(Term(timeline));
         let observed = hard.at_stop.take().map(ObservedLeader::restored);
+        hard.incarnation.0 += 1;
+        let orders = Orders::new(hard.incarnation);
         let mut node = Node {
             now,
             started: now,
@@ -244,9 +234,7 @@ impl Node {
             wal_watch: Default::default(),
             known_leader: None,
             vote_promise: None,
-            receiver_starved: false,
-            stall: None,
-            has_streamed: false,
+            stream: Default::default(),
             elected_end: None,
             last_leader: None,
             observed,
@@ -257,10 +245,7 @@ impl Node {
             peers: BTreeMap::new(),
             behind: BTreeMap::new(),
             readers: BTreeMap::new(),
-            order: None,
-            next_order: 1,
-            no_order_before: 0,
-            agent_busy_since: None,
+            orders,
             restarting: false,
             stopping: false,
             pending_requests: Vec::new(),
@@ -278,10 +263,6 @@ impl Node {
             commit_rule: None,
             outputs: Vec::new(),
         };
-        node.hard.incarnation.0 += 1;
-        // The agent may still carry out orders of the last incarnation. The order numbers of this one must
-        // not be among them.
-        node.next_order = (node.hard.incarnation.0 << 32) + 1;
         node.hard.promotion = None;
         node.forget_nonmembers();
         node.note_terms_left_out();
@@ -466,7 +447,7 @@ impl Node {
         let requests =
             self.pending_requests.iter().map(|request| request.deadline).min().unwrap_or(Millis::MAX);
         let requests = requests.min(self.election_order.as_ref().map_or(Millis::MAX, |order| order.deadline));
-        let order = if self.no_order_before > self.now { self.no_order_before } else { Millis::MAX };
+        let order = self.orders.pause_end(self.now).unwrap_or(Millis::MAX);
         let settings = self.own_settings.deadline(self.now);
         role.min(requests)
             .min(order)

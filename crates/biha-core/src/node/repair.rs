@@ -148,7 +148,9 @@ impl Node {
         }
         let leader = self.heard_leader().ok_or(CommandError::NoLeader)?;
         let follows = matches!(self.wal, Wal::Receiving { leader: from, term, .. } if (from, term) == (leader, self.hard.term));
-        let is_idle = self.order.is_none() && !self.restarting && self.now >= self.no_order_before;
+        let is_idle = self.orders.outstanding().is_none()
+            && !self.restarting
+            && self.orders.pause_end(self.now).is_none();
         let hands_over =
             self.known_leader.as_ref().is_some_and(|known| known.heartbeat.handover.target.is_some());
         let awaits_decision = self.rewind_put_off && self.overwrite_obstacle(leader).is_some();

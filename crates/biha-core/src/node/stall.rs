@@ -26,9 +26,37 @@ const TOLERANCE: Millis = 5000;
 /// The pause between two rounds of the steps is doubled at most this many times.
 const BACKOFF_DOUBLINGS: u8 = 6;
 
+/// What a follower knows about its stream of WAL.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct StreamWatch {
+    stall: Option<Stall>,
+    /// WAL has been streamed since the start.
+    has_streamed: bool,
+    is_starved: bool,
+}
+
+impl StreamWatch {
+    /// Whether the last leader that was followed has sent no WAL for `no_wal_on_follower`.
+    pub(super) fn is_starved(&self) -> bool {
+        self.is_starved
+    }
+
+    pub(super) fn set_starved(&mut self, is_starved: bool) {
+        self.is_starved = is_starved;
+    }
+
+    /// To be called with each order to follow.
+    pub(super) fn note_new_stream(&mut self) {
+        self.is_starved = false;
+        if let Some(stall) = &mut self.stall {
+            stall.written = Lsn(0);
+        }
+    }
+}
+
 /// A period in which the leader's WAL does not reach this node directly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Stall {
+struct Stall {
     term: Term,
     /// The last progress, or else the beginning of the stall.
     since: Millis,
@@ -71,16 +99,12 @@ impl Stall {
     fn has_other_source(&self) -> bool {
         matches!(self.step, Step::OtherSource(Some(_)) | Step::LeaderAgain)
     }
-
-    pub(super) fn note_new_stream(&mut self) {
-        self.written = Lsn(0);
-    }
 }
 
 impl Node {
     /// The follower from which this node is to receive WAL because the leader delivers none.
     pub fn repair_source(&self) -> Option<NodeId> {
-        match self.stall?.step {
+        match self.stream.stall?.step {
             Step::OtherSource(source) => source,
             _ => None,
         }
@@ -88,19 +112,19 @@ impl Node {
 
     /// Has no WAL arrived for so many ms, although some is expected?
     pub(super) fn is_stalled_for(&self, ms: Millis) -> bool {
-        self.stall.is_some_and(|stall| self.now >= stall.since + ms)
+        self.stream.stall.is_some_and(|stall| self.now >= stall.since + ms)
     }
 
     /// Is this node to be shown as one that receives no WAL from the leader?
     pub(super) fn is_stream_failing(&self) -> bool {
-        self.is_stalled_for(TOLERANCE) || self.stall.is_some_and(|stall| stall.has_other_source())
+        self.is_stalled_for(TOLERANCE) || self.stream.stall.is_some_and(|stall| stall.has_other_source())
     }
 
     /// Looks for progress in a new state of the server.
     pub(super) fn note_stream_progress(&mut self, before: &ServerStatus) {
         if self.server.position_hint != before.position_hint {
             self.end_stall();
-        } else if let Some(stall) = &mut self.stall
+        } else if let Some(stall) = &mut self.stream.stall
             && self.server.written != before.written
             && self.server.written > stall.written
         {
@@ -114,9 +138,9 @@ impl Node {
     }
 
     fn end_stall(&mut self) {
-        self.has_streamed |= self.server.streaming;
-        self.stall =
-            self.stall.filter(Stall::has_other_source).map(|stall| Stall { since: self.now, ..stall });
+        self.stream.has_streamed |= self.server.streaming;
+        self.stream.stall =
+            self.stream.stall.filter(Stall::has_other_source).map(|stall| Stall { since: self.now, ..stall });
     }
 
     /// Does the leader have WAL that this node lacks? The position of a referee lags by design, so it does not tell.
@@ -134,7 +158,7 @@ impl Node {
     fn awaits_stream(&self) -> bool {
         match self.server.position_hint {
             // A server may be busy for a long time before replay begins.
-            None => self.lacks_checkpoint() || self.stall.is_some(),
+            None => self.lacks_checkpoint() || self.stream.stall.is_some(),
             Some(_) => self.lacks_wal() || !self.server.streaming,
         }
     }
@@ -148,15 +172,15 @@ impl Node {
             && !self.server.in_production
             && !self.restarting;
         let term = self.hard.term;
-        self.stall.take_if(|stall| !follows || stall.term != term);
+        self.stream.stall.take_if(|stall| !follows || stall.term != term);
         if !follows {
             return;
         }
         if !self.awaits_stream() {
             self.end_stall();
-        } else if self.stall.is_none() {
+        } else if self.stream.stall.is_none() {
             let (since, due) = (self.now, self.now + self.config.settings.stall_timeout());
-            self.stall = Some(Stall {
+            self.stream.stall = Some(Stall {
                 term,
                 since,
                 written: Lsn(0),
@@ -168,19 +192,19 @@ impl Node {
         }
         let spares_queries =
             self.server.replay == Replay::Conflict && !self.permits(Force::CancelQueries, Reason::NoWal);
-        if let Some(stall) = self.stall.as_mut().filter(|_| spares_queries) {
+        if let Some(stall) = self.stream.stall.as_mut().filter(|_| spares_queries) {
             // This also gives the stream time to resume when the queries have ended.
             stall.postponed_until = stall.postponed_until.max(self.now + TOLERANCE);
         }
         // Only replay reads the archive, so the WAL is not known to be gone. A re-clone would discard the state that the operator is keeping.
         let awaits_replay = matches!(self.server.replay, Replay::Paused | Replay::Delayed)
             && self.server.position_hint.is_some_and(|end| end.lsn < self.leaders_oldest_wal());
-        if let Some(stall) = self.stall.as_mut().filter(|_| awaits_replay) {
+        if let Some(stall) = self.stream.stall.as_mut().filter(|_| awaits_replay) {
             stall.postponed_until = self.now + self.config.settings.stall_timeout();
         }
         // A stopped receiver is about to connect again, or the node waits for a rewind.
-        if let Some(stall) = self.stall.filter(|_| !matches!(self.wal, Wal::Stopped { .. })) {
-            self.stall = self.next_step(stall);
+        if let Some(stall) = self.stream.stall.filter(|_| !matches!(self.wal, Wal::Stopped { .. })) {
+            self.stream.stall = self.next_step(stall);
         }
     }
 
@@ -235,7 +259,7 @@ impl Node {
     }
 
     fn describe_stall(&self) -> String {
-        let seconds = self.stall.map_or(0, |stall| (self.now - stall.since) / 1000);
+        let seconds = self.stream.stall.map_or(0, |stall| (self.now - stall.since) / 1000);
         format!("no WAL has arrived for {seconds} s")
     }
 
@@ -305,7 +329,7 @@ impl Node {
     }
 
     pub(super) fn is_repair_postponed(&self) -> bool {
-        self.stall.is_some_and(|stall| self.now < stall.postponed_until)
+        self.stream.stall.is_some_and(|stall| self.now < stall.postponed_until)
     }
 
     pub(super) fn permits(&self, force: Force, reason: Reason) -> bool {
@@ -325,7 +349,7 @@ impl Node {
     fn disruptive_step(&self) -> Option<Step> {
         let is_allowed =
             self.lacks_wal() && !self.server.disk_sick && self.permits(Force::Restart, Reason::NoWal);
-        if self.has_streamed {
+        if self.stream.has_streamed {
             return is_allowed.then_some(Step::Restart);
         }
         let term = self.hard.term;
@@ -349,7 +373,7 @@ impl Node {
             return self.reclone_order(leader, Position { timeline: 0, lsn: Lsn(0) });
         }
         let stall =
-            self.stall.as_mut().filter(|stall| matches!(stall.step, Step::Restart | Step::Reclone))?;
+            self.stream.stall.as_mut().filter(|stall| matches!(stall.step, Step::Restart | Step::Reclone))?;
         if std::mem::replace(&mut stall.step, Step::None) == Step::Restart {
             self.record_step(Force::Restart.predicate());
             return Some(Order::Restart { rewind: None, drain: false });

@@ -114,7 +114,7 @@ impl Node {
         let unfinished = matches!(self.hard.rewind, RewindState::Requested(_) | RewindState::Recloning);
         // This node was the leader and gave way during its promotion. The server will be out of recovery, with
         // WAL of its own.
-        let promoting = self.order.as_ref().is_some_and(|o| matches!(o.order, Order::Promote { .. }));
+        let promoting = matches!(self.orders.outstanding(), Some(Order::Promote { .. }));
         known && whole && !unfinished && !promoting && !self.has_disabling_error()
     }
 
@@ -150,7 +150,10 @@ impl Node {
     /// the other, and each is a timeline number that is left out.
     fn would_vote_late(&self) -> bool {
         !matches!(self.wal, Wal::Stopped { .. })
-            && self.agent_busy_since.is_some_and(|since| self.now >= since + self.voting_round_timeout())
+            && self
+                .orders
+                .agent_busy_since()
+                .is_some_and(|since| self.now >= since + self.voting_round_timeout())
     }
 
     /// Postpones this node's own candidacy once, so that a candidate for which it would vote has time to be

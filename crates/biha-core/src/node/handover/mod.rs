@@ -372,7 +372,7 @@ impl Node {
         let Some(ongoing) = leader.ongoing_handover.take() else { return };
         leader.no_handover_before = again;
         // The next hand-over needs a preparation of its own, with its own drain, and must not get the result of this one.
-        self.order.take_if(|outstanding| matches!(outstanding.order, Order::PrepareHandover { .. }));
+        self.orders.withdraw_handover_preparation();
         if ongoing.is_announced() {
             leader.handover.number += 1;
             leader.handover.target = None;

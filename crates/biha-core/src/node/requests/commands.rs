@@ -77,7 +77,7 @@ impl Node {
         if self.hard.error.take().is_some() {
             self.hard.rewind = RewindState::None;
             self.hard.lower_bound = None;
-            self.receiver_starved = false;
+            self.stream.set_starved(false);
             self.record_event(EventKind::NodeError, "the error was reset", Vec::new());
         } else {
             // The timeline is recorded as if this node had been elected to open it. A node that has another
