@@ -12,7 +12,7 @@ use biha_core::{
     ClusterId, DoubtChange, Doubts, Event, EventKind, Input, Level, NodeId, NodeState, Timeline,
 };
 use biha_health::choices::{self, Choices};
-use biha_health::losses::{Ledger, Loss, Succession, Tenure};
+use biha_health::losses::{LeaderTerm, Ledger, Loss, Succession};
 use biha_health::{Problem, backups};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -56,7 +56,7 @@ struct File {
     shared: Shared,
     /// The first timeline on which this data directory has taken part. A rebuilt node cannot tell what its predecessor has lost.
     first_timeline: Option<Timeline>,
-    last_statement: Option<Tenure>,
+    last_statement: Option<LeaderTerm>,
 }
 
 pub(super) struct Incidents {
@@ -123,7 +123,8 @@ impl Incidents {
         let own = status.members.iter().find(|member| member.id == status.node);
         let has_stated = last_statement.is_some_and(|last| last.term == status.term);
         last_statement.iter().for_each(|last| ledger.note_last_statement(*last));
-        // A leader receives no leader's record, and must not end the doubts that are raised from now on.
+        // A new copy ends the doubts about its node until it has merged the leader's record. A node that leads never gets that record,
+        // and must not end the doubts that are raised from now on.
         self.is_new_copy &= status.leader != Some(status.node);
         if own.is_some_and(|own| own.state == NodeState::LeaderRw || own.state.is_leader() && has_stated) {
             let is_synchronous = durability::verdict(status).in_force > Level::Async

@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, SyncSender, channel, s
 use std::time::Duration;
 
 use biha_core::{ClusterId, Envelope, EventKind, Incarnation, Message, Millis, NodeId, NodeState, Revision};
-use biha_io::secrets::{Effects, Input, Keeper, NewTls, Output, Peer, Presence, Report, Version};
+use biha_io::secrets::{Effects, Input, Keeper, NewTls, Output, Peer, Presence, SecretsReport, Version};
 use biha_io::{ConnectionMark, Network};
 use parking_lot::Mutex;
 use pgrx::log;
@@ -142,7 +142,7 @@ impl Controller {
             peer.report = None;
         }
         match &envelope.message {
-            Message::Secrets(report) => peer.report = Report::decode(report),
+            Message::Secrets(report) => peer.report = SecretsReport::decode(report),
             Message::Reads(revision) if *revision >= REVISION => self.send_secrets(envelope.from),
             _ => {}
         }

@@ -11,7 +11,7 @@ use super::names::qualified;
 pub use super::nodes::Limits;
 use super::nodes::Nodes;
 use super::protocol::{Item, Overview, Request, Target};
-use super::report::{Finding, Kind, Report, Verdict};
+use super::report::{ComparisonReport, Finding, Kind, Verdict};
 use super::{Caller, Error};
 use crate::pg::raw_catalog::{Database, Relation};
 
@@ -35,7 +35,7 @@ pub fn verify(
     selection: &Selection,
     limits: Limits,
     caller: &dyn Caller,
-) -> Result<(Report, Findings), Error> {
+) -> Result<(ComparisonReport, Findings), Error> {
     let mut comparison =
         Comparison::new(Nodes::connect(addresses, addresses.nodes.keys().copied(), limits, caller));
     compare(&mut comparison, selection)?;

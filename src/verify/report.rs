@@ -134,7 +134,7 @@ impl Display for Finding {
 type Group = (Verdict, Option<NodeId>, Kind, bool);
 
 #[derive(Debug, Default)]
-pub struct Report {
+pub struct ComparisonReport {
     listed: BTreeMap<Verdict, Vec<Finding>>,
     /// The count and a hint.
     unlisted: BTreeMap<Group, (u64, String)>,
@@ -142,7 +142,7 @@ pub struct Report {
     suspects: BTreeMap<NodeId, Doubt>,
 }
 
-impl Report {
+impl ComparisonReport {
     /// Counts the elements of an item without listing them.
     pub(super) fn count(&mut self, verdict: Verdict, node: NodeId, item: Item) {
         self.unlisted.entry((verdict, Some(node), Kind::of(item.target), false)).or_default().0 +=

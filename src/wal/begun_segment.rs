@@ -22,9 +22,9 @@ const PAGE: u64 = 8192;
 pub struct BegunSegment {
     /// Name of its file.
     pub name: String,
-    /// The file of an older timeline, which has more.
+    /// The same segment on an older timeline. That file has the WAL that this file lacks.
     parent: File,
-    /// The part that has not come, from the beginning of a page on.
+    /// The offsets of the missing WAL. The range begins at a page boundary.
     lacks: std::ops::Range<u64>,
 }
 

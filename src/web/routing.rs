@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use biha_core::Use;
-use biha_io::routing::{Member, MemberState, PERIOD_MS, Report, Role};
+use biha_io::routing::{Member, MemberState, PERIOD_MS, Role, RoutingReport};
 use hyper::body::Bytes;
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
@@ -73,7 +73,7 @@ async fn publish(shared: Arc<Shared>) {
 }
 
 /// `None` until the controller has published its status.
-fn report(seen: &Snapshot, is_open: bool) -> Option<Report> {
+fn report(seen: &Snapshot, is_open: bool) -> Option<RoutingReport> {
     let status = seen.status.as_ref()?;
     let passes = |check| health::judge(check, &Conditions::default(), seen, is_open).is_ok();
     let role = match seen.server.in_recovery {
@@ -109,7 +109,7 @@ fn report(seen: &Snapshot, is_open: bool) -> Option<Report> {
             receive_lag: seen.lag_of(member),
         })
     };
-    Some(Report {
+    Some(RoutingReport {
         cluster: seen.facts.cluster?.to_string(),
         node: status.node,
         term: status.term,

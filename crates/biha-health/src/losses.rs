@@ -17,7 +17,7 @@ const MAX_ENTRIES: usize = 64;
 
 /// What a leader has stated about its term. Later statements are greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Tenure {
+pub struct LeaderTerm {
     pub term: Term,
     revision: u32,
     pub leader: NodeId,
@@ -70,7 +70,7 @@ pub enum Succession {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ledger {
-    tenure: Option<Tenure>,
+    tenure: Option<LeaderTerm>,
     /// By the timeline of the term that has ended.
     failovers: BTreeMap<Timeline, Failover>,
     /// Sorted, with one entry for each timeline and fork.
@@ -128,11 +128,11 @@ impl Ledger {
         term: Term,
         epoch: u32,
         is_synchronous: bool,
-    ) -> Tenure {
+    ) -> LeaderTerm {
         let last = self.tenure.filter(|last| last.term == term);
         let revision =
             last.map_or(0, |last| last.revision + u32::from(last.is_synchronous != is_synchronous));
-        let tenure = Tenure { term, revision, leader, epoch, is_synchronous, is_stopped: false };
+        let tenure = LeaderTerm { term, revision, leader, epoch, is_synchronous, is_stopped: false };
         self.tenure = self.tenure.max(Some(tenure));
         tenure
     }
@@ -146,7 +146,7 @@ impl Ledger {
     }
 
     /// Adds a former leader's last statement, which the other nodes may never have received.
-    pub fn note_last_statement(&mut self, own: Tenure) {
+    pub fn note_last_statement(&mut self, own: LeaderTerm) {
         if let Some(failover) = self.failovers.get_mut(&own.term.0) {
             failover.is_lossless &= own.is_synchronous;
         }
@@ -263,7 +263,7 @@ mod tests {
         }
     }
 
-    fn after(is_synchronous: bool, succession: Succession) -> (Ledger, Tenure) {
+    fn after(is_synchronous: bool, succession: Succession) -> (Ledger, LeaderTerm) {
         let mut ledger = Ledger::default();
         let tenure = ledger.note_leadership(NodeId(1), Term(2), 0, is_synchronous);
         ledger.note_succession(Term(3), 0, succession, 7);
@@ -290,7 +290,7 @@ mod tests {
         let (mut ledger, own) = after(true, Succession::Failover);
         ledger.add_losses(&[loss(2, 5)]);
         assert_eq!(codes(&ledger), []);
-        ledger.note_last_statement(Tenure { is_synchronous: false, ..own });
+        ledger.note_last_statement(LeaderTerm { is_synchronous: false, ..own });
         assert_eq!(codes(&ledger), [Code::LostCommits]);
     }
 

@@ -12,7 +12,7 @@ pub const PERIOD_MS: u64 = 500;
 
 /// A node's view of itself and of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct RoutingReport {
     /// The cluster ID.
     pub cluster: String,
     /// The reporting node.
@@ -123,9 +123,12 @@ mod tests {
     #[test]
     fn the_format_is_stable_and_may_grow() {
         let text = r#"{"cluster":"00ff","node":2,"term":4,"leader":1,"role":"standby","serves_reads":true,"lag":0,"http_port":8008,"version":{"epoch":0,"term":4,"seq":7},"members":[{"id":1,"host":"db1","port":5432,"referee":false,"state":"leading","receive_lag":null}]}"#;
-        let report: Report = serde_json::from_str(text).unwrap();
+        let report: RoutingReport = serde_json::from_str(text).unwrap();
         assert_eq!(serde_json::to_string(&report).unwrap(), text);
         let later = text.replace("\"leading\"", "\"new\",\"more\":1");
-        assert_eq!(serde_json::from_str::<Report>(&later).unwrap().members[0].state, MemberState::Unknown);
+        assert_eq!(
+            serde_json::from_str::<RoutingReport>(&later).unwrap().members[0].state,
+            MemberState::Unknown
+        );
     }
 }

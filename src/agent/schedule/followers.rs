@@ -2,7 +2,7 @@
 
 use biha_core::{Millis, Mode, NodeId, NodeState, Position};
 
-use super::next::Hindrance;
+use super::next::JobError;
 use crate::board::{MemberStatus, Status};
 use crate::pg::clock;
 
@@ -24,13 +24,13 @@ pub fn is_well(status: &Status, id: NodeId) -> bool {
             && status.config.members.get(&id).is_some_and(|member| !member.joining)
 }
 
-pub fn require_well(status: &Status, id: NodeId) -> Result<(), Hindrance> {
+pub fn require_well(status: &Status, id: NodeId) -> Result<(), JobError> {
     if !status.config.members.contains_key(&id) {
-        return Err(Hindrance::Final(format!("node {id} is no longer a member of the cluster")));
+        return Err(JobError::Final(format!("node {id} is no longer a member of the cluster")));
     }
     match is_well(status, id) {
         true => Ok(()),
-        false => Err(Hindrance::Temporary(format!("node {id} does not follow the leader"))),
+        false => Err(JobError::Temporary(format!("node {id} does not follow the leader"))),
     }
 }
 

@@ -10,12 +10,12 @@ pub enum Next {
     Done(String),
 }
 
-/// The job does not move on, for this reason.
-pub enum Hindrance {
-    /// It may pass within the grace period.
+/// Why the job cannot continue.
+pub enum JobError {
+    /// The cause may end within the grace period.
     Temporary(String),
-    /// It ends the job.
+    /// The job fails.
     Final(String),
 }
 
-pub type Decision = Result<Next, Hindrance>;
+pub type Decision = Result<Next, JobError>;

@@ -3,7 +3,7 @@
 use biha_core::{JobProgress, JobStep, NodeId};
 
 use super::followers::{Goal, is_well, require_well};
-use super::next::{Decision, Hindrance, Next};
+use super::next::{Decision, JobError, Next};
 use super::{servers, switchover};
 use crate::board::{self, Status};
 
@@ -30,7 +30,7 @@ impl Restart<'_> {
             }
         }
         if remaining.is_empty() {
-            return Err(Hindrance::Final("no setting waits for a restart".to_owned()));
+            return Err(JobError::Final("no setting waits for a restart".to_owned()));
         }
         remaining.iter().try_for_each(|id| self.require_writes_without(*id))?;
         remaining.iter().try_for_each(|id| servers::check_start(*id))?;
@@ -72,23 +72,23 @@ impl Restart<'_> {
         require_well(status, id)?;
         if goal.is_none() && servers::start_time(id)? == step.server_start {
             match (id == status.node, step.successor) {
-                (true, Some(_)) => return Err(Hindrance::Final("its switchover was interrupted".to_owned())),
+                (true, Some(_)) => return Err(JobError::Final("its switchover was interrupted".to_owned())),
                 // The follower was elected before it was restarted.
                 (true, None) => return record(remaining.to_vec()),
                 // The former leader restarts as part of the switchover.
                 (false, Some(_)) => {}
                 (false, None) => self.restart_follower(step)?,
             }
-            return Err(Hindrance::Temporary(format!("node {id} has not restarted")));
+            return Err(JobError::Temporary(format!("node {id} has not restarted")));
         }
         if !goal.get_or_insert_with(|| Goal::now(status)).is_reached_by(status, id) {
-            return Err(Hindrance::Temporary(format!("node {id} has not caught up with the leader")));
+            return Err(JobError::Temporary(format!("node {id} has not caught up with the leader")));
         }
         servers::check_service(id)?;
         record(remaining.iter().copied().filter(|other| *other != id).collect())
     }
 
-    fn restart_follower(&self, step: JobStep) -> Result<(), Hindrance> {
+    fn restart_follower(&self, step: JobStep) -> Result<(), JobError> {
         // The last query may have taken long, so the checks use the newest status. A new configuration needs a new decision.
         let is_same = |now: &Status| now.config.version == self.status.config.version;
         let Some(status) = &board::status().filter(is_same) else { return Ok(()) };
@@ -99,22 +99,22 @@ impl Restart<'_> {
     }
 
     /// May this server be restarted now?
-    fn require_safe(&self, id: NodeId) -> Result<(), Hindrance> {
+    fn require_safe(&self, id: NodeId) -> Result<(), JobError> {
         if self.status.config.settings.service_mode {
-            return Err(Hindrance::Final("service mode is on".to_owned()));
+            return Err(JobError::Final("service mode is on".to_owned()));
         }
         self.require_all_well()?;
         self.require_writes_without(id)
     }
 
-    fn require_all_well(&self) -> Result<(), Hindrance> {
+    fn require_all_well(&self) -> Result<(), JobError> {
         self.scope().into_iter().try_for_each(|id| require_well(self.status, id))
     }
 
     /// The leader's restart is a switchover, which interrupts writes in any case.
-    fn require_writes_without(&self, id: NodeId) -> Result<(), Hindrance> {
+    fn require_writes_without(&self, id: NodeId) -> Result<(), JobError> {
         let status = self.status;
         let pause = status.config.pause_without(id, status.node, |other| is_well(status, other));
-        pause.filter(|_| id != status.node).map_or(Ok(()), |pause| Err(Hindrance::Temporary(pause)))
+        pause.filter(|_| id != status.node).map_or(Ok(()), |pause| Err(JobError::Temporary(pause)))
     }
 }

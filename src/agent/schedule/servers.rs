@@ -7,7 +7,7 @@ use biha_core::{JobStep, NodeId, RunningSetting, StartSettings, Term, WallTime};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::next::Hindrance;
+use super::next::JobError;
 use crate::health::service_test;
 use crate::members::psql;
 use crate::pg::wait;
@@ -18,34 +18,34 @@ const TIMEOUT: Duration = Duration::from_secs(35);
 const START_TIME: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint";
 
 /// The rows of queries that run in one session.
-fn ask<Row: DeserializeOwned>(id: NodeId, queries: &[&str]) -> Result<Vec<Row>, Hindrance> {
+fn ask<Row: DeserializeOwned>(id: NodeId, queries: &[&str]) -> Result<Vec<Row>, JobError> {
     psql::query(id, "biha_schedule", queries, TIMEOUT, wait::stop_requested)
-        .map_err(|error| Hindrance::Temporary(format!("could not query node {id}: {error}")))
+        .map_err(|error| JobError::Temporary(format!("could not query node {id}: {error}")))
 }
 
-fn value_of<T: DeserializeOwned>(id: NodeId, expression: &str) -> Result<T, Hindrance> {
+fn value_of<T: DeserializeOwned>(id: NodeId, expression: &str) -> Result<T, JobError> {
     #[derive(Deserialize)]
     struct Row<T> {
         value: T,
     }
     let row = ask::<Row<T>>(id, &[&format!("SELECT {expression} AS value")])?.pop();
-    row.map(|row| row.value).ok_or_else(|| Hindrance::Temporary(format!("node {id} has returned no row")))
+    row.map(|row| row.value).ok_or_else(|| JobError::Temporary(format!("node {id} has returned no row")))
 }
 
-pub fn start_time(id: NodeId) -> Result<WallTime, Hindrance> {
+pub fn start_time(id: NodeId) -> Result<WallTime, JobError> {
     value_of(id, START_TIME)
 }
 
 /// Makes a trial start. A referee keeps the SQL objects with which it was created, and may lack `biha.check_start()`.
-pub fn check_start(id: NodeId) -> Result<(), Hindrance> {
+pub fn check_start(id: NodeId) -> Result<(), JobError> {
     match value_of::<String>(id, "current_setting('biha.start_errors')")? {
         errors if errors.is_empty() => Ok(()),
-        errors => Err(Hindrance::Final(format!("node {id}: {errors}"))),
+        errors => Err(JobError::Final(format!("node {id}: {errors}"))),
     }
 }
 
 /// Restarts a follower, unless it has restarted since the step was recorded or knows of a later leader. So the call can be repeated.
-pub fn restart(step: JobStep, term: Term) -> Result<(), Hindrance> {
+pub fn restart(step: JobStep, term: Term) -> Result<(), JobError> {
     let call = format!(
         "CASE WHEN {START_TIME} = {} AND EXISTS (SELECT FROM biha.status() WHERE term = {term}) THEN biha.restart() ELSE false END",
         step.server_start
@@ -67,7 +67,7 @@ pub fn replay_lags(leader: NodeId) -> BTreeMap<NodeId, i64> {
 }
 
 /// Would a restart change a setting of this server?
-pub fn has_pending_settings(id: NodeId) -> Result<bool, Hindrance> {
+pub fn has_pending_settings(id: NodeId) -> Result<bool, JobError> {
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Row {
@@ -105,7 +105,7 @@ pub fn has_pending_settings(id: NodeId) -> Result<bool, Hindrance> {
 }
 
 /// Requires a restarted server to pass the service test, apart from the parts that this server fails too.
-pub fn check_service(id: NodeId) -> Result<(), Hindrance> {
+pub fn check_service(id: NodeId) -> Result<(), JobError> {
     #[derive(Deserialize)]
     struct Row {
         part: String,
@@ -119,8 +119,8 @@ pub fn check_service(id: NodeId) -> Result<(), Hindrance> {
     match failures.into_iter().rfind(|failure| !excused.contains_key(&failure.part)) {
         None => Ok(()),
         Some(Row { part, error }) if part == "parameters" => {
-            Err(Hindrance::Final(format!("node {id}: {error}")))
+            Err(JobError::Final(format!("node {id}: {error}")))
         }
-        Some(Row { error, .. }) => Err(Hindrance::Temporary(format!("node {id}: {error}"))),
+        Some(Row { error, .. }) => Err(JobError::Temporary(format!("node {id}: {error}"))),
     }
 }

@@ -3,7 +3,7 @@
 use biha_core::{JobStep, Member, NodeId, Successor, WallTime};
 
 use super::followers::{is_well, member, require_well};
-use super::next::{Decision, Hindrance, Next};
+use super::next::{Decision, JobError, Next};
 use super::servers;
 use crate::board::Status;
 use crate::pg::overview;
@@ -12,17 +12,17 @@ pub fn begin(status: &Status, at: WallTime, to: Option<NodeId>) -> Decision {
     if let Some((_, leader)) =
         status.config.settings.switchover_from.filter(|(time, leader)| *time == at && *leader != status.node)
     {
-        return Err(Hindrance::Final(format!("node {leader} is no longer the leader")));
+        return Err(JobError::Final(format!("node {leader} is no longer the leader")));
     }
     let target = match to {
         None => ready_soonest(status)?,
         Some(id) if id == status.node => {
-            return Err(Hindrance::Final(format!("node {id} is the leader already")));
+            return Err(JobError::Final(format!("node {id} is the leader already")));
         }
         Some(id) => {
             require_well(status, id)?;
             if !status.config.members.get(&id).is_some_and(Member::is_electable) {
-                return Err(Hindrance::Final(format!("node {id} has can_be_leader or can_vote off")));
+                return Err(JobError::Final(format!("node {id} has can_be_leader or can_vote off")));
             }
             id
         }
@@ -35,7 +35,7 @@ pub fn begin(status: &Status, at: WallTime, to: Option<NodeId>) -> Decision {
 pub fn conclude(status: &Status, target: NodeId) -> Decision {
     match status.node {
         leader if leader == target => Ok(Next::Done(format!("node {leader} is the leader"))),
-        leader => Err(Hindrance::Final(format!("node {leader} is the leader instead of node {target}"))),
+        leader => Err(JobError::Final(format!("node {leader} is the leader instead of node {target}"))),
     }
 }
 
@@ -45,7 +45,7 @@ pub fn step_to(status: &Status, target: NodeId) -> JobStep {
 }
 
 /// The follower that could accept writes soonest.
-pub fn ready_soonest(status: &Status) -> Result<NodeId, Hindrance> {
+pub fn ready_soonest(status: &Status) -> Result<NodeId, JobError> {
     let electable = status.config.members.iter().filter(|(_, member)| member.is_electable());
     let fit: Vec<NodeId> =
         electable.map(|(id, _)| *id).filter(|id| *id != status.node && is_well(status, *id)).collect();
@@ -59,5 +59,5 @@ pub fn ready_soonest(status: &Status) -> Result<NodeId, Hindrance> {
         replay_lag: replay_lags.get(&id).copied(),
     };
     let best = fit.into_iter().min_by_key(|id| successor(*id).rank());
-    best.ok_or_else(|| Hindrance::Temporary("there is no follower that could lead".to_owned()))
+    best.ok_or_else(|| JobError::Temporary("there is no follower that could lead".to_owned()))
 }

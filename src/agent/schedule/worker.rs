@@ -11,7 +11,7 @@ use biha_core::{
 use pgrx::{log, pg_guard, pg_sys};
 
 use super::followers::Goal;
-use super::next::{Decision, Hindrance, Next};
+use super::next::{Decision, JobError, Next};
 use super::restart::Restart;
 use super::{may_act, switchover};
 use crate::board::{self, Status, mailbox};
@@ -91,12 +91,12 @@ impl Run {
             Ok(Next::Done(result)) => {
                 self.record(status, None, Some(format!("the scheduled {name} is done: {result}")));
             }
-            Err(Hindrance::Final(reason)) => {
+            Err(JobError::Final(reason)) => {
                 let outcome = if self.job.progress.is_some() { "has failed" } else { "was skipped" };
                 self.record(status, None, Some(format!("the scheduled {name} {outcome}: {reason}")));
                 self.failure = Some(reason);
             }
-            Err(Hindrance::Temporary(reason)) => {
+            Err(JobError::Temporary(reason)) => {
                 // The wait within a step is the usual course of things.
                 if self.obstacle.as_ref() != Some(&reason) && self.job.step().is_none() {
                     log!("biha: the scheduled {name} waits: {reason}");
@@ -109,12 +109,12 @@ impl Run {
 
     fn decide(&mut self, status: &Status) -> Decision {
         if let Some(reason) = &self.failure {
-            return Err(Hindrance::Final(reason.clone()));
+            return Err(JobError::Final(reason.clone()));
         }
         let successor = self.job.step().and_then(|step| step.successor);
         match (self.job.task, &self.job.progress, successor) {
             (Task::Switchover { .. }, _, Some(target)) => switchover::conclude(status, target),
-            _ if self.job.is_overdue(clock::wall()) => Err(Hindrance::Final(self.lateness())),
+            _ if self.job.is_overdue(clock::wall()) => Err(JobError::Final(self.lateness())),
             (Task::Restart { node, .. }, Some(progress), _) => {
                 Restart { status, node }.proceed(progress, &mut self.goal)
             }
@@ -190,13 +190,13 @@ impl Run {
 }
 
 /// May a job begin?
-fn may_begin(status: &Status) -> Result<(), Hindrance> {
+fn may_begin(status: &Status) -> Result<(), JobError> {
     let settings = &status.config.settings;
     if settings.service_mode {
-        return Err(Hindrance::Final("service mode is on".to_owned()));
+        return Err(JobError::Final("service mode is on".to_owned()));
     }
     match settings.schedule.jobs().iter().find(|job| job.progress.is_some()) {
-        Some(other) => Err(Hindrance::Temporary(format!("{} is in progress", other.task))),
+        Some(other) => Err(JobError::Temporary(format!("{} is in progress", other.task))),
         None => Ok(()),
     }
 }

@@ -18,7 +18,7 @@ use super::Error;
 use super::catalog::{Catalog, Sizes};
 use super::nodes::Nodes;
 use super::protocol::{FANOUT, Item, Reading, Target, Value};
-use super::report::{Finding, Kind, Report, Verdict};
+use super::report::{ComparisonReport, Finding, Kind, Verdict};
 use crate::pg::raw_catalog::Storage;
 
 /// The leader logs a commit or a truncation before it changes pg_xact or the file, so a follower can be ahead for a moment.
@@ -69,7 +69,7 @@ type RoundReadings = BTreeMap<NodeId, Vec<Reading>>;
 pub struct Comparison<'a> {
     pub nodes: Nodes<'a>,
     pub catalog: Catalog,
-    pub report: Report,
+    pub report: ComparisonReport,
     /// The followers have replayed all WAL after this position since their repair. A page for which that WAL has a full-page image
     /// cannot have kept a trace of the discarded WAL, and needs no common version.
     pub repaired_at: Option<Lsn>,
@@ -85,7 +85,7 @@ impl<'a> Comparison<'a> {
         Comparison {
             nodes,
             catalog: Catalog::default(),
-            report: Report::default(),
+            report: ComparisonReport::default(),
             repaired_at: None,
             overwritten: 0,
             open: Vec::new(),

@@ -56,7 +56,7 @@ pub(super) struct Leader {
     /// After a hand-over was cancelled, the leader starts no automatic hand-over before this moment.
     pub no_handover_before: Millis,
     /// The disk has been healthy at some time in this term.
-    pub disk_was_well: bool,
+    pub disk_was_healthy: bool,
     pub watch: LeaderWatch,
     pub change: Option<ConfigChange>,
     pub admission: Option<Admission>,
@@ -271,7 +271,7 @@ impl Node {
             handover: Handover::default(),
             ongoing_handover: None,
             no_handover_before: 0,
-            disk_was_well: self.disk_sick_since.is_none(),
+            disk_was_healthy: self.disk_sick_since.is_none(),
             watch: self.probes.begin_term(),
             change: None,
             admission: None,

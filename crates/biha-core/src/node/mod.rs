@@ -492,7 +492,7 @@ impl Node {
     fn on_disk_health_change(&mut self, sick: bool) {
         self.disk_sick_since = sick.then_some(self.now);
         match &mut self.role {
-            Role::Leader(leader) => leader.disk_was_well |= !sick,
+            Role::Leader(leader) => leader.disk_was_healthy |= !sick,
             // The delay before a candidacy depends on the health of the disk.
             Role::Follower(follower) if follower.candidacy.is_some() => self.schedule_candidacy(),
             Role::Follower(_) | Role::Candidate(_) => {}

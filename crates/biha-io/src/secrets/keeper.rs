@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use biha_core::{ClusterId, Millis, NodeId, Term};
 
 use super::files::{self, LOGIN_FILE, PASSFILE};
-use super::record::{Authorities, Password, Report, Rotation, Secret, Stage, State, Version};
+use super::record::{Authorities, Password, Rotation, Secret, SecretsReport, Stage, State, Version};
 use super::view::{
     Effects, Input, Login, NewTls, Output, Overview, Peer, Presence, Progress, Refusal, Request,
 };
@@ -304,8 +304,8 @@ impl Keeper {
         files::write(&self.directory, LOGIN_FILE, &(lines.collect::<String>() + &passfile::for_member(&own)))
     }
 
-    fn report(&self, input: &Input) -> Report {
-        Report {
+    fn report(&self, input: &Input) -> SecretsReport {
+        SecretsReport {
             password: self.state.password.clone(),
             rotation: self.state.rotation.clone(),
             loaded: input.loaded.max(self.loaded_at_start),
@@ -351,15 +351,16 @@ impl Keeper {
     fn progress(&self, input: &Input) -> Option<Progress> {
         let rotation @ Rotation { version, secret, stage, .. } = self.state.rotation.as_ref()?;
         let waiting_for = self.waiting_for(rotation, input);
-        let knows =
-            |report: &Report| report.rotation.as_ref().is_some_and(|theirs| theirs.version >= *version);
+        let knows = |report: &SecretsReport| {
+            report.rotation.as_ref().is_some_and(|theirs| theirs.version >= *version)
+        };
         let is_distributed = online(input).all(|peer| peer.report.as_ref().is_some_and(knows));
         Some(Progress { version: *version, secret: *secret, stage: *stage, waiting_for, is_distributed })
     }
 
     fn waiting_for(&self, rotation: &Rotation, input: &Input) -> Vec<NodeId> {
         let password = self.state.password.as_ref();
-        let has_completed = |report: Option<&Report>| match (rotation.stage, report) {
+        let has_completed = |report: Option<&SecretsReport>| match (rotation.stage, report) {
             (Stage::Finished, _) => true,
             (_, None) => false,
             (Stage::ChangePassword, Some(report)) => {

@@ -1,6 +1,6 @@
 //! The cluster's secrets: the members' password, the certificate authority (CA) and the nodes' certificates.
 //!
-//! Every member stores the password and the last rotation, each with a version, and sends them to all other members in a [`Report`]. A member
+//! Every member stores the password and the last rotation, each with a version, and sends them to all other members in a [`SecretsReport`]. A member
 //! adopts the higher version, whoever sends it. Only a leader creates versions, and it begins a [`Stage`] only when all members
 //! have completed the previous one. Members are therefore at most one stage apart, and neighboring stages accept each other's certificates.
 //!
@@ -18,5 +18,5 @@ mod view;
 
 pub use files::{LOGIN_FILE, STAGED_FILE, finish_install, signing_authority};
 pub use keeper::Keeper;
-pub use record::{Report, Secret, Stage, Version};
+pub use record::{Secret, SecretsReport, Stage, Version};
 pub use view::{Effects, Input, Login, NewTls, Output, Overview, Peer, Presence, Progress, Refusal, Request};

@@ -163,7 +163,7 @@ pub(super) struct State {
 
 /// What a member tells the other members.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct SecretsReport {
     pub(super) password: Option<Password>,
     pub(super) rotation: Option<Rotation>,
     /// The version of the rotation whose certificates the control channel uses.
@@ -173,14 +173,14 @@ pub struct Report {
     pub(super) has_own_certificates: bool,
 }
 
-impl Report {
+impl SecretsReport {
     /// The content of a message.
     pub fn encode(&self) -> Option<Confidential> {
         serde_json::to_vec(self).ok().map(Confidential)
     }
 
     /// Reads a message; `None` if it is invalid.
-    pub fn decode(message: &Confidential) -> Option<Report> {
+    pub fn decode(message: &Confidential) -> Option<SecretsReport> {
         serde_json::from_slice(&message.0).ok()
     }
 }

@@ -98,7 +98,7 @@ impl Cluster {
         let (id, message) =
             (self.members[from].id, self.members[from].output.as_ref().and_then(|o| o.report.encode()));
         if let Some(peer) = self.members[to].input.peers.get_mut(&id) {
-            peer.report = message.as_ref().and_then(Report::decode);
+            peer.report = message.as_ref().and_then(SecretsReport::decode);
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use biha_core::{NodeId, Term};
 use serde::{Deserialize, Serialize};
 
-use super::record::{Report, Secret, Stage, Version};
+use super::record::{Secret, SecretsReport, Stage, Version};
 use crate::TlsConfig;
 
 /// The cluster and the local server, as they are now.
@@ -57,7 +57,7 @@ pub struct Peer {
     /// Whether it can take part now.
     pub presence: Presence,
     /// The last report of its newest known incarnation.
-    pub report: Option<Report>,
+    pub report: Option<SecretsReport>,
 }
 
 /// Whether a member can take part in a rotation.
@@ -77,7 +77,7 @@ pub enum Presence {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Output {
     /// For the other members.
-    pub report: Report,
+    pub report: SecretsReport,
     /// For the processes that read and set the role's password; `None` while no password is known.
     pub login: Option<Login>,
     /// For users.

@@ -292,7 +292,7 @@ fn pg_ctl_start(
     let mut command = server.pg_ctl_starting("start", log, timeout)?;
     command.envs(recovery.map(|tablespaces| (VARIABLE, tablespaces.name())));
     command.args(["-o", &hint::join(options)]);
-    let result = unless_slow(run_through(&mut command).map(drop), pgdata);
+    let result = check_start_result(run_through(&mut command).map(drop), pgdata);
     result.with_context(|| format!("the server did not start; its log says:\n{}", tail(log)))
 }
 
@@ -302,8 +302,8 @@ fn is_slow(result: &Result<()>) -> bool {
     failed.is_some_and(Failed::has_stopped_waiting)
 }
 
-/// What a program has come to that was to start a server. One that needs longer to recover than the program waits is well.
-fn unless_slow(result: Result<()>, pgdata: &Path) -> Result<()> {
+/// Judges the result of a program that has started a server. A timeout of that program is no error if the server is still recovering.
+fn check_start_result(result: Result<()>, pgdata: &Path) -> Result<()> {
     let lives = is_slow(&result) && datadir::running(pgdata)?.is_some();
     if lives { Ok(()) } else { result.and_then(|()| expect_running(pgdata)) }
 }
@@ -482,7 +482,7 @@ impl Work {
             await_end(&self.server.pgdata, pid, self.timeout)?;
             result = self.restart_once();
         }
-        unless_slow(result, &self.server.pgdata)
+        check_start_result(result, &self.server.pgdata)
             .with_context(|| format!("the server did not restart; its log says:\n{}", tail(&self.log)))
     }
 
@@ -588,8 +588,10 @@ impl NoSessions {
 /// Starts the server as it is started here: Debian's clusters with their own environment and options.
 pub fn start_server(server: &LocalServer, log: &Path, timeout: Duration, more: &[String]) -> Result<()> {
     match cluster(server, log) {
-        Some(cluster) => unless_slow(service::start(&cluster, &server.pgdata, timeout), &server.pgdata)
-            .with_context(|| format!("the server did not start; its log says:\n{}", tail(log))),
+        Some(cluster) => {
+            check_start_result(service::start(&cluster, &server.pgdata, timeout), &server.pgdata)
+                .with_context(|| format!("the server did not start; its log says:\n{}", tail(log)))
+        }
         None => {
             let options = [server.options(), more.to_vec()].concat();
             pg_ctl_start(server, log, timeout, &options, None)

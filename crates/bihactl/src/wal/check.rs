@@ -72,7 +72,7 @@ impl Wal {
 
 /// What was found in one place.
 #[derive(Debug, Default)]
-pub struct Report {
+pub struct WalFindings {
     /// The first and the last file that are there, and how many.
     pub first: Option<String>,
     pub last: Option<String>,
@@ -88,10 +88,10 @@ pub fn check(
     from: u64,
     to: u64,
     mut place: impl FnMut(&str, &Path) -> Result<bool>,
-) -> Result<Report> {
+) -> Result<WalFindings> {
     let mut window = Window { tools, wal, directory: tempfile::tempdir()?, segments: Vec::new() };
     let most = usize::try_from(TOGETHER / wal.segment_size.bytes())?.max(2);
-    let (mut report, mut missing) = (Report::default(), Vec::new());
+    let (mut report, mut missing) = (WalFindings::default(), Vec::new());
     for segment in ui::with_progress("checking the WAL", "files", from..=to) {
         let name = wal.file(segment);
         if !place(&name, &window.path(segment))? {

@@ -256,7 +256,7 @@ impl Node {
         if self.now < since + self.election_timeout()
             || hands_over
             || self.in_service_mode()
-            || !leader.disk_was_well
+            || !leader.disk_was_healthy
             || self.server.disk_full
             || !self.others_can_take_over()
         {

@@ -24,7 +24,7 @@ use crate::outcome::refused;
 use crate::secret;
 use crate::sql::{Client, WAL_CHECK_EVENT, describe};
 use crate::wal::archive::Archive;
-use crate::wal::check::{Report, WHOLE, WHOLE_WITHOUT_ARCHIVE, Wal, check};
+use crate::wal::check::{WHOLE, WHOLE_WITHOUT_ARCHIVE, Wal, WalFindings, check};
 use crate::{files, ui};
 
 /// Has the system identifier and the number of the segment at which the next check of the archive begins.
@@ -166,7 +166,7 @@ fn fault(place: &str, text: &str) -> String {
 }
 
 /// Shows what was found, and returns the faults.
-fn tell(place: &str, report: &Report) -> Vec<String> {
+fn tell(place: &str, report: &WalFindings) -> Vec<String> {
     let faults = report.faults.iter().map(|text| fault(place, text)).collect();
     if let (Some(first), Some(last)) = (&report.first, &report.last) {
         let verdict = if report.faults.is_empty() { "sound" } else { "checked" };

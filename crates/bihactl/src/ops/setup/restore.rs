@@ -692,7 +692,7 @@ pub fn write_client_rules(dir: &DataDir, superuser: &str) -> Result<()> {
     Ok(())
 }
 
-/// Has the server start with this one of PostgreSQL's two files alone. With standby.signal a recovery never ends.
+/// Creates standby.signal or recovery.signal, and removes the other file. If both exist, the recovery never ends.
 pub fn set_signal(dir: &DataDir, name: &str) -> Result<()> {
     files::replace(&dir.file(name), b"", SECRET)?;
     for other in ["standby.signal", "recovery.signal"] {

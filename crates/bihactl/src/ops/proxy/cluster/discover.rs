@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use biha_core::NodeId;
-use biha_io::routing::{Member, Report};
+use biha_io::routing::{Member, RoutingReport};
 
 use super::trust::Trust;
 use super::watcher::Source;
@@ -25,7 +25,7 @@ impl Directory {
         &mut self,
         seeds: &BTreeSet<Source>,
         trust: &Trust,
-        heard: &[(&Source, &Report)],
+        heard: &[(&Source, &RoutingReport)],
     ) -> BTreeSet<Endpoint> {
         for (source, report) in heard {
             self.listed.remove(source);

@@ -3,14 +3,14 @@
 use std::io;
 
 use biha_core::{NodeId, Term};
-use biha_io::routing::{Member, MemberState, Report, Role};
+use biha_io::routing::{Member, MemberState, Role, RoutingReport};
 use serde_json::Value;
 
 use super::http::{Client, next_line};
 use crate::http::not_a_node;
 
 /// Asks the node once.
-pub async fn poll(client: &mut Client, max_lag: u64) -> io::Result<Report> {
+pub async fn poll(client: &mut Client, max_lag: u64) -> io::Result<RoutingReport> {
     let (_, cluster) = get(client, "/cluster").await?;
     let (status, node) = get(client, &format!("/replica?replication_state=streaming&lag={max_lag}")).await?;
     report(&cluster, &node, status == 200, client.port()).ok_or_else(not_a_node)
@@ -22,14 +22,14 @@ async fn get(client: &mut Client, path: &str) -> io::Result<(u16, Value)> {
     Ok((status, serde_json::from_str(&text).map_err(|_| not_a_node())?))
 }
 
-fn report(cluster: &Value, node: &Value, is_ready: bool, http_port: u16) -> Option<Report> {
+fn report(cluster: &Value, node: &Value, is_ready: bool, http_port: u16) -> Option<RoutingReport> {
     let own = &node["biha"];
     let role = match node["role"].as_str()? {
         "primary" => Role::Primary,
         "fenced" => Role::Fenced,
         _ => Role::Standby,
     };
-    Some(Report {
+    Some(RoutingReport {
         cluster: cluster["scope"].as_str()?.to_owned(),
         node: NodeId(number(&own["node"])?),
         term: Term(number(&own["term"])?),

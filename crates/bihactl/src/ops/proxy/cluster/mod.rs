@@ -11,7 +11,7 @@ mod watcher;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use biha_io::routing::Report;
+use biha_io::routing::RoutingReport;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
@@ -64,8 +64,8 @@ pub async fn track(
         let heard = watched
             .iter()
             .filter_map(|(source, watched)| Some((source, watched.contact.as_ref()?.as_ref().ok()?)));
-        let heard: Vec<(&Source, &Report)> = heard.collect();
-        let reports: Vec<&Report> = heard.iter().map(|(_, report)| *report).collect();
+        let heard: Vec<(&Source, &RoutingReport)> = heard.collect();
+        let reports: Vec<&RoutingReport> = heard.iter().map(|(_, report)| *report).collect();
         trust.update(&at_seeds, &reports);
         let routes = Routes { own, ..decider.decide(&trust, &reports) };
         publisher.send_if_modified(|published| {
@@ -93,10 +93,10 @@ pub async fn track(
 #[cfg(test)]
 mod fixtures {
     use biha_core::{NodeId, Term};
-    use biha_io::routing::{Member, MemberState, Report, Role, Version};
+    use biha_io::routing::{Member, MemberState, Role, RoutingReport, Version};
 
     /// The report of a node in a healthy cluster of three.
-    pub fn report(node: u32, leader: u32, term: u32) -> Report {
+    pub fn report(node: u32, leader: u32, term: u32) -> RoutingReport {
         let member = |id| Member {
             id: NodeId(id),
             host: format!("db{id}"),
@@ -105,7 +105,7 @@ mod fixtures {
             state: if id == leader { MemberState::Leading } else { MemberState::Following },
             receive_lag: Some(0),
         };
-        Report {
+        RoutingReport {
             cluster: "ours".to_owned(),
             node: NodeId(node),
             term: Term(term),

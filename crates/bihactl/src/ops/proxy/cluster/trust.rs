@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use biha_core::NodeId;
-use biha_io::routing::{Member, Report, Version};
+use biha_io::routing::{Member, RoutingReport, Version};
 
 use super::watcher::Contact;
 
@@ -20,7 +20,7 @@ pub struct Trust {
 
 impl Trust {
     /// Takes in the current reports. `at_seeds` has the state of each listed address, which is `None` until it has been tried.
-    pub fn update(&mut self, at_seeds: &[Option<&Contact>], reports: &[&Report]) {
+    pub fn update(&mut self, at_seeds: &[Option<&Contact>], reports: &[&RoutingReport]) {
         self.choose_cluster(at_seeds, reports);
         self.update_members(reports);
     }
@@ -41,16 +41,16 @@ impl Trust {
         self.members.iter().any(|member| member.id == node)
     }
 
-    pub fn accepts(&self, report: &Report) -> bool {
+    pub fn accepts(&self, report: &RoutingReport) -> bool {
         self.is_of_cluster(report) && self.is_member(report.node)
     }
 
-    fn is_of_cluster(&self, report: &Report) -> bool {
+    fn is_of_cluster(&self, report: &RoutingReport) -> bool {
         self.cluster() == Some(&report.cluster)
             && report.version.is_none_or(|version| version.epoch >= self.epoch())
     }
 
-    fn choose_cluster(&mut self, at_seeds: &[Option<&Contact>], reports: &[&Report]) {
+    fn choose_cluster(&mut self, at_seeds: &[Option<&Contact>], reports: &[&RoutingReport]) {
         let named: Vec<&str> =
             at_seeds.iter().flatten().copied().flatten().map(|report| &*report.cluster).collect();
         let has_majority =
@@ -72,10 +72,10 @@ impl Trust {
         }
     }
 
-    fn update_members(&mut self, reports: &[&Report]) {
+    fn update_members(&mut self, reports: &[&RoutingReport]) {
         let hears_member = reports.iter().any(|report| self.accepts(report));
         // All members may have been replaced while the proxy heard none of them.
-        let is_successor = |report: &Report| {
+        let is_successor = |report: &RoutingReport| {
             !hears_member
                 && self.is_of_cluster(report)
                 && (self.members.is_empty() || report.version > self.version)
@@ -85,7 +85,7 @@ impl Trust {
                 (report.version, report.leader.map(|leader| (report.term, leader == report.node)))
             });
         // A node with a leader is up to date even with a lower version, which a deposed leader's last change may exceed.
-        let is_current = |report: &&&Report| {
+        let is_current = |report: &&&RoutingReport| {
             self.members.is_empty() || report.version > self.version || report.leader.is_some()
         };
         if let Some(report) = newest.filter(is_current) {

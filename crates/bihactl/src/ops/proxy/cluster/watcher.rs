@@ -6,7 +6,7 @@ use std::os::unix::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use biha_io::routing::Report;
+use biha_io::routing::RoutingReport;
 use rustix::process::geteuid;
 use rustls::ClientConfig;
 use tokio::net::UnixStream;
@@ -37,7 +37,7 @@ pub enum Source {
 }
 
 /// A node's current report, or why there is none.
-pub type Contact = Result<Report, String>;
+pub type Contact = Result<RoutingReport, String>;
 
 /// What all watchers need.
 #[derive(Clone)]
@@ -134,7 +134,7 @@ impl Watcher {
                 Err(error) => return Err(error),
             };
             if let Some(data) = line.strip_prefix("data:") {
-                let report: Option<Report> = serde_json::from_str(data).map_err(|_| not_a_node())?;
+                let report: Option<RoutingReport> = serde_json::from_str(data).map_err(|_| not_a_node())?;
                 self.tell(report.ok_or_else(|| "biha's controller is not running there".to_owned())).await;
                 has_reported = true;
             }

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use biha_core::{NodeId, Term};
-use biha_io::routing::{Member, MemberState, Report, Role};
+use biha_io::routing::{Member, MemberState, Role, RoutingReport};
 
 use super::trust::Trust;
 use crate::ops::proxy::endpoint::Endpoint;
 use crate::ops::proxy::routes::{Leader, Routes};
 
 /// The accepted report of each node that is heard.
-type Heard<'a> = BTreeMap<NodeId, &'a Report>;
+type Heard<'a> = BTreeMap<NodeId, &'a RoutingReport>;
 
 /// What is remembered between two decisions.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl Decider {
     }
 
     /// If a node is heard at several addresses, the first of its reports counts.
-    pub fn decide(&mut self, trust: &Trust, reports: &[&Report]) -> Routes {
+    pub fn decide(&mut self, trust: &Trust, reports: &[&RoutingReport]) -> Routes {
         let scope = (trust.cluster().map(str::to_owned), trust.epoch());
         if scope != self.scope {
             *self = Decider { scope, ..Decider::new(self.max_lag) };
@@ -70,7 +70,7 @@ impl Decider {
     }
 
     fn is_ready_follower(&self, node: NodeId, heard: &Heard) -> bool {
-        let is_in_term = |report: &Report| self.highest.is_some_and(|(term, _)| report.term >= term);
+        let is_in_term = |report: &RoutingReport| self.highest.is_some_and(|(term, _)| report.term >= term);
         let is_within_limit = |lag: Option<u64>| lag.is_some_and(|lag| lag <= self.max_lag);
         match heard.get(&node) {
             Some(own) => {
@@ -91,11 +91,12 @@ impl Decider {
     /// Whether nobody hears the node any more. A single node that has lost it may itself be the one that is cut off, so that counts only
     /// if the node hears a majority, or if the proxy has lost the node too.
     fn is_silent(&self, node: NodeId, heard: &Heard) -> bool {
-        let state = |report: &Report| member(report, node).map_or(MemberState::Unknown, |seen| seen.state);
-        let hears_majority = |report: &Report| {
+        let state =
+            |report: &RoutingReport| member(report, node).map_or(MemberState::Unknown, |seen| seen.state);
+        let hears_majority = |report: &RoutingReport| {
             2 * report.members.iter().filter(|member| member.state.is_online()).count() > report.members.len()
         };
-        let is_witness = |report: &&Report| {
+        let is_witness = |report: &&RoutingReport| {
             state(report) == MemberState::Lost && (self.ever_heard.contains(&node) || hears_majority(report))
         };
         !heard.contains_key(&node)
@@ -108,7 +109,7 @@ impl Decider {
 fn leader(term: Term, node: NodeId, heard: &Heard) -> Leader {
     let supporters = || heard.values().filter(|report| report.term == term && report.leader == Some(node));
     let is_seen_leading =
-        |report: &&Report| member(report, node).is_some_and(|seen| seen.state == MemberState::Leading);
+        |report: &&RoutingReport| member(report, node).is_some_and(|seen| seen.state == MemberState::Leading);
     let own = heard.get(&node);
     let claims_lead = own.is_some_and(|own| own.term == term && own.leader == Some(node));
     let accepts_writes = match own {
@@ -126,7 +127,7 @@ fn leader(term: Term, node: NodeId, heard: &Heard) -> Leader {
     }
 }
 
-fn member(report: &Report, node: NodeId) -> Option<&Member> {
+fn member(report: &RoutingReport, node: NodeId) -> Option<&Member> {
     report.members.iter().find(|member| member.id == node)
 }
 

@@ -31,7 +31,7 @@ impl Proxy {
     }
 
     /// The addresses without a report have failed.
-    fn hears(&mut self, reports: &[Report]) -> &mut Self {
+    fn hears(&mut self, reports: &[RoutingReport]) -> &mut Self {
         let contacts: Vec<Contact> =
             (0..3).map(|at| reports.get(at).cloned().ok_or_else(String::new)).collect();
         let reports: Vec<_> = reports.iter().collect();
@@ -58,8 +58,9 @@ impl Proxy {
 }
 
 /// The report of a standby without a leader, which sees these members in this state.
-fn leaderless(node: u32, members: &[u32], state: MemberState) -> Report {
-    let mut report = Report { leader: None, role: Role::Standby, serves_reads: false, ..report(node, 0, 5) };
+fn leaderless(node: u32, members: &[u32], state: MemberState) -> RoutingReport {
+    let mut report =
+        RoutingReport { leader: None, role: Role::Standby, serves_reads: false, ..report(node, 0, 5) };
     report
         .members
         .iter_mut()
@@ -69,20 +70,20 @@ fn leaderless(node: u32, members: &[u32], state: MemberState) -> Report {
 }
 
 /// The report with a newer member list, which lacks a node.
-fn without(node: u32, epoch: u32, mut report: Report) -> Report {
+fn without(node: u32, epoch: u32, mut report: RoutingReport) -> RoutingReport {
     report.members.retain(|member| member.id.0 != node);
-    Report { version: Some(Version { epoch, term: Term(5), seq: 2 }), ..report }
+    RoutingReport { version: Some(Version { epoch, term: Term(5), seq: 2 }), ..report }
 }
 
-fn foreign(node: u32) -> Report {
-    Report { cluster: "theirs".to_owned(), ..report(node, node, 99) }
+fn foreign(node: u32) -> RoutingReport {
+    RoutingReport { cluster: "theirs".to_owned(), ..report(node, node, 99) }
 }
 
 #[test]
 fn the_highest_term_wins_and_ends_only_the_old_leaders_connections() {
     let (mut proxy, writer, reader) = Proxy::connected();
     assert_eq!((writer.node.0, proxy.followers()), (1, vec![2, 3]));
-    let elected = Report { role: Role::Standby, serves_reads: false, ..report(2, 2, 6) };
+    let elected = RoutingReport { role: Role::Standby, serves_reads: false, ..report(2, 2, 6) };
     proxy.hears(&[report(1, 1, 5), elected, report(3, 1, 5)]);
     assert_eq!((proxy.writer(), proxy.target(Port::Follower)), (None, None), "the promotion is awaited");
     assert!(proxy.ends(&writer) && !proxy.ends(&reader));
@@ -96,8 +97,8 @@ fn the_highest_term_wins_and_ends_only_the_old_leaders_connections() {
 #[test]
 fn a_lost_quorum_holds_new_writers_and_ends_nothing() {
     let (mut proxy, writer, _) = Proxy::connected();
-    let candidate = Report { term: Term(7), ..leaderless(2, &[1, 3], MemberState::Lost) };
-    proxy.hears(&[Report { role: Role::Fenced, ..report(1, 1, 5) }, candidate]);
+    let candidate = RoutingReport { term: Term(7), ..leaderless(2, &[1, 3], MemberState::Lost) };
+    proxy.hears(&[RoutingReport { role: Role::Fenced, ..report(1, 1, 5) }, candidate]);
     assert_eq!((proxy.writer(), proxy.target(Port::Follower)), (None, Some(1)));
     assert!(!proxy.ends(&writer));
     assert!(proxy.hears(&[leaderless(1, &[], MemberState::Online)]).ends(&writer), "it is a standby now");
@@ -129,8 +130,8 @@ fn an_isolated_node_does_not_declare_nodes_silent_that_the_proxy_never_heard() {
 #[test]
 fn readers_get_ready_followers_within_the_limit_or_else_the_leader() {
     let (mut proxy, _, reader) = Proxy::connected();
-    let lagging = |lag| Report { lag: Some(lag), ..report(2, 1, 5) };
-    let unready = Report { serves_reads: false, ..report(3, 1, 5) };
+    let lagging = |lag| RoutingReport { lag: Some(lag), ..report(2, 1, 5) };
+    let unready = RoutingReport { serves_reads: false, ..report(3, 1, 5) };
     assert_eq!(proxy.hears(&[report(1, 1, 5), lagging(MAX_LAG), unready.clone()]).followers(), [2]);
     assert_eq!(
         proxy.hears(&[report(1, 1, 5), lagging(MAX_LAG + 1), unready]).target(Port::Follower),
@@ -138,7 +139,7 @@ fn readers_get_ready_followers_within_the_limit_or_else_the_leader() {
     );
     assert!(!proxy.ends(&reader));
     assert_eq!(proxy.hears(&[report(1, 1, 5)]).followers(), [0; 0], "their replay is unknown");
-    let mut without_http = Report { http_port: None, ..report(1, 1, 5) };
+    let mut without_http = RoutingReport { http_port: None, ..report(1, 1, 5) };
     without_http.members[1].receive_lag = Some(MAX_LAG + 1);
     assert_eq!(proxy.hears(&[without_http.clone()]).followers(), [3]);
     without_http.members[2].referee = true;
@@ -174,10 +175,10 @@ fn a_removed_or_evicted_node_does_not_win_with_a_higher_term() {
 
 #[test]
 fn nodes_of_an_older_release_are_followed_without_a_version() {
-    let old = |report| Report { version: None, ..report };
+    let old = |report| RoutingReport { version: None, ..report };
     let mut proxy = Proxy::new();
     assert_eq!(proxy.hears(&[old(report(1, 1, 5)), old(report(2, 1, 5))]).writer(), Some(1));
-    let removed = Report { term: Term(9), ..leaderless(3, &[], MemberState::Lost) };
+    let removed = RoutingReport { term: Term(9), ..leaderless(3, &[], MemberState::Lost) };
     proxy.hears(&[old(removed), old(without(3, 0, report(1, 1, 5)))]);
     assert_eq!((proxy.writer(), proxy.routes.servers.len()), (Some(1), 2));
     assert_eq!(proxy.hears(&[without(3, 1, report(1, 2, 6)), old(report(2, 2, 6))]).writer(), Some(2));
