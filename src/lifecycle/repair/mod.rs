@@ -20,6 +20,8 @@ pub mod reclone;
 pub mod result;
 pub mod resume;
 pub mod rewind;
+mod rewind_preparation;
+mod rewind_program;
 mod rewind_progress;
 pub mod site_turn;
 mod source_files;
