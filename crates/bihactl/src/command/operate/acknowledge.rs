@@ -4,6 +4,7 @@ use anyhow::Result;
 use clap::Args;
 
 use crate::connect::{self, Connect};
+use crate::hint::bihactl;
 use crate::outcome::refused;
 use crate::sql::{describe, health};
 use crate::{report, ui};
@@ -59,10 +60,10 @@ pub fn run(args: &Acknowledge) -> Result<()> {
     if rows.is_empty() {
         ui::result("there is nothing to acknowledge");
         if args.subject.is_some() {
-            ui::note(
-                "no incident or warning has that subject; \"bihactl status --json\" lists the subjects. Errors and critical problems \
-                 cannot be acknowledged",
-            );
+            ui::note(&format!(
+                "no incident or warning has that subject, and errors cannot be acknowledged. To list the subjects: {}",
+                bihactl("status --json")
+            ));
         }
     }
     Ok(())
