@@ -288,6 +288,17 @@ fn validate(name: &str, value: &str, scope: Scope) {
 }
 
 fn check_size(parameters: &Parameters) {
+    /// PostgreSQL's time to read custom parameters grows with the square of their number.
+    const MAX_COUNT: usize = 5000;
+    let count = parameters.all.len() + parameters.leader.len() + parameters.follower.len();
+    if count > MAX_COUNT {
+        error_with_detail(
+            PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
+            "there are too many cluster parameters",
+            &format!("There are {count}, and the limit is {MAX_COUNT}."),
+            "",
+        );
+    }
     let size = parameters.to_json().len();
     if size > MAX_SIZE {
         error_with_detail(

@@ -49,3 +49,15 @@ fn ten_thousand_rules_are_in_force_once_all_members_are_new_enough() {
         cluster.nodes().iter().try_for_each(|node| node.wait_value("no rules", count, "0", LONG_ENOUGH))
     });
 }
+
+#[test]
+fn too_many_parameters_are_refused() {
+    run(test_name!(), Cluster::builder().nodes(1), &fault_lines(), |cluster, _| {
+        let apply =
+            "SELECT biha.apply_parameters(jsonb_build_object('all', jsonb_object_agg('app.p' || n, '1')))
+                     FROM generate_series(1, 5001) n";
+        let refusal = format!("{:?}", cluster.leader()?.biha(apply).err());
+        ensure!(refusal.contains("too many cluster parameters"), "{refusal}");
+        Ok(())
+    });
+}
