@@ -149,7 +149,7 @@ fn write_placeholders(timeline: Timeline, first: Timeline) -> io::Result<()> {
             Err(e) => return Err(e),
         }
     }
-    if written { File::open(wal::DIR)?.sync_all() } else { Ok(()) }
+    if written { crate::files::sync_directory(wal::DIR.as_ref()) } else { Ok(()) }
 }
 
 /// Fails if PostgreSQL would open another timeline. It opens the first free number after the timeline that it replays.

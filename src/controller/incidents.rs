@@ -88,7 +88,7 @@ impl Incidents {
             for file in changes {
                 // The watchdog reports a disk that refuses writes.
                 while json::write(paths::INCIDENTS, &file)
-                    .and_then(|()| files::remove(paths::NEW_LOSSES.as_ref()))
+                    .and_then(|()| files::remove_tree(paths::NEW_LOSSES.as_ref()))
                     .is_err()
                 {
                     std::thread::sleep(RETRY_INTERVAL);

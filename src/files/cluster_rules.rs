@@ -38,7 +38,7 @@ impl Candidate {
 impl Drop for Candidate {
     fn drop(&mut self) {
         // Nothing reads a file that is left.
-        let _ = files::remove(&self.0);
+        let _ = files::remove_file(&self.0);
     }
 }
 

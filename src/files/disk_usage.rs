@@ -6,6 +6,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
+use biha_io::files::FileSystem;
 use biha_pgdata::tablespaces;
 
 /// A file system is nearly full if less than this share is free.
@@ -28,14 +29,12 @@ impl DiskUsage {
         let mut devices = BTreeSet::new();
         let read = |path: PathBuf| {
             devices.insert(fs::metadata(&path).ok()?.dev()).then_some(())?;
-            let status = rustix::fs::statvfs(&path).ok().filter(|status| status.f_blocks > 0)?;
-            let [free, used] = [status.f_bavail, status.f_blocks.saturating_sub(status.f_bfree)]
-                .map(|blocks| blocks.saturating_mul(status.f_frsize));
-            Some(DiskUsage {
-                directory: fs::canonicalize(path).ok()?,
-                free,
-                total: free.saturating_add(used),
-            })
+            let space = FileSystem::of(&path).ok()?;
+            let total = space.free_bytes.saturating_add(space.used_bytes);
+            if total == 0 {
+                return None;
+            }
+            Some(DiskUsage { directory: fs::canonicalize(path).ok()?, free: space.free_bytes, total })
         };
         [".", "base", "pg_wal"].map(PathBuf::from).into_iter().chain(tablespaces).filter_map(read).collect()
     }

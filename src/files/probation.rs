@@ -44,7 +44,7 @@ impl Probation {
     }
 
     pub fn end() -> io::Result<()> {
-        files::remove(paths::PROBATION.as_ref())
+        files::remove_tree(paths::PROBATION.as_ref())
     }
 
     /// Why the new values are withheld, if they are.

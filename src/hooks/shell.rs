@@ -30,20 +30,11 @@ pub enum End {
 /// The command with its placeholders replaced, or the first one that does not exist. `value` knows the placeholders
 /// besides %%, by their letter.
 pub fn expand(command: &str, value: impl Fn(char) -> Option<String>) -> Result<String, String> {
-    let mut expanded = String::with_capacity(command.len());
-    let mut rest = command.chars();
-    while let Some(next) = rest.next() {
-        if next != '%' {
-            expanded.push(next);
-            continue;
-        }
-        match rest.next() {
-            Some('%') => expanded.push('%'),
-            Some(letter) => expanded += &value(letter).ok_or_else(|| format!("%{letter}"))?,
-            None => return Err("%".to_owned()),
-        }
+    let expanded = biha_io::placeholders::expand(command, value);
+    match expanded.unknown {
+        Some(placeholder) => Err(placeholder),
+        None => Ok(expanded.text),
     }
-    Ok(expanded)
 }
 
 /// A host as one word of the shell. Names and addresses need no quotes.

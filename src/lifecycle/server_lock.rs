@@ -17,7 +17,7 @@ use pgrx::pg_sys;
 use pgrx::prelude::*;
 
 use super::messages::{log, report};
-use crate::files::{paths, remove};
+use crate::files::{paths, remove_file};
 use crate::pg::file_lock::FileLock;
 use crate::pg::postmaster;
 
@@ -73,14 +73,14 @@ fn note_holder(lock: &mut FileLock) -> io::Result<()> {
 /// the old file the kernel need not free its blocks in between. That makes the gap so short that pg_ctl, which takes a
 /// missing file for a stopped server, hardly ever sees it.
 fn link_pid_file() -> io::Result<()> {
-    remove(Path::new(paths::PID_FILE_LINK))?;
+    remove_file(Path::new(paths::PID_FILE_LINK))?;
     fs::hard_link(paths::PID_FILE, paths::PID_FILE_LINK)
 }
 
 /// Removes the second link, as this server ends.
 pub fn unlink_pid_file() {
     // What is left of a server that ends otherwise is replaced at the next start.
-    let _ = remove(Path::new(paths::PID_FILE_LINK));
+    let _ = remove_file(Path::new(paths::PID_FILE_LINK));
 }
 
 /// Ends this process before PostgreSQL removes postmaster.pid, which is to be the first server's again.

@@ -14,7 +14,7 @@ const MAX_PAGES: usize = 100;
 /// Replaces the earlier evidence by the findings, the footprint, and the first page of each finding as this node's file has it.
 pub fn save(findings: &[Finding]) -> io::Result<()> {
     let directory = Path::new(paths::EVIDENCE);
-    files::remove(directory)?;
+    files::remove_tree(directory)?;
     files::create_private_directory(directory)?;
     biha_io::durable_write(&directory.join("findings.json"), &serde_json::to_vec_pretty(findings)?)?;
     fs::copy(paths::UNVERIFIED, directory.join("footprint.json"))?;

@@ -61,7 +61,7 @@ pub fn has_note(file: &str, note: Note) -> bool {
 
 /// Gives a file that is about to be put into pg_wal this note, or none. A note from an earlier file of that name is no evidence.
 pub fn set_note(file: &str, note: Option<Note>) -> io::Result<()> {
-    files::remove(&path(file, Note::Done))?;
+    files::remove_file(&path(file, Note::Done))?;
     if let Some(note) = note {
         fs::write(path(file, note), "")?;
     }
@@ -80,7 +80,7 @@ fn change(file: &str, from: Note, to: Note) -> io::Result<bool> {
 /// Removes the notes by which a file of the directory `wal` waits to be archived.
 pub fn withdraw_in(wal: &Path, file: &str) -> io::Result<()> {
     let note = |note: Note| wal.join(NOTES).join(format!("{file}{}", note.suffix()));
-    [Note::Ready, Note::SetAside].map(note).iter().try_for_each(|path| files::remove(path))
+    [Note::Ready, Note::SetAside].map(note).iter().try_for_each(|path| files::remove_file(path))
 }
 
 /// The files with this note.
@@ -155,7 +155,7 @@ pub fn mark_unarchived<'a>(names: impl Iterator<Item = &'a String>) -> io::Resul
 pub fn set_aside(name: &str) -> io::Result<()> {
     if change(name, Note::Ready, Note::SetAside)? {
         // A history file that this node once received can have both notes.
-        files::remove(&path(name, Note::Done))?;
+        files::remove_file(&path(name, Note::Done))?;
         archiver::wake();
     }
     Ok(())
@@ -165,7 +165,7 @@ pub fn set_aside(name: &str) -> io::Result<()> {
 /// and so can the archiver, because a checkpoint gives it a file that has no note of PostgreSQL's.
 pub fn give(name: &str) -> io::Result<()> {
     if has_note(name, Note::Done) {
-        return files::remove(&path(name, Note::SetAside));
+        return files::remove_file(&path(name, Note::SetAside));
     }
     if change(name, Note::SetAside, Note::Ready)? {
         archiver::wake();
@@ -182,7 +182,7 @@ pub fn give_unless_placeholder(names: &[String]) -> io::Result<()> {
 /// its attempt.
 pub fn release(name: &str) -> io::Result<()> {
     if has_note(name, Note::Ready) {
-        return files::remove(&path(name, Note::SetAside));
+        return files::remove_file(&path(name, Note::SetAside));
     }
     change(name, Note::SetAside, Note::Done).map(drop)
 }

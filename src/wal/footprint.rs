@@ -57,7 +57,7 @@ impl Footprint {
 
     /// Ends the verification.
     pub fn remove() -> io::Result<()> {
-        files::remove(paths::UNVERIFIED.as_ref())
+        files::remove_tree(paths::UNVERIFIED.as_ref())
     }
 
     pub fn save(&self) -> io::Result<()> {

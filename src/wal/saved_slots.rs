@@ -11,7 +11,7 @@ use biha_core::{NodeId, Position};
 use super::{logical_slots, slots};
 use crate::files::paths::SAVED_SLOTS;
 use crate::files::{
-    create_private_directory, entries, entry_exists, move_over, remove, slot_directory, sync_directory,
+    create_private_directory, entries, entry_exists, move_over, remove_tree, slot_directory, sync_directory,
     sync_parent,
 };
 use crate::pg::slots::Stored;
@@ -31,7 +31,7 @@ pub fn save(fork: Option<Position>) -> io::Result<()> {
         let state = if own.is_dir() { fs::read(own.join(STATE))? } else { continue };
         let Some(slot) = Stored::parse(&state) else { continue };
         fs::create_dir_all(SAVED_SLOTS)?;
-        remove(&saved)?;
+        remove_tree(&saved)?;
         // The consumer of a slot that the leader had no time to announce goes to the next leader. Here the slot would only retain WAL.
         let is_unannounced =
             has_led && keep_slots::names(&name) && !copies.contains(&name) && !local.contains(&name);
@@ -52,7 +52,7 @@ pub fn restore() -> io::Result<()> {
         let (own, saved) = (Path::new(slot_directory::DIR).join(&name), Path::new(SAVED_SLOTS).join(&name));
         if entry_exists(&own) {
             // The repair has not taken place.
-            remove(&saved)?;
+            remove_tree(&saved)?;
         } else if saved.join(STATE).exists() {
             move_over(&saved, &own)?;
             sync_directory(slot_directory::DIR.as_ref())?;
@@ -67,5 +67,5 @@ pub fn removed() -> io::Result<Vec<String>> {
 }
 
 pub fn forget() -> io::Result<()> {
-    remove(SAVED_SLOTS.as_ref())
+    remove_tree(SAVED_SLOTS.as_ref())
 }

@@ -11,16 +11,9 @@ pub const NO_SEGMENT: &str = "000000000000000000000000";
 
 /// Replaces the placeholders and `%%`. Any other percent sign is passed on, as PostgreSQL 15 does (`BuildRestoreCommand`).
 pub fn expand(command: &str, values: &[(char, &str)]) -> String {
-    let mut text = String::new();
-    let mut rest = command;
-    while let Some((before, after)) = rest.split_once('%') {
-        let mut known = values.iter().chain(&[('%', "%")]);
-        let found = known.find_map(|(letter, value)| Some((*value, after.strip_prefix(*letter)?)));
-        let (value, after) = found.unwrap_or(("%", after));
-        text.extend([before, value]);
-        rest = after;
-    }
-    text + rest
+    let value =
+        |letter| values.iter().find(|(known, _)| *known == letter).map(|(_, text)| (*text).to_owned());
+    crate::placeholders::expand(command, value).text
 }
 
 /// The environment variables that give a command its own queue and locks in this directory, which must be absolute. pgBackRest otherwise

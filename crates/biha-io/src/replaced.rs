@@ -68,10 +68,7 @@ pub fn parts(set: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Removes a directory of a set if it exists. On another mount, its parent is removed too when it becomes empty.
 pub fn remove_part(part: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(part) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        removed => removed?,
-    }
+    crate::files::remove_tree(part)?;
     let is_outside =
         part.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(OUTSIDE_PREFIX.as_bytes()));
     if let Some(parent) = part.parent().filter(|_| is_outside) {

@@ -1,16 +1,18 @@
-//! Edits of files in place, each as one step that a crash leaves done or not done.
+//! The operations of [`biha_io::files`] with bihactl's messages, and edits that can be undone. A crash leaves each edit done or not done.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, anyhow};
+pub use biha_io::files::{FileSystem, sync_directory, sync_parent};
+use biha_io::files::{Ownership, replace_preserving};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use rustix::process::geteuid;
-use tempfile::NamedTempFile;
 
+use crate::interrupt;
 use crate::undo::Undo;
 
 /// Reads a magic string or a file of Patroni.
@@ -73,7 +75,7 @@ pub fn why_not_writable(path: &Path) -> Option<String> {
 /// directory cannot be written. Then the old file is overwritten, and a crash at that moment leaves it half-written.
 pub fn replace(path: &Path, content: &[u8], mode: u32) -> Result<()> {
     let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
-    replace_by_rename(&path, content, mode)
+    replace_preserving(&path, content, mode, Ownership::Required)
         .or_else(|e| if path.exists() && is_denied(&e) { overwrite(&path, content) } else { Err(e) })
         .with_context(|| format!("could not write \"{}\"", path.display()))
 }
@@ -81,24 +83,6 @@ pub fn replace(path: &Path, content: &[u8], mode: u32) -> Result<()> {
 fn is_denied(error: &io::Error) -> bool {
     use io::ErrorKind::{CrossesDevices, PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
     matches!(error.kind(), PermissionDenied | ReadOnlyFilesystem | ResourceBusy | CrossesDevices)
-}
-
-fn replace_by_rename(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    let directory = path.parent().unwrap_or(Path::new("/"));
-    let mut file = NamedTempFile::with_prefix_in(".bihactl-", directory)?;
-    file.write_all(content)?;
-    let mut mode = mode;
-    if let Ok(old) = fs::metadata(path) {
-        mode = old.mode() & 0o7777;
-        let new = file.as_file().metadata()?;
-        if (old.uid(), old.gid()) != (new.uid(), new.gid()) {
-            fchown(file.as_file(), Some(old.uid()), Some(old.gid()))?;
-        }
-    }
-    file.as_file().set_permissions(Permissions::from_mode(mode))?;
-    file.as_file().sync_all()?;
-    file.persist(path).map_err(|e| e.error)?;
-    sync_directory(directory)
 }
 
 fn overwrite(path: &Path, content: &[u8]) -> io::Result<()> {
@@ -116,11 +100,6 @@ pub fn replace_secret(path: &Path, content: &[u8]) -> Result<()> {
         }
         _ => replace(path, content, 0o600),
     }
-}
-
-/// Makes a directory's entries survive a crash.
-pub fn sync_directory(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
 }
 
 /// Like [`replace`], and remembers how to put the old content back, or to remove a file that did not exist. Does
@@ -142,13 +121,18 @@ pub fn edit(path: &Path, content: &[u8], mode: u32, undo: &mut Undo) -> Result<(
 }
 
 /// Removes a file, if it exists.
-pub fn remove(path: &Path) -> Result<()> {
-    match fs::remove_file(path) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => {
-            Err(e).with_context(|| format!("could not remove \"{}\"", path.display()))
-        }
-        _ => Ok(()),
-    }
+pub fn remove_file(path: &Path) -> Result<()> {
+    biha_io::files::remove_file(path).map_err(not_removed)
+}
+
+/// Removes a file, a symbolic link, or a directory with all its content, if it exists.
+pub fn remove_tree(path: &Path) -> Result<()> {
+    biha_io::files::remove_tree(path).map_err(not_removed)
+}
+
+/// The error names the file.
+fn not_removed(error: io::Error) -> anyhow::Error {
+    anyhow!("could not remove {error}")
 }
 
 /// Whether a directory is missing or has no entries.
@@ -169,22 +153,37 @@ pub fn empty(directory: &Path, itself: bool) -> Result<()> {
 
 /// Like [`empty`], but leaves the directory itself, and the file or directory with this name in it.
 pub fn empty_but(directory: &Path, kept: Option<&str>) -> Result<()> {
-    let context = || format!("could not remove \"{}\"", directory.display());
-    let entries = match fs::read_dir(directory) {
-        Ok(entries) => entries,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(e) => return Err(e).with_context(context),
-    };
-    for entry in entries {
-        let entry = entry.with_context(context)?;
-        if kept.is_some_and(|kept| entry.file_name() == kept) {
-            continue;
+    biha_io::files::remove_contents_except(directory, kept).map_err(not_removed)
+}
+
+/// What [`copy_tree`] does with a symbolic link that leads nowhere.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BrokenLinks {
+    Fail,
+    Skip,
+}
+
+/// Copies a file or a directory. Symbolic links are followed, so that nothing in the copy leads back to the original. Sockets are
+/// omitted, and so are files that a running server removes meanwhile.
+pub fn copy_tree(from: &Path, to: &Path, broken_links: BrokenLinks) -> Result<()> {
+    interrupt::check()?;
+    if from.is_dir() {
+        fs::create_dir(to)?;
+        for name in biha_io::files::entries(from)? {
+            // On a mount point only root can read this directory.
+            if name != "lost+found" {
+                copy_tree(&from.join(&name), &to.join(&name), broken_links)?;
+            }
         }
-        if entry.file_type().with_context(context)?.is_dir() {
-            fs::remove_dir_all(entry.path()).with_context(context)?;
-        } else {
-            fs::remove_file(entry.path()).with_context(context)?;
-        }
+        return Ok(());
+    }
+    let is_special = from.exists() && !from.is_file();
+    if is_special {
+        return Ok(());
+    }
+    let Err(error) = fs::copy(from, to) else { return Ok(()) };
+    if from.exists() || from.is_symlink() && broken_links == BrokenLinks::Fail {
+        return Err(error).with_context(|| format!("could not copy \"{}\"", from.display()));
     }
     Ok(())
 }

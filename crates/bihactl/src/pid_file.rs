@@ -173,7 +173,7 @@ pub fn check_before_signal(pgdata: &Path) -> Result<()> {
 pub fn remove_from_copy(pgdata: &Path) -> Result<()> {
     match PidFile::read(pgdata)?.owner() {
         Owner::Nobody | Owner::Server | Owner::Unproven => Ok(()),
-        Owner::Original(_) | Owner::Unrelated => files::remove(&pgdata.join(NAME)),
+        Owner::Original(_) | Owner::Unrelated => files::remove_file(&pgdata.join(NAME)),
     }
 }
 

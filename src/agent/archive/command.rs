@@ -38,7 +38,7 @@ impl Fetch {
     /// Begins to fetch the archive's file `name` to `path`.
     pub fn start(command: &str, name: &str, path: &str, timeout: Duration) -> io::Result<Fetch> {
         let command = expand(command, &[('f', name), ('p', path), ('r', NO_SEGMENT)]);
-        files::remove(Path::new(path))?;
+        files::remove_tree(Path::new(path))?;
         exec::close_others_on_exec()?;
         let mut shell = Command::new("/bin/sh");
         // A missing file is an ordinary answer here, so the command's complaint does not belong in the log.
@@ -77,6 +77,6 @@ impl Drop for Fetch {
             wait::until(KILL_TIMEOUT, || !matches!(self.command.try_wait(), Ok(None)));
         }
         // If this fails, the next fetch reports it.
-        let _ = files::remove(&self.path);
+        let _ = files::remove_tree(&self.path);
     }
 }

@@ -37,7 +37,7 @@ impl ProgressFile {
         if std::mem::replace(&mut self.0, progress) == progress {
             return;
         }
-        if let Err(error) = progress.map_or_else(|| files::remove(Path::new(FILE)), write) {
+        if let Err(error) = progress.map_or_else(|| files::remove_file(Path::new(FILE)), write) {
             warning!("could not update file \"{FILE}\": {error}");
         }
     }

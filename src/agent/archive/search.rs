@@ -56,6 +56,6 @@ impl Drop for Search {
     fn drop(&mut self) {
         self.fetch = None;
         // If this fails, the next search reports it.
-        let _ = files::remove(self.directory.as_ref());
+        let _ = files::remove_tree(self.directory.as_ref());
     }
 }

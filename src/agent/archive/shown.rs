@@ -90,7 +90,7 @@ fn refusal() -> Option<String> {
     let directory = Path::new(TEMPORARY_FILES).join(format!("pgsql_tmp{}.archive", process::id()));
     let failure = archive_again(&SecretText::from(setting), &file, &directory);
     // If this fails, the next start removes the directory.
-    let _ = files::remove(&directory);
+    let _ = files::remove_tree(&directory);
     failure.unwrap_or_else(|error| Some(format!("archive_command could not be started: {error}")))
 }
 

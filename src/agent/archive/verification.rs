@@ -57,7 +57,7 @@ impl Drop for Verification {
     fn drop(&mut self) {
         if self.fetch.take().is_some() {
             // If this fails, the next verification reports it.
-            let _ = files::remove(self.directory.as_ref());
+            let _ = files::remove_tree(self.directory.as_ref());
         }
     }
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use biha_core::wal::SegmentSize;
 use biha_core::{Lsn, NodeId, Timeline};
 
-use crate::files::{free_bytes, remove, space};
+use crate::files::{free_bytes, remove_file, space};
 use crate::members::query::select_in_thread;
 use crate::wal::DIR;
 
@@ -104,8 +104,9 @@ impl Fetch {
                 outcome.postponed.insert(wanted.number);
             }
         }
-        outcome.error =
-            outcome.error.or(remove(&Path::new(DIR).join(DOWNLOAD)).err().map(|error| error.to_string()));
+        outcome.error = outcome
+            .error
+            .or(remove_file(&Path::new(DIR).join(DOWNLOAD)).err().map(|error| error.to_string()));
         outcome
     }
 

@@ -52,7 +52,7 @@ fn publish(parameters: &Parameters) -> io::Result<()> {
     at_transaction_end(|| {
         if OWN.take().is_some() {
             // A file that is left does not count without the table's lock.
-            let _ = files::remove(paths::PROPOSED_PARAMETERS.as_ref());
+            let _ = files::remove_file(paths::PROPOSED_PARAMETERS.as_ref());
         }
     });
     biha_io::durable_write(paths::PROPOSED_PARAMETERS.as_ref(), parameters.to_json().as_bytes())

@@ -25,6 +25,6 @@ impl Refusal {
     }
 
     pub fn remove() -> io::Result<()> {
-        files::remove(paths::REFUSED_PARAMETERS.as_ref())
+        files::remove_tree(paths::REFUSED_PARAMETERS.as_ref())
     }
 }

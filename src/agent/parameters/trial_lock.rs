@@ -82,7 +82,7 @@ pub fn recover() -> Result<(), String> {
 fn load_values(text: &[u8]) -> io::Result<()> {
     let file = paths::CLUSTER_CONF.as_ref();
     if text.is_empty() {
-        files::remove(file)?
+        files::remove_file(file)?
     } else {
         biha_io::durable_write(file, text)?
     }
@@ -92,7 +92,7 @@ fn load_values(text: &[u8]) -> io::Result<()> {
 
 /// Removes a saved state. If the removal were lost in a crash, that state would replace a later version.
 pub fn forget(saved: &str) -> io::Result<()> {
-    files::remove(saved.as_ref()).and_then(|()| File::open(paths::DIR)?.sync_all())
+    files::remove_file(saved.as_ref()).and_then(|()| File::open(paths::DIR)?.sync_all())
 }
 
 fn restore_from(saved: &str, load: impl FnOnce(&[u8]) -> io::Result<()>) -> io::Result<()> {

@@ -92,7 +92,7 @@ fn replace_wrong_history_files(status: &Status) -> Result<(), String> {
         return Ok(());
     }
     for path in wrong.into_iter().map(history::path) {
-        files::remove(Path::new(&path)).map_err(|error| error.to_string())?;
+        files::remove_file(Path::new(&path)).map_err(|error| error.to_string())?;
         report(format!("removed file \"{path}\", which contradicts the timeline history of the leader"));
     }
     force::restart(Reason::WrongTimeline, "recovery may have read a wrong timeline history")

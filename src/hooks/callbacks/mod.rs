@@ -131,7 +131,7 @@ impl Callbacks {
         if changed {
             let kept = match now.role {
                 Some(Role::Leader) => fs::write(paths::HAS_LED, ""),
-                _ => files::remove(Path::new(paths::HAS_LED)),
+                _ => files::remove_file(Path::new(paths::HAS_LED)),
             };
             if let Err(error) = kept {
                 warning!("could not keep file \"{}\": {error}", paths::HAS_LED);

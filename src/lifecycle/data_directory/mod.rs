@@ -23,8 +23,8 @@ use biha_pgdata::{Action, Procedure, directories, mounts, tablespaces};
 use super::messages::warn_could_not;
 use crate::files::pause_point;
 use crate::files::{
-    create_private_directory, entries, entry_exists, move_over, paths, remove, remove_contents, replaced,
-    standby_signal, sync_directory, with_path,
+    create_private_directory, entries, entry_exists, move_over, paths, remove_contents, remove_tree,
+    replaced, standby_signal, sync_directory, with_path,
 };
 use crate::pg::exec;
 
@@ -155,7 +155,7 @@ impl DataDirectory {
     pub fn undo_rewind(&self) -> io::Result<()> {
         if self.has(Stage::Rewinding) {
             // This is a copy, which may have been edited for pg_rewind. The true control file has never left its place.
-            remove(&control_file_in(&self.at(Stage::Rewinding)))?;
+            remove_tree(&control_file_in(&self.at(Stage::Rewinding)))?;
             self.change_stage(Stage::Rewinding, Stage::Moved)?;
         }
         self.move_back()
@@ -236,7 +236,7 @@ impl DataDirectory {
     }
 
     fn remove_old_database(&self) -> io::Result<()> {
-        remove(&self.path.join(NEEDED_TO_START))?;
+        remove_tree(&self.path.join(NEEDED_TO_START))?;
         pause_point::reach("reclone-remove-old-data");
         let set = replaced::unfinished(&self.path);
         if entry_exists(&set) {
@@ -244,16 +244,16 @@ impl DataDirectory {
         }
         remove_contents(&self.path.join(BASE))?;
         for name in Procedure::Reclone.entries(Action::Replace).filter(|name| *name != BASE) {
-            remove(&self.path.join(name))?;
+            remove_tree(&self.path.join(name))?;
         }
         let global = self.path.join(GLOBAL);
         for name in entries(&global)?.into_iter().filter(|name| name != CONTROL_FILE) {
-            remove(&global.join(name))?;
+            remove_tree(&global.join(name))?;
         }
         wal_and_tablespaces::remove_old(&self.path)?;
         wal_and_tablespaces::remove_dropped(&self.path, &self.at(Stage::Copied))?;
         self.discard(Stage::Rewinding)?;
-        Procedure::Reclone.entries(Action::Remove).try_for_each(|name| remove(&self.path.join(name)))
+        Procedure::Reclone.entries(Action::Remove).try_for_each(|name| remove_tree(&self.path.join(name)))
     }
 
     /// Moves all that is in [`Stage::Moved`] into its place. Can be repeated from any point.
@@ -291,10 +291,10 @@ impl DataDirectory {
     /// be removed now.
     pub fn discard(&self, stage: Stage) -> io::Result<()> {
         if self.has(stage) {
-            remove(&self.at(Stage::Removed))?;
+            remove_tree(&self.at(Stage::Removed))?;
             self.change_stage(stage, Stage::Removed)?;
         }
-        remove(&self.at(Stage::Removed))
+        remove_tree(&self.at(Stage::Removed))
             .unwrap_or_else(|error| warn_could_not("remove files that are not needed any more", &error));
         Ok(())
     }
@@ -555,7 +555,7 @@ mod tests {
         assert!(!is_emptied(data.path()), "all else is there");
         fs::rename(node.path("unmounted"), node.path("data/base/1")).unwrap();
         data.move_out(|_| false).unwrap();
-        remove(&data.at(Stage::Rewinding)).unwrap();
+        remove_tree(&data.at(Stage::Rewinding)).unwrap();
         assert!(is_emptied(data.path()));
     }
 

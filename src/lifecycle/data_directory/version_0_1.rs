@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 
-use crate::files::{entry_exists, paths, remove, sync_directory, sync_parent, with_suffix};
+use crate::files::{entry_exists, paths, remove_tree, sync_directory, sync_parent, with_suffix};
 use crate::wal::DIR as WAL;
 
 /// End of the name of a copy, and of what a copy has replaced.
@@ -34,8 +34,8 @@ pub fn remove_leftovers(data: &Path) -> io::Result<()> {
         sync_parent(data)?;
     }
     rename_wal(data)?;
-    remove(&copy)?;
-    half_rewound(data).map_or(Ok(()), |path| remove(&path))
+    remove_tree(&copy)?;
+    half_rewound(data).map_or(Ok(()), |path| remove_tree(&path))
 }
 
 /// Gives the WAL that a copy has brought the name that the old WAL has, which is removed. After each step pg_wal leads
@@ -52,13 +52,13 @@ fn rename_wal(data: &Path) -> io::Result<()> {
     let new = with_suffix(&old, COPY);
     if target == new {
         if !old.is_symlink() {
-            remove(&old)?;
+            remove_tree(&old)?;
             symlink(&new, &old)?;
             // This may be another disk than that of the link in pg_wal, which is about to lead here.
             sync_parent(&old)?;
         }
         let temporary = data.join(paths::WAL_LINK);
-        remove(&temporary)?;
+        remove_tree(&temporary)?;
         symlink(&old, &temporary)?;
         fs::rename(&temporary, &link)?;
         sync_directory(data)?;
@@ -67,7 +67,7 @@ fn rename_wal(data: &Path) -> io::Result<()> {
         renameat_with(CWD, &old, CWD, &new, RenameFlags::EXCHANGE)?;
         sync_parent(&old)?;
     }
-    remove(&new)
+    remove_tree(&new)
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use biha_pgdata::tablespaces;
 
 use crate::files::{
-    create_private_directory, entries, entry_exists, move_over, remove, replaced, sync_directory,
+    create_private_directory, entries, entry_exists, move_over, remove_tree, replaced, sync_directory,
     sync_parent, with_path,
 };
 use crate::pg::postmaster::version_directory;
@@ -72,9 +72,9 @@ impl Place {
             .iter()
             .try_for_each(|name| move_over(&inner.join(name), &self.directory.join(name)))?;
         sync_directory(&self.directory)?;
-        remove(link)?;
+        remove_tree(link)?;
         sync_parent(link)?;
-        remove(&inner)
+        remove_tree(&inner)
     }
 
     /// Moves the database's files into the directory `part` of a set of replaced data.
@@ -87,8 +87,10 @@ impl Place {
 
     /// Removes the database's files, and those that were being rewound.
     fn clear(&self) -> io::Result<()> {
-        self.files_in(&self.directory)?.iter().try_for_each(|name| remove(&self.directory.join(name)))?;
-        remove(&self.directory.join(REWINDING))
+        self.files_in(&self.directory)?
+            .iter()
+            .try_for_each(|name| remove_tree(&self.directory.join(name)))?;
+        remove_tree(&self.directory.join(REWINDING))
     }
 }
 
@@ -149,7 +151,7 @@ pub fn move_back(data: &Path, work: &Path) -> io::Result<()> {
         match target.filter(is_bihas).as_deref().and_then(Path::parent) {
             Some(location) => {
                 if !here.is_symlink() {
-                    remove(&here)?;
+                    remove_tree(&here)?;
                     symlink(location, &here).map_err(|error| with_path(&here, &error))?;
                 }
                 Place::of_tablespace(&here)?.move_back(&there)?;
@@ -178,7 +180,7 @@ pub fn remove_dropped(data: &Path, work: &Path) -> io::Result<()> {
             if let Ok(place) = Place::of_tablespace(&here) {
                 place.clear()?;
             }
-            remove(&here)?;
+            remove_tree(&here)?;
         }
     }
     Ok(())
@@ -198,12 +200,12 @@ pub fn remove_old(data: &Path) -> io::Result<()> {
 
 /// Removes what copies have left that were cut short.
 pub fn remove_unfinished_copy(data: &Path) -> io::Result<()> {
-    directories(data)?.iter().try_for_each(|directory| remove(&directory.join(COPYING)))
+    directories(data)?.iter().try_for_each(|directory| remove_tree(&directory.join(COPYING)))
 }
 
 /// Removes the files that were being rewound.
 pub fn remove_half_rewound(data: &Path) -> io::Result<()> {
-    half_rewound(data)?.iter().try_for_each(|directory| remove(directory))
+    half_rewound(data)?.iter().try_for_each(|directory| remove_tree(directory))
 }
 
 /// Where the WAL and the tablespaces lie. Links that lead nowhere are left out.

@@ -16,7 +16,7 @@ use biha_pgdata::tablespaces;
 use super::disk_error::disk_error;
 use super::source_files::Lengths;
 use super::source_server::Failure;
-use crate::files::{disk_usage, paths, remove, space};
+use crate::files::{disk_usage, paths, remove_tree, space};
 use crate::lifecycle::data_directory::wal_and_tablespaces;
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::pg::xlog;
@@ -175,7 +175,7 @@ pub fn note_needed(bytes: Option<u64>) {
     let path = Path::new(paths::RECLONE_SPACE);
     let noted = match bytes {
         Some(bytes) => biha_io::durable_write(path, bytes.to_string().as_bytes()),
-        None => remove(path),
+        None => remove_tree(path),
     };
     noted.unwrap_or_else(|error| warn_could_not("record the disk space that a re-clone needs", &error));
 }

@@ -36,7 +36,7 @@ pub fn reclone_if_repeated(at: Position) -> bool {
     for session in resume::SESSIONS {
         match reclone::after_failed_replay(&conninfo::for_repair_by_any_leader(&config, session), end) {
             Ok(()) => {
-                files::remove(paths::REPLAY_FAILURE.as_ref())
+                files::remove_tree(paths::REPLAY_FAILURE.as_ref())
                     .unwrap_or_else(|error| warn_could_not("forget the failure of replay", &error));
                 return true;
             }

@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
 
-use crate::files::{paths, remove};
+use crate::files::{paths, remove_tree};
 use crate::pg::{compat, control};
 
 const CONTROL_FILE: &str = "global/pg_control";
@@ -45,7 +45,7 @@ impl DryRunTarget {
     pub fn new(data: &Path) -> io::Result<Self> {
         let path = data.join(paths::REWIND_VIEW);
         // An earlier one is left over if its postmaster was killed.
-        remove(&path)?;
+        remove_tree(&path)?;
         let Some(edited) = edited(data)? else {
             return Ok(DryRunTarget { path: data.into(), temporary: false });
         };
@@ -65,7 +65,7 @@ impl Drop for DryRunTarget {
     fn drop(&mut self) {
         if self.temporary {
             // After an error the next call of `new` removes it.
-            let _ = remove(&self.path);
+            let _ = remove_tree(&self.path);
         }
     }
 }

@@ -18,7 +18,7 @@ use super::keep_lost_wal::{self, Kept};
 use super::source_files::Lengths;
 use super::source_server::{CopySlot, Facts, Failure, Source, Version};
 use super::{disk_space, keep_replaced, result, source_follower};
-use crate::files::{remove, remove_contents, replaced, state_files};
+use crate::files::{remove_contents, remove_tree, replaced, state_files};
 use crate::lifecycle::data_directory::{DataDirectory, Stage, version_0_1, wal_and_tablespaces};
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::lifecycle::restart::signals::operator_stop_came;
@@ -209,7 +209,7 @@ fn free_disk_space(data: &DataDirectory, demand: &Demand) -> Result<(), Failure>
     directories
         .iter()
         .try_for_each(|path| remove_contents(path))
-        .and_then(|()| of_version_0_1.map_or(Ok(()), |path| remove(&path)))
+        .and_then(|()| of_version_0_1.map_or(Ok(()), |path| remove_tree(&path)))
         .map_err(|e| disk_error("remove what the rewind has left", &e))?;
     Ok(())
 }

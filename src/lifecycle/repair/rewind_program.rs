@@ -14,7 +14,7 @@ use super::pg_rewind_output::{self, Ending};
 use super::pg15_control_file::{self, DryRunTarget};
 use super::program_output::ProgramOutput;
 use super::rewind_progress::RewindProgress;
-use crate::files::{paths, pause_point, remove};
+use crate::files::{paths, pause_point, remove_tree};
 use crate::lifecycle::data_directory::{DataDirectory, Stage};
 use crate::members::conninfo;
 use crate::pg::intercept::source_view;
@@ -171,7 +171,7 @@ fn in_english(command: &mut Command) -> &mut Command {
 /// Has the operator set a restore_command? biha's own settings hide it while no leader is known. So their file is
 /// removed first; the next start rewrites it.
 fn has_restore_command(data: &Path, config_file: &Path) -> bool {
-    if remove(paths::SERVER_CONF.as_ref()).is_err() {
+    if remove_tree(paths::SERVER_CONF.as_ref()).is_err() {
         return false;
     }
     let mut config = std::ffi::OsString::from("config_file=");

@@ -292,12 +292,10 @@ impl Source<'_> {
         let program = postmaster::executable().with_file_name("pg_basebackup");
         let mut command = pause_point::before_program("reclone-base-backup", &program);
         command.env("LC_ALL", "C").stdin(Stdio::null());
-        command.arg("-D").arg(to).arg("-d").arg(conninfo::for_transfer(&self.conninfo()));
-        command.args(["-X", "stream", "-c", "fast", "--status-interval=1", "--no-sync", "-w", "-v"]);
+        let conninfo = conninfo::for_transfer(&self.conninfo());
+        let slot_owner = (slot == CopySlot::Own).then(guc::node_id);
+        command.args(biha_io::base_backup::arguments(to, &conninfo, &["--no-sync", "-w", "-v"], slot_owner));
         command.args(["--label", biha_health::upgrade_tasks::COPY_LABEL]);
-        if slot == CopySlot::Own {
-            command.args(["-S", &own_slot()]);
-        }
         if let Some(rate) = guc::reclone_max_rate() {
             command.arg(format!("--max-rate={rate}"));
         }

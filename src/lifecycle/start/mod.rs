@@ -29,7 +29,7 @@ use super::repair::{reclone, result};
 use super::restart::reexec::Image;
 use crate::board::{MemberStatus, Status};
 use crate::files::server_conf::ServerConf;
-use crate::files::{fallback_conf, paths, referee, remove, standby_signal, state_files};
+use crate::files::{fallback_conf, paths, referee, remove_tree, standby_signal, state_files};
 use crate::pg::intercept::server_tls;
 use crate::pg::{clock, compat, control, settings, xlog};
 use crate::settings::{guc, shadows};
@@ -88,10 +88,11 @@ pub fn prepare(first: bool) -> Result<(), Refusal> {
         hint: "A member of a biha cluster starts only as a standby.",
     };
     // A node that starts is finished, even if the bihactl that made it was cut short.
-    remove(Path::new(paths::UNFINISHED)).map_err(|e| could_not("remove bihactl's mark", &e))?;
+    remove_tree(Path::new(paths::UNFINISHED)).map_err(|e| could_not("remove bihactl's mark", &e))?;
     standby_signal::write().map_err(|e| could_not("create file \"standby.signal\"", &e))?;
     // PostgreSQL removes the request only at the first start, and would obey it after a crash without an election.
-    remove(Path::new(xlog::PROMOTE_FILE)).map_err(|e| could_not("remove a request for a promotion", &e))?;
+    remove_tree(Path::new(xlog::PROMOTE_FILE))
+        .map_err(|e| could_not("remove a request for a promotion", &e))?;
     if !referee::is_referee() {
         note_unelected_promotion().map_err(|e| could_not("record a promotion without an election", &e))?;
     }

@@ -9,7 +9,7 @@ use std::path::Path;
 use biha_core::{HistoryEntry, Position};
 
 use super::BACKUP_LABEL;
-use crate::files::{remove, sync_directory};
+use crate::files::{remove_file, sync_directory};
 use crate::pg::control;
 use crate::wal::{self, history};
 
@@ -38,7 +38,7 @@ pub fn remove_histories() -> io::Result<Vec<String>> {
     // The oldest goes first, so that an interruption cannot make a placeholder the last of the consecutive timelines.
     let mut removed = Vec::new();
     for (timeline, _) in &chains[usable..] {
-        remove(history::path(*timeline).as_ref())?;
+        remove_file(history::path(*timeline).as_ref())?;
         removed.push(history::file_name(*timeline));
     }
     sync_directory(wal::DIR.as_ref()).map(|()| removed)

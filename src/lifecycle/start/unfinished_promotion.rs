@@ -8,7 +8,7 @@ use std::path::Path;
 
 use biha_core::PromotionIntent;
 
-use crate::files::{remove, state_files, sync_directory};
+use crate::files::{remove_file, state_files, sync_directory};
 use crate::pg::control;
 use crate::wal::{self, history};
 
@@ -56,9 +56,9 @@ fn remove_histories(wal: &Path, intent: PromotionIntent) -> io::Result<Vec<Strin
             continue;
         }
         for suffix in ["ready", "done"] {
-            remove(&wal.join(format!("archive_status/{name}.{suffix}")))?;
+            remove_file(&wal.join(format!("archive_status/{name}.{suffix}")))?;
         }
-        remove(&path)?;
+        remove_file(&path)?;
         removed.push(name);
     }
     sync_directory(wal)?;

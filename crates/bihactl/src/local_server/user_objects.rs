@@ -1,13 +1,14 @@
 //! Whether a stopped server contains anything that a user has created.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context, Result};
 
+use crate::files::{self, BrokenLinks};
 use crate::interrupt;
 use crate::tools::Tools;
 
@@ -55,7 +56,8 @@ fn has_only_catalog_files(pgdata: &Path) -> io::Result<bool> {
 fn has_only_builtin_rows(tools: &Tools, pgdata: &Path) -> Result<bool> {
     let stage = tempfile::Builder::new().prefix("bihactl-unused-").tempdir()?;
     let (copy, script) = (stage.path().join("data"), stage.path().join("script"));
-    copy_directory(pgdata, &copy)?;
+    files::copy_tree(pgdata, &copy, BrokenLinks::Skip)?;
+    fs::set_permissions(&copy, Permissions::from_mode(0o700))?;
     fs::write(copy.join("postgresql.conf"), "fsync = off\nexit_on_error = on\nshared_buffers = 8MB\n")?;
     fs::write(copy.join("postgresql.auto.conf"), "")?;
     // In single-user mode a newline ends the statement.
@@ -78,19 +80,4 @@ fn has_only_builtin_rows(tools: &Tools, pgdata: &Path) -> Result<bool> {
         }
     }
     Ok(true)
-}
-
-/// Follows symbolic links, so that nothing in the copy leads back to the original.
-fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
-    DirBuilder::new().mode(0o700).create(to)?;
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
-        if from.is_dir() {
-            copy_directory(&from, &to)?;
-        } else if from.is_file() {
-            fs::copy(from, to)?;
-        }
-    }
-    Ok(())
 }

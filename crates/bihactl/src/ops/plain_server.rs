@@ -98,7 +98,7 @@ pub fn remove_certificate(server: &LocalServer) -> Result<()> {
     let sources = server.sources();
     let mut unused =
         CERTIFICATE.iter().filter(|(_, _, copy)| !sources.iter().any(|line| line.value.ends_with(copy)));
-    unused.try_for_each(|(_, _, copy)| files::remove(&server.pgdata.join(copy)))
+    unused.try_for_each(|(_, _, copy)| files::remove_file(&server.pgdata.join(copy)))
 }
 
 fn tls_rules(server: &LocalServer) -> Vec<String> {

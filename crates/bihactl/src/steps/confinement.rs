@@ -9,14 +9,14 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use biha_core::confinement::RELOCATED;
 use biha_io::replaced;
 
+use crate::files::{self, BrokenLinks};
 use crate::local_server::LocalServer;
 use crate::outcome::refused;
 use crate::pid_file::{Owner, PidFile};
-use crate::{files, interrupt};
 
 /// The settings of every temporary server.
 pub const SETTINGS: [(&str, &str); 9] = [
@@ -124,7 +124,7 @@ impl Links {
     /// Replaces one of the links by a copy of what it leads to.
     pub fn replace_by_copy(&self, link: &Path) -> Result<()> {
         let staged = files::free_name(&self.pgdata.join(".bihactl-copy"));
-        copy_tree(link, &staged)?;
+        files::copy_tree(link, &staged, BrokenLinks::Fail)?;
         fs::remove_file(link)?;
         // PostgreSQL accepts only links in pg_tblspc.
         let Some(number) = link.file_name().filter(|_| link.parent() == Some(&self.pgdata.join("pg_tblspc")))
@@ -194,7 +194,7 @@ fn link_tablespaces(pgdata: &Path) -> Result<()> {
         symlink(location, link)?;
         files::sync_directory(&pgdata.join("pg_tblspc"))?;
     }
-    files::remove(&pgdata.join(TABLESPACE_MAP))
+    files::remove_file(&pgdata.join(TABLESPACE_MAP))
 }
 
 /// The links that a backup's `tablespace_map` asks for, each with its location. A link that exists already was made by the backup's
@@ -221,22 +221,6 @@ fn parse_tablespace_map(text: &[u8]) -> Vec<(u32, PathBuf)> {
         Some((str::from_utf8(number).ok()?.parse().ok()?, OsStr::from_bytes(&location[1..]).into()))
     };
     lines.iter().chain([&line]).filter_map(parse).collect()
-}
-
-/// Follows links. The files of a running server can disappear.
-pub fn copy_tree(from: &Path, to: &Path) -> Result<()> {
-    interrupt::check()?;
-    if !from.is_dir() {
-        let copied = fs::copy(from, to)
-            .map(drop)
-            .or_else(|error| if from.exists() || from.is_symlink() { Err(error) } else { Ok(()) });
-        return copied.with_context(|| format!("could not copy \"{}\"", from.display()));
-    }
-    fs::create_dir(to)?;
-    fs::read_dir(from)?.try_for_each(|entry| match entry?.file_name() {
-        name if name == "lost+found" => Ok(()),
-        name => copy_tree(&from.join(&name), &to.join(name)),
-    })
 }
 
 #[cfg(test)]

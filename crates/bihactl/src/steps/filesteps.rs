@@ -98,7 +98,7 @@ impl Work {
         remove_biha_of_source(&pgdata)?;
         for name in Procedure::Add.present(Action::Remove, &pgdata)? {
             let path = pgdata.join(name);
-            if path.symlink_metadata()?.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?;
+            files::remove_tree(&path)?;
         }
         if !self.server.config_file.exists() {
             self.make_config_files()?;
@@ -371,7 +371,7 @@ fn remove_mark(pgdata: &Path) -> Result<bool> {
 fn make_private_directory(path: &Path) -> Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o700))?;
-    Ok(files::sync_directory(path.parent().unwrap_or(Path::new("/")))?)
+    Ok(files::sync_parent(path)?)
 }
 
 /// A directory that a setting names, if it is there and inside the data directory: ".." and links may lead to another

@@ -58,7 +58,7 @@ fn merge(from: &Path, to: &Path) -> std::io::Result<()> {
 
 /// The node is complete.
 pub fn finish(pgdata: &Path) -> Result<()> {
-    files::remove(&pgdata.join(UNFINISHED))?;
+    files::remove_file(&pgdata.join(UNFINISHED))?;
     Ok(files::sync_directory(&pgdata.join(paths::DIR))?)
 }
 
@@ -72,7 +72,7 @@ pub fn is_unfinished(pgdata: &Path) -> bool {
     // The second condition holds just before the mark is written, and just after it is removed with everything else.
     fs::read(pgdata.join(UNFINISHED)).is_ok_and(|mark| mark == MARK)
         || has_only(pgdata, |name| name == paths::DIR)
-            && has_only(&pgdata.join(paths::DIR), |name| name.starts_with(".bihactl-"))
+            && has_only(&pgdata.join(paths::DIR), |name| name.starts_with(".biha"))
 }
 
 #[cfg(test)]

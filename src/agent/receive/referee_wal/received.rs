@@ -14,7 +14,7 @@ use biha_core::wal::retention::{self, Cut, Trim};
 use biha_core::wal::{SegmentName, SegmentSize};
 use biha_core::{HistoryEntry, Lsn, Position, Timeline};
 
-use crate::files::{create_private_directory, paths, remove, sync_directory};
+use crate::files::{create_private_directory, paths, remove_tree, sync_directory};
 use crate::pg::wal_page;
 use crate::pg::walreader::{Files, WalReader};
 use crate::wal::end::{self, End};
@@ -107,7 +107,7 @@ impl ReceivedWal {
         }
         // The referee has no position without this file, so the file must exist after a crash at any point.
         self.set_start(at)?;
-        self.paths(|name| name != START)?.iter().try_for_each(|path| remove(path))?;
+        self.paths(|name| name != START)?.iter().try_for_each(|path| remove_tree(path))?;
         sync_directory(&self.directory)
     }
 

@@ -32,7 +32,7 @@ impl RemovedWal {
         };
         if self.0.is_some()
             && status.members.iter().filter(has_copy).count() > 1
-            && files::remove(paths::REMOVED_WAL.as_ref()).is_ok()
+            && files::remove_tree(paths::REMOVED_WAL.as_ref()).is_ok()
         {
             self.0 = None;
         }

@@ -36,7 +36,11 @@ impl RuleCopy {
         let copy = RuleCopy { pgdata: pgdata.to_owned(), source: source.to_owned(), copied: read(source)? };
         // The extension restores the members' rules in the data directory's own file.
         if source == pgdata.join("pg_hba.conf") || admits_members(&copy.copied) {
-            return if source == copy.path() { Ok(None) } else { files::remove(&copy.path()).map(|()| None) };
+            return if source == copy.path() {
+                Ok(None)
+            } else {
+                files::remove_file(&copy.path()).map(|()| None)
+            };
         }
         copy.write(&copy.copied)?;
         Ok(Some(copy))

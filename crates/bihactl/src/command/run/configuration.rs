@@ -227,7 +227,7 @@ impl Configuration {
         }
         text.extend(self.moved.iter().map(|(name, value)| setting_line(name, value)));
         if text.is_empty() {
-            return files::remove(&path);
+            return files::remove_file(&path);
         }
         text.insert_str(0, "# Written by \"bihactl run\" from its arguments; changes are lost.\n");
         if files::read(&path)?.is_none_or(|present| present != text.as_bytes()) {

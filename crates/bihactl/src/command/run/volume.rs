@@ -198,7 +198,7 @@ fn stop_server(pgdata: &Path, tools: &Tools) -> Result<()> {
             "immediate",
         )?;
     }
-    files::remove(&pgdata.join("postmaster.pid"))
+    files::remove_file(&pgdata.join("postmaster.pid"))
 }
 
 /// A script may have created a tablespace in a directory that has other files, too. Those stay.
@@ -209,7 +209,7 @@ fn remove_tablespaces(pgdata: &Path, tools: &Tools) -> Result<()> {
         for own in entries(&link).filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix)) {
             files::empty(&own.path(), true)?;
         }
-        files::remove(&link)?;
+        files::remove_file(&link)?;
     }
     Ok(())
 }
@@ -286,7 +286,7 @@ pub fn rejoin(environment: &mut Environment, lock: Lock) -> Result<Lock> {
     } else {
         let aside = files::free_name(&removed(pgdata));
         fs::rename(pgdata, &aside).with_context(|| format!("could not rename \"{}\"", pgdata.display()))?;
-        files::sync_directory(pgdata.parent().unwrap_or(Path::new("/")))?;
+        files::sync_parent(pgdata)?;
         aside
     };
     ui::say(&format!(

@@ -145,7 +145,7 @@ impl Host {
             let line = format!("{}{words}\n", tools.bindir.join("postgres").display());
             files::replace(&self.pgdata.join("postmaster.opts"), line.as_bytes(), 0o600)?;
             files::replace(&self.pgdata.join("standby.signal"), b"", 0o600)?;
-            files::remove(&self.pgdata.join(UPGRADE_LOCK))?;
+            files::remove_file(&self.pgdata.join(UPGRADE_LOCK))?;
             files::sync_directory(&self.pgdata.join("pg_biha"))?;
         }
         if self.is_supervised || self.is_running()? {

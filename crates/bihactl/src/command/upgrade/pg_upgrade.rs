@@ -87,7 +87,7 @@ pub fn check(host: &Host) -> Result<()> {
 
 pub fn link(host: &Host, accepted: &[String]) -> Result<()> {
     // With this file the old server would start as a standby, which pg_upgrade refuses.
-    files::remove(&host.pgdata.join("standby.signal"))?;
+    files::remove_file(&host.pgdata.join("standby.signal"))?;
     let jobs = std::thread::available_parallelism().map_or(1, |cores| cores.get().min(MAX_JOBS));
     let mut command = host.new.command("pg_upgrade");
     command.args(["--no-sync", "--jobs", &jobs.to_string()]);

@@ -427,8 +427,7 @@ fn check_space(host: &Host) -> Result<()> {
         (host.pgdata.clone(), FIXED_SPACE + 2 * copied + 4 * segment),
         (host.pgdata.join("pg_wal"), 4 * segment),
     ] {
-        let status = rustix::fs::statvfs(&directory)?;
-        let free = status.f_bavail.saturating_mul(status.f_frsize);
+        let free = files::FileSystem::of(&directory)?.free_bytes;
         if free < needed {
             let (shown, needed, free) = (directory.display(), needed >> 20, free >> 20);
             return Err(refused(format!(

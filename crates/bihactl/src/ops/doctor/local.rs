@@ -57,7 +57,6 @@ pub fn fault(pgdata: &Path) -> Option<Obstacle> {
 }
 
 fn is_full(path: &Path) -> bool {
-    let Ok(disk) = rustix::fs::statvfs(path) else { return false };
-    disk.f_bavail.saturating_mul(disk.f_frsize) < biha_health::MIN_FREE_SPACE
-        || biha_health::lacks_inodes(disk.f_files, disk.f_favail)
+    let Ok(disk) = crate::files::FileSystem::of(path) else { return false };
+    disk.free_bytes < biha_health::MIN_FREE_SPACE || biha_health::lacks_inodes(disk.inodes, disk.free_inodes)
 }

@@ -38,9 +38,6 @@ impl Receipt<'_> {
 
     /// Removes the receipt of an earlier request, which a copy may contain.
     pub fn remove(pgdata: &Path) -> Result<()> {
-        if pgdata.join(FILE).exists() {
-            fs::remove_file(pgdata.join(FILE))?;
-        }
-        Ok(())
+        files::remove_file(&pgdata.join(FILE))
     }
 }

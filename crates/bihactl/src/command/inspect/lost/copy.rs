@@ -16,11 +16,12 @@ use tempfile::TempDir;
 use super::branch::Branch;
 use super::records::{Records, Wal};
 use crate::conf::{self, STANDBY_LIMITS, setting_line, without_biha};
+use crate::files::BrokenLinks;
 use crate::local_server::LocalServer;
 use crate::ops::setup::restore::run_backup_command;
 use crate::outcome::refused;
 use crate::sql::{Login, NoAnswer, Refusal};
-use crate::steps::confinement::{Links, copy_tree};
+use crate::steps::confinement::Links;
 use crate::steps::control_file;
 use crate::steps::{self, PrivateServer, Recovery};
 use crate::wal::archive::Archive;
@@ -111,7 +112,11 @@ impl<'a> WorkingCopy<'a> {
             let entry = entry?;
             if entry.file_name().to_str().is_some_and(|name| is_of_database(name) && !OMITTED.contains(&name))
             {
-                copy_tree(&entry.path(), &copy.server.pgdata.join(entry.file_name()))?;
+                files::copy_tree(
+                    &entry.path(),
+                    &copy.server.pgdata.join(entry.file_name()),
+                    BrokenLinks::Fail,
+                )?;
             }
         }
         ensure!(
@@ -296,7 +301,7 @@ impl<'a> WorkingCopy<'a> {
     fn configure(&self, libraries: &str) -> Result<()> {
         let pgdata = &self.server.pgdata;
         for path in OMITTED.map(|name| pgdata.join(name)) {
-            if path.is_dir() { fs::remove_dir_all(path)? } else { files::remove(&path)? }
+            files::remove_tree(&path)?;
         }
         fs::set_permissions(pgdata, Permissions::from_mode(0o700))?;
         fs::rename(self.directory.path().join("wal"), pgdata.join("pg_wal"))?;

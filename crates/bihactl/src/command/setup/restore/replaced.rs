@@ -15,11 +15,11 @@ use biha_pgdata::paths;
 use crate::checks::Findings;
 use crate::conf::{STANDBY_LIMITS, setting_line, without_biha};
 use crate::datadir::DataDir;
+use crate::files::BrokenLinks;
 use crate::local_server::LocalServer;
 use crate::ops::setup::restore::{Place, set_signal, write_client_rules};
 use crate::ops::setup::shared;
 use crate::outcome::refused;
-use crate::steps::confinement::copy_tree;
 use crate::steps::control_file;
 use crate::steps::{PrivateServer, Recovery};
 use crate::tools::{self, Show};
@@ -63,7 +63,7 @@ pub fn restore(path: &Path, place: &Place<'_>) -> Result<bool> {
     ui::say(&format!("copying the replaced data from \"{}\"", set.path.display()));
     for entry in fs::read_dir(&set.path)? {
         let name = entry?.file_name();
-        copy_tree(&set.path.join(&name), &dir.path.join(name))?;
+        files::copy_tree(&set.path.join(&name), &dir.path.join(name), BrokenLinks::Fail)?;
     }
     files::empty(&dir.file("pg_replslot"), false)?;
     let server =

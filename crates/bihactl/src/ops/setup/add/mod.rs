@@ -434,11 +434,9 @@ fn backup_args(pgdata: &Path, server: &Login, id: NodeId, is_leader: bool, more:
     if server.requires_encryption() {
         conninfo = format!("{conninfo} {ENCRYPTED_CONNINFO} {NO_CREDENTIALS}");
     }
-    let slot = ["-S".to_owned(), id.server_name()].into_iter().filter(|_| is_leader);
-    let pgdata = pgdata.display().to_string();
-    let args =
-        ["-D", &pgdata, "-d", &conninfo, "-X", "stream", "-c", "fast", "--status-interval=1", "-P", "-w"];
-    args.iter().map(|arg| (*arg).to_owned()).chain(slot).chain(more).collect()
+    let arguments =
+        biha_io::base_backup::arguments(pgdata, &conninfo, &["-P", "-w"], is_leader.then_some(id));
+    arguments.iter().map(|argument| argument.to_string_lossy().into_owned()).chain(more).collect()
 }
 
 /// Checks that the number and the address of the node are free in the cluster.

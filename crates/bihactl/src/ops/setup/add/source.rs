@@ -126,8 +126,8 @@ impl LeaderFacts {
     /// Checks that there is disk space for a clone, and a place for each tablespace. `options` are pg_basebackup's.
     pub fn check_disk_space(&self, findings: &mut Findings, dir: &DataDir, options: &[String]) -> Result<()> {
         let holder = existing(&dir.path);
-        if let Ok(space) = rustix::fs::statvfs(holder) {
-            let free = space.f_bavail.saturating_mul(space.f_frsize);
+        if let Ok(space) = crate::files::FileSystem::of(holder) {
+            let free = space.free_bytes;
             if free < self.size {
                 let text = |size: u64| i64::try_from(size).map(bytes);
                 findings.error(

@@ -63,5 +63,5 @@ pub fn resume(path: &Path, node: &NodeOptions, accepted: &[String]) -> Result<bo
     let role = patroni.role_among(followers(&require_leader(&members)?.1)?);
     let conf = BihaConf::parse(&files::read_text(&dir.file(BIHA_CONF_FILE))?.unwrap_or_default());
     patroni.expectation(&node, &conf, role)?.verify()?;
-    files::remove(&dir.file(UNFINISHED)).map(|()| true)
+    files::remove_file(&dir.file(UNFINISHED)).map(|()| true)
 }

@@ -69,7 +69,7 @@ impl Patroni {
                 move |work| {
                     let mark = work.server.pgdata.join(UNFINISHED);
                     files::edit(&mark, b"", 0o600, &mut work.undo)?;
-                    work.additions.push(Addition::new(None, "", move |_| files::remove(&mark)));
+                    work.additions.push(Addition::new(None, "", move |_| files::remove_file(&mark)));
                     editing.edit_settings(work)?;
                     editing.edit_overrides(work, &shared)?;
                     editing.edit_rules(work, &shared)
