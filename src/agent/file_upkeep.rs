@@ -7,11 +7,13 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use biha_health::{Code, Problem, Severity};
 use biha_pgdata::directories::{self, OFTEN_EMPTY};
 use pgrx::{log, warning};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::kept_histories::KeptHistories;
+use crate::board::{self, health::Reporter};
 use crate::files::{self, paths, state_files};
 use crate::settings::log_level::AGENT;
 
@@ -37,6 +39,7 @@ impl FileUpkeep {
     pub fn maintain(&mut self) {
         if self.fully_checked_at.is_none_or(|at| at.elapsed() >= FULL_INTERVAL) {
             self.check();
+            log_failure(report_unreadable_records());
             if let Err(error) = refill_reserve() {
                 AGENT.detail(|| format!("could not reserve disk space: {error}"));
             }
@@ -76,6 +79,21 @@ fn log_failure(result: io::Result<()>) {
     if let Err(error) = result {
         AGENT.detail(|| format!("could not correct a file: {error}"));
     }
+}
+
+/// Each such file is a problem until the operator removes it.
+fn report_unreadable_records() -> io::Result<()> {
+    let mut problems = Vec::new();
+    for file in biha_io::record::kept_files(Path::new("."))? {
+        let name = file.display().to_string();
+        let detail =
+            format!("one of biha's records was damaged, and is kept as \"{name}\" in the data directory");
+        let remedy = "Whatever has damaged the file may have damaged the data too. Check the disk, run \"bihactl verify\", and then \
+                      remove the file.";
+        problems.push(Problem::new(Code::RecordUnreadable, Severity::Warning, detail, remedy).about(name));
+    }
+    board::health::report(Reporter::Records, problems);
+    Ok(())
 }
 
 fn correct_directory(name: &str) -> io::Result<()> {

@@ -1,57 +1,61 @@
-//! This node's copy of the [record about backups](biha_health::backups). Any process may edit it; the controller stores and exchanges it.
+//! What this node knows about backups: the [record](biha_health::backups) that all nodes share, and how far the archive is complete.
 
 use biha_core::{Lsn, WallTime};
-use biha_health::backups::{BackupState, Lost, Record};
+use biha_health::backups::{BackupChange, BackupRecord, BackupState, Lost};
 use biha_health::choices;
+use biha_health::incidents::Change;
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 
-use super::blob::Blob;
+use super::incidents;
+use super::shared::{Shared, SharedValue};
 use crate::pg::clock;
 
 // SAFETY: no other library uses this name.
-static RECORD: PgLwLock<Blob<8192>> = unsafe { PgLwLock::new(c"biha backups") };
-// SAFETY: as above.
-static ARCHIVED: PgLwLock<Blob<32>> = unsafe { PgLwLock::new(c"biha archived") };
+static ARCHIVED: Shared<(Option<Lsn>, Option<WallTime>), 32> = unsafe { PgLwLock::new(c"biha archived") };
 
-pub fn record() -> Record {
-    Blob::load(&RECORD).unwrap_or_default()
+pub fn record() -> BackupRecord {
+    incidents::current().backups
 }
 
-pub fn edit(change: impl FnOnce(&mut Record)) {
-    let mut shared = RECORD.exclusive();
-    let mut record = shared.decode().unwrap_or_default();
-    change(&mut record);
-    if let Some(edited) = Blob::encode(&record) {
-        *shared = edited;
+/// Has the controller record a change, unless the change has no effect.
+pub fn change(change: BackupChange) {
+    let before = record();
+    let mut after = before.clone();
+    after.apply(change.clone());
+    if after != before {
+        incidents::submit(Change::Backups(change));
     }
 }
 
 /// Reports a loss that this node has found.
 pub fn report(lost: Lost) {
     if let Some(status) = super::status() {
-        edit(|record| record.report(lost, status.node, clock::wall()));
+        change(BackupChange::Report { lost, node: status.node, at: clock::wall() });
     }
 }
 
 /// Publishes up to where the archive has all WAL, and when that WAL was written.
 pub fn set_archived(end: Option<Lsn>, written_at: Option<WallTime>) {
-    Blob::store(&ARCHIVED, &(end, written_at));
+    ARCHIVED.store(&(end, written_at));
 }
 
 pub fn state() -> BackupState {
-    let (record, (archived, unbroken_until)) = (record(), Blob::load(&ARCHIVED).unwrap_or((None, None)));
-    let unbroken_since = record.unbroken_since();
+    let incidents = incidents::current();
+    let (archived, unbroken_until) = ARCHIVED.load().unwrap_or_default();
+    let unbroken_since = incidents.backups.unbroken_since();
     BackupState {
         unbroken_since,
         unbroken_until: unbroken_until.filter(|until| unbroken_since.is_some_and(|since| since <= *until)),
         archived,
-        unconfirmed_files: record.unconfirmed().map_or(0, |(first, last)| last.saturating_sub(first) + 1),
-        rehearsal: record.rehearsal().cloned(),
-        absence_acknowledged: super::health::choices().contains(&choices::key(&choices::no_backup())),
+        unconfirmed_files: incidents
+            .backups
+            .unconfirmed()
+            .map_or(0, |(first, last)| last.saturating_sub(first) + 1),
+        rehearsal: incidents.backups.rehearsal().cloned(),
+        absence_acknowledged: incidents.choices.contains(&choices::key(&choices::no_backup())),
     }
 }
 
 pub(super) fn register() {
-    pg_shmem_init!(RECORD);
     pg_shmem_init!(ARCHIVED);
 }

@@ -4,7 +4,7 @@ use biha_core::NodeId;
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
 
-use super::blob::Blob;
+use super::shared::{Shared, SharedValue};
 
 /// What was repaired.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,18 +54,21 @@ pub struct Answer {
 const KEPT: usize = 16;
 
 // SAFETY: no other library uses this name.
-static ANSWERS: PgLwLock<Blob<32768>> = unsafe { PgLwLock::new(c"biha block repairs") };
+static ANSWERS: Shared<Vec<Answer>, 32768> = unsafe { PgLwLock::new(c"biha block repairs") };
 
 fn answers() -> Vec<Answer> {
-    Blob::load(&ANSWERS).unwrap_or_default()
+    ANSWERS.load().unwrap_or_default()
 }
 
-/// Stores an answer. Two workers that do so at the same moment may lose one: the session sees that its worker has ended.
+/// Stores an answer. If it does not fit, the session sees that its worker has ended without an answer.
 pub fn answer(answer: Answer) {
-    let mut all = answers();
-    all.push(answer);
-    all.drain(..all.len().saturating_sub(KEPT));
-    Blob::store(&ANSWERS, &all);
+    let is_stored = ANSWERS.try_edit(|all| {
+        all.push(answer);
+        all.drain(..all.len().saturating_sub(KEPT));
+    });
+    if !is_stored {
+        ANSWERS.warn_of_overflow();
+    }
 }
 
 /// The answer to a request, if there is one.

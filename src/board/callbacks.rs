@@ -4,7 +4,7 @@ use biha_core::{Millis, NodeId, Term};
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
 
-use super::blob::Blob;
+use super::shared::{Shared, SharedValue};
 
 /// A member, with the host and port of its server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,17 +81,16 @@ pub enum CallbackTask {
 }
 
 // SAFETY: no other library uses this name.
-static TASK: PgLwLock<Blob<32768>> = unsafe { PgLwLock::new(c"biha callbacks") };
+static TASK: Shared<CallbackTask, 32768> = unsafe { PgLwLock::new(c"biha callbacks") };
 
 /// Stores a task or an answer. False if it is too long.
 pub fn put(task: &CallbackTask) -> bool {
-    let blob = Blob::encode(task);
-    blob.map(|blob| *TASK.exclusive() = blob).is_some()
+    TASK.try_store(task)
 }
 
 /// The task or answer that was stored last.
 pub fn get() -> Option<CallbackTask> {
-    Blob::load(&TASK)
+    TASK.load()
 }
 
 pub(super) fn register() {

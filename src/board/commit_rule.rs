@@ -5,16 +5,15 @@ use std::sync::atomic::Ordering;
 use biha_core::{CommitRule, SiteRule};
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 
-use super::blob::Blob;
+use super::shared::{Shared, SharedValue};
 
 // 64 members at a site each need 780 bytes.
 // SAFETY: no other library uses this name.
-static RULE: PgLwLock<Blob<1024>> = unsafe { PgLwLock::new(c"biha site rule") };
+static RULE: Shared<SiteRule, 1024> = unsafe { PgLwLock::new(c"biha site rule") };
 
 /// Stores the rule. Called by the controller.
 pub fn set_commit_rule(rule: &CommitRule) {
-    let blob = Blob::encode(&rule.sites).unwrap_or_default();
-    *RULE.exclusive() = blob;
+    RULE.store(&rule.sites);
     let gate = super::gate();
     gate.awaits_sites.store(rule.sites.count > 0, Ordering::SeqCst);
     gate.sync_standbys
@@ -26,7 +25,7 @@ pub fn set_commit_rule(rule: &CommitRule) {
 
 /// The sites for which commits wait.
 pub fn site_rule() -> Option<SiteRule> {
-    Blob::load(&RULE)
+    RULE.load()
 }
 
 pub(super) fn register() {

@@ -3,20 +3,20 @@
 use biha_core::ConsumerRule;
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 
-use super::blob::Blob;
+use super::shared::{Shared, SharedValue};
 
 // 64 members at a site each need 1,600 bytes.
 // SAFETY: no other library uses this name.
-static RULE: PgLwLock<Blob<2048>> = unsafe { PgLwLock::new(c"biha consumer rule") };
+static RULE: Shared<ConsumerRule, 2048> = unsafe { PgLwLock::new(c"biha consumer rule") };
 
 /// Stores the rule. Called by the controller of a leader.
 pub fn set_consumer_rule(rule: &ConsumerRule) {
-    Blob::store(&RULE, rule);
+    RULE.store(rule);
 }
 
 /// The rule that the controller stored last. It outlives the controller, which exits before the WAL senders during a shutdown.
 pub fn consumer_rule() -> Option<ConsumerRule> {
-    Blob::load(&RULE)
+    RULE.load()
 }
 
 pub(super) fn register() {

@@ -9,7 +9,8 @@ use biha_core::{EventKind, EventRecord, NodeId};
 use pgrx::prelude::*;
 use pgrx::{PGRXSharedMemory, PgAtomic, PgLwLock, pg_shmem_init, pg_sys};
 
-use crate::board::{Blob, latches};
+use crate::board::latches;
+use crate::board::shared::{Shared, SharedValue};
 
 /// Largest number of events that are kept.
 const EVENTS: usize = 60;
@@ -114,7 +115,7 @@ unsafe impl PGRXSharedMemory for Counters {}
 // SAFETY: no other library uses this name.
 static COUNTERS: PgAtomic<Counters> = unsafe { PgAtomic::new(c"biha web counters") };
 // SAFETY: as above.
-static NOTED: PgLwLock<Blob<32768>> = unsafe { PgLwLock::new(c"biha web events") };
+static NOTED: Shared<Vec<EventRecord>, 32768> = unsafe { PgLwLock::new(c"biha web events") };
 
 /// Set in the postmaster, whose other processes inherit it.
 static EXISTS: AtomicBool = AtomicBool::new(false);
@@ -201,12 +202,8 @@ pub fn note_events<'a>(new: impl IntoIterator<Item = &'a EventRecord>) {
     records.extend(new.into_iter().cloned());
     records.sort_by_key(|record| record.at);
     let mut count = records.len().min(EVENTS);
-    while count > 0 {
-        // An event's cause may be long. So as many events are kept as there is space for.
-        if let Some(blob) = Blob::encode(&records[records.len() - count..].to_vec()) {
-            *NOTED.exclusive() = blob;
-            break;
-        }
+    // An event's cause may be long. So as many events are kept as there is space for.
+    while !NOTED.try_store(&records[records.len() - count..]) {
         count /= 2;
     }
     latches().wake_web();
@@ -214,7 +211,7 @@ pub fn note_events<'a>(new: impl IntoIterator<Item = &'a EventRecord>) {
 
 /// The newest events that this node knows of, the oldest first.
 pub fn events() -> Vec<EventRecord> {
-    Blob::load(&NOTED).unwrap_or_default()
+    NOTED.load().unwrap_or_default()
 }
 
 /// The counters as they were at one moment.

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use biha_core::{Command, CommandError, CommandResult, RequestId};
 use pgrx::{PGRXSharedMemory, PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 
-use super::blob::Blob;
 use super::latches;
+use super::shared::Encoded;
 use crate::pg::{postmaster, process};
 
 /// Commands that may wait at the same time.
@@ -32,8 +32,8 @@ struct Slot {
     state: SlotState,
     session_latch: usize,
     session_pid: i32,
-    command: Blob<768>,
-    result: Blob<1024>,
+    command: Encoded<Command, 768>,
+    result: Encoded<CommandResult, 1024>,
 }
 
 impl Slot {
@@ -62,7 +62,8 @@ pub(super) fn register() {
 
 /// Submits a command and wakes the controller; `None` if the mailbox is full. Called by a session.
 pub fn submit(command: &Command) -> Option<RequestId> {
-    let blob = Blob::encode(command)?;
+    let encoded = Encoded::new(command);
+    encoded.decode()?;
     let latch = process::my_latch();
     let request = {
         let mut mailbox = MAILBOX.exclusive();
@@ -73,7 +74,7 @@ pub fn submit(command: &Command) -> Option<RequestId> {
             state: SlotState::Submitted,
             session_latch: latch,
             session_pid: postmaster::my_pid(),
-            command: blob,
+            command: encoded,
             ..Slot::default()
         };
         mailbox.last_request = request;
@@ -85,18 +86,18 @@ pub fn submit(command: &Command) -> Option<RequestId> {
 
 /// The next command that waits. Called by the controller.
 pub fn take_command() -> Option<(RequestId, Command)> {
-    let (request, blob) = {
+    let (request, encoded) = {
         let mut mailbox = MAILBOX.exclusive();
         let slot = mailbox.slots.iter_mut().find(|slot| slot.state == SlotState::Submitted)?;
         slot.state = SlotState::Taken;
         (slot.request, slot.command)
     };
-    blob.decode().map(|command| (request, command))
+    encoded.decode().map(|command| (request, command))
 }
 
 /// Answers a command and wakes the session that waits for the answer. Called by the controller.
 pub fn answer(request: RequestId, result: &CommandResult) {
-    let blob = Blob::encode(result).unwrap_or_default();
+    let encoded = Encoded::new(result);
     let latch = {
         let mut mailbox = MAILBOX.exclusive();
         let Some(slot) =
@@ -105,7 +106,7 @@ pub fn answer(request: RequestId, result: &CommandResult) {
             return;
         };
         slot.state = SlotState::Answered;
-        slot.result = blob;
+        slot.result = encoded;
         slot.session_latch
     };
     latches().answered_pid.store(process::latch_owner(latch), SeqCst);
@@ -116,7 +117,7 @@ pub fn answer(request: RequestId, result: &CommandResult) {
 /// The answer to a command, once it is there; frees the slot. Called by the session that submitted the command. An
 /// answer that did not fit into shared memory is reported as an error.
 pub fn take_answer(request: RequestId) -> Option<CommandResult> {
-    let blob = {
+    let encoded = {
         let mut mailbox = MAILBOX.exclusive();
         let slot = mailbox
             .slots
@@ -129,7 +130,7 @@ pub fn take_answer(request: RequestId) -> Option<CommandResult> {
         let text = "the controller's answer was too long to be passed on; see the server log";
         Err(CommandError::Failed(text.to_owned()))
     };
-    Some(blob.decode().unwrap_or_else(too_long))
+    Some(encoded.decode().unwrap_or_else(too_long))
 }
 
 /// Stops waiting for an answer; frees the slot. Called by the session that submitted the command. Returns true if the controller has

@@ -6,15 +6,15 @@ use biha_core::{Allowance, LossRule, LossWindow, Lsn, MaxLoss, Millis};
 use pgrx::{PGRXSharedMemory, PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
 
-use super::blob::Blob;
+use super::shared::Encoded;
 use super::{commits, gate};
 use crate::pg::clock;
 
 /// Its lock also orders all changes of the allowance in the gate. Nothing that is done under it can raise an ERROR.
 #[derive(Clone, Copy, Default)]
 struct State {
-    /// A [`LossRule`]. 64 members need less than 400 bytes.
-    rule: Blob<512>,
+    /// 64 members need less than 400 bytes.
+    rule: Encoded<LossRule, 512>,
     bound: Option<MaxLoss>,
     window: LossWindow,
 }
@@ -38,17 +38,17 @@ pub struct Exposure {
 
 /// Stores the rule, and revokes what the former one has allowed.
 pub(super) fn set_rule(rule: Option<&LossRule>) {
-    let blob = rule.and_then(Blob::encode).unwrap_or_default();
+    let encoded = rule.map(Encoded::new).unwrap_or_default();
     let mut state = STATE.exclusive();
-    (state.rule, state.bound) = (blob, rule.map(|rule| rule.bound));
+    (state.rule, state.bound) = (encoded, rule.map(|rule| rule.bound));
     allow(Allowance::default());
     gate().bounds_loss.store(rule.is_some(), SeqCst);
 }
 
 /// The standbys that must be within the bound.
 pub fn rule() -> Option<LossRule> {
-    let blob = STATE.share().rule;
-    blob.decode()
+    let encoded = STATE.share().rule;
+    encoded.decode()
 }
 
 fn allow(allowance: Allowance) {

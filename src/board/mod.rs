@@ -4,9 +4,9 @@
 //! restarts after the crash of one process.
 //!
 //! # Concurrency
-//! Single words are atomics, each struct with its reason. Everything longer is a [`blob::Blob`] behind an LWLock.
-//! Values are encoded before the lock is taken and decoded after it is released: while it is held bytes are copied and
-//! nothing else is done, so that no ERROR can be raised there.
+//! Single words are atomics, each struct with its reason. Everything longer is a [`shared::Encoded`] value behind an LWLock.
+//! Values are encoded before the lock is taken and decoded after it is released: while it is held bytes are copied, or a short
+//! list is edited, so that no ERROR can be raised there.
 #![cfg_attr(
     feature = "pg19",
     allow(unused_imports, reason = "only the older pgrx needs imports for `pg_shmem_init`")
@@ -14,7 +14,6 @@
 
 mod agent;
 pub mod backups;
-mod blob;
 pub mod block_repairs;
 pub mod callbacks;
 pub mod checks_worker;
@@ -28,6 +27,7 @@ mod disks;
 mod gate;
 pub mod health;
 mod hold;
+pub mod incidents;
 mod latches;
 pub mod leader_wal;
 pub mod mailbox;
@@ -37,13 +37,13 @@ pub mod outcomes;
 mod page_list;
 pub mod parameters;
 pub mod secrets;
+mod shared;
 mod status;
 pub mod verification;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use self::agent::{agent, receiver_epoch_assigned};
-pub use self::blob::Blob;
 pub use self::commit_rule::{set_commit_rule, site_rule};
 pub use self::commits::commits;
 pub use self::consumer_rule::{consumer_rule, set_consumer_rule};
@@ -66,6 +66,7 @@ pub fn register() {
     checks_worker::register();
     outcomes::register();
     backups::register();
+    incidents::register();
     hold::register();
     agent::register();
     consumer_rule::register();

@@ -6,8 +6,8 @@
 use biha_core::{Order, OrderId, OrderResult};
 use pgrx::{PGRXSharedMemory, PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 
-use super::blob::Blob;
 use super::latches;
+use super::shared::Encoded;
 
 /// Room for a result, in bytes. The longest is that of a promotion, with a history of
 /// [`biha_core::MAX_HISTORY`] timelines.
@@ -17,12 +17,12 @@ const RESULT_SIZE: usize = 16 * 1024;
 #[derive(Clone, Copy, Default)]
 struct OrderSlot {
     id: OrderId,
-    order: Blob<256>,
+    order: Encoded<Order, 256>,
     /// The newest order that has a result.
     finished: OrderId,
     /// The order whose result is below; 0 once the controller has taken it.
     result_for: OrderId,
-    result: Blob<RESULT_SIZE>,
+    result: Encoded<OrderResult, RESULT_SIZE>,
 }
 
 // SAFETY: there are only plain bytes.
@@ -37,25 +37,25 @@ pub(super) fn register() {
 
 /// Gives the agent an order, in place of an older one. Called by the controller.
 pub fn give(id: OrderId, order: &Order) {
-    let Some(blob) = Blob::encode(order) else { return };
+    let encoded = Encoded::new(order);
     {
         let mut slot = ORDER.exclusive();
         slot.id = id;
-        slot.order = blob;
+        slot.order = encoded;
     }
     latches().wake_agent();
 }
 
 /// The current order, if it is newer than `done`. Called by the agent.
 pub fn newer_than(done: OrderId) -> Option<(OrderId, Order)> {
-    let (id, blob) = {
+    let (id, encoded) = {
         let slot = ORDER.share();
         (slot.id, slot.order)
     };
     if id <= done {
         return None;
     }
-    blob.decode().map(|order| (id, order))
+    encoded.decode().map(|order| (id, order))
 }
 
 /// Reports an order that a former agent did not finish as failed, and returns the number of the newest order given so
@@ -85,19 +85,19 @@ pub fn is_superseded(id: OrderId) -> bool {
 /// Tells the controller the result of an order. Called by the agent. A result that does not fit is reported as a
 /// failure, because the controller gives no further order before it has a result.
 pub fn report_result(id: OrderId, result: &OrderResult) {
-    let blob = Blob::encode(result).unwrap_or_default();
+    let encoded = Encoded::new(result);
     {
         let mut slot = ORDER.exclusive();
         slot.finished = id;
         slot.result_for = id;
-        slot.result = blob;
+        slot.result = encoded;
     }
     latches().wake_controller();
 }
 
 /// The result of an order, if there is one that was not taken yet. Called by the controller.
 pub fn take_result() -> Option<(OrderId, OrderResult)> {
-    let (id, blob) = {
+    let (id, encoded) = {
         let mut slot = ORDER.exclusive();
         if slot.result_for == 0 {
             return None;
@@ -107,7 +107,7 @@ pub fn take_result() -> Option<(OrderId, OrderResult)> {
         taken
     };
     let too_long = || OrderResult::Failed("the agent's result was too long to be reported".to_owned());
-    Some((id, blob.decode().unwrap_or_else(too_long)))
+    Some((id, encoded.decode().unwrap_or_else(too_long)))
 }
 
 #[cfg(test)]
@@ -122,6 +122,6 @@ mod tests {
         let entry = |timeline: u32| HistoryEntry { timeline, fork: Lsn(u64::MAX) };
         let history = newest_timelines((1..=10 * MAX_HISTORY as u32).map(entry).collect());
         let result = OrderResult::Promoted { history };
-        assert_eq!(Blob::<RESULT_SIZE>::encode(&result).unwrap().decode(), Some(result));
+        assert_eq!(Encoded::<_, RESULT_SIZE>::try_new(&result).unwrap().decode(), Some(result));
     }
 }

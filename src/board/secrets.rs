@@ -3,56 +3,53 @@
 use biha_io::secrets::{Login, Overview, Request};
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 
-use super::blob::Blob;
+use super::shared::{Encoded, Shared, SharedValue};
 
 // SAFETY: no other library uses this name.
-static OVERVIEW: PgLwLock<Blob<2048>> = unsafe { PgLwLock::new(c"biha rotation") };
+static OVERVIEW: Shared<Overview, 2048> = unsafe { PgLwLock::new(c"biha rotation") };
 // SAFETY: as above.
-static REQUEST: PgLwLock<Blob<8>> = unsafe { PgLwLock::new(c"biha rotation request") };
+static REQUEST: Shared<Request, 8> = unsafe { PgLwLock::new(c"biha rotation request") };
 // SAFETY: as above.
-static LOGIN: PgLwLock<Blob<16384>> = unsafe { PgLwLock::new(c"biha login") };
+static LOGIN: Shared<Login, 16384> = unsafe { PgLwLock::new(c"biha login") };
 // SAFETY: as above.
-static ACCEPTED: PgLwLock<Blob<2048>> = unsafe { PgLwLock::new(c"biha accepted password") };
+static ACCEPTED: Shared<String, 2048> = unsafe { PgLwLock::new(c"biha accepted password") };
 
 /// Called by the controller.
 pub fn publish(overview: &Overview, login: Option<&Login>) {
-    let overview = Blob::encode(overview).unwrap_or_default();
-    let login = login.and_then(Blob::encode).unwrap_or_default();
-    *OVERVIEW.exclusive() = overview;
+    OVERVIEW.store(overview);
+    let login = login.map(Encoded::new).unwrap_or_default();
     *LOGIN.exclusive() = login;
 }
 
 /// `None` until the controller has read its files.
 pub fn overview() -> Option<Overview> {
-    Blob::load(&OVERVIEW)
+    OVERVIEW.load()
 }
 
 /// `None` until the controller has read a password.
 pub fn login() -> Option<Login> {
-    Blob::load(&LOGIN)
+    LOGIN.load()
 }
 
 /// Asks the controller to begin a rotation. The overview shows whether it has.
 pub fn request(request: Request) {
-    let blob = Blob::encode(&request).unwrap_or_default();
-    *REQUEST.exclusive() = blob;
+    REQUEST.store(&request);
     super::latches().wake_controller();
 }
 
 pub fn take_request() -> Option<Request> {
-    let blob = std::mem::take(&mut *REQUEST.exclusive());
-    blob.decode()
+    let request = std::mem::take(&mut *REQUEST.exclusive());
+    request.decode()
 }
 
 /// Notes the password that the members' role has on this server.
 pub fn set_accepted(password: &str) {
-    let blob = Blob::encode(&password).unwrap_or_default();
-    *ACCEPTED.exclusive() = blob;
+    ACCEPTED.store(password);
     super::latches().wake_controller();
 }
 
 pub fn accepted() -> Option<String> {
-    Blob::load(&ACCEPTED)
+    ACCEPTED.load()
 }
 
 pub(super) fn register() {

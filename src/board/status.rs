@@ -11,8 +11,8 @@ use biha_core::{
 use pgrx::{PgLwLock, pg_guard, pg_shmem_init, pg_sys};
 use serde::{Deserialize, Serialize};
 
-use super::blob::{Blob, Decoded};
 use super::max_loss::Exposure;
+use super::shared::{Decoded, Shared, SharedValue};
 
 /// One member as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,11 +190,11 @@ impl Status {
 }
 
 // SAFETY: no other library uses this name.
-static STATUS: PgLwLock<Blob<32768>> = unsafe { PgLwLock::new(c"biha status") };
+static STATUS: Shared<Status, 32768> = unsafe { PgLwLock::new(c"biha status") };
 
 /// Publishes the status.
 pub fn publish(status: &Status) {
-    Blob::store(&STATUS, status);
+    STATUS.store(status);
 }
 
 /// The status that was last published; `None` if none was since shared memory was made.
@@ -203,7 +203,7 @@ pub fn status() -> Option<Status> {
         // The status is also read while the process exits, when a variable with a destructor may no longer exist.
         static LAST: ManuallyDrop<Decoded<Status>> = const { ManuallyDrop::new(Decoded::new(None)) };
     }
-    LAST.with(|last| Blob::load_cached(&STATUS, last))
+    LAST.with(|last| STATUS.load_cached(last))
 }
 
 pub(super) fn register() {

@@ -5,10 +5,10 @@ use std::io;
 use std::sync::atomic::Ordering::SeqCst;
 
 use biha_core::{Envelope, Goodbye, Message, Millis, NodeId};
+use biha_health::incidents::Incidents;
 use biha_health::{Code, Problem, Severity, clients, keep_start_times, merge};
 use serde::{Deserialize, Serialize};
 
-use super::incidents::Shared;
 use super::{Controller, server};
 use crate::board::{self, Status};
 use crate::health::{self, durability, view};
@@ -27,7 +27,7 @@ const MAX_WEB_SILENCE: u32 = 30;
 #[serde(default)]
 struct Report {
     problems: Vec<Problem>,
-    incidents: Shared,
+    incidents: Incidents,
     /// There is no evidence against the server. Earlier releases do not send this field.
     passes_probe: bool,
     /// The version of the cluster parameters with which the server has failed after a restart.
@@ -89,13 +89,12 @@ impl Controller {
             Message::Health(bytes) => {
                 if let Ok(mut report) = serde_json::from_slice::<Report>(bytes) {
                     let incidents = std::mem::take(&mut report.incidents);
-                    self.incidents.merge(&incidents);
-                    self.merge_doubts(envelope.from, incidents.doubts);
+                    self.merge_incidents(envelope.from, incidents);
                     self.health.received.insert(envelope.from, (clock::boottime(), report));
                 }
             }
             Message::Goodbye(Goodbye::CleanStop) => {
-                self.incidents.shared().ledger.note_clean_stop(envelope.from, envelope.term)
+                self.incidents.record().ledger.note_clean_stop(envelope.from, envelope.term)
             }
             Message::Reads(_) => self.repeat_health_report(),
             _ => {}
@@ -110,9 +109,7 @@ impl Controller {
     /// Publishes the problems for a status that is about to be published.
     pub(super) fn publish_problems(&mut self, status: &Status) {
         board::checks_worker::shared().note_publication(status.published);
-        self.acknowledge();
-        self.incidents.shared().doubts.clone_from(self.node.doubts());
-        self.incidents.update(status);
+        self.update_incidents(status);
         let (mut cluster, checks, now) = (view::of(status), board::health::checks(), status.published);
         for member in &mut cluster.members {
             member.difference = self.node.doubts().about(member.id).map(|doubt| doubt.detail.clone());
@@ -122,7 +119,7 @@ impl Controller {
         own.extend(self.server_problems(status).into_iter().map(|problem| problem.on(status.node)));
         own.extend(self.replay.problem(status));
         let mut observed = cluster.observed_problems();
-        observed.extend(self.incidents.shared().problems());
+        observed.extend(self.incidents.record().problems());
         for problems in [&mut own, &mut observed] {
             keep_start_times(problems, &self.health.found, status.node, clock::wall());
         }
@@ -140,7 +137,7 @@ impl Controller {
     fn send_health(&mut self, status: &Status, problems: Vec<Problem>) {
         let mut report = Report {
             problems,
-            incidents: self.incidents.shared().clone(),
+            incidents: self.incidents.record().clone(),
             passes_probe: self.probe.passes(),
             failed_version: board::parameters::own_failure(),
         };
@@ -202,10 +199,10 @@ impl Controller {
                 "Load balancers send no clients to this node. Restart its server.",
             )
         });
-        [disk, tablespace, only_copy, http.or_else(board::health::http_problem), stalled, incompatible]
+        [disk, tablespace, only_copy, http, stalled, incompatible]
             .into_iter()
             .flatten()
-            .chain(board::health::stalled_copies())
+            .chain(board::health::reported())
             .collect()
     }
 }

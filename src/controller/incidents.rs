@@ -1,162 +1,183 @@
-//! What all nodes remember of incidents: lost commits, data in doubt, the state of backups, acknowledged warnings, and a rollback of the cluster parameters that no leader has stored yet.
+//! The owner of this node's copy of the [incidents](biha_health::incidents).
 //!
-//! A thread writes this node's copy, because the disk may hang.
+//! The copy has three sources: the changes that this server's processes submit, the copies of the other members, and what the controller
+//! observes. The doubts decide elections and repairs, so their changes pass through the core, and the record takes the core's result.
+//! A thread writes the file, because the disk may hang.
 
+use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
-use std::{io, mem};
 
-use biha_core::{
-    ClusterId, DoubtChange, Doubts, Event, EventKind, Input, Level, NodeId, NodeState, Timeline,
-};
-use biha_health::choices::{self, Choices};
-use biha_health::losses::{LeaderTerm, Ledger, Loss, Succession};
-use biha_health::{Problem, backups};
-use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+use biha_core::{ClusterId, DoubtChange, Event, EventKind, Input, Level, Merge, NodeId, NodeState};
+use biha_health::incidents::{Change, Incidents, RECORD, StoredIncidents};
+use biha_health::losses::{NEW_LOSSES, Succession};
+use biha_io::record::Loaded;
+use pgrx::warning;
 
 use super::Controller;
-use crate::board::health::Rollback;
+use crate::board::incidents::Published;
 use crate::board::{self, Status};
-use crate::files::{self, json, paths};
 use crate::health::durability;
 use crate::pg::{clock, worker};
 use crate::settings::guc;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The part that the nodes exchange.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct Shared {
-    pub(super) ledger: Ledger,
-    /// A copy of the core's record.
-    pub(super) doubts: Doubts,
-    rollback: Option<Rollback>,
-    /// A copy of [`board::backups::record`].
-    backups: backups::Record,
-    choices: Choices,
+/// A state of the record.
+#[derive(Clone, PartialEq)]
+struct Version {
+    file: StoredIncidents,
+    /// How many submitted changes this controller had applied by then.
+    changes: usize,
 }
 
-impl Shared {
-    /// The problems that last until they are acknowledged.
-    pub(super) fn problems(&self) -> Vec<Problem> {
-        [self.ledger.problems(), self.backups.problems()].concat()
-    }
-}
-
-/// [`biha_io::StoredDoubts`] reads a part of this.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-struct File {
-    /// A copy of the data directory that becomes another node must not use the file.
-    owner: Option<(ClusterId, NodeId)>,
-    shared: Shared,
-    /// The first timeline on which this data directory has taken part. A rebuilt node cannot tell what its predecessor has lost.
-    first_timeline: Option<Timeline>,
-    last_statement: Option<LeaderTerm>,
-}
-
-pub(super) struct Incidents {
-    file: File,
-    queued: File,
-    queue: SyncSender<File>,
-    /// The record of doubts that is on disk.
-    durable_doubts: Arc<Mutex<Doubts>>,
-    /// How many of the waiting changes are applied, and not yet durable.
-    applied_changes: usize,
+pub(super) struct IncidentKeeper {
+    current: Version,
+    /// The last version that the thread has received.
+    queued: Version,
+    writer: SyncSender<Version>,
+    /// How many changes the file on disk includes.
+    durable_changes: Arc<AtomicUsize>,
+    /// How many changes have been removed from the queue in shared memory.
+    removed_changes: usize,
+    published: Option<Published>,
+    /// The file could not be read when the controller started.
+    was_unreadable: bool,
     /// The data is a new copy, and the leader's record may still have a doubt about the data that this node's ID had before.
     is_new_copy: bool,
 }
 
-impl Incidents {
+impl IncidentKeeper {
     /// `wake` is called after each write.
     pub(super) fn load(
         cluster: ClusterId,
         is_joining: bool,
         wake: impl Fn() + Send + 'static,
-    ) -> io::Result<Incidents> {
+    ) -> io::Result<Self> {
         let owner = Some((cluster, guc::node_id()));
-        let stored = json::read::<File>(paths::INCIDENTS).filter(|file| file.owner == owner);
-        let is_new_copy = is_joining && stored.is_none();
-        let file = stored.unwrap_or(File { owner, ..File::default() });
-        let durable_doubts = Arc::new(Mutex::new(file.shared.doubts.clone()));
-        let ((queue, changes), written) = (mpsc::sync_channel::<File>(1), durable_doubts.clone());
-        let write = move || {
-            for file in changes {
-                // The watchdog reports a disk that refuses writes.
-                while json::write(paths::INCIDENTS, &file)
-                    .and_then(|()| files::remove_tree(paths::NEW_LOSSES.as_ref()))
-                    .is_err()
-                {
-                    std::thread::sleep(RETRY_INTERVAL);
-                }
-                *written.lock() = file.shared.doubts;
-                wake();
+        let mut was_unreadable = false;
+        let stored = match RECORD.load() {
+            Loaded::Present(file) if file.owner == owner => Some(file),
+            // The copy of a data directory has the file of its source.
+            Loaded::Present(_) | Loaded::Absent => None,
+            Loaded::Unreadable(error) => {
+                warning!("{error}");
+                was_unreadable = true;
+                None
             }
         };
-        worker::spawn_without_signals("biha incidents", Box::new(write))?;
-        file.shared.rollback.into_iter().for_each(board::health::request_rollback);
-        board::backups::edit(|record| record.merge(&file.shared.backups));
-        Ok(Incidents { queued: file.clone(), file, queue, durable_doubts, applied_changes: 0, is_new_copy })
+        let is_new_copy = is_joining && stored.is_none();
+        let file = stored.unwrap_or(StoredIncidents { owner, ..StoredIncidents::default() });
+        let current = Version { file, changes: 0 };
+        let durable_changes = Arc::new(AtomicUsize::new(0));
+        let mut keeper = IncidentKeeper {
+            queued: current.clone(),
+            current,
+            writer: start_writer(durable_changes.clone(), wake)?,
+            durable_changes,
+            removed_changes: 0,
+            published: None,
+            was_unreadable,
+            is_new_copy,
+        };
+        if was_unreadable {
+            // The first write must not be omitted, because it sets the damaged file aside.
+            keeper.queued.file.owner = None;
+        }
+        // The file may lack what an earlier controller has applied.
+        board::incidents::set_applied(0);
+        keeper.publish();
+        Ok(keeper)
     }
 
-    pub(super) fn shared(&mut self) -> &mut Shared {
-        &mut self.file.shared
+    pub(super) fn record(&mut self) -> &mut Incidents {
+        &mut self.current.file.incidents
     }
 
-    pub(super) fn merge(&mut self, other: &Shared) {
-        self.file.shared.ledger.merge(&other.ledger);
-        self.file.shared.choices.merge(&other.choices);
-        board::backups::edit(|record| record.merge(&other.backups));
-        other.rollback.into_iter().for_each(board::health::request_rollback);
+    /// Shows the other processes what has changed.
+    fn publish(&mut self) {
+        let record = Published::of(&self.current.file.incidents);
+        if self.published.as_ref() == Some(&record) {
+            return;
+        }
+        board::incidents::publish(&record);
+        if record.rollback != self.published.as_ref().and_then(|published| published.rollback) {
+            board::parameters::request_update();
+        }
+        self.published = Some(record);
     }
 
-    /// Adds what this node's present state shows, and has changes written.
-    pub(super) fn update(&mut self, status: &Status) {
-        board::health::set_choices(&self.file.shared.choices);
-        let File { shared: Shared { ledger, rollback, backups, .. }, first_timeline, last_statement, .. } =
-            &mut self.file;
-        (*rollback, *backups) = (board::health::rollback(), board::backups::record());
-        let own = status.members.iter().find(|member| member.id == status.node);
-        let has_stated = last_statement.is_some_and(|last| last.term == status.term);
-        last_statement.iter().for_each(|last| ledger.note_last_statement(*last));
-        // A new copy ends the doubts about its node until it has merged the leader's record. A node that leads never gets that record,
-        // and must not end the doubts that are raised from now on.
-        self.is_new_copy &= status.leader != Some(status.node);
-        if own.is_some_and(|own| own.state == NodeState::LeaderRw || own.state.is_leader() && has_stated) {
+    /// Has the record written if it has changed. If the thread is busy, a later call does so.
+    fn store(&mut self) {
+        if self.current != self.queued && self.writer.try_send(self.current.clone()).is_ok() {
+            self.queued = self.current.clone();
+        }
+    }
+
+    /// Adds to the record of lost commits what this node's present role shows.
+    fn observe(&mut self, status: &Status) {
+        let file = &mut self.current.file;
+        let ledger = &mut file.incidents.ledger;
+        if let Some(last) = file.last_statement {
+            ledger.note_last_statement(last);
+        }
+        let Some(own) = status.members.iter().find(|member| member.id == status.node) else { return };
+        let has_stated = file.last_statement.is_some_and(|last| last.term == status.term);
+        if own.state == NodeState::LeaderRw || own.state.is_leader() && has_stated {
             let is_synchronous = durability::verdict(status).in_force > Level::Async
                 && board::commits().lowered.load(Relaxed) == 0;
-            *last_statement = Some(ledger.note_leadership(
-                status.node,
-                status.term,
-                status.config.version.epoch,
-                is_synchronous,
-            ));
+            let epoch = status.config.version.epoch;
+            file.last_statement =
+                Some(ledger.note_leadership(status.node, status.term, epoch, is_synchronous));
         }
-        let takes_part = own.filter(|own| matches!(own.state, NodeState::Follower | NodeState::LeaderRw));
-        if takes_part.and_then(|own| own.position).is_some_and(|end| end.timeline == status.term.0) {
-            ledger.note_return(status.node, *first_timeline.get_or_insert(status.term.0)..status.term.0);
-        }
-        if self.file != self.queued && self.queue.try_send(self.file.clone()).is_ok() {
-            self.queued = self.file.clone();
+        let timeline = status.term.0;
+        let takes_part = matches!(own.state, NodeState::Follower | NodeState::LeaderRw);
+        if takes_part && own.position.is_some_and(|end| end.timeline == timeline) {
+            let first = *file.first_timeline.get_or_insert(timeline);
+            ledger.note_return(status.node, first..timeline);
         }
     }
 }
 
+fn start_writer(
+    durable_changes: Arc<AtomicUsize>,
+    wake: impl Fn() + Send + 'static,
+) -> io::Result<SyncSender<Version>> {
+    let (writer, versions) = mpsc::sync_channel::<Version>(1);
+    let write = move || {
+        for version in versions {
+            // The watchdog reports a disk that refuses writes.
+            while RECORD.store(&version.file).and_then(|()| NEW_LOSSES.remove()).is_err() {
+                std::thread::sleep(RETRY_INTERVAL);
+            }
+            durable_changes.store(version.changes, SeqCst);
+            wake();
+        }
+    };
+    worker::spawn_without_signals("biha incidents", Box::new(write))?;
+    Ok(writer)
+}
+
 impl Controller {
-    /// Gives the core the stored record. To be called before the first status is published.
+    /// Gives the core the stored doubts. To be called before the first status is published.
     pub(super) fn restore_doubts(&mut self, was_recloned: bool) {
         self.incidents.is_new_copy |= was_recloned;
-        self.merge_doubts(guc::node_id(), self.incidents.file.shared.doubts.clone());
+        let stored = self.incidents.record().clone();
+        self.merge_incidents(guc::node_id(), stored);
+        if self.incidents.was_unreadable {
+            self.node.note_lost_doubts();
+        }
     }
 
-    /// Gives the core the record of this member.
-    pub(super) fn merge_doubts(&mut self, from: NodeId, doubts: Doubts) {
-        if doubts != *self.node.doubts() {
-            self.feed(Input::Doubts(DoubtChange::Merge(doubts)));
+    /// Adds the record of this member.
+    pub(super) fn merge_incidents(&mut self, from: NodeId, other: Incidents) {
+        self.incidents.record().merge(&other);
+        self.incidents.publish();
+        if other.doubts != *self.node.doubts() || self.node.awaits_doubts() {
+            self.feed(Input::Doubts(DoubtChange::Merge(other.doubts)));
         }
         if self.incidents.is_new_copy {
             self.feed(Input::Doubts(DoubtChange::Replaced(guc::node_id())));
@@ -164,35 +185,74 @@ impl Controller {
         }
     }
 
-    /// Applies the changes that sessions and the agent have submitted. A session waits for the removal of its change, so the changes are
-    /// removed only when the other members have been told and the record would survive a power failure.
-    pub(super) fn apply_doubt_changes(&mut self) {
-        let changes = board::verification::waiting_changes();
-        let applied = mem::replace(&mut self.incidents.applied_changes, changes.len());
-        if changes.len() > applied {
+    /// Completes and stores the record, for a status that is about to be published.
+    pub(super) fn update_incidents(&mut self, status: &Status) {
+        self.incidents.record().doubts.clone_from(self.node.doubts());
+        self.incidents.observe(status);
+        // A new copy ends the doubts about its node until it has merged the leader's record. A node that leads never gets that record,
+        // and must not end the doubts that are raised from now on.
+        if status.leader == Some(status.node) {
             self.incidents.is_new_copy = false;
-            changes.into_iter().skip(applied).for_each(|change| self.feed(Input::Doubts(change)));
-            self.publish();
         }
-        if self.incidents.applied_changes > 0 && *self.incidents.durable_doubts.lock() == *self.node.doubts()
-        {
-            board::verification::remove_changes(mem::take(&mut self.incidents.applied_changes));
+        // The damaged file stays in its place until another member has supplied the doubts, so that a restart does not restore the trust.
+        if !self.node.awaits_doubts() {
+            self.incidents.store();
         }
     }
 
-    /// Takes over the losses that the last repairs have found. To be called before the first [`Incidents::update`].
-    pub(super) fn announce_losses(&mut self) {
-        let mut losses: Vec<Loss> = json::read(paths::NEW_LOSSES).unwrap_or_default();
+    /// Applies the changes that sessions and the agent have submitted, and removes those from the queue that are durable.
+    pub(super) fn apply_submitted_changes(&mut self) {
+        let changes = board::incidents::unapplied_changes();
+        if !changes.is_empty() {
+            for change in changes {
+                self.apply_change(change);
+                self.incidents.current.changes += 1;
+            }
+            self.incidents.publish();
+            board::incidents::set_applied(self.incidents.current.changes - self.incidents.removed_changes);
+            self.publish_now();
+        }
+        let durable = self.incidents.durable_changes.load(SeqCst);
+        if durable > self.incidents.removed_changes {
+            board::incidents::remove_changes(durable - self.incidents.removed_changes);
+            self.incidents.removed_changes = durable;
+        }
+    }
+
+    fn apply_change(&mut self, change: Change) {
+        let record = self.incidents.record();
+        match change {
+            Change::Rollback(request) => record.rollback = record.rollback.max(Some(request)),
+            Change::Backups(change) => record.backups.apply(change),
+            Change::Acknowledge { user, problem } => {
+                if record.acknowledge(&problem, clock::wall()) {
+                    self.record_note(
+                        EventKind::Config,
+                        format!("{user} has acknowledged that {}", problem.detail),
+                    );
+                }
+            }
+            Change::Doubts(change) => {
+                self.incidents.is_new_copy = false;
+                self.feed(Input::Doubts(change));
+            }
+        }
+    }
+
+    /// Takes over the losses that the last repairs have found. To be called before the first [`Controller::update_incidents`].
+    pub(super) fn announce_losses(&mut self) -> io::Result<()> {
+        let mut losses = NEW_LOSSES.load_or_set_aside()?.unwrap_or_default();
         losses.sort();
         // A repair that is repeated counts the same WAL again, or a part of it.
         for loss in losses.into_iter().rev().filter(|loss| loss.node == guc::node_id()) {
-            let ledger = &mut self.incidents.shared().ledger;
+            let ledger = &mut self.incidents.record().ledger;
             if !ledger.covers(&loss) {
                 ledger.add_losses(&[loss]);
                 let cause = ledger.describe(&loss);
                 self.record_note(EventKind::Repair, cause);
             }
         }
+        Ok(())
     }
 
     /// To be called for each event of this node.
@@ -205,29 +265,11 @@ impl Controller {
             EventKind::Switchover => Succession::Switchover,
             _ => return,
         };
-        self.incidents.shared().ledger.note_succession(
+        self.incidents.record().ledger.note_succession(
             event.term,
             self.node.config().version.epoch,
             succession,
             clock::wall(),
         );
-    }
-
-    /// Executes a session's request to acknowledge problems. The session repeats its request until it sees the result.
-    pub(super) fn acknowledge(&mut self) {
-        let Some((user, problems)) = board::health::take_acknowledgment() else { return };
-        for problem in problems {
-            let (shared, key) = (self.incidents.shared(), choices::key(&problem));
-            if shared.problems().iter().any(|open| choices::key(open) == key) {
-                let subjects = Vec::from_iter(problem.subject);
-                shared.ledger.acknowledge(&subjects);
-                board::backups::edit(|record| record.acknowledge(&subjects));
-            } else if choices::can_be_chosen(&problem) && !shared.choices.contains(&key) {
-                shared.choices.add(key, clock::wall());
-            } else {
-                continue;
-            }
-            self.record_note(EventKind::Config, format!("{user} has acknowledged that {}", problem.detail));
-        }
     }
 }

@@ -35,7 +35,7 @@ use pgrx::{PgSqlErrorCode, ereport, pg_guard, pg_sys, warning};
 
 use self::certificates::Certificates;
 use self::health::Health;
-use self::incidents::Incidents;
+use self::incidents::IncidentKeeper;
 use self::leader_wal::Exchange;
 use self::observer::Observer;
 use self::peers::Dialled;
@@ -99,7 +99,7 @@ struct Controller {
     certificates: Certificates,
     secrets: Secrets,
     health: Health,
-    incidents: Incidents,
+    incidents: IncidentKeeper,
     dialled: Dialled,
     leader_wal: Exchange,
     /// When the status was published last (CLOCK_BOOTTIME ms), and what was essential in it.
@@ -159,7 +159,8 @@ impl Controller {
         let mut controller = Controller {
             secrets: Secrets::new(cluster, &network),
             health: Health::default(),
-            incidents: Incidents::load(cluster, is_joining, network.waker()).map_err(|e| e.to_string())?,
+            incidents: IncidentKeeper::load(cluster, is_joining, network.waker())
+                .map_err(|e| e.to_string())?,
             marks: MarksWriter::start(files.clone(), node.hard().clone()).map_err(|e| e.to_string())?,
             node,
             network,
@@ -190,7 +191,7 @@ impl Controller {
         counts::note_events(controller.history.records());
         controller.carry_out(first);
         controller.restore_doubts(was_recloned);
-        controller.announce_losses();
+        controller.announce_losses().map_err(|e| e.to_string())?;
         controller.marks.store(controller.node.wal_marks());
         lifecycle::remove_repair_result()?;
         controller.observe_repair_check();
@@ -214,7 +215,7 @@ impl Controller {
                 .is_read_only_by_default
                 .store(shadows::is_read_only_by_choice(), Ordering::SeqCst);
             self.take_certificates();
-            self.apply_doubt_changes();
+            self.apply_submitted_changes();
             self.observe_repair_check();
             self.observe_server();
             self.observe_replay();

@@ -51,6 +51,12 @@ fn log_service_mode(on: bool) {
 }
 
 impl Controller {
+    /// Publishes the status and the problems, whether or not anything essential has changed.
+    pub(super) fn publish_now(&mut self) {
+        self.published_at = 0;
+        self.publish();
+    }
+
     /// Publishes the status if something essential has changed, or if the published one is old.
     pub(super) fn publish(&mut self) {
         self.publish_others();

@@ -2,9 +2,12 @@
 
 use std::io;
 
+use biha_io::record::{Class, Record};
 use serde::{Deserialize, Serialize};
 
-use super::{json, paths};
+use super::paths;
+
+const RECORD: Record<Summary> = Record::json(paths::LAST_VERIFICATION, Class::Evidence);
 
 /// The counts are sums over all nodes, of blocks, files and transactions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +23,7 @@ pub struct Summary {
 
 /// `None` if no result is known.
 pub fn read() -> Option<Summary> {
-    json::read(paths::LAST_VERIFICATION)
+    RECORD.load_or_set_aside().unwrap_or_default()
 }
 
 /// Stores a result, unless that result is incomplete and would hide a stored difference.
@@ -28,5 +31,16 @@ pub fn record(summary: &Summary) -> io::Result<()> {
     if summary.different == 0 && summary.not_compared > 0 && read().is_some_and(|last| last.different > 0) {
         return Ok(());
     }
-    json::write(paths::LAST_VERIFICATION, summary)
+    RECORD.store(summary)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_has_its_released_format() {
+        let content = include_str!("../../pg_test/golden/records/last_verification.json");
+        assert_eq!(RECORD.rewritten(content).unwrap(), content);
+    }
 }

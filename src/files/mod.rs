@@ -6,7 +6,6 @@ pub mod cluster_rules;
 pub mod disk_usage;
 pub mod fallback_conf;
 pub mod fault;
-pub mod json;
 pub mod last_verification;
 pub mod pause_point;
 pub mod probation;

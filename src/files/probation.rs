@@ -5,9 +5,12 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use biha_io::record::{Class, Record};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{self, cluster_conf, json, paths};
+use crate::files::{cluster_conf, paths};
+
+const RECORD: Record<Probation> = Record::json(paths::PROBATION, Class::Evidence);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
@@ -36,15 +39,15 @@ pub struct Probation {
 
 impl Probation {
     pub fn read() -> Option<Probation> {
-        json::read(paths::PROBATION)
+        RECORD.load_or_set_aside().unwrap_or_default()
     }
 
     pub fn write(&self) -> io::Result<()> {
-        json::write(paths::PROBATION, self)
+        RECORD.store(self)
     }
 
     pub fn end() -> io::Result<()> {
-        files::remove_tree(paths::PROBATION.as_ref())
+        RECORD.remove()
     }
 
     /// Why the new values are withheld, if they are.
@@ -77,5 +80,16 @@ impl Probation {
             Stage::Pending => self.write().and_then(|()| replace(&self.previous, &self.new)),
             _ => self.write(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_has_its_released_format() {
+        let content = include_str!("../../pg_test/golden/records/parameters.probation");
+        assert_eq!(RECORD.rewritten(content).unwrap(), content);
     }
 }

@@ -35,17 +35,14 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
 pub fn count_repair(data: &Path) -> io::Result<()> {
     let directory = data.join(DIRECTORY);
     create_directories(&directory)?;
-    write_number(&directory.join(LAST_REPAIR), last_repair(data)?.saturating_add(1))
+    LAST_REPAIR.within(&directory).store(&last_repair(data)?.saturating_add(1))
 }
 
 /// Removes the set of the last repair, which has changed nothing.
 pub fn cancel_repair(set: &Set) -> io::Result<()> {
     remove_set(set)?;
-    write_number(&set.path.with_file_name(LAST_REPAIR), set.number.saturating_sub(1))
-}
-
-fn write_number(file: &Path, number: u32) -> io::Result<()> {
-    biha_io::durable_write(file, number.to_string().as_bytes())
+    let directory = set.path.parent().unwrap_or(Path::new(DIRECTORY));
+    LAST_REPAIR.within(directory).store(&set.number.saturating_sub(1))
 }
 
 /// The directory in which a rewind or a re-clone collects its set.

@@ -4,10 +4,12 @@
 
 use biha_health::checks::{Outcome, Results, Verdict};
 use biha_health::{Code, Problem, Severity};
+use biha_io::record::{Class, Record};
 
-use crate::files::{json, paths};
+use crate::files::paths;
 use crate::settings::guc;
 
+const RECORD: Record<Vec<Problem>> = Record::json(paths::UNUSABLE_DATABASES, Class::Cache);
 const CODE: Code = Code::DatabaseUnusable;
 
 /// What the file contains.
@@ -15,7 +17,7 @@ pub struct DatabaseRecord(Vec<Problem>);
 
 impl DatabaseRecord {
     pub fn read() -> DatabaseRecord {
-        DatabaseRecord(json::read(paths::UNUSABLE_DATABASES).unwrap_or_default())
+        DatabaseRecord(RECORD.load_or_set_aside().ok().flatten().unwrap_or_default())
     }
 
     /// Gives new results the recorded findings, so that the next run tries those databases first.
@@ -32,8 +34,19 @@ impl DatabaseRecord {
     /// A write that fails is repeated at the next call. The disk probe reports the failing disk.
     pub fn save(&mut self, results: &Results) {
         let found: Vec<Problem> = results.problems().filter(|problem| problem.is(CODE)).cloned().collect();
-        if found != self.0 && json::write(paths::UNUSABLE_DATABASES, &found).is_ok() {
+        if found != self.0 && RECORD.store(&found).is_ok() {
             self.0 = found;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_has_its_released_format() {
+        let content = include_str!("../../pg_test/golden/records/unusable_databases.json");
+        assert_eq!(RECORD.rewritten(content).unwrap(), content);
     }
 }

@@ -59,7 +59,7 @@ pub fn checked_problems(status: &Status, checks: &Checks) -> Vec<Problem> {
         );
         began_at(wait.start, problem.with_command("bihactl status"))
     });
-    let (databases, choices) = (board::outcomes::databases(), board::health::choices());
+    let (databases, choices) = (board::outcomes::databases(), board::incidents::current().choices);
     let mut problems = Vec::from_iter(waiting);
     let found = checks.results.problems().filter(|_| checks.has_led == leads).cloned();
     for problem in found.chain(failing_worker().map(|problem| problem.on(status.node))) {

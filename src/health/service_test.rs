@@ -88,7 +88,9 @@ fn streams(period: Duration) -> bool {
 fn request_page() -> io::Result<()> {
     let Some(address) = guc::http_listen() else { return Ok(()) };
     // Another program may answer at the address.
-    if let Some(problem) = board::health::http_problem() {
+    if let Some(problem) =
+        board::health::reported().into_iter().find(|problem| problem.is(biha_health::Code::HttpFailing))
+    {
         return Err(io::Error::other(problem.detail));
     }
     let address: ListenAddress = address.parse().map_err(io::Error::other)?;

@@ -273,8 +273,8 @@ pub fn trimmable_at() -> Option<Position> {
 /// The result of the rewind or re-clone before this start; `None` if there is none. A requested repair leaves no result
 /// if it was not tried, if the operator stopped the server meanwhile, or if it was cut short.
 pub fn repair_result() -> Option<Result<Repaired, RepairFailure>> {
-    result::read().unwrap_or_else(|error| {
-        let text = format!("could not read the rewind's result: {error}");
+    result::RECORD.read().unwrap_or_else(|error| {
+        let text = format!("could not read the rewind's result: {}", error.cause);
         Some(Err(RepairFailure { text, transient: false }))
     })
 }
@@ -286,5 +286,5 @@ pub fn note_repair(repaired: Repaired) {
 
 /// Removes the result, once the controller has it in the node's state file, durably.
 pub fn remove_repair_result() -> Result<(), String> {
-    result::remove().map_err(|error| format!("could not remove the rewind's result: {error}"))
+    result::RECORD.remove().map_err(|error| format!("could not remove the rewind's result: {error}"))
 }

@@ -14,6 +14,7 @@ use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
 use biha_core::{Doubt, DoubtChange, Findings, Lsn, Mode, NodeId, Position, Standing, Use};
+use biha_health::incidents::Change;
 
 use crate::board::block_repairs::{Refusal, Repair};
 use crate::board::{self, Status};
@@ -275,7 +276,10 @@ impl Attempt<'_> {
             file.display()
         );
         let suspects = [source, *id].map(|id| (id, Doubt::new(Standing::Disputed, &detail))).into();
-        board::verification::submit(DoubtChange::Compared(Findings { suspects, ..Findings::default() }));
+        board::incidents::submit(Change::Doubts(DoubtChange::Compared(Findings {
+            suspects,
+            ..Findings::default()
+        })));
         Some((
             *id,
             format!(

@@ -196,7 +196,7 @@ fn rollback_parameters(version: Option<i32>) -> spi::Result<bool> {
     let Some(replaces) = table::changed_at()?.filter(|_| present.parameters != earlier.parameters) else {
         return Ok(false);
     };
-    board::health::request_next_rollback(replaces, version);
+    board::incidents::request_rollback(replaces, version);
     Ok(true)
 }
 

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use biha_health::checks::Verdict;
+use biha_health::incidents::Change;
 use biha_health::{Code, Problem, Severity, choices};
 use pgrx::prelude::*;
 use pgrx::spi;
@@ -91,7 +92,7 @@ fn acknowledge(
         if subject.is_some() {
             warnings.push(choices::no_backup());
         }
-        let chosen = board::health::choices();
+        let chosen = board::incidents::current().choices;
         warnings.retain(|problem| !chosen.contains(&choices::key(problem)));
         let mut problems = [incidents(), warnings].concat();
         problems.retain(|problem| subject.is_none() || problem.subject == subject);
@@ -125,7 +126,13 @@ fn acknowledge_listed(list: impl Fn() -> Vec<Problem>) -> spi::Result<Vec<Proble
             let state = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
             error_with_hint(state, "biha's controller does not respond", "Repeat the call on another node.");
         }
-        board::health::request_acknowledgment(&user, &remaining);
+        for problem in remaining {
+            let change = Change::Acknowledge { user: user.0.clone(), problem };
+            // What does not fit into the queue is submitted in a later round.
+            if !board::incidents::is_queued(&change) && !board::incidents::submit(change) {
+                break;
+            }
+        }
         wait::latch(POLL_INTERVAL);
         pgrx::check_for_interrupts!();
     }

@@ -11,7 +11,8 @@ use pgrx::prelude::*;
 use super::{
     error_with_detail, error_with_hint, invalid, node_id, published_status, require, require_member,
 };
-use crate::board::verification::{RepairCheck, record, repair_check};
+use crate::board::incidents::record_doubts;
+use crate::board::verification::{RepairCheck, repair_check};
 use crate::files::last_verification;
 use crate::pg::interrupts;
 use crate::pg::text::Text;
@@ -88,7 +89,7 @@ fn verify(
         Addresses::of(&published_status()).unwrap_or_else(|| could_not_verify("The cluster has no leader."));
     let (report, findings) =
         databases::verify(&addresses, &selection, limits, &session).unwrap_or_else(|error| raise(&error));
-    if !record(DoubtChange::Compared(findings)) {
+    if !record_doubts(DoubtChange::Compared(findings)) {
         warning!(
             "the result is not recorded yet, because biha's controller or the disk does not respond on this node"
         );
@@ -118,7 +119,7 @@ fn declare_intact(id: Option<i32>) -> bool {
         invalid(format!("node {id} is not a member"), "The view biha.status_v shows the members.");
     }
     let is_in_doubt = status.standing(id).is_in_doubt();
-    if is_in_doubt && !record(DoubtChange::DeclareIntact(id)) {
+    if is_in_doubt && !record_doubts(DoubtChange::DeclareIntact(id)) {
         error_with_hint(
             PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
             "the decision is not recorded yet, because biha's controller or the disk does not respond on this node",

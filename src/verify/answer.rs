@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use biha_core::{Doubt, DoubtChange, Findings, Lsn, NodeId, Position, Standing};
+use biha_health::backups::BackupChange;
 use biha_health::backups::Rehearsal;
 use pgrx::Spi;
 use twox_hash::XxHash3_64;
@@ -11,7 +12,7 @@ use super::common_history;
 use super::protocol::{
     Item, MAX_ITEMS, Overview, REVISION, Reading, Readings, Request, Target, Value, encode,
 };
-use crate::board::{backups, verification};
+use crate::board::backups;
 use crate::files::last_verification;
 use crate::pg::block::{Fork, Page};
 use crate::pg::page_digest::{Defect, Method, PageDigests};
@@ -55,7 +56,7 @@ pub fn to(request: Request) -> Result<String, String> {
             encode(&())
         }
         Request::Rehearsed { result, detail } => {
-            backups::edit(|record| record.set_rehearsal(Rehearsal { at: clock::wall(), result, detail }));
+            backups::change(BackupChange::Rehearsal(Rehearsal { at: clock::wall(), result, detail }));
             encode(&())
         }
         Request::CheckHistory(claims) => encode(&common_history::check(&claims)),
@@ -73,7 +74,10 @@ fn dispute(other: NodeId, detail: &str) -> Result<(), String> {
         Doubt::new(Standing::Disputed, &format!("node {me} lacks data that node {other} has: {detail}"));
     pgrx::warning!("the nodes hold different data: {}", doubt.detail);
     let suspects = [me, other].map(|id| (id, doubt.clone())).into();
-    match verification::record(DoubtChange::Compared(Findings { suspects, ..Findings::default() })) {
+    match crate::board::incidents::record_doubts(DoubtChange::Compared(Findings {
+        suspects,
+        ..Findings::default()
+    })) {
         true => Ok(()),
         false => Err("could not record the difference".into()),
     }

@@ -4,20 +4,22 @@
 //! The list comes from the WAL files alone. It does not depend on how far the server is believed to have replayed or written.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::io::{self, ErrorKind};
-use std::{fs, iter};
+use std::{io, iter};
 
 use biha_core::{Lsn, Position};
+use biha_io::record::{Class, Loaded, Record};
 use rangemap::RangeInclusiveSet;
 use serde::{Deserialize, Serialize};
 
 use super::lost_outcomes::Discarded;
-use crate::files::{self, paths};
+use crate::files::paths;
 use crate::pg::control::{self, ControlFile};
 use crate::pg::place::{Locator, Place};
 use crate::pg::progress::Scan;
 use crate::pg::wal_effects::Decoded;
 use crate::pg::xact_log::FIRST_NORMAL;
+
+const RECORD: Record<Footprint> = Record::json(paths::UNVERIFIED, Class::Evidence);
 
 /// What must be compared to verify the repairs since the last verification.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -40,28 +42,27 @@ pub struct Touched {
 
 impl Footprint {
     pub fn exists() -> bool {
-        files::entry_exists(paths::UNVERIFIED.as_ref())
+        RECORD.exists()
     }
 
     /// The saved list; `None` if no repair awaits its verification.
     pub fn load() -> Option<Footprint> {
-        match fs::read(paths::UNVERIFIED).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-            Ok(footprint) => Some(footprint),
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            Err(error) => {
-                let unknown = Some(format!("file \"{}\" cannot be read: {error}", paths::UNVERIFIED));
-                Some(Footprint { unknown, ..Footprint::default() })
+        match RECORD.load() {
+            Loaded::Present(footprint) => Some(footprint),
+            Loaded::Absent => None,
+            Loaded::Unreadable(error) => {
+                Some(Footprint { unknown: Some(error.to_string()), ..Footprint::default() })
             }
         }
     }
 
     /// Ends the verification.
     pub fn remove() -> io::Result<()> {
-        files::remove_tree(paths::UNVERIFIED.as_ref())
+        RECORD.remove()
     }
 
     pub fn save(&self) -> io::Result<()> {
-        biha_io::durable_write(paths::UNVERIFIED.as_ref(), &serde_json::to_vec(self)?)
+        RECORD.store(self)
     }
 
     /// The saved list with the WAL after `fork` added. The server must be down. There is no [`Discarded`] if that WAL cannot be read, in
@@ -166,5 +167,16 @@ mod pairs {
 
     pub fn deserialize<'a, D: Deserializer<'a>>(from: D) -> Result<BTreeMap<Locator, Touched>, D::Error> {
         Vec::<(Locator, Touched)>::deserialize(from).map(BTreeMap::from_iter)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_has_its_released_format() {
+        let content = include_str!("../../pg_test/golden/records/unverified.json");
+        assert_eq!(RECORD.rewritten(content).unwrap(), content);
     }
 }

@@ -2,10 +2,10 @@
 //! the leader's, and the states of decoding that belong to them. Since version 17 PostgreSQL copies such slots itself.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::{fs, io};
 
 use biha_core::{DecodingState, LogicalSlots, Lsn, Timeline};
+use biha_io::record::{self, Class, Record};
 
 use crate::board::{self, Status};
 use crate::files::paths;
@@ -19,6 +19,9 @@ use crate::wal::slots::{Kept, can_decode_from, leader_of};
 /// A copy is good on the timeline of the leader that holds back the dead rows of the catalog for this node. Another leader may have
 /// removed them.
 pub type Good = BTreeMap<String, Timeline>;
+
+const GOOD: Record<Good> =
+    Record::with_format(paths::LOGICAL_SLOTS, Class::Evidence, encode_good, decode_good);
 
 /// Whether this node keeps copies of the leader's logical slots: it must be able to decode, and ask its leader to keep the dead rows of the
 /// catalog for it.
@@ -100,29 +103,26 @@ fn is_copy(timeline: u32) -> bool {
 
 /// Reads which slots are good.
 pub fn read_good() -> io::Result<Good> {
-    read(Path::new(paths::LOGICAL_SLOTS))
+    Ok(GOOD.load_or_set_aside()?.unwrap_or_default())
 }
 
 /// Writes it down, durably.
 pub fn write_good(good: &Good) -> io::Result<()> {
-    write(Path::new(paths::LOGICAL_SLOTS), good)
+    GOOD.store(good)
 }
 
-fn read(path: &Path) -> io::Result<Good> {
-    let text = match fs::read_to_string(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Good::new()),
-        read => read?,
-    };
-    let entry = |line: &str| {
-        let (name, timeline) = line.split_once(' ')?;
-        Some((name.to_owned(), timeline.parse().ok()?))
-    };
-    Ok(text.lines().filter_map(entry).collect())
+fn decode_good(content: &[u8]) -> io::Result<Good> {
+    let mut good = Good::new();
+    for line in record::decode_lines(content)? {
+        let (name, timeline) = line.split_once(' ').ok_or_else(record::malformed)?;
+        good.insert(name.to_owned(), timeline.parse().map_err(|_| record::malformed())?);
+    }
+    Ok(good)
 }
 
-fn write(path: &Path, good: &Good) -> io::Result<()> {
+fn encode_good(good: &Good) -> io::Result<Vec<u8>> {
     let text: String = good.iter().map(|(name, timeline)| format!("{name} {timeline}\n")).collect();
-    biha_io::durable_write(path, text.as_bytes())
+    Ok(text.into_bytes())
 }
 
 /// Where PostgreSQL saves the state with which decoding can begin at this position (`SnapBuildSerialize` in snapbuild.c).
@@ -169,19 +169,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_good_is_read_as_written() {
-        let path = std::env::temp_dir().join(format!("biha-logical-slots-{}", std::process::id()));
-        assert!(read(&path).unwrap().is_empty(), "there is no file");
-        let good = Good::from([("cdc".to_owned(), 7), ("subscriber".to_owned(), 0)]);
-        write(&path, &good).unwrap();
-        assert_eq!(read(&path).unwrap(), good);
-        fs::remove_file(path).unwrap();
-    }
-
-    #[test]
     fn files_have_postgresqls_names() {
         assert_eq!(rewritten_at("map-5-4eb-1_3000148-2f0-2f1"), Some(Lsn(0x1_0300_0148)));
         assert_eq!(rewritten_at("other"), None);
         assert_eq!(state_path(Lsn(0x12_0300_0148)), "pg_logical/snapshots/12-3000148.snap");
+    }
+
+    #[test]
+    fn the_record_has_its_released_format() {
+        let content = "cdc 7\nsubscriber 0\n";
+        assert_eq!(GOOD.rewritten(content).unwrap(), content);
     }
 }

@@ -2,11 +2,12 @@
 //! of them, which `agent/slots/kept_physical.rs` makes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use biha_core::wal::SegmentSize;
 use biha_core::{HistoryEntry, KeptSlot, Lsn, NodeId, Timeline};
+use biha_io::record::{self, Class, Record};
 
 use crate::board::{self, Status};
 use crate::files::{paths, state_files};
@@ -14,6 +15,13 @@ use crate::pg::slots::{self, Slot};
 use crate::pg::{control, recovery, wal_page, walsender, xlog};
 use crate::settings::keep_slots;
 use crate::wal::{DIR, history};
+
+/// The names of the slots that are copies.
+const COPIES: Record<BTreeSet<String>> =
+    Record::with_format(paths::SLOTS, Class::Evidence, encode_names, decode_names);
+/// The names of the slots that users have created on this node while it followed.
+const LOCAL: Record<BTreeSet<String>> =
+    Record::with_format(paths::LOCAL_SLOTS, Class::Evidence, encode_names, decode_names);
 
 /// A slot that this node has, or should have as a copy of the leader's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +50,7 @@ pub(super) fn kept(status: &Status) -> Vec<Kept> {
             name: slot.name,
         };
         // No other node will ever have a copy of a local slot.
-        let local = read(paths::LOCAL_SLOTS.as_ref()).unwrap_or_default();
+        let local = read_local().unwrap_or_default();
         return own.into_iter().filter(|slot| !local.contains(&slot.name)).map(kept).collect();
     }
     let copies = read_copies().unwrap_or_default();
@@ -109,12 +117,12 @@ pub fn told(status: &Status) -> Option<Vec<KeptSlot>> {
 
 /// The names of the slots that are copies, or become copies as soon as another node leads.
 pub fn read_copies() -> io::Result<BTreeSet<String>> {
-    read(Path::new(paths::SLOTS))
+    Ok(COPIES.load_or_set_aside()?.unwrap_or_default())
 }
 
 /// Writes down these names, durably.
 pub fn write_copies(names: &BTreeSet<String>) -> io::Result<()> {
-    write(Path::new(paths::SLOTS), names)
+    COPIES.store(names)
 }
 
 /// The node that has led on a timeline, according to the state file.
@@ -125,7 +133,7 @@ pub fn leader_of(timeline: Timeline) -> Option<NodeId> {
 
 /// The names of this node's local slots.
 pub fn read_local() -> io::Result<BTreeSet<String>> {
-    read(paths::LOCAL_SLOTS.as_ref())
+    Ok(LOCAL.load_or_set_aside()?.unwrap_or_default())
 }
 
 /// Updates and returns the list of this node's local slots. `is_local` gets each slot's name, and whether the slot is listed.
@@ -138,36 +146,27 @@ pub fn update_local(own: &[Slot], is_local: impl Fn(&str, bool) -> bool) -> io::
         .cloned()
         .collect();
     if local != before {
-        write(paths::LOCAL_SLOTS.as_ref(), &local)?;
+        LOCAL.store(&local)?;
     }
     Ok(local)
 }
 
-fn read(path: &Path) -> io::Result<BTreeSet<String>> {
-    match fs::read_to_string(path) {
-        Ok(text) => Ok(text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(BTreeSet::new()),
-        Err(error) => Err(error),
-    }
+fn decode_names(content: &[u8]) -> io::Result<BTreeSet<String>> {
+    Ok(record::decode_lines(content)?.map(str::to_owned).collect())
 }
 
-fn write(path: &Path, names: &BTreeSet<String>) -> io::Result<()> {
+fn encode_names(names: &BTreeSet<String>) -> io::Result<Vec<u8>> {
     let text: String = names.iter().map(|name| format!("{name}\n")).collect();
-    biha_io::durable_write(path, text.as_bytes())
+    Ok(text.into_bytes())
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_names_of_copies_are_read_as_written() {
-        let path = std::env::temp_dir().join(format!("biha-slots-{}", std::process::id()));
-        assert!(read(&path).unwrap().is_empty(), "there is no file");
-        let names = BTreeSet::from(["barman".to_owned(), "w".to_owned()]);
-        write(&path, &names).unwrap();
-        assert_eq!(read(&path).unwrap(), names);
-        fs::remove_file(path).unwrap();
+    fn the_record_has_its_released_format() {
+        let content = "barman\nw\n";
+        assert_eq!(COPIES.rewritten(content).unwrap(), content);
     }
 }

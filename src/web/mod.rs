@@ -44,6 +44,7 @@ use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 use self::facts::Finder;
 use self::shared::{News, Shared};
 pub use self::stand_in::StandIn;
+use crate::board::health::Reporter;
 use crate::board::{self, counts};
 use crate::files::paths;
 use crate::pg::{process, settings, worker};
@@ -123,18 +124,21 @@ fn run(shared: &Shared, finder: &Finder, is_stopping: fn() -> bool) {
         for news in shared.take_news() {
             match news {
                 News::Listens(address) => {
-                    board::health::set_http_problem(None);
+                    board::health::report(Reporter::WebWorker, None);
                     log!("biha is serving HTTP on {address}");
                 }
-                News::CertificateLoaded => board::health::set_http_problem(None),
+                News::CertificateLoaded => board::health::report(Reporter::WebWorker, None),
                 News::Request(line) => log!("{line}"),
                 News::Complaint(complaint) => {
-                    board::health::set_http_problem(Some(Problem::new(
-                        Code::HttpFailing,
-                        Severity::Error,
-                        &complaint.text,
-                        &complaint.hint,
-                    )));
+                    board::health::report(
+                        Reporter::WebWorker,
+                        Some(Problem::new(
+                            Code::HttpFailing,
+                            Severity::Error,
+                            &complaint.text,
+                            &complaint.hint,
+                        )),
+                    );
                     ErrorReport::new(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, complaint.text, "biha")
                         .set_detail(
                             "Health checks and metrics of this node may not be answered. Nothing else is affected.",

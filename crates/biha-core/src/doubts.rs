@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{NodeId, Standing, Term};
+use crate::{Merge, NodeId, Standing, Term};
 
 /// The most bytes of a description, so that the record of the largest cluster fits into one message.
 const MAX_DETAIL: usize = 300;
@@ -79,6 +79,18 @@ struct Entry {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Doubts(BTreeMap<NodeId, Entry>);
 
+impl Merge for Doubts {
+    fn merge(&mut self, other: &Doubts) {
+        for (id, theirs) in &other.0 {
+            let own = self.0.entry(*id).or_default();
+            if (theirs.raised, &theirs.doubt) > (own.raised, &own.doubt) {
+                (own.raised, own.doubt) = (theirs.raised, theirs.doubt.clone());
+            }
+            own.ended = own.ended.max(theirs.ended);
+        }
+    }
+}
+
 impl Doubts {
     /// The doubt that is in force about this node.
     pub fn about(&self, id: NodeId) -> Option<&Doubt> {
@@ -111,16 +123,6 @@ impl Doubts {
             DoubtChange::Compared(findings) => self.note(findings, term, data_nodes),
             DoubtChange::DeclareIntact(id) => self.declare_intact(*id, term),
             DoubtChange::Replaced(id) => self.end(*id, self.stamp(term)),
-        }
-    }
-
-    fn merge(&mut self, other: &Doubts) {
-        for (id, theirs) in &other.0 {
-            let own = self.0.entry(*id).or_default();
-            if (theirs.raised, &theirs.doubt) > (own.raised, &own.doubt) {
-                (own.raised, own.doubt) = (theirs.raised, theirs.doubt.clone());
-            }
-            own.ended = own.ended.max(theirs.ended);
         }
     }
 

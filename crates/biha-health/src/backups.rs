@@ -1,7 +1,7 @@
-//! The record of the archive, of destroyed slots and of the last restore rehearsal. The nodes merge their copies as they merge the
-//! [record of lost commits](crate::losses).
+//! The record of the archive, of destroyed slots and of the last restore rehearsal. It is a part of the
+//! [incidents](crate::incidents).
 
-use biha_core::{Lsn, NodeId, WallTime, private_text};
+use biha_core::{Lsn, Merge, NodeId, WallTime, private_text};
 use serde::{Deserialize, Serialize};
 
 use crate::{Code, Problem, Severity};
@@ -117,10 +117,21 @@ pub struct BackupState {
     pub absence_acknowledged: bool,
 }
 
+/// What changes the record. The function of the record that has the same name describes each change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackupChange {
+    Report { lost: Lost, node: NodeId, at: WallTime },
+    EndWaitingGaps,
+    UnbrokenSince(Option<WallTime>),
+    AddUnconfirmed { first: u64, last: u64 },
+    ConfirmUpTo(u64),
+    Rehearsal(Rehearsal),
+}
+
 /// The numbers count the changes of a value, so that the last change prevails in a merge.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Record {
+pub struct BackupRecord {
     /// The newest first.
     incidents: Vec<Incident>,
     unbroken_since: (u32, Option<WallTime>),
@@ -129,8 +140,8 @@ pub struct Record {
     rehearsal: Option<(u32, Rehearsal, Progress)>,
 }
 
-impl Record {
-    pub fn merge(&mut self, other: &Record) {
+impl Merge for BackupRecord {
+    fn merge(&mut self, other: &BackupRecord) {
         self.unbroken_since = self.unbroken_since.max(other.unbroken_since);
         self.unconfirmed = self.unconfirmed.max(other.unconfirmed);
         let mut theirs = other.rehearsal.clone();
@@ -144,13 +155,26 @@ impl Record {
             .dedup_by(|a, b| (a.number, a.at, a.node, &a.lost) == (b.number, b.at, b.node, &b.lost));
         self.incidents.truncate(MAX_INCIDENTS);
     }
+}
+
+impl BackupRecord {
+    pub fn apply(&mut self, change: BackupChange) {
+        match change {
+            BackupChange::Report { lost, node, at } => self.report(lost, node, at),
+            BackupChange::EndWaitingGaps => self.end_waiting_gaps(),
+            BackupChange::UnbrokenSince(since) => self.set_unbroken_since(since),
+            BackupChange::AddUnconfirmed { first, last } => self.add_unconfirmed(first, last),
+            BackupChange::ConfirmUpTo(segment) => self.confirm_up_to(segment),
+            BackupChange::Rehearsal(rehearsal) => self.set_rehearsal(rehearsal),
+        }
+    }
 
     fn open(&self) -> impl Iterator<Item = &Incident> {
         self.incidents.iter().filter(|incident| incident.progress == Progress::Open)
     }
 
     /// Adds a loss, unless it is reported already.
-    pub fn report(&mut self, lost: Lost, node: NodeId, at: WallTime) {
+    fn report(&mut self, lost: Lost, node: NodeId, at: WallTime) {
         if self.open().all(|known| known.lost.subject() != lost.subject()) {
             let number = self.incidents.first().map_or(0, |newest| newest.number.saturating_add(1));
             self.incidents.insert(0, Incident { number, at, node, lost, progress: Progress::Open });
@@ -159,7 +183,7 @@ impl Record {
     }
 
     /// Ends the reports of gaps for which the leader has waited.
-    pub fn end_waiting_gaps(&mut self) {
+    fn end_waiting_gaps(&mut self) {
         for incident in &mut self.incidents {
             if matches!(incident.lost, Lost::Wal { is_final: false, .. })
                 && incident.progress == Progress::Open
@@ -182,7 +206,7 @@ impl Record {
     }
 
     /// `None` means that nothing is archived.
-    pub fn set_unbroken_since(&mut self, since: Option<WallTime>) {
+    fn set_unbroken_since(&mut self, since: Option<WallTime>) {
         self.unbroken_since = (self.unbroken_since.0.saturating_add(1), since);
         if since.is_none() {
             self.confirm_up_to(u64::MAX);
@@ -194,13 +218,13 @@ impl Record {
         self.unconfirmed.1
     }
 
-    pub fn add_unconfirmed(&mut self, first: u64, last: u64) {
+    fn add_unconfirmed(&mut self, first: u64, last: u64) {
         let (known_first, known_last) = self.unconfirmed().unwrap_or((first, last));
         self.set_unconfirmed(Some((first.min(known_first), last.max(known_last))));
     }
 
     /// The segments up to this one are in the archive, or no longer matter.
-    pub fn confirm_up_to(&mut self, segment: u64) {
+    fn confirm_up_to(&mut self, segment: u64) {
         let rest = self.unconfirmed().filter(|(_, last)| *last > segment);
         self.set_unconfirmed(rest.map(|(first, last)| (first.max(segment + 1), last)));
     }
@@ -215,7 +239,7 @@ impl Record {
         self.rehearsal.as_ref().map(|(_, rehearsal, _)| rehearsal)
     }
 
-    pub fn set_rehearsal(&mut self, mut rehearsal: Rehearsal) {
+    fn set_rehearsal(&mut self, mut rehearsal: Rehearsal) {
         rehearsal.remove_private_text();
         rehearsal.detail.truncate(rehearsal.detail.floor_char_boundary(MAX_DETAIL));
         let number = self.rehearsal.as_ref().map_or(0, |(number, ..)| number.saturating_add(1));
@@ -305,11 +329,11 @@ mod tests {
             (RehearsalResult::Failed, step.as_str(), true),
             (RehearsalResult::Different, "block 1 differs", true),
         ] {
-            let stored = Record {
+            let stored = BackupRecord {
                 rehearsal: Some((0, rehearsal(result, detail), Progress::Open)),
-                ..Record::default()
+                ..BackupRecord::default()
             };
-            let (mut merged, mut received) = (Record::default(), Record::default());
+            let (mut merged, mut received) = (BackupRecord::default(), BackupRecord::default());
             merged.merge(&stored);
             received.set_rehearsal(rehearsal(result, detail));
             assert_eq!(merged, received);
@@ -319,7 +343,7 @@ mod tests {
 
     #[test]
     fn an_acknowledgment_survives_an_old_copy_but_does_not_cover_a_second_loss() {
-        let mut old = Record::default();
+        let mut old = BackupRecord::default();
         [9, 10].into_iter().for_each(|at| old.report(slot("w"), NodeId(1), at));
         old.set_rehearsal(Rehearsal { at: 9, result: RehearsalResult::Failed, detail: String::new() });
         let subjects: Vec<String> =
@@ -337,7 +361,7 @@ mod tests {
 
     #[test]
     fn only_an_operator_accepts_a_gap_or_ends_a_final_one() {
-        let mut record = Record::default();
+        let mut record = BackupRecord::default();
         for is_final in [false, true] {
             record.report(Lost::Wal { first: "3".into(), last: "5".into(), is_final }, NodeId(1), 9);
             record.end_waiting_gaps();
@@ -349,7 +373,7 @@ mod tests {
 
     #[test]
     fn an_old_copy_does_not_bring_back_confirmed_segments() {
-        let mut record = Record::default();
+        let mut record = BackupRecord::default();
         record.add_unconfirmed(5, 6);
         record.add_unconfirmed(9, 9);
         let old = record.clone();
@@ -363,7 +387,7 @@ mod tests {
 
     #[test]
     fn a_full_record_is_small() {
-        let mut record = Record::default();
+        let mut record = BackupRecord::default();
         (0..500).for_each(|number| record.report(slot(&format!("{number:063}")), NodeId(u32::MAX), i64::MAX));
         record.set_rehearsal(Rehearsal { at: 9, result: RehearsalResult::Failed, detail: "é".repeat(9999) });
         assert!(serde_json::to_vec(&record).expect("JSON").len() < 8 << 10);

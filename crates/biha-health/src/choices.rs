@@ -1,12 +1,12 @@
-//! The warnings that an administrator has acknowledged as intended. The nodes merge their copies of this record.
+//! The warnings that an administrator has acknowledged as intended. This record is a part of the [incidents](crate::incidents).
 
-use biha_core::WallTime;
+use biha_core::{Merge, WallTime};
 use serde::{Deserialize, Serialize};
 
 use crate::{Code, Problem, Severity};
 
 /// The record must fit into one message, beside the incidents. Beyond this number, the oldest choice is a warning again.
-pub const MAX_CHOICES: usize = 100;
+const MAX_CHOICES: usize = 100;
 /// The subject of [`Code::NoBackup`].
 pub const NO_BACKUP: &str = "no_backup";
 
@@ -21,14 +21,8 @@ pub fn key(problem: &Problem) -> Key {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Choices(Vec<(WallTime, Key)>);
 
-impl Choices {
-    pub fn add(&mut self, key: Key, now: WallTime) {
-        // The choice must count as the newest, whatever the nodes' clocks say.
-        let at = self.0.first().map_or(now, |(newest, _)| now.max(newest + 1));
-        self.merge(&Choices(vec![(at, key)]));
-    }
-
-    pub fn merge(&mut self, other: &Choices) {
+impl Merge for Choices {
+    fn merge(&mut self, other: &Choices) {
         let mut all = [self.0.as_slice(), other.0.as_slice()].concat();
         all.sort_by(|a, b| b.cmp(a));
         self.0.clear();
@@ -37,6 +31,14 @@ impl Choices {
                 self.0.push((at, key));
             }
         }
+    }
+}
+
+impl Choices {
+    pub fn add(&mut self, key: Key, now: WallTime) {
+        // The choice must count as the newest, whatever the nodes' clocks say.
+        let at = self.0.first().map_or(now, |(newest, _)| now.max(newest + 1));
+        self.merge(&Choices(vec![(at, key)]));
     }
 
     pub fn contains(&self, key: &Key) -> bool {

@@ -9,6 +9,7 @@ pub mod checks;
 pub mod choices;
 pub mod clients;
 pub mod cluster;
+pub mod incidents;
 pub mod losses;
 mod problem;
 pub mod releases;

@@ -1,12 +1,11 @@
-//! The record of lost commits, of which every node has a copy.
-//!
-//! The nodes exchange and merge their copies. Merging is commutative and idempotent, so the copies converge in any order, without a
-//! leader, and an acknowledgment is never undone. The record is stored and sent as JSON, so a new field needs a default.
+//! The record of lost commits, which is a part of the [incidents](crate::incidents). An acknowledgment is never undone.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use biha_core::{NodeId, Position, Term, Timeline, WallTime};
+use biha_core::{Merge, NodeId, Position, Term, Timeline, WallTime};
+use biha_io::record::{Class, Record};
+use biha_pgdata::paths;
 use serde::{Deserialize, Serialize};
 
 use crate::text::{counted, utc};
@@ -14,6 +13,9 @@ use crate::{Code, Problem, Severity};
 
 /// How many failovers and how many losses are remembered. The record must fit into one message.
 const MAX_ENTRIES: usize = 64;
+
+/// The losses that repairs have found while no controller ran. The next controller adds them to the [`Ledger`].
+pub const NEW_LOSSES: Record<Vec<Loss>> = Record::json(paths::NEW_LOSSES, Class::Evidence);
 
 /// What a leader has stated about its term. Later statements are greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -77,13 +79,15 @@ pub struct Ledger {
     losses: Vec<Loss>,
 }
 
-impl Ledger {
-    pub fn merge(&mut self, other: &Ledger) {
+impl Merge for Ledger {
+    fn merge(&mut self, other: &Ledger) {
         self.tenure = self.tenure.max(other.tenure);
         other.failovers.iter().for_each(|(timeline, failover)| self.add_failover(*timeline, *failover));
         self.add_losses(&other.losses);
     }
+}
 
+impl Ledger {
     fn add_failover(&mut self, timeline: Timeline, new: Failover) {
         let known = self.failovers.entry(timeline).or_insert(new);
         let (is_lossless, is_closed) =
@@ -316,5 +320,11 @@ mod tests {
             ledger.add_losses(&[loss(term, u64::MAX)]);
         }
         assert!(serde_json::to_vec(&ledger).expect("JSON").len() < biha_core::wire::MAX_BODY / 2);
+    }
+
+    #[test]
+    fn the_record_has_its_released_format() {
+        let content = include_str!("../../../pg_test/golden/records/losses.json");
+        assert_eq!(NEW_LOSSES.rewritten(content).unwrap(), content);
     }
 }

@@ -117,6 +117,7 @@ codes! {
     ParametersRefused "parameters_refused" "cluster_parameters",
     ServerIncompatible "server_incompatible" "postgresql_version",
     HttpFailing "http_failing" "http",
+    RecordUnreadable "record_unreadable" "disks",
     CheckIncomplete "check_incomplete" "server_checks",
     // Only `bihactl doctor` finds the remaining problems.
     PrimaryWithoutBiha "primary_without_biha" "leader",

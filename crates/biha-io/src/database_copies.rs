@@ -2,12 +2,16 @@
 //! and bihactl reads it after a recovery.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use biha_core::Lsn;
 use biha_pgdata::paths;
 use serde::{Deserialize, Serialize};
+
+use crate::record::{Class, Record};
+
+const RECORD: Record<DatabaseCopies> = Record::json(paths::DATABASE_COPIES, Class::Evidence);
 
 /// A copy of a database's directory. The databases are named by their OIDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -62,11 +66,8 @@ impl DatabaseCopies {
 
     /// Reads the record of a data directory. Without a file, the record is empty.
     pub fn load(data: &Path) -> io::Result<DatabaseCopies> {
-        match fs::read(data.join(paths::DATABASE_COPIES)) {
-            Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DatabaseCopies::default()),
-            Err(error) => Err(error),
-        }
+        let stored = RECORD.within(data).read().map_err(|unreadable| unreadable.cause)?;
+        Ok(stored.unwrap_or_default())
     }
 
     /// Stores the record durably. An empty record needs no file.
@@ -74,15 +75,12 @@ impl DatabaseCopies {
         if *self == DatabaseCopies::default() {
             return DatabaseCopies::remove(data);
         }
-        crate::durable_write(&data.join(paths::DATABASE_COPIES), &serde_json::to_vec(self)?)
+        RECORD.within(data).store(self)
     }
 
     /// Removes the file, if it exists.
     pub fn remove(data: &Path) -> io::Result<()> {
-        match fs::remove_file(data.join(paths::DATABASE_COPIES)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        RECORD.within(data).remove()
     }
 
     /// Describes the wrong copies, in a sentence without its full stop.
@@ -157,5 +155,11 @@ mod tests {
         record.note_copy(DatabaseCopy { template: 1, database: 3, end: Lsn(300) }, true);
         record.note_copy(DatabaseCopy { template: 1, database: 2, end: Lsn(100) }, true);
         assert_eq!(record.wrong, [2].into());
+    }
+
+    #[test]
+    fn the_record_has_its_released_format() {
+        let content = include_str!("../../../pg_test/golden/records/biha_database_copies.json");
+        assert_eq!(RECORD.rewritten(content).unwrap(), content);
     }
 }

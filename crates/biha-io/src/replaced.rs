@@ -8,6 +8,8 @@ use biha_core::{Lsn, Position};
 use biha_pgdata::paths;
 use serde::{Deserialize, Serialize};
 
+use crate::record::{Class, Record};
+
 /// pg_basebackup, pgBackRest and Barman skip a directory of this name wherever it is. PostgreSQL empties it only in `base` and in a
 /// tablespace's version directory.
 pub const NOT_IN_BACKUPS: &str = "pgsql_tmp";
@@ -15,21 +17,18 @@ pub const NOT_IN_BACKUPS: &str = "pgsql_tmp";
 pub const OUTSIDE_PREFIX: &str = "biha.replaced-";
 /// The directory of the sets, relative to the data directory.
 pub const DIRECTORY: &str = paths::REPLACED;
-/// The file with the [`Manifest`], in the set of a rewind.
-pub const MANIFEST: &str = "manifest.json";
+/// The [`Manifest`], in the set of a rewind.
+pub const MANIFEST: Record<Manifest> = Record::json("manifest.json", Class::Evidence);
 /// The directory with the pages that biha itself has changed after pg_rewind, in the set of a rewind.
 pub const ORIGINAL_PAGES: &str = "original_pages";
 /// The file in [`DIRECTORY`] with the number of the last repair. A repair without a set leaves a gap in the numbers of the sets.
-pub const LAST_REPAIR: &str = "last_repair";
+pub const LAST_REPAIR: Record<u32> = Record::text("last_repair", Class::Cache);
 /// bihactl creates this file in a data directory for as long as it recovers the set of a rewind there.
 pub const RECOVERY_SIGNAL: &str = paths::REWIND_SET_SIGNAL;
 
 /// The number of the last repair that has begun, whether or not its set exists.
 pub fn last_repair(data: &Path) -> io::Result<u32> {
-    let stored = match fs::read(data.join(DIRECTORY).join(LAST_REPAIR)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        bytes => String::from_utf8_lossy(&bytes?).parse::<u32>().ok(),
-    };
+    let stored = LAST_REPAIR.within(&data.join(DIRECTORY)).load_or_set_aside()?;
     // Without a valid file, a later repair than that of the last set may have taken place.
     Ok(match Set::all(data)?.last() {
         Some(last) => stored.filter(|number| *number >= last.number).unwrap_or(last.number.saturating_add(1)),
@@ -159,4 +158,15 @@ pub struct Manifest {
     pub shared: Vec<(PathBuf, u64)>,
     /// The relation files in which the rewind has replaced pages. Those pages can have any LSN.
     pub overwritten: Vec<PathBuf>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_has_its_released_format() {
+        let content = include_str!("../../../pg_test/golden/records/manifest.json");
+        assert_eq!(MANIFEST.rewritten(content).unwrap(), content);
+    }
 }

@@ -187,6 +187,9 @@ pub const REWIND_SET_SIGNAL: &str = "biha_rewind_set.signal";
 /// Where the files of a server that left biha are kept. A number is appended if the name is taken.
 pub const REMOVED_NODE: &str = "pg_biha.removed";
 
+/// The suffix with which a record is set aside if its content cannot be read.
+pub const KEPT_SUFFIX: &str = ".unreadable";
+
 /// The name of an entry of [`DIR`] within that directory.
 ///
 /// # Panics

@@ -252,9 +252,10 @@ pub(crate) const TABLE: &[Entry] = &[
     entry("pg_ident.conf.biha-trial-*", [Keep; 7]),
 ];
 
-/// Whether the table has a row for this path. A file that is being replaced has a sibling with the suffix `.tmp`.
+/// Whether the table has a row for this path. A file that is being replaced has a sibling with the suffix `.tmp`, and a
+/// damaged record has a sibling with [`paths::KEPT_SUFFIX`].
 fn has_row(path: &str) -> bool {
-    let path = path.strip_suffix(".tmp").unwrap_or(path);
+    let path = path.strip_suffix(".tmp").or(path.strip_suffix(paths::KEPT_SUFFIX)).unwrap_or(path);
     TABLE
         .iter()
         .any(|entry| entry.path.strip_suffix('*').map_or(entry.path == path, |start| path.starts_with(start)))

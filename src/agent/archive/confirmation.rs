@@ -7,6 +7,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use biha_core::HistoryEntry;
+use biha_health::backups::BackupChange;
 use biha_health::backups::Lost;
 use biha_io::archive_inquiry::Answer;
 use pgrx::pg_sys::panic::ErrorReport;
@@ -68,9 +69,9 @@ impl Confirmation {
         }
         self.is_failing = false;
         if self.suspect_until > archived_before {
-            backups::edit(|record| {
-                record.add_unconfirmed(archived_before + 1, archived.min(self.suspect_until))
-            });
+            let first = archived_before + 1;
+            let last = archived.min(self.suspect_until);
+            backups::change(BackupChange::AddUnconfirmed { first, last });
         }
     }
 
@@ -128,7 +129,7 @@ impl Confirmation {
                 self.answered = Some((number, false));
                 // The segment may have expired, or may have been discarded.
                 if range.is_some_and(|(first, _)| number >= first) {
-                    backups::edit(|record| record.set_unbroken_since(Some(clock::wall())));
+                    backups::change(BackupChange::UnbrokenSince(Some(clock::wall())));
                 }
             }
             Answer::Found => self.answered = Some((number, true)),
@@ -137,7 +138,7 @@ impl Confirmation {
             let name = |number| history::file_of(history, number, xlog::segment_size()).unwrap_or_default();
             report_gap(name(first), name(last));
         }
-        backups::edit(|record| record.confirm_up_to(number));
+        backups::change(BackupChange::ConfirmUpTo(number));
     }
 }
 
@@ -148,5 +149,5 @@ fn report_gap(first: String, last: String) {
         .set_hint("If a node still has these files in pg_wal, archive them by hand. Otherwise take a new base backup: a restore from an older backup ends before these files.")
         .report(PgLogLevel::WARNING);
     backups::report(Lost::Wal { first, last, is_final: true });
-    backups::edit(|record| record.set_unbroken_since(Some(clock::wall())));
+    backups::change(BackupChange::UnbrokenSince(Some(clock::wall())));
 }

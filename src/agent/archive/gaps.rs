@@ -9,7 +9,8 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use biha_health::backups::{Lost, Record};
+use biha_health::backups::BackupChange;
+use biha_health::backups::Lost;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
@@ -158,8 +159,8 @@ impl Gaps {
             Step::GiveUp => {
                 self.missing.retain(|number, _| *number > end);
                 self.is_reported = false;
-                backups::edit(Record::end_waiting_gaps);
-                backups::edit(|record| record.set_unbroken_since(Some(clock::wall())));
+                backups::change(BackupChange::EndWaitingGaps);
+                backups::change(BackupChange::UnbrokenSince(Some(clock::wall())));
             }
         }
         if !(record.is_gap_accepted(&first.2) && record.is_gap_accepted(&last)) {

@@ -31,6 +31,7 @@ use std::time::{Duration, Instant};
 
 use biha_core::wal::timeline_of_file;
 use biha_core::{HistoryEntry, Lsn, NodeId, Position, Timeline};
+use biha_health::backups::BackupChange;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, warning};
 
@@ -209,7 +210,7 @@ impl Archive {
         let timeline = xlog::timeline_in_production()?;
         if !archive_status::leader_archives() {
             if board::backups::record().unbroken_since().is_some() {
-                board::backups::edit(|record| record.set_unbroken_since(None));
+                board::backups::change(BackupChange::UnbrokenSince(None));
             }
             return None;
         }
@@ -226,7 +227,7 @@ impl Archive {
                 let progress = self.progress_before(timeline);
                 if progress.is_none() {
                     // Nothing is known about the WAL of earlier leaders.
-                    board::backups::edit(|record| record.set_unbroken_since(None));
+                    board::backups::change(BackupChange::UnbrokenSince(None));
                 }
                 Leadership::begin(own, timeline, progress)?
             }
@@ -239,14 +240,12 @@ impl Archive {
         let before_gap = leads.gaps().first().map(|first| first.saturating_sub(1));
         let archived = archive_status::archived_up_to(timeline, leads.archived_before)?
             .map(|(history, segment)| (history, segment.min(before_gap.unwrap_or(segment))));
-        board::backups::edit(|record| {
-            if before_gap.is_none() {
-                record.end_waiting_gaps();
-            }
-            if record.unbroken_since().is_none() {
-                record.set_unbroken_since(Some(clock::wall()));
-            }
-        });
+        if before_gap.is_none() {
+            board::backups::change(BackupChange::EndWaitingGaps);
+        }
+        if board::backups::record().unbroken_since().is_none() {
+            board::backups::change(BackupChange::UnbrokenSince(Some(clock::wall())));
+        }
         if let Some((history, segment)) = archived {
             leads.confirmation.observe(segment, leads.archived_before);
             self.progress.set(Some(Progress { leader: own, term: timeline, history, segment }));

@@ -12,7 +12,7 @@ pub use biha_io::ArchiveProgress as Progress;
 use pgrx::warning;
 
 use crate::board::leader_wal::Told;
-use crate::files::{self, paths::ARCHIVE_PROGRESS as FILE};
+use crate::files::paths::ARCHIVE_PROGRESS as FILE;
 
 /// The report that a leader has sent.
 pub fn reported(told: &Told) -> Option<Progress> {
@@ -37,7 +37,7 @@ impl ProgressFile {
         if std::mem::replace(&mut self.0, progress) == progress {
             return;
         }
-        if let Err(error) = progress.map_or_else(|| files::remove_file(Path::new(FILE)), write) {
+        if let Err(error) = progress.map_or_else(|| Progress::RECORD.remove(), write) {
             warning!("could not update file \"{FILE}\": {error}");
         }
     }
@@ -48,9 +48,7 @@ impl ProgressFile {
 fn write(progress: Progress) -> io::Result<()> {
     match File::options().write(true).open(FILE) {
         Ok(file) => file.write_all_at(progress.text().as_bytes(), 0),
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            biha_io::durable_write(FILE.as_ref(), progress.text().as_bytes())
-        }
+        Err(error) if error.kind() == ErrorKind::NotFound => Progress::RECORD.store(&progress),
         Err(error) => Err(error),
     }
 }

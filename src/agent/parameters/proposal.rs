@@ -9,14 +9,18 @@ use std::io;
 use std::time::Duration;
 
 use biha_core::{ClusterConfig, Mode, NodeId};
+use biha_io::record::{Class, Record};
 
 use super::value_trial::{self, Failure};
 use super::{at_transaction_end, rule_trial, try_start};
-use crate::files::{self, cluster_rules, paths};
+use crate::files::{cluster_rules, paths};
 use crate::members::psql::{self, Psql, PsqlError};
 use crate::settings::guc;
 use crate::settings::parameters::{MAX_SIZE, Parameters, SMALL_SIZE};
 
+/// The file from which the followers read the proposal.
+const PROPOSED: Record<Parameters> =
+    super::trial_lock::parameters_record(paths::PROPOSED_PARAMETERS, Class::Cache);
 /// The connections' `application_name`.
 const NAME: &str = "biha_parameter_check";
 /// How long the members may take for their trial starts.
@@ -52,10 +56,10 @@ fn publish(parameters: &Parameters) -> io::Result<()> {
     at_transaction_end(|| {
         if OWN.take().is_some() {
             // A file that is left does not count without the table's lock.
-            let _ = files::remove_file(paths::PROPOSED_PARAMETERS.as_ref());
+            let _ = PROPOSED.remove();
         }
     });
-    biha_io::durable_write(paths::PROPOSED_PARAMETERS.as_ref(), parameters.to_json().as_bytes())
+    PROPOSED.store(parameters)
 }
 
 /// The parameters that this session's transaction proposes.

@@ -2,9 +2,12 @@
 
 use std::io;
 
+use biha_io::record::{Class, Record};
 use serde::{Deserialize, Serialize};
 
-use crate::files::{self, json, paths};
+use crate::files::paths;
+
+const RECORD: Record<Refusal> = Record::json(paths::REFUSED_PARAMETERS, Class::Evidence);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
@@ -17,14 +20,25 @@ pub struct Refusal {
 
 impl Refusal {
     pub fn read() -> Option<Refusal> {
-        json::read(paths::REFUSED_PARAMETERS)
+        RECORD.load_or_set_aside().unwrap_or_default()
     }
 
     pub fn write(&self) -> io::Result<()> {
-        json::write(paths::REFUSED_PARAMETERS, self)
+        RECORD.store(self)
     }
 
     pub fn remove() -> io::Result<()> {
-        files::remove_tree(paths::REFUSED_PARAMETERS.as_ref())
+        RECORD.remove()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_has_its_released_format() {
+        let content = include_str!("../../../pg_test/golden/records/parameters.refused");
+        assert_eq!(RECORD.rewritten(content).unwrap(), content);
     }
 }

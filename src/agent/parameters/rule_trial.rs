@@ -7,7 +7,7 @@ use std::ffi::CStr;
 use pgrx::log;
 
 use super::at_transaction_end;
-use super::trial_lock::{Lock, load_rules};
+use super::trial_lock::{Lock, RULES_BEFORE_TRIAL, load_rules};
 use crate::files::cluster_rules::{self};
 use crate::files::paths;
 use crate::pg::settings;
@@ -37,7 +37,8 @@ pub fn during<T>(proposed: &Parameters, test: impl FnOnce() -> T) -> Result<T, S
 fn put_in_force(proposed: &Parameters) -> Result<(), String> {
     end();
     let lock = Lock::for_session()?;
-    biha_io::durable_write(paths::RULES_BEFORE_TRIAL.as_ref(), cluster_rules::present().to_json().as_bytes())
+    RULES_BEFORE_TRIAL
+        .store(&cluster_rules::present())
         .map_err(|error| format!("could not write file \"{}\": {error}", paths::RULES_BEFORE_TRIAL))?;
     HELD.set(Some(lock));
     at_transaction_end(end);

@@ -80,7 +80,7 @@ pub fn changed_at() -> spi::Result<Option<WallTime>> {
 
 /// The earlier version that an operator has put in the place of the current version without a transaction.
 pub fn rolled_back() -> spi::Result<Option<Version>> {
-    match board::health::rollback() {
+    match board::incidents::current().rollback {
         Some(request) if newest()?.number > 0 && changed_at()? == Some(request.replaces) => {
             numbered(request.version).map(Some)
         }

@@ -3,10 +3,11 @@
 //! A process saves the previous state durably before a trial changes a file, and holds a file lock, which ends with that process. So
 //! whoever gets the lock and finds a saved state restores it, however the trial or the server has ended.
 
-use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind};
-use std::path::Path;
+use std::fs::{File, TryLockError};
+use std::io;
 use std::time::Duration;
+
+use biha_io::record::{self, Class, Record};
 
 use crate::files::cluster_rules::{self, Update};
 use crate::files::{self, paths};
@@ -15,6 +16,22 @@ use crate::settings::parameters::Parameters;
 
 /// How long a session waits for the worker, which may be making a trial start.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// The text that `postgresql.cluster.conf` had before a trial of other values. An empty text stands for a missing file.
+pub const VALUES_BEFORE_TRIAL: Record<String> = Record::with_format(
+    paths::VALUES_BEFORE_TRIAL,
+    Class::Evidence,
+    |text| Ok(text.clone().into_bytes()),
+    |content| record::decode_text(content).map(str::to_owned),
+);
+/// The client rules that this node had before a trial of other rules.
+pub const RULES_BEFORE_TRIAL: Record<Parameters> =
+    parameters_record(paths::RULES_BEFORE_TRIAL, Class::Evidence);
+
+/// A record in the format that the table of versions has too.
+pub const fn parameters_record(name: &'static str, class: Class) -> Record<Parameters> {
+    Record::with_format(name, class, |parameters| Ok(parameters.to_json().into_bytes()), record::decode_json)
+}
 
 /// The right to change the cluster's parameters and rules in this node's files.
 pub struct Lock {
@@ -50,12 +67,9 @@ impl Lock {
 
     /// Ends a trial.
     pub fn restore(&self) -> Result<(), String> {
-        restore_from(paths::VALUES_BEFORE_TRIAL, load_values)
+        restore_from(VALUES_BEFORE_TRIAL, |text| load_values(&text))
             .map_err(|error| format!("could not restore the parameters after a trial: {error}"))?;
-        let load = |saved: &[u8]| {
-            Parameters::from_json(saved).and_then(|rules| load_rules(&rules)).map_err(io::Error::other)
-        };
-        restore_from(paths::RULES_BEFORE_TRIAL, load)
+        restore_from(RULES_BEFORE_TRIAL, |rules| load_rules(&rules).map_err(io::Error::other))
             .map_err(|error| format!("could not restore the client rules after a trial: {error}"))
     }
 }
@@ -69,35 +83,38 @@ pub fn load_rules(rules: &Parameters) -> Result<(), String> {
 
 /// Undoes a trial whose session has ended without doing so. To be called by the agent, again and again.
 pub fn recover() -> Result<(), String> {
-    match [paths::RULES_BEFORE_TRIAL, paths::VALUES_BEFORE_TRIAL]
-        .iter()
-        .any(|saved| Path::new(saved).exists())
-    {
-        true => Lock::acquire(Duration::ZERO).map(drop),
-        false => Ok(()),
+    if RULES_BEFORE_TRIAL.exists() || VALUES_BEFORE_TRIAL.exists() {
+        Lock::acquire(Duration::ZERO)?;
     }
+    Ok(())
 }
 
-/// An empty text stands for a missing file.
-fn load_values(text: &[u8]) -> io::Result<()> {
+fn load_values(text: &str) -> io::Result<()> {
     let file = paths::CLUSTER_CONF.as_ref();
     if text.is_empty() {
         files::remove_file(file)?
     } else {
-        biha_io::durable_write(file, text)?
+        biha_io::durable_write(file, text.as_bytes())?
     }
     xlog::signal_postmaster(libc::SIGHUP);
     Ok(())
 }
 
-/// Removes a saved state. If the removal were lost in a crash, that state would replace a later version.
-pub fn forget(saved: &str) -> io::Result<()> {
-    files::remove_file(saved.as_ref()).and_then(|()| File::open(paths::DIR)?.sync_all())
+/// A damaged record restores nothing. The worker's next comparison with the table then corrects the files.
+fn restore_from<T>(saved: Record<T>, load: impl FnOnce(T) -> io::Result<()>) -> io::Result<()> {
+    if let Some(state) = saved.load_or_set_aside()? {
+        load(state)?;
+    }
+    saved.remove()
 }
 
-fn restore_from(saved: &str, load: impl FnOnce(&[u8]) -> io::Result<()>) -> io::Result<()> {
-    match fs::read(saved) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        content => load(&content?).and_then(|()| forget(saved)),
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_has_its_released_format() {
+        let content = include_str!("../../../pg_test/golden/records/rules.before-trial");
+        assert_eq!(RULES_BEFORE_TRIAL.rewritten(content).unwrap(), content);
     }
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 use super::rule_trial;
 use super::trial_lock::{self, Lock};
 use crate::files::cluster_conf::{self, Parts};
-use crate::files::paths;
 use crate::health::service_test;
 use crate::pg::{recovery, wait, xlog};
 use crate::settings::parameters::{Parameters, Role};
@@ -45,7 +44,7 @@ pub fn try_proposal(parameters: &Parameters) -> Result<(), Failure> {
 /// Tries the values in the text of a file, and leaves them in force if they pass.
 pub(super) fn adopt(lock: &Lock, text: &str) -> Result<(), Failure> {
     begin(lock, text)?;
-    Ok(trial_lock::forget(paths::VALUES_BEFORE_TRIAL).map_err(|error| error.to_string())?)
+    Ok(trial_lock::VALUES_BEFORE_TRIAL.remove().map_err(|error| error.to_string())?)
 }
 
 fn begin(lock: &Lock, text: &str) -> Result<(), Failure> {
@@ -57,7 +56,7 @@ fn begin(lock: &Lock, text: &str) -> Result<(), Failure> {
     }
     let excused = service_test::failures().into_keys().collect();
     let attempt = || {
-        biha_io::durable_write(paths::VALUES_BEFORE_TRIAL.as_ref(), present.as_bytes()).map_err(could_not)?;
+        trial_lock::VALUES_BEFORE_TRIAL.store(&present).map_err(could_not)?;
         cluster_conf::install(&cluster_conf::replace(&present, &old, &new)).map_err(could_not)?;
         xlog::signal_postmaster(libc::SIGHUP);
         let Err(reason) = service_test::require(&excused, TEST_TIMEOUT) else { return Ok(()) };

@@ -150,7 +150,7 @@ fn undo_everywhere(number: i32, reason: &str) -> bool {
     pgrx::warning!(
         "version {number} of the cluster parameters is rolled back on all nodes, because with it {reason}"
     );
-    crate::board::health::request_next_rollback(replaces, previous);
+    crate::board::incidents::request_rollback(replaces, previous);
     true
 }
 

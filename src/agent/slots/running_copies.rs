@@ -54,7 +54,10 @@ impl RunningCopies {
             received.extend(flushed.map(|lsn| (id, xlog::segment_size().round_down(lsn))));
         }
         let stalled = self.sent.iter().filter(|(_, (_, since))| since.elapsed() > STALL_TIMEOUT);
-        board::health::set_stalled_copies(&Vec::from_iter(stalled.map(|(id, _)| stall_problem(*id))));
+        board::health::report(
+            board::health::Reporter::RunningCopies,
+            stalled.map(|(id, _)| stall_problem(*id)),
+        );
         if let Some(leader) = status.leader.filter(|leader| *leader != status.node) {
             self.advance_slots(leader, received);
         }

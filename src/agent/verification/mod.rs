@@ -7,6 +7,7 @@ use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::sync::{Arc, Weak};
 
 use biha_core::{DoubtChange, Findings, NodeState, Term};
+use biha_health::incidents::Change;
 
 pub use self::periodic::Periodic;
 pub use self::repair::{RepairVerifier, check_crashed_wal};
@@ -52,7 +53,7 @@ impl<T: Send + 'static> Job<T> {
             _ if status.term != self.term => Some(Err(Error::LeaderChanged)),
             Ok(result) => Some(result.map(|(result, findings)| {
                 let matters = !findings.suspects.is_empty() || !findings.equal.is_empty();
-                if matters && !board::verification::submit(DoubtChange::Compared(findings)) {
+                if matters && !board::incidents::submit(Change::Doubts(DoubtChange::Compared(findings))) {
                     pgrx::warning!(
                         "could not record the result of a verification: biha's controller does not respond"
                     );

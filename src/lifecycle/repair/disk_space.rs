@@ -11,17 +11,20 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use biha_core::RepairFailure;
+use biha_io::record::{Class, Record};
 use biha_pgdata::tablespaces;
 
 use super::disk_error::disk_error;
 use super::source_files::Lengths;
 use super::source_server::Failure;
-use crate::files::{disk_usage, paths, remove_tree, space};
+use crate::files::{disk_usage, paths, space};
 use crate::lifecycle::data_directory::wal_and_tablespaces;
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::pg::xlog;
 use crate::wal;
 
+/// The free space for which the next re-clone waits.
+const NEEDED_BYTES: Record<u64> = Record::text(paths::RECLONE_SPACE, Class::Cache);
 /// After this time a copy is tried again even without enough space: the leader's databases may have become smaller.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -172,10 +175,9 @@ pub fn check_for_rewind(data: &Path) -> Result<(), RepairFailure> {
 /// Notes for the next start how many free bytes a copy of the leader needs, or that this is not known. If the disk does
 /// not allow the note, the next copy is begun without it.
 pub fn note_needed(bytes: Option<u64>) {
-    let path = Path::new(paths::RECLONE_SPACE);
     let noted = match bytes {
-        Some(bytes) => biha_io::durable_write(path, bytes.to_string().as_bytes()),
-        None => remove_tree(path),
+        Some(bytes) => NEEDED_BYTES.store(&bytes),
+        None => NEEDED_BYTES.remove(),
     };
     noted.unwrap_or_else(|error| warn_could_not("record the disk space that a re-clone needs", &error));
 }
@@ -190,8 +192,7 @@ pub struct MissingSpace {
 impl MissingSpace {
     /// Reads the note from before this start; `None` if the last copy did not fail for lack of space.
     pub fn noted() -> Option<Self> {
-        let text = fs::read_to_string(paths::RECLONE_SPACE).ok()?;
-        text.trim().parse().ok().map(MissingSpace::new)
+        NEEDED_BYTES.load_or_set_aside().ok()?.map(MissingSpace::new)
     }
 
     /// A copy has just found that it needs so many free bytes.
@@ -234,4 +235,10 @@ mod tests {
     }
 
     const MINUTE: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn the_record_has_its_released_format() {
+        let content = "1073741824";
+        assert_eq!(NEEDED_BYTES.rewritten(content).unwrap(), content);
+    }
 }

@@ -1,13 +1,12 @@
 //! Re-clones a node whose replay ends in a PANIC at the same position in two starts. Its data files contradict the WAL, and its server
 //! does not run long enough for the core or an operator to order the re-clone.
 
-use std::fs;
-
 use biha_core::{ClusterConfig, Lsn, Position, RepairFailure};
+use biha_io::record::{Class, Record};
 
 use super::source_server::Failure;
 use super::{reclone, resume};
-use crate::files::{self, paths, referee, state_files};
+use crate::files::{paths, referee, state_files};
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::members::conninfo;
 use crate::pg::control;
@@ -16,15 +15,19 @@ use crate::settings::guc;
 use crate::wal;
 use crate::web::StandIn;
 
+/// The position at which replay has failed last, as text.
+const LAST_FAILURE: Record<String> = Record::text(paths::REPLAY_FAILURE, Class::Cache);
+
 /// To be called in the exiting postmaster. Returns whether the data directory was replaced.
 pub fn reclone_if_repeated(at: Position) -> bool {
     if referee::is_referee() {
         return false;
     }
-    let is_repeated = fs::read_to_string(paths::REPLAY_FAILURE).is_ok_and(|text| text == at.to_string());
+    let is_repeated = LAST_FAILURE.read().is_ok_and(|last| last == Some(at.to_string()));
     let config = state_files::files().load_config().ok();
     let Some(config) = config.filter(|config| is_repeated && is_allowed(config)) else {
-        fs::write(paths::REPLAY_FAILURE, at.to_string())
+        LAST_FAILURE
+            .store(&at.to_string())
             .unwrap_or_else(|error| warn_could_not("record the failure of replay", &error));
         let hint = "Start the server again. If replay fails at the same position, this node is re-cloned, provided that \
                         biha.autoreclone and biha.autorewind are on, service mode is off, and the node is not in NODE_ERROR.";
@@ -36,7 +39,8 @@ pub fn reclone_if_repeated(at: Position) -> bool {
     for session in resume::SESSIONS {
         match reclone::after_failed_replay(&conninfo::for_repair_by_any_leader(&config, session), end) {
             Ok(()) => {
-                files::remove_tree(paths::REPLAY_FAILURE.as_ref())
+                LAST_FAILURE
+                    .remove()
                     .unwrap_or_else(|error| warn_could_not("forget the failure of replay", &error));
                 return true;
             }

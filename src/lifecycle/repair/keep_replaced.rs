@@ -203,7 +203,7 @@ impl Overwritten {
             copy_from(file, offset, &set.join(file)).map_err(|error| with_path(file, &error))?;
             scan.advance();
         }
-        fs::write(set.join(MANIFEST), serde_json::to_vec(&self.manifest)?)?;
+        MANIFEST.within(&set).store(&self.manifest)?;
         exec::sync_file_system(&set)?;
         replaced::finish(data, Kind::Rewind)
     }

@@ -1,9 +1,10 @@
 //! Counts the commits in the WAL that a repair is about to discard. The next controller reports them to the cluster.
 
-use biha_core::{Position, Timeline};
-use biha_health::losses::Loss;
+use std::io;
 
-use crate::files::{json, paths};
+use biha_core::{Position, Timeline};
+use biha_health::losses::{Loss, NEW_LOSSES};
+
 use crate::lifecycle::messages::warn_could_not;
 use crate::pg::{clock, control, overview};
 use crate::settings::guc;
@@ -27,11 +28,15 @@ pub fn record(timeline: Timeline, fork: Position, is_saved: bool) {
     if loss.is_complete && loss.commits == 0 {
         return;
     }
-    let mut losses: Vec<Loss> = json::read(paths::NEW_LOSSES).unwrap_or_default();
-    losses.push(loss);
-    if let Err(error) = json::write(paths::NEW_LOSSES, &losses) {
+    if let Err(error) = append(loss) {
         warn_could_not("record the lost commits", &error);
     }
+}
+
+fn append(loss: Loss) -> io::Result<()> {
+    let mut losses = NEW_LOSSES.load_or_set_aside()?.unwrap_or_default();
+    losses.push(loss);
+    NEW_LOSSES.store(&losses)
 }
 
 /// Returns `None` if the WAL cannot be read to its end.

@@ -20,7 +20,9 @@ use std::io;
 use std::path::Path;
 
 use biha_core::{ClusterConfig, ClusterId, NodeId, NodeState, Position, Standing, SyncRule};
-use biha_io::{LoadError, StoredDoubts};
+use biha_health::incidents;
+use biha_io::LoadError;
+use biha_io::record::Loaded;
 use pgrx::PgLogLevel;
 
 pub use self::required_settings::recovery_target;
@@ -189,8 +191,11 @@ fn note_unelected_promotion() -> io::Result<()> {
     }
     // A result of a successful repair must be from before the promotion, since the repair has replaced the control
     // file.
-    if matches!(result::read()?, Some(Ok(_))) {
-        result::remove()?;
+    match result::RECORD.load() {
+        Loaded::Present(Ok(_)) => result::RECORD.remove()?,
+        Loaded::Unreadable(error) if !error.is_damage() => return Err(error.into()),
+        // The controller reports a failure and a damaged note.
+        Loaded::Present(Err(_)) | Loaded::Unreadable(_) | Loaded::Absent => {}
     }
     let mut hard = match state_files::load_state(file.system_identifier) {
         Ok(hard) => hard,
@@ -246,9 +251,21 @@ pub fn first_status(system_identifier: u64) -> Option<Status> {
 
 /// The members in doubt. Health checks need them even if no controller starts.
 fn stored_standings(cluster: ClusterId, config: &ClusterConfig) -> BTreeMap<NodeId, Standing> {
-    let stored = StoredDoubts::read(Path::new(".")).filter(|stored| stored.cluster == cluster);
-    let doubts = stored.map(|stored| stored.doubts).unwrap_or_default();
-    config.members.keys().filter_map(|id| Some((*id, doubts.about(*id)?.standing))).collect()
+    let mut standings = BTreeMap::new();
+    match incidents::RECORD.load() {
+        Loaded::Present(stored) if stored.node_in(cluster).is_some() => {
+            for id in config.members.keys() {
+                if let Some(doubt) = stored.incidents.doubts.about(*id) {
+                    standings.insert(*id, doubt.standing);
+                }
+            }
+        }
+        Loaded::Unreadable(_) if config.members.len() > 1 => {
+            standings.insert(guc::node_id(), Standing::Pending);
+        }
+        _ => {}
+    }
+    standings
 }
 
 /// Does this data directory have the cluster's configuration?

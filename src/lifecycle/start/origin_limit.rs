@@ -3,8 +3,7 @@
 //! Unlike the other limits of a standby, this limit is not in the WAL. Replay fails at the first origin that does not fit, at every start and
 //! on all followers at once, so the leader would lose its quorum.
 
-use std::fs;
-
+use biha_io::record::{self, Class, Record};
 use pgrx::PgLogLevel;
 
 use crate::files::paths;
@@ -16,12 +15,20 @@ const HIGHEST: u32 = 0x3FFFF;
 /// The limit is doubled, but becomes at least this number.
 const LEAST: u32 = 16;
 
+/// If the file is lost, replay fails once more, and the limit is raised again.
+const RECORD: Record<u32> = Record::with_format(
+    paths::ORIGIN_LIMIT,
+    Class::Cache,
+    |limit| Ok(format!("{limit}\n").into_bytes()),
+    record::decode_value,
+);
+
 fn current() -> u32 {
     settings::get(compat::ORIGIN_LIMIT).and_then(|value| value.parse().ok()).unwrap_or(HIGHEST)
 }
 
 fn recorded() -> Option<u32> {
-    fs::read_to_string(paths::ORIGIN_LIMIT).ok()?.trim().parse().ok()
+    RECORD.load_or_set_aside().unwrap_or_default()
 }
 
 /// To be called in the exiting postmaster after replay has lacked an origin. Returns whether the next start has a higher limit.
@@ -31,7 +38,7 @@ pub fn record_higher() -> bool {
         return false;
     }
     log(&format!("replay needs more replication origins, so their limit is raised to {higher}"), None);
-    let written = biha_io::durable_write(paths::ORIGIN_LIMIT.as_ref(), format!("{higher}\n").as_bytes());
+    let written = RECORD.store(&higher);
     written.inspect_err(|error| warn_could_not("record the limit on replication origins", error)).is_ok()
 }
 
@@ -54,4 +61,15 @@ pub fn report_raised() {
         paths::ORIGIN_LIMIT
     );
     report(PgLogLevel::WARNING, text, Some(&hint));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_record_has_its_released_format() {
+        let content = "32\n";
+        assert_eq!(RECORD.rewritten(content).unwrap(), content);
+    }
 }

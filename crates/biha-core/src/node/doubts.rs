@@ -18,6 +18,16 @@ impl Node {
         &self.doubts
     }
 
+    /// The stored record of doubts is unreadable. This node's own data then counts as unverified, until another member's record is merged.
+    pub fn note_lost_doubts(&mut self) {
+        self.has_lost_doubts = true;
+    }
+
+    /// Whether this node has lost its record of doubts, and another member could supply that record.
+    pub fn awaits_doubts(&self) -> bool {
+        self.has_lost_doubts && self.config.members.len() > 1
+    }
+
     /// The standing of a member, as far as this node knows.
     pub(super) fn standing(&self, id: NodeId) -> Standing {
         let unrecorded = if id == self.hard.node {
@@ -35,7 +45,7 @@ impl Node {
         match self.hard.error.as_ref().map(|error| error.kind) {
             Some(NodeErrorKind::VerificationFailed) => Standing::Differs,
             Some(NodeErrorKind::VerificationUndecided) => Standing::Disputed,
-            _ if self.repair_check.is_unverified() => Standing::Pending,
+            _ if self.repair_check.is_unverified() || self.awaits_doubts() => Standing::Pending,
             _ => Standing::Trusted,
         }
     }
@@ -80,10 +90,12 @@ impl Node {
         let data_nodes = self.config.members.values().filter(|member| member.mode == Mode::Regular).count();
         self.doubts.apply(change, self.hard.term, data_nodes);
         // The node that makes a change records it for the whole cluster.
-        if !matches!(change, DoubtChange::Merge(_)) {
+        let is_merge = matches!(change, DoubtChange::Merge(_));
+        if !is_merge {
             self.record_doubt_events(&before, change);
         }
-        if before.standing(me) != self.doubts.standing(me) {
+        let is_restored = is_merge && std::mem::take(&mut self.has_lost_doubts);
+        if is_restored || before.standing(me) != self.doubts.standing(me) {
             self.acknowledge_again();
         }
     }

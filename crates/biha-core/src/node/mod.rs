@@ -120,6 +120,7 @@ pub struct Node {
     rewind_put_off: bool,
     repair_check: RepairCheck,
     doubts: Doubts,
+    has_lost_doubts: bool,
     replay: replay_lag::Reports,
     /// The reasons for a postponed verification that the history has already.
     recorded_postponements: BTreeSet<String>,
@@ -255,6 +256,7 @@ impl Node {
             rewind_put_off: false,
             repair_check: RepairCheck::NotNeeded,
             doubts: Doubts::default(),
+            has_lost_doubts: false,
             replay: replay_lag::Reports::default(),
             recorded_postponements: BTreeSet::new(),
             rng: if seed as u32 == 0 { 0 } else { seed | 1 },

@@ -9,6 +9,7 @@ use biha_pgdata::paths;
 
 use super::record::{Authorities, Stage, State};
 use crate::certs::{self, Certificate};
+use crate::record::{Class, Record};
 use crate::{TlsConfig, durable_write};
 
 /// The password that each member's server accepts, in libpq's format. The last line is for the local server.
@@ -17,7 +18,8 @@ pub const LOGIN_FILE: &str = paths::name(paths::LOGINS);
 pub const STAGED_FILE: &str = paths::name(paths::STAGED_CERTIFICATE);
 /// The cluster's password, which an operator may edit.
 pub(super) const PASSFILE: &str = paths::name(paths::PASSFILE);
-const STATE_FILE: &str = paths::name(paths::SECRETS);
+/// A missing or corrupt file counts as empty, because the other members send its content again.
+const STATE: Record<State> = Record::json(paths::name(paths::SECRETS), Class::Cache);
 const CA: &str = paths::name(paths::CA);
 const CA_KEY: &str = paths::name(paths::CA_KEY);
 const CERTIFICATE: &str = paths::name(paths::CERTIFICATE);
@@ -44,13 +46,13 @@ fn failure(verb: &str, path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("could not {verb} file \"{}\": {error}", path.display()))
 }
 
-/// A missing or corrupt file counts as empty, because the other members send its content again.
 pub(super) fn read_state(directory: &Path) -> State {
-    read(directory, STATE_FILE).ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+    STATE.within(directory).load_or_set_aside().ok().flatten().unwrap_or_default()
 }
 
 pub(super) fn write_state(directory: &Path, state: &State) -> io::Result<()> {
-    write(directory, STATE_FILE, &serde_json::to_string(state)?)
+    let record = STATE.within(directory);
+    record.store_if_changed(state).map_err(|error| failure("write", &record.path(), &error))
 }
 
 pub(super) fn read_authority(directory: &Path) -> io::Result<Certificate> {

@@ -2,10 +2,11 @@
 
 use std::path::Path;
 
+use biha_io::record::{Class, Record};
 use biha_pgdata::paths;
 use serde::{Deserialize, Serialize};
 
-use crate::files;
+use crate::ui;
 
 /// The file remains after the upgrade, because a host that was absent reads the decision there.
 pub const JOURNAL_FILE: &str = paths::UPGRADE_JOURNAL;
@@ -69,12 +70,20 @@ impl Stage {
     }
 }
 
-/// The stage in the journal; `None` if there is no readable journal.
+/// The part of the journal that every command reads.
+#[derive(Serialize, Deserialize)]
+struct Progress {
+    stage: Stage,
+}
+
+/// The stage in the journal; `None` if there is no readable journal. The lock file, and not the journal, keeps a partly upgraded server
+/// stopped, so a damaged journal only causes a warning.
 pub(super) fn stage(pgdata: &Path) -> Option<Stage> {
-    #[derive(Deserialize)]
-    struct Journal {
-        stage: Stage,
+    match Record::<Progress>::json(JOURNAL_FILE, Class::Evidence).within(pgdata).read() {
+        Ok(progress) => progress.map(|progress| progress.stage),
+        Err(unreadable) => {
+            ui::warn(&unreadable.to_string(), "If no major upgrade is in progress, remove the file.");
+            None
+        }
     }
-    let bytes = files::read(&pgdata.join(JOURNAL_FILE)).ok()??;
-    serde_json::from_slice::<Journal>(&bytes).ok().map(|journal| journal.stage)
 }

@@ -1,21 +1,22 @@
 //! The file by which a later run knows a copy that a backup's command has restored. A copy may have taken hours, so an
 //! interrupted run resumes with it.
 
-use std::fs;
-use std::io::ErrorKind;
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use biha_core::{ClusterConfig, Level, Member, Mode, NodeId, Timeline, WhenUnavailable};
+use biha_io::record::{self, Class, Record};
 use biha_pgdata::paths;
 use serde::{Deserialize, Serialize};
 
 use super::inherited::Inherited;
+use crate::outcome::refused;
+use crate::parse;
 use crate::sql::mode_name;
 use crate::wal::target::{Point, Target};
-use crate::{files, parse};
 
-const FILE: &str = paths::RESTORE_MARK;
+const RECORD: Record<Mark> = Record::with_format(paths::RESTORE_MARK, Class::Evidence, encode, decode);
 
 /// What a copy was made for. It is no node yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,30 +80,34 @@ impl EarlierFields {
 impl Mark {
     /// Reads it from a data directory, if it is there.
     pub fn read(pgdata: &Path) -> Result<Option<Mark>> {
-        let text = files::read_text(&path(pgdata))?.unwrap_or_default();
-        let mark = serde_json::from_str::<Mark>(&text).ok();
-        Ok(match serde_json::from_str::<EarlierFields>(&text) {
-            Ok(earlier) => mark.map(|mark| earlier.add_to(mark)),
-            Err(_) => mark,
+        RECORD.within(pgdata).read().map_err(|unreadable| {
+            refused(format!(
+                "{unreadable}\nHINT:  The directory contains an unfinished restore. Empty the directory, and restore the backup again."
+            ))
         })
     }
 
     pub fn write(&self, pgdata: &Path) -> Result<()> {
-        files::replace(&path(pgdata), format!("{}\n", serde_json::to_string(self)?).as_bytes(), 0o600)
+        let record = RECORD.within(pgdata);
+        record.store(self).with_context(|| format!("could not write \"{}\"", record.path().display()))
     }
 
     /// Removes it: from now on the server is like any other.
     pub fn remove(pgdata: &Path) -> Result<()> {
-        match fs::remove_file(path(pgdata)) {
-            Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
-            Err(e) => Err(e.into()),
-            Ok(()) => Ok(files::sync_directory(pgdata)?),
-        }
+        Ok(RECORD.within(pgdata).remove()?)
     }
 }
 
-fn path(pgdata: &Path) -> PathBuf {
-    pgdata.join(FILE)
+fn encode(mark: &Mark) -> io::Result<Vec<u8>> {
+    Ok(format!("{}\n", serde_json::to_string(mark)?).into_bytes())
+}
+
+fn decode(content: &[u8]) -> io::Result<Mark> {
+    let mark = record::decode_json(content)?;
+    Ok(match record::decode_json::<EarlierFields>(content) {
+        Ok(earlier) => earlier.add_to(mark),
+        Err(_) => mark,
+    })
 }
 
 #[cfg(test)]
@@ -135,11 +140,18 @@ mod tests {
     }
 
     #[test]
+    fn a_damaged_mark_is_not_taken_for_a_finished_restore() {
+        let dir = tempfile::tempdir().expect("directory");
+        std::fs::write(RECORD.within(dir.path()).path(), r#"{"command":"#).expect("written");
+        assert!(Mark::read(dir.path()).is_err());
+    }
+
+    #[test]
     fn the_restore_of_an_earlier_version_can_be_resumed() {
         let dir = tempfile::tempdir().expect("directory");
         let text = r#"{"begun":true,"command":"cp %d","durability":"site,continue","max_loss":null,"was_synchronous":true,
             "members":[{"host":"db2","id":2,"mode":"referee_with_wal","port":5432}],"target_time":"2026-12-23 23:06:14+00"}"#;
-        fs::write(path(dir.path()), text).expect("written");
+        std::fs::write(RECORD.within(dir.path()).path(), text).expect("written");
         let mark = Mark::read(dir.path()).expect("read").expect("a mark");
         assert_eq!(
             mark.target.map(|target| target.point),

@@ -201,11 +201,11 @@ fn a_doubt_is_durable_and_stays_with_backups_and_a_removed_directory() {
         run_program(&mut base_backup(damaged, &earlier))?;
         // A result counts as recorded only when the file is written.
         wait_until("an obstacle to writes", LONG_ENOUGH, || {
-            shell(intact, "rm -f pg_biha/incidents.json; mkdir pg_biha/incidents.json")
+            shell(intact, "mkdir pg_biha/incidents.json.tmp")
         })?;
         expect_exit(cluster, intact, &["verify", "--table", "invoice"], 1)?;
         ensure!(intact.log_since(0)?.contains("the result is not recorded yet"), "no warning was given");
-        shell(intact, "rmdir pg_biha/incidents.json")?;
+        shell(intact, "rmdir pg_biha/incidents.json.tmp")?;
         wait_standings(&[damaged], r#"{"1":"disputed","2":"disputed"}"#)?;
         ensure!(damaged.biha_value("SELECT biha.declare_intact(1)")? == "t");
 

@@ -11,6 +11,7 @@ use biha_core::wal::history;
 use biha_core::{
     Event, EventKind, EventRecord, Incarnation, NodeId, Step, Term, Timeline, history_file_name,
 };
+use biha_io::record::{self, Class, Record};
 use biha_io::secret_text::SecretText;
 use biha_io::{ArchiveProgress, History};
 use biha_pgdata::paths;
@@ -28,7 +29,16 @@ use crate::wal::check::{WHOLE, WHOLE_WITHOUT_ARCHIVE, Wal, WalFindings, check};
 use crate::{files, ui};
 
 /// Has the system identifier and the number of the segment at which the next check of the archive begins.
-const NEXT_CHECK: &str = paths::NEXT_ARCHIVE_CHECK;
+const NEXT_CHECK: Record<(u64, u64)> = Record::with_format(
+    paths::NEXT_ARCHIVE_CHECK,
+    Class::Cache,
+    |(system, segment)| Ok(format!("{system} {segment}\n").into_bytes()),
+    |content| {
+        let (system, segment) =
+            record::decode_text(content)?.split_once(' ').ok_or_else(record::malformed)?;
+        Ok((record::decode_value(system.as_bytes())?, record::decode_value(segment.as_bytes())?))
+    },
+);
 const ARCHIVE: &str = "the archive";
 
 /// What a node knows about the copies of its WAL.
@@ -184,10 +194,10 @@ fn check_archive(
     oldest: u64,
     archived: Option<u64>,
 ) -> Result<Vec<String>> {
-    let file = server.pgdata.join(NEXT_CHECK);
+    let next_check_record = NEXT_CHECK.within(&server.pgdata);
     let from = match &args.from {
         Some(name) => wal.segment(name).ok_or_else(|| anyhow!("\"{name}\" is not the name of a WAL file"))?,
-        None => next_check(&file, wal)?.map_or(oldest, |next| next.min(oldest)),
+        None => next_check(&next_check_record, wal)?.map_or(oldest, |next| next.min(oldest)),
     };
     // The last file is archived when it is full.
     let Some(to) = wal.last_segment().checked_sub(1).filter(|to| *to >= from) else {
@@ -243,20 +253,19 @@ fn check_archive(
     }
     // The next check repeats a file that exists, so that it can tell a gap from the expiry of old files. It also repeats every fault.
     let next = found.map_or(from, |(first, last)| if faults.is_empty() { last } else { first });
-    if file.parent().is_some_and(Path::exists) {
-        files::replace(&file, format!("{} {next}\n", wal.system_identifier).as_bytes(), 0o600)
-            .unwrap_or_else(|error| {
-                ui::note(&format!("could not record where the next check begins: {error:#}"))
-            });
+    if next_check_record.path().parent().is_some_and(Path::exists) {
+        next_check_record.store(&(wal.system_identifier, next)).unwrap_or_else(|error| {
+            ui::note(&format!("could not record where the next check begins: {error:#}"))
+        });
     }
     Ok(faults)
 }
 
-fn next_check(file: &Path, wal: &Wal) -> Result<Option<u64>> {
-    let text = files::read_text(file)?.unwrap_or_default();
-    Ok(text
-        .strip_prefix(&format!("{} ", wal.system_identifier))
-        .and_then(|number| number.trim().parse().ok()))
+fn next_check(record: &Record<(u64, u64)>, wal: &Wal) -> Result<Option<u64>> {
+    Ok(match record.load_or_set_aside()? {
+        Some((system, segment)) if system == wal.system_identifier => Some(segment),
+        _ => None,
+    })
 }
 
 /// A follower marks every received file as archived, so only the leader's report and the archiver's own statistics count.

@@ -4,7 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use biha_io::{StoredDoubts, replaced};
+use biha_health::incidents;
+use biha_io::record::Loaded;
+use biha_io::replaced;
 use biha_pgdata::Procedure;
 use clap::Args;
 
@@ -254,8 +256,7 @@ fn take_out(args: &Remove, leaving: &Leaving) -> Result<()> {
     if args.dry_run {
         return Ok(());
     }
-    let is_free_of_doubt =
-        StoredDoubts::read(&dir.path).is_some_and(|stored| !stored.doubts.has_node_in_doubt());
+    let is_free_of_doubt = matches!(incidents::RECORD.within(&dir.path).load(), Loaded::Present(stored) if !stored.incidents.doubts.has_node_in_doubt());
     let mut undo = Undo::default();
     tls.copy_certificate(&dir.path, &mut undo)?;
     leaving.edit(Procedure::Removal, &aside, &mut undo)?;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use biha_core::{NodeId, Position};
+use biha_io::record::{self, Class, Record};
 use serde::{Deserialize, Serialize};
 
 use super::control_file::Checkpoint;
@@ -13,7 +14,13 @@ use super::inventory::Inventory;
 use super::losses::Loss;
 use super::tasks::Task;
 use crate::directory_state::upgrade::{JOURNAL_FILE, Stage};
-use crate::files;
+
+const RECORD: Record<Journal> = Record::with_format(
+    JOURNAL_FILE,
+    Class::Evidence,
+    |journal| Ok(serde_json::to_vec_pretty(journal)?),
+    record::decode_json,
+);
 
 /// A random number that distinguishes one attempt from the others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,15 +84,14 @@ pub struct Journal {
 
 impl Journal {
     pub fn read(pgdata: &Path) -> Result<Option<Journal>> {
-        let path = pgdata.join(JOURNAL_FILE);
-        let parsed = files::read(&path)?.map(|bytes| serde_json::from_slice(&bytes)).transpose();
-        parsed.with_context(|| format!("could not read \"{}\"", path.display()))
+        let record = RECORD.within(pgdata);
+        let stored = record.read().map_err(|unreadable| unreadable.cause);
+        stored.with_context(|| format!("could not read \"{}\"", record.path().display()))
     }
 
     pub fn write(&self) -> Result<()> {
-        let path = self.host.pgdata.join(JOURNAL_FILE);
-        biha_io::durable_write(&path, &serde_json::to_vec_pretty(self)?)
-            .with_context(|| format!("could not write \"{}\"", path.display()))
+        let record = RECORD.within(&self.host.pgdata);
+        record.store(self).with_context(|| format!("could not write \"{}\"", record.path().display()))
     }
 
     pub fn plan(&self) -> Result<&Plan> {

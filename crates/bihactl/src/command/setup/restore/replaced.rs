@@ -164,9 +164,9 @@ impl Base {
 }
 
 fn read_manifest(directory: &Path) -> Result<Manifest> {
-    let file = directory.join(MANIFEST);
-    serde_json::from_slice(&files::read(&file)?.unwrap_or_default())
-        .with_context(|| format!("\"{}\" is missing or corrupt", file.display()))
+    let record = MANIFEST.within(directory);
+    let failure = || format!("\"{}\" is missing or corrupt", record.path().display());
+    record.read().map_err(|unreadable| unreadable.cause).with_context(failure)?.with_context(failure)
 }
 
 /// Puts the shared part of each relation before the part that the set has supplied.
@@ -180,7 +180,8 @@ fn complete(server: &LocalServer, Base { directory: base, overwritten }: &Base) 
         interrupt::check()?;
         ensure!(
             file.is_relative() && file.iter().all(|part| part != ".."),
-            "{MANIFEST} names a file outside of the database"
+            "{} names a file outside of the database",
+            MANIFEST.path().display()
         );
         let (newest, is_complete) = prepend(&base.join(file), *length, &server.pgdata.join(file), &mut page)
             .with_context(|| format!("could not copy \"{}\"", base.join(file).display()))?;
