@@ -108,7 +108,7 @@ pub fn promote(
     if let Err(error) = archive_placeholders(timeline, first_placeholder) {
         pgrx::warning!("could not have the history files before timeline {timeline} archived: {error}");
     }
-    let history = newest_timelines(history::read(timeline).map_err(|e| e.to_string())?.or_no_ancestors());
+    let history = newest_timelines(history::read_as_postgresql(timeline).map_err(|e| e.to_string())?);
     steps.done("finish");
     AGENT.log(&format!("opened timeline {timeline} ({steps})"));
     Ok(OrderResult::Promoted { history })

@@ -2,17 +2,15 @@
 
 use std::fs::File;
 use std::io;
-use std::mem::size_of;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use biha_core::wal::{LONG_PAGE_HEADER, PageHeader, SHORT_PAGE_HEADER, SegmentHeader};
 use biha_core::{Lsn, Position};
-use pgrx::pg_sys::{self, XLogPageHeaderData};
+use biha_io::segment_file;
+use pgrx::pg_sys;
 
 use super::{recovery, status, xlog};
-
-/// `XLP_FIRST_IS_CONTRECORD` (xlog_internal.h): the page begins with the rest of a record.
-const BEGINS_WITH_REST: u16 = 1;
 
 /// The current timeline, and how far this server has flushed it or, in recovery, replayed it.
 pub fn end_of_wal() -> Option<Position> {
@@ -40,51 +38,29 @@ pub fn first_end(start: Lsn) -> io::Result<Option<Lsn>> {
 
 /// The first end of a record at or after `start`, according to the segment that begins there; `None` if that file has no such header.
 pub fn first_end_in(segment: &Path, start: Lsn) -> io::Result<Option<Lsn>> {
-    let mut bytes = [0; size_of::<XLogPageHeaderData>()];
-    match File::open(segment).and_then(|file| file.read_exact_at(&mut bytes, 0)) {
-        Ok(()) => {}
-        // It is still to be made, or is an older timeline's.
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => {
-            return Ok(None);
-        }
-        Err(error) => return Err(error),
-    }
-    // SAFETY: the header consists of integers, and the bytes are as many as it has.
-    let header: XLogPageHeaderData = unsafe { std::ptr::read_unaligned(bytes.as_ptr().cast()) };
-    Ok(end_of_rest(&header, start))
+    let header = segment_file::header_at(segment, start)?;
+    Ok(header.map(|header| end_of_continuation(header.page)))
 }
 
 /// The header (`XLogLongPageHeaderData`) of a segment that begins at `start` and continues no record.
 pub fn segment_header(start: Position) -> Vec<u8> {
-    let (rest, padding) = (0_u32, [0; 4]);
-    let fields: [&[u8]; 9] = [
-        &(pg_sys::XLOG_PAGE_MAGIC as u16).to_ne_bytes(),
-        &(pg_sys::XLP_LONG_HEADER as u16).to_ne_bytes(),
-        &start.timeline.to_ne_bytes(),
-        &start.lsn.0.to_ne_bytes(),
-        &rest.to_ne_bytes(),
-        &padding,
-        &status::system_identifier().to_ne_bytes(),
-        &(xlog::segment_size().bytes() as u32).to_ne_bytes(),
-        &pg_sys::XLOG_BLCKSZ.to_ne_bytes(),
-    ];
-    fields.concat()
+    let header = SegmentHeader {
+        page: PageHeader::at(start),
+        system_identifier: status::system_identifier(),
+        segment_size: xlog::segment_size().bytes() as u32,
+    };
+    header.encode(pg_sys::XLOG_PAGE_MAGIC as u16, pg_sys::XLOG_BLCKSZ)
 }
 
-/// Where the rest of a record ends with which a segment's first page begins. A file that was recycled has another page there.
-fn end_of_rest(header: &XLogPageHeaderData, start: Lsn) -> Option<Lsn> {
-    if header.xlp_pageaddr != start.0 {
-        return None;
-    }
-    if header.xlp_info & BEGINS_WITH_REST == 0 {
-        return Some(start);
-    }
-    let rest = u64::from(header.xlp_rem_len);
-    let on_first = xlog::PAGE - xlog::LONG_PAGE_HEADER;
-    let on_others = xlog::PAGE - xlog::SHORT_PAGE_HEADER;
+/// Where the record ends with whose rest a segment's first page begins.
+fn end_of_continuation(header: PageHeader) -> Lsn {
+    let start = header.address;
+    let Some(rest) = header.continuation.map(u64::from) else { return start };
+    let on_first = xlog::PAGE - LONG_PAGE_HEADER;
+    let on_others = xlog::PAGE - SHORT_PAGE_HEADER;
     // Each page that the rest reaches begins with a header.
     let more_pages = rest.saturating_sub(on_first).div_ceil(on_others);
-    Some(Lsn(start.0 + xlog::LONG_PAGE_HEADER + rest + more_pages * xlog::SHORT_PAGE_HEADER))
+    Lsn(start.0 + LONG_PAGE_HEADER + rest + more_pages * SHORT_PAGE_HEADER)
 }
 
 /// An end of the record that begins at `begin`, or of what was before it. It may be some bytes too late. `None` if the current
@@ -93,8 +69,8 @@ pub fn latest_end(begin: Lsn) -> Option<Lsn> {
     let size = xlog::segment_size();
     let name = size.file_containing(end_of_wal()?.timeline, begin);
     let header = match begin.0 {
-        _ if size.is_boundary(begin) => xlog::LONG_PAGE_HEADER,
-        at if at % xlog::PAGE == 0 => xlog::SHORT_PAGE_HEADER,
+        _ if size.is_boundary(begin) => LONG_PAGE_HEADER,
+        at if at % xlog::PAGE == 0 => SHORT_PAGE_HEADER,
         _ => 0,
     };
     // A record begins with its length (`XLogRecord`), which is never divided between pages.
@@ -107,8 +83,8 @@ pub fn latest_end(begin: Lsn) -> Option<Lsn> {
 /// The most space that a record of this length takes, with the headers of its pages.
 fn max_size_of(length: u32) -> u64 {
     let length = u64::from(length);
-    let pages = length / (xlog::PAGE - xlog::LONG_PAGE_HEADER) + 1;
-    (length + pages * xlog::LONG_PAGE_HEADER).next_multiple_of(8)
+    let pages = length / (xlog::PAGE - LONG_PAGE_HEADER) + 1;
+    (length + pages * LONG_PAGE_HEADER).next_multiple_of(8)
 }
 
 #[cfg(test)]
@@ -125,21 +101,40 @@ mod tests {
 
     #[test]
     fn a_record_goes_on_after_the_headers_of_its_pages() {
-        let end = |info, rest| {
-            let header = XLogPageHeaderData {
-                xlp_info: info,
-                xlp_pageaddr: 1 << 24,
-                xlp_rem_len: rest,
-                ..XLogPageHeaderData::default()
-            };
-            end_of_rest(&header, Lsn(1 << 24)).map(|end| end.0 - (1 << 24))
+        let end = |continuation| {
+            let header = PageHeader { timeline: 1, address: Lsn(1 << 24), continuation };
+            end_of_continuation(header).0 - (1 << 24)
         };
-        assert_eq!(end(2, 0), Some(0), "no rest");
-        assert_eq!(end(3, 100), Some(140));
-        assert_eq!(end(3, 8192 - 40), Some(8192));
-        assert_eq!(end(3, 8192 - 40 + 8), Some(8192 + 24 + 8));
-        assert_eq!(end(3, 2 * 8192 - 64), Some(2 * 8192));
-        let recycled = XLogPageHeaderData { xlp_pageaddr: 7, ..XLogPageHeaderData::default() };
-        assert_eq!(end_of_rest(&recycled, Lsn(1 << 24)), None);
+        assert_eq!(end(None), 0);
+        assert_eq!(end(Some(100)), 140);
+        assert_eq!(end(Some(8192 - 40)), 8192);
+        assert_eq!(end(Some(8192 - 40 + 8)), 8192 + 24 + 8);
+        assert_eq!(end(Some(2 * 8192 - 64)), 2 * 8192);
+    }
+
+    #[test]
+    fn the_header_has_postgresqls_layout() {
+        use std::mem::offset_of;
+
+        use pg_sys::{XLogLongPageHeaderData as Long, XLogPageHeaderData as Short};
+        let page = PageHeader { timeline: 3, address: Lsn(4), continuation: Some(5) };
+        let header = SegmentHeader { page, system_identifier: 6, segment_size: 7 };
+        let bytes = header.encode(1, 8);
+        assert_eq!(SegmentHeader::parse(&bytes), Some(header));
+        assert_eq!((size_of::<Short>(), size_of::<Long>()), (SHORT_PAGE_HEADER as usize, bytes.len()));
+        let flags = (pg_sys::XLP_LONG_HEADER | pg_sys::XLP_FIRST_IS_CONTRECORD) as u16;
+        let fields: [(usize, &[u8]); 8] = [
+            (offset_of!(Short, xlp_magic), &1_u16.to_ne_bytes()),
+            (offset_of!(Short, xlp_info), &flags.to_ne_bytes()),
+            (offset_of!(Short, xlp_tli), &3_u32.to_ne_bytes()),
+            (offset_of!(Short, xlp_pageaddr), &4_u64.to_ne_bytes()),
+            (offset_of!(Short, xlp_rem_len), &5_u32.to_ne_bytes()),
+            (offset_of!(Long, xlp_sysid), &6_u64.to_ne_bytes()),
+            (offset_of!(Long, xlp_seg_size), &7_u32.to_ne_bytes()),
+            (offset_of!(Long, xlp_xlog_blcksz), &8_u32.to_ne_bytes()),
+        ];
+        for (offset, value) in fields {
+            assert!(bytes[offset..].starts_with(value), "at offset {offset}");
+        }
     }
 }

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::ptr;
 
-use biha_core::wal::{PARTIAL, SegmentSize, history};
+use biha_core::wal::{LONG_PAGE_HEADER, PARTIAL, PageHeader, SHORT_PAGE_HEADER, SegmentSize, history};
 use biha_core::{HistoryEntry, Lsn};
 use pgrx::pg_sys;
 
@@ -17,18 +17,9 @@ use crate::pg::status;
 use crate::pg::wal_effects::{Checkpoint, Decoded};
 use crate::pg::xlog::{self, PAGE};
 
-/// `sizeof(XLogPageHeaderData)` and `sizeof(XLogLongPageHeaderData)`.
-const PAGE_HEADERS: [u64; 2] = [24, 40];
-
 /// The most bytes of WAL that a record can span. PostgreSQL writes no record longer than 1 GB, and page headers come in
 /// between.
 const MAX_SPAN: u64 = (1 << 30) + (16 << 20);
-/// Offsets in a page's header of `xlp_info`, which says whether the page begins with the rest of a record, and of
-/// `xlp_rem_len`, the length of that rest.
-const PAGE_INFO: usize = std::mem::offset_of!(pg_sys::XLogPageHeaderData, xlp_info);
-const PAGE_REST: usize = std::mem::offset_of!(pg_sys::XLogPageHeaderData, xlp_rem_len);
-/// Offset of the position to which a page belongs. A recycled segment has older positions.
-const PAGE_ADDRESS: usize = std::mem::offset_of!(pg_sys::XLogPageHeaderData, xlp_pageaddr);
 
 /// A complete and valid WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -228,10 +219,11 @@ impl WalReader {
         if !unsafe { (*self.source).read_page(start.0, &mut page) } {
             return false;
         }
-        let rest = page[PAGE_REST..].first_chunk().map_or(0, |bytes| u32::from_ne_bytes(*bytes) as usize);
+        let Some(header) = PageHeader::parse(&page) else { return false };
+        let rest = header.continuation.unwrap_or(0) as usize;
         (1..size_of::<pg_sys::XLogRecord>()).contains(&rest)
-            && page[PAGE_ADDRESS..].starts_with(&start.0.to_ne_bytes())
-            && page[PAGE_HEADERS[1] as usize + rest..].iter().all(|byte| *byte == 0)
+            && header.address == start
+            && page[LONG_PAGE_HEADER as usize + rest..].iter().all(|byte| *byte == 0)
     }
 
     /// The next record; `None` where the valid WAL ends.
@@ -264,7 +256,8 @@ impl WalReader {
     /// Places the reader at the record that begins at `position`, or that follows the record that ends there.
     pub fn begin_at(&mut self, position: Lsn) {
         // PostgreSQL 15 asserts that the position is not within a page header.
-        let header = PAGE_HEADERS[usize::from(self.segment_size.is_boundary(position))];
+        let header =
+            if self.segment_size.is_boundary(position) { LONG_PAGE_HEADER } else { SHORT_PAGE_HEADER };
         let start = if position.0.is_multiple_of(PAGE) { position.0 + header } else { position.0 };
         // SAFETY: the state is this reader's own; nothing is read before `next`.
         unsafe { pg_sys::XLogBeginRead(self.state, start) };
@@ -314,7 +307,7 @@ impl WalReader {
             |address| {
                 // SAFETY: as in `failing_page`.
                 let was_read = unsafe { (*self.source).read_page(address, &mut page) };
-                was_read && page[PAGE_ADDRESS..].starts_with(&address.to_ne_bytes())
+                was_read && PageHeader::parse(&page).is_some_and(|header| header.address.0 == address)
             },
         )
     }
@@ -402,18 +395,19 @@ impl WalReader {
         if !unsafe { (*self.source).read_page(from, &mut page) } {
             return false;
         }
-        let info = page.get(PAGE_INFO..).and_then(|at| at.first_chunk()).map(|at| u16::from_ne_bytes(*at));
-        let rest = page.get(PAGE_REST..).and_then(|at| at.first_chunk()).map(|at| u32::from_ne_bytes(*at));
-        let (Some(info), Some(rest)) = (info, rest.map(u64::from)) else { return false };
-        let headers = (rest / (PAGE - PAGE_HEADERS[1]) + 1) * PAGE_HEADERS[1];
-        u32::from(info) & pg_sys::XLP_FIRST_IS_CONTRECORD != 0 && from + rest + headers >= position
+        let Some(rest) = PageHeader::parse(&page).and_then(|header| header.continuation) else {
+            return false;
+        };
+        let rest = u64::from(rest);
+        let headers = (rest / (PAGE - LONG_PAGE_HEADER) + 1) * LONG_PAGE_HEADER;
+        from + rest + headers >= position
     }
 
     /// Places the reader at `position` if this is where the first record of a segment begins, and returns whether it
     /// is. The WAL of a base backup may begin so: there is no record before it.
     pub fn seek_segment_start(&mut self, position: Lsn) -> bool {
         let offset = self.segment_size.offset(position);
-        let first = offset == 0 || offset == PAGE_HEADERS[1];
+        let first = offset == 0 || offset == LONG_PAGE_HEADER;
         if first {
             self.begin_at(position);
         }
@@ -444,7 +438,8 @@ impl WalReader {
 /// end of a record as the position before the page's header, and a redo point as the one behind it.
 fn same_place(end: u64, position: u64) -> bool {
     end == position
-        || (end.is_multiple_of(PAGE) && PAGE_HEADERS.iter().any(|header| end + header == position))
+        || (end.is_multiple_of(PAGE)
+            && [SHORT_PAGE_HEADER, LONG_PAGE_HEADER].iter().any(|header| end + header == position))
 }
 
 impl Drop for WalReader {

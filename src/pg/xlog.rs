@@ -3,6 +3,7 @@
 use std::ffi::CString;
 
 use biha_core::wal::SegmentSize;
+use biha_core::wal::{LONG_PAGE_HEADER, SHORT_PAGE_HEADER};
 use biha_core::{Lsn, Timeline};
 use pgrx::pg_sys;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
@@ -14,11 +15,6 @@ unsafe extern "C-unwind" {
     fn XLogArchiveForceDone(xlog: *const std::ffi::c_char);
     fn XLogArchiveNotify(xlog: *const std::ffi::c_char);
 }
-
-/// Size in bytes of the header of a segment's first page: PostgreSQL's `SizeOfXLogLongPHD`.
-pub const LONG_PAGE_HEADER: u64 = 40;
-/// Size in bytes of the header of the other pages: PostgreSQL's `SizeOfXLogShortPHD`.
-pub const SHORT_PAGE_HEADER: u64 = 24;
 
 /// The kind of WAL record that has no effect (pg_control.h).
 const XLOG_NOOP: u8 = 0x20;

@@ -113,7 +113,7 @@ fn safe_on_leader(timeline: Timeline) -> Option<Lsn> {
     let of_config = || board::status().map(|status| status.config.consumer_rule(status.node));
     let rule = board::consumer_rule().or_else(of_config)?;
     if FORK.get().is_none_or(|(known, _)| known != timeline) {
-        FORK.set(Some((timeline, history::read(timeline).ok()?.or_no_ancestors().last()?.fork)));
+        FORK.set(Some((timeline, history::read_as_postgresql(timeline).ok()?.last()?.fork)));
     }
     Some(rule.safe_end(&flushed_by_members(), FORK.get()?.1))
 }
@@ -134,7 +134,7 @@ fn safe_on_follower(status: &Status) -> Option<Lsn> {
     // Each leader publishes the configuration under its own term, and the term is the number of its timeline.
     let (leader, timeline) = (status.config.version.leader, status.config.version.term.0);
     let replayed = recovery::replayed()?;
-    let history = history::read(timeline).ok()?.or_no_ancestors();
+    let history = history::read_as_postgresql(timeline).ok()?;
     // This server sends the timeline that it replays, whose WAL is the leader's only up to the next fork.
     let sent = history.iter().position(|entry| entry.timeline == replayed.timeline)?;
     let limit = history.get(sent + 1).map_or(Lsn(u64::MAX), |next| next.fork);

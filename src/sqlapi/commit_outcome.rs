@@ -77,7 +77,7 @@ fn commit_outcome(token: Option<Text>) -> &'static str {
 fn outcome(token: &CommitToken) -> Outcome {
     let Some(timeline) = xlog::timeline_in_production() else { only_the_leader() };
     let history =
-        history::read(timeline).unwrap_or_else(|error| unreadable(&error.to_string())).or_no_ancestors();
+        history::read_as_postgresql(timeline).unwrap_or_else(|error| unreadable(&error.to_string()));
     // A missing file reads like that of a first timeline.
     if timeline > 1 && history.len() == 1 && token.record.timeline != timeline {
         unreadable(&format!("file \"{}\" is missing or empty", history::path(timeline)));

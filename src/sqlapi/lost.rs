@@ -67,7 +67,7 @@ fn raise_unreadable(path: &Path, text: &str) -> ! {
 
 /// Adds the transactions of one set to `rows`.
 fn read_set(number: usize, set: &Set, rows: &mut Vec<Lost>) -> Result<(), String> {
-    let chain = history::read_in(&set.path, set.timeline).map_err(|e| e.to_string())?.or_no_ancestors();
+    let chain = history::read_as_postgresql_in(&set.path, set.timeline).map_err(|e| e.to_string())?;
     let mut reader = WalReader::new(Files::of_server(&set.path), chain.clone()).ok_or("out of memory")?;
     if !reader.seek_first(set.fork) {
         return Err(format!("no record follows {}", set.fork));

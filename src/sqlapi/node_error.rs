@@ -62,7 +62,7 @@ fn parting(status: &Status, kind: NodeErrorKind, end: Position) -> Option<Lsn> {
     if kind == NodeErrorKind::TimelineConflict {
         return None;
     }
-    let own = history::read(end.timeline).ok()?.or_no_ancestors();
+    let own = history::read_as_postgresql(end.timeline).ok()?;
     // The published history has the newest timelines only. Before the oldest of them both must be the same.
     let from = own.iter().position(|entry| Some(entry) == status.leader_history.first())?;
     history::fork(&own[from..], end.lsn, &status.leader_history).map(|fork| fork.lsn)

@@ -303,7 +303,7 @@ pub fn check(claims: &Claims) -> Vec<Objection> {
         let timeline = xlog::timeline_in_production().inspect(|_| _ = xlog::flush());
         let history = timeline
             .or_else(|| Some(recovery::replayed()?.timeline))
-            .and_then(|own| history::read(own).map(history::Stored::or_no_ancestors).ok());
+            .and_then(|own| history::read_as_postgresql(own).ok());
         if let Some(reader) = history.and_then(|history| WalReader::new(Files::of_server(wal::DIR), history))
         {
             remove_explained(&mut objections, reader, fork, || {

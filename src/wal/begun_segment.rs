@@ -75,7 +75,7 @@ pub fn complete_up_to(wal: &Path, end: Position, segment_size: SegmentSize) -> i
     let mut completed = Vec::new();
     // Ascending, so that a file is complete before its child's is compared with it.
     for newer in history::timelines_in(wal)?.into_iter().filter(|timeline| *timeline > end.timeline) {
-        let history = history::read_in(wal, newer)?.or_no_ancestors();
+        let history = history::read_in(wal, newer)?;
         if !history::contains(&history, end) {
             continue;
         }

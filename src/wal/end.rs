@@ -67,7 +67,7 @@ fn received_record(files: &Files, replayed: Position, received: Flushed) -> Opti
     if max_timeline(&files.directory, replayed.timeline).ok()? != replayed.timeline {
         return None;
     }
-    let own = history::read_in(&files.directory, replayed.timeline).ok()?.or_no_ancestors();
+    let own = history::read_as_postgresql_in(&files.directory, replayed.timeline).ok()?;
     let mut reader = WalReader::new(files.clone(), own)?;
     let record = reader.seek_first(segment).then(|| reader.next()).flatten()?;
     (record.end <= received.lsn).then_some(Position { lsn: record.end, ..replayed })
@@ -76,11 +76,11 @@ fn received_record(files: &Files, replayed: Position, received: Flushed) -> Opti
 /// The same for any WAL files, from the end of one of their records.
 pub fn find_after(files: &Files, from: Position) -> Result<End, EndError> {
     let directory = &files.directory;
-    let own = history::read_in(directory, from.timeline)?.or_no_ancestors();
+    let own = history::read_as_postgresql_in(directory, from.timeline)?;
     let mut furthest = follow(files, &own, from);
     let timelines = history::timelines_in(directory)?;
     for newer in timelines.into_iter().filter(|timeline| *timeline > from.timeline) {
-        let chain = history::read_in(directory, newer)?.or_no_ancestors();
+        let chain = history::read_as_postgresql_in(directory, newer)?;
         if !history::contains(&chain, from) {
             continue;
         }

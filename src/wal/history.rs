@@ -2,7 +2,7 @@
 //! opened its timeline (see `agent/promotion.rs`). They are empty, or have [`NOBODY_LED`].
 
 use std::fs;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 
 pub use biha_core::wal::history::{history_file_name as file_name, *};
@@ -36,44 +36,40 @@ pub fn timelines_in(directory: &Path) -> io::Result<Vec<Timeline>> {
     Ok(found)
 }
 
-/// What a directory has of a timeline's history.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Stored {
-    /// The timeline's ancestors, oldest first, and last the timeline itself. Timeline 1 has no ancestors and needs no file.
-    Present(Vec<HistoryEntry>),
-    /// This timeline has no history file, so its ancestors are unknown.
-    Missing(Timeline),
-}
-
-impl Stored {
-    /// The history as PostgreSQL sees it, for which a timeline without a file has no ancestors (`readTimeLineHistory` in timeline.c).
-    pub fn or_no_ancestors(self) -> Vec<HistoryEntry> {
-        match self {
-            Stored::Present(history) => history,
-            Stored::Missing(timeline) => without_ancestors(timeline),
-        }
-    }
-}
-
 fn without_ancestors(timeline: Timeline) -> Vec<HistoryEntry> {
     vec![HistoryEntry { timeline, fork: Lsn(0) }]
 }
 
-/// The history of a timeline. A placeholder has no ancestors.
-pub fn read(timeline: Timeline) -> io::Result<Stored> {
+/// A timeline's ancestors, oldest first, and last the timeline itself. Timeline 1 and placeholders have no ancestors.
+///
+/// A missing file is an error. Without the ancestors, a caller that discards or copies data would misjudge which WAL is this node's.
+pub fn read(timeline: Timeline) -> io::Result<Vec<HistoryEntry>> {
     read_in(DIR.as_ref(), timeline)
 }
 
 /// [`read`], of the history files in another directory.
-pub fn read_in(directory: &Path, timeline: Timeline) -> io::Result<Stored> {
+pub fn read_in(directory: &Path, timeline: Timeline) -> io::Result<Vec<HistoryEntry>> {
     let path = directory.join(file_name(timeline));
     match fs::read_to_string(&path) {
         Ok(text) => parse(timeline, &text)
-            .map(Stored::Present)
             .ok_or_else(|| io::Error::other(format!("file \"{}\" is not valid", path.display()))),
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        Err(_) if timeline == 1 => Ok(Stored::Present(without_ancestors(timeline))),
-        Err(_) => Ok(Stored::Missing(timeline)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        Err(_) if timeline == 1 => Ok(without_ancestors(timeline)),
+        Err(_) => Err(io::Error::new(ErrorKind::NotFound, format!("file \"{}\" is missing", path.display()))),
+    }
+}
+
+/// The history as PostgreSQL sees it, for which a timeline without a file has no ancestors (`readTimeLineHistory` in timeline.c). This
+/// is for callers that predict what the server does, or that only report.
+pub fn read_as_postgresql(timeline: Timeline) -> io::Result<Vec<HistoryEntry>> {
+    read_as_postgresql_in(DIR.as_ref(), timeline)
+}
+
+/// [`read_as_postgresql`], of the history files in another directory.
+pub fn read_as_postgresql_in(directory: &Path, timeline: Timeline) -> io::Result<Vec<HistoryEntry>> {
+    match read_in(directory, timeline) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(without_ancestors(timeline)),
+        history => history,
     }
 }
 

@@ -13,7 +13,7 @@ use crate::pg::xlog;
 pub fn begins_at(end: Position) -> io::Result<Lsn> {
     let names: io::Result<BTreeSet<String>> =
         fs::read_dir(DIR)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect();
-    Ok(contiguous(&names?, &history::read(end.timeline)?.or_no_ancestors(), end.lsn, xlog::segment_size()))
+    Ok(contiguous(&names?, &history::read_as_postgresql(end.timeline)?, end.lsn, xlog::segment_size()))
 }
 
 /// The oldest position that a slot may retain while the WAL ends at `end`. Missing files from there on are fetched from other members.

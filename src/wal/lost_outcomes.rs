@@ -52,7 +52,7 @@ impl LostOutcomes {
         let mut transactions: HashSet<u32> =
             revocable.into_iter().filter(|xid| precedes(*xid, next)).collect();
         // A promotion ends the open transactions without a record. The leader may have more of the former timeline, with their commits.
-        let own = history::read(timeline)?.or_no_ancestors();
+        let own = history::read(timeline)?;
         if let Some(oldest) = common.oldest_open.filter(|oldest| precedes(*oldest, next))
             && history::switch_points(&own).any(|promotion| promotion.lsn == fork.lsn)
         {

@@ -20,6 +20,9 @@ pub mod summaries;
 pub mod summary_merge;
 pub mod tail;
 
+use std::path::Path;
+use std::{fs, io};
+
 use biha_core::Timeline;
 
 use crate::pg::control::ControlFile;
@@ -28,9 +31,15 @@ use crate::pg::walreader::{Files, WalReader};
 /// PostgreSQL's directory for WAL, in the data directory.
 pub const DIR: &str = "pg_wal";
 
+/// Gives a complete and synced file in `pg_wal` the name of a segment, durably. The startup process may read the segment at any moment.
+pub fn install_segment(file: &Path, name: &str) -> io::Result<()> {
+    fs::rename(file, Path::new(DIR).join(name))?;
+    crate::files::sync_directory(DIR.as_ref())
+}
+
 /// A reader of this node's WAL along the history of `timeline`. It needs no shared memory.
 pub fn own_reader(control: &ControlFile, timeline: Timeline) -> Result<WalReader, String> {
-    let own = history::read(timeline).map_err(|error| error.to_string())?.or_no_ancestors();
+    let own = history::read(timeline).map_err(|error| error.to_string())?;
     WalReader::new(Files::of_system(DIR, control.system_identifier), own)
         .ok_or_else(|| "out of memory".to_owned())
 }

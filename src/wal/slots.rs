@@ -89,7 +89,7 @@ fn can_stream_from(restart: Lsn) -> bool {
 /// `names` gets this server's timeline history, the end of its WAL, and the segment size.
 fn has_files(names: impl Fn(&[HistoryEntry], Lsn, SegmentSize) -> Vec<String>) -> bool {
     let Some(end) = wal_page::end_of_wal() else { return false };
-    history::read(end.timeline).map(history::Stored::or_no_ancestors).is_ok_and(|history| {
+    history::read_as_postgresql(end.timeline).is_ok_and(|history| {
         names(&history, end.lsn, xlog::segment_size()).iter().all(|name| Path::new(DIR).join(name).exists())
     })
 }

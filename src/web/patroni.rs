@@ -229,7 +229,7 @@ pub fn config(seen: &Snapshot) -> Option<Value> {
 pub fn timelines(seen: &Snapshot) -> io::Result<Vec<HistoryEntry>> {
     match seen.server.written {
         Some(written) if !seen.node().is_some_and(|id| seen.is_referee(id)) => {
-            history::read(written.timeline).map(history::Stored::or_no_ancestors)
+            history::read_as_postgresql(written.timeline)
         }
         _ => Ok(Vec::new()),
     }

@@ -28,6 +28,7 @@ pub mod routing;
 mod scan_progress;
 pub mod secret_text;
 pub mod secrets;
+pub mod segment_file;
 mod statefiles;
 pub mod unverified_tls;
 

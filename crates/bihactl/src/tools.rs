@@ -192,6 +192,10 @@ pub struct Failed {
 }
 
 impl Failed {
+    pub fn new(name: &str, status: ExitStatus, said: &str) -> Failed {
+        Failed { name: name.to_owned(), status, said: said.to_owned() }
+    }
+
     /// Its exit status; `None` if a signal has ended it.
     pub fn code(&self) -> Option<i32> {
         self.status.code()

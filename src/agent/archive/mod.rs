@@ -173,7 +173,7 @@ impl Archive {
         // Until replay has passed the segment, a follower's file of that name may be a recycled one.
         self.published = segment.filter(|number| has_histories && size.end(*number) <= end.lsn);
         let written_at = self.published.and_then(|number| {
-            let name = history::file_of(&history::read(end.timeline).ok()?.or_no_ancestors(), number, size)?;
+            let name = history::file_of(&history::read_as_postgresql(end.timeline).ok()?, number, size)?;
             let file = Path::new(wal::DIR).join(name).metadata().ok()?;
             Some(file.mtime() * 1_000_000 + file.mtime_nsec() / 1000)
         });
@@ -317,7 +317,7 @@ impl Archive {
 impl Leadership {
     fn begin(own: NodeId, timeline: Timeline, progress: Option<Progress>) -> io::Result<Self> {
         archive_status::give_unless_placeholder(&archive_status::noted(Note::SetAside)?)?;
-        let history = history::read(timeline)?.or_no_ancestors();
+        let history = history::read_as_postgresql(timeline)?;
         let (inheritance, archived_before) = match progress {
             Some(progress) => (
                 Inheritance::claim(progress, &history, own)?,
@@ -359,7 +359,7 @@ impl Leadership {
 
 /// The first segment that this node lacked, if the report is its own.
 fn first_gap(progress: Progress) -> Option<u64> {
-    let (own, size) = (history::read(progress.term).ok()?.or_no_ancestors(), xlog::segment_size());
+    let (own, size) = (history::read_as_postgresql(progress.term).ok()?, xlog::segment_size());
     let backlog = inheritance::earlier_backlog(progress, &own, guc::node_id(), size);
     Gaps::among(backlog.filter_map(|number| Some((number, history::file_of(&own, number, size)?))))
         .segments()
@@ -368,7 +368,7 @@ fn first_gap(progress: Progress) -> Option<u64> {
 
 fn provide_ends(timeline: Timeline, summarizes: bool) -> io::Result<()> {
     let (directory, size) = (Path::new(wal::DIR), xlog::segment_size());
-    let history = history::read(timeline)?.or_no_ancestors();
+    let history = history::read(timeline)?;
     if !summarizes {
         return partial_segment::restore_names(
             directory,
@@ -397,7 +397,7 @@ fn forget_archived(waiting: &[String], told: &Told, archived: u64, replayed: Pos
     if replayed.timeline != told.term.0 {
         return;
     }
-    let history = history::read(replayed.timeline).map(history::Stored::or_no_ancestors).unwrap_or_default();
+    let history = history::read_as_postgresql(replayed.timeline).unwrap_or_default();
     for name in waiting.iter().filter(|name| is_covered(name, &history, archived)) {
         if let Err(error) = archive_status::note_archived(name) {
             warning!("could not record that \"{name}\" is archived: {error}");

@@ -18,7 +18,7 @@ use crate::wal::archive_status::{self, Note};
 
 /// Returns false if the download is no valid WAL of this history.
 pub fn install(wanted: &Wanted, history: &[HistoryEntry], note: Option<Note>) -> io::Result<bool> {
-    let (directory, download) = (Path::new(DIR), Path::new(DIR).join(DOWNLOAD));
+    let download = Path::new(DIR).join(DOWNLOAD);
     let until_its_timeline = history.iter().filter(|entry| entry.timeline <= wanted.timeline).copied();
     let mut reader = WalReader::new(Files::of_server(DIR), until_its_timeline.collect())
         .ok_or(io::ErrorKind::OutOfMemory)?;
@@ -27,7 +27,6 @@ pub fn install(wanted: &Wanted, history: &[HistoryEntry], note: Option<Note>) ->
         return Ok(false);
     }
     archive_status::set_note(&wanted.name, note)?;
-    fs::rename(download, directory.join(&wanted.name))?;
-    sync_directory(directory)?;
+    crate::wal::install_segment(&download, &wanted.name)?;
     Ok(true)
 }

@@ -117,7 +117,7 @@ impl OwedWal {
 /// The node's role and history may have changed since the fetch was planned.
 fn install_with_note(wanted: &Wanted, archive: &Archive) -> io::Result<bool> {
     let end = wal_page::end_of_wal().ok_or_else(|| io::Error::other("the end of the WAL is unknown"))?;
-    let own = history::read(end.timeline)?.or_no_ancestors();
+    let own = history::read(end.timeline)?;
     let is_for_archive =
         history::file_of(&own, wanted.number, xlog::segment_size()).as_ref() == Some(&wanted.name);
     let note = if is_for_archive { archive.note_for_fetched(wanted.number, &own) } else { Some(Note::Done) };
@@ -140,7 +140,7 @@ fn plan(status: &Status, unarchived: Option<Lsn>, gaps: &BTreeSet<u64>) -> Optio
     if from.is_none() && gaps.is_empty() {
         return None;
     }
-    let own = history::read(end.timeline).ok()?.or_no_ancestors();
+    let own = history::read(end.timeline).ok()?;
     let retained = from.into_iter().flat_map(|from| history::files_for_sender(&own, from, complete, size));
     let names: BTreeSet<String> =
         retained.chain(gaps.iter().filter_map(|number| history::file_of(&own, *number, size))).collect();

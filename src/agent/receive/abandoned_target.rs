@@ -28,7 +28,7 @@ pub fn restart_if_needed(status: &Status) -> Result<(), String> {
     // PostgreSQL's search for the newest timeline also ends at the first missing file.
     let newer = (target + 1..).take_while(|timeline| Path::new(&history::path(*timeline)).exists());
     let Some(newest) = newer.last().filter(|newest| *newest <= status.term.0) else { return Ok(()) };
-    let chain = history::read(newest).map_err(|error| error.to_string())?.or_no_ancestors();
+    let chain = history::read_as_postgresql(newest).map_err(|error| error.to_string())?;
     if history::contains(&chain, replayed) && chain.iter().all(|entry| entry.timeline != target) {
         force::restart(
             Reason::WrongTimeline,

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use biha_core::wal::{PARTIAL, SegmentSize};
+use biha_core::wal::{PARTIAL, PageHeader, SegmentSize};
 use biha_core::{HistoryEntry, NodeId, Position, Timeline};
 
 use crate::files::sync_directory;
@@ -37,7 +37,7 @@ pub fn copy(
     };
     let chain = match &text {
         Some(text) => history::parse(until.timeline, &String::from_utf8_lossy(text)),
-        None => history::read(until.timeline).map(history::Stored::or_no_ancestors).ok(),
+        None => history::read(until.timeline).ok(),
     };
     let chain = chain.ok_or_else(|| format!("file {name} of node {from} is not valid"))?;
     if !history::contains(&chain, end) {
@@ -127,6 +127,10 @@ impl Segment<'_> {
         });
         let theirs = query::read_files(from, &parts, is_superseded)?.into_iter().flatten().next();
         let theirs = theirs.ok_or_else(|| format!("node {from} does not have segment {name}"))?;
+        // A recycled file has the name of this segment too, and must not replace the page in which this node's WAL ends.
+        if PageHeader::parse(&theirs).is_some_and(|header| header.address.0 != start + offset) {
+            return Err(format!("node {from} does not have segment {name}"));
+        }
         let content = [own, theirs].concat();
         let write = |name: &str, content: &[u8]| {
             write_segment(name, content).map_err(|e| format!("could not write segment {name}: {e}"))
@@ -151,7 +155,7 @@ impl Segment<'_> {
         let length = end.lsn.0.saturating_sub(self.size.start(self.number).0) / PAGE * PAGE;
         let mut beginning = vec![0; usize::try_from(length).unwrap_or(0)];
         if length > 0 {
-            let own = history::read(end.timeline)?.or_no_ancestors();
+            let own = history::read(end.timeline)?;
             let name = history::file_of(&own, self.number, self.size).unwrap_or_default();
             File::open(Path::new(wal::DIR).join(name))?.read_exact_at(&mut beginning, 0)?;
         }
@@ -170,6 +174,5 @@ pub fn write_segment(name: &str, content: &[u8]) -> io::Result<()> {
     let zeros = vec![0; usize::try_from(xlog::segment_size().bytes() - written).unwrap_or(0)];
     file.write_all_at(&zeros, written)?;
     file.sync_all()?;
-    fs::rename(&unfinished, directory.join(name))?;
-    sync_directory(directory)
+    wal::install_segment(&unfinished, name)
 }

@@ -21,7 +21,7 @@ pub fn abandon(end: Position, chain: &[HistoryEntry]) -> Result<(), String> {
         return Ok(());
     }
     let failed = |error: io::Error| format!("could not abandon the incomplete WAL record at {end}: {error}");
-    let own = history::read(end.timeline).map_err(failed)?.or_no_ancestors();
+    let own = history::read(end.timeline).map_err(failed)?;
     let mut reader = WalReader::new(Files::of_server(wal::DIR), own).ok_or("out of memory")?;
     let size = xlog::segment_size();
     if let Some(page) = reader.failing_page(end.lsn).filter(|page| *page > end.lsn && size.is_boundary(*page))

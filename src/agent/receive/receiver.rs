@@ -85,7 +85,7 @@ impl Receiver {
         self.complete_begun_segments(end.position)?;
         let complete = if end.complete { ", at a shutdown checkpoint" } else { "" };
         AGENT.log(&format!("stopped receiving WAL at {}{complete} ({steps})", end.position));
-        let history = newest_timelines(history::read(end.position.timeline)?.or_no_ancestors());
+        let history = newest_timelines(history::read_as_postgresql(end.position.timeline)?);
         Ok(OrderResult::Stopped { position: end.position, complete: end.complete, max_timeline, history })
     }
 
@@ -158,7 +158,7 @@ impl Receiver {
             // The WAL is verified even if the order was superseded, because the next order reports its end.
             stop_walreceiver_unless(|| false)?;
             end::verify_fetched(end)?;
-            incomplete_record::abandon(end, &history::read(until.timeline)?.or_no_ancestors())?;
+            incomplete_record::abandon(end, &history::read(until.timeline)?)?;
             match fetched {
                 Ok(()) => {
                     AGENT.log(&format!("fetched the WAL from {end} to {until} from node {from} ({steps})"));
@@ -368,7 +368,7 @@ impl Receiver {
         let is_needed = self.following.as_ref().is_some_and(Following::uses_archive);
         let Some(replayed) = recovery::replayed().filter(|_| is_needed) else { return (true, None) };
         // A leader sends its history file before any WAL, also if it has no WAL for this node.
-        let chain = history::read(status.term.0).map(history::Stored::or_no_ancestors).unwrap_or_default();
+        let chain = history::read_as_postgresql(status.term.0).unwrap_or_default();
         let command = if history::contains(&chain, replayed) {
             recovery::restore_command(paths::SERVER_CONF)
         } else {

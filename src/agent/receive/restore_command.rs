@@ -46,7 +46,7 @@ pub fn limited(command: &str, history: &[HistoryEntry], from: Timeline, segment_
 /// seen before. Recovery reads ahead by a number of records (`recovery_prefetch`), so it can restore many nearly empty segments while its
 /// position does not move.
 pub fn restored(timeline: Timeline, known: Lsn) -> Option<Lsn> {
-    let (size, chain) = (xlog::segment_size(), history::read(timeline).ok()?.or_no_ancestors());
+    let (size, chain) = (xlog::segment_size(), history::read_as_postgresql(timeline).ok()?);
     let is_present = |number: &u64| {
         history::file_of(&chain, *number, size).is_some_and(|name| {
             matches!(

@@ -52,7 +52,7 @@ impl Stream {
             State::Idle | State::Streaming { .. } => return Ok(()),
             State::Waiting(ended) => ended,
         };
-        let chain = history::read(self.target)?.or_no_ancestors();
+        let chain = history::read_as_postgresql(self.target)?;
         if !history::contains(&chain, self.from) {
             return Err(
                 format!("the history of timeline {} does not contain {}", self.target, self.from).into()

@@ -24,7 +24,7 @@ pub fn replay_past(
     let Some(status) = board::status().filter(|status| !status.config.two_leaders_possible()) else {
         return Ok(None);
     };
-    let chain = history::read(end.timeline).map_err(|error| error.to_string())?.or_no_ancestors();
+    let chain = history::read(end.timeline).map_err(|error| error.to_string())?;
     let size = xlog::segment_size();
     // The record may continue in the next segment.
     for lsn in

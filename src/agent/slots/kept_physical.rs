@@ -204,7 +204,7 @@ impl KeptPhysicalSlots {
 /// When this node opened the timeline, if another node had led until then. The answer comes from files, so that a restart between the
 /// creation of a slot and the promotion makes no difference.
 fn followed_until(timeline: Timeline) -> Option<SystemTime> {
-    let parent = history::read(timeline).ok()?.or_no_ancestors().iter().rev().nth(1)?.timeline;
+    let parent = history::read_as_postgresql(timeline).ok()?.iter().rev().nth(1)?.timeline;
     kept_slots::leader_of(parent).filter(|leader| *leader != guc::node_id())?;
     Path::new(&history::path(timeline)).metadata().ok()?.modified().ok()
 }

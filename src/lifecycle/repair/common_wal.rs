@@ -30,7 +30,7 @@ impl CommonWal {
     /// `checkpoint` is the last one before the fork, if pg_rewind has found it soon.
     pub fn find(fork: Position, checkpoint: Option<Position>, control: &ControlFile) -> Option<CommonWal> {
         let segment_size = xlog::segment_size();
-        let history = wal::history::read(control.timeline).ok()?.or_no_ancestors();
+        let history = wal::history::read(control.timeline).ok()?;
         let of_fork = segment_size.containing(fork.lsn);
         let own_file = |number: u64| {
             let name = wal::history::file_of(&history, number, segment_size)?;

@@ -24,8 +24,6 @@ use crate::wal::{self, history};
 
 /// The greatest number of sets that are kept at a time.
 const MAX_SETS: usize = 5;
-/// Offset of `XLogPageHeaderData.xlp_pageaddr`: where in the WAL a segment's first page belongs.
-const PAGE_ADDRESS: u64 = 8;
 
 /// An operator has stopped the server meanwhile.
 pub struct Stopped;
@@ -57,9 +55,7 @@ pub fn remove_unneeded(kept: Option<&Kept>) {
 
 fn keep(what: &str, data: &Path, timeline: Timeline, fork: Position) -> Result<Option<Kept>, Stopped> {
     let keeper = Keeper { data, segment_size: xlog::segment_size(), limit: limit() };
-    let own = history::read_in(&data.join(wal::DIR), timeline)
-        .map(history::Stored::or_no_ancestors)
-        .map_err(|e| e.to_string());
+    let own = history::read_in(&data.join(wal::DIR), timeline).map_err(|e| e.to_string());
     match own.and_then(|own| keeper.copy_after(&own, fork)) {
         Ok(kept) => {
             for path in kept.removed() {
@@ -191,17 +187,10 @@ impl Keeper<'_> {
         (size.containing(fork.lsn)..)
             .map_while(|number| {
                 let name = history::file_of(own, number, size)?;
-                Self::has_wal(&directory.join(&name), size.start(number).0).then_some(name)
+                let header = biha_io::segment_file::header_at(&directory.join(&name), size.start(number));
+                matches!(header, Ok(Some(_))).then_some(name)
             })
             .collect()
-    }
-
-    /// Does this segment hold the WAL that begins at `start`? PostgreSQL makes segments in advance, and gives old ones
-    /// a new name for later use.
-    fn has_wal(segment: &Path, start: u64) -> bool {
-        let mut address = [0; 8];
-        let read = File::open(segment).and_then(|f| f.read_exact_at(&mut address, PAGE_ADDRESS));
-        read.is_ok() && u64::from_ne_bytes(address) == start
     }
 
     /// Removes what earlier attempts have left, and as many of the oldest sets as the new one needs. They stay if there

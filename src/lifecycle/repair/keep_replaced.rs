@@ -128,7 +128,7 @@ impl Overwritten {
         for directory in directories::with(TRANSACTION_STATE).map(Path::new) {
             whole.extend(entries(directory)?.iter().map(|name| directory.join(name)));
         }
-        let own = history::read(end.timeline)?.or_no_ancestors();
+        let own = history::read(end.timeline)?;
         let segments = history::files_between(&own, common.redo, end.lsn, xlog::segment_size());
         let histories = own.iter().map(|entry| history::file_name(entry.timeline));
         whole.extend(histories.chain(segments).map(|name| Path::new(wal::DIR).join(name)));

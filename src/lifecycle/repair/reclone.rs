@@ -259,9 +259,7 @@ fn keep_slots_and_wal(
     data: &Path,
     end: Position,
 ) -> Result<Option<Kept>, Failure> {
-    let read = |data: &Path, timeline| {
-        history::read_in(&data.join(wal::DIR), timeline).map(history::Stored::or_no_ancestors)
-    };
+    let read = |data: &Path, timeline| history::read_in(&data.join(wal::DIR), timeline);
     let histories = read(data, end.timeline).and_then(|own| Ok((own, read(new, timeline)?)));
     let fork = histories.map(|(own, leader)| history::fork(&own, end.lsn, &leader)).unwrap_or_else(|error| {
         warn_could_not("check whether there is WAL that only this node has", &error);

@@ -47,7 +47,7 @@ impl Source<'_> {
         {
             return Ok(());
         }
-        let own = history::read(end.timeline).map_err(not_checked)?.or_no_ancestors();
+        let own = history::read(end.timeline).map_err(not_checked)?;
         let file = format!("pg_read_binary_file('{}')", history::path(timeline));
         let text: String =
             self.value(&format!("encode({file}, 'escape')")).map_err(|why| not_checked(text_of(why)))?;

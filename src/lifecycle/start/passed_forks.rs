@@ -23,11 +23,8 @@ pub fn remove_histories() -> io::Result<Vec<String>> {
     let replayed = Position { timeline: file.timeline, lsn: file.min_recovery };
     // PostgreSQL takes the last of the consecutive timelines. It reports a file that cannot be read.
     let newer = (file.timeline + 1..).take_while(|timeline| Path::new(&history::path(*timeline)).exists());
-    let chains: Vec<_> = newer
-        .map(|timeline| {
-            (timeline, history::read(timeline).map(history::Stored::or_no_ancestors).unwrap_or_default())
-        })
-        .collect();
+    let chains: Vec<_> =
+        newer.map(|timeline| (timeline, history::read(timeline).unwrap_or_default())).collect();
     let is_passed =
         |pair: &[HistoryEntry]| pair[0].timeline == replayed.timeline && pair[1].fork < replayed.lsn;
     if !chains.last().is_some_and(|(_, chain)| chain.windows(2).any(is_passed)) {

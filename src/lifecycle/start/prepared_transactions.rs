@@ -47,9 +47,9 @@ fn next_transaction() -> io::Result<Option<u64>> {
     let checkpoint = Position { timeline: start.timeline, lsn: start.checkpoint };
     // Like recovery, this reads the newest timeline's files, since those of an older one may be gone.
     let newer = history::timelines()?.into_iter().rev().filter(|number| *number > checkpoint.timeline);
-    let chains = newer.filter_map(|number| history::read(number).map(history::Stored::or_no_ancestors).ok());
+    let chains = newer.filter_map(|number| history::read_as_postgresql(number).ok());
     let chains = chains.filter(|chain| history::contains(chain, checkpoint));
-    let mut chains = chains.chain([history::read(checkpoint.timeline)?.or_no_ancestors()]);
+    let mut chains = chains.chain([history::read_as_postgresql(checkpoint.timeline)?]);
     Ok(chains.find_map(|chain| {
         let checkpoint = WalReader::new(Files::of_server(wal::DIR), chain)?.checkpoint_at(checkpoint.lsn)?;
         Some(checkpoint.next_transaction)

@@ -26,7 +26,7 @@ pub fn remove(wal: &Path, known: Timeline, segment_size: SegmentSize) -> io::Res
     let mut removed = Vec::new();
     for timeline in newer {
         // If the history cannot be read, PostgreSQL will report that.
-        let Ok(chain) = history::read_in(wal, timeline).map(history::Stored::or_no_ancestors) else {
+        let Ok(chain) = history::read_in(wal, timeline) else {
             continue;
         };
         if let Some(segment) = BegunSegment::find(wal, &chain, Lsn(u64::MAX), segment_size)? {

@@ -1,10 +1,12 @@
 //! The layout of the WAL: segments, their file names, and timeline histories. The extension and bihactl share these pure functions.
 
 pub mod history;
+mod page_header;
 mod recovery_start;
 pub mod retention;
 mod segment;
 
+pub use self::page_header::{LONG_PAGE_HEADER, PageHeader, SHORT_PAGE_HEADER, SegmentHeader};
 pub use self::recovery_start::RecoveryStart;
 pub use self::segment::{PARTIAL, SegmentName, SegmentSize, timeline_of_file};
 use crate::{Lsn, Position, Timeline};

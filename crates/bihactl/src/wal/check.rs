@@ -1,16 +1,15 @@
 //! Reads WAL files one after the other, as a recovery would, and says what is wrong with them. pg_waldump checks the records.
 
-use std::fs::{self, File};
-use std::io::Read;
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use biha_core::wal::{SegmentSize, history};
+use biha_core::wal::{LONG_PAGE_HEADER, SegmentHeader, SegmentSize, history};
 use biha_core::{HistoryEntry, Lsn, Timeline};
 use tempfile::TempDir;
 
-use crate::message_texts::PG_WALDUMP_ERRORS;
-use crate::tools::{Show, Tools, run};
+use super::dump::{DumpEnd, WalDump};
+use crate::tools::Tools;
 use crate::ui;
 
 /// The result if there is no fault.
@@ -19,8 +18,6 @@ pub const WHOLE: &str = "a recovery would find all WAL";
 pub const WHOLE_WITHOUT_ARCHIVE: &str = "the node's own WAL is sound; no archive was checked";
 /// So many bytes are read by one pg_waldump. An archive's files need as much disk space in the directory for temporary files.
 const TOGETHER: u64 = 256 << 20;
-/// Length of the header with which a WAL file begins (`SizeOfXLogLongPHD`).
-const HEADER: usize = 40;
 
 /// The WAL that a server has written or replayed, and where each part of it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,20 +47,15 @@ impl Wal {
     }
 
     /// What is wrong with the header of a segment's file.
-    fn fault(&self, segment: u64, header: &[u8; HEADER]) -> Option<String> {
-        let number = |at: usize, length: usize| {
-            let mut bytes = [0; 8];
-            bytes[..length].copy_from_slice(&header[at..at + length]);
-            u64::from_le_bytes(bytes)
-        };
+    fn fault(&self, segment: u64, header: &SegmentHeader) -> Option<String> {
         let begin = self.segment_size.start(segment);
         let owner = history::timeline_at(&self.history, begin).unwrap_or(self.timeline);
-        if number(8, 8) != begin.0 {
-            Some(format!("it begins with the page of {}", Lsn(number(8, 8))))
-        } else if number(24, 8) != self.system_identifier {
+        if header.page.address != begin {
+            Some(format!("it begins with the page of {}", header.page.address))
+        } else if header.system_identifier != self.system_identifier {
             Some("it is from another database system".to_owned())
-        } else if number(4, 4) != u64::from(owner) {
-            Some(format!("it begins on timeline {} and not {owner}", number(4, 4)))
+        } else if header.page.timeline != owner {
+            Some(format!("it begins on timeline {} and not {owner}", header.page.timeline))
         } else {
             None
         }
@@ -125,13 +117,11 @@ pub fn check(
 impl Wal {
     fn fault_of_file(&self, segment: u64, path: &Path) -> Result<Option<String>> {
         let could_not = || format!("could not read \"{}\"", path.display());
-        let mut file = File::open(path).with_context(could_not)?;
-        let length = file.metadata().with_context(could_not)?.len();
+        let length = fs::metadata(path).with_context(could_not)?.len();
         if length != self.segment_size.bytes() {
             return Ok(Some(format!("it has {length} bytes and not {}", self.segment_size.bytes())));
         }
-        let mut header = [0; HEADER];
-        file.read_exact(&mut header).with_context(could_not)?;
+        let header = biha_io::segment_file::header(path).with_context(could_not)?.with_context(could_not)?;
         Ok(self.fault(segment, &header))
     }
 }
@@ -157,17 +147,14 @@ impl Window<'_> {
         let end = size.end(*last).min(self.wal.end);
         let mut next = *first;
         // Where there is nothing behind a file's header there is no record.
-        while size.start(next).0 + (HEADER as u64) < end.0 {
-            let begin = size.start(next);
-            let mut command = self.tools.command("pg_waldump");
-            command.arg("-q").arg("-p").arg(self.directory.path());
-            command.args(["-t", &self.wal.timeline.to_string()]);
-            command.args(["-s", &begin.to_string(), "-e", &end.to_string()]);
-            let Err(error) = run(&mut command, Show::Failure) else { return Ok(()) };
-            crate::interrupt::check()?;
-            let (fault, at) = fault_and_place(&format!("{error:#}"));
-            let damaged = at.map_or(next, |at| size.containing(at)).max(next);
-            faults.push(format!("{}: {fault}", self.wal.file(damaged)));
+        while size.start(next).0 + LONG_PAGE_HEADER < end.0 {
+            let dump = WalDump::new(self.tools, self.directory.path(), size.start(next));
+            let DumpEnd::InvalidRecord(record) = dump.on_timeline(self.wal.timeline).until(end).check()?
+            else {
+                return Ok(());
+            };
+            let damaged = record.position.map_or(next, |at| size.containing(at)).max(next);
+            faults.push(format!("{}: {}", self.wal.file(damaged), record.message));
             next = damaged + 1;
         }
         Ok(())
@@ -181,15 +168,6 @@ impl Window<'_> {
         }
         Ok(())
     }
-}
-
-/// What pg_waldump says is wrong, and the position that it names last.
-fn fault_and_place(said: &str) -> (String, Option<Lsn>) {
-    let line =
-        said.lines().find_map(|line| PG_WALDUMP_ERRORS.iter().find_map(|prefix| line.strip_prefix(prefix)));
-    let fault = line.unwrap_or(said).trim();
-    let place = fault.split([' ', ',', ':']).rev().find_map(|word| word.parse().ok());
-    (fault.to_owned(), place)
 }
 
 #[cfg(test)]
@@ -233,23 +211,11 @@ mod tests {
     }
 
     #[test]
-    fn pg_waldump_names_the_damaged_record() {
-        let said = "pg_waldump failed (exit status: 1)\npg_waldump: error: error in WAL record at 0/A018648: incorrect \
-                    resource manager data checksum in record at 0/A018688\n";
-        let (fault, place) = fault_and_place(said);
-        assert!(fault.starts_with("error in WAL record at 0/A018648: incorrect"), "{fault}");
-        assert_eq!(place, Some(Lsn(0xA01_8688)));
-        assert_eq!(fault_and_place("could not run pg_waldump").1, None);
-    }
-
-    #[test]
     fn the_header_tells_whose_a_file_is() {
-        let header = |timeline: u32, at: u64, system: u64| {
-            let mut bytes = [0; HEADER];
-            bytes[4..8].copy_from_slice(&timeline.to_le_bytes());
-            bytes[8..16].copy_from_slice(&at.to_le_bytes());
-            bytes[24..32].copy_from_slice(&system.to_le_bytes());
-            bytes
+        let header = |timeline: u32, at: u64, system_identifier: u64| SegmentHeader {
+            page: biha_core::wal::PageHeader { timeline, address: Lsn(at), continuation: None },
+            system_identifier,
+            segment_size: SIZE as u32,
         };
         // Timeline 3 begins within this segment.
         assert_eq!(wal().fault(3, &header(1, 3 * SIZE, 7)), None);

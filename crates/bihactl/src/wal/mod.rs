@@ -2,6 +2,7 @@
 
 pub mod archive;
 pub mod check;
+pub mod dump;
 pub mod last_record;
 pub mod target;
 pub mod timeline;

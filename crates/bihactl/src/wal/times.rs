@@ -9,6 +9,7 @@ use biha_core::Position;
 use biha_core::wal::SegmentSize;
 
 use super::archive::Archive;
+use super::dump::WalDump;
 use crate::interrupt;
 use crate::local_server::LocalServer;
 use crate::tools::{Failed, Show, Tools, run};
@@ -71,16 +72,16 @@ pub fn first_time(
     while archive.fetch_to(&size.file_name(from.timeline, segment), &path(segment))? {
         // A record can begin in the previous file.
         window.push_back(segment);
-        let mut command = tools.command("pg_waldump");
-        command.env("TZ", "UTC").args(["-r", "Transaction", "-r", "XLOG", "-p"]).arg(directory.path());
-        command.args(["-t", &from.timeline.to_string(), "-e", &size.end(segment).to_string()]);
-        command.args(["-s", &size.start(window[0]).max(from.lsn).to_string()]);
-        // pg_waldump fails at the end of a timeline's WAL, after it has listed the records.
-        let listed = run(&mut command, Show::Failure)
-            .or_else(|error| error.downcast::<Failed>().map(|failed| failed.to_string()))?;
-        interrupt::check()?;
-        if let Some(time) = listed.lines().find_map(time_of_record) {
-            return Ok(Some(time));
+        let dump = WalDump::new(tools, directory.path(), size.start(window[0]).max(from.lsn))
+            .on_timeline(from.timeline)
+            .until(size.end(segment))
+            .of_resource_manager("Transaction")
+            .of_resource_manager("XLOG");
+        let mut first = None;
+        // An invalid record is normal at the end of a timeline's WAL.
+        dump.list(|line| first = first.take().or_else(|| time_of_record(line)))?;
+        if first.is_some() {
+            return Ok(first);
         }
         if window.len() > 1 {
             window.pop_front().map_or(Ok(()), |oldest| fs::remove_file(path(oldest)))?;

@@ -20,10 +20,6 @@ use crate::pg::walreader::{Files, WalReader};
 use crate::wal::end::{self, End};
 use crate::wal::history;
 
-/// Offsets in the header of a segment's first page (`XLogLongPageHeaderData`): the system identifier, and the segment's
-/// size.
-const SYSTEM_IDENTIFIER: u64 = 24;
-const SEGMENT_SIZE: u64 = 32;
 const START: &str = "start";
 /// Zeros are written in pieces of this size.
 const ZEROS: [u8; 8192] = [0; 8192];
@@ -71,7 +67,7 @@ impl ReceivedWal {
         segments: &[SegmentName],
         timeline: Timeline,
     ) -> Result<Option<End>, String> {
-        let chain = history::read_in(&self.directory, timeline).map_err(|e| e.to_string())?.or_no_ancestors();
+        let chain = history::read_as_postgresql_in(&self.directory, timeline).map_err(|e| e.to_string())?;
         let mut reader = WalReader::new(files.clone(), chain.clone()).ok_or("out of memory")?;
         let last = segments.iter().filter(|segment| segment.timeline == timeline).map(|s| s.number).max();
         // The last record may begin in an earlier segment than the one in which the WAL ends.
@@ -129,17 +125,11 @@ impl ReceivedWal {
 
     /// What a segment's header says; `None` for a new segment, which is empty or has only zeros.
     fn read_header(&self, path: &Path) -> io::Result<Option<Files>> {
-        let file = File::open(path)?;
-        let (mut identifier, mut size) = ([0; 8], [0; 4]);
-        match file.read_exact_at(&mut size, SEGMENT_SIZE) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-            read => read?,
-        }
-        file.read_exact_at(&mut identifier, SYSTEM_IDENTIFIER)?;
-        Ok(SegmentSize::new(u32::from_ne_bytes(size).into()).map(|segment_size| Files {
+        let Some(header) = biha_io::segment_file::header(path)? else { return Ok(None) };
+        Ok(SegmentSize::new(header.segment_size.into()).map(|segment_size| Files {
             directory: self.directory.clone(),
             segment_size,
-            system_identifier: u64::from_ne_bytes(identifier),
+            system_identifier: header.system_identifier,
             has_partial: true,
         }))
     }
@@ -202,7 +192,7 @@ impl ReceivedWal {
     /// Where this history has diverged from the position in the file `start`; `None` if it has not, or if a history file is missing.
     fn fork_before_start(&self, history: &[HistoryEntry]) -> io::Result<Option<Position>> {
         let start = self.start().map_err(io::Error::other)?;
-        let own = history::read_in(&self.directory, start.timeline)?.or_no_ancestors();
+        let own = history::read_as_postgresql_in(&self.directory, start.timeline)?;
         Ok(history::fork(&own, start.lsn, history).filter(|_| own.first() == history.first()))
     }
 
@@ -310,10 +300,12 @@ mod tests {
     fn with(names: &[&str]) -> (tempfile::TempDir, ReceivedWal) {
         let directory = tempfile::tempdir().unwrap();
         for name in names {
-            let mut content = vec![1; MB as usize];
-            content[SEGMENT_SIZE as usize..][..4].copy_from_slice(&(MB as u32).to_ne_bytes());
-            content[8..16].copy_from_slice(&SIZE.start(SIZE.number_in(name).unwrap()).0.to_ne_bytes());
-            content[16..20].copy_from_slice(&100_u32.to_ne_bytes());
+            let address = SIZE.start(SIZE.number_in(name).unwrap());
+            let page = biha_core::wal::PageHeader { timeline: 1, address, continuation: Some(100) };
+            let header =
+                biha_core::wal::SegmentHeader { page, system_identifier: 1, segment_size: MB as u32 };
+            let mut content = header.encode(1, 8192);
+            content.resize(MB as usize, 1);
             fs::write(directory.path().join(name), content).unwrap();
         }
         let wal = ReceivedWal { directory: directory.path().into() };

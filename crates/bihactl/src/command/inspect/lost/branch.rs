@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use biha_core::wal::{SegmentSize, history};
 use biha_core::{HistoryEntry, Lsn, Position, Timeline, history_file_name};
 use biha_pgdata::paths;
@@ -13,7 +13,7 @@ use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
 use crate::outcome::refused;
 use crate::sql::require_leader;
-use crate::tools::{self, Show};
+use crate::wal::dump::{DumpEnd, WalDump};
 use crate::wal::timeline::history_of_primary;
 use crate::{files, ui};
 
@@ -42,9 +42,9 @@ impl Branch {
             let timeline = control.timeline()?;
             let directory = node.pgdata.join("pg_wal");
             let history = read_history(&directory, timeline)?;
-            let fork = history::fork(&history, Lsn(u64::MAX), &leaders)
-                .filter(|fork| fork.timeline < timeline || has_record(node, &directory, *fork, segment_size));
-            if let Some(fork) = fork {
+            if let Some(fork) = history::fork(&history, Lsn(u64::MAX), &leaders)
+                && (fork.timeline < timeline || has_record(node, &directory, fork, segment_size)?)
+            {
                 return Ok(Branch {
                     directory,
                     is_saved: false,
@@ -85,19 +85,29 @@ fn leader(node: &LocalServer) -> Result<((String, u16), Vec<HistoryEntry>)> {
 
 fn read_history(directory: &Path, timeline: Timeline) -> Result<Vec<HistoryEntry>> {
     let file = directory.join(history_file_name(timeline));
-    history::parse(timeline, &files::read_text(&file)?.unwrap_or_default())
+    let text = files::read_text(&file)?;
+    if text.is_none() && timeline > 1 {
+        bail!("the timeline history file \"{}\" is missing", file.display());
+    }
+    history::parse(timeline, &text.unwrap_or_default())
         .with_context(|| format!("\"{}\" is invalid", file.display()))
 }
 
 /// A node that is merely behind has no record at the fork.
-fn has_record(node: &LocalServer, directory: &Path, at: Position, size: SegmentSize) -> bool {
-    let mut command = node.tools.command("pg_waldump");
-    command.arg("-p").arg(directory).args(["-n", "1", "-s", &at.lsn.to_string()]);
-    // Without a file's name, pg_waldump reads the segment size from any file, and fails on a preallocated one. The record may continue in
-    // the next segment.
-    let [first, next] = [0, 1].map(|offset| size.file_name(at.timeline, size.containing(at.lsn) + offset));
-    command.arg(first).args(directory.join(&next).exists().then_some(next));
-    tools::run(&mut command, Show::Failure).is_ok()
+fn has_record(node: &LocalServer, directory: &Path, at: Position, size: SegmentSize) -> Result<bool> {
+    let segment = size.containing(at.lsn);
+    let first = size.file_name(at.timeline, segment);
+    // pg_waldump has one exit status for a missing record and for a file that it may not read.
+    if biha_io::segment_file::header_at(&directory.join(&first), size.start(segment))?.is_none() {
+        return Ok(false);
+    }
+    let mut dump = WalDump::new(&node.tools, directory, at.lsn).first_record_only().in_file(&first);
+    // The record may continue in the next segment.
+    let next = size.file_name(at.timeline, segment + 1);
+    if directory.join(&next).exists() {
+        dump = dump.in_file(&next);
+    }
+    Ok(matches!(dump.list(|_| {})?, DumpEnd::Complete))
 }
 
 /// The timeline and the fork in the name of a directory (`src/wal/lost.rs`).

@@ -237,13 +237,6 @@ impl<'a> WorkingCopy<'a> {
             .context("the timeline history is empty")
     }
 
-    /// A recycled segment has the page address (`xlp_pageaddr`) of its former name.
-    fn is_valid(&self, segment: &Path, number: u64) -> bool {
-        let mut address = [0; 8];
-        File::open(segment).and_then(|file| file.read_exact_at(&mut address, 8)).is_ok()
-            && Lsn(u64::from_ne_bytes(address)) == self.branch.segment_size.start(number)
-    }
-
     /// Collects all segments from `first` on, so that they can be examined before they are replayed. `fetch` copies a common segment.
     fn gather_wal(&self, first: u64, fetch: impl Fn(&str, &Path) -> Result<bool>) -> Result<Wal> {
         let Branch { directory: lost, segment_size: size, fork, history, .. } = self.branch;
@@ -258,7 +251,9 @@ impl<'a> WorkingCopy<'a> {
         for number in first.. {
             let name = self.file_of(number)?;
             let (to, is_common) = (wal.join(&name), number < size.containing(fork.lsn));
-            if !is_common && self.is_valid(&lost.join(&name), number) {
+            if !is_common
+                && biha_io::segment_file::header_at(&lost.join(&name), size.start(number))?.is_some()
+            {
                 fs::copy(lost.join(&name), &to)?;
             } else if number > size.containing(fork.lsn) {
                 break;

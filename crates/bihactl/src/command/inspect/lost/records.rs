@@ -13,6 +13,7 @@ use crate::conf::STANDBY_LIMITS;
 use crate::interrupt;
 use crate::outcome::refused;
 use crate::tools::{self, Show, Tools};
+use crate::wal::dump::{DumpEnd, WalDump};
 
 #[derive(Clone, Copy, Debug)]
 pub struct Checkpoint {
@@ -99,32 +100,25 @@ pub struct Wal {
 impl Wal {
     /// Visits the records up to the first invalid record, at which pg_waldump always fails.
     fn scan(&self, from: Lsn, mut visit: impl FnMut(&Record<'_>)) -> Result<()> {
-        let mut child = self.command(from).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-        let lines = child.stdout.take().into_iter().flat_map(|output| BufReader::new(output).split(b'\n'));
-        for line in lines.take_while(|_| !interrupt::requested()) {
-            Record::parse(&String::from_utf8_lossy(&line?)).iter().for_each(&mut visit);
-        }
-        let status = child.wait()?;
-        interrupt::check()?;
-        if status.code().is_none() {
-            bail!("pg_waldump has failed ({status})");
-        }
+        self.dump(from).list(|line| Record::parse(line).iter().for_each(&mut visit))?;
         Ok(())
     }
 
     /// Where a recovery from the checkpoint at this position begins.
     pub fn redo_of(&self, checkpoint: Lsn) -> Result<Lsn> {
-        let line = tools::run(self.command(checkpoint).args(["-n", "1"]), Show::Failure)?;
-        Ok(Record::parse(&line)
-            .and_then(|record| record.checkpoint())
-            .context("the backup's checkpoint is not in the WAL")?
-            .redo)
+        const MISSING: &str = "the backup's checkpoint is not in the WAL";
+        let mut found = None;
+        let end = self.dump(checkpoint).first_record_only().list(|line| {
+            found = found.or(Record::parse(line).and_then(|record| record.checkpoint()));
+        })?;
+        if let DumpEnd::InvalidRecord(record) = end {
+            bail!("{MISSING}: {}", record.message);
+        }
+        Ok(found.context(MISSING)?.redo)
     }
 
-    fn command(&self, from: Lsn) -> Command {
-        let mut command = self.tools.command("pg_waldump");
-        command.arg("-p").arg(&self.directory).args(["-s", &from.to_string()]);
-        command
+    fn dump(&self, from: Lsn) -> WalDump {
+        WalDump::new(&self.tools, &self.directory, from)
     }
 
     /// The last checkpoint in this range.
