@@ -3,10 +3,8 @@
 //!
 //! A trial start answers that: PostgreSQL itself goes as far as it can without becoming a server
 //! (`postgres -C shared_memory_size`). It reads all settings, checks the control file and the data directory's rights, loads
-//! the libraries and the certificates. It does that in a [`stage`], as the data directory is locked. What PostgreSQL would
+//! the libraries and the certificates. It does that in a [`TrialStage`], as the data directory is locked. What PostgreSQL would
 //! do only later, biha checks within the trial ([`trial`](crate::lifecycle::trial)).
-
-mod stage;
 
 use std::env;
 use std::ffi::OsString;
@@ -17,9 +15,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use biha_io::trial_stage::TrialStage;
 use pgrx::GucFlags;
 
-use self::stage::Stage;
 use crate::agent::slots::kept_logical;
 use crate::files::paths;
 use crate::lifecycle::trial::{ACCEPTS_MISMATCH, CHECKS_MAPS, PROOF, Running, VARIABLE};
@@ -92,7 +90,7 @@ fn try_start(configuration: Option<&[u8]>, rules: &[(RuleFile, &Path)]) -> Resul
     let data = postmaster::data_directory();
     // A file system in memory makes no trial wait for a busy disk.
     let places = ["/dev/shm".into(), env::temp_dir(), data.join(paths::DIR)];
-    let stage = Stage::make(&data, &places).map_err(could_not)?;
+    let stage = TrialStage::mirroring(&data, &places).map_err(could_not)?;
     if let Some(text) = configuration {
         fs::write(stage.configuration(), text).map_err(could_not)?;
     }
@@ -122,7 +120,7 @@ fn try_start(configuration: Option<&[u8]>, rules: &[(RuleFile, &Path)]) -> Resul
 
 /// Makes a start that ends when it can show this setting. Returns the value. The data directory is looked up without the
 /// stage, which needs no lock.
-fn go_through(stage: &Stage, rules: &[(RuleFile, &Path)], setting: &str) -> Result<String, Failure> {
+fn go_through(stage: &TrialStage, rules: &[(RuleFile, &Path)], setting: &str) -> Result<String, Failure> {
     let mut child = command(stage, rules, setting)
         .and_then(|mut c| exec::OwnedChild::start(&mut c))
         .map_err(could_not)?;
@@ -150,7 +148,7 @@ fn could_not(error: io::Error) -> Failure {
     Failure::Unknown(format!("could not check whether the server would start again: {error}"))
 }
 
-fn command(stage: &Stage, rules: &[(RuleFile, &Path)], shown: &str) -> io::Result<Command> {
+fn command(stage: &TrialStage, rules: &[(RuleFile, &Path)], shown: &str) -> io::Result<Command> {
     let line = fs::read(format!("/proc/{}/cmdline", postmaster::pid()))?;
     let mut command = Command::new(postmaster::executable());
     let arguments = line.strip_suffix(b"\0").unwrap_or(&line).split(|byte| *byte == 0).skip(1);

@@ -30,6 +30,7 @@ pub mod secret_text;
 pub mod secrets;
 pub mod segment_file;
 mod statefiles;
+pub mod trial_stage;
 pub mod unverified_tls;
 
 pub use amount::wal_amount;

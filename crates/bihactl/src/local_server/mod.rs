@@ -2,8 +2,11 @@
 //! and stops it.
 
 pub mod arguments;
+pub mod control;
 pub mod debian;
+pub mod progress;
 pub mod service;
+pub mod temporary;
 mod user_objects;
 
 use std::ffi::OsStr;

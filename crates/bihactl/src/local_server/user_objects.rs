@@ -8,9 +8,10 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result};
 
+use super::temporary::single_user;
 use crate::files::{self, BrokenLinks};
 use crate::interrupt;
-use crate::tools::Tools;
+use crate::tools::{Failed, Tools};
 
 /// The lowest OID of a user-defined object (FirstNormalObjectId).
 const FIRST_USER_OID: u32 = 16384;
@@ -55,28 +56,23 @@ fn has_only_catalog_files(pgdata: &Path) -> io::Result<bool> {
 /// Roles, functions, views and large objects have no files, so the catalogs are searched. That happens in single-user mode, on a copy.
 fn has_only_builtin_rows(tools: &Tools, pgdata: &Path) -> Result<bool> {
     let stage = tempfile::Builder::new().prefix("bihactl-unused-").tempdir()?;
-    let (copy, script) = (stage.path().join("data"), stage.path().join("script"));
+    let copy = stage.path().join("data");
     files::copy_tree(pgdata, &copy, BrokenLinks::Skip)?;
     fs::set_permissions(&copy, Permissions::from_mode(0o700))?;
-    fs::write(copy.join("postgresql.conf"), "fsync = off\nexit_on_error = on\nshared_buffers = 8MB\n")?;
+    fs::write(copy.join("postgresql.conf"), "shared_buffers = 8MB\n")?;
     fs::write(copy.join("postgresql.auto.conf"), "")?;
-    // In single-user mode a newline ends the statement.
     let search = format!(
         "DO $$DECLARE catalog regclass; used boolean; BEGIN \
          FOR catalog IN SELECT attrelid FROM pg_attribute JOIN pg_class c ON c.oid = attrelid WHERE attname = 'oid' AND relkind = 'r' LOOP \
          EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE oid >= {FIRST_USER_OID})', catalog) INTO used; \
-         IF used THEN RAISE 'user-defined object in %', catalog; END IF; END LOOP; END$$\n"
+         IF used THEN RAISE 'user-defined object in %', catalog; END IF; END LOOP; END$$"
     );
-    fs::write(&script, search)?;
     for database in DATABASES {
-        let mut postgres = tools.command("postgres");
-        postgres.args(["--single", "-D"]).arg(&copy).arg(database);
-        let status =
-            postgres.stdin(File::open(&script)?).stdout(Stdio::null()).stderr(Stdio::null()).status()?;
-        interrupt::check()?;
-        // Whatever else makes the search fail, the cluster is then not known to be unused.
-        if !status.success() {
-            return Ok(false);
+        match single_user::execute(tools, &copy, database, &[], &search) {
+            Ok(_) => {}
+            // Whatever else makes the search fail, the cluster is then not known to be unused.
+            Err(error) if error.is::<Failed>() => return Ok(false),
+            Err(error) => return Err(error),
         }
     }
     Ok(true)

@@ -2,11 +2,9 @@
 
 mod cluster;
 mod configuration;
-pub mod confinement;
 pub mod control_file;
 mod filesteps;
 pub mod inherited;
-mod progress;
 pub mod restore_mark;
 mod server;
 pub mod staging;
@@ -23,6 +21,7 @@ use biha_core::{ClusterConfig, ClusterId};
 use crate::certs::Certificate;
 use crate::conf::BihaConf;
 use crate::interrupt;
+use crate::local_server::temporary::PrivateServer;
 use crate::local_server::{LocalServer, debian};
 use crate::plan::{Names, NodeSpec, Step};
 use crate::sql::{Client, Login};
@@ -30,8 +29,7 @@ use crate::ui;
 use crate::undo::Undo;
 
 pub use filesteps::wipe;
-pub use progress::ProgressMonitor;
-pub use server::{PrivateServer, Recovery, local_login, start_server, stop, warn_of_unlogged_tables};
+pub use server::{local_login, warn_of_unlogged_tables};
 pub use start_check::{next_settings, start_errors, start_errors_on, start_errors_with, try_start};
 
 /// What all members share, and keep secret.

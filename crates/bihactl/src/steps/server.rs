@@ -12,13 +12,16 @@ use biha_core::confinement::{NewTablespaces, VARIABLE};
 use biha_core::{Mode, NodeId};
 use tempfile::TempDir;
 
-use super::confinement::{self, Links};
-use super::progress::{ProgressMonitor, await_end, await_ready};
 use super::{CommandLine, Work};
 use crate::conf::{Parameters, without_biha};
 use crate::datadir::{self, PRIVATE_PREFIX};
 use crate::hint::{self, bihactl};
+use crate::local_server::control::{
+    STOP_TIMEOUT, check_start_result, cluster, ensure_stopped, expect_running, is_slow, start_server, tail,
+};
 use crate::local_server::debian::DebianCluster;
+use crate::local_server::progress::{ProgressMonitor, await_end};
+use crate::local_server::temporary::{PrivateServer, Purpose};
 use crate::local_server::{LocalServer, service};
 use crate::message_texts::server::FATAL;
 use crate::outcome::refused;
@@ -30,245 +33,11 @@ use crate::tools::{Failed, run_through};
 use crate::undo::Undo;
 use crate::{files, interrupt, pid_file, ui};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a server that restarts in place may be without its postmaster.pid.
-const PID_FILE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long pg_ctl waits for the start of a freshly cloned server.
 const CLONE_START_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a server that shuts down may make no progress.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for the shutdown of a server whose files are going to be put back. Its last checkpoint may have much to write.
-const STOP_TIMEOUT: Duration = Duration::from_secs(600);
-
-/// A server that only this process reaches: its socket is in a directory of mode 0700, and it listens on no
-/// address. biha is inactive, and [`confinement`] keeps the server away from other servers.
-pub struct PrivateServer {
-    directory: TempDir,
-    server: LocalServer,
-    /// The path of its pg_hba.conf below the link [`RULES_ROOT`].
-    hba_file: PathBuf,
-}
-
-/// The link in the private directory that normally leads to [`OWN_RULES`].
-const RULES_ROOT: &str = "root";
-const OWN_RULES: &str = "rules";
-
-/// Settings of a server that recovers without readers. Its log must say why it ends, in English.
-const RECOVERY: [&str; 3] = ["hot_standby=off", "lc_messages=C", "log_min_messages=warning"];
-
-/// How a recovery has ended.
-pub enum Recovery {
-    /// The server accepts writes.
-    Done(PrivateServer),
-    /// It has stopped before. Its log.
-    Broken(String),
-}
-
-impl PrivateServer {
-    pub fn start(server: &LocalServer, timeout: Duration) -> Result<PrivateServer> {
-        let private = PrivateServer::new(server)?;
-        private.launch(timeout, None, &[])?;
-        private.when_ready(timeout)
-    }
-
-    /// Starts it so that [`PrivateServer::hba_mistakes`] can check this file.
-    fn start_checking(server: &LocalServer, timeout: Duration, hba_file: &Path) -> Result<PrivateServer> {
-        let hba_file = fs::canonicalize(hba_file.parent().unwrap_or(hba_file))?
-            .join(hba_file.file_name().unwrap_or_default());
-        let private =
-            PrivateServer { hba_file: hba_file.strip_prefix("/")?.to_owned(), ..PrivateServer::new(server)? };
-        private.launch(timeout, None, &[])?;
-        private.when_ready(timeout)
-    }
-
-    /// The mistakes in the real pg_hba.conf. The server parses the file in its place, because the file can name others by relative paths.
-    pub(super) fn hba_mistakes(&self, session: &mut Client) -> Result<Vec<(i32, String)>> {
-        self.link_rules("/")?;
-        let mistakes = hba_mistakes(session);
-        self.link_rules(OWN_RULES)?;
-        let prefix = self.directory.path().join(RULES_ROOT).display().to_string();
-        Ok(mistakes?.into_iter().map(|(line, text)| (line, text.replace(&prefix, ""))).collect())
-    }
-
-    fn link_rules(&self, target: &str) -> Result<()> {
-        let [staged, link] = ["link", RULES_ROOT].map(|name| self.directory.path().join(name));
-        Ok(symlink(target, &staged).and_then(|()| fs::rename(staged, link))?)
-    }
-
-    /// Starts it with the operator's options and libraries, and with sockets in further directories, which only this user can use.
-    /// The caller keeps biha inactive.
-    pub fn start_with(
-        server: &LocalServer,
-        timeout: Duration,
-        options: &[String],
-        sockets: &[String],
-    ) -> Result<PrivateServer> {
-        let private = PrivateServer::new(server)?;
-        private.launch_with(timeout, options, sockets, &[], None)?;
-        private.when_ready(timeout)
-    }
-
-    /// Starts the recovery of a copy with these settings, and waits until the server accepts readers.
-    pub fn start_recovery(
-        server: &LocalServer,
-        timeout: Duration,
-        settings: &[String],
-    ) -> Result<PrivateServer> {
-        let private = PrivateServer::for_copy(server)?;
-        private.launch(timeout, Some(NewTablespaces::Relocated), settings)?;
-        private.when_ready(timeout)
-    }
-
-    fn when_ready(self, timeout: Duration) -> Result<PrivateServer> {
-        await_ready(&self.server.pgdata, timeout)
-            .with_context(|| format!("the server did not start; its log says:\n{}", tail(&self.log())))?;
-        Ok(self)
-    }
-
-    /// Starts a server that has recovery.signal with these settings, and waits for the end of its recovery, however long that
-    /// takes.
-    pub fn recover(
-        server: &LocalServer,
-        timeout: Duration,
-        tablespaces: NewTablespaces,
-        settings: &[String],
-    ) -> Result<Recovery> {
-        let private = PrivateServer::for_copy(server)?;
-        let mut undo = Undo::default();
-        let to_stop = server.clone();
-        undo.push_needed("stop the server", move || ensure_stopped(&to_stop, STOP_TIMEOUT));
-        let (workers, none) = confinement::NO_WORKERS;
-        let settings =
-            [RECOVERY.map(str::to_owned).as_slice(), &[format!("{workers}={none}")], settings].concat();
-        let started = private.launch(timeout, Some(tablespaces), &settings);
-        let mut progress = ProgressMonitor::new(&server.pgdata, timeout);
-        while !datadir::takes_writes(&server.pgdata)? {
-            if datadir::running(&server.pgdata)?.is_none() {
-                undo.disarm();
-                interrupt::check()?;
-                let log = files::read_text(&private.log())?.unwrap_or_default();
-                if log.contains(FATAL) {
-                    return Ok(Recovery::Broken(log));
-                }
-                started?;
-                bail!("the server has ended; its log says:\n{log}");
-            }
-            // It may wait for the archive as long as it likes, as only the operator knows how long a file takes.
-            progress.poll()?;
-        }
-        undo.disarm();
-        Ok(Recovery::Done(private))
-    }
-
-    fn new(server: &LocalServer) -> Result<PrivateServer> {
-        let directory = tempfile::Builder::new().prefix(PRIVATE_PREFIX).tempdir()?;
-        Ok(PrivateServer { directory, server: server.clone(), hba_file: "hba".into() })
-    }
-
-    /// The callers check their copies earlier, but a command may be resumed after any change.
-    fn for_copy(server: &LocalServer) -> Result<PrivateServer> {
-        confinement::require_library(server)?;
-        confinement::require_own_directory(server)?;
-        Links::of_copy(&server.pgdata)?.refuse_shared(None)?;
-        PrivateServer::new(server)
-    }
-
-    fn log(&self) -> PathBuf {
-        self.directory.path().join("log")
-    }
-
-    /// The last lines of its log.
-    pub fn log_tail(&self) -> String {
-        tail(&self.log())
-    }
-
-    /// `recovery` is given for a copy, and says where its replay creates tablespaces.
-    fn launch(&self, timeout: Duration, recovery: Option<NewTablespaces>, more: &[String]) -> Result<()> {
-        let configured = self.server.setting("shared_preload_libraries")?;
-        let mut libraries = without_biha(&configured);
-        if recovery.is_some() {
-            // Another library may insist on being loaded first.
-            libraries += if libraries.is_empty() { "biha" } else { ", biha" };
-        }
-        let options = ["-c".to_owned(), format!("shared_preload_libraries={libraries}")];
-        self.launch_with(timeout, &options, &[], more, recovery)
-    }
-
-    /// `options` yield to the settings that make the server private, and these to `more`.
-    fn launch_with(
-        &self,
-        timeout: Duration,
-        options: &[String],
-        sockets: &[String],
-        more: &[String],
-        recovery: Option<NewTablespaces>,
-    ) -> Result<()> {
-        let PrivateServer { directory, server, hba_file } = self;
-        fs::create_dir_all(directory.path().join(OWN_RULES).join(hba_file.parent().unwrap_or(hba_file)))?;
-        self.link_rules(OWN_RULES)?;
-        let hba = directory.path().join(RULES_ROOT).join(hba_file);
-        fs::write(&hba, "local all all trust\n")?;
-        let sockets = [&[directory.path().display().to_string()], sockets].concat();
-        let overrides = [
-            "listen_addresses=".to_owned(),
-            format!("unix_socket_directories={}", sockets.join(",")),
-            "unix_socket_permissions=0700".to_owned(),
-            format!("hba_file={}", hba.display()),
-        ];
-        let mut options = [&server.options(), options].concat();
-        let confining = confinement::SETTINGS.into_iter().chain(recovery.map(|_| confinement::NO_ARCHIVING));
-        let confining = confining.map(|(name, value)| format!("{name}={value}"));
-        let settings = overrides.into_iter().chain(confining).chain(more.iter().cloned());
-        options.extend(settings.flat_map(|setting| ["-c".to_owned(), setting]));
-        pg_ctl_start(server, &self.log(), timeout, &options, recovery)
-    }
-
-    /// How to connect to it as `user`.
-    pub fn login(&self, user: &str) -> Result<Login> {
-        let server = datadir::running(&self.server.pgdata)?.context("the server has stopped")?;
-        let hosts = vec![(self.directory.path().display().to_string(), server.port)];
-        Ok(Login { hosts, ..Login::of_user(user.to_owned()) })
-    }
-
-    pub fn stop(self) -> Result<()> {
-        stop(&self.server, "fast")
-    }
-}
-
-/// Stops a server and waits for its exit, as long as it makes progress.
-pub fn stop(server: &LocalServer, mode: &str) -> Result<()> {
-    let pgdata = &server.pgdata;
-    let before = datadir::running(pgdata)?;
-    pid_file::check_before_signal(pgdata)?;
-    let mut command = server.tools.command("pg_ctl");
-    let result = run_through(command.args(["stop", "-w", "-m", mode, "-D"]).arg(pgdata)).map(drop);
-    match before.filter(|_| is_slow(&result)) {
-        Some(server) => await_end(pgdata, server.pid, IDLE_TIMEOUT),
-        None => result,
-    }
-}
 
 fn is_alive(pgdata: &Path, pid: u32) -> Result<bool> {
     Ok(datadir::running(pgdata)?.is_some_and(|server| server.pid == pid))
-}
-
-/// Makes sure that no server runs in the directory. It also waits for one that is ending already.
-fn ensure_stopped(server: &LocalServer, timeout: Duration) -> Result<()> {
-    let pgdata = &server.pgdata;
-    if datadir::running(pgdata)?.is_none() {
-        return Ok(());
-    }
-    pid_file::check_before_signal(pgdata)?;
-    let limit = timeout.as_secs().to_string();
-    ui::say(&format!("stopping the server; waiting up to {limit} s for it to exit"));
-    let mut command = server.tools.command("pg_ctl");
-    match run_through(command.args(["stop", "-w", "-m", "fast", "-t", &limit, "-D"]).arg(pgdata)) {
-        Err(error) if datadir::running(pgdata)?.is_some() => {
-            bail!("{error:#}")
-        }
-        // pg_ctl fails if the server has already exited, which is no error here.
-        _ => Ok(()),
-    }
 }
 
 /// The files that a server makes in its data directory when it starts as a member. Because of them it would be a
@@ -279,55 +48,6 @@ fn member_files(pgdata: &Path) -> BTreeSet<PathBuf> {
         slots.filter(|entry| entry.file_name().to_string_lossy().starts_with(NodeId::SERVER_NAME_PREFIX));
     let signal = Some(pgdata.join("standby.signal")).filter(|path| path.exists());
     slots.map(|entry| entry.path()).chain(signal).collect()
-}
-
-fn pg_ctl_start(
-    server: &LocalServer,
-    log: &Path,
-    timeout: Duration,
-    options: &[String],
-    recovery: Option<NewTablespaces>,
-) -> Result<()> {
-    let pgdata = &server.pgdata;
-    let mut command = server.pg_ctl_starting("start", log, timeout)?;
-    command.envs(recovery.map(|tablespaces| (VARIABLE, tablespaces.name())));
-    command.args(["-o", &hint::join(options)]);
-    let result = check_start_result(run_through(&mut command).map(drop), pgdata);
-    result.with_context(|| format!("the server did not start; its log says:\n{}", tail(log)))
-}
-
-/// Has a program failed only because it waited no longer?
-fn is_slow(result: &Result<()>) -> bool {
-    let failed = result.as_ref().err().and_then(|error| error.downcast_ref::<Failed>());
-    failed.is_some_and(Failed::has_stopped_waiting)
-}
-
-/// Judges the result of a program that has started a server. A timeout of that program is no error if the server is still recovering.
-fn check_start_result(result: Result<()>, pgdata: &Path) -> Result<()> {
-    let lives = is_slow(&result) && datadir::running(pgdata)?.is_some();
-    if lives { Ok(()) } else { result.and_then(|()| expect_running(pgdata)) }
-}
-
-/// After a program that starts servers: pg_ctl of PostgreSQL 18 reports success when a server that last stopped as a standby
-/// does not start.
-fn expect_running(pgdata: &Path) -> Result<()> {
-    let start = Instant::now();
-    // A restart in place has no postmaster.pid for a moment.
-    while datadir::running(pgdata)?.is_none() {
-        if start.elapsed() > PID_FILE_TIMEOUT {
-            bail!("no server runs in {}", pgdata.display());
-        }
-        interrupt::pause(POLL_INTERVAL)?;
-    }
-    Ok(())
-}
-
-fn tail(log: &Path) -> String {
-    const MAX_BYTES: u64 = 64 << 10;
-    let bytes = crate::files::read_end(log, MAX_BYTES).unwrap_or_default();
-    let text = String::from_utf8_lossy(&bytes);
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(12)..].join("\n")
 }
 
 /// Warns about the tables that lose their rows once the server is a member.
@@ -350,10 +70,11 @@ impl Work {
             private.borrow_mut().take();
             ended
         });
-        let server = match self.hba_file.as_ref().filter(|file| file.exists()) {
-            Some(file) => PrivateServer::start_checking(&self.server, self.timeout, file)?,
-            None => PrivateServer::start(&self.server, self.timeout)?,
+        let purpose = match self.hba_file.as_deref() {
+            Some(file) if file.exists() => Purpose::CheckRules(file),
+            _ => Purpose::Maintenance,
         };
+        let server = PrivateServer::start(&self.server, self.timeout, purpose)?;
         *self.private.borrow_mut() = Some(server);
         Ok(())
     }
@@ -415,7 +136,7 @@ impl Work {
             }
             if was_private && private.borrow().is_none() {
                 ensure_stopped(&server, STOP_TIMEOUT)?;
-                *private.borrow_mut() = Some(PrivateServer::start(&server, timeout)?);
+                *private.borrow_mut() = Some(PrivateServer::start(&server, timeout, Purpose::Maintenance)?);
             }
             Ok(())
         });
@@ -583,25 +304,6 @@ impl NoSessions {
         self.streams_since = since.map(|now| self.streams_since.unwrap_or(now));
         self.streams_since.is_some_and(|since| since.elapsed() > Self::GRACE_PERIOD)
     }
-}
-
-/// Starts the server as it is started here: Debian's clusters with their own environment and options.
-pub fn start_server(server: &LocalServer, log: &Path, timeout: Duration, more: &[String]) -> Result<()> {
-    match cluster(server, log) {
-        Some(cluster) => {
-            check_start_result(service::start(&cluster, &server.pgdata, timeout), &server.pgdata)
-                .with_context(|| format!("the server did not start; its log says:\n{}", tail(log)))
-        }
-        None => {
-            let options = [server.options(), more.to_vec()].concat();
-            pg_ctl_start(server, log, timeout, &options, None)
-        }
-    }
-}
-
-/// The server's cluster, if it is one of Debian's; pg_ctlcluster knows no other log than the cluster's own.
-fn cluster(server: &LocalServer, log: &Path) -> Option<DebianCluster> {
-    server.debian().filter(|cluster| cluster.log() == log)
 }
 
 /// Login of the superuser at the private server, or at the operator's if there is no private one.

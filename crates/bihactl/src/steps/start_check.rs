@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Error, Result};
+use biha_io::trial_stage::TrialStage;
 use biha_pgdata::paths;
 
 use crate::checks::configuration::{BYTE_ORDER_MARK, has_byte_order_mark, place};
@@ -119,23 +120,20 @@ fn load_libraries(
     libraries: &str,
     overrides: &[String],
 ) -> Result<()> {
-    let stage = tempfile::Builder::new().prefix("bihactl-trial-").tempdir()?;
-    fs::set_permissions(stage.path(), Permissions::from_mode(0o700))?;
-    fs::create_dir(stage.path().join("global"))?;
-    for (source, file) in
-        [(database, "PG_VERSION"), (database, "global/pg_control"), (&server.pgdata, "postgresql.auto.conf")]
-    {
-        if let Some(content) = files::read(&source.join(file))? {
-            fs::write(stage.path().join(file), content)?;
+    let stage = TrialStage::make(database, &[std::env::temp_dir()], |stage| {
+        for (source, file) in [(database, "PG_VERSION"), (&server.pgdata, paths::AUTO_CONF)] {
+            if let Some(content) = files::read(&source.join(file)).map_err(std::io::Error::other)? {
+                fs::write(stage.join(file), content)?;
+            }
         }
-    }
-    // It does that on a member only, which it knows by this file.
-    fs::create_dir(stage.path().join(paths::DIR))?;
-    fs::write(stage.path().join(paths::CONF), "")?;
+        // The library makes its checks only on a member, which it recognizes by this file.
+        fs::create_dir(stage.join(paths::DIR))?;
+        fs::write(stage.join(paths::CONF), "")
+    })?;
     let mut settings = vec![
         "biha.id=1".to_owned(),
         format!("config_file={}", server.config_file.display()),
-        format!("data_directory={}", stage.path().display()),
+        format!("data_directory={}", stage.data().display()),
         format!("shared_preload_libraries={libraries}"),
     ];
     // Relative paths count from the real data directory.
@@ -145,7 +143,7 @@ fn load_libraries(
         }
     }
     let mut command = server.tools.command("postgres");
-    command.arg("-D").arg(stage.path());
+    command.arg("-D").arg(stage.data());
     command.args(settings.iter().chain(overrides).flat_map(|setting| ["-c", setting]));
     // This setting is computed only after the libraries were loaded.
     command.args(["-C", "shared_memory_size"]);

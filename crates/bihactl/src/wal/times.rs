@@ -12,6 +12,7 @@ use super::archive::Archive;
 use super::dump::WalDump;
 use crate::interrupt;
 use crate::local_server::LocalServer;
+use crate::local_server::temporary::single_user;
 use crate::tools::{Failed, Show, Tools, run};
 
 /// The form of PostgreSQL's times, in which a zero stands for any digit.
@@ -40,21 +41,18 @@ impl UtcTime {
         let mut initdb = server.tools.command("initdb");
         initdb.args(["--no-sync", "--no-locale", "--auth=reject", "--wal-segsize=1", "-U", "bihactl", "-D"]);
         run(initdb.arg(directory.path()), Show::Failure)?;
-        let mut postgres = server.tools.command("postgres");
-        postgres
-            .args(["--single", "-F", "-c", &format!("bihactl.target={text}"), "-D"])
-            .arg(directory.path());
+        let mut settings = vec![format!("bihactl.target={text}")];
         for name in TIME_SETTINGS {
-            postgres.args(["-c", &format!("{name}={}", server.setting(name)?)]);
+            settings.push(format!("{name}={}", server.setting(name)?));
         }
-        let mut query = tempfile::tempfile()?;
-        writeln!(
-            query,
-            "SELECT to_char(least(current_setting('bihactl.target')::timestamptz AT TIME ZONE 'UTC', '9999-01-01'), \
-             'YYYY-MM-DD HH24:MI:SS.US')"
-        )?;
-        query.rewind()?;
-        let answer = run(postgres.arg("postgres").stdin(query), Show::Failure)?;
+        let query = "SELECT to_char(least(current_setting('bihactl.target')::timestamptz AT TIME ZONE 'UTC', '9999-01-01'), \
+                     'YYYY-MM-DD HH24:MI:SS.US')";
+        let answer = match single_user::execute(&server.tools, directory.path(), "postgres", &settings, query)
+        {
+            Ok(answer) => answer,
+            Err(error) if error.is::<Failed>() => String::new(),
+            Err(error) => return Err(error),
+        };
         UtcTime::find(&answer).with_context(|| format!("PostgreSQL could not read the time \"{text}\""))
     }
 }

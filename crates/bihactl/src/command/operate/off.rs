@@ -18,6 +18,7 @@ use crate::connect::{self, Connect};
 use crate::datadir::{self, Content, DataDir, control};
 use crate::directory_state::{DirectoryState, KEEP_DOWN, OFF_MARK, stopped_by_upgrade};
 use crate::hint::{self, bihactl};
+use crate::local_server::control;
 use crate::local_server::{LocalServer, debian, service};
 use crate::node_files::NodeFiles;
 use crate::ops::plain_member::{QUERY_TIMEOUT, Seen, ask};
@@ -181,12 +182,12 @@ impl<'a> Place<'a> {
         if self.runs()? {
             ui::say("stopping the server");
             report::record_change();
-            steps::stop(&self.server, "fast")?;
+            control::stop(&self.server, "fast")?;
         }
         Ok(())
     }
 
-    /// Unlike `steps::start_server`, this keeps the systemd unit and the command-line options that the server had, and it
+    /// Unlike `control::start_server`, this keeps the systemd unit and the command-line options that the server had, and it
     /// fails if the server is not ready within the timeout.
     fn start(&self) -> Result<()> {
         if self.runs()? {

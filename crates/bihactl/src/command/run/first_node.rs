@@ -21,9 +21,10 @@ use crate::conf::{
 use crate::datadir::{self, State};
 use crate::local_server::LocalServer;
 use crate::local_server::arguments::Arguments;
+use crate::local_server::temporary::{PrivateServer, Purpose};
 use crate::ops::setup::init;
 use crate::sql::{Login, MEMBER_USER, describe, superuser_session};
-use crate::steps::{self, PrivateServer, staging};
+use crate::steps::{self, staging};
 use crate::tools::Tools;
 use crate::{files, hint, ui};
 
@@ -145,7 +146,7 @@ fn customize(
     // A node starts as a standby, which needs a control file without wal_level minimal. After a crash it would suspect a promotion.
     let control = datadir::control(&server.tools, &server.pgdata)?;
     if control.wal_level == "minimal" || control.state != State::ShutDown {
-        PrivateServer::start(server, START_TIMEOUT)?.stop()?;
+        PrivateServer::start(server, START_TIMEOUT, Purpose::Maintenance)?.stop()?;
     }
     Ok(())
 }
@@ -195,7 +196,8 @@ fn fill(
 ) -> Result<()> {
     let mut sockets = socket_directories(server, arguments)?;
     sockets.retain(|directory| directory.starts_with('/') && is_writable(directory.as_ref()));
-    let private = PrivateServer::start_with(server, START_TIMEOUT, &arguments.words(), &sockets)?;
+    let purpose = Purpose::Custom { options: &arguments.words(), sockets: &sockets };
+    let private = PrivateServer::start(server, START_TIMEOUT, purpose)?;
     let login = private.login(&environment.user)?;
     let filled = create_database(&login, &environment.database).and_then(|()| {
         let Some(scripts) = scripts else { return Ok(()) };

@@ -19,6 +19,7 @@ use crate::conf::{BIHA_CONF_FILE, BihaConf};
 use crate::datadir::{Content, DataDir};
 use crate::hint::{self, Placeholder, bihactl};
 use crate::local_server::LocalServer;
+use crate::local_server::control;
 use crate::node_files::NodeFiles;
 use crate::pid_file::{Line, Owner, PidFile};
 use crate::steps::{self, staging};
@@ -193,7 +194,7 @@ pub fn prepare(environment: &Environment, tools: &Tools) -> Result<()> {
 fn stop_server(pgdata: &Path, tools: &Tools) -> Result<()> {
     if has_server(pgdata)? {
         let config_file = pgdata.join("postgresql.conf");
-        steps::stop(
+        control::stop(
             &LocalServer { tools: tools.clone(), config_file, pgdata: pgdata.to_owned() },
             "immediate",
         )?;

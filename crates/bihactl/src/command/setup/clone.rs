@@ -20,6 +20,8 @@ use crate::conf::RECOVERY_TARGETS;
 use crate::datadir::{Content, DataDir};
 use crate::hint::{self, Placeholder};
 use crate::local_server::LocalServer;
+use crate::local_server::temporary::confinement::{self, Links};
+use crate::local_server::temporary::{PrivateServer, Recovery};
 use crate::node_files::NodeFiles;
 use crate::ops::setup::existing_node::ExistingNode;
 use crate::ops::setup::options::NodeOptions;
@@ -27,9 +29,7 @@ use crate::ops::setup::receipt::Receipt;
 use crate::ops::setup::restore::{make_config_files, remove_settings, set_signal, write_settings};
 use crate::ops::setup::{former_doubt, init, removal, shared};
 use crate::sql::os_user;
-use crate::steps::confinement::{self, Links};
 use crate::steps::inherited::Inherited;
-use crate::steps::{PrivateServer, Recovery};
 use crate::{files, pid_file, report, ui};
 
 /// Settings that keep the new cluster away from the original's archive, publishers, poolers and machines.

@@ -17,9 +17,11 @@ use crate::conf::setting_line;
 use crate::connect::{self, own_server};
 use crate::hint::{self, CommandLine, Placeholder};
 use crate::local_server::LocalServer;
+use crate::local_server::control;
+use crate::local_server::temporary::{PrivateServer, Purpose};
 use crate::node_files::NodeFiles;
 use crate::sql::{self, Client, Created, Login, Objects, superuser_session};
-use crate::steps::{self, PrivateServer};
+use crate::steps;
 use crate::tools::{Show, Tools, run_supervised};
 use crate::{datadir, files};
 
@@ -151,7 +153,7 @@ impl Host {
         if self.is_supervised || self.is_running()? {
             return Ok(());
         }
-        steps::start_server(&server, &self.log, START_TIMEOUT, &self.options)
+        control::start_server(&server, &self.log, START_TIMEOUT, &self.options)
     }
 
     /// The links in pg_tblspc.
@@ -261,7 +263,7 @@ pub struct Temporary {
 impl Temporary {
     pub fn start(server: &LocalServer, options: &[String]) -> Result<Temporary> {
         Ok(Temporary {
-            private: PrivateServer::start_with(server, START_TIMEOUT, options, &[])?,
+            private: PrivateServer::start(server, START_TIMEOUT, Purpose::Custom { options, sockets: &[] })?,
             server: server.clone(),
         })
     }
@@ -271,7 +273,7 @@ impl Temporary {
     }
 
     pub fn stop(self) -> Result<()> {
-        steps::stop(&self.server, "fast")
+        control::stop(&self.server, "fast")
     }
 }
 
@@ -286,7 +288,7 @@ fn stop(server: &LocalServer, mode: &str) -> Result<()> {
     if datadir::running(&server.pgdata)?.is_none() {
         return Ok(());
     }
-    match steps::stop(server, mode) {
+    match control::stop(server, mode) {
         // pg_ctl fails if the server has just exited.
         Err(_) if datadir::running(&server.pgdata)?.is_none() => Ok(()),
         result => result,

@@ -24,16 +24,17 @@ use crate::conf::{RECOVERY_TARGETS, clean_auto_conf, setting_line};
 use crate::datadir::{Content, DataDir};
 use crate::directory_state::DirectoryState;
 use crate::hint::{self, Placeholder, bihactl};
+use crate::local_server::temporary::confinement::{self, ChangeTime, Links};
+use crate::local_server::temporary::{PrivateServer, Recovery};
 use crate::local_server::{LocalServer, debian};
 use crate::message_texts::server as logged;
 use crate::node_files::NodeFiles;
 use crate::ops::plain_server::Tls;
 use crate::outcome::refused;
 use crate::sql::{Login, LossyText, describe, os_user, parameters, superuser_session};
-use crate::steps::confinement::{self, ChangeTime, Links};
+use crate::steps;
 use crate::steps::inherited::Inherited;
 use crate::steps::restore_mark::Mark;
-use crate::steps::{self, PrivateServer};
 use crate::tools::{self, Show};
 use crate::undo::Undo;
 use crate::wal::archive::{Archive, private_directory};
@@ -277,8 +278,8 @@ impl Place<'_> {
             vec![format!("recovery_target_timeline={timeline}"), format!("recovery_target_time={NEVER}")];
         settings.push(archive.setting()?);
         let log = match PrivateServer::recover(&server, self.timeout, self.new_tablespaces(), &settings)? {
-            steps::Recovery::Broken(log) => log,
-            steps::Recovery::Done(private) => {
+            Recovery::Broken(log) => log,
+            Recovery::Done(private) => {
                 private.stop()?;
                 bail!("the server has ended its recovery at a target time that cannot be reached");
             }
@@ -445,10 +446,8 @@ impl Place<'_> {
             let recovery = PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &settings)?;
             archive.continue_after_recovery()?;
             match recovery {
-                steps::Recovery::Done(private) => break private,
-                steps::Recovery::Broken(log) => {
-                    self.doubt(&short_of_target(&log, noun)?, "nothing was changed")?
-                }
+                Recovery::Done(private) => break private,
+                Recovery::Broken(log) => self.doubt(&short_of_target(&log, noun)?, "nothing was changed")?,
             }
             remove_settings(dir, &RECOVERY_TARGETS)?;
             // A gap may be the reason why the target was not reached.

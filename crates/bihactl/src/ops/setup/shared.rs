@@ -10,6 +10,7 @@ use crate::checks::configuration::{self, Starter};
 use crate::checks::{self, Findings};
 use crate::conf::BihaConf;
 use crate::datadir::{Content, DataDir, Running};
+use crate::local_server::control;
 use crate::local_server::debian::DebianCluster;
 use crate::local_server::{LocalServer, service};
 use crate::plan::Finish;
@@ -31,7 +32,7 @@ pub fn without_private_server(dir: DataDir, server: &LocalServer) -> Result<Data
         return Ok(dir);
     }
     ui::say("stopping the server that an interrupted bihactl has left");
-    steps::stop(server, "fast")?;
+    control::stop(server, "fast")?;
     DataDir::probe(&dir.path)
 }
 

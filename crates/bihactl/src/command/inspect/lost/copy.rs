@@ -18,12 +18,15 @@ use super::records::{Records, Wal};
 use crate::conf::{self, STANDBY_LIMITS, setting_line, without_biha};
 use crate::files::BrokenLinks;
 use crate::local_server::LocalServer;
+use crate::local_server::control;
+use crate::local_server::progress::ProgressMonitor;
+use crate::local_server::temporary::confinement::Links;
+use crate::local_server::temporary::{PrivateServer, Purpose, Recovery};
 use crate::ops::setup::restore::run_backup_command;
 use crate::outcome::refused;
 use crate::sql::{Login, NoAnswer, Refusal};
-use crate::steps::confinement::Links;
+use crate::steps;
 use crate::steps::control_file;
-use crate::steps::{self, PrivateServer, Recovery};
 use crate::wal::archive::Archive;
 use crate::{datadir, files, interrupt, ui};
 
@@ -69,7 +72,7 @@ impl Drop for WorkingCopy<'_> {
         // Before its own configuration exists, a PID file can only be that of the original server.
         if self.server.config_file.exists()
             && matches!(datadir::running(&self.server.pgdata), Ok(Some(_)))
-            && let Err(error) = steps::stop(&self.server, "immediate")
+            && let Err(error) = control::stop(&self.server, "immediate")
         {
             ui::warn(&format!("could not stop the temporary server: {error:#}"), "");
         }
@@ -272,9 +275,10 @@ impl<'a> WorkingCopy<'a> {
     pub fn start_at_fork(&mut self, libraries: &str, user: &str) -> Result<Login> {
         self.configure(libraries)?;
         let target = [format!("recovery_target_lsn={}", self.branch.fork.lsn)];
-        let private = self.private.insert(PrivateServer::start_recovery(&self.server, TIMEOUT, &target)?);
+        let purpose = Purpose::Replay { tablespaces: NewTablespaces::Relocated, settings: &target };
+        let private = self.private.insert(PrivateServer::start(&self.server, TIMEOUT, purpose)?);
         let login = Login { dbname: "biha_db".to_owned(), ..private.login(user)? };
-        let mut progress = steps::ProgressMonitor::new(&self.server.pgdata, TIMEOUT);
+        let mut progress = ProgressMonitor::new(&self.server.pgdata, TIMEOUT);
         loop {
             match login.connect().and_then(|mut client| {
                 Ok(client.query_one("SELECT pg_get_wal_replay_pause_state() = 'paused'", &[])?.get(0))

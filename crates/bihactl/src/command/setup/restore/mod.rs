@@ -11,15 +11,17 @@ use clap::Args;
 use serde_json::json;
 
 use crate::checks::{self, Findings};
+use crate::local_server::control;
+use crate::local_server::temporary::confinement;
 use crate::ops::setup::options::Recovery;
 use crate::ops::setup::receipt::Receipt;
 use crate::ops::setup::restore::{Place, Purpose, write_settings};
 use crate::outcome::Incomplete;
 use crate::secret::ConnectionString;
 use crate::sql::os_user;
+use crate::steps;
 use crate::steps::inherited::Successor;
 use crate::steps::restore_mark::Mark;
-use crate::steps::{self, confinement};
 use crate::{datadir, hint, report, ui};
 
 /// Restore a backup into a standalone server, for point-in-time recovery.
@@ -116,7 +118,7 @@ pub fn run(args: &Restore) -> Result<()> {
         name.push(".log");
         PathBuf::from(name)
     });
-    steps::start_server(&server, &log, place.timeout, &[])?;
+    control::start_server(&server, &log, place.timeout, &[])?;
     receipt.write()?;
     Mark::remove(&dir.path)?;
     let disabled: Vec<&str> =

@@ -12,6 +12,7 @@ use super::Patroni;
 use super::standby::followers;
 use crate::conf::{BIHA_CONF_FILE, BihaConf, remove_include};
 use crate::hint::bihactl;
+use crate::local_server::control;
 use crate::node_files::NodeFiles;
 use crate::ops::setup::options::NodeOptions;
 use crate::ops::setup::shared;
@@ -38,10 +39,10 @@ pub fn resume(path: &Path, node: &NodeOptions, accepted: &[String]) -> Result<bo
     ui::say("finishing an interrupted conversion");
     report::record_change();
     if checks::awaits_restart(&dir) {
-        steps::stop(&server, "fast")?;
+        control::stop(&server, "fast")?;
     }
     if !has_started || dir.running.is_none() {
-        steps::start_server(&server, &shared::log_file(node, &dir.path), shared::timeout(node), &[])?;
+        control::start_server(&server, &shared::log_file(node, &dir.path), shared::timeout(node), &[])?;
     }
     let own = NodeFiles::read(&dir.path).context("the files in pg_biha are incomplete")?;
     let members =

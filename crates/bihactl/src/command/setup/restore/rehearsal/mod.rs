@@ -12,6 +12,7 @@ use std::time::{Instant, SystemTime};
 
 use anyhow::{Context, Result, anyhow, bail};
 use biha_core::Lsn;
+use biha_core::confinement::NewTablespaces;
 use biha_core::wal::history;
 use biha_health::backups::{BackupState, Rehearsal, RehearsalResult};
 use biha_pgdata::ControlData;
@@ -22,13 +23,13 @@ use self::digests::Server;
 use self::scratch::Scratch;
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
+use crate::local_server::temporary::{PrivateServer, Purpose, confinement};
 use crate::node_files::NodeFiles;
 use crate::ops::setup::restore::{Place, Reached, duration};
 use crate::outcome::{Incomplete, refused};
 use crate::render::bytes;
 use crate::secret::ConnectionString;
 use crate::sql::{Client, Login, require_leader};
-use crate::steps::{PrivateServer, confinement};
 use crate::tools::Failed;
 use crate::wal::timeline::history_of_primary;
 use crate::{interrupt, report, ui};
@@ -125,7 +126,9 @@ fn rehearse(place: &Place<'_>, cluster: &mut Option<Cluster>) -> Result<Ending> 
     }
     let (workers, none) = confinement::NO_WORKERS;
     let recovered = place.recover_all(mark).and_then(|reached| {
-        let private = PrivateServer::start_recovery(&server, place.timeout, &[format!("{workers}={none}")])?;
+        let settings = [format!("{workers}={none}")];
+        let purpose = Purpose::Replay { tablespaces: NewTablespaces::Relocated, settings: &settings };
+        let private = PrivateServer::start(&server, place.timeout, purpose)?;
         let session = Login { dbname: "biha_db".to_owned(), ..private.login(&place.user)? }.connect()?;
         Ok((reached, Server::new(session)?, private))
     });

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::datadir::{self, DataDir};
 use crate::local_server::LocalServer;
+use crate::local_server::control;
 use crate::{files, steps, ui};
 
 /// Nothing outside of this subdirectory is removed.
@@ -53,7 +54,7 @@ impl Scratch {
     fn remove(&self) -> Result<()> {
         ensure!(!self.directory.is_symlink(), "\"{}\" is a symbolic link", self.directory.display());
         if datadir::running(&self.pgdata())?.is_some_and(|server| server.is_private()) {
-            steps::stop(
+            control::stop(
                 &LocalServer::probe(&DataDir::probe(&self.pgdata())?, None, self.bindir.as_deref())?,
                 "immediate",
             )?;

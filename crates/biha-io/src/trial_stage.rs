@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 
-use crate::files::paths;
+use biha_pgdata::paths;
 
 /// What a start reads of the database itself.
 const CONTROL_FILE: &str = "global/pg_control";
@@ -13,20 +13,41 @@ const CONTROL_FILE: &str = "global/pg_control";
 const OWN: [&str; 4] = ["base", "global", "postmaster.opts", paths::PID_FILE];
 
 /// It is removed when this value is dropped.
-pub struct Stage(PathBuf);
+pub struct TrialStage(PathBuf);
 
-impl Stage {
-    /// Makes one for this data directory, in the first of these directories that takes it. It has the data directory's
-    /// rights, links to all files that settings may name by a relative path, and a copy of the control file.
-    pub fn make(data: &Path, places: &[PathBuf]) -> io::Result<Stage> {
+impl TrialStage {
+    /// Makes a stage in the first of the `places` that takes it. The stage has a copy of the control file of `database`, and whatever
+    /// `fill` puts into the directory that stands for the data directory.
+    pub fn make(
+        database: &Path,
+        places: &[PathBuf],
+        fill: impl Fn(&Path) -> io::Result<()>,
+    ) -> io::Result<TrialStage> {
+        let make_in = |place: &Path| {
+            let stage = TrialStage(new_directory(place)?);
+            DirBuilder::new().recursive(true).mode(0o700).create(stage.data().join("global"))?;
+            match read_whole(&database.join(CONTROL_FILE)) {
+                Ok(control) => fs::write(stage.data().join(CONTROL_FILE), control)?,
+                // The trial start reports that.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+            fill(&stage.data())?;
+            Ok(stage)
+        };
         let mut result = Err(io::ErrorKind::NotFound.into());
         for place in places {
-            result = new_directory(place).map(Stage).and_then(|stage| stage.fill(data).map(|()| stage));
+            result = make_in(place);
             if result.is_ok() {
                 break;
             }
         }
         result
+    }
+
+    /// A stage with the permissions of this data directory, and with links to all files that settings may name by a relative path.
+    pub fn mirroring(data: &Path, places: &[PathBuf]) -> io::Result<TrialStage> {
+        TrialStage::make(data, places, |stage| link_files(data, stage))
     }
 
     /// The directory that stands for the data directory.
@@ -48,30 +69,26 @@ impl Stage {
     pub fn value(&self) -> PathBuf {
         self.0.join("value")
     }
-
-    fn fill(&self, data: &Path) -> io::Result<()> {
-        let stage = self.data();
-        fs::create_dir_all(stage.join("global"))?;
-        for entry in fs::read_dir(data)? {
-            let name = entry?.file_name();
-            let file = data.join(&name);
-            let text = name.to_string_lossy();
-            // The directories of the database are none of the trial's business.
-            let is_database = text.starts_with("pg_") && text != paths::DIR && file.is_dir();
-            if !is_database && !OWN.contains(&text.as_ref()) {
-                symlink(&file, stage.join(&name))?;
-            }
-        }
-        fs::write(stage.join(CONTROL_FILE), read_whole(&data.join(CONTROL_FILE))?)?;
-        fs::set_permissions(&stage, fs::metadata(data)?.permissions())
-    }
 }
 
-impl Drop for Stage {
+impl Drop for TrialStage {
     fn drop(&mut self) {
         // This removes links, and not what they lead to.
         let _ = fs::remove_dir_all(&self.0);
     }
+}
+
+fn link_files(data: &Path, stage: &Path) -> io::Result<()> {
+    for name in crate::files::entries(data)? {
+        let file = data.join(&name);
+        let text = name.to_string_lossy();
+        // A trial start must not reach the directories of the database.
+        let is_database = text.starts_with("pg_") && text != paths::DIR && file.is_dir();
+        if !is_database && !OWN.contains(&text.as_ref()) {
+            symlink(&file, stage.join(&name))?;
+        }
+    }
+    fs::set_permissions(stage, fs::metadata(data)?.permissions())
 }
 
 /// A new directory that nobody else can enter.
@@ -118,8 +135,8 @@ mod tests {
         files.iter().for_each(|name| fs::write(data.join(name), name).unwrap());
         fs::set_permissions(&data, fs::Permissions::from_mode(0o770)).unwrap();
         let places = [place.path().join("gone"), place.path().to_owned()];
-        let stage = Stage::make(&data, &places).unwrap();
-        let other = Stage::make(&data, &places).unwrap();
+        let stage = TrialStage::mirroring(&data, &places).unwrap();
+        let other = TrialStage::mirroring(&data, &places).unwrap();
         assert_ne!(stage.data(), other.data(), "two trials at the same time");
         for (name, there) in [
             ("global/pg_control", true),
