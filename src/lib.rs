@@ -102,12 +102,27 @@ pub extern "C-unwind" fn biha_web_main(_argument: pg_sys::Datum) {
     web::main(lifecycle::is_stopping);
 }
 
-/// The entry point of the checks worker. It is here because `health` must not depend on `agent`.
+/// The entry point of the workers of all [tasks](pg::task). The argument is the number of the task.
 #[pg_guard]
 #[allow(unsafe_code)]
 #[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_checks_main(_argument: pg_sys::Datum) {
-    health::worker::main(agent::trial_start::would_start);
+pub extern "C-unwind" fn biha_task_main(number: pg_sys::Datum) {
+    use pg::task::Task;
+    let Some(task) = Task::from_number(number.value()) else { return };
+    let argument = pgrx::bgworkers::BackgroundWorker::get_extra();
+    match task {
+        Task::ReadCallbacks | Task::Callback => hooks::callbacks::worker::main(),
+        Task::EventCommand => hooks::event_command::main(),
+        Task::Schedule => agent::schedule::worker::main(),
+        Task::Parameters => agent::parameters::worker::main(),
+        Task::Password => members::accepted_password::main(),
+        Task::OwnRole => members::role::main(),
+        Task::Checks => health::worker::main(agent::trial_start::would_start),
+        Task::DatabaseCheck => pg::database_check::main(argument),
+        Task::Autoanalyze => agent::autovacuum_backlog::main(argument),
+        Task::Prewarm => agent::prewarm::worker::main(argument),
+        Task::BlockRepair => agent::block_repairs::main(argument),
+    }
 }
 
 extension_sql_file!(

@@ -5,21 +5,24 @@
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
-use pgrx::{Spi, pg_guard, pg_sys, spi};
+use pgrx::bgworkers::BackgroundWorker;
+use pgrx::{Spi, pg_sys, spi};
 
 use crate::board;
 use crate::members::role::DATABASE;
-use crate::pg::{database_worker, recovery, settings, table_counters, worker};
+use crate::pg::task::{Launcher, Task, Urgency};
+use crate::pg::{database_worker, recovery, settings, table_counters};
 use crate::settings::guc;
 
-const WORKER_TIMEOUT: Duration = Duration::from_secs(600);
+/// The names of the steps in a worker's argument.
+const FIND: &str = "find";
+const MARK: &str = "mark";
 
 /// The agent has no database connection, so a worker does each step.
 #[derive(Clone, Copy)]
-enum Task {
+enum Step {
     /// Finds the database with the next higher OID.
     FindAfter(u32),
     Mark(u32),
@@ -30,36 +33,41 @@ pub struct AutovacuumBacklog {
     promoted_at: Option<Instant>,
     /// A further pass begins so many seconds after the promotion.
     next_pass: u64,
-    task: Task,
-    worker: Option<DynamicBackgroundWorker>,
+    step: Step,
+    launcher: Launcher,
 }
 
 impl AutovacuumBacklog {
     pub fn new() -> Self {
-        AutovacuumBacklog { promoted_at: None, next_pass: 0, task: Task::FindAfter(0), worker: None }
+        AutovacuumBacklog {
+            promoted_at: None,
+            next_pass: 0,
+            step: Step::FindAfter(0),
+            launcher: Launcher::new(Task::Autoanalyze),
+        }
     }
 
     /// To be called once a second. A server is promoted at most once in the life of its agent.
     pub fn maintain(&mut self) {
-        if recovery::in_progress() || self.worker.as_ref().is_some_and(worker::is_active) {
+        if recovery::in_progress() || self.launcher.is_running() {
             return;
         }
         let seconds = self.promoted_at.get_or_insert_with(Instant::now).elapsed().as_secs();
-        if self.worker.take().is_some() {
-            self.task = match (self.task, board::agent().next_database.swap(0, SeqCst)) {
-                (Task::Mark(database), _) => Task::FindAfter(database),
+        if self.launcher.take_ended() {
+            self.step = match (self.step, board::agent().next_database.swap(0, SeqCst)) {
+                (Step::Mark(database), _) => Step::FindAfter(database),
                 (_, 0) if board::agent().has_skipped_tables.swap(false, SeqCst) => {
                     self.next_pass = seconds + seconds / 2;
-                    Task::FindAfter(0)
+                    Step::FindAfter(0)
                 }
-                (_, 0) => Task::Done,
-                (_, next) => Task::Mark(next),
+                (_, 0) => Step::Done,
+                (_, next) => Step::Mark(next),
             };
         }
-        let (main, database) = match self.task {
-            Task::FindAfter(database) => ("biha_next_database_main", database),
-            Task::Mark(database) => ("biha_mark_tables_main", database),
-            Task::Done => return,
+        let (name, database) = match self.step {
+            Step::FindAfter(database) => (FIND, database),
+            Step::Mark(database) => (MARK, database),
+            Step::Done => return,
         };
         // The delay keeps the reads away from a cold leader, and from a node that leads only during a rolling restart.
         let is_due = settings::get(c"autovacuum_naptime")
@@ -67,16 +75,16 @@ impl AutovacuumBacklog {
             .is_some_and(|nap| seconds >= self.next_pass.max(nap));
         if is_due && guc::AUTOANALYZE.get() && settings::get(c"autovacuum").is_some_and(|value| value == "on")
         {
-            self.worker =
-                database_worker::start_with("biha autoanalyze", main, &format!("{database} {seconds}"));
+            self.launcher.start(Urgency::Optional, &format!("{name} {database} {seconds}"));
         }
     }
 }
 
-/// The database of this worker's task, and the seconds since the promotion.
-fn arguments() -> Option<(u32, u64)> {
-    let (database, seconds) = BackgroundWorker::get_extra().split_once(' ')?;
-    database.parse().ok().zip(seconds.parse().ok())
+/// The worker's main function. Its argument has the step, a database, and the seconds since the promotion.
+pub fn main(argument: &str) {
+    let [step, database, seconds] = argument.split(' ').collect::<Vec<_>>()[..] else { return };
+    let (Ok(database), Ok(seconds)) = (database.parse(), seconds.parse()) else { return };
+    if step == FIND { find_next_database(database) } else { mark_tables(database, seconds) }
 }
 
 fn select_oids(query: &str) -> Vec<pg_sys::Oid> {
@@ -87,26 +95,16 @@ fn select_oids(query: &str) -> Vec<pg_sys::Oid> {
         .unwrap_or_else(|error| pgrx::error!("could not read a catalog: {error}"))
 }
 
-/// The main function of the worker for [`Task::FindAfter`].
-#[pg_guard]
-#[allow(unsafe_code)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_next_database_main(_argument: pg_sys::Datum) {
-    let Some((last, _)) = arguments() else { return };
-    database_worker::connect(DATABASE, None, WORKER_TIMEOUT);
+fn find_next_database(last: u32) {
+    database_worker::connect(DATABASE, None, Task::Autoanalyze.timeout());
     let query = format!(
         "SELECT min(oid) FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2 AND oid > '{last}'"
     );
     board::agent().next_database.store(select_oids(&query).pop().map_or(0, |oid| oid.to_u32()), SeqCst);
 }
 
-/// The main function of the worker for [`Task::Mark`].
-#[pg_guard]
-#[allow(unsafe_code)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_mark_tables_main(_argument: pg_sys::Datum) {
-    let Some((database, seconds)) = arguments() else { return };
-    database_worker::connect_by_number(database, WORKER_TIMEOUT);
+fn mark_tables(database: u32, seconds: u64) {
+    database_worker::connect_by_number(database, Task::Autoanalyze.timeout());
     database_worker::use_own_settings();
     let tables = select_oids(&format!(
         "SELECT oid FROM pg_class WHERE relkind IN ('r', 'm') AND relpersistence = 'p' AND relam = {} AND oid <> 'pg_statistic'::regclass

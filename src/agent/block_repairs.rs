@@ -7,8 +7,8 @@
 use std::time::{Duration, Instant};
 
 use biha_core::{Member, Mode, NodeId};
-use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
-use pgrx::{PgRelation, Spi, log, pg_guard, pg_sys, spi};
+use pgrx::bgworkers::BackgroundWorker;
+use pgrx::{PgRelation, Spi, log, pg_sys, spi};
 
 use crate::board::block_repairs::{Answer, Refusal, Repair, answer, answer_to};
 use crate::board::damaged_pages::{forget, noted};
@@ -18,12 +18,12 @@ use crate::members::block_repair::{self, Reasons};
 use crate::members::psql::Psql;
 use crate::pg::block::{self, Fork, Place, Stored};
 use crate::pg::block_range::BlockRange;
-use crate::pg::worker::is_active;
+use crate::pg::task::{Launcher, Task, Urgency};
 use crate::pg::{catalog_files, clock, compat, database_worker, relation};
 use crate::settings::guc;
 
 /// How long a worker may take, and how long a follower waits for the leader.
-const REPAIR_TIMEOUT: Duration = Duration::from_secs(120);
+const REPAIR_TIMEOUT: Duration = Task::BlockRepair.timeout();
 /// How soon a page is tried again that could not be repaired.
 const RETRY: Duration = Duration::from_secs(60);
 /// How long a repair waits for a free worker after its first worker has ended. The postmaster frees the slot a moment later.
@@ -32,8 +32,9 @@ const SLOT_TIMEOUT: Duration = Duration::from_secs(5);
 const ANY_DATABASE: u32 = 1;
 /// The connection's `application_name`.
 const NAME: &str = "biha_autorepair";
-const RELATION_MAIN: &str = "biha_block_repair_main";
-const CATALOG_MAIN: &str = "biha_catalog_repair_main";
+/// The first word of a worker's argument says whether the worker connects to the relation's database.
+const CONNECTED: &str = "connected";
+const UNCONNECTED: &str = "unconnected";
 
 /// Repairs a block of a relation that this session has opened, and records what came of it.
 pub fn repair(status: &Status, relation: &PgRelation, place: &Place) -> Result<Repair, Refusal> {
@@ -103,11 +104,11 @@ pub struct Job {
 
 enum Stage {
     /// A worker in the relation's database is running.
-    Connected(DynamicBackgroundWorker),
+    Connected(Launcher),
     /// That worker ended without an answer at this time, as it does when the page belongs to a catalog that it needs.
     Failed(Instant),
     /// A worker without a database is running, which can repair only catalogs.
-    Unconnected(DynamicBackgroundWorker),
+    Unconnected(Launcher),
 }
 
 /// How far a [`Job`] has come.
@@ -124,8 +125,8 @@ impl Job {
         let request = u64::from(std::process::id()) << 32 | (clock::boottime() & 0xffff_ffff);
         // Where a page of a mapped catalog has become empty, an attempt to connect may even PANIC (`load_critical_index`).
         let stage = match catalog_files::is_mapped(place) {
-            true => Stage::Unconnected(start_worker(CATALOG_MAIN, place, request)?),
-            false => Stage::Connected(start_worker(RELATION_MAIN, place, request)?),
+            true => Stage::Unconnected(start_worker(UNCONNECTED, place, request)?),
+            false => Stage::Connected(start_worker(CONNECTED, place, request)?),
         };
         Some(Job { place: *place, request, stage })
     }
@@ -133,7 +134,7 @@ impl Job {
     /// Does not wait.
     pub fn poll(&mut self) -> Progress {
         if let Stage::Connected(worker) | Stage::Unconnected(worker) = &self.stage
-            && is_active(worker)
+            && worker.is_running()
         {
             return Progress::Running;
         }
@@ -142,7 +143,7 @@ impl Job {
         }
         match self.stage {
             Stage::Connected(_) => self.stage = Stage::Failed(Instant::now()),
-            Stage::Failed(since) => match start_worker(CATALOG_MAIN, &self.place, self.request) {
+            Stage::Failed(since) => match start_worker(UNCONNECTED, &self.place, self.request) {
                 Some(worker) => self.stage = Stage::Unconnected(worker),
                 None if since.elapsed() < SLOT_TIMEOUT => {}
                 None => return Progress::Failed,
@@ -153,10 +154,18 @@ impl Job {
     }
 }
 
-fn start_worker(main: &str, place: &Place, request: u64) -> Option<DynamicBackgroundWorker> {
+fn start_worker(mode: &str, place: &Place, request: u64) -> Option<Launcher> {
     let Place { tablespace, database, file, fork, block } = place;
-    let task = format!("{tablespace} {database} {file} {} {block} {request}", fork.name());
-    database_worker::start_with("biha block repair", main, &task)
+    let argument = format!("{mode} {tablespace} {database} {file} {} {block} {request}", fork.name());
+    let mut launcher = Launcher::new(Task::BlockRepair);
+    launcher.start(Urgency::Optional, &argument).then_some(launcher)
+}
+
+/// The worker's main function.
+pub fn main(argument: &str) {
+    let Some((mode, task)) = argument.split_once(' ') else { return };
+    let Some((place, request)) = parse(task) else { return };
+    if mode == CONNECTED { repair_relation(place, request) } else { repair_catalog(place, request) }
 }
 
 fn parse(task: &str) -> Option<(Place, u64)> {
@@ -167,12 +176,7 @@ fn parse(task: &str) -> Option<(Place, u64)> {
     Some((Place { tablespace, database, file, fork, block }, words.next()?.parse().ok()?))
 }
 
-/// The main function of the worker in the relation's database.
-#[pg_guard]
-#[allow(unsafe_code)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_block_repair_main(_argument: pg_sys::Datum) {
-    let Some((place, request)) = parse(BackgroundWorker::get_extra()) else { return };
+fn repair_relation(place: Place, request: u64) {
     let database = if place.database == 0 { ANY_DATABASE } else { place.database };
     database_worker::connect_by_number(database, REPAIR_TIMEOUT);
     database_worker::use_own_settings();
@@ -183,12 +187,8 @@ pub extern "C-unwind" fn biha_block_repair_main(_argument: pg_sys::Datum) {
     }
 }
 
-/// The main function of the worker without a database. It gives no answer for a file that belongs to no catalog.
-#[pg_guard]
-#[allow(unsafe_code)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_catalog_repair_main(_argument: pg_sys::Datum) {
-    let Some((place, request)) = parse(BackgroundWorker::get_extra()) else { return };
+/// Works without a database, and gives no answer for a file that belongs to no catalog.
+fn repair_catalog(place: Place, request: u64) {
     database_worker::connect_by_number(0, REPAIR_TIMEOUT);
     let result = BackgroundWorker::transaction(|| {
         let catalog = catalog_files::lock(&place)?;

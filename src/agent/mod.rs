@@ -5,7 +5,7 @@
 //! programs, and has no database connection.
 
 pub mod archive;
-mod autovacuum_backlog;
+pub mod autovacuum_backlog;
 pub mod block_repairs;
 mod damage_record;
 mod disk_probe;
@@ -20,7 +20,7 @@ pub mod prewarm;
 mod promotion;
 pub mod receive;
 pub mod replaced_expiry;
-mod schedule;
+pub mod schedule;
 mod slots;
 mod space_watch;
 mod sync_waits;
@@ -34,16 +34,19 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use biha_core::{LeaderWal, Millis, Order, OrderId, OrderResult};
+use biha_health::{Code, Problem, Severity};
 use pgrx::{log, pg_guard, pg_sys};
 
 use self::order::OrderError;
 use self::receive::receiver::Receiver;
 use self::receive::referee_wal::RefereeWal;
+use crate::board::health::Reporter;
 use crate::board::{self, Status};
 use crate::files::{referee, standby_signal};
 use crate::health;
 use crate::hooks::callbacks::Callbacks;
 use crate::hooks::event_command;
+use crate::pg::task::{Launcher, Task, shortage};
 use crate::pg::{process, recovery, scheduler, wait, worker, xlog};
 use crate::settings::log_level::AGENT;
 use crate::wal::{rate, report};
@@ -91,18 +94,19 @@ struct Agent {
     disks: disk_probe::DiskProbe,
     callbacks: Callbacks,
     autovacuum: autovacuum_backlog::AutovacuumBacklog,
-    events: event_command::Launcher,
+    events: Launcher,
     auto_repair: block_repairs::AutoRepair,
     damage: damage_record::DamageRecord,
     hba: crate::members::hba::Keeper,
     password: crate::members::accepted_password::Checker,
+    role: crate::members::role::Keeper,
     parameters: parameters::Scheduler,
-    schedule: schedule::Launcher,
+    schedule: Launcher,
     prewarm: prewarm::Periodic,
     first_checkpoint: promotion::FirstCheckpoint,
     repair_verifier: verification::RepairVerifier,
     verification: verification::Periodic,
-    checks: health::worker::Launcher,
+    checks: health::worker::Supervisor,
 }
 
 impl Agent {
@@ -122,20 +126,21 @@ impl Agent {
             wal: report::Reporter::default(),
             wal_rate: rate::WalRate::default(),
             disks: disk_probe::DiskProbe::start(),
-            callbacks: Callbacks::default(),
+            callbacks: Callbacks::new(),
             autovacuum: autovacuum_backlog::AutovacuumBacklog::new(),
-            events: event_command::Launcher::default(),
+            events: Launcher::new(Task::EventCommand),
             auto_repair: block_repairs::AutoRepair::default(),
             damage: damage_record::DamageRecord::restore(),
             hba: crate::members::hba::Keeper::default(),
-            password: crate::members::accepted_password::Checker::default(),
+            password: crate::members::accepted_password::Checker::new(),
+            role: crate::members::role::Keeper::new(),
             parameters: parameters::Scheduler::new(),
-            schedule: schedule::Launcher::default(),
+            schedule: Launcher::new(Task::Schedule),
             prewarm: prewarm::Periodic::default(),
             first_checkpoint: promotion::FirstCheckpoint::default(),
             repair_verifier: verification::RepairVerifier::default(),
             verification: verification::Periodic::default(),
-            checks: health::worker::Launcher::default(),
+            checks: health::worker::Supervisor::new(),
         }
     }
 
@@ -271,7 +276,8 @@ impl Agent {
         }
         self.seen = status.published;
         self.maintained_at = Instant::now();
-        self.events.maintain();
+        event_command::maintain(&mut self.events);
+        report_waiting_tasks();
         self.disks.maintain(status.leader == Some(status.node));
         self.tls.maintain(status.config.settings.encryption);
         if referee::check_mode(&status.config).is_err() {
@@ -305,15 +311,23 @@ impl Agent {
         self.damage.save();
         self.auto_repair.maintain(status);
         self.receiving.maintain(status);
-        crate::members::role::maintain();
+        self.role.maintain();
         self.hba.maintain();
         self.parameters.maintain();
-        self.schedule.maintain(status);
+        schedule::maintain(&mut self.schedule, status);
         self.prewarm.maintain(status);
         self.verification.maintain(status);
         self.autovacuum.maintain();
         self.wal.report();
     }
+}
+
+fn report_waiting_tasks() {
+    let problems = shortage::waiting_tasks().into_iter().map(|(task, detail)| {
+        Problem::new(Code::TaskWaiting, Severity::Warning, detail, shortage::REMEDY)
+            .about(task.process_name())
+    });
+    board::health::report(Reporter::BackgroundTasks, problems);
 }
 
 fn carry_out_on_data_node(

@@ -1,14 +1,12 @@
 //! Reads the control channel's certificates again when the server reads its configuration files.
 
-use std::sync::mpsc::{Receiver, channel};
-
 use biha_io::TlsConfig;
 use pgrx::warning;
 
 use super::Controller;
 use crate::board::counts;
 use crate::files::certificates::CertificateFiles;
-use crate::pg::worker;
+use crate::pg::worker::ThreadJob;
 use crate::settings::guc;
 use crate::settings::log_level::CHANNEL;
 
@@ -16,7 +14,7 @@ use crate::settings::log_level::CHANNEL;
 /// still be able to hand over.
 #[derive(Default)]
 pub struct Certificates {
-    reading: Option<Receiver<Result<TlsConfig, String>>>,
+    reading: Option<ThreadJob<Result<TlsConfig, String>>>,
     /// Another reload has come during that read, so the files may have changed since.
     is_outdated: bool,
     /// When the certificate in use expires, in seconds since 1970.
@@ -39,22 +37,16 @@ impl Controller {
         if !guc::USE_SSL.get() || self.certificates.is_outdated {
             return;
         }
-        let (sender, receiver) = channel();
         let files = CertificateFiles::configured();
-        let job = move || {
-            // The controller may have ended meanwhile.
-            sender.send(files.load_valid()).ok();
-        };
-        match worker::spawn_without_signals("biha certificates", Box::new(job)) {
-            Ok(()) => self.certificates.reading = Some(receiver),
+        match ThreadJob::start("biha certificates", move || files.load_valid()) {
+            Ok(job) => self.certificates.reading = Some(job),
             Err(error) => warning!("could not read biha's certificates again: {error}"),
         }
     }
 
     /// Uses the certificates if they have been read.
     pub(super) fn take_certificates(&mut self) {
-        let Some(read) = self.certificates.reading.as_ref().and_then(|reading| reading.try_recv().ok())
-        else {
+        let Some(read) = self.certificates.reading.as_mut().and_then(ThreadJob::take_result) else {
             return;
         };
         self.use_certificates(read);

@@ -11,7 +11,6 @@ use biha_core::{Millis, NodeId};
 use biha_health::Code;
 use biha_health::checks::{self, Depth, Results, Server};
 use pgrx::Spi;
-use pgrx::bgworkers::DynamicBackgroundWorker;
 
 use super::database_record::DatabaseRecord;
 use super::start_watch::{StartWatch, Trial};
@@ -21,10 +20,8 @@ use crate::board::health::Checks;
 use crate::board::{self, Status};
 use crate::members::role::DATABASE;
 use crate::pg::progress::Scan;
-use crate::pg::{
-    backends, clock, database_check, database_worker, process, quiet_session, recovery, wait, worker,
-    worker_shortage,
-};
+use crate::pg::task::{Launcher, Task, Urgency, shortage};
+use crate::pg::{backends, clock, database_check, process, quiet_session, recovery, wait, worker};
 
 /// How often all checks run.
 const INTERVAL: Duration = Duration::from_secs(15);
@@ -32,10 +29,10 @@ const INTERVAL: Duration = Duration::from_secs(15);
 const FOLLOWER_SESSION_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the leader checks whether clients can write.
 const WRITES_INTERVAL: Duration = Duration::from_secs(5);
-/// The same while they cannot, the delay after a change of role or of the followers, and the least time between two starts of the worker.
+/// The same while they cannot, and the delay after a change of role or of the followers.
 const SHORT_INTERVAL: Duration = Duration::from_secs(2);
 /// A worker that makes no progress for so many ms is replaced.
-const TIMEOUT: Millis = 60_000;
+const TIMEOUT: Millis = Task::Checks.timeout().as_millis() as Millis;
 /// How long a request waits for the worker to begin its run.
 const QUEUE_TIMEOUT: Duration = Duration::from_millis(4500);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -71,45 +68,60 @@ impl Role {
 }
 
 /// Keeps the worker running for as long as the agent runs.
-#[derive(Default)]
-pub struct Launcher {
-    /// The worker, and when it was started.
-    started: Option<(DynamicBackgroundWorker, Instant)>,
+pub struct Supervisor {
+    launcher: Launcher,
+    started_at: Instant,
     role: Role,
 }
 
-impl Launcher {
+impl Supervisor {
+    pub fn new() -> Self {
+        Supervisor {
+            launcher: Launcher::new(Task::Checks),
+            started_at: Instant::now(),
+            role: Role::default(),
+        }
+    }
+
     pub fn maintain(&mut self, status: &Status) {
         if std::mem::replace(&mut self.role, Role::of(status)) != self.role {
             shared().wake();
         }
-        let gives_way = worker_shortage::is_lasting();
+        let gives_way = shortage::is_lasting();
         if gives_way {
             shared().dismiss();
         }
-        match &self.started {
-            Some((_, at)) if at.elapsed() < SHORT_INTERVAL => {}
+        if self.launcher.is_paused() {
+            return;
+        }
+        if self.launcher.is_running() {
             // A worker that hangs on a disk ignores the signal, and must keep further workers from taking all slots.
-            Some((running, at)) if worker::is_active(running) => {
-                let is_overdue =
-                    shared().failing_since().is_some_and(|since| clock::boottime() > since + TIMEOUT);
-                if is_overdue && at.elapsed() > Duration::from_millis(TIMEOUT) {
-                    running.pid().into_iter().for_each(backends::terminate);
-                }
+            self.terminate_if_overdue();
+        } else if gives_way {
+            shared().lacks_slot.store(true, SeqCst);
+        } else if recovery::accepts_sessions() && !status.handover_has_begun {
+            let is_started = self.launcher.start(Urgency::Optional, "");
+            shared().lacks_slot.store(!is_started, SeqCst);
+            if is_started {
+                self.started_at = Instant::now();
+                self.launcher.back_off();
             }
-            _ if gives_way => shared().lacks_slot.store(true, SeqCst),
-            _ if recovery::accepts_sessions() && !status.handover_has_begun => {
-                let worker = database_worker::start_with("biha checks", "biha_checks_main", "");
-                self.started = worker.zip(Some(Instant::now()));
-                shared().lacks_slot.store(self.started.is_none(), SeqCst);
-            }
-            _ => {}
+        }
+    }
+
+    fn terminate_if_overdue(&self) {
+        let is_overdue = shared().failing_since().is_some_and(|since| clock::boottime() > since + TIMEOUT);
+        if is_overdue
+            && self.started_at.elapsed() > Task::Checks.timeout()
+            && let Some(pid) = self.launcher.pid()
+        {
+            backends::terminate(pid);
         }
     }
 }
 
 /// The next agent starts another worker, which may need the slot.
-impl Drop for Launcher {
+impl Drop for Supervisor {
     fn drop(&mut self) {
         shared().dismiss();
     }

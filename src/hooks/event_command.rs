@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 
 use biha_core::{NodeId, NodeState, Term};
 use biha_io::secret_text::SecretText;
-use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, pg_guard, pg_sys};
 
 use crate::board::{self, Status};
 use crate::hooks::runs;
 use crate::hooks::shell::{self, End, expand, word};
+use crate::pg::task::{Launcher, Urgency};
 use crate::pg::{process, wait, worker};
 use crate::settings::guc;
 
@@ -31,42 +31,17 @@ const IDLE: Duration = Duration::from_secs(60);
 /// Pauses before a command that has failed is run again: the first one, and the longest. Each is twice as long as the one before.
 const RETRY_INTERVALS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(300)];
 
-/// The agent's handle of the worker.
-#[derive(Default)]
-pub struct Launcher {
-    worker: Option<DynamicBackgroundWorker>,
-    /// Whether the last attempt to start the worker has failed, so that this is logged once.
-    has_failed: bool,
-}
-
-impl Launcher {
-    /// Starts the worker if there is a command and no worker. Called by the agent, again and again.
-    pub fn maintain(&mut self) {
-        // A worker that the postmaster has not started yet has no latch, but occupies a slot.
-        let exists = || {
-            board::latches().events.load(SeqCst) != 0 || self.worker.as_ref().is_some_and(worker::is_active)
-        };
-        if guc::event_command().is_none() || exists() {
-            return;
-        }
-        self.worker = worker::start_watched("biha events", "biha_events_main");
-        if !std::mem::replace(&mut self.has_failed, self.worker.is_none()) && self.has_failed {
-            ErrorReport::new(
-                PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
-                "biha.event_command is not run: there is no free background worker",
-                "biha",
-            )
-            .set_hint("Raise max_worker_processes, and restart this node.")
-            .report(PgLogLevel::WARNING);
-        }
+/// Starts the worker if there is a command and no worker. To be called by the agent, again and again.
+pub fn maintain(launcher: &mut Launcher) {
+    // A worker that the postmaster has not started yet has no latch, but occupies a slot.
+    let exists = board::latches().events.load(SeqCst) != 0 || launcher.is_running();
+    if guc::event_command().is_some() && !exists {
+        launcher.start(Urgency::Necessary, "");
     }
 }
 
 /// The worker's main function.
-#[pg_guard]
-#[allow(unsafe_code)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_events_main(_argument: pg_sys::Datum) {
+pub fn main() {
     worker::handle_signals();
     let latches = board::latches();
     let latch = &latches.events;

@@ -5,22 +5,20 @@
 //! failover. So the leader's agent starts a worker that compares and corrects: after each transaction that has changed roles or
 //! rights, when this node becomes leader, and once in a while.
 
-use std::cell::RefCell;
 use std::ffi::c_void;
-use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use once_cell::sync::OnceCell;
-use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
-use pgrx::{Spi, log, pg_guard, pg_sys, spi};
+use pgrx::bgworkers::BackgroundWorker;
+use pgrx::{Spi, log, pg_sys, spi};
 
 use crate::board;
 use crate::files::secrets;
 use crate::pg::scram::{is_verifier_of, verifier};
 use crate::pg::sharedpage;
+use crate::pg::task::{Launcher, Task, Urgency};
 use crate::pg::utility::UtilityStatement;
-use crate::pg::worker::is_active;
 use crate::pg::{database_worker, recovery, xact};
 
 pub const ROLE: &str = biha_io::passfile::MEMBER_ROLE;
@@ -28,10 +26,6 @@ pub const ROLE: &str = biha_io::passfile::MEMBER_ROLE;
 pub const DATABASE: &str = "biha_db";
 /// How often it is checked when nobody seems to have changed anything.
 const PERIOD: Duration = Duration::from_secs(300);
-/// Pause between two checks where many transactions change rights.
-const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the worker may take. Somebody may have locked the catalog.
-const WORKER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a transaction has changed roles or rights since the last check. All sessions share it.
 static CHANGED: OnceCell<&'static AtomicBool> = OnceCell::new();
@@ -76,71 +70,49 @@ pub fn check_soon() {
     }
 }
 
-/// What the agent remembers.
-#[derive(Default)]
-struct Last {
+/// Starts the worker when a check is due. The agent has one.
+pub struct Keeper {
+    launcher: Launcher,
     /// When the role is to be checked next; `None`: as soon as this node leads.
     due: Option<Instant>,
-    started: Option<Instant>,
-    worker: Option<DynamicBackgroundWorker>,
-    warned: bool,
 }
 
-/// Starts the worker when it is time. To be called by the agent, again and again.
-pub fn maintain() {
-    thread_local! {
-        static LAST: RefCell<Last> = RefCell::default();
+impl Keeper {
+    pub fn new() -> Self {
+        Keeper { launcher: Launcher::new(Task::OwnRole), due: None }
     }
-    LAST.with_borrow_mut(maintain_since);
-}
 
-fn maintain_since(last: &mut Last) {
-    if recovery::in_progress() {
-        last.due = None;
-        return;
-    }
-    if last.worker.as_ref().is_some_and(is_active) {
-        return;
-    }
-    let changed = CHANGED.get().is_some_and(|changed| changed.load(SeqCst));
-    if !changed && last.due.is_some_and(|due| Instant::now() < due) {
-        return;
-    }
-    let too_soon = last.started.is_some_and(|started| started.elapsed() < MIN_CHECK_INTERVAL);
-    if too_soon || !board::gate().is_open() {
-        return;
-    }
-    // The mark is removed before the worker checks: what is changed meanwhile is checked once more.
-    if let Some(changed) = CHANGED.get() {
-        changed.store(false, SeqCst);
-    }
-    last.started = Some(Instant::now());
-    let (name, main) = ("biha own role", "biha_own_role_main");
-    // A periodic check can wait until parallel queries have ended.
-    let is_periodic = !changed && last.due.is_some();
-    last.worker = if is_periodic {
-        database_worker::start_with(name, main, "")
-    } else {
-        database_worker::start(name, main)
-    };
-    if last.worker.is_some() {
-        last.due = Some(Instant::now() + PERIOD);
-    } else if !is_periodic {
-        last.due = None;
-    }
-    if last.worker.is_none() && !mem::replace(&mut last.warned, true) {
-        log!("role \"{ROLE}\" is not checked: there is no free background worker (max_worker_processes)");
+    /// To be called by the agent, again and again.
+    pub fn maintain(&mut self) {
+        if recovery::in_progress() {
+            self.due = None;
+            return;
+        }
+        if self.launcher.is_running() || self.launcher.is_paused() || !board::gate().is_open() {
+            return;
+        }
+        // The mark is removed before the worker checks: what is changed meanwhile is checked once more.
+        if CHANGED.get().is_some_and(|changed| changed.swap(false, SeqCst)) {
+            self.due = None;
+        }
+        let urgency = match self.due {
+            None => Urgency::Necessary,
+            Some(due) if Instant::now() >= due => Urgency::Optional,
+            Some(_) => return,
+        };
+        // Many transactions may change privileges in a row.
+        self.launcher.back_off();
+        if self.launcher.start(urgency, "") {
+            self.due = Some(Instant::now() + PERIOD);
+        }
     }
 }
 
 /// The worker's main function.
-#[pg_guard]
-#[allow(unsafe_code)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_own_role_main(_argument: pg_sys::Datum) {
+pub fn main() {
     let wanted = board::secrets::login().map(|login| login.wanted);
     let Some(password) = wanted.or_else(secrets::edited_password) else { return };
-    database_worker::connect(DATABASE, None, WORKER_TIMEOUT);
+    database_worker::connect(DATABASE, None, Task::OwnRole.timeout());
     match BackgroundWorker::transaction(|| put_right(&password)) {
         Ok(done) if done.is_empty() => {}
         Ok(done) => log!("restored what the members need to log in to each other: {}", done.join("; ")),

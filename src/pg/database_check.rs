@@ -11,16 +11,16 @@ use std::sync::atomic::{AtomicI32, AtomicU8, AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
 use once_cell::sync::OnceCell;
-use pgrx::bgworkers::{BackgroundWorker, BackgroundWorkerStatus};
+use pgrx::bgworkers::BackgroundWorker;
 use pgrx::prelude::*;
 
+use super::task::{Launcher, Task, Urgency};
 use super::text::Text;
 use super::{backends, database_worker, process, settings, wait};
 
 /// How long the check waits for a free background worker.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the session may take to start. A lock on a catalog or an overloaded machine can delay it without a fault.
-const START_TIMEOUT: Duration = Duration::from_secs(4);
+const START_TIMEOUT: Duration = Task::DatabaseCheck.timeout();
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_MESSAGE_BYTES: usize = 1024;
 /// The only directory from which `local_preload_libraries` may load.
@@ -162,21 +162,20 @@ static LAST_WORKER: AtomicI32 = AtomicI32::new(0);
 
 fn run_worker(task: &str, report: &Report) -> Outcome {
     report.latch.store(process::my_latch(), SeqCst);
-    let start = || database_worker::start_with("biha database check", "biha_database_check_main", task);
+    let mut launcher = Launcher::new(Task::DatabaseCheck);
     let previous = LAST_WORKER.swap(0, SeqCst);
-    let start_after_previous = || {
+    if !launcher.start(Urgency::Optional, task) {
         poll(START_TIMEOUT, || (!backends::exists(previous)).then_some(()));
-        poll(SLOT_TIMEOUT, start)
-    };
-    let Some(worker) = start().or_else(start_after_previous) else {
-        return Outcome::Unknown("no background worker is free (max_worker_processes)".to_owned());
-    };
+        if poll(SLOT_TIMEOUT, || launcher.start(Urgency::Optional, task).then_some(())).is_none() {
+            return Outcome::Unknown("no background worker is free (max_worker_processes)".to_owned());
+        }
+    }
     // The worker's exit takes a third of its time, so the next check need not wait for that exit unless no other slot is free.
     let has_ended = poll(START_TIMEOUT, || {
-        let is_done = report.load().is_some() || matches!(worker.pid(), Err(BackgroundWorkerStatus::Stopped));
+        let is_done = report.load().is_some() || !launcher.is_running();
         is_done.then_some(())
     });
-    LAST_WORKER.store(worker.pid().unwrap_or(0), SeqCst);
+    LAST_WORKER.store(launcher.pid().unwrap_or(0), SeqCst);
     report.load().unwrap_or_else(|| {
         Outcome::Unknown(match has_ended {
             Some(()) => "the session was interrupted".to_owned(),
@@ -201,10 +200,8 @@ fn poll<T>(timeout: Duration, mut attempt: impl FnMut() -> Option<T>) -> Option<
 static WORKER: OnceCell<(&'static Report, pg_sys::emit_log_hook_type)> = OnceCell::new();
 
 /// The main function of the worker.
-#[pg_guard]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_database_check_main(_argument: pg_sys::Datum) {
-    let mut numbers = BackgroundWorker::get_extra().split(' ').map(str::parse::<u32>);
+pub fn main(argument: &str) {
+    let mut numbers = argument.split(' ').map(str::parse::<u32>);
     let [Some(Ok(database)), Some(Ok(handle)), Some(Ok(libraries))] = [(); 3].map(|()| numbers.next()) else {
         return;
     };

@@ -4,27 +4,10 @@ use std::ffi::CString;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::time::Duration;
 
-use pgrx::bgworkers::{BackgroundWorker, BgWorkerStartTime, DynamicBackgroundWorker, SignalWakeFlags};
+use pgrx::bgworkers::{BackgroundWorker, SignalWakeFlags};
 use pgrx::pg_sys;
 
-use crate::pg::{compat, settings, worker, worker_shortage};
-
-/// Starts such a worker as soon as the server can answer queries. `None` if there is no free worker
-/// (`max_worker_processes`). If attempts keep failing, the checks give up their worker.
-pub fn start(name: &str, main: &str) -> Option<DynamicBackgroundWorker> {
-    worker_shortage::note(start_with(name, main, ""))
-}
-
-/// As [`start`], but the checks keep their worker. The worker gets a text of up to 127 bytes.
-pub fn start_with(name: &str, main: &str, task: &str) -> Option<DynamicBackgroundWorker> {
-    worker::builder(name, main)
-        .set_extra(task)
-        .enable_spi_access()
-        .set_start_time(BgWorkerStartTime::ConsistentState)
-        .set_restart_time(None)
-        .load_dynamic()
-        .ok()
-}
+use crate::pg::{compat, settings, worker};
 
 /// Connects this worker to a database, as a user or as the superuser of initdb. Whatever it does then is cancelled after
 /// `limit`.

@@ -1,16 +1,14 @@
 //! For background workers without a database connection: their loop, their end, and threads.
 
 use std::os::fd::RawFd;
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use biha_core::Millis;
-use pgrx::bgworkers::{
-    BackgroundWorker, BackgroundWorkerBuilder, BackgroundWorkerStatus, BgWorkerStartTime,
-    DynamicBackgroundWorker, SignalWakeFlags,
-};
+use pgrx::bgworkers::{BackgroundWorker, BackgroundWorkerBuilder, BgWorkerStartTime, SignalWakeFlags};
 use pgrx::pg_sys;
 
-use crate::pg::{compat, postmaster, settings, worker_shortage};
+use crate::pg::{compat, postmaster, settings};
 
 /// Why a wait has ended.
 #[derive(Clone, Copy, Debug)]
@@ -23,17 +21,6 @@ pub struct Woken {
 /// the server, and again one second after it has ended. Called in `_PG_init`.
 pub fn register(name: &str, main: &str) {
     builder(name, main).set_restart_time(Some(Duration::from_secs(1))).load();
-}
-
-/// Starts such a worker while the server runs. The postmaster does not start it again. Returns `None` if there is no free
-/// worker (`max_worker_processes`).
-pub fn start_watched(name: &str, main: &str) -> Option<DynamicBackgroundWorker> {
-    worker_shortage::note(builder(name, main).set_restart_time(None).load_dynamic().ok())
-}
-
-/// Whether a worker is running or waiting to be started.
-pub fn is_active(worker: &DynamicBackgroundWorker) -> bool {
-    matches!(worker.pid(), Ok(_) | Err(BackgroundWorkerStatus::NotYetStarted))
 }
 
 /// What all of biha's workers have in common.
@@ -146,14 +133,32 @@ pub fn before_shmem_exit(callback: unsafe extern "C-unwind" fn(i32, pg_sys::Datu
 /// Runs a job in a new thread, in which all signals are blocked: PostgreSQL's signal handlers must run in the main
 /// thread only. The job must not call PostgreSQL's functions.
 pub fn spawn_without_signals(name: &str, job: Box<dyn FnOnce() + Send>) -> std::io::Result<()> {
-    spawn_joinable(name, job).map(drop)
+    spawn(name, job).map(drop)
 }
 
-/// As [`spawn_without_signals`], for a job with a result.
-pub fn spawn_joinable<T: Send + 'static>(
+/// A thread whose result the main thread collects without waiting. If this value is dropped, the thread runs to its end.
+pub struct ThreadJob<T>(Option<JoinHandle<T>>);
+
+impl<T: Send + 'static> ThreadJob<T> {
+    /// Starts the thread as [`spawn_without_signals`] does.
+    pub fn start(name: &str, job: impl FnOnce() -> T + Send + 'static) -> std::io::Result<Self> {
+        Ok(ThreadJob(Some(spawn(name, job)?)))
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.0.as_ref().is_none_or(JoinHandle::is_finished)
+    }
+
+    /// The result of a finished job; `None` if the job still runs or has panicked, or if its result has been taken.
+    pub fn take_result(&mut self) -> Option<T> {
+        self.0.take_if(|thread| thread.is_finished())?.join().ok()
+    }
+}
+
+fn spawn<T: Send + 'static>(
     name: &str,
     job: impl FnOnce() -> T + Send + 'static,
-) -> std::io::Result<std::thread::JoinHandle<T>> {
+) -> std::io::Result<JoinHandle<T>> {
     let mut old = std::mem::MaybeUninit::<libc::sigset_t>::uninit();
     // SAFETY: these calls only change the two sets and this thread's signal mask. The new thread inherits the mask.
     unsafe {

@@ -106,9 +106,10 @@ mod tests {
         let directory = tempfile::tempdir()?;
         fs::write(directory.path().join(file_name(2)), "")?;
         for timeline in [1, 2] {
-            assert_eq!(read_in(directory.path(), timeline)?, Stored::Present(without_ancestors(timeline)));
+            assert_eq!(read_in(directory.path(), timeline)?, without_ancestors(timeline));
         }
-        assert_eq!(read_in(directory.path(), 3)?, Stored::Missing(3));
+        assert_eq!(read_in(directory.path(), 3).map_err(|error| error.kind()), Err(ErrorKind::NotFound));
+        assert_eq!(read_as_postgresql_in(directory.path(), 3)?, without_ancestors(3));
         Ok(())
     }
 }

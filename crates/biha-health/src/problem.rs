@@ -118,6 +118,7 @@ codes! {
     ServerIncompatible "server_incompatible" "postgresql_version",
     HttpFailing "http_failing" "http",
     RecordUnreadable "record_unreadable" "disks",
+    TaskWaiting "task_waiting" "worker_processes",
     CheckIncomplete "check_incomplete" "server_checks",
     // Only `bihactl doctor` finds the remaining problems.
     PrimaryWithoutBiha "primary_without_biha" "leader",

@@ -3,14 +3,12 @@
 //! Only the agent's main thread does this, because it also decides which files a new leader must archive. A file that arrived between two
 //! of those steps would be neither missing nor marked for the archiver.
 
-use std::fs;
 use std::io;
 use std::path::Path;
 
 use biha_core::HistoryEntry;
 
 use super::fetch::{DOWNLOAD, Wanted};
-use crate::files::sync_directory;
 use crate::pg::walreader::{Files, WalReader};
 use crate::pg::xlog;
 use crate::wal::DIR;

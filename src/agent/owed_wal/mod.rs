@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use biha_core::wal::timeline_of_file;
@@ -40,7 +39,7 @@ pub struct OwedWal {
 }
 
 struct Running {
-    thread: JoinHandle<Outcome>,
+    thread: worker::ThreadJob<Outcome>,
     downloaded: Receiver<Wanted>,
     installed: Sender<io::Result<bool>>,
 }
@@ -68,7 +67,7 @@ impl OwedWal {
             }
             return None;
         }
-        let outcome = self.running.take_if(|running| running.thread.is_finished())?.thread.join().ok()?;
+        let outcome = self.running.take_if(|running| running.thread.is_finished())?.thread.take_result()?;
         outcome.removals.iter().for_each(|line| log!("{line}"));
         if let (Some(first), Some(last)) = (outcome.fetched.first(), outcome.fetched.last()) {
             log!(
@@ -107,7 +106,7 @@ impl OwedWal {
             offer.send(wanted.clone()).map_err(io::Error::other)?;
             answer.recv().map_err(io::Error::other)?
         };
-        match worker::spawn_joinable("biha owed WAL", move || fetch.run(&install)) {
+        match worker::ThreadJob::start("biha owed WAL", move || fetch.run(&install)) {
             Ok(thread) => self.running = Some(Running { thread, downloaded, installed }),
             Err(error) => warning!("could not start the thread that fetches WAL: {error}"),
         }

@@ -12,13 +12,12 @@ pub mod table;
 mod trial_lock;
 pub mod value_trial;
 mod withdrawal;
-mod worker;
+pub mod worker;
 
 use std::ffi::CStr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use pgrx::bgworkers::DynamicBackgroundWorker;
 use pgrx::{PgXactCallbackEvent, register_xact_callback, warning};
 
 use super::trial_start;
@@ -26,8 +25,8 @@ use crate::board::parameters::{self as board, Outcome};
 use crate::files::cluster_rules::{self, Update};
 use crate::files::{cluster_conf, paths};
 use crate::pg::intercept::redo::Message;
-use crate::pg::worker::is_active;
-use crate::pg::{database_worker, recovery};
+use crate::pg::recovery;
+use crate::pg::task::{Launcher, Task, Urgency};
 use crate::settings::parameters::{Parameters, Role};
 
 /// The prefix of the message that announces a change. Its content is the ID of the top-level transaction.
@@ -38,8 +37,6 @@ const MAX_SUBTRANSACTION_DISTANCE: u32 = 1 << 28;
 const CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// How often a node repeats the trial start with parameters that it has refused.
 const TRIAL_INTERVAL: Duration = Duration::from_secs(60);
-/// How soon a worker is started again if it could not do its work.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a worker checks whether the transaction that changes the parameters has ended.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -83,7 +80,7 @@ pub fn try_start(parameters: &Parameters) -> Result<(), String> {
 
 /// Starts the worker when it is due, one at a time.
 pub struct Scheduler {
-    worker: Option<DynamicBackgroundWorker>,
+    launcher: Launcher,
     /// When the next worker is to start; `None` if only an announcement starts one.
     due: Option<Instant>,
     /// The next worker only repeats a check, so it can wait until parallel queries have ended.
@@ -103,7 +100,7 @@ pub struct Scheduler {
 impl Scheduler {
     pub fn new() -> Self {
         Scheduler {
-            worker: None,
+            launcher: Launcher::new(Task::Parameters),
             due: Some(Instant::now()),
             is_periodic: false,
             role: Role::Follower,
@@ -126,12 +123,10 @@ impl Scheduler {
             warning!("{error}");
         }
         self.is_trial_stuck = failure.is_some();
-        if let Some(worker) = &self.worker {
-            if is_active(worker) {
-                return;
-            }
-            self.worker = None;
+        if self.launcher.take_ended() {
             self.schedule(board::take_outcome());
+        } else if self.launcher.has_worker() {
+            return;
         }
         let is_announced = board::take_announcement();
         self.is_used |= is_announced;
@@ -145,14 +140,12 @@ impl Scheduler {
         if self.due.is_none_or(|due| Instant::now() < due) || !recovery::accepts_sessions() {
             return;
         }
-        (self.role, self.is_reloaded) = (own_role(), false);
-        let (name, main) = ("biha parameters", "biha_parameters_main");
-        self.worker = if self.is_periodic {
-            database_worker::start_with(name, main, "")
-        } else {
-            database_worker::start(name, main)
-        };
-        self.due = self.worker.is_none().then(Instant::now);
+        self.role = own_role();
+        self.is_reloaded = false;
+        let urgency = if self.is_periodic { Urgency::Optional } else { Urgency::Necessary };
+        if self.launcher.start(urgency, "") {
+            self.due = None;
+        }
     }
 
     /// A worker that has raised an ERROR leaves no outcome.
@@ -163,7 +156,7 @@ impl Scheduler {
             Some(Outcome::Applied | Outcome::Unloaded | Outcome::Unused) => CHECK_INTERVAL,
             Some(Outcome::Refused) => TRIAL_INTERVAL,
             Some(Outcome::Uncommitted) => COMMIT_POLL_INTERVAL,
-            Some(Outcome::Behind) | None => RETRY_INTERVAL,
+            Some(Outcome::Behind) | None => Task::Parameters.shortest_pause(),
         };
         self.is_periodic = !matches!(outcome, Some(Outcome::Uncommitted | Outcome::Behind) | None);
         self.due = self.is_used.then(|| Instant::now() + pause);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pgrx::bgworkers::BackgroundWorker;
 use pgrx::pg_sys::panic::ErrorReport;
-use pgrx::{PgLogLevel, PgSqlErrorCode, log, pg_guard, pg_sys, spi};
+use pgrx::{PgLogLevel, PgSqlErrorCode, log, spi};
 
 use super::refusal::Refusal;
 use super::table::{self, Version};
@@ -19,21 +19,17 @@ use crate::files::cluster_rules::{self, Update};
 use crate::files::probation::Probation;
 use crate::files::{cluster_conf, paths};
 use crate::members::role::DATABASE;
+use crate::pg::task::Task;
 use crate::pg::{database_worker, recovery, settings, xact, xlog};
 use crate::settings::guc;
 use crate::settings::parameters::{Parameters, Role};
 
-/// How long the worker may take, including the trials.
-const TIMEOUT: Duration = Duration::from_secs(120);
 /// How long it waits for the end of a trial of client rules.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The worker's main function.
-#[pg_guard]
-#[allow(unsafe_code)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_parameters_main(_argument: pg_sys::Datum) {
-    database_worker::connect(DATABASE, None, TIMEOUT);
+pub fn main() {
+    database_worker::connect(DATABASE, None, Task::Parameters.timeout());
     settings::set_for_session(c"lock_timeout", c"2s");
     // Both conditions must be tested before the snapshot is taken with which the table is read.
     let has_replayed_all = !recovery::in_progress() || recovery::awaits_wal();

@@ -16,7 +16,7 @@ use crate::board;
 use crate::members::psql::{self, PsqlError};
 use crate::pg::buffer_cache::{self, Loaded};
 use crate::pg::place::{Fork, Place};
-use crate::pg::worker::is_active;
+use crate::pg::task::{Launcher, Task, Urgency};
 use crate::pg::{interrupts, wait};
 
 /// The share of the buffers that the list may fill, in percent. With more, the last pages would evict the first.
@@ -124,15 +124,19 @@ impl Load {
     }
 
     fn run_worker(&self, database: u32, queue: &Queue) -> Result<(), Stop> {
-        let (since, mut running) = (Instant::now(), None);
+        let since = Instant::now();
+        let mut launcher = Launcher::new(Task::Prewarm);
         loop {
             self.expect_wanted()?;
-            running = running.or_else(|| worker::start(database, queue));
-            match &running {
-                Some(worker) if !is_active(worker) => return Ok(()),
-                None if since.elapsed() >= SLOT_TIMEOUT => return Err(Stop::NoWorker),
-                _ => wait::latch(POLL_INTERVAL),
+            let is_started = launcher.has_worker()
+                || launcher.start(Urgency::Optional, &worker::argument(database, queue));
+            if launcher.take_ended() {
+                return Ok(());
             }
+            if !is_started && since.elapsed() >= SLOT_TIMEOUT {
+                return Err(Stop::NoWorker);
+            }
+            wait::latch(POLL_INTERVAL);
         }
     }
 

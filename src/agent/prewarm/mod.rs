@@ -5,7 +5,7 @@
 
 pub mod hot_pages;
 pub mod load;
-mod worker;
+pub mod worker;
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ use crate::pg::{block, wait};
 use crate::settings::guc;
 
 /// The longest load.
-pub const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);
+pub const MAX_TIMEOUT: Duration = crate::pg::task::Task::Prewarm.timeout();
 /// The connections' `application_name`.
 const NAME: &str = "biha_prewarm";
 /// How soon each process notices that the load is no longer wanted.

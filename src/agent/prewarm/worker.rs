@@ -7,8 +7,7 @@
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use pgrx::bgworkers::{BackgroundWorker, DynamicBackgroundWorker};
-use pgrx::{pg_guard, pg_sys};
+use pgrx::bgworkers::BackgroundWorker;
 
 use super::hot_pages::Queue;
 use super::{MAX_TIMEOUT, POLL_INTERVAL};
@@ -19,21 +18,14 @@ use crate::settings::guc;
 /// The worker leaves the disk to replay while more bytes of WAL than this wait for it, because replay lag adds to the downtime.
 const MAX_REPLAY_LAG: u64 = 4 << 20;
 
-/// `None` if there is no free worker (`max_worker_processes`).
-pub fn start(database: u32, queue: &Queue) -> Option<DynamicBackgroundWorker> {
-    database_worker::start_with(
-        "biha prewarm",
-        "biha_prewarm_main",
-        &format!("{database} {}", queue.handle()),
-    )
+/// The argument of [`main`].
+pub fn argument(database: u32, queue: &Queue) -> String {
+    format!("{database} {}", queue.handle())
 }
 
 /// The worker's main function.
-#[pg_guard]
-#[allow(unsafe_code)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_prewarm_main(_argument: pg_sys::Datum) {
-    let mut numbers = BackgroundWorker::get_extra().split(' ').map(str::parse::<u32>);
+pub fn main(argument: &str) {
+    let mut numbers = argument.split(' ').map(str::parse::<u32>);
     let (Some(Ok(database)), Some(Ok(handle))) = (numbers.next(), numbers.next()) else { return };
     let Some(queue) = Queue::attach(handle) else { return };
     // A corrupt page must not reach the buffers of the next leader.

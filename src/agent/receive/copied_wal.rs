@@ -4,7 +4,7 @@
 //! Nothing is being received here, and the startup process has replayed all that it has. It looks for more in `pg_wal`
 //! from time to time, and reads what it finds there.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
@@ -13,7 +13,6 @@ use std::path::Path;
 use biha_core::wal::{PARTIAL, PageHeader, SegmentSize};
 use biha_core::{HistoryEntry, NodeId, Position, Timeline};
 
-use crate::files::sync_directory;
 use crate::members::query::{self, Part};
 use crate::pg::recovery;
 use crate::pg::xlog::{self, PAGE};

@@ -8,7 +8,7 @@ use biha_core::{
     Command, CommandError, CommandResult, Drain, GRACE_MINUTES, Job, JobProgress, NodeId, RequestId,
     ScheduleEdit, Task,
 };
-use pgrx::{log, pg_guard, pg_sys};
+use pgrx::log;
 
 use super::followers::Goal;
 use super::next::{Decision, JobError, Next};
@@ -27,10 +27,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_EVENT_LENGTH: usize = 400;
 
 /// The worker's main function.
-#[pg_guard]
-#[allow(unsafe_code)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_schedule_main(_argument: pg_sys::Datum) {
+pub fn main() {
     worker::handle_signals();
     let mut runs: Vec<Run> = Vec::new();
     while !wait::stop_requested() {

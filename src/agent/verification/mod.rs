@@ -3,7 +3,6 @@
 mod periodic;
 mod repair;
 
-use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::sync::{Arc, Weak};
 
 use biha_core::{DoubtChange, Findings, NodeState, Term};
@@ -12,13 +11,14 @@ use biha_health::incidents::Change;
 pub use self::periodic::Periodic;
 pub use self::repair::{RepairVerifier, check_crashed_wal};
 use crate::board::{self, Status};
-use crate::pg::worker;
+use crate::pg::worker::ThreadJob;
 use crate::verify::{Caller, Error};
 
 /// A running verification, which is canceled when this value is dropped.
 struct Job<T> {
     term: Term,
-    result: Receiver<Result<(T, Findings), Error>>,
+    /// `None` if the thread could not be started.
+    thread: Option<ThreadJob<Result<(T, Findings), Error>>>,
     _owner: Arc<()>,
 }
 
@@ -36,33 +36,35 @@ impl<T: Send + 'static> Job<T> {
         status: &Status,
         work: impl FnOnce(&dyn Caller) -> Result<(T, Findings), Error> + Send + 'static,
     ) -> Self {
-        let ((sender, result), owner) = (mpsc::channel(), Arc::new(()));
+        let owner = Arc::new(());
         let caller = Owner(Arc::downgrade(&owner));
-        // The result of a canceled job has no receiver.
-        if let Err(error) =
-            worker::spawn_without_signals("biha verify", Box::new(move || drop(sender.send(work(&caller)))))
-        {
+        let thread = ThreadJob::start("biha verify", move || work(&caller));
+        if let Err(error) = &thread {
             pgrx::warning!("could not start the thread of a verification: {error}");
         }
-        Job { term: status.term, result, _owner: owner }
+        Job { term: status.term, thread: thread.ok(), _owner: owner }
     }
 
     /// `None` while the job runs. The findings of a finished job are submitted to the record of doubts.
-    fn poll(&self, status: &Status) -> Option<Result<T, Error>> {
-        match self.result.try_recv() {
-            _ if status.term != self.term => Some(Err(Error::LeaderChanged)),
-            Ok(result) => Some(result.map(|(result, findings)| {
-                let matters = !findings.suspects.is_empty() || !findings.equal.is_empty();
-                if matters && !board::incidents::submit(Change::Doubts(DoubtChange::Compared(findings))) {
-                    pgrx::warning!(
-                        "could not record the result of a verification: biha's controller does not respond"
-                    );
-                }
-                result
-            })),
-            Err(TryRecvError::Empty) => None,
-            Err(TryRecvError::Disconnected) => Some(Err(Error::Canceled)),
+    fn poll(&mut self, status: &Status) -> Option<Result<T, Error>> {
+        if status.term != self.term {
+            return Some(Err(Error::LeaderChanged));
         }
+        if self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
+            return None;
+        }
+        let result = self.thread.as_mut().and_then(ThreadJob::take_result).unwrap_or(Err(Error::Canceled));
+        Some(result.map(|(result, findings)| {
+            submit(findings);
+            result
+        }))
+    }
+}
+
+fn submit(findings: Findings) {
+    let matters = !findings.suspects.is_empty() || !findings.equal.is_empty();
+    if matters && !board::incidents::submit(Change::Doubts(DoubtChange::Compared(findings))) {
+        pgrx::warning!("could not record the result of a verification: biha's controller does not respond");
     }
 }
 

@@ -31,7 +31,7 @@ impl Periodic {
             *self = Periodic::default();
             return;
         };
-        if let Some(job) = &self.job {
+        if let Some(job) = &mut self.job {
             let Some(result) = job.poll(status) else { return };
             match &result {
                 Err(error) => pgrx::log!("the periodic verification failed: {error}"),

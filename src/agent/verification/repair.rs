@@ -45,7 +45,7 @@ impl RepairVerifier {
             return None;
         }
         self.failures.take_if(|failures| failures.term != status.term);
-        if let Some(result) = self.job.as_ref().and_then(|job| job.poll(status)) {
+        if let Some(result) = self.job.as_mut().and_then(|job| job.poll(status)) {
             self.job = None;
             self.conclude(status, result);
             return Some(POLL_INTERVAL);

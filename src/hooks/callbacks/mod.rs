@@ -5,33 +5,26 @@
 
 mod event;
 mod output;
-mod worker;
+pub mod worker;
 
 use std::collections::VecDeque;
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use biha_core::Millis;
-use pgrx::bgworkers::DynamicBackgroundWorker;
-use pgrx::pg_sys::panic::ErrorReport;
-use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
+use pgrx::warning;
 
 use self::event::{Role, View};
 use crate::board::Status;
 use crate::board::callbacks::{self, Callback, CallbackTask, Event};
 use crate::files::{self, paths};
 use crate::hooks::runs;
-use crate::pg::worker::is_active;
-use crate::pg::{clock, database_worker};
+use crate::pg::clock;
+use crate::pg::task::{Launcher, Task, Urgency};
 use crate::settings::guc;
 
-/// biha's other short tasks can occupy the last worker for a moment.
-const WARNING_DELAY: Duration = Duration::from_secs(10);
-const READ_PAUSE_BOUNDS: (Millis, Millis) = (1000, 60_000);
-
 /// Notices events, and has one worker at a time.
-#[derive(Default)]
 pub struct Callbacks {
     view: Option<View>,
     /// Events whose callbacks were not looked up yet.
@@ -40,16 +33,12 @@ pub struct Callbacks {
     calls: VecDeque<(Event, VecDeque<Callback>)>,
     /// When the time limit for all calls of the first event ends.
     deadline: Option<Millis>,
-    worker: Option<DynamicBackgroundWorker>,
+    reader: Launcher,
+    caller: Launcher,
     /// The call that the worker was started for.
     call: Option<Call>,
-    /// While a call waits for a free worker: what is left of the time limit, and since when the call waits.
+    /// While a call waits for a free worker: what is left of the time limit.
     remaining: Option<Millis>,
-    waits_since: Option<Instant>,
-    warned: bool,
-    /// After a failure to read the table: the pause until the next attempt, and when that pause ends.
-    read_pause: Millis,
-    next_read: Millis,
 }
 
 /// A call of a function.
@@ -58,67 +47,76 @@ struct Call {
     started: Instant,
 }
 
-impl Call {
-    /// Adds the call to the history.
-    fn ended(self, result: &str) {
-        runs::record(format!("{} {result}", self.text), self.started.elapsed());
-    }
-}
-
 impl Callbacks {
+    pub fn new() -> Self {
+        Callbacks {
+            view: None,
+            new: Vec::new(),
+            calls: VecDeque::new(),
+            deadline: None,
+            reader: Launcher::new(Task::ReadCallbacks),
+            caller: Launcher::new(Task::Callback),
+            call: None,
+            remaining: None,
+        }
+    }
+
     /// Notes what has happened, and starts the next worker if none runs.
     pub fn maintain(&mut self, status: &Status) {
         self.note(status);
-        if let Some(worker) = self.worker.take() {
-            let call = self.call.take();
-            match callbacks::get() {
-                Some(CallbackTask::Found(found)) => self.plan(&found),
-                Some(CallbackTask::Called) => call.into_iter().for_each(|call| call.ended("succeeded")),
-                // After an ERROR it ends without an answer.
-                _ if is_active(&worker) => {
-                    (self.worker, self.call) = (Some(worker), call);
-                    return;
-                }
-                // The log says why the table could not be read.
-                Some(CallbackTask::Read) => {
-                    self.read_pause = (2 * self.read_pause).clamp(READ_PAUSE_BOUNDS.0, READ_PAUSE_BOUNDS.1);
-                    self.next_read = clock::boottime() + self.read_pause;
-                }
-                _ => call.into_iter().for_each(|call| call.ended("failed; see the server log")),
-            }
+        if !self.collect_answer() {
+            return;
         }
         let Some(task) = self.next_task() else { return };
         if !callbacks::put(&task) {
             return;
         }
-        self.worker = database_worker::start("biha callbacks", "biha_callbacks_main");
-        // A failed attempt to read the table is repeated too, and needs no warning, because there may be no callback.
-        let CallbackTask::Call(callback, event, remaining) = task else { return };
-        if self.worker.is_some() {
-            let text = format!("callback {}, {}, for {}", callback.id, callback.function, event.name());
-            (self.call, self.waits_since, self.warned) =
-                (Some(Call { text, started: Instant::now() }), None, false);
-        } else {
-            self.postpone(callback, remaining);
+        match task {
+            CallbackTask::Call(callback, event, remaining) => self.start_call(callback, &event, remaining),
+            _ => {
+                self.reader.start(Urgency::Necessary, "");
+            }
         }
     }
 
-    /// Keeps a call that has found no free worker at the head of the queue. The wait does not count toward the event's time limit.
-    fn postpone(&mut self, callback: Callback, remaining: Millis) {
+    /// Takes the result of the last worker. Returns false if that worker is still working.
+    fn collect_answer(&mut self) -> bool {
+        if !self.reader.has_worker() && !self.caller.has_worker() {
+            return true;
+        }
+        // The state is read first, because the worker may answer and end in between.
+        let is_running = self.reader.is_running() || self.caller.is_running();
+        match callbacks::get() {
+            Some(CallbackTask::Found(found)) => self.plan(&found),
+            Some(CallbackTask::Called) => self.end_call("succeeded"),
+            _ if is_running => return false,
+            // After an ERROR the worker ends without an answer, and the log has the reason.
+            Some(CallbackTask::Read) => self.reader.back_off(),
+            _ => self.end_call("failed; see the server log"),
+        }
+        self.reader.forget_worker();
+        self.caller.forget_worker();
+        true
+    }
+
+    fn start_call(&mut self, callback: Callback, event: &Event, remaining: Millis) {
+        if self.caller.start(Urgency::Necessary, "") {
+            let text = format!("callback {}, {}, for {}", callback.id, callback.function, event.name());
+            self.call = Some(Call { text, started: Instant::now() });
+            return;
+        }
+        // The call stays at the head of the queue, and its wait does not count toward the event's time limit.
         if let Some((_, calls)) = self.calls.front_mut() {
             calls.push_front(callback);
         }
-        (self.deadline, self.remaining) = (None, Some(remaining));
-        if self.waits_since.get_or_insert_with(Instant::now).elapsed() > WARNING_DELAY
-            && !std::mem::replace(&mut self.warned, true)
-        {
-            ErrorReport::new(
-                PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED,
-                "biha.callbacks are delayed: there is no free background worker",
-                "biha",
-            )
-            .set_hint("Raise max_worker_processes, and restart this node.")
-            .report(PgLogLevel::WARNING);
+        self.deadline = None;
+        self.remaining = Some(remaining);
+    }
+
+    /// Adds the call to the history.
+    fn end_call(&mut self, result: &str) {
+        if let Some(call) = self.call.take() {
+            runs::record(format!("{} {result}", call.text), call.started.elapsed());
         }
     }
 
@@ -142,7 +140,7 @@ impl Callbacks {
 
     /// Puts the new events and their callbacks into the queue.
     fn plan(&mut self, found: &[Callback]) {
-        self.read_pause = 0;
+        self.reader.reset_pause();
         for event in self.new.drain(..) {
             let calls: VecDeque<Callback> =
                 found.iter().filter(|callback| callback.event == event.name()).cloned().collect();
@@ -175,6 +173,6 @@ impl Callbacks {
             self.calls.pop_front();
             self.deadline = None;
         }
-        (!self.new.is_empty() && clock::boottime() >= self.next_read).then_some(CallbackTask::Read)
+        (!self.new.is_empty() && !self.reader.is_paused()).then_some(CallbackTask::Read)
     }
 }

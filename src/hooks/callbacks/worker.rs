@@ -3,29 +3,25 @@
 use std::time::{Duration, Instant};
 
 use pgrx::bgworkers::BackgroundWorker;
-use pgrx::{Spi, log, pg_guard, pg_sys, spi, warning};
+use pgrx::{Spi, log, pg_sys, spi, warning};
 
 use super::output;
 use crate::board::callbacks::{self, Callback, CallbackTask, Event, Server};
 use crate::board::{self};
 use crate::pg::database_worker;
+use crate::pg::task::Task;
 use crate::pg::text::{self, Text};
 
 /// The database with the extension and its table.
 const BIHA_DB: &str = "biha_db";
 /// The role that calls the functions.
 const USER: &str = "biha_callbacks_user";
-/// How long reading the table may take. Somebody may have locked it.
-const READING: Duration = Duration::from_secs(2);
 
 /// The worker's main function.
-#[pg_guard]
-#[allow(unsafe_code)]
-#[unsafe(no_mangle)]
-pub extern "C-unwind" fn biha_callbacks_main(_argument: pg_sys::Datum) {
+pub fn main() {
     match callbacks::get() {
         Some(CallbackTask::Read) => {
-            database_worker::connect(BIHA_DB, None, READING);
+            database_worker::connect(BIHA_DB, None, Task::ReadCallbacks.timeout());
             let found = BackgroundWorker::transaction(read);
             let mut found = found.unwrap_or_else(|error| {
                 log!("could not read biha.callbacks: {error}");

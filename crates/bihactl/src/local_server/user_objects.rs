@@ -1,16 +1,14 @@
 //! Whether a stopped server contains anything that a user has created.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::Stdio;
 
 use anyhow::{Context, Result};
 
 use super::temporary::single_user;
 use crate::files::{self, BrokenLinks};
-use crate::interrupt;
 use crate::tools::{Failed, Tools};
 
 /// The lowest OID of a user-defined object (FirstNormalObjectId).

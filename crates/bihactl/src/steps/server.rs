@@ -3,34 +3,28 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Error, Result, bail};
-use biha_core::confinement::{NewTablespaces, VARIABLE};
 use biha_core::{Mode, NodeId};
-use tempfile::TempDir;
 
 use super::{CommandLine, Work};
-use crate::conf::{Parameters, without_biha};
-use crate::datadir::{self, PRIVATE_PREFIX};
+use crate::conf::Parameters;
+use crate::datadir::{self};
 use crate::hint::{self, bihactl};
 use crate::local_server::control::{
     STOP_TIMEOUT, check_start_result, cluster, ensure_stopped, expect_running, is_slow, start_server, tail,
 };
-use crate::local_server::debian::DebianCluster;
 use crate::local_server::progress::{ProgressMonitor, await_end};
+use crate::local_server::service;
 use crate::local_server::temporary::{PrivateServer, Purpose};
-use crate::local_server::{LocalServer, service};
-use crate::message_texts::server::FATAL;
 use crate::outcome::refused;
 use crate::sql::{
-    Client, Created, Login, Objects, create_objects, drop_objects, find_leader, hba_mistakes, os_user,
-    read_cluster, superuser_session,
+    Created, Login, Objects, create_objects, drop_objects, find_leader, os_user, read_cluster,
+    superuser_session,
 };
-use crate::tools::{Failed, run_through};
-use crate::undo::Undo;
+use crate::tools::run_through;
 use crate::{files, interrupt, pid_file, ui};
 
 /// How long pg_ctl waits for the start of a freshly cloned server.

@@ -1,8 +1,7 @@
 //! Asks PostgreSQL's own program whether the server would start now, while the real server may be running.
 
 use std::collections::BTreeMap;
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs::{self};
 use std::path::Path;
 
 use anyhow::{Error, Result};

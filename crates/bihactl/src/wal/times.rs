@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 use std::fs;
-use std::io::{Seek, Write};
 
 use anyhow::{Context, Result};
 use biha_core::Position;
@@ -10,7 +9,6 @@ use biha_core::wal::SegmentSize;
 
 use super::archive::Archive;
 use super::dump::WalDump;
-use crate::interrupt;
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::single_user;
 use crate::tools::{Failed, Show, Tools, run};

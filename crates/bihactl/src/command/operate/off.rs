@@ -28,7 +28,7 @@ use crate::secret::ConnectionString;
 use crate::sql::{ClusterView, Login, describe, read_view};
 use crate::tools::{plain_command, run_through};
 use crate::undo::Undo;
-use crate::{files, interrupt, prompt, report, steps, ui};
+use crate::{files, interrupt, prompt, report, ui};
 
 /// postgresql.biha.conf as it was before `off`. It stays until `on` has done everything.
 const KEPT: &str = "pg_biha/before-off.conf";

@@ -21,7 +21,7 @@ use crate::datadir::{Content, DataDir};
 use crate::hint::{self, Placeholder};
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::confinement::{self, Links};
-use crate::local_server::temporary::{PrivateServer, Recovery};
+use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
 use crate::node_files::NodeFiles;
 use crate::ops::setup::existing_node::ExistingNode;
 use crate::ops::setup::options::NodeOptions;
@@ -208,8 +208,8 @@ fn recover(args: &CloneCopy, dir: &DataDir, server: &LocalServer) -> Result<()> 
         NewTablespaces::IfUnoccupied,
         &settings,
     )? {
-        Recovery::Done(private) => private.stop()?,
-        Recovery::Broken(log) => bail!(
+        RecoveryEnd::Done(private) => private.stop()?,
+        RecoveryEnd::Broken(log) => bail!(
             "the copy could not be recovered; its server's log says:\n{log}\nHINT:  A copy must be an atomic snapshot or a base backup \
              with its WAL. For a backup that needs the archive: {}",
             hint::first_node("init", Placeholder::Dir).option("--from-backup", Placeholder::Command)

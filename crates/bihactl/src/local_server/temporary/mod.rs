@@ -54,7 +54,7 @@ pub struct PrivateServer {
 }
 
 /// How a recovery has ended.
-pub enum Recovery {
+pub enum RecoveryEnd {
     /// The server accepts writes.
     Done(PrivateServer),
     /// The server has stopped before, with this log.
@@ -77,7 +77,7 @@ impl PrivateServer {
         timeout: Duration,
         tablespaces: NewTablespaces,
         settings: &[String],
-    ) -> Result<Recovery> {
+    ) -> Result<RecoveryEnd> {
         let mut all_settings = RECOVERY.map(str::to_owned).to_vec();
         let (name, value) = confinement::NO_WORKERS;
         all_settings.push(format!("{name}={value}"));
@@ -96,7 +96,7 @@ impl PrivateServer {
                 interrupt::check()?;
                 let log = files::read_text(&private.log())?.unwrap_or_default();
                 if log.contains(FATAL) {
-                    return Ok(Recovery::Broken(log));
+                    return Ok(RecoveryEnd::Broken(log));
                 }
                 started?;
                 bail!("the server has ended; its log says:\n{log}");
@@ -105,7 +105,7 @@ impl PrivateServer {
             progress.poll()?;
         }
         undo.disarm();
-        Ok(Recovery::Done(private))
+        Ok(RecoveryEnd::Done(private))
     }
 
     /// Makes the checks that the purpose needs, and creates the directory with the socket, the client rules and the log.

@@ -25,7 +25,7 @@ use crate::datadir::{Content, DataDir};
 use crate::directory_state::DirectoryState;
 use crate::hint::{self, Placeholder, bihactl};
 use crate::local_server::temporary::confinement::{self, ChangeTime, Links};
-use crate::local_server::temporary::{PrivateServer, Recovery};
+use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
 use crate::local_server::{LocalServer, debian};
 use crate::message_texts::server as logged;
 use crate::node_files::NodeFiles;
@@ -278,8 +278,8 @@ impl Place<'_> {
             vec![format!("recovery_target_timeline={timeline}"), format!("recovery_target_time={NEVER}")];
         settings.push(archive.setting()?);
         let log = match PrivateServer::recover(&server, self.timeout, self.new_tablespaces(), &settings)? {
-            Recovery::Broken(log) => log,
-            Recovery::Done(private) => {
+            RecoveryEnd::Broken(log) => log,
+            RecoveryEnd::Done(private) => {
                 private.stop()?;
                 bail!("the server has ended its recovery at a target time that cannot be reached");
             }
@@ -446,8 +446,10 @@ impl Place<'_> {
             let recovery = PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &settings)?;
             archive.continue_after_recovery()?;
             match recovery {
-                Recovery::Done(private) => break private,
-                Recovery::Broken(log) => self.doubt(&short_of_target(&log, noun)?, "nothing was changed")?,
+                RecoveryEnd::Done(private) => break private,
+                RecoveryEnd::Broken(log) => {
+                    self.doubt(&short_of_target(&log, noun)?, "nothing was changed")?
+                }
             }
             remove_settings(dir, &RECOVERY_TARGETS)?;
             // A gap may be the reason why the target was not reached.

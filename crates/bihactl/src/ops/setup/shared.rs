@@ -16,7 +16,7 @@ use crate::local_server::{LocalServer, service};
 use crate::plan::Finish;
 use crate::sql::os_user;
 use crate::steps::CommandLine;
-use crate::{files, hint, report, steps, ui};
+use crate::{files, hint, report, ui};
 
 /// Inspects the data directory and finds the programs of its version. A server that a killed bihactl left is stopped.
 pub fn probe(node: &NodeOptions) -> Result<(DataDir, LocalServer)> {

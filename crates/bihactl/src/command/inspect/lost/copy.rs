@@ -1,14 +1,14 @@
 //! The temporary copy of the database, and its private server.
 
-use std::fs::{self, File, Permissions};
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use biha_core::confinement::NewTablespaces;
 use biha_core::wal::{RecoveryStart, history};
-use biha_core::{Lsn, Position, history_file_name};
+use biha_core::{Position, history_file_name};
 use biha_io::secret_text::SecretText;
 use biha_pgdata::{ControlData, paths, tablespaces};
 use tempfile::TempDir;
@@ -21,11 +21,10 @@ use crate::local_server::LocalServer;
 use crate::local_server::control;
 use crate::local_server::progress::ProgressMonitor;
 use crate::local_server::temporary::confinement::Links;
-use crate::local_server::temporary::{PrivateServer, Purpose, Recovery};
+use crate::local_server::temporary::{PrivateServer, Purpose, RecoveryEnd};
 use crate::ops::setup::restore::run_backup_command;
 use crate::outcome::refused;
 use crate::sql::{Login, NoAnswer, Refusal};
-use crate::steps;
 use crate::steps::control_file;
 use crate::wal::archive::Archive;
 use crate::{datadir, files, interrupt, ui};
@@ -98,7 +97,12 @@ impl<'a> WorkingCopy<'a> {
     pub fn of_node(node: &LocalServer, branch: &'a Branch, output: &Path) -> Result<Self> {
         let (mut copy, size) = (WorkingCopy::new(node, branch, output, false)?, branch.segment_size);
         let has_segment = |number: &u64| {
-            copy.file_of(*number).is_ok_and(|name| copy.is_valid(&branch.directory.join(name), *number))
+            let Ok(name) = copy.file_of(*number) else { return false };
+            let header = biha_io::segment_file::header_at(
+                &branch.directory.join(name),
+                branch.segment_size.start(*number),
+            );
+            matches!(header, Ok(Some(_)))
         };
         let fork_segment = size.containing(branch.fork.lsn);
         let first = (0..fork_segment).rev().take_while(has_segment).last().unwrap_or(fork_segment);
@@ -331,10 +335,10 @@ impl<'a> WorkingCopy<'a> {
             "ignore_system_indexes=off".to_owned(),
         ];
         match PrivateServer::recover(&self.server, TIMEOUT, NewTablespaces::Relocated, &settings)? {
-            Recovery::Done(private) => {
+            RecoveryEnd::Done(private) => {
                 Ok(Login { dbname: "biha_db".to_owned(), ..self.private.insert(private).login(user)? })
             }
-            Recovery::Broken(log) => {
+            RecoveryEnd::Broken(log) => {
                 bail!("the replay of the lost WAL has failed; the server's log says:\n{log}")
             }
         }

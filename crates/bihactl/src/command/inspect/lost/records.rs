@@ -1,18 +1,16 @@
 //! What pg_waldump shows of the WAL: which transactions were lost, and which blocks they have changed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::io::{BufRead, BufReader};
+use std::io::BufRead;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
 use biha_core::Lsn;
 
 use super::row_history::{RelationFile, RowHistory, Slot, Xid};
 use crate::conf::STANDBY_LIMITS;
-use crate::interrupt;
 use crate::outcome::refused;
-use crate::tools::{self, Show, Tools};
+use crate::tools::Tools;
 use crate::wal::dump::{DumpEnd, WalDump};
 
 #[derive(Clone, Copy, Debug)]

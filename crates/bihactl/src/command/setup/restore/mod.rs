@@ -19,7 +19,6 @@ use crate::ops::setup::restore::{Place, Purpose, write_settings};
 use crate::outcome::Incomplete;
 use crate::secret::ConnectionString;
 use crate::sql::os_user;
-use crate::steps;
 use crate::steps::inherited::Successor;
 use crate::steps::restore_mark::Mark;
 use crate::{datadir, hint, report, ui};

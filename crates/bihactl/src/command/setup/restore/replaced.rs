@@ -17,7 +17,7 @@ use crate::conf::{STANDBY_LIMITS, setting_line, without_biha};
 use crate::datadir::DataDir;
 use crate::files::BrokenLinks;
 use crate::local_server::LocalServer;
-use crate::local_server::temporary::{PrivateServer, Recovery};
+use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
 use crate::ops::setup::restore::{Place, set_signal, write_client_rules};
 use crate::ops::setup::shared;
 use crate::outcome::refused;
@@ -261,8 +261,8 @@ fn recover(server: &LocalServer, place: &Place<'_>, newest_page: Lsn) -> Result<
         NewTablespaces::Relocated,
         &settings.map(str::to_owned),
     )? {
-        Recovery::Done(private) => private.stop()?,
-        Recovery::Broken(log) => {
+        RecoveryEnd::Done(private) => private.stop()?,
+        RecoveryEnd::Broken(log) => {
             bail!("the recovery failed, so the set may be damaged; the server's log says:\n{log}")
         }
     }

@@ -17,7 +17,7 @@ use crate::node_files::NodeFiles;
 use crate::ops::setup::options::NodeOptions;
 use crate::ops::setup::shared;
 use crate::sql::require_leader;
-use crate::{checks, files, interrupt, report, steps, ui};
+use crate::{checks, files, interrupt, report, ui};
 
 /// Exists from before the first file of biha is written until the conversion is complete.
 pub const UNFINISHED: &str = paths::CONVERSION_MARK;

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use crate::datadir::{self, DataDir};
 use crate::local_server::LocalServer;
 use crate::local_server::control;
-use crate::{files, steps, ui};
+use crate::{files, ui};
 
 /// Nothing outside of this subdirectory is removed.
 const NAME: &str = "bihactl-rehearsal";
