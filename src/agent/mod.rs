@@ -33,11 +33,10 @@ use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use biha_core::{LeaderWal, Millis, Order, OrderId, OrderResult};
+use biha_core::{Diagnostic, DiagnosticKind, LeaderWal, Millis, Order, OrderId, OrderResult};
 use biha_health::{Code, Problem, Severity};
 use pgrx::{log, pg_guard, pg_sys};
 
-use self::order::OrderError;
 use self::receive::receiver::Receiver;
 use self::receive::referee_wal::RefereeWal;
 use crate::board::health::Reporter;
@@ -215,11 +214,11 @@ impl Agent {
             Some(referee_wal) => Ok(referee_wal.carry_out(id, order)),
             None => Ok(carry_out_on_data_node(receiver, id, order)),
         }));
-        let result = result.unwrap_or_else(|text| Err(OrderError::Failed(text)));
+        let result = result.flatten();
         AGENT.detail(|| format!("order {order:?} took {} ms", begun.elapsed().as_millis()));
         let result = result.unwrap_or_else(|error| {
-            if let OrderError::Failed(text) = &error {
-                log!("order {order:?} was not carried out: {text}");
+            if error.kind != DiagnosticKind::Canceled {
+                log!("order {order:?} was not carried out: {error}");
             }
             OrderResult::Failed(error.to_string())
         });
@@ -334,7 +333,7 @@ fn carry_out_on_data_node(
     receiver: &mut Receiver,
     id: OrderId,
     order: &Order,
-) -> Result<OrderResult, OrderError> {
+) -> Result<OrderResult, Diagnostic> {
     match *order {
         Order::StopReceiving => receiver.stop(id),
         Order::Fetch { from, until, timeout, is_promoted } => {

@@ -9,11 +9,10 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use biha_core::{NodeId, OrderId, OrderResult, Timeline, newest_timelines};
+use biha_core::{Diagnostic, NodeId, OrderId, OrderResult, Timeline, failure, newest_timelines};
 use biha_health::releases::promotion_awaits_slot_sync;
 use biha_io::secret_text::SecretText;
 
-use super::order::OrderError;
 use super::receive::final_replay::STALL_TIMEOUT;
 use super::receive::raised_settings;
 use super::receive::receiver::Receiver;
@@ -76,7 +75,7 @@ pub fn promote(
     timeline: Timeline,
     first_placeholder: Timeline,
     replaces: Option<NodeId>,
-) -> Result<OrderResult, OrderError> {
+) -> Result<OrderResult, Diagnostic> {
     pause_point::reach("promotion");
     let mut steps = Steps::new();
     receiver.stop_all_sources(id, &mut steps)?;
@@ -91,24 +90,24 @@ pub fn promote(
     kept_logical::prepare_promotion();
     check_next_timeline(timeline, first_placeholder)?;
     write_placeholders(timeline, first_placeholder)
-        .map_err(|e| format!("could not make placeholders: {e}"))?;
+        .map_err(|e| failure!("could not make placeholders: {e}"))?;
     steps.done("placeholders");
     keep_last_segment();
-    request_promotion().map_err(|e| format!("could not create file \"{}\": {e}", xlog::PROMOTE_FILE))?;
+    request_promotion().map_err(|e| failure!("could not create file \"{}\": {e}", xlog::PROMOTE_FILE))?;
     await_production()?;
     steps.done("promotion");
     update_standby_signal();
     steps.done("standby.signal");
     let opened = xlog::timeline_in_production();
     if opened != Some(timeline) {
-        return Err(format!("the server opened timeline {opened:?} instead of {timeline}").into());
+        return Err(failure!("the server opened timeline {opened:?} instead of {timeline}"));
     }
     history::remove_unreached_parents(timeline)
-        .map_err(|e| format!("could not correct the timeline history: {e}"))?;
+        .map_err(|e| failure!("could not correct the timeline history: {e}"))?;
     if let Err(error) = archive_placeholders(timeline, first_placeholder) {
         pgrx::warning!("could not have the history files before timeline {timeline} archived: {error}");
     }
-    let history = newest_timelines(history::read_as_postgresql(timeline).map_err(|e| e.to_string())?);
+    let history = newest_timelines(history::read_as_postgresql(timeline).map_err(Diagnostic::of)?);
     steps.done("finish");
     AGENT.log(&format!("opened timeline {timeline} ({steps})"));
     Ok(OrderResult::Promoted { history })
@@ -121,14 +120,14 @@ fn has_term_ended(timeline: Timeline) -> bool {
 /// Runs the fence_command until it succeeds. It is tried again in the same term, because each election uses a timeline number up: a
 /// restore of a streamed archive to the latest timeline stops at the first number that was left out. Another node, which may reach more,
 /// gets its turn after [`FENCING`].
-fn fence(command: &SecretText, former: NodeId, timeline: Timeline) -> Result<(), String> {
+fn fence(command: &SecretText, former: NodeId, timeline: Timeline) -> Result<(), Diagnostic> {
     let end = Instant::now() + FENCING;
     let has_ended = || has_term_ended(timeline);
     loop {
         let tried = fence_command::run(command, former);
         // The command may have taken long, and another node may have been elected meanwhile.
         if has_ended() {
-            return Err("another election has begun".to_owned());
+            return Err("another election has begun".into());
         }
         if tried.is_ok() || Instant::now() >= end || wait::until(FENCE_RETRY_INTERVAL, has_ended) {
             return tried;
@@ -153,15 +152,15 @@ fn write_placeholders(timeline: Timeline, first: Timeline) -> io::Result<()> {
 }
 
 /// Fails if PostgreSQL would open another timeline. It opens the first free number after the timeline that it replays.
-fn check_next_timeline(timeline: Timeline, first_placeholder: Timeline) -> Result<(), String> {
+fn check_next_timeline(timeline: Timeline, first_placeholder: Timeline) -> Result<(), Diagnostic> {
     let own = recovery::replayed().ok_or("replay has not begun")?.timeline;
     let taken = |number: Timeline| {
         (first_placeholder..timeline).contains(&number) || Path::new(&history::path(number)).exists()
     };
     match (own + 1..=timeline).find(|number| !taken(*number)) {
         Some(free) if free == timeline => Ok(()),
-        Some(free) => Err(format!("timeline {free} would be opened instead of {timeline}")),
-        None => Err(format!("timeline {timeline} exists already")),
+        Some(free) => Err(failure!("timeline {free} would be opened instead of {timeline}")),
+        None => Err(failure!("timeline {timeline} exists already")),
     }
 }
 
@@ -185,7 +184,7 @@ fn request_promotion() -> io::Result<()> {
 
 /// Waits for the end of recovery, for at most [`STALL_TIMEOUT`]. A newer order does not end the wait, because the promotion cannot be
 /// canceled.
-fn await_production() -> Result<(), String> {
+fn await_production() -> Result<(), Diagnostic> {
     let requested_at = Instant::now();
     let is_over = || {
         standby_signal::recreate();
@@ -197,13 +196,13 @@ fn await_production() -> Result<(), String> {
             workers.for_each(|worker| backends::terminate(worker.pid));
         }
         if requested_at.elapsed() > RELAY_TIMEOUT && is_request_ignored() {
-            return Err("the postmaster does not respond".to_owned());
+            return Err("the postmaster does not respond".into());
         }
         if requested_at.elapsed() > STALL_TIMEOUT {
-            return Err("recovery did not end".to_owned());
+            return Err("recovery did not end".into());
         }
     }
-    if recovery::in_progress() { Err("the server is being stopped".to_owned()) } else { Ok(()) }
+    if recovery::in_progress() { Err("the server is being stopped".into()) } else { Ok(()) }
 }
 
 /// A node whose postmaster hangs can still win an election. The startup process removes the file when it receives the request.

@@ -15,6 +15,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use biha_core::Diagnostic;
 use biha_io::trial_stage::TrialStage;
 use pgrx::GucFlags;
 
@@ -48,7 +49,11 @@ impl Shown for StartErrors {
     fn value() -> String {
         let is_requested = programs::is_requested("biha.start_errors", "biha.check_start()");
         // A server that is no member has nobody who would restart it in place.
-        if !is_requested || guc::ID.get() == 0 { String::new() } else { check().err().unwrap_or_default() }
+        if !is_requested || guc::ID.get() == 0 {
+            String::new()
+        } else {
+            check().err().map(String::from).unwrap_or_default()
+        }
     }
 }
 
@@ -61,29 +66,29 @@ enum Failure {
 }
 
 impl Failure {
-    fn into_text(self) -> String {
+    fn into_diagnostic(self) -> Diagnostic {
         let (Failure::Proven(text) | Failure::Unknown(text)) = self;
-        text
+        text.into()
     }
 }
 
 /// Fails with the reason unless the server would start again.
-pub fn check() -> Result<(), String> {
-    try_start(None, &[]).map_err(Failure::into_text)
+pub fn check() -> Result<(), Diagnostic> {
+    try_start(None, &[]).map_err(Failure::into_diagnostic)
 }
 
 /// Whether the server would start again, or why that is unknown.
-pub fn would_start() -> Result<bool, String> {
+pub fn would_start() -> Result<bool, Diagnostic> {
     match try_start(None, &[]) {
-        Err(Failure::Unknown(reason)) => Err(reason),
+        Err(Failure::Unknown(reason)) => Err(reason.into()),
         result => Ok(result.is_ok()),
     }
 }
 
 /// As [`check`], if the configuration files were replaced by one file with this text. postgresql.auto.conf is read as usual.
 /// `rules` name the files that replace pg_hba.conf and pg_ident.conf.
-pub fn check_with(configuration: &[u8], rules: &[(RuleFile, &Path)]) -> Result<(), String> {
-    try_start(Some(configuration), rules).map_err(Failure::into_text)
+pub fn check_with(configuration: &[u8], rules: &[(RuleFile, &Path)]) -> Result<(), Diagnostic> {
+    try_start(Some(configuration), rules).map_err(Failure::into_diagnostic)
 }
 
 fn try_start(configuration: Option<&[u8]>, rules: &[(RuleFile, &Path)]) -> Result<(), Failure> {

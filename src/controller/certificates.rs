@@ -1,5 +1,6 @@
 //! Reads the control channel's certificates again when the server reads its configuration files.
 
+use biha_core::Diagnostic;
 use biha_io::TlsConfig;
 use pgrx::warning;
 
@@ -14,7 +15,7 @@ use crate::settings::log_level::CHANNEL;
 /// still be able to hand over.
 #[derive(Default)]
 pub struct Certificates {
-    reading: Option<ThreadJob<Result<TlsConfig, String>>>,
+    reading: Option<ThreadJob<Result<TlsConfig, Diagnostic>>>,
     /// Another reload has come during that read, so the files may have changed since.
     is_outdated: bool,
     /// When the certificate in use expires, in seconds since 1970.
@@ -56,11 +57,11 @@ impl Controller {
     }
 
     /// Uses these certificates for new connections, and returns whether that was possible. Older ones that are being read are discarded.
-    pub(super) fn use_certificates(&mut self, read: Result<TlsConfig, String>) -> bool {
+    pub(super) fn use_certificates(&mut self, read: Result<TlsConfig, Diagnostic>) -> bool {
         self.certificates.reading = None;
         let taken = read.and_then(|tls| {
             let ends = tls.ends();
-            self.network.reload_tls(Some(tls)).map_err(|error| error.to_string())?;
+            self.network.reload_tls(Some(tls)).map_err(Diagnostic::of)?;
             Ok(ends)
         });
         match taken {
@@ -73,12 +74,12 @@ impl Controller {
                 self.certificates.failure = None;
             }
             Err(why) => {
-                if self.certificates.failure.as_ref() != Some(&why) {
+                if self.certificates.failure.as_ref() != Some(&why.message) {
                     warning!(
                         "biha's certificates cannot be used, and the previous certificates stay in use: {why}"
                     );
                 }
-                self.certificates.failure = Some(why);
+                self.certificates.failure = Some(why.to_string());
             }
         }
         self.certificates.failure.is_none()

@@ -29,9 +29,13 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use biha_core::{CommitRule, Goodbye, Input, Millis, Node, Options, RepairCheck, Repaired, ServerStatus};
+use biha_core::{
+    CommitRule, Diagnostic, Goodbye, Input, Millis, Node, Options, RepairCheck, Repaired, ServerStatus,
+    failure,
+};
 use biha_io::{History, Limits, Network, NetworkConfig, StateFiles, ThreadResolver};
-use pgrx::{PgSqlErrorCode, ereport, pg_guard, pg_sys, warning};
+use pgrx::PgLogLevel;
+use pgrx::{PgSqlErrorCode, pg_guard, pg_sys, warning};
 
 use self::certificates::Certificates;
 use self::health::Health;
@@ -48,6 +52,7 @@ use self::wal_marks::MarksWriter;
 use crate::board::{self, counts};
 use crate::files::{paths, referee, state_files};
 use crate::lifecycle::{self, MissingSpace};
+use crate::pg::report::ToPostgres;
 use crate::pg::{clock, postmaster, process, random, scheduler, status, worker};
 use crate::session::gate::drain::drain;
 use crate::settings::{guc, shadows};
@@ -67,12 +72,7 @@ pub extern "C-unwind" fn biha_controller_main(_argument: pg_sys::Datum) {
     match Controller::start() {
         Ok(mut controller) => controller.run(),
         Err(why) => {
-            ereport!(
-                FATAL,
-                PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR,
-                format!("biha cannot take part in the cluster: {why}"),
-                "This node neither votes nor leads until the problem is fixed; the server stays read-only."
-            );
+            failure!("biha cannot take part in the cluster: {why}").detail("This node neither votes nor leads until the problem is fixed; the server stays read-only.").report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR);
         }
     }
     worker::exit_for_restart();
@@ -112,14 +112,14 @@ struct Controller {
 
 impl Controller {
     /// Reads the node's state, and makes the new incarnation durable before the node takes part in the cluster.
-    fn start() -> Result<Controller, String> {
+    fn start() -> Result<Controller, Diagnostic> {
         let files = state_files::files();
-        let hard = state_files::load_state(status::system_identifier()).map_err(|e| e.to_string())?;
-        let config = files.load_config().map_err(|e| e.to_string())?;
+        let hard = state_files::load_state(status::system_identifier()).map_err(Diagnostic::of)?;
+        let config = files.load_config().map_err(Diagnostic::of)?;
         referee::check_mode(&config)?;
-        let (history, file) = History::open(Path::new(paths::HISTORY)).map_err(|e| e.to_string())?;
+        let (history, file) = History::open(Path::new(paths::HISTORY)).map_err(Diagnostic::of)?;
         worker::spawn_without_signals("biha history", Box::new(|| file.write_for_ever()))
-            .map_err(|e| e.to_string())?;
+            .map_err(Diagnostic::of)?;
         let (cluster, now) = (hard.cluster, clock::boottime());
         let seed = random::random().ok_or("could not generate a random number")?;
         let rewound = lifecycle::repair_result();
@@ -145,7 +145,7 @@ impl Controller {
             })),
             limits: Limits { stall_timeout: timeout.max(1000), ..Limits::default() },
         })
-        .map_err(|e| format!("could not listen on port {}: {e}", guc::control_port()))?;
+        .map_err(|e| failure!("could not listen on port {}: {e}", guc::control_port()))?;
         let wake = network.waker();
         let watch_postmaster = move || {
             scheduler::request_short_slices();
@@ -154,21 +154,19 @@ impl Controller {
                 wake();
             }
         };
-        worker::spawn_without_signals("biha liveness", Box::new(watch_postmaster))
-            .map_err(|e| e.to_string())?;
+        worker::spawn_without_signals("biha liveness", Box::new(watch_postmaster)).map_err(Diagnostic::of)?;
         let mut controller = Controller {
             secrets: Secrets::new(cluster, &network),
             health: Health::default(),
-            incidents: IncidentKeeper::load(cluster, is_joining, network.waker())
-                .map_err(|e| e.to_string())?,
-            marks: MarksWriter::start(files.clone(), node.hard().clone()).map_err(|e| e.to_string())?,
+            incidents: IncidentKeeper::load(cluster, is_joining, network.waker()).map_err(Diagnostic::of)?,
+            marks: MarksWriter::start(files.clone(), node.hard().clone()).map_err(Diagnostic::of)?,
             node,
             network,
             files,
             history,
             events_recorded: 0,
             observer: Observer::default(),
-            probe: Probe::start().map_err(|e| format!("could not start the probe: {e}"))?,
+            probe: Probe::start().map_err(|e| failure!("could not start the probe: {e}"))?,
             server: ServerStatus::default(),
             repair_check: RepairCheck::default(),
             commit_rule: CommitRule::default(),
@@ -183,7 +181,7 @@ impl Controller {
         };
         let gate = board::gate();
         if !gate.controller_alive.hold() {
-            return Err("another controller is running".to_owned());
+            return Err("another controller is running".into());
         }
         gate.incarnation.store(controller.node.hard().incarnation.0, Ordering::SeqCst);
         gate.controller_pid.store(postmaster::my_pid(), Ordering::SeqCst);
@@ -191,7 +189,7 @@ impl Controller {
         counts::note_events(controller.history.records());
         controller.carry_out(first);
         controller.restore_doubts(was_recloned);
-        controller.announce_losses().map_err(|e| e.to_string())?;
+        controller.announce_losses().map_err(Diagnostic::of)?;
         controller.marks.store(controller.node.wal_marks());
         lifecycle::remove_repair_result()?;
         controller.observe_repair_check();

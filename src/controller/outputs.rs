@@ -2,12 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
-use biha_core::{ClusterConfig, Envelope, Message, NodeId, Order, Output};
-use pgrx::pg_sys::panic::ErrorReport;
-use pgrx::{PgLogLevel, PgSqlErrorCode, ereport, warning};
+use biha_core::{ClusterConfig, Diagnostic, Envelope, Message, NodeId, Order, Output, failure};
+use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 
 use super::Controller;
 use crate::files::referee;
+use crate::pg::report::ToPostgres;
 use crate::settings::log_level::{CHANNEL, CONTROLLER};
 use crate::{board, lifecycle};
 
@@ -99,28 +99,18 @@ pub(super) fn log_message(direction: &str, node: NodeId, message: &Message) {
 
 /// Tells the operator of something in this node's configuration files that needs attention.
 fn warn(text: String, hint: String) {
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text, "biha")
-        .set_hint(hint)
-        .report(PgLogLevel::WARNING);
+    Diagnostic::new(text).hint(hint).report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR);
 }
 
 fn warn_of_lost_wal(text: String) {
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_DATA_CORRUPTED, text, "biha")
-        .set_detail("A WAL file is corrupt, truncated or missing. The node receives the WAL again if the leader has it.")
-        .set_hint("Check this node's storage. biha.missing_wal() shows whether the cluster lacks acknowledged commits.")
-        .report(PgLogLevel::WARNING);
+    Diagnostic::new(text).detail("A WAL file is corrupt, truncated or missing. The node receives the WAL again if the leader has it.").hint("Check this node's storage. biha.missing_wal() shows whether the cluster lacks acknowledged commits.").report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_DATA_CORRUPTED);
 }
 
 /// Restarts the server if a state file could not be written. After a failed write nobody knows what the file holds, so
 /// the core must not continue: the next controller reads what is there.
 fn expect_written(written: std::io::Result<()>) {
     if let Err(error) = written {
-        ereport!(
-            PANIC,
-            PgSqlErrorCode::ERRCODE_IO_ERROR,
-            format!("could not write biha's state: {error}"),
-            "The server restarts, read-only, and takes part in the cluster again once the file can be written."
-        );
+        failure!("could not write biha's state: {error}").detail("The server restarts, read-only, and takes part in the cluster again once the file can be written.").report(PgLogLevel::PANIC, PgSqlErrorCode::ERRCODE_IO_ERROR);
     }
 }
 
@@ -128,11 +118,10 @@ fn expect_written(written: std::io::Result<()>) {
 /// configuration on disk, and takes no part in the cluster.
 fn expect_same_mode(config: &ClusterConfig) {
     if let Err(why) = referee::check_mode(config) {
-        ereport!(
-            FATAL,
-            PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR,
-            format!("biha cannot take part in the cluster: {why}"),
-            "This node's number was assigned to another node. Recreate this node with a unique number."
-        );
+        failure!("biha cannot take part in the cluster: {why}")
+            .detail(
+                "This node's number was assigned to another node. Recreate this node with a unique number.",
+            )
+            .report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR);
     }
 }

@@ -1,6 +1,6 @@
 //! The control channel: which nodes this node connects with, and what the core is told of them.
 
-use biha_core::{Disconnect, Input, Message, NodeId, OwnAddress, wire};
+use biha_core::{Diagnostic, Disconnect, Input, Message, NodeId, OwnAddress, wire};
 use biha_io::{ConnState, NetEvent, TlsConfig};
 
 use super::Controller;
@@ -88,7 +88,7 @@ impl Controller {
 }
 
 /// The certificates of the control channel; `None` if `biha.use_ssl` is off.
-pub(super) fn tls() -> Result<Option<TlsConfig>, String> {
+pub(super) fn tls() -> Result<Option<TlsConfig>, Diagnostic> {
     if !guc::USE_SSL.get() {
         return Ok(None);
     }

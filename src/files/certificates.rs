@@ -3,6 +3,7 @@
 use std::ffi::{CStr, CString};
 use std::path::{Path, PathBuf};
 
+use biha_core::Diagnostic;
 use biha_io::TlsConfig;
 use biha_io::secrets::STAGED_FILE;
 use pgrx::GucSetting;
@@ -38,7 +39,7 @@ impl CertificateFiles {
     }
 
     /// At a start there is no other certificate to keep, and the clock may not be set yet, so this ignores the validity period.
-    pub fn load(&self) -> Result<TlsConfig, String> {
+    pub fn load(&self) -> Result<TlsConfig, Diagnostic> {
         let load = || TlsConfig::load(&self.authority, &self.certificate, &self.key);
         let staged = Path::new(paths::DIR).join(STAGED_FILE);
         // While a rotation replaces them, the certificate and the key do not match. Both are in the staged file until they do.
@@ -48,13 +49,13 @@ impl CertificateFiles {
             }
             loaded => loaded,
         };
-        loaded.map_err(|e| e.to_string())
+        loaded.map_err(Diagnostic::of)
     }
 
     /// As [`CertificateFiles::load`], but fails if the node's certificate is not valid at this time.
-    pub fn load_valid(&self) -> Result<TlsConfig, String> {
+    pub fn load_valid(&self) -> Result<TlsConfig, Diagnostic> {
         let tls = self.load()?;
-        tls.check_period().map_err(|e| e.to_string())?;
+        tls.check_period().map_err(Diagnostic::of)?;
         Ok(tls)
     }
 }

@@ -7,6 +7,8 @@ use std::ffi::CString;
 use std::fs;
 use std::io;
 
+use biha_core::{Diagnostic, failure};
+
 use crate::files::{self, paths};
 use crate::pg::intercept::config_files::{self, Line};
 use crate::pg::{postmaster, settings};
@@ -106,11 +108,11 @@ fn with_include(text: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// One file that sets what this server's configuration files would set after [`install`] with this text.
-pub fn whole_configuration(text: &str) -> Result<Vec<u8>, String> {
+pub fn whole_configuration(text: &str) -> Result<Vec<u8>, Diagnostic> {
     let mut lines = config_files::parse(&postmaster::config_file(), true);
     lines.retain(|line| !line.file.ends_with(paths::CLUSTER_CONF));
     if let Some(error) = lines.iter().find_map(Line::describe_error) {
-        return Err(format!("the configuration files have an error: {error}"));
+        return Err(failure!("the configuration files have an error: {error}"));
     }
     let place = lines.iter().position(|line| line.file.ends_with(paths::SERVER_CONF));
     let (before, after) = lines.split_at(place.ok_or_else(lost_include)?);

@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use biha_core::parameters::{RULE_MARKERS, rule_block};
+use biha_core::{Diagnostic, failure};
 
 use crate::files;
 use crate::pg::postmaster;
@@ -44,7 +45,7 @@ impl Drop for Candidate {
 
 impl Update {
     /// Writes the content beside the file, because its lines may name other files by relative paths.
-    pub fn candidate(&self) -> Result<Candidate, String> {
+    pub fn candidate(&self) -> Result<Candidate, Diagnostic> {
         let candidate =
             Candidate(files::with_suffix(&self.path, &format!(".biha-trial-{}", postmaster::my_pid())));
         files::rewritable(&self.path)
@@ -53,12 +54,12 @@ impl Update {
         Ok(candidate)
     }
 
-    pub fn install(&self) -> Result<(), String> {
+    pub fn install(&self) -> Result<(), Diagnostic> {
         files::rewrite(&self.path, &self.text).map_err(|error| self.could_not(&error))
     }
 
-    fn could_not(&self, error: &io::Error) -> String {
-        format!("file \"{}\" cannot be changed: {error}", self.path.display())
+    fn could_not(&self, error: &io::Error) -> Diagnostic {
+        failure!("file \"{}\" cannot be changed: {error}", self.path.display())
     }
 }
 
@@ -82,19 +83,19 @@ pub fn present() -> Parameters {
 }
 
 /// The files whose block differs from these rules. Without rules a file has no block.
-pub fn updates(parameters: &Parameters) -> Result<Vec<Update>, String> {
+pub fn updates(parameters: &Parameters) -> Result<Vec<Update>, Diagnostic> {
     let mut updates = Vec::new();
     for file in RuleFile::BOTH {
         let (path, rules) = (path_of(file), parameters.rules(file));
         let present = match fs::read(&path) {
             Ok(text) => text,
             Err(_) if rules.is_empty() => continue,
-            Err(error) => return Err(format!("file \"{}\" cannot be read: {error}", path.display())),
+            Err(error) => return Err(failure!("file \"{}\" cannot be read: {error}", path.display())),
         };
         let text = with_block(&present, file, rules)
-            .map_err(|marker| format!("file \"{}\" lacks the line \"{marker}\"", path.display()))?;
+            .map_err(|marker| failure!("file \"{}\" lacks the line \"{marker}\"", path.display()))?;
         if file == RuleFile::Hba && !rules.is_empty() && !begins_with_members(&text) {
-            return Err(format!(
+            return Err(failure!(
                 "file \"{}\" has no host rule for {MEMBER_ROLE} above the line \"{MEMBERS_END}\"",
                 path.display()
             ));

@@ -12,12 +12,13 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use pgrx::pg_sys::panic::ErrorReport;
+use biha_core::Diagnostic;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use crate::files::{self, cluster_conf, paths};
 use crate::pg::intercept::config_files::{self, Line};
 use crate::pg::postmaster;
+use crate::pg::report::ToPostgres;
 
 /// The parameters that no other file may override: a voter that still received WAL could lose acknowledged commits.
 const RESERVED: [&str; 2] = ["primary_conninfo", "primary_slot_name"];
@@ -148,8 +149,8 @@ fn comment_out(file: &Path, numbers: &[usize]) -> io::Result<()> {
 }
 
 fn warn(text: String, detail: &str, hint: &str) {
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text, "biha")
-        .set_detail(detail)
-        .set_hint(hint)
-        .report(PgLogLevel::WARNING);
+    Diagnostic::new(text)
+        .detail(detail)
+        .hint(hint)
+        .report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR);
 }

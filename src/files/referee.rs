@@ -7,7 +7,7 @@
 
 use std::fs;
 
-use biha_core::{ClusterConfig, Mode, NodeId};
+use biha_core::{ClusterConfig, Diagnostic, Mode, NodeId, failure};
 use once_cell::sync::OnceCell;
 
 use crate::files::paths;
@@ -37,18 +37,18 @@ pub fn receives_wal() -> bool {
 }
 
 /// Fails if the configuration has another kind of node under this node's number.
-pub fn check_mode(config: &ClusterConfig) -> Result<(), String> {
+pub fn check_mode(config: &ClusterConfig) -> Result<(), Diagnostic> {
     compare(mode(), guc::node_id(), config)
 }
 
-fn compare(made_for: Mode, own: NodeId, config: &ClusterConfig) -> Result<(), String> {
+fn compare(made_for: Mode, own: NodeId, config: &ClusterConfig) -> Result<(), Diagnostic> {
     let kind = |mode| match mode {
         Mode::Regular => "a data node",
         Mode::Referee => "a referee",
         Mode::RefereeWithWal => "a referee with WAL",
     };
     match config.members.get(&own) {
-        Some(member) if member.mode != made_for => Err(format!(
+        Some(member) if member.mode != made_for => Err(failure!(
             "this data directory was made for {}, but the cluster's node {own} is {}",
             kind(made_for),
             kind(member.mode)

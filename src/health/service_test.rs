@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};
 
-use biha_core::Mode;
+use biha_core::{Diagnostic, Mode};
 use biha_io::{ListenAddress, unverified_tls};
 use rustls::{ClientConnection, StreamOwned};
 
@@ -33,11 +33,11 @@ pub fn failures() -> Failures {
 }
 
 /// Repeats the test until all parts but the excused parts pass, for at most `timeout`. Otherwise returns the reason.
-pub fn require(excused: &BTreeSet<String>, timeout: Duration) -> Result<(), String> {
+pub fn require(excused: &BTreeSet<String>, timeout: Duration) -> Result<(), Diagnostic> {
     let began = Instant::now();
     while let Some((_, reason)) = run(excused, STREAM_PERIOD).pop_first() {
         if began.elapsed() >= timeout || wait::until(RETRY_INTERVAL, is_interrupted) {
-            return Err(reason);
+            return Err(reason.into());
         }
     }
     Ok(())

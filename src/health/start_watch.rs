@@ -6,12 +6,14 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use biha_core::Diagnostic;
+
 use crate::files::paths;
 use crate::pg::intercept::config_files;
 use crate::pg::{mappings, postmaster, settings};
 
 /// Makes a trial start. Returns whether the server would start, or why that is unknown.
-pub type Trial = fn() -> Result<bool, String>;
+pub type Trial = fn() -> Result<bool, Diagnostic>;
 
 /// The postmaster writes this file at its start.
 const START_MARK: &str = "postmaster.opts";
@@ -46,7 +48,7 @@ impl StartWatch {
     }
 
     /// A trial that has failed is always repeated, because the remedy may change none of the files, as with a missing library.
-    pub fn would_start(&mut self, suspects: Option<&str>) -> Result<bool, String> {
+    pub fn would_start(&mut self, suspects: Option<&str>) -> Result<bool, Diagnostic> {
         self.watched.extend(configuration_files());
         let changes = Changes {
             files: changed_files(&self.watched),

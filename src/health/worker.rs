@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use biha_core::{Millis, NodeId};
+use biha_core::{Diagnostic, Millis, NodeId};
 use biha_health::Code;
 use biha_health::checks::{self, Depth, Results, Server};
 use pgrx::Spi;
@@ -185,10 +185,10 @@ impl OwnServer {
 }
 
 impl Server for OwnServer {
-    fn texts(&mut self, query: &str) -> Result<Vec<String>, String> {
+    fn texts(&mut self, query: &str) -> Result<Vec<String>, Diagnostic> {
         shared().note_progress();
         if self.is_superseded() {
-            Err("a request has superseded the run".to_owned())
+            Err("a request has superseded the run".into())
         } else {
             quiet_session::texts(&mut self.plans, query)
         }
@@ -198,20 +198,20 @@ impl Server for OwnServer {
         wait::latch(time);
     }
 
-    fn text_in(&mut self, database: u32, query: &str) -> Result<String, String> {
+    fn text_in(&mut self, database: u32, query: &str) -> Result<String, Diagnostic> {
         shared().note_progress();
         quiet_session::transaction(|| database_check::text(database.into(), query))
     }
 
-    fn write(&mut self, statement: &str) -> Result<(), String> {
-        quiet_session::transaction(|| Spi::run(statement).map_err(|error| error.to_string()))
+    fn write(&mut self, statement: &str) -> Result<(), Diagnostic> {
+        quiet_session::transaction(|| Spi::run(statement).map_err(Diagnostic::of))
     }
 
     fn is_read_only_by_default(&self) -> Option<bool> {
         Some(shared().is_read_only_by_default.load(SeqCst))
     }
 
-    fn would_start(&mut self, suspects: Option<&str>) -> Result<bool, String> {
+    fn would_start(&mut self, suspects: Option<&str>) -> Result<bool, Diagnostic> {
         self.start.would_start(suspects)
     }
 }

@@ -10,14 +10,14 @@ use std::io;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
-use biha_core::{NodeId, NodeState, Term};
+use biha_core::{NodeId, NodeState, Term, failure};
 use biha_io::secret_text::SecretText;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, pg_guard, pg_sys};
 
 use crate::board::{self, Status};
 use crate::hooks::runs;
 use crate::hooks::shell::{self, End, expand, word};
+use crate::pg::report::ToPostgres;
 use crate::pg::task::{Launcher, Urgency};
 use crate::pg::{process, wait, worker};
 use crate::settings::guc;
@@ -205,14 +205,10 @@ fn value(letter: char, event: &str, now: &Situation) -> Option<String> {
 }
 
 fn complain_of(placeholder: &str) {
-    ErrorReport::new(
-        PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE,
-        format!("biha.event_command is not run: there is no placeholder {placeholder}"),
-        "biha",
-    )
-    .set_detail("Valid placeholders are %e, %n, %s, %t, %l, %h and %p.")
-    .set_hint("Write %% for a percent sign.")
-    .report(PgLogLevel::WARNING);
+    failure!("biha.event_command is not run: there is no placeholder {placeholder}")
+        .detail("Valid placeholders are %e, %n, %s, %t, %l, %h and %p.")
+        .hint("Write %% for a percent sign.")
+        .report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE);
 }
 
 /// Logs how a command has ended, and adds that to the history. Returns whether it has failed; `hint` says what happens then.
@@ -228,14 +224,10 @@ fn report(
     let result = problem.as_deref().unwrap_or("succeeded");
     runs::record(format!("biha.event_command for the event {event} {result}"), time);
     if let Some(problem) = &problem {
-        ErrorReport::new(
-            PgSqlErrorCode::ERRCODE_EXTERNAL_ROUTINE_EXCEPTION,
-            format!("biha.event_command {problem}"),
-            "biha",
-        )
-        .set_detail(format!("The command was: {command}"))
-        .set_hint(hint)
-        .report(PgLogLevel::WARNING);
+        failure!("biha.event_command {problem}")
+            .detail(format!("The command was: {command}"))
+            .hint(hint)
+            .report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_EXTERNAL_ROUTINE_EXCEPTION);
     } else {
         let (state, ms) = (now.state.name(), time.as_millis());
         log!("biha.event_command took {ms} ms for the event \"{event}\" in state {state}");

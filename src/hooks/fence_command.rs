@@ -2,26 +2,26 @@
 
 use std::time::{Duration, Instant};
 
-use biha_core::NodeId;
+use biha_core::{Diagnostic, NodeId, failure};
 use biha_io::secret_text::SecretText;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use crate::board;
 use crate::hooks::runs;
 use crate::hooks::shell::{self, expand, word};
+use crate::pg::report::ToPostgres;
 use crate::settings::guc;
 
 /// How long the command may run. The cluster has no leader meanwhile.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the command against the former leader. An error means that this node must not be promoted.
-pub fn run(setting: &SecretText, former: NodeId) -> Result<(), String> {
+pub fn run(setting: &SecretText, former: NodeId) -> Result<(), Diagnostic> {
     let server = board::status().as_ref().and_then(|status| {
         let member = status.config.members.get(&former)?;
         Some((member.host.clone(), member.port))
     });
-    let Some((host, port)) = server else { return Err(format!("node {former} is no longer a member")) };
+    let Some((host, port)) = server else { return Err(failure!("node {former} is no longer a member")) };
     let me = guc::node_id();
     let value = |letter| match letter {
         'l' => Some(former.to_string()),
@@ -35,7 +35,7 @@ pub fn run(setting: &SecretText, former: NodeId) -> Result<(), String> {
         Err(placeholder) => {
             let problem = format!("has an unknown placeholder {placeholder}");
             let detail = "Valid placeholders are %l, %h, %p and %n. A percent sign is written as %%.";
-            return Err(refuse(&problem, detail));
+            return Err(refuse(&problem, detail).into());
         }
     };
     log!("running biha.fence_command against node {former}, the former leader");
@@ -44,7 +44,7 @@ pub fn run(setting: &SecretText, former: NodeId) -> Result<(), String> {
     let (result, time) = (problem.as_deref().unwrap_or("succeeded"), started.elapsed());
     runs::record(format!("biha.fence_command against node {former} {result}"), time);
     if let Some(problem) = problem {
-        return Err(refuse(&problem, &format!("The command was: {command}")));
+        return Err(refuse(&problem, &format!("The command was: {command}")).into());
     }
     log!("biha.fence_command took {} ms", time.as_millis());
     Ok(())
@@ -53,13 +53,6 @@ pub fn run(setting: &SecretText, former: NodeId) -> Result<(), String> {
 /// Warns that this node is not promoted, and returns the reason for the cluster's history.
 fn refuse(problem: &str, detail: &str) -> String {
     let text = format!("biha.fence_command {problem}");
-    ErrorReport::new(
-        PgSqlErrorCode::ERRCODE_EXTERNAL_ROUTINE_EXCEPTION,
-        format!("{text}: this node does not become the leader"),
-        "biha",
-    )
-    .set_detail(detail)
-    .set_hint("The command must exit with 0 once the former leader's machine is off. It is run again at the next attempt.")
-    .report(PgLogLevel::WARNING);
+    failure!("{text}: this node does not become the leader").detail(detail).hint("The command must exit with 0 once the former leader's machine is off. It is run again at the next attempt.").report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_EXTERNAL_ROUTINE_EXCEPTION);
     text
 }

@@ -2,16 +2,14 @@
 
 use std::io;
 
-use pgrx::pg_sys::panic::ErrorReport;
+use crate::pg::report::ToPostgres;
+use biha_core::Diagnostic;
 use pgrx::{PgLogLevel, PgSqlErrorCode};
 
 /// Reports a message to PostgreSQL's log. With level FATAL it ends the postmaster.
 pub fn report(level: PgLogLevel, text: String, hint: Option<&str>) {
-    let mut report = ErrorReport::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, text, "biha");
-    if let Some(hint) = hint {
-        report = report.set_hint(hint.to_string());
-    }
-    report.report(level);
+    let code = PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE;
+    Diagnostic::new(text).hint(hint.unwrap_or_default()).report(level, code);
 }
 
 /// Logs a step of a restart in place.

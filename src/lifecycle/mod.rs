@@ -21,7 +21,7 @@ mod start;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use biha_core::{Position, RepairFailure, Repaired, Replay, Timeline};
+use biha_core::{Diagnostic, Position, RepairFailure, Repaired, Replay, Timeline, failure};
 use once_cell::sync::OnceCell;
 use pgrx::PgLogLevel;
 use pgrx::prelude::*;
@@ -202,13 +202,13 @@ unsafe extern "C-unwind" fn shmem_startup() {
 /// Asks the postmaster to shut the server down and to start it again in place, as a standby. If `repair` is given, the
 /// data directory is repaired in between. Any child of the postmaster may call this. It returns once the postmaster has
 /// been told, and fails if the server is being stopped, or a restart has been requested already.
-pub fn request_restart(repair: Option<Repair>) -> Result<(), String> {
+pub fn request_restart(repair: Option<Repair>) -> Result<(), Diagnostic> {
     let life = POSTMASTER_STATE.get().ok_or("biha does not manage this server")?;
     let request = Request { repair };
     life.page.leave_request(postmaster::my_pid(), &request)?;
     postmaster::signal(signals::RESTART).map_err(|error| {
         life.page.withdraw_request();
-        format!("could not signal the postmaster: {error}")
+        failure!("could not signal the postmaster: {error}")
     })
 }
 
@@ -285,6 +285,6 @@ pub fn note_repair(repaired: Repaired) {
 }
 
 /// Removes the result, once the controller has it in the node's state file, durably.
-pub fn remove_repair_result() -> Result<(), String> {
-    result::RECORD.remove().map_err(|error| format!("could not remove the rewind's result: {error}"))
+pub fn remove_repair_result() -> Result<(), Diagnostic> {
+    result::RECORD.remove().map_err(|error| failure!("could not remove the rewind's result: {error}"))
 }

@@ -13,7 +13,9 @@
 use std::fmt::{self, Display, Formatter};
 use std::time::Duration;
 
-use biha_core::{Doubt, DoubtChange, Findings, Lsn, Mode, NodeId, Position, Standing, Use};
+use biha_core::{
+    Diagnostic, Doubt, DoubtChange, Findings, Lsn, Mode, NodeId, Position, Standing, Use, failure,
+};
 use biha_health::incidents::Change;
 
 use crate::board::block_repairs::{Refusal, Repair};
@@ -46,10 +48,10 @@ pub struct Copy {
 
 /// What another member is asked for: this server's page as it is after replaying the leader's WAL up to `position`, with a
 /// checksum. The leader has locked the relation, so its files stay here as well.
-pub fn copy_for_leader(place: &Place, position: Position) -> Result<Option<Copy>, String> {
+pub fn copy_for_leader(place: &Place, position: Position) -> Result<Option<Copy>, Diagnostic> {
     let replayed = recovery::replayed().filter(|_| recovery::in_progress());
     if !replayed.is_some_and(|end| end.timeline == position.timeline && end.lsn >= position.lsn) {
-        return Err(format!("this node has not replayed the leader's WAL up to {position}"));
+        return Err(failure!("this node has not replayed the leader's WAL up to {position}"));
     }
     let standing = board::verification::own_standing(board::status().as_ref());
     if !standing.allows(Use::SupplyPage) {
@@ -328,14 +330,14 @@ fn ask_others(status: &Status, place: &Place) -> (Answers, Vec<(NodeId, String)>
     let mut silent: Vec<_> = away.into_iter().map(|id| (id, "it is offline".to_owned())).collect();
     let mut answers = Vec::new();
     for (id, output) in asked {
-        let answer = output.map_err(|error| error.to_string()).and_then(|text| parse(&text, place.block));
+        let answer = output.map_err(Diagnostic::of).and_then(|text| parse(&text, place.block));
         match answer {
             // A node of an earlier release does not know that it is in doubt.
             Ok(Some(Copy { damage: None, .. })) if !status.standing(id).allows_leader(Use::SupplyPage) => {
                 silent.push((id, IN_DOUBT.to_owned()));
             }
             Ok(copy) => answers.push((id, copy)),
-            Err(why) => silent.push((id, why.trim_end_matches('.').to_owned())),
+            Err(why) => silent.push((id, why.message.trim_end_matches('.').to_owned())),
         }
     }
     (answers, silent)
@@ -343,7 +345,7 @@ fn ask_others(status: &Status, place: &Place) -> (Answers, Vec<(NodeId, String)>
 
 /// Reads a member's answer: no row, or a row with either the damage or the page, or one row with each. Version 0.3.0 sends both
 /// in one row, and that page is ignored, because it comes from a buffer that was not verified.
-fn parse(answer: &str, block: u32) -> Result<Option<Copy>, String> {
+fn parse(answer: &str, block: u32) -> Result<Option<Copy>, Diagnostic> {
     let mut copy = None;
     for line in answer.lines().filter(|line| !line.is_empty()) {
         let copy = copy.get_or_insert(Copy { damage: None, page: None });
@@ -355,15 +357,15 @@ fn parse(answer: &str, block: u32) -> Result<Option<Copy>, String> {
     Ok(copy)
 }
 
-fn parse_page(digits: &str, block: u32) -> Result<Box<Page>, String> {
+fn parse_page(digits: &str, block: u32) -> Result<Box<Page>, Diagnostic> {
     let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
     let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
     let mut page = bytes.and_then(|bytes| Page::from_bytes(&bytes)).ok_or(NOT_UNDERSTOOD)?;
     if let Some(why) = page.damage(block, true) {
-        return Err(format!("its page was corrupted in transit: {why}"));
+        return Err(failure!("its page was corrupted in transit: {why}"));
     }
     if page.lsn() > xlog::inserted() {
-        return Err(format!("its page is of {}, which this node has not written", page.lsn()));
+        return Err(failure!("its page is of {}, which this node has not written", page.lsn()));
     }
     Ok(page)
 }

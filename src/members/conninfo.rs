@@ -6,7 +6,8 @@ use std::path::Path;
 use std::{env, io};
 
 use biha_core::{
-    ClusterConfig, ENCRYPTED_CONNINFO, Member, Mode, NodeId, conninfo_of_servers, quote_conninfo_value,
+    ClusterConfig, Diagnostic, ENCRYPTED_CONNINFO, Member, Mode, NodeId, conninfo_of_servers, failure,
+    quote_conninfo_value,
 };
 
 use crate::board;
@@ -16,7 +17,7 @@ use crate::settings::guc;
 
 /// For the WAL receiver. Its keepalives and `tcp_user_timeout` limit how long it waits for a leader that has gone
 /// silent.
-pub fn for_streaming(leader: NodeId) -> Result<String, String> {
+pub fn for_streaming(leader: NodeId) -> Result<String, Diagnostic> {
     let name = guc::node_id().server_name();
     // The worker that copies the leader's logical slots connects to a database. The WAL receiver needs none.
     let database = if compat::HAS_FAILOVER_SLOTS { " dbname=biha_db" } else { "" };
@@ -24,17 +25,17 @@ pub fn for_streaming(leader: NodeId) -> Result<String, String> {
 }
 
 /// For pg_rewind and for a base backup.
-pub fn for_repair(source: NodeId) -> Result<String, String> {
+pub fn for_repair(source: NodeId) -> Result<String, Diagnostic> {
     Ok(format!("{} dbname=biha_db", of_member(source)?))
 }
 
 /// As [`for_repair`], where nothing is known but the configuration.
-pub fn for_repair_by_member(config: &ClusterConfig, source: NodeId) -> Result<String, String> {
+pub fn for_repair_by_member(config: &ClusterConfig, source: NodeId) -> Result<String, Diagnostic> {
     let member = config
         .members
         .get(&source)
         .or(config.given_up.get(&source))
-        .ok_or_else(|| format!("node {source} is not a member"))?;
+        .ok_or_else(|| failure!("node {source} is not a member"))?;
     Ok(format!("{} dbname=biha_db", of_servers(config, [member])))
 }
 
@@ -68,9 +69,9 @@ pub fn with_edited_password(conninfo: &str) -> String {
     format!("{conninfo} passfile={}", quote_conninfo_value(&passfile.to_string_lossy()))
 }
 
-fn of_member(node: NodeId) -> Result<String, String> {
+fn of_member(node: NodeId) -> Result<String, Diagnostic> {
     let status = board::status().ok_or("no configuration has been published")?;
-    let member = status.config.members.get(&node).ok_or_else(|| format!("node {node} is not a member"))?;
+    let member = status.config.members.get(&node).ok_or_else(|| failure!("node {node} is not a member"))?;
     Ok(of_servers(&status.config, [member]))
 }
 

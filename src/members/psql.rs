@@ -85,13 +85,13 @@ impl Psql {
     /// Has psql carry out these commands, each in a transaction of its own, as user biha_replication_user in database
     /// biha_db. `name` is the connection's `application_name`.
     pub fn start(member: NodeId, name: &str, commands: &[&str]) -> Result<Psql, PsqlError> {
-        let conninfo = conninfo::for_repair(member).map_err(PsqlError::NotRun)?;
+        let conninfo = conninfo::for_repair(member).map_err(|error| PsqlError::NotRun(error.into()))?;
         Self::spawn(command(&conninfo::named(&conninfo, name), commands), None)
     }
 
     /// As [`Psql::start`], but with the connection that a cluster makes if it requires encryption.
     pub fn start_encrypted(member: NodeId, name: &str, commands: &[&str]) -> Result<Psql, PsqlError> {
-        let conninfo = conninfo::for_repair(member).map_err(PsqlError::NotRun)?;
+        let conninfo = conninfo::for_repair(member).map_err(|error| PsqlError::NotRun(error.into()))?;
         Self::spawn(command(&conninfo::named(&conninfo::encrypted(&conninfo), name), commands), None)
     }
 

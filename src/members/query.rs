@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use biha_core::NodeId;
+use biha_core::{Diagnostic, NodeId, failure};
 
 use crate::members::psql::Psql;
 
@@ -38,7 +38,7 @@ pub fn read_files(
     member: NodeId,
     parts: &[Part],
     is_superseded: impl Fn() -> bool,
-) -> Result<Vec<Option<Vec<u8>>>, String> {
+) -> Result<Vec<Option<Vec<u8>>>, Diagnostic> {
     let rows: Vec<String> = parts
         .iter()
         .enumerate()
@@ -52,7 +52,7 @@ pub fn read_files(
     let found = select(member, &[], &query, is_superseded)?;
     match found.len() == parts.len() {
         true => Ok(found),
-        false => Err(format!("node {member} has answered with {} of {} files", found.len(), parts.len())),
+        false => Err(failure!("node {member} has answered with {} of {} files", found.len(), parts.len())),
     }
 }
 
@@ -63,19 +63,19 @@ pub fn select(
     before: &[&str],
     query: &str,
     is_superseded: impl Fn() -> bool,
-) -> Result<Vec<Option<Vec<u8>>>, String> {
+) -> Result<Vec<Option<Vec<u8>>>, Diagnostic> {
     let copy = binary_copy(query);
     let commands = [&[r"\o /dev/null"], before, &[copy.as_str()]].concat();
     let answer =
         Psql::start(member, NAME, &commands).and_then(|psql| psql.wait(QUERY_TIMEOUT, is_superseded));
-    let answer = answer.map_err(|error| format!("node {member} has not answered: {error}"))?;
-    rows(&answer).ok_or_else(|| format!("the answer of node {member} is corrupt"))
+    let answer = answer.map_err(|error| failure!("node {member} has not answered: {error}"))?;
+    rows(&answer).ok_or_else(|| failure!("the answer of node {member} is corrupt"))
 }
 
 /// As [`select`], for any thread.
-pub fn select_in_thread(conninfo: &str, query: &str) -> Result<Vec<Option<Vec<u8>>>, String> {
+pub fn select_in_thread(conninfo: &str, query: &str) -> Result<Vec<Option<Vec<u8>>>, Diagnostic> {
     let answer = Psql::run_in_thread(conninfo, NAME, &[&binary_copy(query)], QUERY_TIMEOUT);
-    rows(&answer.map_err(|error| error.to_string())?).ok_or_else(|| "the answer is corrupt".to_owned())
+    rows(&answer.map_err(Diagnostic::of)?).ok_or_else(|| Diagnostic::new("the answer is corrupt"))
 }
 
 fn binary_copy(query: &str) -> String {

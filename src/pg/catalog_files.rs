@@ -4,6 +4,7 @@
 
 use std::fs;
 
+use biha_core::{Diagnostic, failure};
 use pgrx::pg_sys;
 
 use super::block::{self, Fork, Locked, Place, Stored};
@@ -19,13 +20,13 @@ const MAP_CHECKSUM: usize = 8 + 8 * if pg_sys::PG_MAJORVERSION_NUM < 16 { 62 } e
 const MAP_SIZE: usize = MAP_CHECKSUM + if pg_sys::PG_MAJORVERSION_NUM < 16 { 8 } else { 4 };
 
 /// Checks the two files without which no session starts in the database of this block, or no server if the block is shared.
-pub fn check_directory(place: &Place) -> Result<(), String> {
+pub fn check_directory(place: &Place) -> Result<(), Diagnostic> {
     let directory = database_directory(place.database, place.tablespace);
     let map = fs::read(directory.join(MAP_FILE)).unwrap_or_default();
     let has_checksum =
         |(covered, rest): (&[u8], &[u8])| rest.starts_with(&crc32c::crc32c(covered).to_ne_bytes());
     if map.len() < MAP_SIZE || !has_checksum(map.split_at(MAP_CHECKSUM)) {
-        return Err(format!("the file {MAP_FILE} is missing or corrupt"));
+        return Err(failure!("the file {MAP_FILE} is missing or corrupt"));
     }
     let version = fs::read_to_string(if place.database == 0 {
         "PG_VERSION".into()

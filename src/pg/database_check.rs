@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicI32, AtomicU8, AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
+use biha_core::Diagnostic;
 use once_cell::sync::OnceCell;
 use pgrx::bgworkers::BackgroundWorker;
 use pgrx::prelude::*;
@@ -118,12 +119,12 @@ pub fn check(database: pg_sys::Oid) -> Option<Outcome> {
 }
 
 /// The text that a query returns in a database, as ASCII and cut to a kilobyte. A database that does not exist returns an empty text.
-pub fn text(database: pg_sys::Oid, query: &str) -> Result<String, String> {
+pub fn text(database: pg_sys::Oid, query: &str) -> Result<String, Diagnostic> {
     match run(database, query, Libraries::Ignore) {
         None => Ok(String::new()),
         Some(Outcome::Usable(text)) => Ok(text),
         Some(Outcome::Failed(error) | Outcome::LibraryFailed(_, error) | Outcome::Unknown(error)) => {
-            Err(error)
+            Err(error.into())
         }
     }
 }

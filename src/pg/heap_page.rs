@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use biha_core::{Diagnostic, failure};
 use pgrx::{PgSqlErrorCode, PgTryBuilder, pg_sys};
 use twox_hash::XxHash3_64;
 
@@ -162,7 +163,7 @@ impl Row {
     }
 
     /// Whether the insertion has committed and no deletion has. Unlike a snapshot, this sees a commit as soon as a standby can.
-    pub fn is_live(&self, page: &Page, log: &mut XactLog) -> Result<bool, String> {
+    pub fn is_live(&self, page: &Page, log: &mut XactLog) -> Result<bool, Diagnostic> {
         let mut has_committed =
             |xid: u32| xid != 0 && (xid < FIRST_NORMAL || log.status(xid) == Some(Status::Committed));
         if !self.has(pg_sys::HEAP_XMIN_COMMITTED) && !has_committed(self.xmin) {
@@ -180,7 +181,7 @@ impl Row {
     }
 
     /// The transaction that has updated or deleted the row, whatever its outcome; 0 if there is none.
-    fn deleter(&self, page: &Page) -> Result<u32, String> {
+    fn deleter(&self, page: &Page) -> Result<u32, Diagnostic> {
         if !self.has_deleter() || !self.has(pg_sys::HEAP_XMAX_IS_MULTI) {
             return Ok(if self.has_deleter() { self.xmax } else { 0 });
         }
@@ -196,7 +197,7 @@ impl Row {
             .catch_when(PgSqlErrorCode::ERRCODE_UNDEFINED_FILE, unreadable)
             .catch_when(PgSqlErrorCode::ERRCODE_DATA_CORRUPTED, unreadable)
             .execute()
-            .ok_or_else(|| format!("multixact {} cannot be read", self.xmax))
+            .ok_or_else(|| failure!("multixact {} cannot be read", self.xmax))
     }
 
     fn clear(&self, page: &mut Page, flags: u32) {
@@ -217,12 +218,12 @@ impl Row {
         }
     }
 
-    fn check_insertion(&self, is_all_visible: bool, log: &mut XactLog) -> Result<(), String> {
+    fn check_insertion(&self, is_all_visible: bool, log: &mut XactLog) -> Result<(), Diagnostic> {
         if self.has(pg_sys::HEAP_XMIN_FROZEN) {
             return Ok(());
         }
         if self.has_wrong_hint(self.xmin, [pg_sys::HEAP_XMIN_COMMITTED, pg_sys::HEAP_XMIN_INVALID], log) {
-            return Err(wrong_hint(self.xmin));
+            return Err(wrong_hint(self.xmin).into());
         }
         // Only VACUUM FULL before PostgreSQL 9.0 has set these flags. They make another transaction decide the row's visibility.
         if self.flags & pg_sys::HEAP_MOVED != 0 && self.xmin >= FIRST_NORMAL {
@@ -235,7 +236,12 @@ impl Row {
     }
 
     /// Returns the deleter.
-    fn check_deletion(&self, page: &Page, is_all_visible: bool, log: &mut XactLog) -> Result<u32, String> {
+    fn check_deletion(
+        &self,
+        page: &Page,
+        is_all_visible: bool,
+        log: &mut XactLog,
+    ) -> Result<u32, Diagnostic> {
         let is_multi = self.has(pg_sys::HEAP_XMAX_IS_MULTI);
         if is_multi && (self.xmax == 0 || self.has(pg_sys::HEAP_XMAX_COMMITTED)) {
             return Err("a row has invalid flags for a multixact".into());
@@ -245,7 +251,7 @@ impl Row {
         }
         let deleter = self.deleter(page)?;
         if self.has_wrong_hint(deleter, [pg_sys::HEAP_XMAX_COMMITTED, pg_sys::HEAP_XMAX_INVALID], log) {
-            return Err(wrong_hint(deleter));
+            return Err(wrong_hint(deleter).into());
         }
         if is_all_visible && matches!(log.outcome(deleter), Outcome::Committed | Outcome::Prepared) {
             return Err("the page is marked as all-visible, but has a deleted row".into());
@@ -271,7 +277,7 @@ pub struct RowDigests {
 
 /// Checks the hints of a page, which may differ between servers but must be true on each. `map_bits` are the page's bits in the
 /// visibility map. Afterwards the flag for combo command IDs is cleared, which replay does not set and `heap_mask` leaves in frozen rows.
-pub fn check_hints(page: &mut Page, map_bits: u8, log: &mut XactLog) -> Result<RowDigests, String> {
+pub fn check_hints(page: &mut Page, map_bits: u8, log: &mut XactLog) -> Result<RowDigests, Diagnostic> {
     let is_all_visible = u32::from(page.field(FLAGS)) & pg_sys::PD_ALL_VISIBLE != 0;
     let mut digests = RowDigests::default();
     if map_bits & ALL_VISIBLE != 0 && !is_all_visible {

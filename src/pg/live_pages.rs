@@ -6,6 +6,7 @@
 use std::fs::{self, File};
 use std::io::ErrorKind;
 
+use biha_core::{Diagnostic, failure};
 use pgrx::pg_sys;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
@@ -26,15 +27,16 @@ impl LivePages {
     }
 
     /// Reads a page, which is empty beyond the end of the relation. The error says why PostgreSQL would refuse the page.
-    pub fn read(&mut self, place: &Place, page: &mut Page) -> Result<(), String> {
+    pub fn read(&mut self, place: &Place, page: &mut Page) -> Result<(), Diagnostic> {
         // The buffer comes first: if it is clean or evicted now, the file has all changes up to now.
         let is_buffered = buffer_cache::copy_if_dirty(place, page);
         if !is_buffered
-            && !self.read_file(place, page).map_err(|error| format!("it cannot be read: {error}"))?
+            && !self.read_file(place, page).map_err(|error| failure!("it cannot be read: {error}"))?
         {
             page.bytes_mut().fill(0);
         }
-        page.damage(place.block, self.has_checksums && !is_buffered).map_or(Ok(()), Err)
+        page.damage(place.block, self.has_checksums && !is_buffered)
+            .map_or(Ok(()), |damage| Err(damage.into()))
     }
 
     fn read_file(&mut self, place: &Place, page: &mut Page) -> std::io::Result<bool> {

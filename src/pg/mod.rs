@@ -51,6 +51,7 @@ pub mod random;
 pub mod raw_catalog;
 pub mod recovery;
 pub mod relation;
+pub mod report;
 pub mod role_password;
 pub mod scheduler;
 pub mod scram;

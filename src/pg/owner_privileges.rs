@@ -12,6 +12,8 @@ use std::collections::BTreeSet;
 use std::ffi::CStr;
 use std::{mem, ptr};
 
+use crate::pg::report::ToPostgres;
+use biha_core::Diagnostic;
 use pgrx::pg_catalog::pg_proc::{PgProc, ProParallel, ProVolatile};
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 use pgrx::prelude::*;
@@ -188,16 +190,12 @@ unsafe extern "C-unwind" fn on_access(
         {
             let name = CStr::from_ptr(pg_sys::format_procedure(object)).to_string_lossy();
             let message = format!("function {name} would run with the privileges of a superuser");
-            pg_sys::panic::ErrorReport::new(
-                PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE,
-                message,
-                "on_access",
-            )
-            .set_detail(
-                "A constraint calls the function, and an ordinary role may have defined that constraint.",
-            )
-            .set_hint("Drop the constraint, and add it again after the upgrade.")
-            .report(PgLogLevel::ERROR);
+            Diagnostic::new(message)
+                .detail(
+                    "A constraint calls the function, and an ordinary role may have defined that constraint.",
+                )
+                .hint("Drop the constraint, and add it again after the upgrade.")
+                .raise(PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The digest of a page without the parts that replay need not reproduce, which `wal_consistency_checking` ignores too.
 
-use biha_core::Lsn;
+use biha_core::{Diagnostic, Lsn};
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 use pgrx::pg_sys::{self, RmgrIds};
 use serde::{Deserialize, Serialize};
@@ -133,7 +133,9 @@ impl PageDigests {
                 return Err(Defect::Wrong("the page is corrupt: its header is invalid".into()));
             }
             Method::Sequence => match increment {
-                Some(increment) => advance_to_logged_value(page, increment).map_err(Defect::Wrong)?,
+                Some(increment) => {
+                    advance_to_logged_value(page, increment).map_err(|error| Defect::Wrong(error.into()))?
+                }
                 None => return Ok(page.lsn().0),
             },
             Method::Btree | Method::Hash | Method::Gist => extension = masked_index_fields(page, method),
@@ -154,7 +156,7 @@ impl PageDigests {
             Method::Heap => {
                 let bits = self.map_bits(place);
                 let rows = heap_page::check_hints(&mut self.scratch[0], bits, &mut self.log)
-                    .map_err(Defect::Wrong)?;
+                    .map_err(|error| Defect::Wrong(error.into()))?;
                 (masked_flags, extension, map_defect) = (rows.kinds_of_xmax, rows.updaters, rows.map_defect);
             }
             _ => {}
@@ -178,7 +180,7 @@ impl PageDigests {
 
 /// A primary hands out `log_cnt` values that it has logged in advance, so only the last of those values is the same on all servers. The
 /// columns are `last_value`, `log_cnt` and `is_called`. Other servers may have `log_cnt` too, if they were copied from the primary.
-fn advance_to_logged_value(page: &mut Page, increment: i64) -> Result<(), String> {
+fn advance_to_logged_value(page: &mut Page, increment: i64) -> Result<(), Diagnostic> {
     let place = heap_page::row(page, 0).map(|row| row.data_range(page)).unwrap_or_default();
     let columns = page.bytes_mut().get_mut(place).unwrap_or_default();
     let [last_value, log_cnt, ..] = columns.as_chunks_mut().0 else {

@@ -4,6 +4,7 @@
 use std::collections::hash_map::{Entry, HashMap};
 use std::panic::AssertUnwindSafe;
 
+use biha_core::Diagnostic;
 use pgrx::bgworkers::{BackgroundWorker, SignalWakeFlags};
 use pgrx::pg_sys::panic::CaughtError;
 use pgrx::spi::OwnedPreparedStatement;
@@ -32,7 +33,7 @@ pub fn connect(database: &str) {
 pub struct Plans(HashMap<String, OwnedPreparedStatement>);
 
 /// Runs a query with one column of text, in a transaction of its own.
-pub fn texts(Plans(plans): &mut Plans, query: &str) -> Result<Vec<String>, String> {
+pub fn texts(Plans(plans): &mut Plans, query: &str) -> Result<Vec<String>, Diagnostic> {
     let mut select = || -> spi::Result<Vec<String>> {
         pgrx::check_for_interrupts!();
         if plans.len() >= MAX_PLANS {
@@ -46,18 +47,18 @@ pub fn texts(Plans(plans): &mut Plans, query: &str) -> Result<Vec<String>, Strin
             spi.select(&*plan, None, &[])?.map(|row| Ok(row.get::<Text>(1)?.unwrap_or_default().0)).collect()
         })
     };
-    transaction(|| select().map_err(|error| error.to_string()))
+    transaction(|| select().map_err(Diagnostic::of))
 }
 
 /// Runs a transaction, and returns the message of its ERROR.
-pub fn transaction<T>(body: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+pub fn transaction<T>(body: impl FnOnce() -> Result<T, Diagnostic>) -> Result<T, Diagnostic> {
     let body = AssertUnwindSafe(body);
     PgTryBuilder::new(|| BackgroundWorker::transaction(body))
         .catch_others(|cause| match cause {
             CaughtError::PostgresError(report) | CaughtError::ErrorReport(report) => {
                 // SAFETY: `PostgresMain` recovers from an ERROR in the same way.
                 unsafe { pg_sys::AbortCurrentTransaction() };
-                Err(report.message().to_owned())
+                Err(report.message().into())
             }
             panic => panic.rethrow(),
         })

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::ffi::CStr;
 use std::time::Duration;
 
+use biha_core::{Diagnostic, failure};
 use pgrx::{PgSqlErrorCode, PgTryBuilder, pg_sys};
 use serde::{Deserialize, Serialize};
 
@@ -65,7 +66,7 @@ pub struct Relation {
     pub is_index: bool,
 }
 
-pub fn databases() -> Result<Vec<Database>, String> {
+pub fn databases() -> Result<Vec<Database>, Diagnostic> {
     retry(|| {
         let directory = Locator([pg_sys::GLOBALTABLESPACE_OID.to_u32(), 0, 0]);
         let catalog = mapped_files(directory).remove(&pg_sys::DatabaseRelationId.to_u32());
@@ -82,11 +83,11 @@ pub fn databases() -> Result<Vec<Database>, String> {
 }
 
 /// The tables, indexes and sequences of a database, including the shared catalogs. A dropped database has none.
-pub fn relations(database: u32) -> Result<Vec<Relation>, String> {
+pub fn relations(database: u32) -> Result<Vec<Relation>, Diagnostic> {
     retry(|| databases()?.iter().find(|found| found.oid == database).map_or(Ok(Vec::new()), read_relations))
 }
 
-fn read_relations(database: &Database) -> Result<Vec<Relation>, String> {
+fn read_relations(database: &Database) -> Result<Vec<Relation>, Diagnostic> {
     let mut mapped = mapped_files(Locator([database.tablespace, database.oid, 0]));
     mapped.extend(mapped_files(Locator([pg_sys::GLOBALTABLESPACE_OID.to_u32(), 0, 0])));
     let pg_class = mapped.get(&pg_sys::RelationRelationId.to_u32()).copied();
@@ -149,7 +150,7 @@ fn mapped_files(directory: Locator) -> HashMap<u32, Locator> {
     relation_map(&place).into_iter().map(|(oid, file)| (oid, Place { file, ..place }.locator())).collect()
 }
 
-fn retry<T>(read: impl Fn() -> Result<T, String>) -> Result<T, String> {
+fn retry<T>(read: impl Fn() -> Result<T, Diagnostic>) -> Result<T, Diagnostic> {
     (1..ATTEMPTS).fold(read(), |result, _| {
         result.or_else(|_| {
             wait::latch(Duration::from_millis(10));
@@ -198,7 +199,7 @@ struct Sequence {
 fn scan<Row: Columns, Key: Ord>(
     catalog: Option<Locator>,
     key: impl Fn(&Row) -> Key,
-) -> Result<BTreeMap<Key, Row>, String> {
+) -> Result<BTreeMap<Key, Row>, Diagnostic> {
     let first = catalog.ok_or("the file of a catalog is unknown")?.place(Fork::Main, 0);
     let path = first.relation_path();
     let (mut pages, mut page, mut log) = (LivePages::new(), Page::empty(), XactLog::default());
@@ -206,7 +207,7 @@ fn scan<Row: Columns, Key: Ord>(
     let count = |at_least| {
         live_pages::block_count(&first)
             .filter(|count| *count >= at_least)
-            .ok_or_else(|| format!("file \"{}\" is missing or was truncated", path.display()))
+            .ok_or_else(|| failure!("file \"{}\" is missing or was truncated", path.display()))
     };
     for _ in 0..2 {
         blocks = count(blocks)?;

@@ -3,7 +3,7 @@
 use std::ffi::{CStr, CString};
 use std::panic::UnwindSafe;
 
-use biha_core::{LogicalSlot, Lsn, SlotCopy};
+use biha_core::{Diagnostic, LogicalSlot, Lsn, SlotCopy};
 use pgrx::pg_sys;
 
 use crate::pg::{compat, internals, recovery, wait};
@@ -212,7 +212,7 @@ fn text(name: &pg_sys::NameData) -> String {
 }
 
 /// Creates a physical slot that keeps WAL from the redo point of the last checkpoint on.
-pub fn create(name: &str) -> Result<(), String> {
+pub fn create(name: &str) -> Result<(), Diagnostic> {
     hold(name, compat::create_physical_slot, |_| {
         // SAFETY: this process holds the slot.
         unsafe {
@@ -223,7 +223,7 @@ pub fn create(name: &str) -> Result<(), String> {
 }
 
 /// Creates a physical slot that keeps WAL from `from` on, or none. Whether that WAL is still there is for the caller to see.
-pub fn create_from(name: &str, from: Option<Lsn>) -> Result<(), String> {
+pub fn create_from(name: &str, from: Option<Lsn>) -> Result<(), Diagnostic> {
     hold(name, compat::create_physical_slot, |slot| {
         if let Some(from) = from {
             slot.change(|slot| slot.data.restart_lsn = from.0);
@@ -234,13 +234,13 @@ pub fn create_from(name: &str, from: Option<Lsn>) -> Result<(), String> {
 }
 
 /// Makes a slot that nobody uses keep WAL from `to` on, also if that is further back than before.
-pub fn move_to(name: &str, to: Lsn) -> Result<(), String> {
+pub fn move_to(name: &str, to: Lsn) -> Result<(), Diagnostic> {
     hold(name, compat::acquire_slot, |slot| slot.change(|slot| slot.data.restart_lsn = to.0))
 }
 
 /// Makes a slot that nobody uses keep WAL only from `to` on. A slot never moves backwards. Its new position
 /// becomes durable with the next checkpoint, as after `pg_replication_slot_advance()`.
-pub fn advance(name: &str, to: Lsn) -> Result<(), String> {
+pub fn advance(name: &str, to: Lsn) -> Result<(), Diagnostic> {
     hold(name, compat::acquire_slot, |slot| {
         slot.change(|slot| {
             if slot.data.restart_lsn != 0 {
@@ -251,7 +251,7 @@ pub fn advance(name: &str, to: Lsn) -> Result<(), String> {
 }
 
 /// Makes a slot that nobody uses keep no dead rows any more.
-pub fn release_rows(name: &str) -> Result<(), String> {
+pub fn release_rows(name: &str) -> Result<(), Diagnostic> {
     hold(name, compat::acquire_slot, |slot| {
         slot.change(|slot| {
             for xmin in [
@@ -267,9 +267,9 @@ pub fn release_rows(name: &str) -> Result<(), String> {
 }
 
 /// On a standby: makes a logical slot as its leader's is, or changes one that nobody uses so.
-pub fn copy_logical(leaders: &LogicalSlot, is_new: bool) -> Result<(), String> {
+pub fn copy_logical(leaders: &LogicalSlot, is_new: bool) -> Result<(), Diagnostic> {
     let _database = DatabaseLock::take(leaders.database)?;
-    let plugin = CString::new(leaders.plugin.as_str()).map_err(|e| e.to_string())?;
+    let plugin = CString::new(leaders.plugin.as_str()).map_err(Diagnostic::of)?;
     // It becomes a logical one with its database, before it can outlast this process.
     let acquire = if is_new { compat::create_physical_slot } else { compat::acquire_slot };
     hold(&leaders.name, acquire, |slot| {
@@ -308,7 +308,7 @@ pub fn copy_logical(leaders: &LogicalSlot, is_new: bool) -> Result<(), String> {
 struct DatabaseLock(pg_sys::LOCKTAG);
 
 impl DatabaseLock {
-    fn take(database: u32) -> Result<DatabaseLock, String> {
+    fn take(database: u32) -> Result<DatabaseLock, Diagnostic> {
         let tag = pg_sys::LOCKTAG {
             locktag_field1: 0,
             locktag_field2: pg_sys::DatabaseRelationId.to_u32(),
@@ -322,7 +322,7 @@ impl DatabaseLock {
             let result = unsafe { pg_sys::LockAcquire(&tag, pg_sys::AccessShareLock as i32, true, true) };
             match result {
                 pg_sys::LockAcquireResult::LOCKACQUIRE_NOT_AVAIL => {
-                    Err("its database is being dropped".to_owned())
+                    Err("its database is being dropped".into())
                 }
                 _ => Ok(DatabaseLock(tag)),
             }
@@ -338,7 +338,7 @@ impl Drop for DatabaseLock {
 }
 
 /// Drops a slot that nobody uses.
-pub fn drop(name: &str) -> Result<(), String> {
+pub fn drop(name: &str) -> Result<(), Diagnostic> {
     let data = each(|data, _| (text(&data.name) == name).then_some(*data)).pop();
     let database = data.map(|data| data.database.to_u32()).filter(|database| *database != 0);
     let _database = database.map(DatabaseLock::take).transpose()?;
@@ -347,7 +347,7 @@ pub fn drop(name: &str) -> Result<(), String> {
         let ephemeral = pg_sys::ReplicationSlotPersistency::RS_EPHEMERAL;
         return hold(name, compat::acquire_slot, |slot| slot.write(|slot| slot.data.persistency = ephemeral));
     }
-    let name = CString::new(name).map_err(|e| e.to_string())?;
+    let name = CString::new(name).map_err(Diagnostic::of)?;
     wait::caught(move || {
         // SAFETY: this process has acquired no slot. The call raises an ERROR if another process uses this one.
         unsafe { pg_sys::ReplicationSlotDrop(name.as_ptr(), true) };
@@ -382,8 +382,12 @@ impl Held {
 }
 
 /// Lets this process hold a slot, which `acquire` acquires or creates, for as long as `work` takes.
-fn hold(name: &str, acquire: unsafe fn(&CStr), work: impl FnOnce(&Held) + UnwindSafe) -> Result<(), String> {
-    let name = CString::new(name).map_err(|e| e.to_string())?;
+fn hold(
+    name: &str,
+    acquire: unsafe fn(&CStr),
+    work: impl FnOnce(&Held) + UnwindSafe,
+) -> Result<(), Diagnostic> {
+    let name = CString::new(name).map_err(Diagnostic::of)?;
     wait::caught(move || {
         // SAFETY: this process holds no slot. After an ERROR `caught` releases the one that is acquired here.
         unsafe {

@@ -3,6 +3,7 @@
 use std::panic::UnwindSafe;
 use std::time::{Duration, Instant};
 
+use biha_core::Diagnostic;
 use pgrx::pg_sys::panic::CaughtError;
 use pgrx::{PgTryBuilder, pg_sys};
 
@@ -43,12 +44,12 @@ pub fn until(limit: Duration, mut holds: impl FnMut() -> bool) -> bool {
 
 /// Runs something that may raise an ERROR, in a worker without a transaction. After an ERROR this releases all that may
 /// be left behind, as PostgreSQL's auxiliary processes do it, and returns the ERROR's text.
-pub fn caught<R>(work: impl FnOnce() -> Result<R, String> + UnwindSafe) -> Result<R, String> {
+pub fn caught<R>(work: impl FnOnce() -> Result<R, Diagnostic> + UnwindSafe) -> Result<R, Diagnostic> {
     PgTryBuilder::new(work)
         .catch_others(|cause| match cause {
             CaughtError::PostgresError(report) | CaughtError::ErrorReport(report) => {
                 clean_up();
-                Err(report.message().to_owned())
+                Err(report.message().into())
             }
             panic => panic.rethrow(),
         })

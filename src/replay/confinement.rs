@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use biha_core::confinement::{NewTablespaces, RELOCATED, VARIABLE};
+use biha_core::{Diagnostic, failure};
 use biha_io::replaced::RECOVERY_SIGNAL;
 use biha_pgdata::tablespaces;
 use pgrx::prelude::*;
@@ -12,6 +13,7 @@ use pgrx::prelude::*;
 use super::{commit_timestamps, database_copies, place};
 use crate::pg::intercept::redo;
 use crate::pg::postmaster::{data_directory, version_directory};
+use crate::pg::report::ToPostgres;
 
 /// Installs the hooks if bihactl has started this server for a recovery, and returns whether it has. Called in `_PG_init`.
 pub fn install_if_requested() -> bool {
@@ -47,11 +49,8 @@ fn location(tablespace: u32, original: &Path) -> PathBuf {
     }
     let own = data.join(RELOCATED).join(tablespace.to_string());
     if let Err(error) = fs::create_dir_all(&own) {
-        ereport!(
-            FATAL,
-            PgSqlErrorCode::ERRCODE_IO_ERROR,
-            format!("could not create directory \"{}\": {error}", own.display())
-        );
+        failure!("could not create directory \"{}\": {error}", own.display())
+            .report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_IO_ERROR);
     }
     own
 }
@@ -61,9 +60,6 @@ fn refuse_if_occupied(data: &Path, location: &Path) {
     let is_own = tablespaces::readable(data).flat_map(fs::read_link).any(|target| target == location);
     if !is_own && location.join(version_directory()).exists() {
         let message = format!("directory \"{}\" is already in use as a tablespace", location.display());
-        pg_sys::panic::ErrorReport::new(PgSqlErrorCode::ERRCODE_OBJECT_IN_USE, message, "refuse_if_occupied")
-            .set_detail("The WAL creates a tablespace there, and its replay would overwrite those files.")
-            .set_hint("If no server needs the files, move them away and repeat the command. Otherwise use another host, or a later backup.")
-            .report(PgLogLevel::FATAL);
+        Diagnostic::new(message).detail("The WAL creates a tablespace there, and its replay would overwrite those files.").hint("If no server needs the files, move them away and repeat the command. Otherwise use another host, or a later backup.").report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_OBJECT_IN_USE);
     }
 }

@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use biha_core::Lsn;
+use biha_core::{Lsn, failure};
 use biha_io::database_copies::{DatabaseCopies, DatabaseCopy};
 use once_cell::sync::OnceCell;
 use pgrx::prelude::*;
@@ -25,6 +25,7 @@ use crate::files::{fault, paths};
 use crate::pg::control::{self, ControlFile};
 use crate::pg::intercept::redo;
 use crate::pg::place::Place;
+use crate::pg::report::ToPostgres;
 use crate::pg::wal_effects::{Decoded, DirectoryCopy};
 use crate::pg::{block, heap_page, xlog};
 
@@ -233,11 +234,8 @@ fn update(state: &mut State, change: impl FnOnce(&mut DatabaseCopies)) {
         return;
     }
     if let Err(error) = record.save(Path::new(".")) {
-        ereport!(
-            FATAL,
-            PgSqlErrorCode::ERRCODE_IO_ERROR,
-            format!("could not write file \"{}\": {error}", paths::DATABASE_COPIES)
-        );
+        failure!("could not write file \"{}\": {error}", paths::DATABASE_COPIES)
+            .report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_IO_ERROR);
     }
     if let Some(damage) = record.damage() {
         report(&damage);

@@ -4,8 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use biha_core::{Mode, NodeId};
-use pgrx::pg_sys::panic::ErrorReport;
+use biha_core::{Diagnostic, Mode, NodeId};
 use pgrx::{PgLogLevel, PgSqlErrorCode, Spi, pg_sys, spi};
 
 use super::question::{self, Answer, SETTING};
@@ -15,6 +14,7 @@ use crate::files;
 use crate::members::psql::{self, Psql, PsqlError};
 use crate::pg::client::acts_as_superuser;
 use crate::pg::place::database_directory;
+use crate::pg::report::ToPostgres;
 use crate::pg::utility::{NewPlace, UtilityStatement};
 use crate::pg::{recovery, settings, xact};
 use crate::settings::guc;
@@ -190,14 +190,10 @@ fn refuse(need: &Need, unable: &[(NodeId, String)]) {
             "Free disk space on those nodes, or mount the tablespace's disk. Then try again."
         }
     };
-    ErrorReport::new(
-        PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
-        "other nodes of the cluster could not replay this statement",
-        "biha",
-    )
-    .set_detail(sentences(unable))
-    .set_hint(hint)
-    .report(PgLogLevel::ERROR);
+    Diagnostic::new("other nodes of the cluster could not replay this statement")
+        .detail(sentences(unable))
+        .hint(hint)
+        .raise(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE);
 }
 
 fn warn(need: &Need, unknown: &[(NodeId, String)]) {
@@ -208,14 +204,10 @@ fn warn(need: &Need, unknown: &[(NodeId, String)]) {
         Need::InPlace => "Set allow_in_place_tablespaces to on for those nodes too.".to_owned(),
         Need::DiskSpace { .. } => "Replay on those nodes waits until there is enough disk space.".to_owned(),
     };
-    ErrorReport::new(
-        PgSqlErrorCode::ERRCODE_WARNING,
-        "could not find out whether all nodes of the cluster can replay this statement",
-        "biha",
-    )
-    .set_detail(sentences(unknown))
-    .set_hint(hint)
-    .report(PgLogLevel::WARNING);
+    Diagnostic::new("could not find out whether all nodes of the cluster can replay this statement")
+        .detail(sentences(unknown))
+        .hint(hint)
+        .report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
 }
 
 #[cfg(test)]

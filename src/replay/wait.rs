@@ -5,14 +5,15 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::time::Duration;
 
+use biha_core::{Diagnostic, failure};
 use once_cell::sync::OnceCell;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{GucFlags, PgLogLevel, PgSqlErrorCode};
 
 use super::{RESERVE, make_room, missing_disk_space, own_user, unusable};
 use crate::files;
 use crate::pg::intercept::redo::{self, Record};
 use crate::pg::recovery;
+use crate::pg::report::ToPostgres;
 use crate::pg::sharedpage;
 use crate::pg::shown_setting::Shown;
 
@@ -47,10 +48,10 @@ fn waits_for() -> String {
 }
 
 /// Fails if this server cannot be promoted because its replay waits. Another node may be able to lead at once.
-pub fn may_lead() -> Result<(), String> {
+pub fn may_lead() -> Result<(), Diagnostic> {
     match waits_for() {
         missing if missing.is_empty() => Ok(()),
-        missing => Err(format!("replay waits: {missing}")),
+        missing => Err(failure!("replay waits: {missing}")),
     }
 }
 
@@ -132,8 +133,5 @@ fn hint(record: &Record) -> String {
 }
 
 fn report(missing: &str, hint: &str) {
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, format!("replay waits: {missing}"), "biha")
-        .set_detail("Until replay resumes, this node does not see the leader's changes and cannot replace the leader.")
-        .set_hint(hint)
-        .report(PgLogLevel::WARNING);
+    failure!("replay waits: {missing}").detail("Until replay resumes, this node does not see the leader's changes and cannot replace the leader.").hint(hint).report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
 }

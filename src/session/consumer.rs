@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use biha_core::wal::{Flushed, SegmentSize};
-use biha_core::{Lsn, Millis, NodeId, Timeline};
+use biha_core::{Diagnostic, Lsn, Millis, NodeId, Timeline};
 use once_cell::sync::OnceCell;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, warning};
 
 use crate::board::{self, Status};
 use crate::files::referee;
 use crate::pg::intercept::wal_stream::{self, Policy};
+use crate::pg::report::ToPostgres;
 use crate::pg::{clock, recovery, settings, slots as pg_slots, wal_page, walreceiver, xlog};
 use crate::wal::{history, slots};
 
@@ -176,10 +176,7 @@ fn log_long_wait() {
     WAIT.set(Some((safe, if now < due { due } else { Millis::MAX })));
     if now >= due {
         let text = "biha: WAL is being withheld from a replication client";
-        ErrorReport::new(PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION, text, "biha")
-            .set_detail("A node that lacks this WAL could become the leader, and the client could not continue there.")
-            .set_hint("Start the nodes that are down, or exclude them from elections with biha.set_can_be_leader().")
-            .report(PgLogLevel::LOG);
+        Diagnostic::new(text).detail("A node that lacks this WAL could become the leader, and the client could not continue there.").hint("Start the nodes that are down, or exclude them from elections with biha.set_can_be_leader().").report(PgLogLevel::LOG, PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION);
     }
 }
 

@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use biha_core::Mode;
+use biha_core::{Diagnostic, Mode};
 use once_cell::sync::OnceCell;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, pg_guard, pg_sys};
 
 use crate::board;
 use crate::files::referee;
+use crate::pg::report::ToPostgres;
 use crate::pg::walsender::{self, Progress};
 use crate::pg::{control, worker};
 
@@ -49,10 +49,10 @@ pub fn admit(is_logical: bool) {
     // With fewer WAL senders than members, a reservation would refuse every client and still not suffice.
     if reserved <= limit && others >= limit - reserved {
         let text = "remaining WAL senders are reserved for the members of the biha cluster";
-        ErrorReport::new(PgSqlErrorCode::ERRCODE_TOO_MANY_CONNECTIONS, text, "biha")
-            .set_detail(format!("max_wal_senders is {limit}, and the other members need {reserved}."))
-            .set_hint("Increase max_wal_senders on all nodes.")
-            .report(PgLogLevel::FATAL);
+        Diagnostic::new(text)
+            .detail(format!("max_wal_senders is {limit}, and the other members need {reserved}."))
+            .hint("Increase max_wal_senders on all nodes.")
+            .report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_TOO_MANY_CONNECTIONS);
     }
     let Some(shutdown) = SHUTDOWN.get().copied() else { return };
     let watch = Box::new(move || watch_shutdown(shutdown, is_logical));

@@ -7,10 +7,11 @@
 //! An operator can still set everything in postgresql.conf, before the line that includes biha's file. ALTER SYSTEM
 //! RESET ALL is allowed, because it only removes values from postgresql.auto.conf.
 
-use pgrx::pg_sys::panic::ErrorReport;
-use pgrx::{PgLogLevel, PgSqlErrorCode};
+use biha_core::failure;
+use pgrx::PgSqlErrorCode;
 
 use crate::pg::postmaster;
+use crate::pg::report::ToPostgres;
 use crate::pg::utility::{AlterSystem, TakenAway, UtilityStatement};
 use crate::settings::cluster;
 
@@ -112,14 +113,10 @@ fn refuse_loss(object: &TakenAway) {
             "bihactl and the members' monitoring use its functions.",
         ),
     };
-    ErrorReport::new(
-        PgSqlErrorCode::ERRCODE_OBJECT_IN_USE,
-        format!("{name} is needed by the biha cluster"),
-        "biha",
-    )
-    .set_detail(needed_for)
-    .set_hint("It can be dropped when this server is no longer a member: bihactl remove -D DIRECTORY.")
-    .report(PgLogLevel::ERROR);
+    failure!("{name} is needed by the biha cluster")
+        .detail(needed_for)
+        .hint("It can be dropped when this server is no longer a member: bihactl remove -D DIRECTORY.")
+        .raise(PgSqlErrorCode::ERRCODE_OBJECT_IN_USE);
 }
 
 fn refuse(name: &str, managed: Managed) {
@@ -145,14 +142,10 @@ fn refuse(name: &str, managed: Managed) {
         ),
         Managed::OfCluster(how_to_change) => ("It is the same on all nodes of the cluster.", how_to_change),
     };
-    ErrorReport::new(
-        PgSqlErrorCode::ERRCODE_CANT_CHANGE_RUNTIME_PARAM,
-        format!("parameter \"{name}\" is managed by biha"),
-        "biha",
-    )
-    .set_detail(detail)
-    .set_hint(hint)
-    .report(PgLogLevel::ERROR);
+    failure!("parameter \"{name}\" is managed by biha")
+        .detail(detail)
+        .hint(hint)
+        .raise(PgSqlErrorCode::ERRCODE_CANT_CHANGE_RUNTIME_PARAM);
 }
 
 #[cfg(test)]

@@ -4,11 +4,12 @@ use std::cell::RefCell;
 use std::ffi::CStr;
 use std::fs;
 
+use biha_core::Diagnostic;
 use biha_health::releases::{CORRECT_INCREMENTAL_BACKUPS, has_faulty_incremental_backups};
-use pgrx::pg_sys::panic::ErrorReport;
-use pgrx::{PgLogLevel, PgSqlErrorCode};
+use pgrx::PgSqlErrorCode;
 
 use crate::pg::intercept::summary_reads::{self, Watcher};
+use crate::pg::report::ToPostgres;
 use crate::pg::{compat, recovery};
 use crate::wal;
 use crate::wal::summaries::Summary;
@@ -53,8 +54,5 @@ fn check(text: &str) {
 fn refuse(detail: String) {
     MERGE.take();
     let text = "this release of PostgreSQL cannot merge the WAL summaries for this incremental backup safely";
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE, text, "biha")
-        .set_detail(detail)
-        .set_hint(format!("Take a full backup. PostgreSQL {CORRECT_INCREMENTAL_BACKUPS} and later releases do not have this fault."))
-        .report(PgLogLevel::ERROR);
+    Diagnostic::new(text).detail(detail).hint(format!("Take a full backup. PostgreSQL {CORRECT_INCREMENTAL_BACKUPS} and later releases do not have this fault.")).raise(PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE);
 }

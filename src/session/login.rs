@@ -6,13 +6,14 @@
 
 use std::ffi::{CStr, c_int};
 
+use biha_core::Diagnostic;
 use once_cell::sync::OnceCell;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, pg_guard, pg_sys};
 
 use crate::board;
 use crate::members::role;
 use crate::pg::intercept::source_view;
+use crate::pg::report::ToPostgres;
 use crate::pg::{compat, probe_session};
 use crate::session::gate::{hold, logins};
 use crate::session::{consumer, consumer_limits, exit, incremental_backup, outcomes};
@@ -66,12 +67,8 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
     }
     // The postmaster learns of this shutdown only after the sessions have ended.
     if board::hold().sealed_at().is_some() {
-        ErrorReport::new(
-            PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
-            "the database system is shutting down",
-            "biha",
-        )
-        .report(PgLogLevel::FATAL);
+        Diagnostic::new("the database system is shutting down")
+            .report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW);
     }
     // SAFETY: PostgreSQL passes this process's connection, which it has just authenticated.
     let name = unsafe { compat::authenticated_name(port) };
@@ -104,8 +101,7 @@ unsafe extern "C-unwind" fn authenticated(port: *mut pg_sys::Port, status: c_int
     // WAL senders do not count: max_wal_senders gives them connections of their own.
     if !sends_wal && !compat::has_free_connections(KEPT_CONNECTIONS) {
         let text = "remaining connection slots are reserved for the members of the biha cluster";
-        ErrorReport::new(PgSqlErrorCode::ERRCODE_TOO_MANY_CONNECTIONS, text, "biha")
-            .report(PgLogLevel::FATAL);
+        Diagnostic::new(text).report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_TOO_MANY_CONNECTIONS);
     }
     // A member that needed no password was not recognized above.
     if !sends_wal && user.as_c_str() != USER {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use biha_core::Diagnostic;
 use biha_core::parameters::{Exclusion, exclusion};
 use serde::{Deserialize, Serialize};
 
@@ -46,8 +47,8 @@ impl Role {
 }
 
 impl Parameters {
-    pub fn from_json(json: &[u8]) -> Result<Parameters, String> {
-        serde_json::from_slice(json).map_err(|error| error.to_string())
+    pub fn from_json(json: &[u8]) -> Result<Parameters, Diagnostic> {
+        serde_json::from_slice(json).map_err(Diagnostic::of)
     }
 
     pub fn to_json(&self) -> String {

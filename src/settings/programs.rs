@@ -8,8 +8,9 @@
 use std::ffi::{CStr, CString, c_char};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use pgrx::pg_sys::panic::ErrorReport;
-use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, PgLogLevel, PgSqlErrorCode, pg_sys};
+use crate::pg::report::ToPostgres;
+use biha_core::Diagnostic;
+use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, PgSqlErrorCode, pg_sys};
 
 const MANAGERS: &CStr = c"BIHA_CLUSTER_MANAGEMENT_ROLE";
 
@@ -67,9 +68,6 @@ fn require_manager(setting: &str, function: &str) {
     };
     if !is_allowed {
         let message = format!("permission denied to examine \"{setting}\"");
-        ErrorReport::new(PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE, message, "biha")
-            .set_detail("Reading this parameter starts a program, which only superusers and members of BIHA_CLUSTER_MANAGEMENT_ROLE may do.")
-            .set_hint(format!("Other roles can be granted EXECUTE on {function}."))
-            .report(PgLogLevel::ERROR);
+        Diagnostic::new(message).detail("Reading this parameter starts a program, which only superusers and members of BIHA_CLUSTER_MANAGEMENT_ROLE may do.").hint(format!("Other roles can be granted EXECUTE on {function}.")).raise(PgSqlErrorCode::ERRCODE_INSUFFICIENT_PRIVILEGE);
     }
 }

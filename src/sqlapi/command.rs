@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use biha_core::{
-    ClusterConfig, Command, CommandError, CommandResult, Level, Lossless, NodeErrorKind, RequestId, Setting,
-    is_valid_site, not_a_site,
+    ClusterConfig, Command, CommandError, CommandResult, Diagnostic, Level, Lossless, NodeErrorKind,
+    RequestId, Setting, failure, is_valid_site, not_a_site,
 };
 use pgrx::prelude::*;
 
@@ -13,6 +13,7 @@ use super::{error_with_hint, non_negative, published_status, require};
 use crate::board;
 use crate::board::verification::{RepairCheck, set_repair_check};
 use crate::files::paths;
+use crate::pg::report::ToPostgres;
 use crate::pg::text::Text;
 use crate::pg::wait;
 use crate::wal::footprint::Footprint;
@@ -139,11 +140,8 @@ fn reset_node_error() -> bool {
     if published_status().error.is_some_and(|error| error.kind == NodeErrorKind::VerificationUndecided) {
         // Otherwise the next start would find the same difference.
         if let Err(error) = Footprint::remove() {
-            ereport!(
-                ERROR,
-                PgSqlErrorCode::ERRCODE_IO_ERROR,
-                format!("could not remove file \"{}\": {error}", paths::UNVERIFIED)
-            );
+            failure!("could not remove file \"{}\": {error}", paths::UNVERIFIED)
+                .report(PgLogLevel::ERROR, PgSqlErrorCode::ERRCODE_IO_ERROR);
         }
         set_repair_check(RepairCheck::accepted_by_operator());
     }
@@ -213,8 +211,8 @@ fn set_nquorum_and_minnodes(nquorum: Option<i32>, minnodes: Option<i32>) -> bool
 #[pg_extern(volatile, parallel_unsafe)]
 fn set_lossless(mode: Option<Text>) -> bool {
     let mode = mode.as_deref();
-    let mode: Lossless = require("mode", mode).parse().unwrap_or_else(|text: String| {
-        error_with_hint(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, &text, "")
+    let mode: Lossless = require("mode", mode).parse().unwrap_or_else(|text: Diagnostic| {
+        error_with_hint(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, text, "")
     });
     change_settings(vec![Setting::Lossless(mode)])
 }

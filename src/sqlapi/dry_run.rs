@@ -91,6 +91,6 @@ fn would_start_again() -> Requirement {
     Requirement {
         name: STARTS,
         fulfilled: checked.is_ok(),
-        value: checked.err().unwrap_or_else(|| "a trial start has succeeded".to_owned()),
+        value: checked.err().unwrap_or_else(|| "a trial start has succeeded".into()).to_string(),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use biha_core::{Setting, Verdict};
+use biha_core::{Diagnostic, Setting, Verdict};
 use pgrx::prelude::*;
 
 use super::command::change_settings;
@@ -19,9 +19,9 @@ fn set_durability(level: Option<Text>, when_unavailable: default!(Option<Text>, 
     )])
 }
 
-fn choice<T: FromStr<Err = String>>(name: &str, value: Option<&str>) -> T {
+fn choice<T: FromStr<Err = Diagnostic>>(name: &str, value: Option<&str>) -> T {
     let hint = "For example: biha.set_durability('node'), or biha.set_durability('site', 'continue').";
-    require(name, value).parse().unwrap_or_else(|text: String| invalid(text, hint))
+    require(name, value).parse().unwrap_or_else(|text: Diagnostic| invalid(text, hint))
 }
 
 #[pg_extern(volatile, parallel_safe)]

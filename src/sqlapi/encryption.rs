@@ -4,8 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use biha_core::{Command, Encryption, Mode, NodeId, Setting};
-use pgrx::pg_sys::panic::ErrorReport;
+use biha_core::{Command, Diagnostic, Encryption, Mode, NodeId, Setting, failure};
 use pgrx::prelude::*;
 
 use super::command::submit;
@@ -13,6 +12,7 @@ use super::{error_with_detail, published_status, require};
 use crate::files::paths;
 use crate::members::logins;
 use crate::members::psql::{Psql, PsqlError};
+use crate::pg::report::ToPostgres;
 use crate::pg::wait;
 
 /// How long a member may take to answer, or to apply a step.
@@ -72,10 +72,7 @@ fn turn_off() {
     // A node that still requires TLS could not finish an interrupted re-clone, during which it learns of no change.
     match no_evicted_node().and_then(|()| await_everywhere(Encryption::Offer)).and_then(|()| rules_that_need_tls()) {
         Ok(rules) if rules.is_empty() => change(Encryption::Off),
-        Ok(rules) => ErrorReport::new(PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST, "encryption is no longer required, but the servers still offer TLS because client rules need it", "biha")
-            .set_detail(format!("These rules require TLS. {}", rules.join(" ")))
-            .set_hint("Change these rules, or give the servers their own certificates and turn \"ssl\" on. Then repeat this.")
-            .report(PgLogLevel::WARNING),
+        Ok(rules) => Diagnostic::new("encryption is no longer required, but the servers still offer TLS because client rules need it").detail(format!("These rules require TLS. {}", rules.join(" "))).hint("Change these rules, or give the servers their own certificates and turn \"ssl\" on. Then repeat this.").report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_DEPENDENT_OBJECTS_STILL_EXIST),
         Err((id, why)) => warn(
             format!("encryption is no longer required, but the servers still offer it for node {id}"),
             &why,
@@ -123,14 +120,14 @@ fn await_everywhere(encryption: Encryption) -> Result<(), Obstacle> {
 }
 
 /// Includes this node. A referee without WAL neither makes nor accepts the members' connections.
-fn for_each_member(mut step: impl FnMut(NodeId, Mode) -> Result<(), String>) -> Result<(), Obstacle> {
+fn for_each_member(mut step: impl FnMut(NodeId, Mode) -> Result<(), Diagnostic>) -> Result<(), Obstacle> {
     let mut members =
         published_status().config.members.into_iter().filter(|(_, member)| member.mode != Mode::Referee);
-    members.try_for_each(|(id, member)| step(id, member.mode).map_err(|why| (id, why)))
+    members.try_for_each(|(id, member)| step(id, member.mode).map_err(|why| (id, why.into())))
 }
 
 /// Repeats a query until it returns true, each time in a new session. A failed login ends the wait.
-fn await_true(member: NodeId, query: &str) -> Result<(), String> {
+fn await_true(member: NodeId, query: &str) -> Result<(), Diagnostic> {
     let end = Instant::now() + MEMBER_TIMEOUT;
     while Instant::now() < end {
         if answer(Psql::start(member, "biha_set_encryption", &[query]))? == b"t\n" {
@@ -139,15 +136,15 @@ fn await_true(member: NodeId, query: &str) -> Result<(), String> {
         wait::latch(POLL_INTERVAL);
         pgrx::check_for_interrupts!();
     }
-    Err(format!("It has not applied the change within {} s.", MEMBER_TIMEOUT.as_secs()))
+    Err(failure!("It has not applied the change within {} s.", MEMBER_TIMEOUT.as_secs()))
 }
 
-fn answer(psql: Result<Psql, PsqlError>) -> Result<Vec<u8>, String> {
+fn answer(psql: Result<Psql, PsqlError>) -> Result<Vec<u8>, Diagnostic> {
     let answered = psql.and_then(|mut psql| {
         wait_for(|| !psql.is_running());
         psql.result(MEMBER_TIMEOUT)
     });
-    answered.map_err(|error| error.to_string())
+    answered.map_err(Diagnostic::of)
 }
 
 /// The wait must not delay a cancel or a shutdown.
@@ -163,8 +160,8 @@ fn refuse(text: String, detail: &str, hint: &str) -> ! {
 }
 
 fn warn(text: String, detail: &str, hint: &str) {
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
-        .set_detail(detail)
-        .set_hint(hint)
-        .report(PgLogLevel::WARNING);
+    Diagnostic::new(text)
+        .detail(detail)
+        .hint(hint)
+        .report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
 }

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use biha_core::{Diagnostic, failure};
 use pgrx::prelude::*;
 
 use super::error_with_hint;
@@ -41,7 +42,7 @@ fn lost_transactions() -> TableIterator<
     let mut rows = Vec::new();
     for (number, set) in sets.iter().enumerate() {
         if let Err(text) = read_set(number, set, &mut rows) {
-            raise_unreadable(&set.path, &text);
+            raise_unreadable(&set.path, &text.to_string());
         }
     }
     TableIterator::new(rows.into_iter().map(move |row| {
@@ -66,11 +67,11 @@ fn raise_unreadable(path: &Path, text: &str) -> ! {
 }
 
 /// Adds the transactions of one set to `rows`.
-fn read_set(number: usize, set: &Set, rows: &mut Vec<Lost>) -> Result<(), String> {
-    let chain = history::read_as_postgresql_in(&set.path, set.timeline).map_err(|e| e.to_string())?;
+fn read_set(number: usize, set: &Set, rows: &mut Vec<Lost>) -> Result<(), Diagnostic> {
+    let chain = history::read_as_postgresql_in(&set.path, set.timeline).map_err(Diagnostic::of)?;
     let mut reader = WalReader::new(Files::of_server(&set.path), chain.clone()).ok_or("out of memory")?;
     if !reader.seek_first(set.fork) {
-        return Err(format!("no record follows {}", set.fork));
+        return Err(failure!("no record follows {}", set.fork));
     }
     for step in 1.. {
         let Some(record) = reader.next() else { break };

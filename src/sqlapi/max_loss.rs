@@ -1,6 +1,6 @@
 //! `biha.set_max_loss()` and `biha.max_loss()`: how much an asynchronous failover may lose.
 
-use biha_core::Setting;
+use biha_core::{Diagnostic, Setting};
 use pgrx::prelude::*;
 
 use super::command::change_settings;
@@ -11,7 +11,8 @@ use crate::pg::text::Text;
 fn set_max_loss(bound: Option<Text>, when_unavailable: default!(Option<Text>, "'wait'")) -> bool {
     let (bound, when_unavailable) = (bound.as_deref(), when_unavailable.as_deref());
     let bound = Some(require("bound", bound)).filter(|text| !text.eq_ignore_ascii_case("off"));
-    let bound = bound.map(|text| text.parse().unwrap_or_else(|detail: String| refuse("max_loss", &detail)));
+    let bound = bound
+        .map(|text| text.parse().unwrap_or_else(|detail: Diagnostic| refuse("max_loss", &detail.message)));
     let when = require("when_unavailable", when_unavailable).parse();
     let when = when.unwrap_or_else(|_| refuse("when_unavailable", "Valid values are wait and continue."));
     change_settings(vec![Setting::MaxLoss(bound, when)])

@@ -1,7 +1,8 @@
 //! Functions that add, remove and change members.
 
 use biha_core::{
-    Command, MAX_HOST_LENGTH, Member, MemberSetting, Mode, NodeId, bare_host, is_valid_host, same_address,
+    Command, Diagnostic, MAX_HOST_LENGTH, Member, MemberSetting, Mode, NodeId, bare_host, failure,
+    is_valid_host, same_address,
 };
 use biha_io::Magic;
 use pgrx::prelude::*;
@@ -109,15 +110,15 @@ fn get_magic_string() -> String {
     }
 }
 
-fn magic_string() -> Result<String, String> {
+fn magic_string() -> Result<String, Diagnostic> {
     let status = published_status();
     let node = status.leader.unwrap_or(status.node);
     let member = status.config.members.get(&node).ok_or("the leader is not a member")?;
-    let authority = biha_io::secrets::signing_authority(paths::DIR.as_ref()).map_err(|e| e.to_string())?;
-    let hard = state_files::load_state(status::system_identifier()).map_err(|e| e.to_string())?;
+    let authority = biha_io::secrets::signing_authority(paths::DIR.as_ref()).map_err(Diagnostic::of)?;
+    let hard = state_files::load_state(status::system_identifier()).map_err(Diagnostic::of)?;
     let password = crate::files::secrets::password_at(&member.host, member.port)
         .or_else(crate::files::secrets::edited_password)
-        .ok_or_else(|| format!("{} has no password", paths::PASSFILE))?;
+        .ok_or_else(|| failure!("{} has no password", paths::PASSFILE))?;
     let magic = Magic {
         cluster: hard.cluster,
         host: member.host.clone(),
@@ -127,5 +128,5 @@ fn magic_string() -> Result<String, String> {
         password,
         requires_encryption: status.config.settings.encryption.is_required(),
     };
-    magic.encode().map_err(|e| e.to_string())
+    magic.encode().map_err(Diagnostic::of)
 }

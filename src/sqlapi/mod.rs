@@ -43,11 +43,12 @@ mod topology;
 mod verify;
 mod wait_for_lsn;
 
-use pgrx::pg_sys::panic::ErrorReport;
-use pgrx::{PgLogLevel, PgSqlErrorCode};
+use biha_core::Diagnostic;
+use pgrx::PgSqlErrorCode;
 
 use crate::board::{self, Status};
 use crate::pg::client::Client;
+use crate::pg::report::ToPostgres;
 
 /// The status that the controller has published. Raises an ERROR if biha does not run on this server.
 fn published_status() -> Status {
@@ -79,15 +80,7 @@ fn error_with_hint(code: PgSqlErrorCode, text: impl Into<String>, hint: &str) ->
 }
 
 fn error_with_detail(code: PgSqlErrorCode, text: impl Into<String>, detail: &str, hint: &str) -> ! {
-    let mut report = ErrorReport::new(code, text.into(), "biha");
-    if !detail.is_empty() {
-        report = report.set_detail(detail.to_owned());
-    }
-    if !hint.is_empty() {
-        report = report.set_hint(hint.to_owned());
-    }
-    report.report(PgLogLevel::ERROR);
-    unreachable!("an ERROR does not return")
+    Diagnostic::new(text).detail(detail).hint(hint).raise(code)
 }
 
 fn invalid(text: impl Into<String>, hint: &str) -> ! {

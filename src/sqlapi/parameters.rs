@@ -2,8 +2,7 @@
 
 use std::ffi::CString;
 
-use biha_core::NodeId;
-use pgrx::pg_sys::panic::ErrorReport;
+use biha_core::{Diagnostic, NodeId};
 use pgrx::prelude::*;
 use pgrx::spi;
 
@@ -18,6 +17,7 @@ use crate::files::{cluster_rules, rule_lines};
 use crate::health::service_test;
 use crate::members::role::DATABASE;
 use crate::pg::client::acts_as_superuser;
+use crate::pg::report::ToPostgres;
 use crate::pg::text::{JsonText, Text};
 use crate::pg::{recovery, settings};
 use crate::settings::client_rules::RuleFile;
@@ -141,6 +141,7 @@ fn check_parameters() -> Option<String> {
     try_start(&proposed)
         .and_then(|()| proposal::try_member_logins(&published_status().config, &proposed))
         .err()
+        .map(String::from)
 }
 
 /// Puts the client rules that the leader is about to store in force on this node, until the end of the caller's transaction.
@@ -310,7 +311,7 @@ fn check_size(parameters: &Parameters) {
     }
 }
 
-fn readable(current: Result<Parameters, String>) -> Parameters {
+fn readable(current: Result<Parameters, Diagnostic>) -> Parameters {
     current.unwrap_or_else(|error| {
         error_with_hint(
             PgSqlErrorCode::ERRCODE_DATA_CORRUPTED,
@@ -321,7 +322,7 @@ fn readable(current: Result<Parameters, String>) -> Parameters {
 }
 
 /// Stores a new version, if `edit` makes one and all members that answer would start with it.
-fn change(edit: impl FnOnce(Result<Parameters, String>) -> Parameters) -> spi::Result<bool> {
+fn change(edit: impl FnOnce(Result<Parameters, Diagnostic>) -> Parameters) -> spi::Result<bool> {
     if recovery::in_progress() {
         error_with_hint(
             PgSqlErrorCode::ERRCODE_READ_ONLY_SQL_TRANSACTION,
@@ -390,9 +391,7 @@ fn raise_refusals(verdicts: impl IntoIterator<Item = (NodeId, Verdict)>) {
             ),
             Verdict::NoAnswer(error) => {
                 let text = format!("node {id} has not checked the parameters: {error}");
-                ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
-                    .set_detail("It makes a trial start when it receives them, and applies them only if that succeeds.")
-                    .report(PgLogLevel::WARNING);
+                Diagnostic::new(text).detail("It makes a trial start when it receives them, and applies them only if that succeeds.").report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
             }
         }
     }

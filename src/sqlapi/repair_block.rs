@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use biha_core::protocol_texts::NOT_DAMAGED;
-use biha_core::{Lsn, Position};
+use biha_core::{Diagnostic, Lsn, Position};
 use pgrx::PgRelation;
 use pgrx::prelude::*;
 
@@ -240,7 +240,7 @@ fn block_for_leader(
         block: valid_block(block),
     };
     let timeline = number("timeline", timeline);
-    let lsn: Lsn = require("lsn", lsn).parse().unwrap_or_else(|why: String| invalid(why, ""));
+    let lsn: Lsn = require("lsn", lsn).parse().unwrap_or_else(|why: Diagnostic| invalid(why, ""));
     match block_repair::copy_for_leader(&place, Position { timeline, lsn }) {
         // The page has a row of its own, by which the leader knows that it was verified.
         Ok(copy) => TableIterator::new(copy.into_iter().flat_map(|copy| {

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeSet;
 
-use biha_core::{NodeId, Setting};
-use pgrx::pg_sys::panic::ErrorReport;
+use biha_core::{Diagnostic, NodeId, Setting};
 use pgrx::prelude::*;
 
 use super::command::change_settings;
 use super::read::sql_id;
 use super::{invalid, node_id, published_status, require};
+use crate::pg::report::ToPostgres;
 use crate::pg::settings;
 
 #[pg_extern(stable, parallel_safe)]
@@ -78,9 +78,8 @@ fn accept(wanted: &BTreeSet<NodeId>) -> bool {
 }
 
 fn refuse(text: &str, detail: &str, hint: &str) -> ! {
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED, text.to_owned(), "biha")
-        .set_detail(detail.to_owned())
-        .set_hint(hint.to_owned())
-        .report(PgLogLevel::ERROR);
-    unreachable!("an ERROR does not return")
+    Diagnostic::new(text.to_owned())
+        .detail(detail.to_owned())
+        .hint(hint.to_owned())
+        .raise(PgSqlErrorCode::ERRCODE_FEATURE_NOT_SUPPORTED)
 }

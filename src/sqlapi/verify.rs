@@ -4,8 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use biha_core::DoubtChange;
-use pgrx::pg_sys::panic::ErrorReport;
+use biha_core::{DoubtChange, failure};
 use pgrx::prelude::*;
 
 use super::{
@@ -15,6 +14,7 @@ use crate::board::incidents::record_doubts;
 use crate::board::verification::{RepairCheck, repair_check};
 use crate::files::last_verification;
 use crate::pg::interrupts;
+use crate::pg::report::ToPostgres;
 use crate::pg::text::Text;
 use crate::replay::confinement;
 use crate::verify::connection::Addresses;
@@ -39,13 +39,9 @@ impl Caller for Session {
     fn progress(&self, done: u64, total: u64) {
         if self.next_notice.get().is_some_and(|due| due <= Instant::now() || done == total) {
             self.next_notice.set(Some(Instant::now() + PROGRESS_INTERVAL));
-            ErrorReport::new(
-                PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION,
-                format!("read {} of {} MB", done >> 20, total >> 20),
-                "biha",
-            )
-            .set_detail(format!(r#"{{"done": {done}, "total": {total}}}"#))
-            .report(PgLogLevel::NOTICE);
+            failure!("read {} of {} MB", done >> 20, total >> 20)
+                .detail(format!(r#"{{"done": {done}, "total": {total}}}"#))
+                .report(PgLogLevel::NOTICE, PgSqlErrorCode::ERRCODE_SUCCESSFUL_COMPLETION);
         }
     }
 }

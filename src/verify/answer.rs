@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use biha_core::{Doubt, DoubtChange, Findings, Lsn, NodeId, Position, Standing};
+use biha_core::{Diagnostic, Doubt, DoubtChange, Findings, Lsn, NodeId, Position, Standing, failure};
 use biha_health::backups::BackupChange;
 use biha_health::backups::Rehearsal;
 use pgrx::Spi;
@@ -29,10 +29,10 @@ const WATCH_TIME: Duration = Duration::from_millis(100);
 const WATCH_PAUSE: Duration = Duration::from_micros(100);
 
 /// The encoded answer.
-pub fn to(request: Request) -> Result<String, String> {
+pub fn to(request: Request) -> Result<String, Diagnostic> {
     Ok(match request {
         Request::Overview => encode(&overview()?),
-        Request::Relations(database) => encode(&raw_catalog::relations(database)),
+        Request::Relations(database) => encode(&raw_catalog::relations(database).map_err(String::from)),
         Request::AwaitReplay(position) => {
             wait::until(REPLAY_WAIT, || recovery::replayed() >= Some(position));
             encode(&recovery::replayed().filter(|_| recovery::in_progress()))
@@ -52,7 +52,7 @@ pub fn to(request: Request) -> Result<String, String> {
         }
         Request::Record(summary) => {
             last_verification::record(&summary)
-                .map_err(|error| format!("could not store the result: {error}"))?;
+                .map_err(|error| failure!("could not store the result: {error}"))?;
             encode(&())
         }
         Request::Rehearsed { result, detail } => {
@@ -68,7 +68,7 @@ pub fn to(request: Request) -> Result<String, String> {
 }
 
 /// The other node's files can be the wrong ones too, so both nodes are disputed.
-fn dispute(other: NodeId, detail: &str) -> Result<(), String> {
+fn dispute(other: NodeId, detail: &str) -> Result<(), Diagnostic> {
     let me = guc::node_id();
     let doubt =
         Doubt::new(Standing::Disputed, &format!("node {me} lacks data that node {other} has: {detail}"));
@@ -83,7 +83,7 @@ fn dispute(other: NodeId, detail: &str) -> Result<(), String> {
     }
 }
 
-fn overview() -> Result<Overview, String> {
+fn overview() -> Result<Overview, Diagnostic> {
     let (oldest, next) = (compat::oldest_xact_entry(), xact::next_full_id());
     let transactions = next.saturating_sub((next as u32).wrapping_sub(oldest).into())..next;
     if recovery::in_progress() {
@@ -95,8 +95,8 @@ fn overview() -> Result<Overview, String> {
         });
     }
     let sql = "SELECT ARRAY(SELECT transaction::pg_catalog.text::bigint FROM pg_catalog.pg_prepared_xacts)";
-    let prepared: Option<Vec<i64>> = Spi::connect(|client| client.select(sql, None, &[])?.first().get_one())
-        .map_err(|error| error.to_string())?;
+    let prepared: Option<Vec<i64>> =
+        Spi::connect(|client| client.select(sql, None, &[])?.first().get_one()).map_err(Diagnostic::of)?;
     let prepared_transactions = prepared.into_iter().flatten().map(|xid| xid as u32).collect();
     Ok(Overview {
         databases: raw_catalog::databases()?,
@@ -191,10 +191,10 @@ impl Reader {
             Target::RelationMap(catalog) => {
                 let map = encode(&catalog_files::relation_map(&catalog.place(0)));
                 let checked = catalog_files::check_directory(&catalog.place(0));
-                Reading::new(
-                    checked
-                        .map_or_else(Value::Defect, |()| Value::Digest(XxHash3_64::oneshot(map.as_bytes()))),
-                )
+                Reading::new(checked.map_or_else(
+                    |error| Value::Defect(error.into()),
+                    |()| Value::Digest(XxHash3_64::oneshot(map.as_bytes())),
+                ))
             }
             Target::MapBits(storage) => {
                 let (lsn, _) = self.pages.read(&storage.place(element), storage.method, None);

@@ -328,15 +328,18 @@ fn directory_defect(claims: &Claims) -> Option<String> {
         catalog_files::check_directory(&Locator([tablespace, database, 0]).place(Fork::Main, 0))
     };
     let databases = check(pg_sys::GLOBALTABLESPACE_OID.to_u32(), 0).and_then(|()| raw_catalog::databases());
-    databases.map_or_else(Some, |all| {
-        all.iter().filter(|database| claimed.contains(&database.oid)).find_map(|database| {
-            Some(format!(
-                "database \"{}\": {}",
-                database.name,
-                check(database.tablespace, database.oid).err()?
-            ))
-        })
-    })
+    databases.map_or_else(
+        |error| Some(error.into()),
+        |all| {
+            all.iter().filter(|database| claimed.contains(&database.oid)).find_map(|database| {
+                Some(format!(
+                    "database \"{}\": {}",
+                    database.name,
+                    check(database.tablespace, database.oid).err()?
+                ))
+            })
+        },
+    )
 }
 
 /// Omits the files of dropped, rewritten and unlogged tables, and names the other tables.

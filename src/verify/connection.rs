@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use biha_core::{Mode, NodeId, Stamp, Standing};
+use biha_core::{Diagnostic, Mode, NodeId, Stamp, Standing};
 
 use super::{Caller, Error};
 use crate::board::Status;
@@ -34,7 +34,7 @@ pub struct Addresses {
     /// The nodes whose data is known to be wrong.
     pub wrong: Vec<NodeId>,
     /// The connection string of each node, or why the node cannot be reached.
-    pub nodes: BTreeMap<NodeId, Result<String, String>>,
+    pub nodes: BTreeMap<NodeId, Result<String, Diagnostic>>,
 }
 
 impl Addresses {
@@ -68,7 +68,7 @@ impl Addresses {
 /// Connects at the first request, and again after an error.
 struct Connection {
     node: NodeId,
-    address: Result<String, String>,
+    address: Result<String, Diagnostic>,
     session: Option<Session>,
 }
 
@@ -99,7 +99,7 @@ impl Connection {
         let failed = |why| Error::NoAnswer(self.node, why);
         let mut session = match self.session.take() {
             Some(session) => session,
-            None => Session::start(&self.address.clone().map_err(failed)?)
+            None => Session::start(&self.address.clone().map_err(|error| failed(error.into()))?)
                 .map_err(|error| failed(error.to_string()))?,
         };
         let began = Instant::now();
@@ -121,7 +121,7 @@ impl Connection {
         }
         let why = PsqlError::TimedOut(ANSWER_TIMEOUT).to_string();
         // Another attempt would take as long.
-        self.address = Err(why.clone());
+        self.address = Err(why.clone().into());
         Err(failed(why))
     }
 }

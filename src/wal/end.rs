@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use biha_core::wal::Flushed;
-use biha_core::{HistoryEntry, Position, Timeline};
+use biha_core::{Diagnostic, HistoryEntry, Position, Timeline};
 
 use super::history;
 use crate::pg::walreader::{Files, WalReader};
@@ -30,6 +30,12 @@ pub enum EndError {
     Unreadable(Position),
     #[error(transparent)]
     Io(#[from] io::Error),
+}
+
+impl From<EndError> for Diagnostic {
+    fn from(error: EndError) -> Diagnostic {
+        Diagnostic::of(error)
+    }
 }
 
 /// Reads on from the replay position to the end of the local WAL, also onto newer timelines that were received but not

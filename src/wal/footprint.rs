@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::{io, iter};
 
-use biha_core::{Lsn, Position};
+use biha_core::{Diagnostic, Lsn, Position, failure};
 use biha_io::record::{Class, Loaded, Record};
 use rangemap::RangeInclusiveSet;
 use serde::{Deserialize, Serialize};
@@ -70,9 +70,9 @@ impl Footprint {
     pub fn extended(fork: Position) -> (Footprint, Option<Discarded>) {
         let mut footprint = Footprint::load().unwrap_or_default();
         footprint.fork = footprint.fork.max(fork.lsn);
-        let control = control::read().ok_or_else(|| "the control file is corrupt".to_owned());
+        let control = control::read().ok_or_else(|| Diagnostic::new("the control file is corrupt"));
         let discarded = control.and_then(|control| footprint.read_wal(&control, fork));
-        let discarded = discarded.map_err(|reason| footprint.unknown = Some(reason)).ok();
+        let discarded = discarded.map_err(|reason| footprint.unknown = Some(reason.to_string())).ok();
         (footprint, discarded)
     }
 
@@ -82,7 +82,7 @@ impl Footprint {
         Footprint { fork: saved.fork.max(end), unknown: Some(reason), ..saved }.save()
     }
 
-    fn read_wal(&mut self, control: &ControlFile, fork: Position) -> Result<Discarded, String> {
+    fn read_wal(&mut self, control: &ControlFile, fork: Position) -> Result<Discarded, Diagnostic> {
         let unreadable = |lsn| format!("the WAL at {lsn} cannot be read");
         let timeline = control.timeline.max(fork.timeline);
         let mut reader = super::own_reader(control, timeline)?;
@@ -101,7 +101,7 @@ impl Footprint {
         if end < control.checkpoint.max(control.min_recovery) && !control.in_backup
             || reader.has_pages_after(end)
         {
-            return Err(unreadable(end));
+            return Err(unreadable(end).into());
         }
         let last = Position { timeline, lsn: end };
         // A hint bit about a lost outcome is logged only if its page has not changed since the last checkpoint.
@@ -109,7 +109,7 @@ impl Footprint {
             true => reader.checkpoint_at(control.checkpoint),
             false => reader.checkpoint_before(fork.lsn),
         };
-        let common = common.ok_or_else(|| format!("the last checkpoint before {fork} cannot be read"))?;
+        let common = common.ok_or_else(|| failure!("the last checkpoint before {fork} cannot be read"))?;
         let (mut end, mut has_images) = (common.redo, common.full_page_writes);
         reader.begin_at(end);
         while end < fork.lsn && !ended.is_empty() {

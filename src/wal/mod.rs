@@ -23,7 +23,7 @@ pub mod tail;
 use std::path::Path;
 use std::{fs, io};
 
-use biha_core::Timeline;
+use biha_core::{Diagnostic, Timeline};
 
 use crate::pg::control::ControlFile;
 use crate::pg::walreader::{Files, WalReader};
@@ -38,8 +38,8 @@ pub fn install_segment(file: &Path, name: &str) -> io::Result<()> {
 }
 
 /// A reader of this node's WAL along the history of `timeline`. It needs no shared memory.
-pub fn own_reader(control: &ControlFile, timeline: Timeline) -> Result<WalReader, String> {
-    let own = history::read(timeline).map_err(|error| error.to_string())?;
+pub fn own_reader(control: &ControlFile, timeline: Timeline) -> Result<WalReader, Diagnostic> {
+    let own = history::read(timeline).map_err(Diagnostic::of)?;
     WalReader::new(Files::of_system(DIR, control.system_identifier), own)
-        .ok_or_else(|| "out of memory".to_owned())
+        .ok_or_else(|| Diagnostic::new("out of memory"))
 }

@@ -15,7 +15,7 @@
 
 use std::collections::HashSet;
 
-use biha_core::{Lsn, Position};
+use biha_core::{Diagnostic, Lsn, Position, failure};
 
 use crate::files::fault;
 use crate::pg::block::{self, Place, Stored};
@@ -39,7 +39,11 @@ pub enum Tail {
 
 /// Examines the WAL after `fork`. The error says why the WAL cannot be cut. The server must be a standby that has been shut down, or
 /// a crashed primary that has replayed nothing yet. `between_records` lets the process handle signals.
-pub fn examine(control: &ControlFile, fork: Position, between_records: impl Fn()) -> Result<Tail, String> {
+pub fn examine(
+    control: &ControlFile,
+    fork: Position,
+    between_records: impl Fn(),
+) -> Result<Tail, Diagnostic> {
     let mut reader = super::own_reader(control, fork.timeline)?;
     let mut applied = control.needs_crash_recovery().then(Applied::default);
     if reader.seek(fork.lsn).is_none() {
@@ -54,23 +58,23 @@ pub fn examine(control: &ControlFile, fork: Position, between_records: impl Fn()
         end = record.end;
         if let Some(applied) = &mut applied {
             if end.0 - fork.lsn.0 > MAX_LENGTH {
-                return Err(format!("more than {} MB follow the fork", MAX_LENGTH >> 20));
+                return Err(failure!("more than {} MB follow the fork", MAX_LENGTH >> 20));
             }
             applied.check_record(record.start, &contents, control, fork.lsn)?;
         }
         // A standby that has crashed may have replayed further than its control file says.
         for xid in contents.outcome().into_iter().flat_map(|outcome| outcome.transactions) {
-            if statuses.status(xid).map_err(|error| format!("pg_xact cannot be read: {error}"))?
+            if statuses.status(xid).map_err(|error| failure!("pg_xact cannot be read: {error}"))?
                 != Status::InProgress
             {
-                return Err(format!("pg_xact has the outcome of transaction {xid}"));
+                return Err(failure!("pg_xact has the outcome of transaction {xid}"));
             }
         }
         between_records();
     }
     match applied {
         _ if end == fork.lsn => Ok(Tail::Empty),
-        Some(_) if reader.has_pages_after(end) => Err(format!("the WAL is corrupt at {end}")),
+        Some(_) if reader.has_pages_after(end) => Err(failure!("the WAL is corrupt at {end}")),
         Some(applied) => {
             applied.check_recovery(&mut reader, control, fork.lsn, between_records).map(|()| Tail::Unwritten)
         }
@@ -99,9 +103,9 @@ impl Applied {
         record: &Decoded<'_>,
         control: &ControlFile,
         fork: Lsn,
-    ) -> Result<(), String> {
+    ) -> Result<(), Diagnostic> {
         if !record.changes_only_pages_and_status() {
-            return Err(format!("the {} record at {start} may have changed files", record.type_name()));
+            return Err(failure!("the {} record at {start} may have changed files", record.type_name()));
         }
         for page in record.pages().filter(|page| self.checked_pages.insert(page.place)) {
             check_page(page, fork, control.checksums)?;
@@ -123,12 +127,12 @@ impl Applied {
         control: &ControlFile,
         fork: Lsn,
         between_records: impl Fn(),
-    ) -> Result<(), String> {
+    ) -> Result<(), Diagnostic> {
         let (mut has_images, mut end) = (control.logs_page_images, control.redo);
         reader.begin_at(control.redo);
         while has_images && end < fork {
             let (record, contents) =
-                reader.next_decoded().ok_or_else(|| format!("the WAL is corrupt at {end}"))?;
+                reader.next_decoded().ok_or_else(|| failure!("the WAL is corrupt at {end}"))?;
             (has_images, end) = (!contents.changes_full_page_writes(), record.end);
             if !self.changed_maps.is_empty() {
                 for page in contents.pages().filter(|page| page.is_replaced) {
@@ -142,7 +146,7 @@ impl Applied {
         }
         match self.changed_maps.iter().next() {
             _ if !has_images => Err("full_page_writes was off, or hint bits were not logged".into()),
-            Some(map) => Err(format!(
+            Some(map) => Err(failure!(
                 "the visibility map \"{}\" may have been written after the fork",
                 map.relation_path().display()
             )),
@@ -152,7 +156,7 @@ impl Applied {
 }
 
 /// Checks a page at the tail's first reference to it.
-fn check_page(page: ChangedPage, fork: Lsn, has_checksums: bool) -> Result<(), String> {
+fn check_page(page: ChangedPage, fork: Lsn, has_checksums: bool) -> Result<(), Diagnostic> {
     let problem = match block::read_file(&page.place) {
         Stored::Nothing => return Ok(()),
         Stored::Damaged { why, .. } => format!("is corrupt: {why}"),
@@ -163,5 +167,5 @@ fn check_page(page: ChangedPage, fork: Lsn, has_checksums: bool) -> Result<(), S
         }
         Stored::Sound(_) => return Ok(()),
     };
-    Err(format!("block {} of \"{}\" {problem}", page.place.block, page.place.relation_path().display()))
+    Err(failure!("block {} of \"{}\" {problem}", page.place.block, page.place.relation_path().display()))
 }

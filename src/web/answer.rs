@@ -125,7 +125,7 @@ fn now() -> Now {
 async fn checked(shared: &Shared, check: Check, query: &str) -> Response<Content> {
     let conditions = match Conditions::parse(query) {
         Ok(conditions) => conditions,
-        Err(why) => return answer(StatusCode::BAD_REQUEST, JSON, error(&why)),
+        Err(why) => return answer(StatusCode::BAD_REQUEST, JSON, error(&why.to_string())),
     };
     let seen = shared.fresh().await;
     // This comes last, because the gate may have been shut since the snapshot was taken.
@@ -134,7 +134,7 @@ async fn checked(shared: &Shared, check: Check, query: &str) -> Response<Content
     let status = match health::judge(check, &conditions, &seen, is_open) {
         Ok(()) => StatusCode::OK,
         Err(why) => {
-            node["reason"] = json!(why);
+            node["reason"] = json!(why.message);
             StatusCode::SERVICE_UNAVAILABLE
         }
     };

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use biha_core::{NodeState, Standing, Use};
+use biha_core::{Diagnostic, NodeState, Standing, Use, failure};
 use biha_io::wal_amount;
 
 use super::snapshot::{Snapshot, Standby};
@@ -88,7 +88,7 @@ pub struct Conditions {
 impl Conditions {
     /// Parses the conditions. Unknown ones are ignored, and so are those without a value. Of two with the same name the first one
     /// counts. All that is as with Patroni.
-    pub fn parse(query: &str) -> Result<Conditions, String> {
+    pub fn parse(query: &str) -> Result<Conditions, Diagnostic> {
         let mut found = BTreeMap::new();
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             if !value.trim().is_empty() {
@@ -115,20 +115,25 @@ impl Conditions {
 
 /// Answers a question: an error means "no", and gives the reason. `is_open` is the present state of the commit
 /// gate, without which this node is no primary.
-pub fn judge(check: Check, conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(), String> {
+pub fn judge(
+    check: Check,
+    conditions: &Conditions,
+    seen: &Snapshot,
+    is_open: bool,
+) -> Result<(), Diagnostic> {
     if seen.is_stopping && check != Check::Liveness {
-        return Err("the server is shutting down".to_owned());
+        return Err("the server is shutting down".into());
     }
     // A leader that only the other members cannot reach may still serve its clients, so only the server's own checks count.
     let failing =
         seen.status.as_ref().filter(|status| status.probe_detail.is_some() && check != Check::Liveness);
     if let Some(failure) = failing.and_then(|status| status.describe_probe_failure(status.node)) {
-        return Err(failure);
+        return Err(failure.into());
     }
     match check {
         Check::Primary if is_open => Ok(()),
-        Check::Primary => Err(not_primary(seen)),
-        Check::StandbyLeader => Err("biha has no standby clusters".to_owned()),
+        Check::Primary => Err(not_primary(seen).into()),
+        Check::StandbyLeader => Err("biha has no standby clusters".into()),
         Check::Replica => replica(conditions, seen, is_open),
         Check::ReadOnly if is_open => has_tags(conditions, seen),
         // A leader that has lost its quorum can still be read.
@@ -163,41 +168,41 @@ fn not_primary(seen: &Snapshot) -> String {
     }
 }
 
-fn has_tags(conditions: &Conditions, seen: &Snapshot) -> Result<(), String> {
+fn has_tags(conditions: &Conditions, seen: &Snapshot) -> Result<(), Diagnostic> {
     let missing = conditions.tags.iter().find(|(name, value)| seen.facts.tags.get(name) != Some(value));
-    missing.map_or(Ok(()), |(name, value)| Err(format!("this node does not have the tag {name}={value}")))
+    missing.map_or(Ok(()), |(name, value)| Err(failure!("this node does not have the tag {name}={value}")))
 }
 
-fn accepts(seen: &Snapshot) -> Result<(), String> {
+fn accepts(seen: &Snapshot) -> Result<(), Diagnostic> {
     match seen.server.accepts_sessions {
         true => Ok(()),
-        false => Err("the server is starting and does not accept connections yet".to_owned()),
+        false => Err("the server is starting and does not accept connections yet".into()),
     }
 }
 
 /// Does this node follow, and does it let clients read?
-fn replica(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(), String> {
+fn replica(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(), Diagnostic> {
     follower(conditions, seen, is_open)?;
     let is_false =
         |value: &String| ["false", "off", "no", "0"].contains(&value.to_ascii_lowercase().as_str());
     if !seen.facts.tags.get("noloadbalance").is_none_or(is_false) {
-        return Err("this node has the tag noloadbalance".to_owned());
+        return Err("this node has the tag noloadbalance".into());
     }
     match seen.refuses_readers {
-        true => Err("this node refuses clients while it is a follower: biha.flw_ro is off".to_owned()),
+        true => Err("this node refuses clients while it is a follower: biha.flw_ro is off".into()),
         false => Ok(()),
     }
 }
 
-fn follower(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(), String> {
+fn follower(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(), Diagnostic> {
     if is_referee(seen) {
-        return Err("this node is a referee: it votes, and has no data to serve".to_owned());
+        return Err("this node is a referee: it votes, and has no data to serve".into());
     }
     if is_open || !seen.server.in_recovery {
-        return Err("this node is not a follower: its server is not in recovery".to_owned());
+        return Err("this node is not a follower: its server is not in recovery".into());
     }
     if let Some(error) = seen.status.as_ref().and_then(|status| status.error.as_ref()) {
-        return Err(format!("this node is in NODE_ERROR: {}", error.text));
+        return Err(failure!("this node is in NODE_ERROR: {}", error.text));
     }
     // A node that receives the WAL from another member instead is still current.
     let stalled = seen.status.as_ref().filter(|status| {
@@ -205,26 +210,24 @@ fn follower(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(
             && !(status.wal_sources.contains_key(&status.node) && seen.server.streaming)
     });
     if let Some(failure) = stalled.and_then(|status| status.describe_probe_failure(status.node)) {
-        return Err(failure);
+        return Err(failure.into());
     }
     if seen.awaits_rewind {
-        return Err(
-            "this node has rows that the cluster has discarded, and is about to be rewound".to_owned()
-        );
+        return Err("this node has rows that the cluster has discarded, and is about to be rewound".into());
     }
     accepts(seen)?;
     match seen.standing {
         standing if standing.allows(Use::ServeReaders) => {}
         Standing::Pending => {
-            return Err("the last repair of this node is not verified yet".to_owned());
+            return Err("the last repair of this node is not verified yet".into());
         }
-        standing => return Err(standing.describe(seen.node().unwrap_or_default())),
+        standing => return Err(standing.describe(seen.node().unwrap_or_default()).into()),
     }
     has_tags(conditions, seen)?;
     within(conditions.lag, conditions, seen)?;
     match &conditions.state {
         Some(wanted) if wanted != replication_state(seen) => {
-            Err(format!("replication is \"{}\", not \"{wanted}\"", replication_state(seen)))
+            Err(failure!("replication is \"{}\", not \"{wanted}\"", replication_state(seen)))
         }
         _ => Ok(()),
     }
@@ -235,17 +238,22 @@ pub fn replication_state(seen: &Snapshot) -> &'static str {
     if seen.server.streaming { "streaming" } else { "in archive recovery" }
 }
 
-fn within(lag: Option<u64>, conditions: &Conditions, seen: &Snapshot) -> Result<(), String> {
+fn within(lag: Option<u64>, conditions: &Conditions, seen: &Snapshot) -> Result<(), Diagnostic> {
     let behind = if conditions.received { seen.receive_lag() } else { seen.replay_lag() };
     match (lag, behind) {
         (Some(most), Some(behind)) if behind > most => {
-            Err(format!("this node is {behind} bytes behind, more than {most}"))
+            Err(failure!("this node is {behind} bytes behind, more than {most}"))
         }
         _ => Ok(()),
     }
 }
 
-fn counted(wanted: Standby, conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(), String> {
+fn counted(
+    wanted: Standby,
+    conditions: &Conditions,
+    seen: &Snapshot,
+    is_open: bool,
+) -> Result<(), Diagnostic> {
     replica(conditions, seen, is_open)?;
     let found = seen.node().map_or(Standby::Asynchronous, |node| seen.standby(node));
     if found == wanted {
@@ -258,23 +266,23 @@ fn counted(wanted: Standby, conditions: &Conditions, seen: &Snapshot, is_open: b
         }
         Standby::Asynchronous => "no commit waits for this node (/async)",
     }
-    .to_owned())
+    .into())
 }
 
-fn alive(seen: &Snapshot) -> Result<(), String> {
+fn alive(seen: &Snapshot) -> Result<(), Diagnostic> {
     // This does not use the snapshot's time, because the snapshot itself may be old.
     let silent = seen.status.as_ref().map(|status| clock::boottime().saturating_sub(status.published));
     match silent {
         Some(silent) if silent < HUNG => Ok(()),
-        Some(silent) => Err(format!("biha's controller has not responded for {} s", silent / 1000)),
-        None => Err("biha's controller is not running; see the server log".to_owned()),
+        Some(silent) => Err(failure!("biha's controller has not responded for {} s", silent / 1000)),
+        None => Err("biha's controller is not running; see the server log".into()),
     }
 }
 
-fn ready(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(), String> {
+fn ready(conditions: &Conditions, seen: &Snapshot, is_open: bool) -> Result<(), Diagnostic> {
     follower(conditions, seen, is_open)?;
     if !seen.server.streaming {
-        return Err("this node is not streaming from the leader".to_owned());
+        return Err("this node is not streaming from the leader".into());
     }
     within(Some(conditions.lag.unwrap_or(READY_LAG)), conditions, seen)
 }

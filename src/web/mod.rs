@@ -35,10 +35,9 @@ mod tls;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use biha_core::Millis;
+use biha_core::{Diagnostic, Millis};
 use biha_health::{Code, Problem, Severity};
 use biha_io::https::Files;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use self::facts::Finder;
@@ -47,6 +46,7 @@ pub use self::stand_in::StandIn;
 use crate::board::health::Reporter;
 use crate::board::{self, counts};
 use crate::files::paths;
+use crate::pg::report::ToPostgres;
 use crate::pg::{process, settings, worker};
 use crate::settings::guc;
 
@@ -139,12 +139,7 @@ fn run(shared: &Shared, finder: &Finder, is_stopping: fn() -> bool) {
                             &complaint.hint,
                         )),
                     );
-                    ErrorReport::new(PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE, complaint.text, "biha")
-                        .set_detail(
-                            "Health checks and metrics of this node may not be answered. Nothing else is affected.",
-                        )
-                        .set_hint(complaint.hint)
-                        .report(PgLogLevel::WARNING);
+                    Diagnostic::new(complaint.text).detail("Health checks and metrics of this node may not be answered. Nothing else is affected.").hint(complaint.hint).report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_INVALID_PARAMETER_VALUE);
                 }
                 News::Ended => {
                     pgrx::warning!("the HTTP thread has exited and is being restarted");

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterConfig, Lossless, NodeId, Settings};
+use crate::{ClusterConfig, Diagnostic, Lossless, NodeId, Settings};
 
 /// What an acknowledged commit survives. The variants are sent as they are, so a new one comes last.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -62,13 +62,13 @@ impl Level {
 }
 
 impl FromStr for Level {
-    type Err = String;
+    type Err = Diagnostic;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Diagnostic> {
         let found = [Level::Async, Level::Node, Level::Site]
             .into_iter()
             .find(|level| level.name().eq_ignore_ascii_case(text));
-        found.ok_or_else(|| "the level of durability must be async, node or site".to_owned())
+        found.ok_or_else(|| Diagnostic::new("the level of durability must be async, node or site"))
     }
 }
 
@@ -83,14 +83,14 @@ impl WhenUnavailable {
 }
 
 impl FromStr for WhenUnavailable {
-    type Err = String;
+    type Err = Diagnostic;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Diagnostic> {
         let found = [WhenUnavailable::Wait, WhenUnavailable::Continue]
             .into_iter()
             .find(|when| when.name().eq_ignore_ascii_case(text));
         found.ok_or_else(|| {
-            "while a level of durability is unavailable, commits must either wait or continue".to_owned()
+            "while a level of durability is unavailable, commits must either wait or continue".into()
         })
     }
 }

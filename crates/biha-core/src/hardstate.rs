@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::wal::history::HistoryEntry;
-use crate::{ClusterId, Incarnation, KnownWal, Lsn, Millis, NodeId, Position, Term, Timeline};
+use crate::{
+    ClusterId, Diagnostic, Incarnation, KnownWal, Lsn, Millis, NodeId, Position, Term, Timeline, failure,
+};
 
 /// The term of a timeline that was opened without an election.
 const NOT_ELECTED: Term = Term(0);
@@ -365,7 +367,7 @@ impl HardState {
     /// to open. If a leader is elected under the same number later, its WAL must not be taken for the WAL of
     /// this node. Returns true if that was not known yet, and an error text if another node was elected to
     /// open this timeline.
-    pub fn record_unelected_promotion(&mut self, position: Position) -> Result<bool, String> {
+    pub fn record_unelected_promotion(&mut self, position: Position) -> Result<bool, Diagnostic> {
         let Position { timeline, lsn } = position;
         let before = self.timelines.get(&timeline).map(|entry| entry.leader);
         if before == Some(self.node) {
@@ -380,7 +382,7 @@ impl HardState {
         }
         match before {
             None => Ok(true),
-            Some(leader) => Err(format!(
+            Some(leader) => Err(failure!(
                 "the server ran as a primary without an election, on timeline {timeline}, which is node {leader}'s"
             )),
         }
@@ -402,8 +404,8 @@ impl HardState {
             )),
             Err(text) => {
                 let (kind, position) = (NodeErrorKind::TimelineConflict, Some(position));
-                self.record_error(NodeError { kind, text: text.clone(), position, leader: None });
-                Some(text)
+                self.record_error(NodeError { kind, text: text.to_string(), position, leader: None });
+                Some(text.into())
             }
         }
     }

@@ -4,6 +4,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::{Diagnostic, failure};
 use serde::{Deserialize, Serialize};
 
 /// Milliseconds of CLOCK_BOOTTIME, which never goes back and also runs while the host sleeps. Only
@@ -113,16 +114,16 @@ impl NodeId {
 /// Reads a WAL position as PostgreSQL does (`pg_lsn_in_internal`): two hexadecimal numbers of up to 8 digits,
 /// with a slash between them.
 impl FromStr for Lsn {
-    type Err = String;
+    type Err = Diagnostic;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Diagnostic> {
         let half = |digits: &str| {
             let fits = (1..=8).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_hexdigit());
             fits.then(|| u64::from_str_radix(digits, 16).ok()).flatten()
         };
         let halves = text.split_once('/').and_then(|(high, low)| Some((half(high)?, half(low)?)));
         let (high, low) =
-            halves.ok_or_else(|| format!("\"{text}\" is not a WAL position, such as 0/16B3748"))?;
+            halves.ok_or_else(|| failure!("\"{text}\" is not a WAL position, such as 0/16B3748"))?;
         Ok(Lsn(high << 32 | low))
     }
 }

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterConfig, Level, Lossless, Lsn, Millis, Settings, WhenUnavailable};
+use crate::{ClusterConfig, Diagnostic, Level, Lossless, Lsn, Millis, Settings, WhenUnavailable};
 
 const BYTE_UNITS: [(&str, u64); 5] =
     [("TB", 1 << 40), ("GB", 1 << 30), ("MB", 1 << 20), ("kB", 1 << 10), ("B", 1)];
@@ -28,9 +28,9 @@ pub enum MaxLoss {
 }
 
 impl FromStr for MaxLoss {
-    type Err = String;
+    type Err = Diagnostic;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Diagnostic> {
         let digits = text.trim().trim_end_matches(char::is_alphabetic);
         let unit = text.trim().strip_prefix(digits).unwrap_or_default();
         let scaled = |units: &[(&str, u64)]| {
@@ -40,7 +40,7 @@ impl FromStr for MaxLoss {
         };
         scaled(&BYTE_UNITS).map(MaxLoss::Bytes).or(scaled(&TIME_UNITS).map(MaxLoss::Time)).ok_or_else(|| {
             "The bound is an integer with a unit: from 1B to 1TB in B, kB, MB, GB or TB, or from 1ms to 1h in ms, s, min or h."
-                .to_owned()
+                .into()
         })
     }
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Durability, Level, MaxLoss, Millis, NodeId, Schedule, WallTime, WhenUnavailable};
+use crate::{
+    Diagnostic, Durability, Level, MaxLoss, Millis, NodeId, Schedule, WallTime, WhenUnavailable, failure,
+};
 
 /// Settings that are the same on all nodes. Times are in ms.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -264,12 +266,12 @@ impl Lossless {
 }
 
 impl std::str::FromStr for Lossless {
-    type Err = String;
+    type Err = Diagnostic;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Diagnostic> {
         let all = [Lossless::Off, Lossless::Warn, Lossless::Require];
         let found = all.into_iter().find(|lossless| lossless.name() == text);
-        found.ok_or_else(|| format!("lossless must be off, warn or require, not \"{text}\""))
+        found.ok_or_else(|| failure!("lossless must be off, warn or require, not \"{text}\""))
     }
 }
 

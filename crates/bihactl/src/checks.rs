@@ -7,7 +7,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
-use biha_core::{MAX_HOST_LENGTH, is_valid_host};
+use biha_core::{Diagnostic, MAX_HOST_LENGTH, is_valid_host};
 use biha_io::ListenAddress;
 use biha_pgdata::paths;
 
@@ -15,7 +15,7 @@ use crate::datadir::{Content, Control, DataDir, State, UNFINISHED};
 use crate::files;
 use crate::hint::{self, Placeholder, bihactl};
 use crate::local_server::{LocalServer, service};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::plan::NodeSpec;
 use crate::settings::ServerSettings;
 use crate::tools::{Tools, VERSIONS};
@@ -25,35 +25,29 @@ use crate::ui;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     /// What makes the command impossible, each with a hint.
-    pub errors: Vec<(String, String)>,
+    pub errors: Vec<Diagnostic>,
     /// What the operator should know, each with a hint.
-    pub warnings: Vec<(String, String)>,
+    pub warnings: Vec<Diagnostic>,
 }
 
 impl Findings {
     /// Adds something that makes the command impossible.
     pub fn error(&mut self, text: impl Into<String>, hint: impl Into<String>) {
-        self.errors.push((text.into(), hint.into()));
+        self.errors.push(Diagnostic::new(text).hint(hint));
     }
 
     /// Adds something that the operator should know.
     pub fn warn(&mut self, text: impl Into<String>, hint: impl Into<String>) {
-        self.warnings.push((text.into(), hint.into()));
+        self.warnings.push(Diagnostic::new(text).hint(hint));
     }
 
     /// Prints the warnings. Gives an error if anything makes the command impossible.
     pub fn report(&self) -> Result<()> {
-        for (text, hint) in &self.warnings {
-            ui::warn(text, hint);
-        }
+        self.warnings.iter().for_each(ui::warn_of);
         if self.errors.is_empty() {
             return Ok(());
         }
-        let lines: Vec<String> = self
-            .errors
-            .iter()
-            .map(|(text, hint)| if hint.is_empty() { text.clone() } else { format!("{text}\nHINT:  {hint}") })
-            .collect();
+        let lines: Vec<String> = self.errors.iter().map(Diagnostic::to_string).collect();
         Err(refused(lines.join("\nbihactl: ")))
     }
 }

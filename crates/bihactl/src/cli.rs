@@ -9,7 +9,7 @@ mod suggestions;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use anyhow::{Error, Result, anyhow};
+use anyhow::{Error, Result};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::checks::awaits_restart;
@@ -25,7 +25,7 @@ use crate::connect::{self, Connect};
 use crate::datadir::DataDir;
 use crate::hint;
 use crate::local_server::service::service_of;
-use crate::outcome::exit_status;
+use crate::outcome::{Advice, exit_status, failed};
 use crate::report::{self, Format};
 use crate::wal::archive::relay::Relay;
 
@@ -269,11 +269,14 @@ fn explain(error: Error, connect: &Connect) -> Error {
     let (Some(pgdata), None, 2) = (&connect.pgdata, &connect.host, exit_status(&error)) else { return error };
     let Some(dir) = DataDir::probe(pgdata).ok().filter(awaits_restart) else { return error };
     let unit = dir.running.and_then(|server| service_of(server.pid));
-    anyhow!(
-        "the server in \"{}\" is a biha node, but was not restarted since: biha is not loaded yet\nHINT:  Restart it{}",
-        dir.path.display(),
+    failed(format!(
+        "the server in \"{}\" is a biha node, but was not restarted since: biha is not loaded yet",
+        dir.path.display()
+    ))
+    .hint(format!(
+        "Restart it{}",
         unit.map_or(".".to_owned(), |unit| format!(": {}", hint::systemctl("restart", &unit)))
-    )
+    ))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use anyhow::{Context, Error, Result, anyhow, bail};
+use anyhow::{Context, Error, Result};
 use biha_pgdata::paths;
 use clap::Args;
 use clap::builder::ArgPredicate;
@@ -13,7 +13,7 @@ use super::node_files::NodeFiles;
 use crate::conf::BihaConf;
 use crate::datadir::{self, is_ready};
 use crate::local_server::debian;
-use crate::outcome::refused;
+use crate::outcome::{Advice, failed, refused};
 use crate::pid_file::{Owner, PidFile};
 use crate::secret::ConnectionString;
 use crate::sql::{
@@ -118,11 +118,11 @@ fn from_data_directory(args: &Connect, login: &mut Login) -> Result<()> {
         login.hosts = vec![server.address()];
     } else if let Owner::Original(original) = PidFile::read(pgdata)?.owner() {
         // The copy's port and password would lead to the original.
-        bail!(
-            "no server runs in \"{}\": its postmaster.pid is a copy from another running server\nHINT:  To reach that server: -D {}",
-            pgdata.display(),
-            hint::quoted(&original)
-        );
+        return Err(failed(format!(
+            "no server runs in \"{}\": its postmaster.pid is a copy from another running server",
+            pgdata.display()
+        ))
+        .hint(format!("To reach that server: -D {}", hint::quoted(&original))));
     } else {
         let text = files::read_text(&pgdata.join(crate::conf::BIHA_CONF_FILE))?;
         let conf =
@@ -145,7 +145,7 @@ pub fn explain(args: &Connect, error: Error) -> Error {
     let hint = match &args.pgdata {
         Some(pgdata) if waits_for_restart(pgdata) => {
             // The hint of a server without biha is left out, because the operator has followed it already.
-            text = text.split("\nHINT:").next().unwrap_or_default().to_owned();
+            text = NoAnswer::summary(&error);
             "This server was converted while running and needs a restart. Until then it is not a node, \
              and does not accept the members' login."
         }
@@ -154,12 +154,11 @@ pub fn explain(args: &Connect, error: Error) -> Error {
         }
         Some(pgdata) if refusals.contains(&Refusal::ClosedStandby) && is_ready(pgdata).unwrap_or(false) => {
             // Before version 18 PostgreSQL says in the details that the data is not consistent, which is wrong here.
-            let text = text.split("\nDETAIL:").next().unwrap_or_default();
-            return anyhow!("{text}\nHINT:  {CLOSED_STANDBY}");
+            return failed(NoAnswer::summary(&error)).hint(CLOSED_STANDBY);
         }
         _ => return error,
     };
-    refused(format!("{text}\nHINT:  {hint}"))
+    refused(text).hint(hint)
 }
 
 /// The options with which hints reach the cluster again.

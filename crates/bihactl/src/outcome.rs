@@ -3,23 +3,56 @@
 use std::fmt;
 use std::process::ExitCode;
 
+use biha_core::{Diagnostic, DiagnosticKind};
+
 use crate::ui;
 
-/// A condition was not met: nothing is wrong with the command itself.
-#[derive(Debug)]
-pub struct Refused(pub String);
+/// A condition was not met, and nothing is wrong with the command itself. The command ends with exit status 1.
+pub fn refused(reason: impl Into<Diagnostic>) -> anyhow::Error {
+    reason.into().of_kind(DiagnosticKind::Refused).into()
+}
 
-impl fmt::Display for Refused {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+/// The command has failed, and ends with exit status 2.
+pub fn failed(message: impl Into<String>) -> anyhow::Error {
+    Diagnostic::new(message).into()
+}
+
+/// A comparison has not covered all data. The command ends with exit status 4.
+pub fn incomplete(message: &str) -> anyhow::Error {
+    Diagnostic::new(message).of_kind(DiagnosticKind::Unknown).into()
+}
+
+/// Adds to an error what [`Diagnostic`] has besides its message.
+pub trait Advice {
+    fn detail(self, detail: impl Into<String>) -> Self;
+    fn hint(self, hint: impl Into<String>) -> Self;
+}
+
+impl Advice for anyhow::Error {
+    fn detail(self, detail: impl Into<String>) -> Self {
+        diagnostic(&self).detail(detail).into()
+    }
+
+    fn hint(self, hint: impl Into<String>) -> Self {
+        diagnostic(&self).hint(hint).into()
     }
 }
 
-impl std::error::Error for Refused {}
+/// An error and its causes as one diagnostic.
+pub fn diagnostic(error: &anyhow::Error) -> Diagnostic {
+    let mut messages: Vec<String> = error.chain().map(ToString::to_string).collect();
+    let mut result = Diagnostic::new("");
+    if let Some(root) = error.root_cause().downcast_ref::<Diagnostic>() {
+        result = root.clone();
+        messages.pop();
+        messages.push(root.message.clone());
+    }
+    Diagnostic { message: messages.join(": "), ..result }
+}
 
-/// An error that ends the command with exit status 1.
-pub fn refused(text: impl Into<String>) -> anyhow::Error {
-    Refused(text.into()).into()
+/// Whether the cause of an error is a condition that was not met.
+pub fn is_refusal(error: &anyhow::Error) -> bool {
+    diagnostic(error).kind == DiagnosticKind::Refused
 }
 
 /// The command was carried out, but acknowledged commits may have been lost. It ends with exit status 3.
@@ -33,18 +66,6 @@ impl fmt::Display for CommitsLost {
 }
 
 impl std::error::Error for CommitsLost {}
-
-/// A comparison has not covered all data. It ends with exit status 4.
-#[derive(Debug)]
-pub struct Incomplete(pub &'static str);
-
-impl fmt::Display for Incomplete {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0)
-    }
-}
-
-impl std::error::Error for Incomplete {}
 
 /// A failure of bihactl as a server's `restore_command`. It ends with exit status 255, with which PostgreSQL stops the server but does not
 /// end the recovery.
@@ -67,10 +88,11 @@ pub fn exit_status(error: &anyhow::Error) -> u8 {
     if error.is::<AbortRecovery>() {
         return u8::MAX;
     }
-    if error.is::<Incomplete>() {
-        return 4;
+    match diagnostic(error).kind {
+        DiagnosticKind::Refused => 1,
+        DiagnosticKind::Failed | DiagnosticKind::Canceled => 2,
+        DiagnosticKind::Unknown => 4,
     }
-    if error.chain().any(|cause| cause.is::<Refused>()) { 1 } else { 2 }
 }
 
 /// Reports what came of the command, and makes it the exit status.

@@ -1,17 +1,21 @@
 //! Parsers for values that several commands accept.
 
-use biha_core::{Level, WhenUnavailable, is_valid_site, not_a_site};
+use biha_core::{Diagnostic, Level, WhenUnavailable, is_valid_site, not_a_site};
 use clap::ValueEnum;
 
 /// A level of durability, optionally followed by a comma and what commits do while it is unavailable.
-pub fn durability(text: &str) -> Result<(Level, WhenUnavailable), String> {
+pub fn durability(text: &str) -> Result<(Level, WhenUnavailable), Diagnostic> {
     let (level, when) = text.split_once(',').unwrap_or((text, "wait"));
     Ok((level.trim().parse()?, when.trim().parse()?))
 }
 
 /// The name of a site.
-pub fn site(text: &str) -> Result<String, String> {
-    if !text.is_empty() && is_valid_site(text) { Ok(text.to_owned()) } else { Err(not_a_site().to_string()) }
+pub fn site(text: &str) -> Result<String, Diagnostic> {
+    if !text.is_empty() && is_valid_site(text) {
+        Ok(text.to_owned())
+    } else {
+        Err(not_a_site().to_string().into())
+    }
 }
 
 /// On or off.

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, Pid, fcntl_getlk, geteuid, test_kill_process};
 
 use crate::files;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 
 const NAME: &str = "postmaster.pid";
 
@@ -161,10 +161,13 @@ pub fn check_before_signal(pgdata: &Path) -> Result<()> {
         return Ok(());
     }
     Err(refused(format!(
-        "process {} was not signaled, because it is not known to be the server of \"{}\"\nHINT:  If a server runs on this directory, \
-         for example in another container, stop it there. Otherwise remove \"{}\". Then repeat the command.",
+        "process {} was not signaled, because it is not known to be the server of \"{}\"",
         file.line(Line::Pid),
-        pgdata.display(),
+        pgdata.display()
+    ))
+    .hint(format!(
+        "If a server runs on this directory, \
+         for example in another container, stop it there. Otherwise remove \"{}\". Then repeat the command.",
         pgdata.join(NAME).display()
     )))
 }

@@ -3,14 +3,15 @@
 use std::io::{IsTerminal, stdin};
 
 use anyhow::Result;
+use biha_core::Diagnostic;
 
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::{interrupt, ui};
 
 /// Asks whether to continue. `otherwise` is the error message if the operator declines or cannot be asked.
-pub fn confirm(otherwise: &str) -> Result<()> {
+pub fn confirm(otherwise: impl Into<Diagnostic>) -> Result<()> {
     if !stdin().is_terminal() {
-        return Err(refused(format!("{otherwise}\nHINT:  For non-interactive use, add --yes.")));
+        return Err(refused(otherwise).hint("For non-interactive use, add --yes."));
     }
     ui::say("continue? (yes/no)");
     let mut answer = String::new();

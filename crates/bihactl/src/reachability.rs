@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use biha_core::{ClusterId, Incarnation, NodeId};
+use biha_core::{ClusterId, Diagnostic, Incarnation, NodeId, failure};
 use biha_io::{Limits, NetEvent, Network, NetworkConfig, ThreadResolver, TlsConfig};
 
 use crate::certs::{self, Certificate};
@@ -45,7 +45,7 @@ pub fn unreachable(addresses: &BTreeSet<Address>) -> Result<BTreeMap<Address, St
         match answered.recv_timeout(POLL_INTERVAL) {
             Ok((address, outcome)) => {
                 missing.remove(&address);
-                failures.extend(outcome.err().map(|why| (address, why)));
+                failures.extend(outcome.err().map(|why| (address, String::from(why))));
             }
             Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {}
         }
@@ -54,9 +54,10 @@ pub fn unreachable(addresses: &BTreeSet<Address>) -> Result<BTreeMap<Address, St
     Ok(failures)
 }
 
-fn dial((host, port): &Address) -> Result<(), String> {
+fn dial((host, port): &Address) -> Result<(), Diagnostic> {
     let found = (host.as_str(), *port).to_socket_addrs();
-    let addresses: Vec<SocketAddr> = found.map_err(|e| format!("the name is not known here: {e}"))?.collect();
+    let addresses: Vec<SocketAddr> =
+        found.map_err(|e| failure!("the name is not known here: {e}"))?.collect();
     let mut why = "the name has no address here".to_owned();
     for address in &addresses {
         match TcpStream::connect_timeout(address, CONNECT_TIMEOUT) {
@@ -64,7 +65,7 @@ fn dial((host, port): &Address) -> Result<(), String> {
             Err(e) => why = format!("{}: {}", address.ip(), reason(&e)),
         }
     }
-    Err(why)
+    Err(why.into())
 }
 
 fn reason(error: &io::Error) -> String {

@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use biha_core::Diagnostic;
 use biha_io::ScanProgress;
 
 use crate::report::{self, Finished};
@@ -35,8 +36,11 @@ pub fn note(text: &str) {
 
 /// Warns, with a hint on its own line.
 pub fn warn(text: &str, hint: &str) {
-    let hint = if hint.is_empty() { String::new() } else { format!("HINT:  {hint}\n") };
-    tell(&format!("bihactl: warning: {text}\n{hint}"));
+    warn_of(&Diagnostic::new(text).hint(hint));
+}
+
+pub fn warn_of(warning: &Diagnostic) {
+    tell(&format!("bihactl: warning: {warning}\n"));
 }
 
 /// Replaces the current line of the terminal.

@@ -6,16 +6,16 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use biha_core::HistoryEntry;
+use biha_core::{Diagnostic, HistoryEntry};
 use biha_health::backups::BackupChange;
 use biha_health::backups::Lost;
 use biha_io::archive_inquiry::Answer;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode};
 
 use super::search::Search;
 use crate::board::backups;
 use crate::files::paths;
+use crate::pg::report::ToPostgres;
 use crate::pg::{archiver, clock, recovery, xact, xlog};
 use crate::wal::history;
 
@@ -144,10 +144,7 @@ impl Confirmation {
 
 fn report_gap(first: String, last: String) {
     let text = format!("the archive has a gap: it lacks the WAL files \"{first}\" to \"{last}\"");
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
-        .set_detail("The files were reported as archived, but restore_command does not find them. The archive's tool may limit its queue.")
-        .set_hint("If a node still has these files in pg_wal, archive them by hand. Otherwise take a new base backup: a restore from an older backup ends before these files.")
-        .report(PgLogLevel::WARNING);
+    Diagnostic::new(text).detail("The files were reported as archived, but restore_command does not find them. The archive's tool may limit its queue.").hint("If a node still has these files in pg_wal, archive them by hand. Otherwise take a new base backup: a restore from an older backup ends before these files.").report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
     backups::report(Lost::Wal { first, last, is_final: true });
     backups::change(BackupChange::UnbrokenSince(Some(clock::wall())));
 }

@@ -9,15 +9,16 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use biha_core::Diagnostic;
 use biha_health::backups::BackupChange;
 use biha_health::backups::Lost;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use super::verification::{Verdict, Verification};
 use crate::agent::owed_wal::Outcome;
 use crate::board::backups;
 use crate::files::paths::ARCHIVE_GAP_SEARCH;
+use crate::pg::report::ToPostgres;
 use crate::pg::{clock, xlog};
 use crate::wal::{self, archive_status, kept};
 
@@ -181,12 +182,9 @@ fn report_gap(first: String, last: String, verdict: Verdict, is_final: bool) {
         Verdict::NoRestoreCommand => "The archive cannot be searched because restore_command is not set.",
         _ => "restore_command could not fetch the first file.",
     };
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
-        .set_detail(format!("No leader has reported the files as archived, and no available node has them. {search}"))
-        .set_hint(match is_final {
+    Diagnostic::new(text).detail(format!("No leader has reported the files as archived, and no available node has them. {search}")).hint(match is_final {
             true => "If the archive lacks the files, take a new base backup: a restore from an older backup ends before these files.",
             false => "Start the absent nodes, or take a new base backup.",
-        })
-        .report(PgLogLevel::WARNING);
+        }).report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
     backups::report(Lost::Wal { first, last, is_final });
 }

@@ -30,9 +30,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use biha_core::wal::timeline_of_file;
-use biha_core::{HistoryEntry, Lsn, NodeId, Position, Timeline};
+use biha_core::{Diagnostic, HistoryEntry, Lsn, NodeId, Position, Timeline};
 use biha_health::backups::BackupChange;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, warning};
 
 use self::confirmation::Confirmation;
@@ -46,6 +45,7 @@ use super::owed_wal::Outcome;
 use crate::board::leader_wal::{Told, told};
 use crate::board::{self, Status};
 use crate::files::paths;
+use crate::pg::report::ToPostgres;
 use crate::pg::{archiver, clock, recovery, wal_page, xlog};
 use crate::settings::guc;
 use crate::wal::archive_status::Note;
@@ -412,14 +412,7 @@ fn report_left(files: &[String], by: Option<NodeId>) {
     if let Some(leader) = by {
         return log!("{text}: node {leader} archives it");
     }
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
-        .set_detail(
-            "PostgreSQL does not archive these files while this node is a follower, and removes them when it no longer needs \
-             them. The leader does not archive them either. A restore from the archive ends before these files.",
-        )
-        .set_hint(
-            "Copy the files that are marked .ready in pg_wal/archive_status from pg_wal into the archive now, or make a new \
-             base backup.",
-        )
-        .report(PgLogLevel::WARNING);
+    Diagnostic::new(text).detail("PostgreSQL does not archive these files while this node is a follower, and removes them when it no longer needs \
+             them. The leader does not archive them either. A restore from the archive ends before these files.").hint("Copy the files that are marked .ready in pg_wal/archive_status from pg_wal into the archive now, or make a new \
+             base backup.").report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
 }

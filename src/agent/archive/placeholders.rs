@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::{Duration, Instant};
 
-use biha_core::Timeline;
+use biha_core::{Diagnostic, Timeline};
 use biha_io::archive_inquiry::Answer;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use super::search::Search;
 use crate::files::paths;
 use crate::pg::recovery;
+use crate::pg::report::ToPostgres;
 use crate::wal::archive_status::{self, Note};
 use crate::wal::history;
 
@@ -87,10 +87,10 @@ impl Placeholders {
 
 fn warn_of_failure(name: &str) {
     let text = format!("the placeholder \"{name}\" is not archived");
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
-        .set_detail(
+    Diagnostic::new(text)
+        .detail(
             "restore_command fails, so it is unknown whether the archive has a history file of this name.",
         )
-        .set_hint("Check restore_command. The request is repeated.")
-        .report(PgLogLevel::WARNING);
+        .hint("Check restore_command. The request is repeated.")
+        .report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
 }

@@ -11,14 +11,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::{Duration, Instant};
 
-use biha_core::Timeline;
 use biha_core::wal::timeline_of_file;
-use pgrx::pg_sys::panic::ErrorReport;
+use biha_core::{Diagnostic, Timeline};
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
 use super::verification::{Verdict, Verification};
 use crate::files::paths::ARCHIVE_VERIFICATION;
 use crate::pg::archiver::{self, Work};
+use crate::pg::report::ToPostgres;
 use crate::wal::archive_status::{self, Note};
 
 /// After so many failed attempts a file counts as refused. PostgreSQL's archiver then pauses for a minute.
@@ -188,10 +188,10 @@ fn report(name: &str, verdict: Verdict) {
         ),
     };
     let text = format!("the archive refuses \"{name}\" and is not known to have it");
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
-        .set_detail(format!("{reason} The file is kept and retried, and later files are archived meanwhile."))
-        .set_hint(hint)
-        .report(PgLogLevel::WARNING);
+    Diagnostic::new(text)
+        .detail(format!("{reason} The file is kept and retried, and later files are archived meanwhile."))
+        .hint(hint)
+        .report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
 }
 
 #[cfg(test)]

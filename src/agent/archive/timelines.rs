@@ -7,13 +7,13 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use biha_core::Timeline;
-use pgrx::pg_sys::panic::ErrorReport;
+use biha_core::{Diagnostic, Timeline};
 use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 
 use super::command::{Fetch, Outcome};
 use crate::board::{self, Status};
 use crate::files::paths;
+use crate::pg::report::ToPostgres;
 use crate::pg::{recovery, xlog};
 use crate::settings::log_level::AGENT;
 use crate::wal::history;
@@ -81,10 +81,5 @@ fn report_if_foreign(timeline: Timeline) {
         "the archive has a history file of timeline {timeline}, which this cluster has not opened: another server archives into the \
          same place"
     );
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
-        .set_detail("The next leader opens a timeline with a higher number.")
-        .set_hint(
-            "Set archive_mode to off on the other server, which was probably restored from a backup, or give it an archive of its own.",
-        )
-        .report(PgLogLevel::WARNING);
+    Diagnostic::new(text).detail("The next leader opens a timeline with a higher number.").hint("Set archive_mode to off on the other server, which was probably restored from a backup, or give it an archive of its own.").report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
 }

@@ -4,9 +4,8 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use biha_core::Drain;
+use biha_core::{Diagnostic, Drain};
 
-use crate::agent::order::OrderError;
 use crate::pg::scheduler::{self, State};
 use crate::pg::{compat, control, wait, xlog};
 
@@ -32,7 +31,7 @@ pub struct Checkpoints<F> {
     expect_wanted: F,
 }
 
-impl<F: Fn() -> Result<(), OrderError>> Checkpoints<F> {
+impl<F: Fn() -> Result<(), Diagnostic>> Checkpoints<F> {
     pub fn new(drain: Drain, expect_wanted: F) -> Self {
         IS_HUNG.store(false, Relaxed);
         Checkpoints {
@@ -43,7 +42,7 @@ impl<F: Fn() -> Result<(), OrderError>> Checkpoints<F> {
 
     /// Writes what clients have changed in the `age` since the last checkpoint began, for as long as each round halves that time. The
     /// shutdown has to write the rest during the pause.
-    pub fn repeat(&self, mut age: Duration) -> Result<(), OrderError> {
+    pub fn repeat(&self, mut age: Duration) -> Result<(), Diagnostic> {
         let mut previous = Duration::MAX;
         while age > SHORT_CHECKPOINT && age < previous / 2 {
             let began = Instant::now();
@@ -54,7 +53,7 @@ impl<F: Fn() -> Result<(), OrderError>> Checkpoints<F> {
     }
 
     /// Makes a checkpoint, unless the checkpointer hangs.
-    pub fn make(&self) -> Result<(), OrderError> {
+    pub fn make(&self) -> Result<(), Diagnostic> {
         // A checkpoint in progress ends first, but omits all that has changed since it began.
         let requested_at = xlog::inserted();
         wait::caught(|| {

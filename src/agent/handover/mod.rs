@@ -8,12 +8,12 @@ mod transactions;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use biha_core::{Drain, Lsn, Millis, NodeId, OrderId, OrderResult, Position};
+use biha_core::{Diagnostic, Drain, Lsn, Millis, NodeId, OrderId, OrderResult, Position};
 use pgrx::log;
 
 use self::checkpoints::Checkpoints;
 use self::transactions::Transactions;
-use super::order::{OrderError, is_superseded};
+use super::order::{is_superseded, superseded};
 use super::prewarm;
 pub use super::trial_start::check as check_files;
 use crate::board;
@@ -39,7 +39,7 @@ pub const RECOVERY_END_TIMEOUT: Duration = Duration::from_secs(10);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// See [`biha_core::Order::PrepareHandover`].
-pub fn prepare(id: OrderId, target: NodeId, drain: Drain) -> Result<OrderResult, OrderError> {
+pub fn prepare(id: OrderId, target: NodeId, drain: Drain) -> Result<OrderResult, Diagnostic> {
     let latches = board::latches();
     latches.handover_is_near.store(false, Ordering::SeqCst);
     check_files()?;
@@ -78,8 +78,8 @@ pub fn prepare(id: OrderId, target: NodeId, drain: Drain) -> Result<OrderResult,
 }
 
 /// Fails if the hand-over that this order prepares was canceled, or has proceeded without it.
-fn expect_wanted(id: OrderId) -> Result<(), OrderError> {
-    if is_superseded(id) || !board::hold().is_current(id) { Err(OrderError::Superseded) } else { Ok(()) }
+fn expect_wanted(id: OrderId) -> Result<(), Diagnostic> {
+    if is_superseded(id) || !board::hold().is_current(id) { Err(superseded()) } else { Ok(()) }
 }
 
 /// Lets `biha.event_command` tell poolers that they must hold back new transactions. This leader accepts writes meanwhile.
@@ -97,7 +97,7 @@ fn await_event_command(id: OrderId) {
 }
 
 /// See [`biha_core::Order::Restart`].
-pub fn restart(rewind: Option<NodeId>, drain: bool) -> Result<OrderResult, String> {
+pub fn restart(rewind: Option<NodeId>, drain: bool) -> Result<OrderResult, Diagnostic> {
     if rewind.is_none() && recovery::in_progress() {
         check_files()?;
         return restart_standby(RECOVERY_END_TIMEOUT).map(|()| OrderResult::Done);
@@ -113,7 +113,7 @@ pub fn restart(rewind: Option<NodeId>, drain: bool) -> Result<OrderResult, Strin
     await_answer_to_client();
     if drain && lifecycle::is_stopping() && !lifecycle::is_stopping_fast() {
         // A smart shutdown would wait for the last client, while the target waits for the end of the WAL. The server stays down.
-        return postmaster::signal(libc::SIGINT).map(|()| OrderResult::Done).map_err(|e| e.to_string());
+        return postmaster::signal(libc::SIGINT).map(|()| OrderResult::Done).map_err(Diagnostic::of);
     }
     lifecycle::request_restart(repair)?;
     Ok(OrderResult::Done)
@@ -121,7 +121,7 @@ pub fn restart(rewind: Option<NodeId>, drain: bool) -> Result<OrderResult, Strin
 
 /// Restarts a standby. A shutdown would wait for ever for a process that hangs, but after a crash the postmaster kills such processes. So
 /// the agent crashes if recovery does not end within `timeout`.
-pub fn restart_standby(timeout: Duration) -> Result<(), String> {
+pub fn restart_standby(timeout: Duration) -> Result<(), Diagnostic> {
     walsender::end(&walsender::pids());
     lifecycle::request_restart(None)?;
     let startup = board::agent().startup_pid.load(Ordering::SeqCst);
@@ -159,7 +159,7 @@ fn walsenders_of_silent_members() -> Vec<i32> {
 }
 
 /// See [`biha_core::Order::Reclone`].
-pub fn reclone(leader: NodeId, end: Position) -> Result<OrderResult, String> {
+pub fn reclone(leader: NodeId, end: Position) -> Result<OrderResult, Diagnostic> {
     let source = conninfo::for_repair(leader)?;
     check_files()?;
     walsender::end(&walsender::pids());

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use biha_core::OrderResult;
+use biha_core::{Diagnostic, OrderResult};
 use pgrx::log;
 
 use crate::board;
@@ -34,7 +34,7 @@ const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(lifecycle::ARCHIVER_STALL
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// See [`biha_core::Order::SealAndRestart`]. It returns only after requesting a fast shutdown instead.
-pub fn seal_and_restart() -> Result<OrderResult, String> {
+pub fn seal_and_restart() -> Result<OrderResult, Diagnostic> {
     let timeout = Duration::from_millis(board::gate().election_timeout.load(Ordering::SeqCst).into());
     super::await_answer_to_client();
     let is_quiet = is_wanted() && abort_transactions(timeout / 4);

@@ -10,11 +10,10 @@
 use std::time::Duration;
 
 use biha_core::protocol_texts::DETAIL_SEPARATOR;
-use biha_core::{Drain, Millis, NodeId, OnDrainTimeout, OrderId};
+use biha_core::{Diagnostic, Drain, Millis, NodeId, OnDrainTimeout, OrderId, failure};
 use pgrx::log;
 
 use super::expect_wanted;
-use crate::agent::order::OrderError;
 use crate::board;
 use crate::board::clients::{self, Session};
 use crate::pg::waits::{self, Wait};
@@ -52,7 +51,7 @@ impl Transactions {
     }
 
     /// Waits for a moment without old transactions, for the timeout at most. Returns how long that took, in ms.
-    pub fn await_old(&self) -> Result<Millis, OrderError> {
+    pub fn await_old(&self) -> Result<Millis, Diagnostic> {
         loop {
             expect_wanted(self.order)?;
             let now = clock::boottime();
@@ -73,7 +72,7 @@ impl Transactions {
     }
 
     /// Holds new transactions, and waits until the open ones have ended or had their time. The hold continues after the return.
-    pub fn hold_new(&self) -> Result<(), OrderError> {
+    pub fn hold_new(&self) -> Result<(), Diagnostic> {
         let held_since = clock::boottime();
         let (mut busy, mut checked_at) = (Vec::new(), held_since);
         loop {
@@ -110,7 +109,7 @@ impl Transactions {
     }
 
     /// Fails if there are such sessions, and the operator prefers them to the switchover.
-    fn cancel_if_chosen(&self, overdue: &[Session]) -> Result<(), OrderError> {
+    fn cancel_if_chosen(&self, overdue: &[Session]) -> Result<(), Diagnostic> {
         if overdue.is_empty() || self.on_timeout == OnDrainTimeout::Terminate {
             return Ok(());
         }
@@ -120,11 +119,11 @@ impl Transactions {
         }
         let seconds = self.timeout as f64 / 1000.0;
         let detail = list(&names);
-        Err(format!("open transactions did not finish within {seconds} s{DETAIL_SEPARATOR}{detail}").into())
+        Err(failure!("open transactions did not finish within {seconds} s{DETAIL_SEPARATOR}{detail}"))
     }
 
     /// The core checks the target only after the drain, and clients would be held in vain until then.
-    fn expect_target(&self) -> Result<(), OrderError> {
+    fn expect_target(&self) -> Result<(), Diagnostic> {
         let members = board::status().map(|status| status.members).unwrap_or_default();
         match members.iter().any(|member| member.id == self.target && !member.online) {
             true => Err("the target does not answer".into()),

@@ -18,6 +18,7 @@ use std::ffi::CStr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use biha_core::Diagnostic;
 use pgrx::{PgXactCallbackEvent, register_xact_callback, warning};
 
 use super::trial_start;
@@ -66,7 +67,7 @@ fn own_role() -> Role {
 }
 
 /// Fails with the reason if this server would not start with these parameters, in either role.
-pub fn try_start(parameters: &Parameters) -> Result<(), String> {
+pub fn try_start(parameters: &Parameters) -> Result<(), Diagnostic> {
     let mut texts = Role::BOTH.map(|role| cluster_conf::text(0, &parameters.of(role))).to_vec();
     texts.dedup();
     let updates = cluster_rules::updates(parameters)?;

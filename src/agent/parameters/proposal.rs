@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use biha_core::{ClusterConfig, Mode, NodeId};
+use biha_core::{ClusterConfig, Diagnostic, Mode, NodeId, failure};
 use biha_io::record::{Class, Record};
 
 use super::value_trial::{self, Failure};
@@ -71,7 +71,7 @@ pub fn own() -> Option<Parameters> {
 pub fn try_on_all(config: &ClusterConfig, parameters: &Parameters) -> io::Result<Vec<(NodeId, Verdict)>> {
     let own = guc::node_id();
     if let Err(reason) = try_start(parameters) {
-        return Ok(vec![(own, Verdict::Refuses(reason))]);
+        return Ok(vec![(own, Verdict::Refuses(reason.to_string()))]);
     }
     publish(parameters)?;
     let others = config.members.iter().filter(|(id, member)| **id != own && member.mode == Mode::Regular);
@@ -105,7 +105,9 @@ pub fn try_on_all(config: &ClusterConfig, parameters: &Parameters) -> io::Result
         };
         verdicts.push((id, verdict));
     }
-    verdicts.extend(try_member_logins(config, parameters).err().map(|why| (own, Verdict::Refuses(why))));
+    verdicts.extend(
+        try_member_logins(config, parameters).err().map(|why| (own, Verdict::Refuses(why.to_string()))),
+    );
     Ok(verdicts)
 }
 
@@ -131,7 +133,7 @@ pub fn try_in_force(
 }
 
 /// Fails if another member can log in to this node now, but could not with these client rules.
-pub fn try_member_logins(config: &ClusterConfig, parameters: &Parameters) -> Result<(), String> {
+pub fn try_member_logins(config: &ClusterConfig, parameters: &Parameters) -> Result<(), Diagnostic> {
     if !cluster_rules::may_refuse_members(parameters) {
         return Ok(());
     }
@@ -147,14 +149,14 @@ pub fn try_member_logins(config: &ClusterConfig, parameters: &Parameters) -> Res
         |(id, error): &(NodeId, String)| !error.is_empty() && before.get(id).is_some_and(String::is_empty);
     match rule_trial::during(parameters, errors)?.into_iter().find(is_new) {
         None => Ok(()),
-        Some((id, error)) => Err(format!(
+        Some((id, error)) => Err(failure!(
             "node {id} could no longer log in to node {own}, whose pg_hba.conf must admit it above the line \"# END biha\": {error}"
         )),
     }
 }
 
 /// The parameters that the leader proposes; `None` if it proposes none.
-pub fn fetch(leader: NodeId) -> Result<Option<Parameters>, String> {
+pub fn fetch(leader: NodeId) -> Result<Option<Parameters>, Diagnostic> {
     let query = format!(
         "SELECT pg_catalog.encode(pg_catalog.pg_read_binary_file('{}', 0, {MAX_SIZE}, true), 'hex') \
          FROM pg_catalog.pg_locks WHERE relation = 'biha.parameter_versions'::pg_catalog.regclass \
@@ -162,7 +164,7 @@ pub fn fetch(leader: NodeId) -> Result<Option<Parameters>, String> {
         paths::PROPOSED_PARAMETERS
     );
     let (_, answer) = ask([leader].into_iter(), &query, QUERY_TIMEOUT).pop().ok_or("no answer")?;
-    let hex = answer.map_err(|error| error.to_string())?;
+    let hex = answer.map_err(Diagnostic::of)?;
     if hex.is_empty() {
         return Ok(None);
     }

@@ -63,7 +63,7 @@ pub fn conclude(retries: bool) -> io::Result<()> {
         (_, Ok(())) => Probation::end(),
         (_, Err(reason)) => {
             log!("returning to the previous cluster parameters, because {reason}");
-            probation.enter(Stage::Undone(reason))?;
+            probation.enter(Stage::Undone(reason.to_string()))?;
             // A leader's restart would interrupt its clients, so it is left to the operator.
             match board::status().is_some_and(|status| {
                 status.leader != Some(status.node) && !status.config.settings.service_mode

@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::ffi::CStr;
 
+use biha_core::{Diagnostic, failure};
 use pgrx::log;
 
 use super::at_transaction_end;
@@ -22,24 +23,24 @@ thread_local! {
 }
 
 /// Puts the rules in force until the current transaction ends.
-pub fn begin(proposed: &Parameters) -> Result<(), String> {
+pub fn begin(proposed: &Parameters) -> Result<(), Diagnostic> {
     settings::set_for_session(c"idle_in_transaction_session_timeout", IDLE_TIMEOUT);
     put_in_force(proposed)
 }
 
 /// Has the rules in force while `test` runs.
-pub fn during<T>(proposed: &Parameters, test: impl FnOnce() -> T) -> Result<T, String> {
+pub fn during<T>(proposed: &Parameters, test: impl FnOnce() -> T) -> Result<T, Diagnostic> {
     let result = put_in_force(proposed).map(|()| test());
     end();
     result
 }
 
-fn put_in_force(proposed: &Parameters) -> Result<(), String> {
+fn put_in_force(proposed: &Parameters) -> Result<(), Diagnostic> {
     end();
     let lock = Lock::for_session()?;
     RULES_BEFORE_TRIAL
         .store(&cluster_rules::present())
-        .map_err(|error| format!("could not write file \"{}\": {error}", paths::RULES_BEFORE_TRIAL))?;
+        .map_err(|error| failure!("could not write file \"{}\": {error}", paths::RULES_BEFORE_TRIAL))?;
     HELD.set(Some(lock));
     at_transaction_end(end);
     log!("trying the proposed client rules");

@@ -1,6 +1,6 @@
 //! The table `biha.parameter_versions`. All functions need a transaction in biha_db.
 
-use biha_core::WallTime;
+use biha_core::{Diagnostic, WallTime};
 use pgrx::{Spi, spi};
 
 use super::MESSAGE_PREFIX;
@@ -18,7 +18,7 @@ pub struct Version {
     /// 0 stands for the empty table.
     pub number: i32,
     /// The parameters, or why the row cannot be read.
-    pub parameters: Result<Parameters, String>,
+    pub parameters: Result<Parameters, Diagnostic>,
 }
 
 impl Version {

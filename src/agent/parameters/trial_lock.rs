@@ -7,6 +7,7 @@ use std::fs::{File, TryLockError};
 use std::io;
 use std::time::Duration;
 
+use biha_core::{Diagnostic, failure};
 use biha_io::record::{self, Class, Record};
 
 use crate::files::cluster_rules::{self, Update};
@@ -40,7 +41,7 @@ pub struct Lock {
 
 impl Lock {
     /// Waits for the lock, and undoes a trial that has not done so itself. `None` if the lock is still held after the timeout.
-    pub fn acquire(timeout: Duration) -> Result<Option<Lock>, String> {
+    pub fn acquire(timeout: Duration) -> Result<Option<Lock>, Diagnostic> {
         let could_not = |error: io::Error| format!("could not lock file \"{}\": {error}", paths::RULES_LOCK);
         let file = File::options().create(true).append(true).open(paths::RULES_LOCK).map_err(could_not)?;
         let mut attempt = file.try_lock();
@@ -56,33 +57,33 @@ impl Lock {
                 lock.restore().map(|()| Some(lock))
             }
             Err(TryLockError::WouldBlock) => Ok(None),
-            Err(TryLockError::Error(error)) => Err(could_not(error)),
+            Err(TryLockError::Error(error)) => Err(could_not(error).into()),
         }
     }
 
-    pub fn for_session() -> Result<Lock, String> {
+    pub fn for_session() -> Result<Lock, Diagnostic> {
         Lock::acquire(SESSION_TIMEOUT)?
-            .ok_or_else(|| "another process is changing the parameters or the client rules".to_owned())
+            .ok_or_else(|| Diagnostic::new("another process is changing the parameters or the client rules"))
     }
 
     /// Ends a trial.
-    pub fn restore(&self) -> Result<(), String> {
+    pub fn restore(&self) -> Result<(), Diagnostic> {
         restore_from(VALUES_BEFORE_TRIAL, |text| load_values(&text))
-            .map_err(|error| format!("could not restore the parameters after a trial: {error}"))?;
+            .map_err(|error| failure!("could not restore the parameters after a trial: {error}"))?;
         restore_from(RULES_BEFORE_TRIAL, |rules| load_rules(&rules).map_err(io::Error::other))
-            .map_err(|error| format!("could not restore the client rules after a trial: {error}"))
+            .map_err(|error| failure!("could not restore the client rules after a trial: {error}"))
     }
 }
 
 /// The postmaster handles the signal before it accepts a connection that is made after this call.
-pub fn load_rules(rules: &Parameters) -> Result<(), String> {
+pub fn load_rules(rules: &Parameters) -> Result<(), Diagnostic> {
     let written = cluster_rules::updates(rules)?.iter().try_for_each(Update::install);
     xlog::signal_postmaster(libc::SIGHUP);
     written
 }
 
 /// Undoes a trial whose session has ended without doing so. To be called by the agent, again and again.
-pub fn recover() -> Result<(), String> {
+pub fn recover() -> Result<(), Diagnostic> {
     if RULES_BEFORE_TRIAL.exists() || VALUES_BEFORE_TRIAL.exists() {
         Lock::acquire(Duration::ZERO)?;
     }

@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use biha_core::{Diagnostic, failure};
+
 use super::rule_trial;
 use super::trial_lock::{self, Lock};
 use crate::files::cluster_conf::{self, Parts};
@@ -24,9 +26,9 @@ pub enum Failure {
     NotTried(String),
 }
 
-impl From<String> for Failure {
-    fn from(reason: String) -> Self {
-        Failure::NotTried(reason)
+impl From<Diagnostic> for Failure {
+    fn from(reason: Diagnostic) -> Self {
+        Failure::NotTried(reason.into())
     }
 }
 
@@ -44,11 +46,11 @@ pub fn try_proposal(parameters: &Parameters) -> Result<(), Failure> {
 /// Tries the values in the text of a file, and leaves them in force if they pass.
 pub(super) fn adopt(lock: &Lock, text: &str) -> Result<(), Failure> {
     begin(lock, text)?;
-    Ok(trial_lock::VALUES_BEFORE_TRIAL.remove().map_err(|error| error.to_string())?)
+    Ok(trial_lock::VALUES_BEFORE_TRIAL.remove().map_err(Diagnostic::of)?)
 }
 
 fn begin(lock: &Lock, text: &str) -> Result<(), Failure> {
-    let could_not = |error| format!("could not write the parameters: {error}");
+    let could_not = |error| failure!("could not write the parameters: {error}");
     let present = cluster_conf::read().map_err(could_not)?;
     let [old, new] = [&present, text].map(|text| Parts::of(text).at_reload);
     if old == new {
@@ -61,8 +63,13 @@ fn begin(lock: &Lock, text: &str) -> Result<(), Failure> {
         xlog::signal_postmaster(libc::SIGHUP);
         let Err(reason) = service_test::require(&excused, TEST_TIMEOUT) else { return Ok(()) };
         lock.restore()?;
-        service_test::require(&excused, RECOVERY_TIMEOUT).map_err(Failure::Interrupted)?;
-        Err(if wait::stop_requested() { Failure::Interrupted(reason) } else { Failure::Harmful(reason) })
+        service_test::require(&excused, RECOVERY_TIMEOUT)
+            .map_err(|error| Failure::Interrupted(error.into()))?;
+        Err(if wait::stop_requested() {
+            Failure::Interrupted(reason.to_string())
+        } else {
+            Failure::Harmful(reason.to_string())
+        })
     };
     match attempt() {
         Err(Failure::Harmful(_)) => attempt(),

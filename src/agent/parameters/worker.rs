@@ -5,8 +5,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use biha_core::{Diagnostic, failure};
 use pgrx::bgworkers::BackgroundWorker;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, spi};
 
 use super::refusal::Refusal;
@@ -19,6 +19,7 @@ use crate::files::cluster_rules::{self, Update};
 use crate::files::probation::Probation;
 use crate::files::{cluster_conf, paths};
 use crate::members::role::DATABASE;
+use crate::pg::report::ToPostgres;
 use crate::pg::task::Task;
 use crate::pg::{database_worker, recovery, settings, xact, xlog};
 use crate::settings::guc;
@@ -86,14 +87,15 @@ fn update(version: &Version, has_replayed_all: bool) -> Outcome {
 }
 
 fn apply(version: &Version) -> Result<Outcome, Refusal> {
-    let refusal = |reason| Refusal { version: version.number, reason, harmful: None };
-    let parameters = version.parameters.as_ref().map_err(|reason| refusal(reason.clone()))?;
+    let refusal =
+        |reason: Diagnostic| Refusal { version: version.number, reason: reason.into(), harmful: None };
+    let parameters = version.parameters.as_ref().map_err(|reason| refusal(Diagnostic::of(reason)))?;
     // The row may have been inserted without biha's functions.
-    parameters.check().map_err(|invalid| refusal(invalid.message))?;
+    parameters.check().map_err(|invalid| refusal(invalid.message.into()))?;
     let Some(lock) = Lock::acquire(LOCK_TIMEOUT).map_err(refusal)? else { return Ok(Outcome::Uncommitted) };
     let (retries, harmful) =
         (board::take_retry_request(), Some(crc32c::crc32c(parameters.to_json().as_bytes())));
-    restart_trial::conclude(retries).map_err(|error| refusal(error.to_string()))?;
+    restart_trial::conclude(retries).map_err(|error| refusal(Diagnostic::of(error)))?;
     if let Some(last) =
         Refusal::read().filter(|last| !retries && (last.version, last.harmful) == (version.number, harmful))
     {
@@ -111,10 +113,10 @@ fn apply(version: &Version) -> Result<Outcome, Refusal> {
                 return Ok(Outcome::Uncommitted);
             }
             Err(Failure::Harmful(reason)) => {
-                return Err(Refusal { harmful, ..refusal(format!("with these parameters {reason}")) });
+                return Err(Refusal { harmful, ..refusal(failure!("with these parameters {reason}")) });
             }
             Err(Failure::Interrupted(_)) => return Ok(Outcome::Uncommitted),
-            Err(Failure::NotTried(reason)) => return Err(refusal(reason)),
+            Err(Failure::NotTried(reason)) => return Err(refusal(reason.into())),
         }
     } else if version.number != guc::PARAMETERS_VERSION.get() {
         xlog::signal_postmaster(libc::SIGHUP);
@@ -125,7 +127,7 @@ fn apply(version: &Version) -> Result<Outcome, Refusal> {
         .and_then(Probation::objection)
     {
         Some(reason) => {
-            Err(refusal(format!("the values that need a restart were taken back, because {reason}")))
+            Err(refusal(failure!("the values that need a restart were taken back, because {reason}")))
         }
         None => Ok(outcome),
     }
@@ -161,20 +163,20 @@ fn text_of(number: i32, parameters: &Parameters, role: Role) -> String {
 
 /// The rule files are read again, so that an edit during the trial is not lost. The version is written last, because it tells others
 /// that the rules are in force.
-fn install_version(number: i32, parameters: &Parameters, text: &str) -> Result<(), String> {
+fn install_version(number: i32, parameters: &Parameters, text: &str) -> Result<(), Diagnostic> {
     cluster_rules::updates(parameters)?.iter().try_for_each(Update::install)?;
     restart_trial::begin(&cluster_conf::text(number, &parameters.all))
-        .map_err(|error| format!("could not write file \"{}\": {error}", paths::PROBATION))?;
+        .map_err(|error| failure!("could not write file \"{}\": {error}", paths::PROBATION))?;
     install(number, text)
 }
 
 /// After a refusal, the version in force must still follow the node's role.
-fn keep_previous(refused: i32) -> Result<(), String> {
+fn keep_previous(refused: i32) -> Result<(), Diagnostic> {
     let number = guc::PARAMETERS_VERSION.get();
     if !(1..refused).contains(&number) {
         return Ok(());
     }
-    let previous = BackgroundWorker::transaction(|| table::numbered(number)).map_err(|e| e.to_string())?;
+    let previous = BackgroundWorker::transaction(|| table::numbered(number)).map_err(Diagnostic::of)?;
     switch_role(number, &previous.parameters?).map(drop)
 }
 
@@ -182,7 +184,7 @@ fn keep_previous(refused: i32) -> Result<(), String> {
 ///
 /// The trial covers both roles. It is not repeated at a failover, where a fault that has nothing to do with the parameters
 /// would leave the new leader with a follower's values.
-fn switch_role(number: i32, parameters: &Parameters) -> Result<bool, String> {
+fn switch_role(number: i32, parameters: &Parameters) -> Result<bool, Diagnostic> {
     let text_of = |role| text_of(number, parameters, role);
     let is_tried = Role::BOTH.into_iter().any(|role| cluster_conf::is_installed(&text_of(role)));
     let text = text_of(own_role());
@@ -192,8 +194,8 @@ fn switch_role(number: i32, parameters: &Parameters) -> Result<bool, String> {
     Ok(is_tried)
 }
 
-fn install(number: i32, text: &str) -> Result<(), String> {
-    cluster_conf::install(text).map_err(|error| format!("could not write the parameters: {error}"))?;
+fn install(number: i32, text: &str) -> Result<(), Diagnostic> {
+    cluster_conf::install(text).map_err(|error| failure!("could not write the parameters: {error}"))?;
     log!("applying version {number} of the cluster parameters");
     xlog::signal_postmaster(libc::SIGHUP);
     Ok(())
@@ -209,11 +211,6 @@ fn report(refusal: &Refusal) {
     if is_new {
         let text =
             format!("version {version} of the cluster parameters is not applied on this node: {reason}");
-        ErrorReport::new(PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text, "biha")
-            .set_detail("This node keeps its previous parameters.")
-            .set_hint(
-                "Change the parameter for the cluster, or override it here with ALTER SYSTEM and run \"bihactl reload\".",
-            )
-            .report(PgLogLevel::WARNING);
+        Diagnostic::new(text).detail("This node keeps its previous parameters.").hint("Change the parameter for the cluster, or override it here with ALTER SYSTEM and run \"bihactl reload\".").report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR);
     }
 }

@@ -9,6 +9,7 @@
 use std::path::Path;
 use std::sync::atomic::Ordering::SeqCst;
 
+use biha_core::Diagnostic;
 use biha_core::standby::Reason;
 
 use super::force;
@@ -17,7 +18,7 @@ use crate::pg::recovery;
 use crate::wal::history;
 
 /// Restarts the server if replay waits for WAL of an abandoned timeline, and could continue after a restart.
-pub fn restart_if_needed(status: &Status) -> Result<(), String> {
+pub fn restart_if_needed(status: &Status) -> Result<(), Diagnostic> {
     let target = board::agent().recovery_target.load(SeqCst);
     let Some(replayed) = recovery::replayed().filter(|replayed| replayed.timeline < target) else {
         return Ok(());
@@ -28,7 +29,7 @@ pub fn restart_if_needed(status: &Status) -> Result<(), String> {
     // PostgreSQL's search for the newest timeline also ends at the first missing file.
     let newer = (target + 1..).take_while(|timeline| Path::new(&history::path(*timeline)).exists());
     let Some(newest) = newer.last().filter(|newest| *newest <= status.term.0) else { return Ok(()) };
-    let chain = history::read_as_postgresql(newest).map_err(|error| error.to_string())?;
+    let chain = history::read_as_postgresql(newest).map_err(Diagnostic::of)?;
     if history::contains(&chain, replayed) && chain.iter().all(|entry| entry.timeline != target) {
         force::restart(
             Reason::WrongTimeline,

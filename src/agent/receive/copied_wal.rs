@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use biha_core::wal::{PARTIAL, PageHeader, SegmentSize};
-use biha_core::{HistoryEntry, NodeId, Position, Timeline};
+use biha_core::{Diagnostic, HistoryEntry, NodeId, Position, Timeline, failure};
 
 use crate::members::query::{self, Part};
 use crate::pg::recovery;
@@ -28,7 +28,7 @@ pub fn copy(
     end: Position,
     until: Position,
     is_superseded: impl Fn() -> bool,
-) -> Result<(), String> {
+) -> Result<(), Diagnostic> {
     let name = history::file_name(until.timeline);
     let text = match until.timeline == end.timeline {
         true => None,
@@ -38,9 +38,9 @@ pub fn copy(
         Some(text) => history::parse(until.timeline, &String::from_utf8_lossy(text)),
         None => history::read(until.timeline).ok(),
     };
-    let chain = chain.ok_or_else(|| format!("file {name} of node {from} is not valid"))?;
+    let chain = chain.ok_or_else(|| failure!("file {name} of node {from} is not valid"))?;
     if !history::contains(&chain, end) {
-        return Err(format!("the history of timeline {} does not contain {end}", until.timeline));
+        return Err(failure!("the history of timeline {} does not contain {end}", until.timeline));
     }
     let size = xlog::segment_size();
     for number in size.containing(end.lsn)..=size.ending_at(until.lsn) {
@@ -55,7 +55,7 @@ pub fn copy(
         for (timeline, text) in [(until.timeline, text)].into_iter().chain(files.into_iter().rev()) {
             let path = history::path(timeline);
             biha_io::durable_write(Path::new(&path), &text)
-                .map_err(|e| format!("could not write {path}: {e}"))?;
+                .map_err(|e| failure!("could not write {path}: {e}"))?;
             xlog::archive_received(&history::file_name(timeline));
         }
     }
@@ -71,7 +71,7 @@ fn intermediate_histories(
     chain: &[HistoryEntry],
     between: Range<Timeline>,
     is_superseded: &impl Fn() -> bool,
-) -> Result<Vec<(Timeline, Vec<u8>)>, String> {
+) -> Result<Vec<(Timeline, Vec<u8>)>, Diagnostic> {
     let mut files = Vec::new();
     for timeline in between {
         if chain.iter().any(|entry| entry.timeline == timeline) {
@@ -91,7 +91,7 @@ pub fn read_history(
     directory: &str,
     timeline: Timeline,
     is_superseded: &impl Fn() -> bool,
-) -> Result<Option<Vec<u8>>, String> {
+) -> Result<Option<Vec<u8>>, Diagnostic> {
     let file = Part::small_file(format!("{directory}/{}", history::file_name(timeline)));
     Ok(query::read_files(from, &[file], is_superseded)?.pop().flatten())
 }
@@ -111,12 +111,13 @@ impl Segment<'_> {
         end: Position,
         until: Position,
         is_superseded: &impl Fn() -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Diagnostic> {
         let start = self.size.start(self.number).0;
         let name = history::file_of(self.chain, self.number, self.size)
-            .ok_or_else(|| format!("no timeline has segment {}", self.number))?;
+            .ok_or_else(|| failure!("no timeline has segment {}", self.number))?;
         // What this node has of the segment stays as it is, up to the page in which its WAL ends.
-        let own = self.own_beginning(end).map_err(|e| format!("could not read the WAL before {end}: {e}"))?;
+        let own =
+            self.own_beginning(end).map_err(|e| failure!("could not read the WAL before {end}: {e}"))?;
         let offset = own.len() as u64;
         let length = self.size.bytes().min((until.lsn.0 - start).next_multiple_of(PAGE)) - offset;
         let parts = ["", PARTIAL].map(|suffix| Part {
@@ -125,14 +126,14 @@ impl Segment<'_> {
             length,
         });
         let theirs = query::read_files(from, &parts, is_superseded)?.into_iter().flatten().next();
-        let theirs = theirs.ok_or_else(|| format!("node {from} does not have segment {name}"))?;
+        let theirs = theirs.ok_or_else(|| failure!("node {from} does not have segment {name}"))?;
         // A recycled file has the name of this segment too, and must not replace the page in which this node's WAL ends.
         if PageHeader::parse(&theirs).is_some_and(|header| header.address.0 != start + offset) {
-            return Err(format!("node {from} does not have segment {name}"));
+            return Err(failure!("node {from} does not have segment {name}"));
         }
         let content = [own, theirs].concat();
         let write = |name: &str, content: &[u8]| {
-            write_segment(name, content).map_err(|e| format!("could not write segment {name}: {e}"))
+            write_segment(name, content).map_err(|e| failure!("could not write segment {name}: {e}"))
         };
         for short in history::short_timelines(self.chain, self.size) {
             if short.timeline > end.timeline && self.size.containing(short.lsn) == self.number {

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use biha_core::standby::Reason;
-use biha_core::{Position, Replay};
+use biha_core::{Diagnostic, Position, Replay, failure};
 
 use super::{force, raised_settings};
 use crate::board;
@@ -22,7 +22,7 @@ const POLL_BOUNDS: (Duration, Duration) = (Duration::from_millis(10), Duration::
 
 /// Waits until replay has reached `end`, or a record that cannot be read, and returns the replay position. No source of WAL may be
 /// configured.
-pub fn advance_to(end: Position, is_canceled: impl Fn() -> bool) -> Result<Position, String> {
+pub fn advance_to(end: Position, is_canceled: impl Fn() -> bool) -> Result<Position, Diagnostic> {
     let mut delay = None;
     let (mut last, mut progress, mut awaits_since) = (None, Instant::now(), None);
     loop {
@@ -31,13 +31,13 @@ pub fn advance_to(end: Position, is_canceled: impl Fn() -> bool) -> Result<Posit
             return Ok(replayed);
         }
         if is_canceled() {
-            return Err("another election has begun, or the server is being stopped".to_owned());
+            return Err("another election has begun, or the server is being stopped".into());
         }
         if last.replace(replayed) != Some(replayed) {
             (progress, awaits_since) = (Instant::now(), None);
         }
         if progress.elapsed() > STALL_TIMEOUT {
-            return Err(format!("replay has stopped at {replayed}, before the end of the WAL at {end}"));
+            return Err(failure!("replay has stopped at {replayed}, before the end of the WAL at {end}"));
         }
         if recovery::awaits_wal() {
             if awaits_since.get_or_insert_with(Instant::now).elapsed() > UNREADABLE_TIMEOUT {
@@ -56,7 +56,7 @@ pub fn advance_to(end: Position, is_canceled: impl Fn() -> bool) -> Result<Posit
 }
 
 /// Ends a pause and cancels conflicting queries, as the promotion would. Fails if that does not help.
-fn free_replay() -> Result<(), String> {
+fn free_replay() -> Result<(), Diagnostic> {
     const CAUSE: &str = "this node was elected";
     // Ending a pause for an insufficient setting would shut the server down, so the check must come after the pause was seen.
     let is_paused = recovery::activity() == Replay::Paused;

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use biha_core::Replay;
 use biha_core::standby::{Circumstances, Force, Reason};
+use biha_core::{Diagnostic, Replay};
 use parking_lot::Mutex;
 
 use super::restore_command;
@@ -18,7 +18,7 @@ const EVENT_INTERVAL: Duration = Duration::from_secs(5);
 const HUNG_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Fails with the obstacle if this force is not allowed now.
-pub fn permit(force: Force, reason: Reason) -> Result<(), String> {
+pub fn permit(force: Force, reason: Reason) -> Result<(), Diagnostic> {
     let status = board::status().ok_or("the state of the cluster is unknown")?;
     if force == Force::Restart && lifecycle::is_stopping() {
         return Err("the server is being stopped".into());
@@ -46,7 +46,7 @@ pub fn unblock_startup(reason: Reason, cause: &str) {
 }
 
 /// Ends a pause of replay.
-pub fn resume_replay(reason: Reason, cause: &str) -> Result<(), String> {
+pub fn resume_replay(reason: Reason, cause: &str) -> Result<(), Diagnostic> {
     permit(Force::ResumeReplay, reason)?;
     recovery::resume();
     record(Force::ResumeReplay, cause);
@@ -54,7 +54,7 @@ pub fn resume_replay(reason: Reason, cause: &str) -> Result<(), String> {
 }
 
 /// Restarts the server in place, unless a trial start fails.
-pub fn restart(reason: Reason, cause: &str) -> Result<(), String> {
+pub fn restart(reason: Reason, cause: &str) -> Result<(), Diagnostic> {
     permit(Force::Restart, reason)?;
     handover::check_files()?;
     record(Force::Restart, cause);

@@ -3,9 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use pgrx::pg_sys::panic::ErrorReport;
+use biha_core::Diagnostic;
 use pgrx::{PgLogLevel, PgSqlErrorCode};
 
+use crate::pg::report::ToPostgres;
 use crate::pg::{control, postmaster, recovery};
 
 /// How long a standby may need to get ready before the log says what it lacks.
@@ -74,10 +75,10 @@ fn say(lack: Lack) {
              promoted.",
         ),
     };
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW, text, "biha")
-        .set_detail(detail)
-        .set_hint(hint)
-        .report(PgLogLevel::LOG);
+    Diagnostic::new(text)
+        .detail(detail)
+        .hint(hint)
+        .report(PgLogLevel::LOG, PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW);
 }
 
 fn wanted_wal() -> String {

@@ -6,7 +6,7 @@
 
 use std::io;
 
-use biha_core::{HistoryEntry, Position};
+use biha_core::{Diagnostic, HistoryEntry, Position};
 
 use super::copied_wal::write_segment;
 use crate::pg::walreader::{Files, WalReader};
@@ -15,7 +15,7 @@ use crate::wal::{self, history};
 
 /// Creates the awaited segment with a page that does not continue the record, if `chain` forks at `end`, the end of the last complete
 /// record. The segment has no record, and belongs to the abandoned part of the old timeline.
-pub fn abandon(end: Position, chain: &[HistoryEntry]) -> Result<(), String> {
+pub fn abandon(end: Position, chain: &[HistoryEntry]) -> Result<(), Diagnostic> {
     let forks_here = |entry: &HistoryEntry| entry.timeline > end.timeline && entry.fork == end.lsn;
     if !chain.iter().any(forks_here) {
         return Ok(());

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use biha_core::standby::{Force, Reason};
-use biha_core::{NodeId, NodeState};
+use biha_core::{Diagnostic, NodeId, NodeState, failure};
 
 use super::force;
 use crate::board::Status;
@@ -52,10 +52,10 @@ fn cause() -> Option<String> {
 
 /// Fails, and restarts the server, if a setting is too low for a promotion. PostgreSQL has paused the replay then, and shuts down as soon
 /// as the pause ends.
-pub fn check() -> Result<(), String> {
+pub fn check() -> Result<(), Diagnostic> {
     let Some(cause) = cause() else { return Ok(()) };
     let outcome = force::restart(Reason::Promotion, &cause).err();
-    Err(format!("{cause}: {}", outcome.as_deref().unwrap_or("this server restarts first")))
+    Err(failure!("{cause}: {}", outcome.unwrap_or_else(|| "this server restarts first".into())))
 }
 
 /// Is it this follower's turn to restart? Each one waits for those with lower numbers, and until all others are back.

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use biha_core::standby::{Action, Following, Reason, RecoverySnapshot};
 use biha_core::{
-    Lsn, Millis, Mode, NodeId, NodeState, OrderId, OrderResult, Position, SyncRule, newest_timelines,
+    Diagnostic, DiagnosticKind, Lsn, Millis, Mode, NodeId, NodeState, OrderId, OrderResult, Position,
+    SyncRule, failure, newest_timelines,
 };
 use biha_io::secret_text::SecretText;
 use pgrx::log;
@@ -18,7 +19,7 @@ use pgrx::log;
 use super::server_settings::{ServerSettings, reload_recovery};
 use super::stream::{Stream, is_startup_detached};
 use super::{copied_wal, final_replay, force, incomplete_record, restore_command, wal_repair};
-use crate::agent::order::{OrderError, is_superseded};
+use crate::agent::order::{is_superseded, superseded};
 use crate::agent::timing::Steps;
 use crate::agent::{slots, verification};
 use crate::board;
@@ -74,7 +75,7 @@ impl Receiver {
     }
 
     /// Stops receiving, durably, and reads where the WAL ends. See [`biha_core::Order::StopReceiving`].
-    pub fn stop(&mut self, id: OrderId) -> Result<OrderResult, OrderError> {
+    pub fn stop(&mut self, id: OrderId) -> Result<OrderResult, Diagnostic> {
         let mut steps = Steps::new();
         self.stop_all_sources(id, &mut steps)?;
         let end = end::find()?;
@@ -90,9 +91,8 @@ impl Receiver {
     }
 
     /// Replays the WAL up to the end that was reported to the controller. See [`final_replay`].
-    pub fn replay_to_end(&mut self, is_canceled: impl Fn() -> bool) -> Result<(), String> {
-        let end =
-            self.end.map_or_else(|| end::find().map(|end| end.position), Ok).map_err(|e| e.to_string())?;
+    pub fn replay_to_end(&mut self, is_canceled: impl Fn() -> bool) -> Result<(), Diagnostic> {
+        let end = self.end.map_or_else(|| end::find().map(|end| end.position), Ok).map_err(Diagnostic::of)?;
         let mut replayed = final_replay::advance_to(end, &is_canceled)?;
         while replayed < end {
             self.unreadable = Some(replayed..end);
@@ -106,9 +106,9 @@ impl Receiver {
 
     /// Lets PostgreSQL find all WAL before `end` if the stream has ended while it repeated the beginning of a segment for a
     /// new timeline.
-    fn complete_begun_segments(&self, end: Position) -> Result<(), String> {
+    fn complete_begun_segments(&self, end: Position) -> Result<(), Diagnostic> {
         let completed = begun_segment::complete_up_to(wal::DIR.as_ref(), end, xlog::segment_size())
-            .map_err(|e| format!("could not complete a WAL segment: {e}"))?;
+            .map_err(|e| failure!("could not complete a WAL segment: {e}"))?;
         if !completed.is_empty() {
             log!("completed WAL segments that were received in part: {}", completed.join(", "));
             recovery::wake();
@@ -125,14 +125,14 @@ impl Receiver {
         until: Position,
         timeout: Millis,
         is_promoted: bool,
-    ) -> Result<OrderResult, OrderError> {
+    ) -> Result<OrderResult, Diagnostic> {
         let mut steps = Steps::new();
         self.stop_all_sources(id, &mut steps)?;
         let end = end::find()?.position;
         if end < until {
             let copy = |directory, end| {
                 copied_wal::copy(from, directory, end, until, || is_superseded(id))
-                    .map_err(|text| if is_superseded(id) { OrderError::Superseded } else { text.into() })
+                    .map_err(|text| if is_superseded(id) { superseded() } else { text })
             };
             let fetched = if is_referee(from) {
                 // Its server has another database system, so its WAL senders could not send this WAL.
@@ -163,7 +163,7 @@ impl Receiver {
                 Ok(()) => {
                     AGENT.log(&format!("fetched the WAL from {end} to {until} from node {from} ({steps})"));
                 }
-                Err(OrderError::Superseded) => {}
+                Err(error) if error.kind == DiagnosticKind::Canceled => {}
                 Err(text) => {
                     log!("could not fetch the WAL from {end} to {until} from node {from}: {text}");
                 }
@@ -173,14 +173,14 @@ impl Receiver {
     }
 
     /// See [`biha_core::Order::AwaitEnd`].
-    pub fn await_end(&mut self, id: OrderId) -> Result<OrderResult, OrderError> {
+    pub fn await_end(&mut self, id: OrderId) -> Result<OrderResult, Diagnostic> {
         let has_relay = self
             .following
             .as_ref()
             .is_some_and(|state| state.source().is_some_and(|id| id != state.leader()));
         loop {
             if is_superseded(id) {
-                return Err(OrderError::Superseded);
+                return Err(superseded());
             }
             // A relay does not end the stream when the leader has stopped.
             let may_have_ended = has_relay || !walreceiver::is_streaming();
@@ -196,24 +196,24 @@ impl Receiver {
     }
 
     /// See [`biha_core::Order::AwaitSealedEnd`].
-    pub fn await_sealed_end(&mut self, id: OrderId, end: Position) -> Result<OrderResult, OrderError> {
+    pub fn await_sealed_end(&mut self, id: OrderId, end: Position) -> Result<OrderResult, Diagnostic> {
         while !wait::until(AWAIT_END_POLL, || walreceiver::received().lsn >= end.lsn) {
             if is_superseded(id) {
-                return Err(OrderError::Superseded);
+                return Err(superseded());
             }
         }
         self.stop(id)
     }
 
     /// See [`biha_core::Order::Follow`].
-    pub fn follow(&mut self, id: OrderId, leader: NodeId) -> Result<OrderResult, OrderError> {
+    pub fn follow(&mut self, id: OrderId, leader: NodeId) -> Result<OrderResult, Diagnostic> {
         if !recovery::in_progress() {
             return Err("the server is not in recovery".into());
         }
         // PostgreSQL assumes that all received WAL is in pg_wal, so a missing file would cause a PANIC as soon as a stream begins.
         if let Some(Range { start, end }) = self.unreadable {
             copied_wal::copy(leader, wal::DIR, start, end, || is_superseded(id))
-                .map_err(|e| format!("could not replace the unreadable WAL at {start}: {e}"))?;
+                .map_err(|e| failure!("could not replace the unreadable WAL at {start}: {e}"))?;
             log!("replaced the unreadable WAL from {start} to {end} with that of node {leader}");
             self.unreadable = None;
         }
@@ -235,7 +235,7 @@ impl Receiver {
     }
 
     /// Makes sure that no more WAL comes, neither from a leader nor from the archive.
-    pub fn stop_all_sources(&mut self, id: OrderId, steps: &mut Steps) -> Result<(), OrderError> {
+    pub fn stop_all_sources(&mut self, id: OrderId, steps: &mut Steps) -> Result<(), Diagnostic> {
         (self.following, self.stream) = (None, None);
         if !recovery::in_progress() {
             return Err("the server is not in recovery".into());
@@ -247,7 +247,7 @@ impl Receiver {
     }
 
     /// The settings with which the startup process streams from this member or from none, and does not use the archive.
-    fn conf_with_source(&self, source: Option<NodeId>) -> Result<ServerConf, String> {
+    fn conf_with_source(&self, source: Option<NodeId>) -> Result<ServerConf, Diagnostic> {
         Ok(ServerConf {
             primary_conninfo: source.map(conninfo::for_streaming).transpose()?.unwrap_or_default(),
             primary_slot_name: source.map(|_| guc::node_id().server_name()).unwrap_or_default(),
@@ -311,7 +311,7 @@ impl Receiver {
         }
     }
 
-    fn step(&mut self, status: &board::Status) -> Result<(), OrderError> {
+    fn step(&mut self, status: &board::Status) -> Result<(), Diagnostic> {
         let seen = self.following.as_ref().map(|state| self.observe(status, state.leader()));
         let Some((state, seen)) = self.following.as_mut().zip(seen) else { return Ok(()) };
         let (leader, before) = (state.leader(), state.source());
@@ -343,7 +343,7 @@ impl Receiver {
         Ok(())
     }
 
-    fn request_stream(&mut self, leader: NodeId, status: &board::Status) -> Result<(), OrderError> {
+    fn request_stream(&mut self, leader: NodeId, status: &board::Status) -> Result<(), Diagnostic> {
         if let Some(stream) = &self.stream {
             return stream.request(walreceiver::received().max(stream.from.into()));
         }
@@ -402,11 +402,11 @@ fn is_fenced(status: &board::Status) -> bool {
 }
 
 /// Ends the WAL receiver and waits until it has stopped. The settings in force must keep it from coming back.
-fn stop_walreceiver(id: OrderId) -> Result<(), OrderError> {
+fn stop_walreceiver(id: OrderId) -> Result<(), Diagnostic> {
     stop_walreceiver_unless(|| is_superseded(id))
 }
 
-fn stop_walreceiver_unless(is_superseded: impl Fn() -> bool) -> Result<(), OrderError> {
+fn stop_walreceiver_unless(is_superseded: impl Fn() -> bool) -> Result<(), Diagnostic> {
     let stopped = wait::until(STOP_TIMEOUT, || {
         let stopped = walreceiver::state() == State::Stopped;
         if !stopped {
@@ -416,7 +416,7 @@ fn stop_walreceiver_unless(is_superseded: impl Fn() -> bool) -> Result<(), Order
     });
     match walreceiver::state() {
         State::Stopped => Ok(()),
-        _ if stopped => Err(OrderError::Superseded),
+        _ if stopped => Err(superseded()),
         _ => Err("the WAL receiver did not exit".into()),
     }
 }

@@ -8,11 +8,11 @@ use std::fs;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use biha_core::OrderId;
 use biha_core::standby::{Reason, SETTLING_TIME};
+use biha_core::{Diagnostic, OrderId, failure};
 
 use super::force;
-use crate::agent::order::{OrderError, is_superseded};
+use crate::agent::order::{is_superseded, superseded};
 use crate::agent::timing::Steps;
 use crate::board;
 use crate::files::server_conf::{self, ServerConf};
@@ -82,7 +82,7 @@ impl ServerSettings {
         id: OrderId,
         conf: ServerConf,
         steps: &mut Steps,
-    ) -> Result<(), OrderError> {
+    ) -> Result<(), Diagnostic> {
         if !self.is_certain || differ(&self.conf, &conf) {
             self.write(conf)?;
             steps.done("write");
@@ -98,14 +98,14 @@ impl ServerSettings {
     }
 
     /// Waits for an effect of a reload in the startup process.
-    pub fn await_startup(&mut self, id: OrderId, is_done: impl Fn(&Self) -> bool) -> Result<(), OrderError> {
+    pub fn await_startup(&mut self, id: OrderId, is_done: impl Fn(&Self) -> bool) -> Result<(), Diagnostic> {
         let end = Instant::now() + READ_TIMEOUT;
         while !wait::until(CANCEL_DELAY, || is_done(self)) {
             if Instant::now() >= end {
                 return Err("the startup process did not reload its settings".into());
             }
             if is_superseded(id) {
-                return Err(OrderError::Superseded);
+                return Err(superseded());
             }
             self.reload_if_due();
             force::unblock_startup(
@@ -159,7 +159,7 @@ impl ServerSettings {
     }
 
     /// Writes the settings under a new number, and makes the server read them.
-    fn write(&mut self, conf: ServerConf) -> Result<(), String> {
+    fn write(&mut self, conf: ServerConf) -> Result<(), Diagnostic> {
         let shared = board::agent();
         let inherited = settings::get(c"biha.receiver_epoch").and_then(|value| value.parse().ok());
         let newest = shared.receiver_epoch_written.load(Ordering::SeqCst).max(self.conf.epoch);
@@ -169,7 +169,7 @@ impl ServerSettings {
         self.is_certain = false;
         let replaced = self.conf.replace();
         self.failed_at = replaced.is_err().then(Instant::now);
-        replaced.map_err(|e| format!("could not write \"{}\": {e}", paths::SERVER_CONF))?;
+        replaced.map_err(|e| failure!("could not write \"{}\": {e}", paths::SERVER_CONF))?;
         self.is_certain = true;
         self.written_at = Some(Instant::now());
         shared.receiver_epoch_written.store(epoch, Ordering::SeqCst);

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use biha_core::wal::Flushed;
-use biha_core::{Lsn, NodeId, Position, Timeline};
+use biha_core::{Diagnostic, Lsn, NodeId, Position, Timeline, failure};
 
-use crate::agent::order::OrderError;
+use crate::agent::order::superseded;
 use crate::board;
 use crate::members::conninfo;
 use crate::pg::wait;
@@ -35,7 +35,7 @@ pub struct Stream {
 
 impl Stream {
     /// Requests the WAL after `from`. The receiver must await a request.
-    pub fn request(&self, from: Flushed) -> Result<(), OrderError> {
+    pub fn request(&self, from: Flushed) -> Result<(), Diagnostic> {
         let conninfo = conninfo::for_streaming(self.source)?;
         if !is_startup_detached() {
             return Err("the startup process controls the WAL receiver".into());
@@ -46,7 +46,7 @@ impl Stream {
 
     /// Requests the next timeline if one has ended. The source has then sent the history files of all newer ones. Fails if nothing more
     /// will arrive.
-    pub fn advance(&self) -> Result<(), OrderError> {
+    pub fn advance(&self) -> Result<(), Diagnostic> {
         let ended = match walreceiver::state() {
             State::Stopped => return Err("the WAL receiver has exited; see the server log".into()),
             State::Idle | State::Streaming { .. } => return Ok(()),
@@ -59,7 +59,7 @@ impl Stream {
             );
         }
         let next = chain.iter().skip_while(|entry| entry.timeline != ended).nth(1);
-        let next = next.ok_or_else(|| format!("timeline {ended} has ended"))?;
+        let next = next.ok_or_else(|| failure!("timeline {ended} has ended"))?;
         self.request(Flushed { timeline: next.timeline, lsn: next.fork })
     }
 
@@ -69,17 +69,17 @@ impl Stream {
         until: Position,
         timeout: Duration,
         is_superseded: impl Fn() -> bool,
-    ) -> Result<(), OrderError> {
+    ) -> Result<(), Diagnostic> {
         self.request(self.from.into())?;
         let (mut last, mut progress) = ((walreceiver::received(), Lsn(0)), Instant::now());
         let stale = walreceiver::written();
         while last.0 < until.into() {
             self.advance()?;
             if is_superseded() {
-                return Err(OrderError::Superseded);
+                return Err(superseded());
             }
             if progress.elapsed() > timeout {
-                return Err(format!("nothing was received for {} ms", timeout.as_millis()).into());
+                return Err(failure!("nothing was received for {} ms", timeout.as_millis()));
             }
             walreceiver::allow_new_segments();
             wait::latch(POLL_INTERVAL);

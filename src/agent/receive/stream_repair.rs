@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use biha_core::standby::{Force, Reason};
-use biha_core::{HistoryEntry, NodeId, Position, Timeline};
+use biha_core::{Diagnostic, HistoryEntry, NodeId, Position, Timeline};
 use pgrx::log;
 
 use super::force;
@@ -71,7 +71,7 @@ fn report(repair: String) {
 
 /// The WAL receiver fetches only history files that do not exist, so a wrong file would stay for ever. The startup process remembers
 /// what it has read, so the server is restarted too.
-fn replace_wrong_history_files(status: &Status) -> Result<(), String> {
+fn replace_wrong_history_files(status: &Status) -> Result<(), Diagnostic> {
     let leader = &status.leader_history;
     // A wrong file can keep replay from beginning.
     let on_file = || {
@@ -83,7 +83,7 @@ fn replace_wrong_history_files(status: &Status) -> Result<(), String> {
     else {
         return Ok(());
     };
-    let mut wrong = history::timelines().map_err(|error| error.to_string())?;
+    let mut wrong = history::timelines().map_err(Diagnostic::of)?;
     wrong.retain(|timeline| {
         let text = fs::read(history::path(*timeline));
         text.is_ok_and(|text| is_wrong(*timeline, &String::from_utf8_lossy(&text), replayed.timeline, leader))
@@ -92,7 +92,7 @@ fn replace_wrong_history_files(status: &Status) -> Result<(), String> {
         return Ok(());
     }
     for path in wrong.into_iter().map(history::path) {
-        files::remove_file(Path::new(&path)).map_err(|error| error.to_string())?;
+        files::remove_file(Path::new(&path)).map_err(Diagnostic::of)?;
         report(format!("removed file \"{path}\", which contradicts the timeline history of the leader"));
     }
     force::restart(Reason::WrongTimeline, "recovery may have read a wrong timeline history")

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use biha_core::{Lsn, Mode, NodeState, Position};
+use biha_core::{Diagnostic, Lsn, Mode, NodeState, Position};
 use pgrx::log;
 
 use super::{copied_wal, final_replay};
@@ -19,12 +19,12 @@ pub fn replay_past(
     start: Position,
     end: Position,
     is_canceled: &impl Fn() -> bool,
-) -> Result<Option<Position>, String> {
+) -> Result<Option<Position>, Diagnostic> {
     // Two leaders of one term may have written different WAL under the same file name.
     let Some(status) = board::status().filter(|status| !status.config.two_leaders_possible()) else {
         return Ok(None);
     };
-    let chain = history::read(end.timeline).map_err(|error| error.to_string())?;
+    let chain = history::read(end.timeline).map_err(Diagnostic::of)?;
     let size = xlog::segment_size();
     // The record may continue in the next segment.
     for lsn in

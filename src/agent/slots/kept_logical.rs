@@ -13,14 +13,15 @@ use std::io;
 use std::time::Duration;
 
 use biha_core::{
-    DecodingState, LogicalSlot, LogicalSlots, Lsn, Member, NodeId, Position, Timeline, TimelineEntry,
+    DecodingState, Diagnostic, LogicalSlot, LogicalSlots, Lsn, Member, NodeId, Position, Timeline,
+    TimelineEntry, failure,
 };
 use biha_health::backups::SlotFate;
-use pgrx::pg_sys::panic::ErrorReport;
 use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 
 use crate::board::{self, Status};
 use crate::files::state_files;
+use crate::pg::report::ToPostgres;
 use crate::pg::slots::{self, Logical, Slot};
 use crate::pg::{compat, recovery, status, wait, walreceiver, xlog};
 use crate::settings::log_level::AGENT;
@@ -164,11 +165,14 @@ impl KeptLogicalSlots {
         if left == good { Ok(()) } else { files::write_good(&left) }
     }
 
-    fn report(&mut self, name: &str, result: Result<(), String>) {
+    fn report(&mut self, name: &str, result: Result<(), Diagnostic>) {
         match result {
             Ok(()) => drop(self.failures.remove(name)),
             // It is tried again each second.
-            Err(text) if self.failures.insert(name.to_owned(), text.clone()).as_ref() != Some(&text) => {
+            Err(text)
+                if self.failures.insert(name.to_owned(), text.to_string()).as_ref()
+                    != Some(&text.message) =>
+            {
                 warning!("could not copy the leader's logical replication slot \"{name}\": {text}");
             }
             Err(_) => {}
@@ -215,7 +219,7 @@ fn own_slots(status: &Status) -> io::Result<Option<LogicalSlots>> {
 
 /// Lets slots in use move on that are behind the rows which are kept for a follower. The former leader may have told that one of a later
 /// position, and it has no good copy until the slot has come so far. A slot moves on only where the WAL says which transactions run.
-fn help_on(own: &[Logical], rows_kept: &[(NodeId, u32)]) -> Result<(), String> {
+fn help_on(own: &[Logical], rows_kept: &[(NodeId, u32)]) -> Result<(), Diagnostic> {
     let is_behind =
         |own: &Logical| rows_kept.iter().any(|(_, kept)| !is_at_or_before(*kept, own.decoding.catalog_xmin));
     if !own.iter().any(|own| own.slot.user.is_some() && is_behind(own)) {
@@ -364,20 +368,20 @@ fn carry_out(
     states: &[DecodingState],
     good: &mut Good,
     timeline: Timeline,
-) -> Result<(), String> {
+) -> Result<(), Diagnostic> {
     let is_known = good.get(step.name()) == Some(&timeline);
     let mut set_good = |name: &str, on| {
         if good.insert(name.to_owned(), on) == Some(on) {
             return Ok(());
         }
-        files::write_good(good).map_err(|error| format!("could not record its status: {error}"))
+        files::write_good(good).map_err(|error| failure!("could not record its status: {error}"))
     };
     let copy = |slot: &LogicalSlot, is_new| {
         states
             .iter()
             .filter(|state| state.lsn == slot.restart_lsn)
             .try_for_each(files::write_state)
-            .map_err(|error| format!("could not write its state: {error}"))?;
+            .map_err(|error| failure!("could not write its state: {error}"))?;
         slots::copy_logical(slot, is_new)
     };
     match step {
@@ -422,15 +426,14 @@ fn drop_overtaken(end: Position) -> bool {
     }
 }
 
-fn find_overtaken(end: Position) -> Result<Vec<Slot>, String> {
-    let good = files::read_good().map_err(|error| error.to_string())?;
+fn find_overtaken(end: Position) -> Result<Vec<Slot>, Diagnostic> {
+    let good = files::read_good().map_err(Diagnostic::of)?;
     let is_copy_in_the_making = |slot: &Slot| good.get(&slot.name) == Some(&0);
     let mut overtaken: Vec<_> = slots::logical().into_iter().filter(is_copy_in_the_making).collect();
     let suspects: Vec<_> =
         slots::of_a_primary().into_iter().filter(|slot| !is_copy_in_the_making(slot)).collect();
     if !suspects.is_empty() {
-        let state =
-            state_files::load_state(status::system_identifier()).map_err(|error| error.to_string())?;
+        let state = state_files::load_state(status::system_identifier()).map_err(Diagnostic::of)?;
         overtaken.extend(suspects.into_iter().filter(|slot| match good.get(&slot.name) {
             Some(timeline) => *timeline != end.timeline,
             None => is_overtaken(slot.restart, &state.timelines, guc::node_id(), end),
@@ -502,13 +505,8 @@ fn drop_logical(slot: &Slot) -> bool {
 
 fn warn_of_end(name: &str, text: String) {
     super::losses::report_unless_on_leader(name, SlotFate::ChangeOfLeader);
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
-        .set_detail("Changes that its consumer had not read by then can no longer be decoded on this node.")
-        .set_hint(
-            "Recreate the slot on the leader and have its consumer copy the tables again: a new slot begins with the changes \
-             made after it.",
-        )
-        .report(PgLogLevel::WARNING);
+    Diagnostic::new(text).detail("Changes that its consumer had not read by then can no longer be decoded on this node.").hint("Recreate the slot on the leader and have its consumer copy the tables again: a new slot begins with the changes \
+             made after it.").report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
 }
 
 #[cfg(test)]

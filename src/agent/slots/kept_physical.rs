@@ -10,13 +10,13 @@ use std::io;
 use std::path::Path;
 use std::time::SystemTime;
 
-use biha_core::{CopyStep, FollowerWal, KeptSlot, Lsn, Timeline, next_copy_step};
-use pgrx::pg_sys::panic::ErrorReport;
+use biha_core::{CopyStep, Diagnostic, FollowerWal, KeptSlot, Lsn, Timeline, next_copy_step};
 use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 
 use super::members::release_rows;
 use crate::board::{self, Status};
 use crate::files::slot_directory;
+use crate::pg::report::ToPostgres;
 use crate::pg::slots::{self, Slot};
 use crate::pg::{recovery, wal_page, xlog};
 use crate::settings::log_level::AGENT;
@@ -176,7 +176,10 @@ impl KeptPhysicalSlots {
                 }
             }
             // It is tried again each second.
-            Err(text) if self.failures.insert(name.to_owned(), text.clone()).as_ref() != Some(&text) => {
+            Err(text)
+                if self.failures.insert(name.to_owned(), text.to_string()).as_ref()
+                    != Some(&text.message) =>
+            {
                 warning!("could not keep the leader's replication slot \"{name}\": {text}");
             }
             Err(_) => {}
@@ -251,13 +254,8 @@ fn steps<'a>(
 
 fn warn_of_lost(name: &str) {
     let text = format!("replication slot \"{name}\" has lost WAL that its consumer needs");
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_WARNING, text, "biha")
-        .set_detail("The consumer fell behind by more WAL than max_slot_wal_keep_size allows.")
-        .set_hint(
-            "Restart the consumer with a new slot. For Barman: \"barman receive-wal --drop-slot SERVER\", \"barman receive-wal \
-             --reset SERVER\", and a minute later \"barman backup SERVER\".",
-        )
-        .report(PgLogLevel::WARNING);
+    Diagnostic::new(text).detail("The consumer fell behind by more WAL than max_slot_wal_keep_size allows.").hint("Restart the consumer with a new slot. For Barman: \"barman receive-wal --drop-slot SERVER\", \"barman receive-wal \
+             --reset SERVER\", and a minute later \"barman backup SERVER\".").report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
 }
 
 #[cfg(test)]

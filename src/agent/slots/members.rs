@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use biha_core::{Lsn, Mode, NodeId, Position};
+use biha_core::{Diagnostic, Lsn, Mode, NodeId, Position};
 use pgrx::warning;
 
 use crate::board::{self, Status};
@@ -200,7 +200,7 @@ fn keep_for_archive(slot: &Slot, needed: Option<Lsn>) -> bool {
     if needed >= restart {
         return false;
     }
-    let moved = kept::begins_at(replayed).map_err(|error| error.to_string()).and_then(|oldest| {
+    let moved = kept::begins_at(replayed).map_err(Diagnostic::of).and_then(|oldest| {
         let from = if needed >= kept::limit(replayed.lsn) { needed } else { needed.max(oldest) };
         if from < restart { slots::move_to(&slot.name, from).map(|()| true) } else { Ok(false) }
     });

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use biha_core::{NodeState, Position, Replay, Term};
+use biha_core::{Diagnostic, NodeState, Position, Replay, Term, failure};
 use pgrx::{log, warning};
 
 use super::{Job, own_state};
@@ -156,7 +156,7 @@ fn save_evidence(findings: &[Finding]) -> String {
 
 /// Requires a comparison of all data if the WAL of a crashed primary continues after `end`, where it cannot be read. Crash recovery
 /// ends there without an error, although the data files may have later changes.
-pub fn check_crashed_wal(end: Position) -> Result<(), String> {
+pub fn check_crashed_wal(end: Position) -> Result<(), Diagnostic> {
     let Some((timeline, control)) =
         lifecycle::crashed_timeline().filter(|own| *own >= end.timeline).zip(control::read())
     else {
@@ -164,7 +164,7 @@ pub fn check_crashed_wal(end: Position) -> Result<(), String> {
     };
     if wal::own_reader(&control, timeline)?.has_pages_after(end.lsn) {
         lifecycle::require_full_verification(end.lsn)
-            .map_err(|error| format!("could not write file \"{}\": {error}", paths::UNVERIFIED))?;
+            .map_err(|error| failure!("could not write file \"{}\": {error}", paths::UNVERIFIED))?;
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use biha_core::wal::SegmentSize;
-use biha_core::{HistoryEntry, Position, Timeline};
+use biha_core::{Diagnostic, HistoryEntry, Position, Timeline, failure};
 use pgrx::PgLogLevel;
 
 use super::lost_commits;
@@ -54,7 +54,7 @@ pub fn remove_unneeded(kept: Option<&Kept>) {
 
 fn keep(what: &str, data: &Path, timeline: Timeline, fork: Position) -> Result<Option<Kept>, Stopped> {
     let keeper = Keeper { data, segment_size: xlog::segment_size(), limit: limit() };
-    let own = history::read_in(&data.join(wal::DIR), timeline).map_err(|e| e.to_string());
+    let own = history::read_in(&data.join(wal::DIR), timeline).map_err(Diagnostic::of);
     match own.and_then(|own| keeper.copy_after(&own, fork)) {
         Ok(kept) => {
             for path in kept.removed() {
@@ -133,14 +133,14 @@ impl Kept {
 impl Keeper<'_> {
     /// Copies, durably, the WAL after `fork` up to its end on the last timeline of `own`, this node's history. After an
     /// error nothing new is left.
-    pub fn copy_after(&self, own: &[HistoryEntry], fork: Position) -> Result<Kept, String> {
+    pub fn copy_after(&self, own: &[HistoryEntry], fork: Position) -> Result<Kept, Diagnostic> {
         let timeline = own.last().map_or(fork.timeline, |last| last.timeline);
         if !history::contains(own, fork) {
-            return Err(format!("the history of timeline {timeline} does not contain {fork}"));
+            return Err(failure!("the history of timeline {timeline} does not contain {fork}"));
         }
         let segments = self.segments(&self.data.join(wal::DIR), own, fork);
         let (Some(first), Some(last)) = (segments.first().cloned(), segments.last().cloned()) else {
-            return Err(format!("the WAL after {fork} is not in pg_wal any more"));
+            return Err(failure!("the WAL after {fork} is not in pg_wal any more"));
         };
         let mut files = segments.clone();
         files.extend(own.iter().map(|entry| history::file_name(entry.timeline)));
@@ -155,7 +155,7 @@ impl Keeper<'_> {
             files.iter().map(|name| Ok(self.wal_file(name).metadata()?.len())).sum::<io::Result<u64>>();
         let bytes = bytes.map_err(text)?;
         if bytes > self.limit {
-            return Err(format!("it has {bytes} bytes, more than biha.keep_lost_wal allows"));
+            return Err(failure!("it has {bytes} bytes, more than biha.keep_lost_wal allows"));
         }
         let removed = self.free_disk_space(&directory, &set, bytes)?;
         self.copy(&directory, &set, &files).map_err(text)?;
@@ -194,7 +194,7 @@ impl Keeper<'_> {
 
     /// Removes what earlier attempts have left, and as many of the oldest sets as the new one needs. They stay if there
     /// would be too little disk space without them, too. Returns the sets that were removed.
-    fn free_disk_space(&self, directory: &Path, new: &Set, bytes: u64) -> Result<Vec<PathBuf>, String> {
+    fn free_disk_space(&self, directory: &Path, new: &Set, bytes: u64) -> Result<Vec<PathBuf>, Diagnostic> {
         let text = |error: io::Error| error.to_string();
         for leftover in [new.path.clone(), unfinished(new)] {
             if leftover.exists() {
@@ -215,7 +215,7 @@ impl Keeper<'_> {
 
     /// Fails if pg_rewind could run out of disk space because of the new set. It copies the source's pg_wal before it removes
     /// this node's, and the source's may be as large.
-    fn check_space(&self, directory: &Path, bytes: u64, freed: u64) -> Result<(), String> {
+    fn check_space(&self, directory: &Path, bytes: u64, freed: u64) -> Result<(), Diagnostic> {
         let measured = lost::bytes_in(&self.data.join(wal::DIR)).and_then(|wal| {
             let parent = directory.parent().unwrap_or(self.data);
             space::make_room(parent, (bytes + wal).saturating_sub(freed), "the discarded WAL", |line| {
@@ -226,10 +226,10 @@ impl Keeper<'_> {
         });
         match measured {
             Ok((wal, free)) if free < bytes.saturating_add(wal) => {
-                Err(format!("it has {bytes} bytes, the rewind may need {wal}, and {free} are free for it"))
+                Err(failure!("it has {bytes} bytes, the rewind may need {wal}, and {free} are free for it"))
             }
             Ok(_) => Ok(()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(Diagnostic::of(error)),
         }
     }
 
@@ -360,7 +360,7 @@ mod tests {
                 .to_vec()
         }
 
-        fn keep(&self, fork: Position, limit: u64) -> Result<Kept, String> {
+        fn keep(&self, fork: Position, limit: u64) -> Result<Kept, Diagnostic> {
             Keeper { data: &self.data(), segment_size: SegmentSize::SMALLEST, limit }
                 .copy_after(&Self::own(), fork)
         }

@@ -10,7 +10,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use biha_core::{Position, RepairFailure, Timeline, TimelineEntry};
+use biha_core::{Diagnostic, Position, RepairFailure, Timeline, TimelineEntry, failure};
 
 use super::disk_error::disk_error;
 use super::disk_space::Demand;
@@ -215,10 +215,10 @@ fn free_disk_space(data: &DataDirectory, demand: &Demand) -> Result<(), Failure>
 }
 
 /// This node's database system, and the newest elected leader's timeline that it knows of.
-fn known_version() -> Result<Version, String> {
+fn known_version() -> Result<Version, Diagnostic> {
     let system_identifier = control::read().ok_or("this node's control file is corrupt")?.system_identifier;
     let state = state_files::load_state(system_identifier);
-    let timeline = newest_elected(&state.map_err(|e| e.to_string())?.timelines);
+    let timeline = newest_elected(&state.map_err(Diagnostic::of)?.timelines);
     Ok(Version { system_identifier, timeline })
 }
 
@@ -235,11 +235,11 @@ fn newest_elected(timelines: &BTreeMap<Timeline, TimelineEntry>) -> Timeline {
 
 /// Returns the copy's timeline. Fails if the copy is not a whole base backup, is of another database system, or of an
 /// older leader than this one, or than one that this node knows of.
-fn check_complete(new: &Path, leader: &Facts) -> Result<Timeline, String> {
+fn check_complete(new: &Path, leader: &Facts) -> Result<Timeline, Diagnostic> {
     if let Some(name) = missing_file(new) {
-        return Err(format!("the copy lacks file \"{name}\""));
+        return Err(failure!("the copy lacks file \"{name}\""));
     }
-    let path = CString::new(new.as_os_str().as_bytes()).map_err(|e| e.to_string())?;
+    let path = CString::new(new.as_os_str().as_bytes()).map_err(Diagnostic::of)?;
     let file = control::read_in(&path).ok_or("the copy's control file is corrupt")?;
     let copied = Version { system_identifier: file.system_identifier, timeline: file.timeline };
     copied.check(&leader.version)?;

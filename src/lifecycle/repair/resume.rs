@@ -7,6 +7,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use biha_core::Diagnostic;
 use pgrx::PgLogLevel;
 
 use super::disk_space::MissingSpace;
@@ -109,7 +110,7 @@ fn pause() {
 
 /// Connection string of whichever member leads. It is made of the configuration on disk, as there is no controller to
 /// ask.
-fn leader(session: &str) -> Result<String, String> {
-    let config = state_files::files().load_config().map_err(|e| e.to_string())?;
+fn leader(session: &str) -> Result<String, Diagnostic> {
+    let config = state_files::files().load_config().map_err(Diagnostic::of)?;
     Ok(conninfo::for_repair_by_any_leader(&config, session))
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use biha_core::{RepairFailure, Timeline};
+use biha_core::{Diagnostic, RepairFailure, Timeline, failure};
 use biha_health::transfer::Kind;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::Deserialize;
@@ -79,6 +79,12 @@ impl From<String> for Failure {
     }
 }
 
+impl From<Diagnostic> for Failure {
+    fn from(error: Diagnostic) -> Self {
+        error.to_string().into()
+    }
+}
+
 impl Failure {
     /// A failure with a message of one of PostgreSQL's programs. Only that message tells whether the failure is transient.
     fn of_program(text: String) -> Self {
@@ -98,17 +104,19 @@ pub struct Version {
 
 impl Version {
     /// Fails if this is another database system, or an older leader than one that this node knows of.
-    pub fn check(&self, known: &Version) -> Result<(), String> {
+    pub fn check(&self, known: &Version) -> Result<(), Diagnostic> {
         if self.system_identifier != known.system_identifier {
-            return Err(format!(
+            return Err(failure!(
                 "the source is another database system: {} instead of {}",
-                self.system_identifier, known.system_identifier
+                self.system_identifier,
+                known.system_identifier
             ));
         }
         if self.timeline < known.timeline {
-            return Err(format!(
+            return Err(failure!(
                 "the source leads timeline {}, and this node knows of {}",
-                self.timeline, known.timeline
+                self.timeline,
+                known.timeline
             ));
         }
         Ok(())

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use biha_core::wal::SegmentSize;
-use biha_core::{Position, Repaired};
+use biha_core::{Diagnostic, Position, Repaired};
 
 use super::disk_error::disk_error;
 use super::{keep_lost_wal, result};
@@ -25,7 +25,7 @@ pub fn was_never_replayed(fork: Position) -> bool {
     let is_before =
         |file: &ControlFile| file.state == State::ShutDownInRecovery && file.is_consistent_at(fork.lsn);
     control::read().filter(is_before).is_some_and(|file| {
-        let refuse = |reason: &String| log(&format!("cannot trim the WAL after {fork}: {reason}"), None);
+        let refuse = |reason: &Diagnostic| log(&format!("cannot trim the WAL after {fork}: {reason}"), None);
         tail::examine(&file, fork, || ()).inspect_err(refuse).is_ok()
     })
 }

@@ -7,7 +7,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
-use biha_core::{Lsn, Position};
+use biha_core::{Diagnostic, Lsn, Position, failure};
 
 use crate::lifecycle::crash_recovery::CrashRecovery;
 use crate::lifecycle::replay_panic::FailedReplay;
@@ -87,12 +87,12 @@ unsafe impl Shareable for SharedPage {}
 
 impl SharedPage {
     /// Leaves a request in the name of the process `requester`, which then is to signal the postmaster.
-    pub fn leave_request(&self, requester: i32, request: &Request) -> Result<(), String> {
+    pub fn leave_request(&self, requester: i32, request: &Request) -> Result<(), Diagnostic> {
         let nothing = (NO_REPAIR, "", NO_POSITION);
         let (repair, source, end) = request.repair.as_ref().map_or(nothing, Repair::parts);
         let source = source.as_bytes();
         if source.len() > MAX_SOURCE {
-            return Err(format!("the source's conninfo is longer than {MAX_SOURCE} bytes"));
+            return Err(failure!("the source's conninfo is longer than {MAX_SOURCE} bytes"));
         }
         if self.operator_stopping() {
             return Err("the server is being stopped".into());

@@ -4,10 +4,11 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use pgrx::pg_sys::panic::ErrorReport;
+use biha_core::Diagnostic;
 use pgrx::{PgLogLevel, PgSqlErrorCode};
 
 use super::Task;
+use crate::pg::report::ToPostgres;
 
 pub const REMEDY: &str = "Raise max_worker_processes, and restart this node.";
 /// Short tasks can occupy the last worker for this long.
@@ -70,9 +71,9 @@ pub(super) fn note_failure(task: Task) {
         && !was_reported
         && let Some(text) = describe(task)
     {
-        ErrorReport::new(PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED, text, "biha")
-            .set_hint(REMEDY)
-            .report(PgLogLevel::WARNING);
+        Diagnostic::new(text)
+            .hint(REMEDY)
+            .report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_CONFIGURATION_LIMIT_EXCEEDED);
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use biha_core::NodeId;
-use pgrx::pg_sys::panic::ErrorReport;
+use biha_core::{Diagnostic, NodeId};
 use pgrx::{PgLogLevel, PgSqlErrorCode};
 
 use crate::board::{self, Status, counts};
 use crate::pg::postmaster;
+use crate::pg::report::ToPostgres;
 use crate::pg::{process, xact};
 
 const NO_LEADER: &str = "No leader is known now; try again when one has been elected.";
@@ -46,20 +46,16 @@ pub fn refuse_reader() -> ! {
     };
     let leader = board::gate().leader.load(Relaxed);
     let status = board::status();
-    ErrorReport::new(
-        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
-        "this node refuses clients while it is a follower",
-        "biha",
-    )
-    .set_detail(match leader {
-        0 => why.to_owned(),
-        id => format!("{why} Node {id} is the leader."),
-    })
-    .set_hint(match status.as_ref().is_some_and(|status| status.node.0 == leader) {
-        true => "This node is about to accept clients; try again.".to_owned(),
-        false => hint(status.as_ref(), leader),
-    })
-    .report(PgLogLevel::FATAL);
+    Diagnostic::new("this node refuses clients while it is a follower")
+        .detail(match leader {
+            0 => why.to_owned(),
+            id => format!("{why} Node {id} is the leader."),
+        })
+        .hint(match status.as_ref().is_some_and(|status| status.node.0 == leader) {
+            true => "This node is about to accept clients; try again.".to_owned(),
+            false => hint(status.as_ref(), leader),
+        })
+        .report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW);
     unreachable!("a FATAL error ends the process")
 }
 
@@ -69,14 +65,10 @@ pub fn refuse_reader() -> ! {
 /// (cannot_connect_now) says that nothing was executed.
 pub fn refuse_held_if_leaving() {
     let Some(status) = board::status().filter(|status| status.hands_over_to.is_some()) else { return };
-    ErrorReport::new(
-        PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW,
-        "terminating connection because of a switchover",
-        "biha",
-    )
-    .set_detail("The statement was not executed, and can be retried on the new leader.")
-    .set_hint(hint(Some(&status), status.node.0))
-    .report(PgLogLevel::FATAL);
+    Diagnostic::new("terminating connection because of a switchover")
+        .detail("The statement was not executed, and can be retried on the new leader.")
+        .hint(hint(Some(&status), status.node.0))
+        .report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_CANNOT_CONNECT_NOW);
 }
 
 fn raise(code: PgSqlErrorCode, message: String) -> ! {
@@ -86,7 +78,7 @@ fn raise(code: PgSqlErrorCode, message: String) -> ! {
     });
     // Such a worker exits in any case. After an ERROR it would first try to disable a subscription that has `disable_on_error`.
     let level = if process::is_builtin_worker() { PgLogLevel::FATAL } else { PgLogLevel::ERROR };
-    ErrorReport::new(code, message, "biha").set_detail(detail).set_hint(hint).report(level);
+    Diagnostic::new(message).detail(detail).hint(hint).report(level, code);
     unreachable!("an ERROR does not return")
 }
 
@@ -116,9 +108,9 @@ pub fn warn_beyond_max_loss() {
 
 fn warn_of_commit(text: &'static str, detail: &str) {
     counts::count_unacknowledged();
-    ErrorReport::new(PgSqlErrorCode::ERRCODE_T_R_STATEMENT_COMPLETION_UNKNOWN, text, "biha")
-        .set_detail(detail)
-        .report(PgLogLevel::WARNING);
+    Diagnostic::new(text)
+        .detail(detail)
+        .report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_T_R_STATEMENT_COMPLETION_UNKNOWN);
 }
 
 /// The DETAIL and HINT that follow from the published status, or the reason why that status is not current.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use biha_core::{Diagnostic, failure};
 use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio_postgres::Client;
@@ -54,11 +55,9 @@ pub async fn patch(client: &Client, shared: &Shared, caller: &Credentials, field
     if patch.postgresql.is_some() && status.leader != Some(status.node) {
         let leader =
             status.leader.and_then(|id| Some((id.server_name(), &status.config.members.get(&id)?.host)));
-        let hint = leader.map(|(name, host)| format!("\nHINT:  Send the request to {name} on host {host}."));
-        return Err(Reply::unavailable(format!(
-            "parameters are changed on the leader{}",
-            hint.unwrap_or_default()
-        )));
+        let hint = leader.map(|(name, host)| format!("Send the request to {name} on host {host}."));
+        let refusal = Diagnostic::new("parameters are changed on the leader").hint(hint.unwrap_or_default());
+        return Err(Reply::unavailable(refusal));
     }
     let mut applied = Vec::new();
     let parameters =
@@ -159,10 +158,10 @@ async fn require_login(client: &Client, (facts, caller): (&Facts, &Credentials))
         Err(refusal) => {
             // The previous rules must be back before the caller can send the next request.
             client.batch_execute("ROLLBACK").await?;
-            Err(Reply::invalid(format!(
-                "the rules were not stored, because this login would be locked out\nDETAIL:  {}",
-                refusal.body
-            )))
+            Err(Reply::invalid(
+                Diagnostic::new("the rules were not stored, because this login would be locked out")
+                    .detail(refusal.body.to_string()),
+            ))
         }
     }
 }
@@ -251,10 +250,8 @@ fn scalar(value: &Value) -> Option<String> {
 }
 
 fn unsupported(key: &str) -> Reply {
-    Reply::invalid(format!(
-        "key \"{key}\" is not supported\nHINT:  The keys are postgresql.parameters, postgresql.pg_hba, postgresql.pg_ident, \
-         pause, synchronous_mode and synchronous_node_count. See docs/install/patroni-migration.md for the others."
-    ))
+    Reply::invalid(failure!("key \"{key}\" is not supported").hint("The keys are postgresql.parameters, postgresql.pg_hba, postgresql.pg_ident, \
+         pause, synchronous_mode and synchronous_node_count. See docs/install/patroni-migration.md for the others."))
 }
 
 #[cfg(test)]

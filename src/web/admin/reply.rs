@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use biha_core::Diagnostic;
 use hyper::header::{CONNECTION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use hyper::{Response, StatusCode};
 use serde_json::Value;
@@ -57,16 +58,12 @@ impl Reply {
         let Some(report) = error.as_db_error().filter(|_| !is_disconnection(error)) else {
             return Reply::unknown("the server has closed the session");
         };
-        let mut body = report.message().to_owned();
-        for (label, text) in [("DETAIL", report.detail()), ("HINT", report.hint())] {
-            body.extend(text.map(|text| format!("\n{label}:  {text}")));
-        }
         let code = report.code();
+        let mut body = Diagnostic::new(report.message());
         if [SqlState::UNDEFINED_FUNCTION, SqlState::UNDEFINED_TABLE].contains(code) {
-            body = format!(
-                "{}\nHINT:  Run ALTER EXTENSION biha UPDATE in biha_db on the leader.",
-                report.message()
-            );
+            body = body.hint("Run ALTER EXTENSION biha UPDATE in biha_db on the leader.");
+        } else {
+            body = body.detail(report.detail().unwrap_or_default()).hint(report.hint().unwrap_or_default());
         }
         let status = match statuses.iter().find(|(prefix, _)| code.code().starts_with(prefix)) {
             _ if *code == SqlState::INSUFFICIENT_PRIVILEGE => StatusCode::FORBIDDEN,

@@ -13,6 +13,8 @@ use tokio::time::timeout;
 use tokio_postgres::config::SslMode;
 use tokio_postgres::{Client, Config, NoTls};
 
+use biha_core::Diagnostic;
+
 use super::reply::Reply;
 use super::screening::Credentials;
 use crate::members::role::DATABASE;
@@ -77,8 +79,8 @@ fn refusal(error: &tokio_postgres::Error) -> Reply {
         Some(_) => Reply::of_error(error, &[]),
         None if cause.is_some_and(|cause| cause.kind() == io::ErrorKind::PermissionDenied) => {
             Reply::unauthorized(
-                "not authenticated: the server has not asked for the password\nHINT:  The pg_hba.conf rule for this role, \
-             database biha_db and the server's own address must use a password method, such as scram-sha-256.",
+                Diagnostic::new("not authenticated: the server has not asked for the password").hint("The pg_hba.conf rule for this role, \
+             database biha_db and the server's own address must use a password method, such as scram-sha-256."),
             )
         }
         None => Reply::unavailable(format!("could not log in: {error}")),

@@ -88,7 +88,7 @@ impl Node {
                 );
                 self.persist();
             }
-            Err(text) => self.enter_node_error(NodeErrorKind::TimelineConflict, text),
+            Err(text) => self.enter_node_error(NodeErrorKind::TimelineConflict, text.into()),
         }
     }
 

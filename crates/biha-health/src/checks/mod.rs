@@ -55,7 +55,8 @@ pub struct Outcome {
 impl Outcome {
     fn new(answer: Answer<String>, problems: Vec<Problem>) -> Outcome {
         let verdict = match (answer, problems.iter().find(|problem| problem.is(Code::CheckIncomplete))) {
-            (Err(Skipped::Unavailable(reason) | Skipped::Failed(reason)), _) => Verdict::Unknown(reason),
+            (Err(Skipped::Unavailable(reason)), _) => Verdict::Unknown(reason),
+            (Err(Skipped::Failed(reason)), _) => Verdict::Unknown(reason.into()),
             (Ok(_), Some(incomplete)) => Verdict::Unknown(incomplete.detail.clone()),
             (Ok(seen), None) if problems.is_empty() => Verdict::Passed(seen),
             (Ok(seen), None) => Verdict::Failed(seen),
@@ -191,7 +192,7 @@ mod tests {
     struct Hung;
 
     impl Server for Hung {
-        fn texts(&mut self, _query: &str) -> Result<Vec<String>, String> {
+        fn texts(&mut self, _query: &str) -> Result<Vec<String>, Diagnostic> {
             Err("timeout".to_owned())
         }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use biha_core::Diagnostic;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
@@ -12,18 +13,18 @@ use crate::{Code, Problem, Severity};
 /// A session in `biha_db`.
 pub trait Server {
     /// Runs a query with one column of text, in a transaction of its own.
-    fn texts(&mut self, query: &str) -> Result<Vec<String>, String>;
+    fn texts(&mut self, query: &str) -> Result<Vec<String>, Diagnostic>;
 
     fn pause(&mut self, time: Duration);
 
     /// Runs a query with one value of text in another database. Only the server's own processes can do so.
-    fn text_in(&mut self, _database: u32, _query: &str) -> Result<String, String> {
-        Err("only the server can query its other databases".to_owned())
+    fn text_in(&mut self, _database: u32, _query: &str) -> Result<String, Diagnostic> {
+        Err("only the server can query its other databases".into())
     }
 
     /// Runs a statement that writes, in a transaction of its own.
-    fn write(&mut self, _statement: &str) -> Result<(), String> {
-        Err("only the server changes biha's tables".to_owned())
+    fn write(&mut self, _statement: &str) -> Result<(), Diagnostic> {
+        Err("only the server changes biha's tables".into())
     }
 
     /// Whether the server's settings in force turn on `default_transaction_read_only`. Only the server's own processes can tell.
@@ -33,7 +34,7 @@ pub trait Server {
 
     /// Whether the server would start with its present files, or why that is unknown. `suspects` are the lines that PostgreSQL's views
     /// mark as errors. They decide only where no trial start can be made.
-    fn would_start(&mut self, suspects: Option<&str>) -> Result<bool, String> {
+    fn would_start(&mut self, suspects: Option<&str>) -> Result<bool, Diagnostic> {
         Ok(suspects.is_none())
     }
 }
@@ -44,7 +45,7 @@ pub enum Skipped {
     /// The server's release lacks a function, or the user lacks a privilege.
     Unavailable(String),
     /// A query has failed or timed out.
-    Failed(String),
+    Failed(Diagnostic),
 }
 
 pub type Answer<T> = Result<T, Skipped>;
@@ -83,12 +84,12 @@ impl Subject<'_> {
             .texts(&format!("SELECT to_json(answer)::text FROM ({query}) answer"))
             .map_err(Skipped::Failed)?;
         rows.iter()
-            .map(|row| serde_json::from_str(row).map_err(|error| Skipped::Failed(error.to_string())))
+            .map(|row| serde_json::from_str(row).map_err(|error| Skipped::Failed(Diagnostic::of(error))))
             .collect()
     }
 
     pub fn row<Row: DeserializeOwned>(&mut self, query: &str) -> Answer<Row> {
-        self.rows(query)?.pop().ok_or_else(|| Skipped::Failed("the server gave no answer".to_owned()))
+        self.rows(query)?.pop().ok_or_else(|| Skipped::Failed("the server gave no answer".into()))
     }
 
     /// The value of an expression.

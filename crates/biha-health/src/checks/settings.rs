@@ -22,8 +22,7 @@ pub fn certificate(subject: &mut Subject<'_>) -> Answer<String> {
     };
     let end =
         STANDARD.decode(file.replace('\n', "")).ok().and_then(|pem| biha_io::certificate_end(&pem).ok()?);
-    let end =
-        end.ok_or_else(|| Skipped::Failed("biha.ssl_certificate names no valid certificate".to_owned()))?;
+    let end = end.ok_or_else(|| Skipped::Failed("biha.ssl_certificate names no valid certificate".into()))?;
     let days: i64 = subject.value(&format!("floor(({end} - extract(epoch FROM now())) / 86400)::bigint"))?;
     if days < CERTIFICATE_DAYS {
         let (severity, state) = if days < 0 {

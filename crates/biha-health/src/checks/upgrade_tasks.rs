@@ -140,7 +140,7 @@ fn left_in(subject: &mut Subject<'_>, database: u32, query: &str) -> Progress {
     match subject.server.text_in(database, query) {
         Ok(left) if left.is_empty() => Progress::Done,
         Ok(left) => Progress::Left(left),
-        Err(error) => Progress::Unknown(error),
+        Err(error) => Progress::Unknown(error.to_string()),
     }
 }
 

@@ -9,7 +9,7 @@ use anyhow::{Error, Result};
 use self::upgrade::Stage;
 use crate::conf::BIHA_CONF_FILE;
 use crate::files;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::steps::restore_mark::Mark;
 
 /// The first line of postgresql.biha.conf while biha is off.
@@ -60,9 +60,8 @@ fn text_while_off(pgdata: &Path) -> Option<String> {
 
 /// The refusal of a command that would make a server of a partly upgraded directory.
 pub fn stopped_by_upgrade() -> Error {
-    refused(
-        "a major upgrade has stopped this node\nHINT:  Repeat \"bihactl upgrade\", or add --rollback or --finish.",
-    )
+    refused("a major upgrade has stopped this node")
+        .hint("Repeat \"bihactl upgrade\", or add --rollback or --finish.")
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use crate::outcome::{Advice, failed};
 use anyhow::{Context, Result, bail};
 
 /// The option letters of `postgres` that take a value (`PostmasterMain` in postmaster.c).
@@ -26,9 +27,8 @@ impl Arguments {
         let mut words = words.iter().filter(|word| *word != "--");
         while let Some(word) = words.next() {
             let Some(letters) = word.strip_prefix('-').filter(|letters| !letters.is_empty()) else {
-                bail!(
-                    "\"{word}\" is not an option of the server\nHINT:  A setting is given as -c NAME=VALUE."
-                )
+                return Err(failed(format!("\"{word}\" is not an option of the server"))
+                    .hint("A setting is given as -c NAME=VALUE."));
             };
             for (at, letter) in letters.char_indices() {
                 if !WITH_VALUE.contains(letter) {
@@ -55,9 +55,10 @@ impl Arguments {
             ('c' | '-', Some(text)) => match text.split_once('=') {
                 Some((name, value)) => self.set(&name.replace('-', "_").to_ascii_lowercase(), value),
                 None if letter == 'c' => bail!("-c must be followed by NAME=VALUE, not \"{text}\""),
-                None => bail!(
-                    "--{text} is not allowed with \"bihactl run\"\nHINT:  A setting is given as --NAME=VALUE."
-                ),
+                None => {
+                    return Err(failed(format!("--{text} is not allowed with \"bihactl run\""))
+                        .hint("A setting is given as --NAME=VALUE."));
+                }
             },
             // biha is inactive in binary upgrade mode.
             ('b' | 'C', _) => {

@@ -12,7 +12,7 @@ use super::LocalServer;
 use super::debian::DebianCluster;
 use crate::datadir::{self, DataDir};
 use crate::hint;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::tools::{Show, plain_command, run, run_through};
 use crate::ui;
 
@@ -90,10 +90,10 @@ impl LocalServer {
         for path in [&self.pgdata, &self.tools.bindir] {
             if !hint::is_literal_in_double_quotes(path) {
                 return Err(refused(format!(
-                    "pg_ctl would pass \"{}\" to a shell without quoting its special characters\n\
-                     HINT:  Use a path without the characters \", $, ` and \\.",
+                    "pg_ctl would pass \"{}\" to a shell without quoting its special characters",
                     path.display()
-                )));
+                ))
+                .hint("Use a path without the characters \", $, ` and \\."));
             }
         }
         Ok(())

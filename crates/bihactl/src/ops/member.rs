@@ -1,11 +1,12 @@
 //! Helpers for commands that call a function on a chosen member, and need no leader for that.
 
 use anyhow::Result;
+use biha_core::Diagnostic;
 use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{ClusterView, Login, NodeView, SqlError, describe, read_view};
 
 /// The cluster, as the first member that answers sees it.
@@ -27,7 +28,10 @@ pub fn describe_call(error: &SqlError) -> String {
     if error.code() != Some(&SqlState::UNDEFINED_FUNCTION) {
         return describe(error);
     }
-    "its biha is older than 0.4.0, or the extension was not updated\nHINT:  Install this version on all nodes, and run \
-     \"ALTER EXTENSION biha UPDATE\" in biha_db on the leader."
-        .to_owned()
+    Diagnostic::new("its biha is older than 0.4.0, or the extension was not updated")
+        .hint(
+            "Install this version on all nodes, and run \
+     \"ALTER EXTENSION biha UPDATE\" in biha_db on the leader.",
+        )
+        .to_string()
 }

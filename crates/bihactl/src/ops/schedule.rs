@@ -7,7 +7,7 @@ use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, failed, refused};
 use crate::sql::{Client, Scheduled, SqlError, describe, is_loss};
 use crate::{report, ui};
 
@@ -51,9 +51,8 @@ fn schedule(connect: &Connect, task: Task, time: &str) -> Result<()> {
     let mut client = leader(connect)?;
     client.batch_execute("SET intervalstyle = postgres")?;
     let row = client.query_one(PARSE, &[&time]).map_err(|error| match error.as_db_error() {
-        Some(db) if db.code().code().starts_with("22") => {
-            anyhow!("{}\nHINT:  Give a date and a time, such as --at '2030-01-31 03:00+01'.", db.message())
-        }
+        Some(db) if db.code().code().starts_with("22") => failed(db.message().to_string())
+            .hint("Give a date and a time, such as --at '2030-01-31 03:00+01'."),
         _ => anyhow!(describe(&error)),
     })?;
     let (at_iso, at, wait): (String, String, Option<String>) = (row.get(0), row.get(1), row.get(2));
@@ -103,8 +102,8 @@ fn is_in_doubt(error: &SqlError) -> bool {
 
 fn explain(error: &SqlError) -> Error {
     if error.code() == Some(&SqlState::UNDEFINED_FUNCTION) {
-        return refused(
-            "this cluster's biha cannot schedule operations\nHINT:  Update biha on every node and restart them, then on the \
+        return refused("this cluster's biha cannot schedule operations").hint(
+            "Update biha on every node and restart them, then on the \
              leader, in database biha_db: ALTER EXTENSION biha UPDATE",
         );
     }

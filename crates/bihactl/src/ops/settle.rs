@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use biha_core::NodeId;
+use biha_core::{Diagnostic, NodeId, failure};
 
 use crate::interrupt;
 use crate::sql::{Client, ClusterView, Login, NoAnswer, NodeView, Refusal, read_view};
@@ -128,7 +128,7 @@ impl Poller<'_> {
         };
         let leader = match self.read(leader_node, None) {
             Ok(leader) => leader,
-            Err(reason) => return Ok(vec![reason]),
+            Err(reason) => return Ok(vec![reason.to_string()]),
         };
         let view = &leader.view;
         if view.leader != Some(leader_node.id) || !view.writable() || leader.looks_read_only {
@@ -154,7 +154,7 @@ impl Poller<'_> {
                         receivers.push((node.id, follower.has_wal_receiver));
                         standbys.extend(follower.standbys);
                     }
-                    Err(reason) => unmet.push(reason),
+                    Err(reason) => unmet.push(reason.to_string()),
                 }
             }
         }
@@ -167,10 +167,10 @@ impl Poller<'_> {
         Ok(unmet)
     }
 
-    fn read(&mut self, node: &NodeView, leader: Option<&Server>) -> Result<Server, String> {
+    fn read(&mut self, node: &NodeView, leader: Option<&Server>) -> Result<Server, Diagnostic> {
         self.query(Some(node), |client| Server::read(client, leader))
             .with_context(|| format!("could not query node {}", node.id))
-            .map_err(|error| format!("{error:#}"))
+            .map_err(|error| failure!("{error:#}"))
     }
 
     /// Runs `read` on the connection to a member, or to the named server. The connection is kept unless `read` fails.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
-use biha_core::Millis;
+use biha_core::{Diagnostic, Millis, failure};
 use tokio_postgres::{Error, Row};
 
 use super::health::{self, Health};
@@ -127,11 +127,12 @@ impl ServerFacts {
 
     /// Queries the server. After one query has timed out, no more are sent.
     pub fn read(client: &mut Client, timeout: Duration) -> ServerFacts {
-        let view = read_view(client).map(|(view, _)| view).map_err(|e| root_cause(&e));
+        let view = read_view(client).map(|(view, _)| view).map_err(|e| Diagnostic::new(root_cause(&e)));
         let in_recovery = one(client, "SELECT pg_is_in_recovery()", |row| row.try_get(0));
         let statistics = require_role(client, "pg_read_all_stats");
-        let health =
-            view.clone().and_then(|view| check_health(client, &view, timeout).map_err(|e| root_cause(&e)));
+        let health = view.clone().and_then(|view| {
+            check_health(client, &view, timeout).map_err(|e| Diagnostic::new(root_cause(&e)))
+        });
         ServerFacts {
             health,
             view,
@@ -239,7 +240,7 @@ fn run_check(client: &mut Client, function: &str, setting: &str) -> Answer<Optio
 fn require_role(client: &mut Client, role: &str) -> Answer<()> {
     match one(client, &format!("SELECT pg_has_role('{role}', 'USAGE')"), |row| row.try_get(0))? {
         true => Ok(()),
-        false => Err(format!("this user lacks the privileges of {role}. Use -D on a member's machine")),
+        false => Err(failure!("this user lacks the privileges of {role}. Use -D on a member's machine")),
     }
 }
 
@@ -282,7 +283,7 @@ fn clock(client: &mut Client) -> Answer<Clock> {
         let clock = Clock { ahead: theirs - (ours + error), error };
         best = best.filter(|best| best.error <= error).or(Some(clock));
     }
-    best.ok_or_else(|| "the server gave no answer".to_owned())
+    best.ok_or_else(|| "the server gave no answer".into())
 }
 
 fn versions(row: &Row) -> Result<Versions, Error> {
@@ -341,5 +342,5 @@ fn unreadable_files(client: &mut Client) -> Answer<String> {
 
 fn missing_rights(client: &mut Client) -> Answer<Vec<String>> {
     let rows = client.query(MISSING_RIGHTS, &[&READING.as_slice()]).map_err(|e| why(&e))?;
-    rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>().map_err(|e: Error| e.to_string())
+    rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>().map_err(|e: Error| Diagnostic::of(e))
 }

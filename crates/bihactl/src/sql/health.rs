@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
-use biha_core::{NodeId, NodeState, ProbeFailure, Verdict};
+use biha_core::{Diagnostic, NodeId, NodeState, ProbeFailure, Verdict};
 use biha_health::checks::{self, Depth, Outcome, Results};
 use biha_health::cluster::{Awaited, AwaitedWal, Cluster, Member, OwnError};
 use biha_health::{Problem, Severity, keep_start_times, merge};
@@ -104,7 +104,7 @@ fn now() -> i64 {
 }
 
 impl checks::Server for Client {
-    fn texts(&mut self, query: &str) -> Result<Vec<String>, String> {
+    fn texts(&mut self, query: &str) -> Result<Vec<String>, Diagnostic> {
         Ok(self
             .query(query, &[])
             .map_err(|error| why(&error))?

@@ -5,6 +5,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
+use biha_core::{Diagnostic, failure};
 
 use super::{Client, ClusterView, Login, describe};
 
@@ -28,7 +29,7 @@ pub struct HttpSetting {
 }
 
 /// Each member's answer, or why there is none.
-pub type HttpSettings = BTreeMap<i32, Result<HttpSetting, String>>;
+pub type HttpSettings = BTreeMap<i32, Result<HttpSetting, Diagnostic>>;
 
 /// Asks all members at the same time. The one behind `client` is asked there: the user may not be able to log in to it
 /// in another way.
@@ -39,11 +40,11 @@ pub fn read_http_settings(client: &mut Client, view: &ClusterView, login: &Login
         let asked: Vec<_> = others
             .map(|node| {
                 let login = login.at(&node.host, node.port);
-                (node.id, scope.spawn(move || ask_at(&login, node.id).map_err(|e| format!("{e:#}"))))
+                (node.id, scope.spawn(move || ask_at(&login, node.id).map_err(|e| failure!("{e:#}"))))
             })
             .collect();
         let answer = |(id, thread): (i32, thread::ScopedJoinHandle<'_, _>)| {
-            (id, thread.join().unwrap_or_else(|_| Err("it could not be queried".to_owned())))
+            (id, thread.join().unwrap_or_else(|_| Err("it could not be queried".into())))
         };
         asked.into_iter().map(answer).collect::<HttpSettings>()
     });

@@ -10,6 +10,7 @@ use biha_io::passfile;
 use biha_pgdata::paths;
 use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslMode};
+use tokio_postgres::error::DbError;
 use tokio_postgres::error::SqlState;
 
 use super::tls::{Tls, TlsOptions};
@@ -81,6 +82,8 @@ subtransactions is open on the leader. See its log for details.";
 pub struct NoAnswer {
     /// Why, for each of them.
     text: String,
+    /// The same without the servers' details and hints.
+    summary: String,
     refusals: Vec<Refusal>,
 }
 
@@ -89,7 +92,16 @@ impl NoAnswer {
     pub fn join(errors: &[Error]) -> NoAnswer {
         let texts: Vec<_> = errors.iter().map(|error| format!("{error:#}")).collect();
         let refusals = errors.iter().flat_map(NoAnswer::refusals).copied().collect();
-        NoAnswer { text: texts.join("\n"), refusals }
+        let summaries: Vec<_> = errors.iter().map(NoAnswer::summary).collect();
+        NoAnswer { text: texts.join("\n"), summary: summaries.join("\n"), refusals }
+    }
+
+    /// The message of any error, without details and hints.
+    pub fn summary(error: &Error) -> String {
+        match error.downcast_ref::<NoAnswer>() {
+            Some(failed) => failed.summary.clone(),
+            None => crate::outcome::diagnostic(error).message,
+        }
     }
 
     /// Why servers rejected the user, if that is what went wrong.
@@ -205,12 +217,17 @@ impl Login {
     pub fn connect_within(&self, timeout: Duration) -> Result<Client> {
         let mut failures = Vec::new();
         for (host, port) in &self.hosts {
-            let failure = |why: &str, refusal: Option<Refusal>| -> Error {
-                let (dbname, user) = (&self.dbname, &self.user);
-                let text = format!(
-                    "could not connect to database \"{dbname}\" as \"{user}\" at {host}:{port}: {why}"
+            let failure = |why: &str, report: Option<&DbError>, refusal: Option<Refusal>| -> Error {
+                let prefix = format!(
+                    "could not connect to database \"{}\" as \"{}\" at {host}:{port}",
+                    self.dbname, self.user
                 );
-                NoAnswer { text, refusals: refusal.into_iter().collect() }.into()
+                NoAnswer {
+                    text: format!("{prefix}: {why}"),
+                    summary: format!("{prefix}: {}", report.map_or(why, DbError::message)),
+                    refusals: refusal.into_iter().collect(),
+                }
+                .into()
             };
             match Tls::attempts(&self.options.tls, host).map(|all| self.connect_to(host, *port, all, timeout))
             {
@@ -218,10 +235,9 @@ impl Login {
                 Ok(Err(errors)) if matches!(errors.last(), Some(SqlError::Interrupted)) => {
                     bail!("interrupted")
                 }
-                Ok(Err(errors)) => {
-                    failures.extend(errors.iter().map(|e| failure(&with_causes(e), Refusal::of(e))))
-                }
-                Err(error) => failures.push(failure(&format!("{error:#}"), Some(Refusal::NotAllowed))),
+                Ok(Err(errors)) => failures
+                    .extend(errors.iter().map(|e| failure(&with_causes(e), e.as_db_error(), Refusal::of(e)))),
+                Err(error) => failures.push(failure(&format!("{error:#}"), None, Some(Refusal::NotAllowed))),
             }
         }
         failures.dedup_by_key(|failure| failure.to_string());

@@ -21,6 +21,8 @@ pub mod verification;
 
 use tokio_postgres::error::SqlState;
 
+use biha_core::Diagnostic;
+
 use crate::hint;
 
 pub use client::{Client, STATEMENT_TIMEOUT, SqlError};
@@ -44,18 +46,12 @@ pub use tls::supports_channel_binding;
 /// A server's error with its detail and hint, as psql shows it.
 pub fn describe(error: &SqlError) -> String {
     let Some(db) = error.as_db_error() else { return error.to_string() };
-    let mut text = db.message().to_owned();
-    for (name, more) in [("DETAIL", db.detail()), ("HINT", db.hint())] {
-        if let Some(more) = more {
-            text.push_str(&format!("\n{name}:  {more}"));
-        }
-    }
-    if *db.code() == SqlState::QUERY_CANCELED && db.hint().is_none() {
-        text.push_str(
-            "\nHINT:  It may have waited for a lock: pg_stat_activity and pg_locks show who holds it.",
-        );
-    }
-    hint::with_route(&text)
+    let lock_hint = "It may have waited for a lock: pg_stat_activity and pg_locks show who holds it.";
+    let default_hint = if *db.code() == SqlState::QUERY_CANCELED { lock_hint } else { "" };
+    let report = Diagnostic::new(db.message())
+        .detail(db.detail().unwrap_or_default())
+        .hint(db.hint().unwrap_or(default_hint));
+    hint::with_route(&report.to_string())
 }
 
 /// Did the server go away, rather than answer the request?

@@ -1,12 +1,13 @@
 //! Queries that an older server, or a role with few rights, may be unable to answer.
 
 use anyhow::Result;
+use biha_core::{Diagnostic, failure};
 use tokio_postgres::{Error, Row};
 
 use super::{Client, SqlError, describe};
 
 /// An answer, or why there is none.
-pub type Answer<T> = Result<T, String>;
+pub type Answer<T> = Result<T, Diagnostic>;
 
 pub(super) fn rows<T>(
     client: &mut Client,
@@ -14,7 +15,7 @@ pub(super) fn rows<T>(
     read: impl Fn(&Row) -> Result<T, Error>,
 ) -> Answer<Vec<T>> {
     let rows = client.query(query, &[]).map_err(|e| why(&e))?;
-    rows.iter().map(read).collect::<Result<_, _>>().map_err(|e| e.to_string())
+    rows.iter().map(read).collect::<Result<_, _>>().map_err(Diagnostic::of)
 }
 
 pub(super) fn one<T>(client: &mut Client, query: &str, read: impl Fn(&Row) -> Result<T, Error>) -> Answer<T> {
@@ -32,10 +33,10 @@ pub(super) fn call<T>(
     let may_call = format!("SELECT has_function_privilege(to_regprocedure('{function}'), 'EXECUTE')");
     match one(client, &may_call, |row| row.try_get(0))? {
         Some(true) => rows(client, query, read),
-        Some(false) => Err(format!(
+        Some(false) => Err(failure!(
             "this user may not call {function}. Use -D on a member's machine, or a member of BIHA_CLUSTER_MANAGEMENT_ROLE"
         )),
-        None => Err(format!(
+        None => Err(failure!(
             "the cluster has no {function} yet. In biha_db on the leader: ALTER EXTENSION biha UPDATE"
         )),
     }
@@ -57,5 +58,5 @@ pub(super) fn can_call(client: &mut Client, signature: &str) -> Result<bool> {
 }
 
 pub(super) fn first<T>(mut rows: Vec<T>) -> Answer<T> {
-    rows.pop().ok_or_else(|| "the server gave no answer".to_owned())
+    rows.pop().ok_or_else(|| Diagnostic::new("the server gave no answer"))
 }

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Error, Result, anyhow};
+use anyhow::{Context, Error, Result};
 use tokio_postgres::Row;
 
 use super::{Client, SqlError, describe, is_loss};
 use crate::conf::Parameters;
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, failed, refused};
 
 /// How long the trial starts on all nodes may take, and the wait for another change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -31,8 +31,8 @@ pub struct Version {
 pub fn require_support(client: &mut Client) -> Result<()> {
     match client.query_one("SELECT to_regclass('biha.parameter_versions') IS NOT NULL", &[])?.get(0) {
         true => Ok(()),
-        false => Err(refused(
-            "this cluster does not support cluster parameters yet\nHINT:  Update biha on every node and restart them, then on \
+        false => Err(refused("this cluster does not support cluster parameters yet").hint(
+            "Update biha on every node and restart them, then on \
              the leader, in database biha_db: ALTER EXTENSION biha UPDATE",
         )),
     }
@@ -47,10 +47,8 @@ pub fn numbered(client: &mut Client, number: i32) -> Result<Version> {
     match client.query_opt(&format!("{VERSIONS} WHERE version = $1"), &[&number]).map_err(explain)? {
         Some(row) => version(&row),
         None if number == 0 => Ok(Version::default()),
-        None => Err(refused(format!(
-            "there is no version {number} of the cluster parameters\nHINT:  To list the versions: {}",
-            bihactl("settings history")
-        ))),
+        None => Err(refused(format!("there is no version {number} of the cluster parameters"))
+            .hint(format!("To list the versions: {}", bihactl("settings history")))),
     }
 }
 
@@ -75,7 +73,8 @@ pub fn apply(client: &mut Client, parameters: &Parameters) -> Result<bool> {
 
 pub fn commit(client: &mut Client) -> Result<()> {
     client.batch_execute("COMMIT").map_err(|error| {
-        anyhow!("the change may or may not have been made: {}\nHINT:  Repeat the command.", describe(&error))
+        failed(format!("the change may or may not have been made: {}", describe(&error)))
+            .hint("Repeat the command.")
     })
 }
 

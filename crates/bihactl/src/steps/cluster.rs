@@ -8,7 +8,7 @@ use tokio_postgres::error::SqlState;
 
 use super::{Leader, Work};
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::plan::{CopyOf, Follower, NodeSpec};
 use crate::sql::{Client, SqlError, describe, find_leader, is_loss, mode_name};
 use crate::tools::{Failed, Show};
@@ -200,9 +200,12 @@ impl Work {
             return Ok(());
         }
         Err(refused(format!(
-            "node {id} must not be copied: {}\nHINT:  Follow the remedy that \"{}\" gives on a member's host, \
+            "node {id} must not be copied: {}",
+            standing.describe(NodeId(id.cast_unsigned()))
+        ))
+        .hint(format!(
+            "Follow the remedy that \"{}\" gives on a member's host, \
              and repeat the command.",
-            standing.describe(NodeId(id.cast_unsigned())),
             bihactl("status").elsewhere()
         )))
     }

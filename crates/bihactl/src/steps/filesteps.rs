@@ -19,7 +19,7 @@ use crate::conf::{
     insert_include, is_per_node, setting_line,
 };
 use crate::datadir::{self, UNFINISHED};
-use crate::outcome::refused;
+use crate::outcome::{Advice, failed, refused};
 use crate::sql::superuser_session;
 use crate::tools::{Show, run};
 use crate::{certs, files, report, ui};
@@ -304,10 +304,12 @@ impl Work {
         if !is_path(&self.setting("data_directory")?, &pgdata) || !is_path(&self.setting("hba_file")?, &hba) {
             let file = self.server.config_file.display();
             return Err(refused(format!(
-                "\"{file}\" names a data_directory or hba_file that is not this server's\nHINT:  \
-                 Remove it from the configuration that was copied from the leader, or give this node \
-                 its own with --config-file."
-            )));
+                "\"{file}\" names a data_directory or hba_file that is not this server's"
+            ))
+            .hint(
+                "Remove it from the configuration that was copied from the leader, or give this node \
+                 its own with --config-file.",
+            ));
         }
         let parameters = files::read_text(&self.file(CLUSTER_CONF_FILE))?.unwrap_or_default();
         let conf = self.conf.with_cluster_parameters(&parameters);
@@ -386,9 +388,8 @@ fn own_directory(pgdata: &Path, name: &str) -> Option<PathBuf> {
 /// directory that it links to.
 pub fn wipe(pgdata: &Path, itself: bool) -> Result<()> {
     if datadir::running(pgdata)?.is_some() {
-        bail!(
-            "its server still runs\nHINT:  When it has ended, repeat the command: it empties the directory first."
-        );
+        return Err(failed("its server still runs")
+            .hint("When it has ended, repeat the command: it empties the directory first."));
     }
     let mut links = Vec::new();
     for directory in [pgdata, &pgdata.join(staging::STAGE)] {

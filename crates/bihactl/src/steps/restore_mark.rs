@@ -11,7 +11,7 @@ use biha_pgdata::paths;
 use serde::{Deserialize, Serialize};
 
 use super::inherited::Inherited;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::parse;
 use crate::sql::mode_name;
 use crate::wal::target::{Point, Target};
@@ -81,9 +81,7 @@ impl Mark {
     /// Reads it from a data directory, if it is there.
     pub fn read(pgdata: &Path) -> Result<Option<Mark>> {
         RECORD.within(pgdata).read().map_err(|unreadable| {
-            refused(format!(
-                "{unreadable}\nHINT:  The directory contains an unfinished restore. Empty the directory, and restore the backup again."
-            ))
+            refused(unreadable.to_string()).hint("The directory contains an unfinished restore. Empty the directory, and restore the backup again.")
         })
     }
 

@@ -19,7 +19,7 @@ use crate::local_server::control::{
 use crate::local_server::progress::{ProgressMonitor, await_end};
 use crate::local_server::service;
 use crate::local_server::temporary::{PrivateServer, Purpose};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{
     Created, Login, Objects, create_objects, drop_objects, find_leader, os_user, read_cluster,
     superuser_session,
@@ -238,10 +238,13 @@ impl Work {
             }
         };
         Err(refused(format!(
-            "node {} is not {wanted} but {last}, and has shown no progress for {} s\nHINT:  The server \
-             runs; look at its log and at: {}",
+            "node {} is not {wanted} but {last}, and has shown no progress for {} s",
             self.node.id,
-            self.timeout.as_secs(),
+            self.timeout.as_secs()
+        ))
+        .hint(format!(
+            "The server \
+             runs; look at its log and at: {}",
             bihactl("status").on(&self.server.pgdata)
         )))
     }

@@ -11,7 +11,7 @@ use biha_pgdata::paths;
 use crate::checks::configuration::{BYTE_ORDER_MARK, has_byte_order_mark, place};
 use crate::conf::{BihaConf, Source};
 use crate::local_server::LocalServer;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::settings::{NAMES, ServerSettings};
 use crate::tools::{Failed, Show, run};
 use crate::{datadir, files, interrupt};
@@ -68,7 +68,7 @@ fn would_not_start(error: Error, with: &str, sources: &[Source], hint: &str) -> 
         return error;
     }
     let text = mistakes(&format!("{:#}", error.root_cause()), sources);
-    refused(format!("PostgreSQL would not start {with}:\n{text}\nHINT:  {hint}"))
+    refused(format!("PostgreSQL would not start {with}:\n{text}")).hint(hint.to_string())
 }
 
 /// The complaints of `postgres -C`, without time and process id. PostgreSQL does not say where a setting is made,

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::conf::RECOVERY_TARGETS;
 use crate::local_server::LocalServer;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::tools::{self, Show, Tools};
 
 /// A recovery target that the operator has named.
@@ -67,7 +67,7 @@ impl Target {
         command.arg("-D").arg(place.path()).args(["-c", &format!("{name}={value}"), "-C", name]);
         tools::run(&mut command, Show::Failure).map(drop).map_err(|error| match self.point {
             Point::Time(_) => {
-                refused(format!("\"{value}\" is not a time\nHINT:  Write it as '2026-12-23 23:06:14+00'."))
+                refused(format!("\"{value}\" is not a time")).hint("Write it as '2026-12-23 23:06:14+00'.")
             }
             _ => refused(format!("PostgreSQL does not accept this {}: {error:#}", self.point.noun())),
         })

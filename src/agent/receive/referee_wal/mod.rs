@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use biha_core::standby::REFUSAL_TIMEOUT;
 use biha_core::wal::Flushed;
 use biha_core::wal::retention::Trim;
-use biha_core::{HistoryEntry, Mode, NodeId, Order, OrderId, OrderResult, Position, Repaired};
+use biha_core::{
+    Diagnostic, HistoryEntry, Mode, NodeId, Order, OrderId, OrderResult, Position, Repaired, failure,
+};
 use pgrx::{log, warning};
 
 use self::received::ReceivedWal;
@@ -21,7 +23,7 @@ use self::removed::RemovedWal;
 use super::copied_wal::read_history;
 use super::receiver::AWAIT_END_POLL;
 use crate::agent::handover;
-use crate::agent::order::{OrderError, is_superseded};
+use crate::agent::order::{is_superseded, superseded};
 use crate::files::paths;
 use crate::members::conninfo;
 use crate::members::query;
@@ -77,7 +79,7 @@ impl RefereeWal {
     }
 
     /// Carries out an order of the controller.
-    pub fn carry_out(&mut self, id: OrderId, order: &Order) -> Result<OrderResult, OrderError> {
+    pub fn carry_out(&mut self, id: OrderId, order: &Order) -> Result<OrderResult, Diagnostic> {
         match *order {
             Order::StopReceiving => Ok(self.stop()?),
             Order::Follow { leader } => Ok(self.follow(leader)?),
@@ -99,19 +101,19 @@ impl RefereeWal {
     }
 
     /// Stops receiving, durably, and reads where the WAL ends.
-    fn stop(&mut self) -> Result<OrderResult, String> {
+    fn stop(&mut self) -> Result<OrderResult, Diagnostic> {
         (self.leader, self.program) = (None, None);
-        self.wal.sync().map_err(|error| format!("could not flush the received WAL: {error}"))?;
+        self.wal.sync().map_err(|error| failure!("could not flush the received WAL: {error}"))?;
         let End { position, complete } = self.read_end()?;
         self.publish(false);
         let max_timeline =
-            end::max_timeline(self.wal.directory(), position.timeline).map_err(|e| e.to_string())?;
+            end::max_timeline(self.wal.directory(), position.timeline).map_err(Diagnostic::of)?;
         let at_checkpoint = if complete { ", at a shutdown checkpoint" } else { "" };
         AGENT.log(&format!("stopped receiving WAL at {position}{at_checkpoint}"));
         Ok(OrderResult::Stopped { position, complete, max_timeline, history: Vec::new() })
     }
 
-    fn read_end(&mut self) -> Result<End, String> {
+    fn read_end(&mut self) -> Result<End, Diagnostic> {
         let since = self.end.and_then(|end| self.wal.end_after(end).ok());
         let end = since.map_or_else(|| self.wal.end(), Ok)?;
         self.end = Some(end.position);
@@ -123,21 +125,21 @@ impl RefereeWal {
         &mut self,
         id: OrderId,
         has_all: impl Fn(&mut Self) -> bool,
-    ) -> Result<OrderResult, OrderError> {
+    ) -> Result<OrderResult, Diagnostic> {
         while !has_all(self) {
             if is_superseded(id) {
-                return Err(OrderError::Superseded);
+                return Err(superseded());
             }
             wait::latch(AWAIT_END_POLL);
         }
-        Ok(self.stop()?)
+        self.stop()
     }
 
     fn is_running(&mut self) -> bool {
         self.program.as_mut().is_some_and(Program::is_running)
     }
 
-    fn follow(&mut self, leader: NodeId) -> Result<OrderResult, String> {
+    fn follow(&mut self, leader: NodeId) -> Result<OrderResult, Diagnostic> {
         // Whether old files are in the way is checked only if the leader refuses: commits may wait for this node.
         self.has_compared = false;
         self.start(leader)?;
@@ -146,12 +148,12 @@ impl RefereeWal {
         Ok(OrderResult::Done)
     }
 
-    fn start(&mut self, leader: NodeId) -> Result<(), String> {
+    fn start(&mut self, leader: NodeId) -> Result<(), Diagnostic> {
         self.program = None;
         self.started_at = Instant::now();
         self.wal
             .repair_partial_segments()
-            .map_err(|e| format!("could not repair a partial WAL segment: {e}"))?;
+            .map_err(|e| failure!("could not repair a partial WAL segment: {e}"))?;
         self.program = Some(Program::start(leader)?);
         Ok(())
     }
@@ -165,7 +167,7 @@ impl RefereeWal {
     }
 
     /// Requests the stream again after it has ended.
-    fn start_again(&mut self, leader: NodeId) -> Result<(), String> {
+    fn start_again(&mut self, leader: NodeId) -> Result<(), Diagnostic> {
         let program = self.program.take();
         if let Some(why) = program.as_ref().and_then(Program::first_error) {
             log!("could not receive WAL from node {leader}: {why}");
@@ -181,22 +183,22 @@ impl RefereeWal {
     }
 
     /// Removes the WAL that this leader's history does not have, and prepares the files for that leader's stream.
-    fn cut(&mut self, leader: NodeId, is_superseded: impl Fn() -> bool) -> Result<(), String> {
+    fn cut(&mut self, leader: NodeId, is_superseded: impl Fn() -> bool) -> Result<(), Diagnostic> {
         let history = history_of(leader, is_superseded)?;
         // The known end is also invalid if the removal fails halfway.
         self.end = None;
-        let changed = self.wal.cut(&history).map_err(|e| format!("could not remove received WAL: {e}"))?;
+        let changed = self.wal.cut(&history).map_err(|e| failure!("could not remove received WAL: {e}"))?;
         if !changed.is_empty() {
             log!(
                 "removed received WAL that node {leader}'s history does not have, from {}",
                 changed.join(", ")
             );
         }
-        self.wal.begin_next_timeline(&history).map_err(|e| format!("could not create a WAL segment: {e}"))
+        self.wal.begin_next_timeline(&history).map_err(|e| failure!("could not create a WAL segment: {e}"))
     }
 
     /// What a rewind is for a data node. The restart lets the controller begin with the new position.
-    fn rewind(&mut self, id: OrderId, leader: NodeId) -> Result<OrderResult, String> {
+    fn rewind(&mut self, id: OrderId, leader: NodeId) -> Result<OrderResult, Diagnostic> {
         self.program = None;
         self.cut(leader, || is_superseded(id))?;
         lifecycle::note_repair(Repaired::Rewound);
@@ -204,14 +206,14 @@ impl RefereeWal {
     }
 
     /// Starts over with what the leader writes now, since it has no older WAL that this node lacks.
-    fn start_over(&mut self, id: OrderId, leader: NodeId) -> Result<OrderResult, String> {
+    fn start_over(&mut self, id: OrderId, leader: NodeId) -> Result<OrderResult, Diagnostic> {
         self.program = None;
         let slot = lifecycle::slot_statements(&guc::node_id().server_name());
         let slot = slot.each_ref().map(String::as_str);
         let at = position_of(leader, &slot, || is_superseded(id))?;
         self.end = None;
         self.removed.note(at.lsn);
-        self.wal.start_over(at).map_err(|e| format!("could not remove the received WAL: {e}"))?;
+        self.wal.start_over(at).map_err(|e| failure!("could not remove the received WAL: {e}"))?;
         log!("removed all received WAL, to continue with node {leader}'s from {at}");
         lifecycle::note_repair(Repaired::Recloned);
         handover::restart(None, false)
@@ -288,26 +290,26 @@ fn position_of(
     leader: NodeId,
     before: &[&str],
     is_superseded: impl Fn() -> bool,
-) -> Result<Position, String> {
+) -> Result<Position, Diagnostic> {
     const QUERY: &str = "SELECT convert_to(('x' || left(pg_walfile_name(lsn), 8))::bit(32)::bigint || ' ' || lsn, 'UTF8') \
                          FROM pg_current_wal_flush_lsn() AS lsn";
     let found = query::select(leader, before, QUERY, is_superseded)?.into_iter().flatten().next();
     found
         .and_then(|text| received::parse_position(&String::from_utf8(text).ok()?))
-        .ok_or_else(|| format!("node {leader} did not report where its WAL ends"))
+        .ok_or_else(|| failure!("node {leader} did not report where its WAL ends"))
 }
 
-fn history_of(leader: NodeId, is_superseded: impl Fn() -> bool) -> Result<Vec<HistoryEntry>, String> {
+fn history_of(leader: NodeId, is_superseded: impl Fn() -> bool) -> Result<Vec<HistoryEntry>, Diagnostic> {
     let timeline = position_of(leader, &[], &is_superseded)?.timeline;
     let path = history::path(timeline);
     let found = read_history(leader, wal::DIR, timeline, &is_superseded)?;
     let text = match found {
-        Some(text) => String::from_utf8(text).map_err(|e| e.to_string())?,
+        Some(text) => String::from_utf8(text).map_err(Diagnostic::of)?,
         // The first timeline has none.
         None if timeline == 1 => String::new(),
-        None => return Err(format!("node {leader} has no file {path}")),
+        None => return Err(failure!("node {leader} has no file {path}")),
     };
-    history::parse(timeline, &text).ok_or_else(|| format!("file {path} of node {leader} is not valid"))
+    history::parse(timeline, &text).ok_or_else(|| failure!("file {path} of node {leader} is not valid"))
 }
 
 /// A running pg_receivewal. It can be killed at any moment, because it has flushed whatever it has confirmed.
@@ -321,7 +323,7 @@ struct Program {
 }
 
 impl Program {
-    fn start(leader: NodeId) -> Result<Program, String> {
+    fn start(leader: NodeId) -> Result<Program, Diagnostic> {
         let could_not = |error: std::io::Error| format!("could not start pg_receivewal: {error}");
         let conninfo = conninfo::for_streaming(leader)?;
         let mut command = postmaster::program("pg_receivewal");

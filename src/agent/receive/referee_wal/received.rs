@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use biha_core::wal::retention::{self, Cut, Trim};
 use biha_core::wal::{SegmentName, SegmentSize};
-use biha_core::{HistoryEntry, Lsn, Position, Timeline};
+use biha_core::{Diagnostic, HistoryEntry, Lsn, Position, Timeline, failure};
 
 use crate::files::{create_private_directory, paths, remove_tree, sync_directory};
 use crate::pg::wal_page;
@@ -40,10 +40,10 @@ impl ReceivedWal {
     }
 
     /// Where the valid WAL ends.
-    pub fn end(&self) -> Result<End, String> {
+    pub fn end(&self) -> Result<End, Diagnostic> {
         let start = End { position: self.start()?, complete: false };
-        let Some(files) = self.files().map_err(|e| e.to_string())? else { return Ok(start) };
-        let segments = self.segments(files.segment_size).map_err(|e| e.to_string())?;
+        let Some(files) = self.files().map_err(Diagnostic::of)? else { return Ok(start) };
+        let segments = self.segments(files.segment_size).map_err(Diagnostic::of)?;
         let timelines: BTreeSet<Timeline> = segments.iter().map(|segment| segment.timeline).collect();
         let mut ends = vec![start];
         for timeline in timelines {
@@ -53,9 +53,9 @@ impl ReceivedWal {
     }
 
     /// The same, if the WAL is known to reach at least to `from`. This reads only what has come since.
-    pub fn end_after(&self, from: Position) -> Result<End, String> {
-        match self.files().map_err(|e| e.to_string())? {
-            Some(files) => end::find_after(&files, from).map_err(|e| e.to_string()),
+    pub fn end_after(&self, from: Position) -> Result<End, Diagnostic> {
+        match self.files().map_err(Diagnostic::of)? {
+            Some(files) => end::find_after(&files, from).map_err(Diagnostic::of),
             None => self.end(),
         }
     }
@@ -66,8 +66,8 @@ impl ReceivedWal {
         files: &Files,
         segments: &[SegmentName],
         timeline: Timeline,
-    ) -> Result<Option<End>, String> {
-        let chain = history::read_as_postgresql_in(&self.directory, timeline).map_err(|e| e.to_string())?;
+    ) -> Result<Option<End>, Diagnostic> {
+        let chain = history::read_as_postgresql_in(&self.directory, timeline).map_err(Diagnostic::of)?;
         let mut reader = WalReader::new(files.clone(), chain.clone()).ok_or("out of memory")?;
         let last = segments.iter().filter(|segment| segment.timeline == timeline).map(|s| s.number).max();
         // The last record may begin in an earlier segment than the one in which the WAL ends.
@@ -84,11 +84,11 @@ impl ReceivedWal {
     }
 
     /// The position in the file `start`.
-    fn start(&self) -> Result<Position, String> {
+    fn start(&self) -> Result<Position, Diagnostic> {
         let path = self.directory.join(START);
         let text =
-            fs::read_to_string(&path).map_err(|e| format!("could not read {}: {e}", path.display()))?;
-        parse_position(&text).ok_or_else(|| format!("file {} is not valid", path.display()))
+            fs::read_to_string(&path).map_err(|e| failure!("could not read {}: {e}", path.display()))?;
+        parse_position(&text).ok_or_else(|| failure!("file {} is not valid", path.display()))
     }
 
     fn set_start(&self, at: Position) -> io::Result<()> {

@@ -12,11 +12,13 @@ use std::os::unix::fs::chown;
 use std::path::Path;
 use std::sync::OnceLock;
 
+use biha_core::Diagnostic;
 use pgrx::prelude::*;
 use rustix::fs::{Access, access};
 
 use crate::files::certificates::CertificateFiles;
 use crate::files::rule_lines;
+use crate::pg::report::ToPostgres;
 use crate::pg::{client_rules, clock, internals, postmaster, process, settings, slots};
 use crate::settings::guc;
 
@@ -80,7 +82,7 @@ pub fn examine() {
     // How much memory the server needs is known only when all libraries have asked for theirs.
     postmaster::at_exit(end);
     if let Some(text) = refusal(running) {
-        ereport!(FATAL, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text);
+        Diagnostic::new(text).report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR);
     }
     let unusable = if !load_rules() {
         postmaster::hba_file()
@@ -90,7 +92,7 @@ pub fn examine() {
         return;
     };
     let text = format!("could not load \"{}\"", unusable.display());
-    ereport!(FATAL, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR, text);
+    Diagnostic::new(text).report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR);
 }
 
 /// PostgreSQL's messages would quote the rest of a password that contains an unquoted space, so a file with passwords is read silently.
@@ -196,7 +198,7 @@ fn missing_log_directory() -> Option<String> {
 unsafe extern "C-unwind" fn end(code: i32, _argument: pg_sys::Datum) {
     let shortage = RUNNING.get().filter(|_| code == 0).and_then(missing_memory);
     if let Some(text) = &shortage {
-        ereport!(LOG, PgSqlErrorCode::ERRCODE_OUT_OF_MEMORY, text.clone());
+        Diagnostic::new(text.clone()).report(PgLogLevel::LOG, PgSqlErrorCode::ERRCODE_OUT_OF_MEMORY);
     }
     settings::set_at_start(LOG_LEVEL, "fatal");
     if shortage.is_some() {

@@ -21,7 +21,7 @@ use crate::conf::{BIHA_CONF_FILE, BihaConf, Source, sources};
 use crate::connect::{self, Connect};
 use crate::datadir::{self, DataDir};
 use crate::local_server::LocalServer;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::secret;
 use crate::sql::{Client, WAL_CHECK_EVENT, describe};
 use crate::wal::archive::Archive;
@@ -96,9 +96,12 @@ pub fn run(args: &VerifyWal) -> Result<()> {
             }
             (None, Some(why)) if !args.no_archive && faults.is_empty() => {
                 return Err(refused(format!(
-                    "the archive cannot be checked: {why}, but no restore_command is set\nHINT:  Name a command with \
-                     --restore-command, or check only this node's WAL with --no-archive."
-                )));
+                    "the archive cannot be checked: {why}, but no restore_command is set"
+                ))
+                .hint(
+                    "Name a command with \
+                     --restore-command, or check only this node's WAL with --no-archive.",
+                ));
             }
             (None, _) => ui::note("no archive was checked"),
         }
@@ -202,10 +205,13 @@ fn check_archive(
     // The last file is archived when it is full.
     let Some(to) = wal.last_segment().checked_sub(1).filter(|to| *to >= from) else {
         return Err(refused(format!(
-            "the archive cannot be checked: this node has completed no WAL file from {} on\nHINT:  Name an older file with --from, or run \
-             SELECT pg_switch_wal() on the leader.",
+            "the archive cannot be checked: this node has completed no WAL file from {} on",
             wal.file(from)
-        )));
+        ))
+        .hint(
+            "Name an older file with --from, or run \
+             SELECT pg_switch_wal() on the leader.",
+        ));
     };
     ui::say("fetching the archive's files");
     let report = check(&server.tools, wal, from, to, |name, path| archive.fetch_to(name, path))?;
@@ -299,7 +305,7 @@ fn wal(dir: &DataDir, server: &LocalServer, client: Option<&mut Client>) -> Resu
     let (mut timeline, mut end) = (control.timeline, control.end);
     if let Some(client) = client {
         let row = client.query_one(END, &[]).map_err(|e| refused(describe(&e)))?;
-        end = row.get::<_, String>(0).parse().map_err(|e: String| anyhow!(e))?;
+        end = row.get::<_, String>(0).parse()?;
         timeline = Timeline::try_from(row.get::<_, i32>(1))?;
     }
     let history = files::read_text(&dir.file("pg_wal").join(history_file_name(timeline)))?;

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use biha_core::{Diagnostic, failure};
 use biha_io::{ListenAddress, wal_amount};
 use clap::Args;
 
 use crate::ops::proxy::endpoint::{self, Endpoint};
 use crate::ops::proxy::service::{self, DEFAULT_WAIT_SECONDS, Nodes, Settings};
+use crate::outcome::{Advice, failed};
 use crate::{interrupt, ui};
 
 /// Interval at which the main thread checks for a signal that another thread has received.
@@ -77,19 +79,22 @@ fn lag(text: &str) -> Result<u64, &'static str> {
     wal_amount(text).ok_or("expected an amount of WAL, such as 512kB, 16MB or 1.5GB")
 }
 
-fn http_address(text: &str) -> Result<ListenAddress, String> {
-    text.parse().map_err(|why| format!("it {why}; write it as 127.0.0.1:8009, [::1]:8009 or *:8009"))
+fn http_address(text: &str) -> Result<ListenAddress, Diagnostic> {
+    text.parse().map_err(|why| failure!("it {why}; write it as 127.0.0.1:8009, [::1]:8009 or *:8009"))
 }
 
 impl Proxy {
     fn settings(&self) -> Result<Settings> {
         match (self.leader_port.0, self.follower_port.0) {
             (None, None) => {
-                bail!("both ports are off\nHINT:  Set --leader-port or --follower-port to a port.")
+                return Err(
+                    failed("both ports are off").hint("Set --leader-port or --follower-port to a port.")
+                );
             }
-            (Some(leader), Some(follower)) if leader == follower => bail!(
-                "--leader-port and --follower-port are both {leader}\nHINT:  Choose another port for one of them, or off."
-            ),
+            (Some(leader), Some(follower)) if leader == follower => {
+                return Err(failed(format!("--leader-port and --follower-port are both {leader}"))
+                    .hint("Choose another port for one of them, or off."));
+            }
             _ => {}
         }
         if self.nodes.len() > MAX_NODES {

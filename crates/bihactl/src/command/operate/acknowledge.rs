@@ -5,7 +5,7 @@ use clap::Args;
 
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{describe, health};
 use crate::{report, ui};
 
@@ -36,8 +36,8 @@ pub fn run(args: &Acknowledge) -> Result<()> {
     let mut client =
         connect::login(&args.connect)?.connect().map_err(|error| connect::explain(&args.connect, error))?;
     if !health::is_supported(&mut client)? {
-        return Err(refused(
-            "this user cannot call biha.problems() on this server\nHINT:  Use -D on a member's machine. After an upgrade of biha, in \
+        return Err(refused("this user cannot call biha.problems() on this server").hint(
+            "Use -D on a member's machine. After an upgrade of biha, in \
              biha_db on the leader: ALTER EXTENSION biha UPDATE",
         ));
     }
@@ -46,8 +46,8 @@ pub fn run(args: &Acknowledge) -> Result<()> {
         _ if has_subjects => client.query("SELECT detail FROM biha.acknowledge($1)", &[&args.subject]),
         None => client.query("SELECT detail FROM biha.acknowledge_lost_commits()", &[]),
         Some(_) => {
-            return Err(refused(
-                "this server cannot acknowledge a single subject\nHINT:  Upgrade biha on all nodes. Then, in biha_db on the leader: ALTER \
+            return Err(refused("this server cannot acknowledge a single subject").hint(
+                "Upgrade biha on all nodes. Then, in biha_db on the leader: ALTER \
                  EXTENSION biha UPDATE",
             ));
         }

@@ -9,7 +9,7 @@ use clap::Args;
 use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::parse::OnOff;
 use crate::sql::{Client, SqlError, describe};
 use crate::{hint, report, ui};
@@ -58,8 +58,8 @@ pub fn run(args: &Encryption) -> Result<()> {
         Ok(_) => {}
         Err(SqlError::Interrupted) => bail!("interrupted: repeat the command to complete the change"),
         Err(e) if e.code() == Some(&SqlState::UNDEFINED_FUNCTION) => {
-            return Err(refused(
-                "this cluster does not have the function biha.set_encryption()\nHINT:  Update biha on every node and restart them, \
+            return Err(refused("this cluster does not have the function biha.set_encryption()").hint(
+                "Update biha on every node and restart them, \
                  then on the leader, in database biha_db: ALTER EXTENSION biha UPDATE",
             ));
         }
@@ -75,10 +75,8 @@ pub fn run(args: &Encryption) -> Result<()> {
         return Ok(());
     }
     if after == State::Offer.name() {
-        return Err(refused(
-            "encryption is no longer required, but the servers still offer it for a node that could not be queried\nHINT:  Repeat \
-             this when all nodes are running.",
-        ));
+        return Err(refused("encryption is no longer required, but the servers still offer it for a node that could not be queried").hint("Repeat \
+             this when all nodes are running."));
     }
     ui::result(match args.state {
         OnOff::On => "encryption is on: replication and copies use TLS, and the nodes verify each other",

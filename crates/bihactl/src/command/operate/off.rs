@@ -23,7 +23,7 @@ use crate::local_server::{LocalServer, debian, service};
 use crate::node_files::NodeFiles;
 use crate::ops::plain_member::{QUERY_TIMEOUT, Seen, ask};
 use crate::ops::plain_server::{self, STANDBY_NAMES, Tls};
-use crate::outcome::refused;
+use crate::outcome::{Advice, failed, refused};
 use crate::secret::ConnectionString;
 use crate::sql::{ClusterView, Login, describe, read_view};
 use crate::tools::{plain_command, run_through};
@@ -107,8 +107,8 @@ impl<'a> Place<'a> {
             .as_ref()
             .is_some_and(|server| server.pid == 1 || service::is_child_of_bihactl_run(server.pid))
         {
-            return Err(refused(
-                "this container, or \"bihactl run\", ends with the server\nHINT:  Stop the container, run this in another one \
+            return Err(refused("this container, or \"bihactl run\", ends with the server").hint(
+                "Stop the container, run this in another one \
                  with the same volume, and start the first one again.",
             ));
         }
@@ -231,11 +231,12 @@ impl<'a> Place<'a> {
         command.arg("-o").arg(options.join(" "));
         let started = run_through(&mut command);
         if started.is_err() && self.runs()? {
-            bail!(
-                "the server is still starting after {} s\nHINT:  Repeat this command when the log \"{}\" shows that it is ready.",
-                limit.as_secs(),
-                self.log().display()
-            );
+            return Err(failed(format!("the server is still starting after {} s", limit.as_secs())).hint(
+                format!(
+                    "Repeat this command when the log \"{}\" shows that it is ready.",
+                    self.log().display()
+                ),
+            ));
         }
         started.map(drop).with_context(|| {
             format!("the server did not start; its log \"{}\" shows why", self.log().display())
@@ -353,7 +354,8 @@ pub fn off(args: &OffOn) -> Result<()> {
 fn check_result(place: &Place<'_>) -> Result<()> {
     let mut client = place.login()?.connect()?;
     if client.query_one("SELECT pg_is_in_recovery()", &[])?.get(0) {
-        bail!("something else has started the server meanwhile, as a standby\nHINT:  Repeat this command.");
+        return Err(failed("something else has started the server meanwhile, as a standby")
+            .hint("Repeat this command."));
     }
     client
         .batch_execute("SELECT pg_current_xact_id()")
@@ -363,12 +365,12 @@ fn check_result(place: &Place<'_>) -> Result<()> {
     })?;
     report::set("obstacles", obstacles.clone());
     if !obstacles.is_empty() {
-        return Err(refused(format!(
-            "the server runs as plain PostgreSQL, BUT {}\nHINT:  Correct the configuration, reload it, and repeat this \
+        return Err(refused(format!("the server runs as plain PostgreSQL, BUT {}", obstacles.join("; ")))
+            .hint(format!(
+                "Correct the configuration, reload it, and repeat this \
              command. To turn biha on again: {}",
-            obstacles.join("; "),
-            bihactl("on")
-        )));
+                bihactl("on")
+            )));
     }
     ui::result(&format!(
         "the server accepts writes as plain PostgreSQL. To turn biha on again: {}",
@@ -433,12 +435,13 @@ fn begin_service_mode(place: &Place<'_>, undo: &mut Undo) -> Result<()> {
     }
     files::edit(&place.dir.file(SERVICE_MODE), b"", 0o600, undo)?;
     client.execute("SELECT biha.service_mode(true, true)", &[]).map_err(|error| {
-        refused(format!(
-            "the other nodes cannot be prevented from taking over: {}\nHINT:  First run \"{}\" on their \
+        refused(format!("the other nodes cannot be prevented from taking over: {}", describe(&error))).hint(
+            format!(
+                "First run \"{}\" on their \
              machines, which keeps them down.",
-            describe(&error),
-            bihactl("off").elsewhere()
-        ))
+                bihactl("off").elsewhere()
+            ),
+        )
     })?;
     undo.push(format!("end service mode ({})", bihactl("service-mode off")), move || {
         login.connect()?.execute("SELECT biha.service_mode(false)", &[])?;
@@ -488,7 +491,7 @@ pub fn on(args: &OffOn) -> Result<()> {
         // If another node leads, this one may be rewound at once, and its connections end.
         let mut client = place.login()?.at(&leader.host, leader.port).connect()?;
         let ended = client.execute("SELECT biha.service_mode(false)", &[]);
-        ended.map_err(|error| refused(format!("{}\nHINT:  Repeat this command.", describe(&error))))?;
+        ended.map_err(|error| refused(describe(&error).to_string()).hint("Repeat this command."))?;
     }
     plain_server::remove_certificate(&place.server)?;
     for file in [SERVICE_MODE, KEPT] {
@@ -512,8 +515,9 @@ fn back_as_leader(place: &Place<'_>, others: &[(NodeId, Seen)]) -> Result<String
     if !place.args.discard {
         return Err(refused(format!(
             "node {leader} leads now: what this server has written since \"bihactl off\" would be \
-             discarded\nHINT:  Save it first. To continue without it, use --discard."
-        )));
+             discarded"
+        ))
+        .hint("Save it first. To continue without it, use --discard."));
     }
     Ok(format!(
         "node {leader} leads now: WHAT THIS SERVER HAS WRITTEN since \"bihactl off\" IS DISCARDED. The \
@@ -525,9 +529,9 @@ fn back_as_follower(place: &Place<'_>, others: &[(NodeId, Seen)]) -> Result<Stri
     if let Some((id, _)) = others.iter().find(|(_, seen)| matches!(seen, Seen::Plain)) {
         return Err(refused(format!(
             "node {id} is running without biha: what it has written would be lost if the other nodes \
-             elected a leader now\nHINT:  Run \"{}\" there first.",
-            bihactl("on").elsewhere()
-        )));
+             elected a leader now"
+        ))
+        .hint(format!("Run \"{}\" there first.", bihactl("on").elsewhere())));
     }
     let silent = others.iter().filter(|(_, seen)| matches!(seen, Seen::Silent)).map(|(id, _)| id.to_string());
     let silent: Vec<_> = silent.collect();
@@ -555,8 +559,8 @@ fn wait_for_leader(place: &Place<'_>) -> Result<ClusterView> {
         }
         interrupt::pause(POLL_INTERVAL)?;
     }
-    Err(refused(format!(
-        "the server runs with biha, but there is no leader yet\nHINT:  Too few nodes may be running. \
+    Err(refused("the server runs with biha, but there is no leader yet").hint(format!(
+        "Too few nodes may be running. \
          Run \"{}\" on the other machines, then repeat this command here.",
         bihactl("on").elsewhere()
     )))

@@ -8,7 +8,7 @@ use clap::Args;
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
 use crate::ops::member;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::is_loss;
 use crate::{interrupt, prompt, report, ui};
 
@@ -57,7 +57,9 @@ pub fn run(args: &Reclone) -> Result<()> {
     let (end, history) = (Instant::now() + SHUTDOWN_TIMEOUT, bihactl("history"));
     while !client.batch_execute("SELECT").is_err_and(|error| is_loss(&error)) {
         if Instant::now() > end {
-            return Err(refused(format!("node {id} has not stopped\nHINT:  For the reason, run: {history}")));
+            return Err(
+                refused(format!("node {id} has not stopped")).hint(format!("For the reason, run: {history}"))
+            );
         }
         interrupt::pause(POLL_INTERVAL).context("the re-clone was not canceled")?;
     }

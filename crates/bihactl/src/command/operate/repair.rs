@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use biha_core::protocol_texts::NOT_DAMAGED;
+use biha_core::{Diagnostic, failure};
 use clap::Args;
 use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Client, Login, NodeView, SqlError, describe};
 use crate::{interrupt, prompt, report, ui};
 
@@ -106,8 +107,8 @@ fn ask_all(login: &Login, members: &[&NodeView], scan: bool) -> Found {
     let answers = thread::scope(|scope| {
         let asked: Vec<_> =
             members.iter().map(|node| (node.id, scope.spawn(move || ask(login, node, scan)))).collect();
-        let joined = |thread: thread::ScopedJoinHandle<'_, Result<_, String>>| {
-            thread.join().unwrap_or_else(|_| Err("it could not be queried".to_owned()))
+        let joined = |thread: thread::ScopedJoinHandle<'_, Result<_, Diagnostic>>| {
+            thread.join().unwrap_or_else(|_| Err("it could not be queried".into()))
         };
         asked.into_iter().map(|(id, thread)| (id, joined(thread))).collect::<Vec<_>>()
     });
@@ -115,7 +116,7 @@ fn ask_all(login: &Login, members: &[&NodeView], scan: bool) -> Found {
     let mut silent = Vec::new();
     for (id, answer) in answers {
         match answer {
-            Err(why) => silent.push((id, why)),
+            Err(why) => silent.push((id, why.to_string())),
             Ok(found) => {
                 for (page, damage) in found {
                     damaged.entry(page).or_default().insert(id, damage);
@@ -126,21 +127,19 @@ fn ask_all(login: &Login, members: &[&NodeView], scan: bool) -> Found {
     (damaged, silent)
 }
 
-fn ask(login: &Login, node: &NodeView, scan: bool) -> Result<Vec<(Page, String)>, String> {
+fn ask(login: &Login, node: &NodeView, scan: bool) -> Result<Vec<(Page, String)>, Diagnostic> {
     const FIND: &str = "SELECT path, block, damage FROM biha.damaged_blocks($1)";
     if !node.online {
-        return Err("it is not online".to_owned());
+        return Err("it is not online".into());
     }
-    let mut client = login.at(&node.host, node.port).connect().map_err(|e| format!("{e:#}"))?;
+    let mut client = login.at(&node.host, node.port).connect().map_err(|e| failure!("{e:#}"))?;
     if scan {
         client.set_timeout(SCAN_TIMEOUT).map_err(|e| describe(&e))?;
         client.show_progress_of(node.id).map_err(|e| describe(&e))?;
     }
     let rows = client.query(FIND, &[&scan]).map_err(|e| match e.code() {
-        Some(&SqlState::UNDEFINED_FUNCTION) => "its biha is older than 0.3.0, or the extension was not updated\n\
-             HINT:  Install this version on all nodes, and run \"ALTER EXTENSION biha UPDATE\" in biha_db on the leader."
-            .to_owned(),
-        _ => describe(&e),
+        Some(&SqlState::UNDEFINED_FUNCTION) => Diagnostic::new("its biha is older than 0.3.0, or the extension was not updated").hint("Install this version on all nodes, and run \"ALTER EXTENSION biha UPDATE\" in biha_db on the leader."),
+        _ => describe(&e).into(),
     })?;
     Ok(rows.iter().map(|row| ((row.get(0), row.get(1)), row.get(2))).collect())
 }

@@ -12,7 +12,7 @@ use crate::connect::{self, Connect};
 use crate::hint::{Placeholder, bihactl};
 use crate::ops::schedule::When;
 use crate::ops::switchover;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{
     Client, ClusterView, Configuration, Login, NodeView, Scheduled, SqlError, describe, health, is_loss,
     require_leader,
@@ -121,9 +121,10 @@ pub fn run(args: &Restart) -> Result<()> {
             Restarted::NotKnown if args.rolling && done == 0 => return rolling.lead_in_turn(&view),
             Restarted::NotKnown => {
                 return Err(refused(format!(
-                    "the cluster's biha is too old to restart node {} from here\nHINT:  Restart it on its machine.",
+                    "the cluster's biha is too old to restart node {} from here",
                     node.id
-                )));
+                ))
+                .hint("Restart it on its machine."));
             }
         }
     }
@@ -140,11 +141,8 @@ fn refuse_beside_scheduled(mut leader: Client) -> Result<()> {
     let is_in_the_way = |job: &Scheduled| job.is_running && job.task.operation() == Operation::Restart;
     match Scheduled::read(&mut leader)?.into_iter().find(is_in_the_way) {
         None => Ok(()),
-        Some(job) => Err(refused(format!(
-            "{}\nHINT:  Wait for it, or cancel it: {}",
-            job.describe(),
-            bihactl("restart --cancel")
-        ))),
+        Some(job) => Err(refused(job.describe().to_string())
+            .hint(format!("Wait for it, or cancel it: {}", bihactl("restart --cancel")))),
     }
 }
 
@@ -164,26 +162,29 @@ fn followers(view: &ClusterView, id: Option<u32>) -> Result<Vec<&NodeView>> {
         let node = node.ok_or_else(|| refused(format!("node {id} is not a member of the cluster")))?;
         return match follows(node) {
             true => Ok(vec![node]),
-            false if Some(node.id) == view.leader => Err(refused(format!(
-                "node {id} is the leader\nHINT:  To make another node the leader and restart this one: {}",
-                bihactl("switchover")
-            ))),
+            false if Some(node.id) == view.leader => Err(refused(format!("node {id} is the leader")).hint(
+                format!("To make another node the leader and restart this one: {}", bihactl("switchover")),
+            )),
             false => Err(refused(format!("node {id} is not a running follower; see: {}", bihactl("status")))),
         };
     }
     if let Some(node) = others().find(|node| !follows(node) || node.lag.is_none() && node.receives_wal()) {
         return Err(refused(format!(
-            "node {} does not follow the leader now; see: {}\nHINT:  Wait for it, or remove it from the cluster. \
-             A single follower is restarted with --id.",
+            "node {} does not follow the leader now; see: {}",
             node.id,
             bihactl("status")
-        )));
+        ))
+        .hint(
+            "Wait for it, or remove it from the cluster. \
+             A single follower is restarted with --id.",
+        ));
     }
     if others().next().is_none() {
-        return Err(refused(
-            "the cluster has one node only, which cannot be restarted without downtime\nHINT:  Restart \
+        return Err(refused("the cluster has one node only, which cannot be restarted without downtime")
+            .hint(
+                "Restart \
              its server as usual, with pg_ctl or systemctl.",
-        ));
+            ));
     }
     Ok(others().collect())
 }
@@ -214,9 +215,9 @@ fn check_writes_continue(view: &ClusterView, followers: &[&NodeView]) -> Result<
         let receivers = running.iter().filter(|other| other.has_wal && !other.is_leader).count();
         if matches!(shortfall, Shortfall::Votes(..) | Shortfall::Nodes(..)) || receivers < needs.sync_standbys
         {
-            return Err(refused(format!(
-                "{text}\nHINT:  That takes a few seconds. To accept it, add --allow-pause."
-            )));
+            return Err(
+                refused(text.to_string()).hint("That takes a few seconds. To accept it, add --allow-pause.")
+            );
         }
         warnings.push(text);
     }
@@ -294,12 +295,13 @@ impl Rolling<'_> {
             }
             interrupt::pause(5 * POLL_INTERVAL)?;
         };
-        Err(refused(format!(
-            "node {} has failed the test after its restart: {reason}\nHINT:  No further server was restarted. Before you repeat \
+        Err(refused(format!("node {} has failed the test after its restart: {reason}", node.id)).hint(
+            format!(
+                "No further server was restarted. Before you repeat \
              the command, correct the setting, or run: {}",
-            node.id,
-            bihactl("settings rollback").arg(Placeholder::Version)
-        )))
+                bihactl("settings rollback").arg(Placeholder::Version)
+            ),
+        ))
     }
 
     /// Those of these nodes on which a setting waits for a restart.
@@ -325,7 +327,7 @@ impl Rolling<'_> {
         client.set_timeout(TRIAL_START_TIMEOUT)?;
         match client.query_one(sql, &[])?.get::<_, Option<String>>(0) {
             None => Ok(()),
-            Some(why) => Err(refused(format!("node {}: {why}\nHINT:  Nothing was restarted.", node.id))),
+            Some(why) => Err(refused(format!("node {}: {why}", node.id)).hint("Nothing was restarted.")),
         }
     }
 
@@ -377,11 +379,14 @@ impl Rolling<'_> {
             interrupt::pause(POLL_INTERVAL).context("the servers that were not restarted yet still run")?;
         }
         Err(refused(format!(
-            "node {} does not follow node {} after {} s: {last}\nHINT:  Nothing else was restarted. Look at the log of node {}; \
-             when it follows again, repeat the command.",
+            "node {} does not follow node {} after {} s: {last}",
             node.id,
             leader.id,
-            self.timeout.as_secs(),
+            self.timeout.as_secs()
+        ))
+        .hint(format!(
+            "Nothing else was restarted. Look at the log of node {}; \
+             when it follows again, repeat the command.",
             node.id
         )))
     }
@@ -446,9 +451,13 @@ impl Rolling<'_> {
         let others = || view.nodes.iter().filter(|node| node.id != old.id);
         if let Some(node) = others().find(|node| !node.can_be_leader) {
             return Err(refused(format!(
-                "this cluster's biha restarts a node only by a switchover, and node {} may not lead\nHINT:  Restart it on its \
+                "this cluster's biha restarts a node only by a switchover, and node {} may not lead",
+                node.id
+            ))
+            .hint(format!(
+                "Restart it on its \
                  machine, or let it lead for a moment: SELECT biha.set_can_be_leader({}, true).",
-                node.id, node.id
+                node.id
             )));
         }
         ui::say("this cluster's biha restarts a node only by a switchover: each node leads for a moment");

@@ -11,7 +11,7 @@ use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::hint::{self, bihactl};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Client, Login, SqlError, describe, find_leader, is_loss, read_rotation};
 use crate::{interrupt, report, ui};
 
@@ -66,10 +66,8 @@ pub fn run(args: &Rotate) -> Result<()> {
         .with_context(|| format!("the rotation continues ({} shows its progress)", bihactl("status")))?;
     report::set("waiting_for", unfinished.as_ref().map_or(&[][..], |rotation| &rotation.waiting_for));
     if let Some(rotation) = unfinished {
-        return Err(refused(format!(
-            "timed out: {rotation}\nHINT:  {}",
-            hint::with_route(&rotation.advice())
-        )));
+        return Err(refused(format!("timed out: {rotation}"))
+            .hint(format!("{}", hint::with_route(&rotation.advice()))));
     }
     ui::result(&format!("the rotation of {noun} is finished"));
     if args.secret != Secret::Certificates {
@@ -86,10 +84,12 @@ fn begin(leader: &mut Client, secret: Secret, force: bool) -> Result<bool> {
             Ok(true)
         }
         Ok(false) => Ok(false),
-        Err(e) if e.code() == Some(&SqlState::UNDEFINED_FUNCTION) => Err(refused(
-            "this cluster does not support the rotation of secrets yet\nHINT:  Update biha on every node and restart them, then on \
+        Err(e) if e.code() == Some(&SqlState::UNDEFINED_FUNCTION) => {
+            Err(refused("this cluster does not support the rotation of secrets yet").hint(
+                "Update biha on every node and restart them, then on \
              the leader, in database biha_db: ALTER EXTENSION biha UPDATE",
-        )),
+            ))
+        }
         Err(e) if is_loss(&e) || matches!(e, SqlError::Interrupted) => {
             report::record_change();
             Err(e).context("the rotation may or may not have begun: repeat the command")

@@ -9,7 +9,7 @@ use tokio_postgres::error::SqlState;
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
 use crate::ops::plain_member;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::parse::OnOff;
 use crate::sql::{Client, Login, SqlError, describe, read_view};
 use crate::{render, report, ui};
@@ -48,11 +48,8 @@ pub fn run(args: &ServiceMode) -> Result<()> {
         && !view.writable()
         && let Some(node) = plain_member::find(&view, &login)
     {
-        return Err(refused(format!(
-            "node {} accepts writes without biha\nHINT:  {}",
-            node.id,
-            render::way_back(node.id)
-        )));
+        return Err(refused(format!("node {} accepts writes without biha", node.id))
+            .hint(render::way_back(node.id).to_string()));
     }
     // The call is made even if it should change nothing, because only its success confirms the setting.
     let call = if is_on(&mut client, &login) == Some(on) { Client::execute } else { Client::change };
@@ -62,8 +59,8 @@ pub fn run(args: &ServiceMode) -> Result<()> {
             bail!("interrupted. To see whether the change was made: {}", bihactl("status"))
         }
         Err(e) if e.code() == Some(&SqlState::UNDEFINED_FUNCTION) => {
-            return Err(refused(
-                "this cluster does not have the function biha.service_mode()\nHINT:  Update biha on every node and restart them, \
+            return Err(refused("this cluster does not have the function biha.service_mode()").hint(
+                "Update biha on every node and restart them, \
                  then on the leader, in database biha_db: ALTER EXTENSION biha UPDATE",
             ));
         }

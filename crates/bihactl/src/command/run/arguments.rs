@@ -3,10 +3,11 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 
 use super::environment::Environment;
 use crate::local_server::arguments::Arguments;
+use crate::outcome::{Advice, failed};
 use crate::ui;
 
 /// With these options `postgres` prints something, and needs no data directory.
@@ -32,11 +33,9 @@ pub fn read(words: &[String], environment: &Environment) -> Result<Arguments> {
         if !file.starts_with(&environment.pgdata)
             && let Err(error) = biha_io::read_user_file(&file)
         {
-            bail!(
-                "could not read {name} \"{}\": {error}\nHINT:  Mount the file there, readable by user {}.",
-                file.display(),
-                rustix::process::geteuid().as_raw()
-            );
+            return Err(failed(format!("could not read {name} \"{}\": {error}", file.display())).hint(
+                format!("Mount the file there, readable by user {}.", rustix::process::geteuid().as_raw()),
+            ));
         }
     }
     Ok(arguments)
@@ -48,26 +47,28 @@ fn check_identity(arguments: &mut Arguments, pgdata: &Path, port: u16) -> Result
         path == pgdata || fs::canonicalize(path).is_ok_and(|real| fs::canonicalize(pgdata).ok() == Some(real))
     };
     if let Some(value) = arguments.take("port").filter(|value| value.trim().parse() != Ok(port)) {
-        bail!(
-            "port {value} is not allowed on the command line: this node has port {port}\nHINT:  Give the port in \
+        return Err(failed(format!(
+            "port {value} is not allowed on the command line: this node has port {port}"
+        ))
+        .hint(format!(
+            "Give the port in \
                  BIHA_NODES, as in db1:{value}, or set PGPORT."
-        );
+        )));
     }
     if let Some(value) = arguments.take("data_directory").filter(|value| !is_pgdata(value.as_ref())) {
-        bail!("data directory \"{value}\" is not allowed on the command line\nHINT:  Set PGDATA instead.");
+        return Err(failed(format!("data directory \"{value}\" is not allowed on the command line"))
+            .hint("Set PGDATA instead."));
     }
     for name in ["biha.id", "biha.port", "biha.host"] {
         if arguments.get(name).is_some() {
-            bail!(
-                "{name} is not allowed on the command line\nHINT:  BIHA_NODES and BIHA_NODE_ID determine it."
-            );
+            return Err(failed(format!("{name} is not allowed on the command line"))
+                .hint("BIHA_NODES and BIHA_NODE_ID determine it."));
         }
     }
     for name in ["primary_conninfo", "primary_slot_name"] {
         if arguments.take(name).is_some_and(|value| !value.is_empty()) {
-            bail!(
-                "{name} is not allowed on the command line\nHINT:  Remove it: biha sets it for each leader."
-            );
+            return Err(failed(format!("{name} is not allowed on the command line"))
+                .hint("Remove it: biha sets it for each leader."));
         }
     }
     Ok(())

@@ -20,7 +20,7 @@ use crate::directory_state::DirectoryState;
 use crate::hint::{self, bihactl};
 use crate::local_server::LocalServer;
 use crate::local_server::arguments::Arguments;
-use crate::outcome::refused;
+use crate::outcome::{Advice, failed, refused};
 use crate::{files, ui};
 
 /// The generated file. It lies in pg_biha, so that a new node does not inherit it.
@@ -62,11 +62,14 @@ pub fn effective(server: &LocalServer, arguments: &Arguments, name: &str) -> Res
 pub fn check_data_directory(server: &LocalServer, arguments: &Arguments) -> Result<()> {
     let found = effective(server, arguments, "data_directory")?;
     if !is_same_file(found.as_ref(), &server.pgdata) {
-        bail!(
-            "the configuration files set data_directory to \"{found}\", but PGDATA is \"{}\"\nHINT:  Remove the setting, or \
-             set PGDATA to that directory.",
+        return Err(failed(format!(
+            "the configuration files set data_directory to \"{found}\", but PGDATA is \"{}\"",
             server.pgdata.display()
-        );
+        ))
+        .hint(
+            "Remove the setting, or \
+             set PGDATA to that directory.",
+        ));
     }
     Ok(())
 }
@@ -197,12 +200,17 @@ impl Configuration {
     fn check_member_files(&self) -> Result<()> {
         let mut needed = [BIHA_CONF_FILE, paths::CONF].into_iter().map(|name| self.server.pgdata.join(name));
         match needed.find(|file| !file.exists()) {
-            Some(file) => bail!(
-                "\"{}\" is missing, so the server would run without biha\nHINT:  If the cluster still runs, empty this volume, \
+            Some(file) => {
+                return Err(failed(format!(
+                    "\"{}\" is missing, so the server would run without biha",
+                    file.display()
+                ))
+                .hint(format!(
+                    "If the cluster still runs, empty this volume, \
                  and the node joins again. To make a new cluster of this data: {}",
-                file.display(),
-                hint::first_node("clone", &self.server.pgdata)
-            ),
+                    hint::first_node("clone", &self.server.pgdata)
+                )));
+            }
             None => Ok(()),
         }
     }
@@ -267,10 +275,10 @@ impl Configuration {
         let problem = format!("\"{}\" does not include {BIHA_CONF_FILE}", file.display());
         let text = files::read(&file)?.with_context(|| format!("\"{}\" does not exist", file.display()))?;
         if let Some(reason) = files::why_not_writable(&file) {
-            return Err(refused(format!(
-                "{problem}, and cannot be changed: {reason}\nHINT:  The server would run without biha. Mount the file outside \
-                 of the data directory, and name it with -c config_file=FILE."
-            )));
+            return Err(refused(format!("{problem}, and cannot be changed: {reason}")).hint(
+                "The server would run without biha. Mount the file outside \
+                 of the data directory, and name it with -c config_file=FILE.",
+            ));
         }
         files::replace(&file, &insert_include(&text, &self.server.include_path(BIHA_CONF_FILE)), 0o600)?;
         ui::say(&format!("{problem}: added the line again"));
@@ -292,19 +300,19 @@ impl Configuration {
             }
             if !lists_biha(&self.setting(LIBRARIES)?) {
                 return Err(refused(format!(
-                    "the server would run without biha: {LIBRARIES} is '{list}' ({})\nHINT:  Set it to '{wanted}' there.",
+                    "the server would run without biha: {LIBRARIES} is '{list}' ({})",
                     line.as_ref().map_or_else(|| BIHA_CONF_FILE.to_owned(), place)
-                )));
+                ))
+                .hint(format!("Set it to '{wanted}' there.")));
             }
         }
         let own = self.node_conf()?;
         let id = own.get("biha.id").with_context(|| format!("{BIHA_CONF_FILE} does not set biha.id"))?;
         match last("biha.id")? {
-            Some(line) if line.value != id => Err(refused(format!(
-                "biha.id is '{}' ({}), but this is node {id}\nHINT:  Remove that line.",
-                line.value,
-                place(&line)
-            ))),
+            Some(line) if line.value != id => {
+                Err(refused(format!("biha.id is '{}' ({}), but this is node {id}", line.value, place(&line)))
+                    .hint("Remove that line."))
+            }
             _ => Ok(()),
         }
     }

@@ -4,11 +4,12 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
-use biha_core::{is_valid_site, not_a_site};
+use biha_core::{failure, is_valid_site, not_a_site};
 use biha_io::ListenAddress;
 use biha_io::secret_text::SecretText;
 
 use crate::hint;
+use crate::outcome::{Advice, failed};
 use crate::sql::os_user;
 
 const PASSWORD: &str = "POSTGRES_PASSWORD";
@@ -111,18 +112,16 @@ impl Environment {
                 format!("BIHA_NODE_ID is \"{text}\": it must be this node's number, starting at 1")
             })?,
             None => number(hostname, &nodes).with_context(|| {
-                format!(
-                    "it is not known which node this is: \"{hostname}\" is not in BIHA_NODES, and does not end with a hyphen and a \
-                     number\nHINT:  Set BIHA_NODE_ID: 1 is the first name in BIHA_NODES, 2 the second."
-                )
+                failure!("it is not known which node this is: \"{hostname}\" is not in BIHA_NODES, and does not end with a hyphen and a \
+                     number").hint("Set BIHA_NODE_ID: 1 is the first name in BIHA_NODES, 2 the second.")
             })?,
         };
         if id as usize > nodes.len() {
-            bail!(
-                "this is node {id}, but BIHA_NODES names only {}\nHINT:  Name all nodes, in the order of their numbers, and the \
+            return Err(failed(format!("this is node {id}, but BIHA_NODES names only {}", nodes.len()))
+                .hint(
+                    "Name all nodes, in the order of their numbers, and the \
                  same ones on each node.",
-                nodes.len()
-            );
+                ));
         }
         let user = setting(&variable, "POSTGRES_USER")?.unwrap_or_else(|| "postgres".to_owned());
         let http_listen = variable("BIHA_HTTP_LISTEN").unwrap_or_else(|| HTTP.to_owned());
@@ -150,10 +149,8 @@ impl Environment {
             host_auth_method: setting(&variable, "POSTGRES_HOST_AUTH_METHOD")?,
             scripts: variable("BIHA_INITDB_DIR").unwrap_or_else(|| SCRIPTS.to_owned()).into(),
             http_listen: http_listen.parse().map_err(|why| {
-                anyhow::anyhow!(
-                    "BIHA_HTTP_LISTEN is \"{http_listen}\", which {why}\nHINT:  {}",
-                    ListenAddress::EXAMPLES
-                )
+                failed(format!("BIHA_HTTP_LISTEN is \"{http_listen}\", which {why}"))
+                    .hint(ListenAddress::EXAMPLES.to_string())
             })?,
             leader_port: port("BIHA_LEADER_PORT", LEADER_PORT)?,
             follower_port: port("BIHA_FOLLOWER_PORT", FOLLOWER_PORT)?,
@@ -170,9 +167,10 @@ impl Environment {
             durability: variable("BIHA_DURABILITY")
                 .map(|text| match crate::parse::durability(&text) {
                     Ok(_) => Ok(text),
-                    Err(why) => bail!(
-                        "BIHA_DURABILITY is \"{text}\": {why}\nHINT:  For example: node, or node,continue."
-                    ),
+                    Err(why) => {
+                        return Err(failed(format!("BIHA_DURABILITY is \"{text}\": {why}"))
+                            .hint("For example: node, or node,continue."));
+                    }
                 })
                 .transpose()?,
             encryption: switch("BIHA_ENCRYPTION", true)?,
@@ -223,11 +221,13 @@ impl Environment {
     /// The superuser's password. A node can be made without one only if clients need none.
     pub fn needed_password(&self) -> Result<&str> {
         let is_trusted = self.host_auth_method.as_deref() == Some("trust");
-        self.password.as_deref().or(is_trusted.then_some("")).context(
-            "POSTGRES_PASSWORD is not set, and the data directory is empty\nHINT:  Set it, or \
+        self.password.as_deref().or(is_trusted.then_some("")).ok_or_else(|| {
+            failed("POSTGRES_PASSWORD is not set, and the data directory is empty").hint(
+                "Set it, or \
              POSTGRES_PASSWORD_FILE, to the same value on each node. It becomes the superuser's \
              password, and the nodes use it to join the cluster.",
-        )
+            )
+        })
     }
 
     /// May the user of the operating system log in as the superuser over the socket without more ado?

@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
 use biha_io::quote::identifier;
 use biha_io::secret_text::SecretText;
 
@@ -23,6 +23,8 @@ use crate::local_server::LocalServer;
 use crate::local_server::arguments::Arguments;
 use crate::local_server::temporary::{PrivateServer, Purpose};
 use crate::ops::setup::init;
+use crate::outcome::Advice;
+use crate::outcome::failed;
 use crate::sql::{Login, MEMBER_USER, describe, superuser_session};
 use crate::steps::{self, staging};
 use crate::tools::Tools;
@@ -58,17 +60,18 @@ pub fn make(environment: &Environment, arguments: &Arguments, tools: &Tools) -> 
 /// Refuses values that would go into the new data directory, where correcting the variable would have no effect.
 fn check_variables(environment: &Environment) -> Result<()> {
     if environment.user == MEMBER_USER {
-        bail!(
-            "POSTGRES_USER is \"{MEMBER_USER}\", which is the role of the cluster's members\nHINT:  Choose another name."
-        );
+        return Err(failed(format!(
+            "POSTGRES_USER is \"{MEMBER_USER}\", which is the role of the cluster's members"
+        ))
+        .hint("Choose another name."));
     }
     // Options may follow the method.
     let method = environment.host_auth_method.as_deref().and_then(|text| text.split_whitespace().next());
     if let Some(method) = method.filter(|method| !HOST_METHODS.contains(method)) {
-        bail!(
-            "POSTGRES_HOST_AUTH_METHOD is \"{method}\", which is no authentication method for \"host\" rules\nHINT:  Use one of: {}.",
-            HOST_METHODS.join(", ")
-        );
+        return Err(failed(format!(
+            "POSTGRES_HOST_AUTH_METHOD is \"{method}\", which is no authentication method for \"host\" rules"
+        ))
+        .hint(format!("Use one of: {}.", HOST_METHODS.join(", "))));
     }
     Ok(())
 }
@@ -213,10 +216,14 @@ fn fill(
 }
 
 fn create_database(login: &Login, name: &str) -> Result<()> {
-    let failed = |error| anyhow!("could not create database \"{name}\": {}", describe(&error));
+    let not_created = |error| anyhow!("could not create database \"{name}\": {}", describe(&error));
     let mut session = superuser_session(login)?;
-    if session.query_opt("SELECT FROM pg_database WHERE datname = $1", &[&name]).map_err(failed)?.is_none() {
-        session.batch_execute(&format!("CREATE DATABASE {}", identifier(name))).map_err(failed)?;
+    if session
+        .query_opt("SELECT FROM pg_database WHERE datname = $1", &[&name])
+        .map_err(not_created)?
+        .is_none()
+    {
+        session.batch_execute(&format!("CREATE DATABASE {}", identifier(name))).map_err(not_created)?;
     }
     Ok(())
 }

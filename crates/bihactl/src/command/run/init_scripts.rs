@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail};
 
 use super::environment::Environment;
 use crate::interrupt;
+use crate::outcome::{Advice, failed};
 use crate::tools::{Show, Tools, run_supervised};
 
 /// A script that is not executable is sourced, and may set variables for the next ones. So one shell runs them all.
@@ -77,10 +78,13 @@ impl InitScripts {
             begun = String::from_utf8_lossy(&names).split_terminator('\0').map(str::to_owned).collect();
             let current = begun[finished.min(begun.len())..].iter().rfind(|name| !name.is_empty());
             match (result, current) {
-                (Err(error), Some(script)) => bail!(
-                    "init script \"{script}\" failed: {}\nHINT:  No cluster was created. The next start runs all scripts again.",
-                    format!("{error:#}").trim_end()
-                ),
+                (Err(error), Some(script)) => {
+                    return Err(failed(format!(
+                        "init script \"{script}\" failed: {}",
+                        format!("{error:#}").trim_end()
+                    ))
+                    .hint("No cluster was created. The next start runs all scripts again."));
+                }
                 (Err(error), None) => return Err(error),
                 (Ok(_), _) if begun.len() <= finished => bail!("bash did not run the init scripts"),
                 (Ok(_), _) => {}

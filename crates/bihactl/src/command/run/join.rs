@@ -5,6 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
+use biha_core::{Diagnostic, failure};
 
 use super::discovery::find_cluster;
 use super::environment::Environment;
@@ -12,7 +13,7 @@ use super::no_data::{Key, NoData, has_no_data};
 use super::{first_node, volume};
 use crate::local_server::arguments::Arguments;
 use crate::ops::setup::add;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Client, ClusterView, Login, NoAnswer, Refusal, describe};
 use crate::steps::staging;
 use crate::tools::Tools;
@@ -67,7 +68,7 @@ pub fn join(environment: &Environment, arguments: &Arguments, tools: &Tools) -> 
             let is_rejection =
                 |refusal: &Refusal| matches!(refusal, Refusal::NotAllowed | Refusal::NoPassword);
             if NoAnswer::refusals(&why).iter().any(is_rejection) {
-                waiting.tell(format!("{why:#}\nHINT:  {}", login_hint(&environment.user)));
+                waiting.tell(failure!("{why:#}").hint(login_hint(&environment.user)).to_string());
                 interrupt::pause(REJECTED_INTERVAL)?;
             } else {
                 waiting.tell(format!("{why:#}"));
@@ -104,7 +105,7 @@ fn login(environment: &Environment) -> Login {
 }
 
 /// An error names the first node that may have data.
-fn nobody_has_data(environment: &Environment, key: &Key) -> Result<(), String> {
+fn nobody_has_data(environment: &Environment, key: &Key) -> Result<(), Diagnostic> {
     let doubts = thread::scope(|scope| {
         let asked: Vec<_> = environment
             .others()
@@ -125,7 +126,7 @@ fn nobody_has_data(environment: &Environment, key: &Key) -> Result<(), String> {
     if doubts.is_empty() {
         Ok(())
     } else {
-        Err(format!("a new cluster is created only if no node has data\n{}", doubts.join("\n")))
+        Err(failure!("a new cluster is created only if no node has data\n{}", doubts.join("\n")))
     }
 }
 

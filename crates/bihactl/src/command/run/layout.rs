@@ -10,10 +10,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use biha_pgdata::mounts::is_mount_point;
 
 use crate::files;
+use crate::outcome::{Advice, failed};
 
 /// The first major version with a directory of its own.
 const FIRST_VERSIONED: u32 = 18;
@@ -55,24 +56,29 @@ pub fn check(pgdata: &Path) -> Result<()> {
     let version = |place: &Path| files::read_text(&place.join("PG_VERSION")).ok().flatten();
     for place in other_places(pgdata).iter().filter(|place| *place != pgdata) {
         if let Some(version) = version(place) {
-            bail!(
-                "\"{0}\" has a server of PostgreSQL {1}, but PGDATA is \"{2}\"\nHINT:  To keep using that server, set PGDATA to \
-                 \"{0}\", in an image with PostgreSQL {1}. For a new cluster, use an empty volume.",
-                place.display(),
-                version.trim(),
+            let place = place.display();
+            let version = version.trim();
+            let message = format!(
+                "\"{place}\" has a server of PostgreSQL {version}, but PGDATA is \"{}\"",
                 pgdata.display()
             );
+            return Err(failed(message).hint(format!(
+                "To keep using that server, set PGDATA to \"{place}\", in an image with PostgreSQL {version}. For a new cluster, use an \
+                 empty volume."
+            )));
         }
     }
     if let Some((volume, _)) = versioned(pgdata).filter(|(_, major)| *major >= FIRST_VERSIONED)
         && is_mount_point(&volume.join("data"))
     {
-        bail!(
-            "a volume is mounted at \"{0}/data\", but the data would be stored in \"{1}\"\nHINT:  From PostgreSQL \
-             {FIRST_VERSIONED} on, mount the volume at \"{0}\". Or set PGDATA to \"{0}/data/pgdata\".",
-            volume.display(),
+        let volume = volume.display();
+        let message = format!(
+            "a volume is mounted at \"{volume}/data\", but the data would be stored in \"{}\"",
             pgdata.display()
         );
+        return Err(failed(message).hint(format!(
+            "From PostgreSQL {FIRST_VERSIONED} on, mount the volume at \"{volume}\". Or set PGDATA to \"{volume}/data/pgdata\"."
+        )));
     }
     Ok(())
 }

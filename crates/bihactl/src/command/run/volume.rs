@@ -8,7 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use biha_pgdata::{mounts, paths, tablespaces};
 use rustix::process::geteuid;
 
@@ -21,6 +21,7 @@ use crate::hint::{self, Placeholder, bihactl};
 use crate::local_server::LocalServer;
 use crate::local_server::control;
 use crate::node_files::NodeFiles;
+use crate::outcome::{Advice, failed};
 use crate::pid_file::{Line, Owner, PidFile};
 use crate::steps::{self, staging};
 use crate::tools::Tools;
@@ -53,21 +54,23 @@ pub fn inspect(environment: &Environment) -> Result<Found> {
     }
     let shown = dir.path.display();
     if let Content::Cluster(_) = dir.content {
-        bail!(
-            "\"{shown}\" has a PostgreSQL server without biha\nHINT:  To make it the first node of a cluster, run this once, here or in \
+        return Err(failed(format!("\"{shown}\" has a PostgreSQL server without biha")).hint(format!(
+            "To make it the first node of a cluster, run this once, here or in \
              another container with the same volume: {}. HOST is its name in BIHA_NODES: {}.",
             conversion(environment),
             environment.own().host
-        );
+        )));
     }
     layout::check(&dir.path)?;
     match dir.content {
         Content::Missing | Content::Empty => Ok(Found::Nothing),
-        _ => bail!(
-            "\"{shown}\" is neither empty nor a data directory\nHINT:  Set PGDATA to a directory of \
+        _ => {
+            return Err(failed(format!("\"{shown}\" is neither empty nor a data directory")).hint(format!(
+                "Set PGDATA to a directory of \
              its own, such as {}",
-            dir.path.join(SUBDIRECTORY).display()
-        ),
+                dir.path.join(SUBDIRECTORY).display()
+            )));
+        }
     }
 }
 
@@ -102,11 +105,10 @@ pub fn claim(environment: &Environment) -> Result<Lock> {
     let directory = File::open(pgdata).with_context(|| format!("could not open \"{}\"", pgdata.display()))?;
     // Some network file systems cannot lock a directory. The server has a lock of its own.
     if let Err(TryLockError::WouldBlock) = directory.try_lock() {
-        bail!(
-            "\"{}\" is in use by another \"bihactl run\"\nHINT:  Two servers would destroy the data. Stop the other one first, or \
+        return Err(failed(format!("\"{}\" is in use by another \"bihactl run\"", pgdata.display())).hint(
+            "Two servers would destroy the data. Stop the other one first, or \
              give this one a volume of its own.",
-            pgdata.display()
-        );
+        ));
     }
     Ok(Lock { _directory: directory })
 }
@@ -124,20 +126,22 @@ fn create(pgdata: &Path) -> Result<()> {
     let uid = geteuid().as_raw();
     // Only an empty directory that is no mount point can be removed.
     if fs::metadata(pgdata).is_ok_and(|found| found.uid() != uid) && fs::remove_dir(pgdata).is_err() {
-        bail!(
-            "\"{}\" does not belong to user {uid}, who runs the server\nHINT:  Change its owner, or set PGDATA to a directory in \
+        return Err(failed(format!(
+            "\"{}\" does not belong to user {uid}, who runs the server",
+            pgdata.display()
+        ))
+        .hint(format!(
+            "Change its owner, or set PGDATA to a directory in \
              it, such as {}",
-            pgdata.display(),
             pgdata.join(SUBDIRECTORY).display()
-        );
+        )));
     }
     let missing: Vec<_> = pgdata.ancestors().take_while(|path| !path.exists()).collect();
     if let Err(error) = DirBuilder::new().recursive(true).mode(0o700).create(pgdata) {
-        bail!(
-            "could not create \"{}\": {error}\nHINT:  The volume must be writable by user {uid}, who runs the server. On Kubernetes \
-             set fsGroup.",
-            pgdata.display()
-        );
+        return Err(failed(format!("could not create \"{}\": {error}", pgdata.display())).hint(format!(
+            "The volume must be writable by user {uid}, who runs the server. On Kubernetes \
+             set fsGroup."
+        )));
     }
     Ok(missing.iter().filter_map(|path| path.parent()).try_for_each(files::sync_directory)?)
 }
@@ -182,11 +186,8 @@ pub fn prepare(environment: &Environment, tools: &Tools) -> Result<()> {
     if let Some(directory) =
         environment.wal_directory.as_ref().filter(|directory| !files::is_empty(directory))
     {
-        bail!(
-            "POSTGRES_INITDB_WALDIR is \"{}\", which is not an empty directory\nHINT:  If it has the WAL of a data directory that \
-             was lost or replaced, move those files away. If it is the root of a volume, use a directory in it.",
-            directory.display()
-        );
+        return Err(failed(format!("POSTGRES_INITDB_WALDIR is \"{}\", which is not an empty directory", directory.display())).hint("If it has the WAL of a data directory that \
+             was lost or replaced, move those files away. If it is the root of a volume, use a directory in it."));
     }
     Ok(())
 }
@@ -229,21 +230,25 @@ pub fn check_owner(environment: &Environment) -> Result<()> {
     let mut members = node.config.members.iter();
     if let Some((other, _)) = members.find(|(_, other)| (&other.host, other.port) == (&here.host, here.port))
     {
-        bail!(
-            "\"{shown}\" is the data directory of node {id} at {}, but {} is the host of node {other}\nHINT:  Give each container \
+        return Err(failed(format!(
+            "\"{shown}\" is the data directory of node {id} at {}, but {} is the host of node {other}",
+            member.host, here.host
+        ))
+        .hint(
+            "Give each container \
              its own volume, or correct BIHA_NODES and BIHA_NODE_ID.",
-            member.host,
-            here.host
-        );
+        ));
     }
     if is_running(&node, (member.host.clone(), member.port)) {
-        bail!(
-            "\"{shown}\" is a copy of node {id}, which is running at {}:{}\nHINT:  To use the copy as a separate cluster, run this \
+        return Err(failed(format!(
+            "\"{shown}\" is a copy of node {id}, which is running at {}:{}",
+            member.host, member.port
+        ))
+        .hint(format!(
+            "To use the copy as a separate cluster, run this \
              once: {}",
-            member.host,
-            member.port,
             bihactl("clone").on(&environment.pgdata).option("--host", &here.host).option("--port", here.port)
-        );
+        )));
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use biha_core::confinement::NewTablespaces;
 use biha_core::{Mode, NodeId};
 use biha_io::database_copies::DatabaseCopies;
@@ -28,6 +28,7 @@ use crate::ops::setup::options::NodeOptions;
 use crate::ops::setup::receipt::Receipt;
 use crate::ops::setup::restore::{make_config_files, remove_settings, set_signal, write_settings};
 use crate::ops::setup::{former_doubt, init, removal, shared};
+use crate::outcome::{Advice, failed};
 use crate::sql::os_user;
 use crate::steps::inherited::Inherited;
 use crate::{files, pid_file, report, ui};
@@ -209,14 +210,17 @@ fn recover(args: &CloneCopy, dir: &DataDir, server: &LocalServer) -> Result<()> 
         &settings,
     )? {
         RecoveryEnd::Done(private) => private.stop()?,
-        RecoveryEnd::Broken(log) => bail!(
-            "the copy could not be recovered; its server's log says:\n{log}\nHINT:  A copy must be an atomic snapshot or a base backup \
+        RecoveryEnd::Broken(log) => {
+            return Err(failed(format!("the copy could not be recovered; its server's log says:\n{log}"))
+                .hint(format!(
+                    "A copy must be an atomic snapshot or a base backup \
              with its WAL. For a backup that needs the archive: {}",
-            hint::first_node("init", Placeholder::Dir).option("--from-backup", Placeholder::Command)
-        ),
+                    hint::first_node("init", Placeholder::Dir).option("--from-backup", Placeholder::Command)
+                )));
+        }
     }
     if let Some(damage) = DatabaseCopies::load(&dir.path)?.damage() {
-        bail!("{damage}\nHINT:  Make another copy.");
+        return Err(failed(damage.to_string()).hint("Make another copy."));
     }
     Ok(DatabaseCopies::remove(&dir.path)?)
 }

@@ -10,7 +10,7 @@ use clap::Args;
 
 use crate::connect::{self, Connect};
 use crate::hint::{self, Placeholder, bihactl};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{
     Client, ClusterView, Login, NodeView, SqlError, describe, find_leader, read_view, require_leader,
 };
@@ -80,10 +80,8 @@ pub fn run(args: &Rejoin) -> Result<()> {
     }
     let is_refused = node.error == "MEMORY_OLDER";
     if node.error != "NODE_REMOVED" && !is_refused {
-        return Err(refused(format!(
-            "node {id} was not removed from its cluster\nHINT:  To check its state: {}",
-            bihactl("doctor")
-        )));
+        return Err(refused(format!("node {id} was not removed from its cluster"))
+            .hint(format!("To check its state: {}", bihactl("doctor"))));
     }
     // It was told who the members are when it was told of its removal.
     let (known, _) = read_view(&mut own)?;
@@ -122,10 +120,9 @@ pub fn run(args: &Rejoin) -> Result<()> {
         // It would count as a member that is away.
         let undone = leader.change("SELECT biha.remove_node($1)", &[&id]);
         let remove = bihactl("remove --id").arg(id).elsewhere();
-        let left = undone
-            .err()
-            .map(|e| format!("\nHINT:  Remove it again, on a member's host: {remove} ({})", describe(&e)));
-        return Err(refused(format!("node {id} does not rejoin: {error:#}{}", left.unwrap_or_default())));
+        let left =
+            undone.err().map(|e| format!("Remove it again, on a member's host: {remove} ({})", describe(&e)));
+        return Err(refused(format!("node {id} does not rejoin: {error:#}")).hint(left.unwrap_or_default()));
     }
     ui::say(&format!("waiting until node {id} follows; it is rewound or re-cloned if necessary"));
     wait_until_it_follows(&members, id, Duration::from_secs(args.timeout))?;
@@ -157,21 +154,19 @@ fn check_certificate(own: &mut Client, leader: &mut Client, id: i32) -> Result<(
         return Ok(());
     };
     if current != known && read(own, paths::CERTIFICATE)?.is_some_and(|own| !is_issued_by(&own, &current)) {
-        return Err(refused(format!(
-            "the certificate authority was replaced after node {id} was removed\nHINT:  Recreate the node with a new magic string. \
-             {}",
-            recreation()
-        )));
+        return Err(needs_recreation(
+            format!("the certificate authority was replaced after node {id} was removed"),
+            "Recreate the node with a new magic string.",
+        ));
     }
     Ok(())
 }
 
-fn recreation() -> String {
-    format!(
-        "Stop its server, and run: {}\nHINT:  Then, with an empty directory: {}",
-        bihactl("remove").local(),
-        hint::add_node(Placeholder::Dir)
-    )
+/// Refuses a node that must be created again. `advice` is the first sentence of the hint.
+fn needs_recreation(reason: String, advice: &str) -> anyhow::Error {
+    refused(reason)
+        .hint(format!("{advice} Stop its server, and run: {}", bihactl("remove").local()))
+        .hint(format!("Then, with an empty directory: {}", hint::add_node(Placeholder::Dir)))
 }
 
 /// Has an earlier run entered this node? Fails if another server has its number by now.
@@ -180,13 +175,10 @@ fn is_entered(view: &ClusterView, node: &Removed) -> Result<bool> {
     if member.joining && (&member.host, i32::from(member.port)) == (&node.host, node.port) {
         return Ok(true);
     }
-    Err(refused(format!(
-        "the cluster has another node {}, at {}:{}\nHINT:  Recreate this node with an unused number. {}",
-        node.id,
-        member.host,
-        member.port,
-        recreation()
-    )))
+    Err(needs_recreation(
+        format!("the cluster has another node {}, at {}:{}", node.id, member.host, member.port),
+        "Recreate this node with an unused number.",
+    ))
 }
 
 /// Fails unless this server can take the place of the member with its number. Every other member must see the removal, or it would
@@ -196,20 +188,25 @@ fn check_replacement(view: &ClusterView, node: &Removed) -> Result<()> {
     let is_running = |member: &&NodeView| member.online && !member.is_in(NodeState::NodeError);
     if let Some(member) = view.node(id).filter(is_running) {
         return Err(refused(format!(
-            "node {id} is running at {}:{}, and this server is a copy of it\nHINT:  To replace the node with it, stop the node \
+            "node {id} is running at {}:{}, and this server is a copy of it",
+            member.host, member.port
+        ))
+        .hint(format!(
+            "To replace the node with it, stop the node \
              and repeat this command. To use the copy as a separate cluster, stop it and run: {}",
-            member.host,
-            member.port,
             bihactl("clone").option("--host", Placeholder::Host)
         )));
     }
     match view.nodes.iter().find(|other| other.id != id && !other.online) {
         None => Ok(()),
-        Some(other) => Err(refused(format!(
-            "node {} is not online, and would refuse node {id} later\nHINT:  Start it, or remove it first, on a member's host: {}",
-            other.id,
-            bihactl("remove --id").arg(other.id).elsewhere()
-        ))),
+        Some(other) => {
+            Err(refused(format!("node {} is not online, and would refuse node {id} later", other.id)).hint(
+                format!(
+                    "Start it, or remove it first, on a member's host: {}",
+                    bihactl("remove --id").arg(other.id).elsewhere()
+                ),
+            ))
+        }
     }
 }
 
@@ -257,10 +254,9 @@ fn wait_until_it_follows(members: &Login, id: i32, timeout: Duration) -> Result<
         }
         interrupt::pause(POLL_INTERVAL)?;
     }
-    Err(refused(format!(
-        "node {id} does not follow after {} s\nHINT:  The node keeps trying, and its server log shows \
+    Err(refused(format!("node {id} does not follow after {} s", timeout.as_secs())).hint(format!(
+        "The node keeps trying, and its server log shows \
          its progress. To show its state: {}",
-        timeout.as_secs(),
         bihactl("status")
     )))
 }

@@ -20,7 +20,7 @@ use crate::local_server::{LocalServer, debian};
 use crate::node_files::NodeFiles;
 use crate::ops::plain_server::{self, STANDBY_NAMES, Tls};
 use crate::ops::setup::removal::{KEPT_DIRECTORY, Leaving};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{ClusterView, describe, read_cluster, require_leader};
 use crate::undo::Undo;
 use crate::{files, interrupt, report, steps, ui};
@@ -127,12 +127,13 @@ fn with_usual_member(given: &Connect) -> Connect {
 /// The member, if it is one and may be removed.
 fn check_member(view: &ClusterView, id: i32) -> Result<Option<&crate::sql::NodeView>> {
     if view.leader == Some(id) {
-        return Err(refused(format!(
-            "node {id} is the leader\nHINT:  Switch over first: {}\nHINT:  To remove biha from the last node, \
+        return Err(refused(format!("node {id} is the leader"))
+            .hint(format!("Switch over first: {}", bihactl("switchover")))
+            .hint(format!(
+                "To remove biha from the last node, \
              stop it and run on its host: {}",
-            bihactl("switchover"),
-            bihactl("remove").elsewhere()
-        )));
+                bihactl("remove").elsewhere()
+            )));
     }
     let node = view.node(id);
     if node.is_some_and(|node| node.online && !node.is_referee()) {
@@ -169,10 +170,9 @@ fn leave(args: &Remove, pgdata: &Path) -> Result<()> {
         return Ok(());
     }
     if dir.running.is_some() {
-        return Err(refused(format!(
-            "the server is running\nHINT:  Stop it first: {}",
-            server.stop_command()
-        )));
+        return Err(
+            refused("the server is running").hint(format!("Stop it first: {}", server.stop_command()))
+        );
     }
     if !dir.own {
         return Err(refused(format!("\"{}\" does not belong to you", dir.path.display())));
@@ -194,8 +194,8 @@ fn still_member(dir: &DataDir) -> Result<()> {
         return Ok(());
     }
     let Some(node_files) = NodeFiles::read(&dir.path) else {
-        return Err(refused(
-            "the files in pg_biha do not show to which cluster this node belongs\nHINT:  If it was \
+        return Err(refused("the files in pg_biha do not show to which cluster this node belongs").hint(
+            "If it was \
              removed from its cluster, or this is a copy of it, use --force.",
         ));
     };
@@ -211,15 +211,17 @@ fn still_member(dir: &DataDir) -> Result<()> {
                 Some(other) => remove.at(&other.host, other.port),
                 None => remove.elsewhere(),
             };
-            Err(refused(format!(
-                "this node is still a member of its cluster\nHINT:  Remove it first, through another member: {remove}"
-            )))
+            Err(refused("this node is still a member of its cluster")
+                .hint(format!("Remove it first, through another member: {remove}")))
         }
         Ok(_) => Ok(()),
         // The node had learned of its removal before it was stopped.
         Err(_) if !node_files.config.members.contains_key(&id) => Ok(()),
         Err(error) => Err(refused(format!(
-            "no other member can be asked whether this node is still a member: {error:#}\nHINT:  While \
+            "no other member can be asked whether this node is still a member: {error:#}"
+        ))
+        .hint(format!(
+            "While \
              the others run, remove it there: {}. If they are stopped or \
              permanently lost, or this is a copy of the node, use --force.",
             remove.elsewhere()
@@ -319,10 +321,8 @@ fn tell(dir: &DataDir, writable: bool, obstacles: Vec<String>) -> Result<()> {
     );
     match obstacles.is_empty() {
         true => Ok(()),
-        false => Err(refused(format!(
-            "biha is removed, BUT {}\nHINT:  Correct the configuration before you start the server.",
-            obstacles.join("; ")
-        ))),
+        false => Err(refused(format!("biha is removed, BUT {}", obstacles.join("; ")))
+            .hint("Correct the configuration before you start the server.")),
     }
 }
 

@@ -18,6 +18,7 @@ use super::control_file::ControlFile;
 use super::host::{Host, entries};
 use super::journal::Bundle;
 use crate::hint::bihactl;
+use crate::outcome::{Advice, failed};
 
 pub const FILE: &str = "bundle.tar.gz";
 /// The first entry of the bundle. It maps the first file of each old relation to that of the new relation.
@@ -140,11 +141,9 @@ pub fn unpack(host: &Host, bundle: &Bundle) -> Result<()> {
         }
     }
     if let Some(missing) = manifest.keys().find(|relation| !host.pgdata.join(relation).exists()) {
-        anyhow::bail!(
-            "the leader's file \"{}\" is missing here\nHINT:  Re-clone this node first: {}",
-            missing.display(),
-            bihactl("reclone --id").arg(host.id).on(&host.pgdata)
-        );
+        return Err(failed(format!("the leader's file \"{}\" is missing here", missing.display())).hint(
+            format!("Re-clone this node first: {}", bihactl("reclone --id").arg(host.id).on(&host.pgdata)),
+        ));
     }
     for (path, _) in old_files(host)? {
         if let Some((target, suffix)) =

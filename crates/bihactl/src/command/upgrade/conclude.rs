@@ -12,7 +12,7 @@ use super::tasks::Task;
 use super::{archive, debian, install, pg_upgrade, task_list};
 use crate::directory_state::upgrade::Stage;
 use crate::hint::{self, bihactl};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{NoAnswer, Refusal, describe, find_leader};
 use crate::tools::{Show, Tools, run_supervised};
 use crate::{interrupt, report, ui};
@@ -116,8 +116,8 @@ impl Session<'_> {
             return Ok(());
         }
         let failure = self.journal.failure.as_deref().unwrap_or("the upgrade was rolled back");
-        Err(refused(format!(
-            "{failure}\nHINT:  The upgrade is rolled back, and {text}. Correct the cause, and repeat the command on every host."
+        Err(refused(failure.to_string()).hint(format!(
+            "The upgrade is rolled back, and {text}. Correct the cause, and repeat the command on every host."
         )))
     }
 
@@ -235,14 +235,13 @@ impl Session<'_> {
         let (host, plan) = (self.host().clone(), self.journal.plan()?.clone());
         let is_held_back = self.journal.stage == Stage::HeldBack;
         let Some(survivor) = plan.held_back.filter(|id| is_held_back || *id != host.id) else {
-            return Err(refused(
-                "the upgrade is committed, and no node is held back\nHINT:  Only a backup returns to the old version. If the upgrade is unfinished on a host, repeat the command there without --rollback.",
-            ));
+            return Err(refused("the upgrade is committed, and no node is held back").hint("Only a backup returns to the old version. If the upgrade is unfinished on a host, repeat the command there without --rollback."));
         };
         if !self.args.accept_loss {
             return Err(refused(format!(
-                "the upgrade is committed, and a return to node {survivor} discards all writes since then\nHINT:  To do so, add --accept-loss on every host."
-            )));
+                "the upgrade is committed, and a return to node {survivor} discards all writes since then"
+            ))
+            .hint("To do so, add --accept-loss on every host."));
         }
         let survivors_stage = |session: &Session| session.peers.get(survivor).stage_in(plan.attempt);
         if !is_held_back {
@@ -251,9 +250,9 @@ impl Session<'_> {
                     host.node_files()?.config.members.keys().find(|id| !self.journal.members.contains_key(id))
                 {
                     return Err(refused(format!(
-                        "node {id} was added after the upgrade, and would keep running\nHINT:  Remove it first: {}",
-                        bihactl("remove --id").arg(*id).on(&host.pgdata)
-                    )));
+                        "node {id} was added after the upgrade, and would keep running"
+                    ))
+                    .hint(format!("Remove it first: {}", bihactl("remove --id").arg(*id).on(&host.pgdata))));
                 }
                 self.retry(
                     &format!("the command on node {survivor}, which must still be held back"),

@@ -41,7 +41,7 @@ use crate::checks::{self, Findings};
 use crate::datadir::{Content, DataDir};
 use crate::directory_state::upgrade::Stage;
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::tools::Tools;
 use crate::ui;
 
@@ -73,9 +73,9 @@ pub fn run(args: &Upgrade) -> Result<()> {
         return resume(args, journal, dir.path, new);
     }
     let Content::Cluster(version) = dir.content else {
-        return Err(refused(
-            "the data directory is incomplete\nHINT:  Wait until the node's repair has ended.",
-        ));
+        return Err(
+            refused("the data directory is incomplete").hint("Wait until the node's repair has ended.")
+        );
     };
     let Some(new) = new.filter(|new| new.version != version && !args.rollback && !args.finish) else {
         ui::result(&format!("this node has PostgreSQL {version}, and no upgrade is in progress"));
@@ -113,8 +113,9 @@ fn resume(args: &Upgrade, mut journal: Journal, pgdata: PathBuf, new: Option<Too
         || new.is_some_and(|new| new.version != version)
     {
         return Err(refused(format!(
-            "an upgrade to PostgreSQL {version} is in progress, at stage \"{stage}\"\nHINT:  Repeat its command unchanged, or add --rollback."
-        )));
+            "an upgrade to PostgreSQL {version} is in progress, at stage \"{stage}\""
+        ))
+        .hint("Repeat its command unchanged, or add --rollback."));
     }
     ui::say(&format!("the upgrade to PostgreSQL {version} is at stage \"{stage}\""));
     journal.host.pgdata = pgdata;

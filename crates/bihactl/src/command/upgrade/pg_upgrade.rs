@@ -48,13 +48,13 @@ fn session_options(accepted: &[String]) -> String {
     }
 }
 
-/// A further line for the error of a rehearsal that the protection may have caused.
+/// A further hint for the error of a rehearsal that the protection may have caused.
 pub fn hint_about_owners(accepted: &[String]) -> String {
     if trusts_owners(accepted) {
         return String::new();
     }
     format!(
-        "\nHINT:  The functions of ordinary roles run without a superuser's privileges here, unlike in plain pg_upgrade. If that is the \
+        "The functions of ordinary roles run without a superuser's privileges here, unlike in plain pg_upgrade. If that is the \
          cause, and you trust every role that owns an object, add: --accept {TRUSTED_OWNERS}"
     )
 }

@@ -28,7 +28,7 @@ use crate::local_server::arguments::Arguments;
 use crate::local_server::{LocalServer, service};
 use crate::node_files::NodeFiles;
 use crate::ops::settle;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::verification::known_difference;
 use crate::sql::{self, Client, ClusterView, health, parameters, require_leader, superuser_session};
 use crate::tools::Tools;
@@ -115,7 +115,7 @@ fn describe(args: &Upgrade, dir: &DataDir, new: Tools) -> Result<Host> {
     let running = dir
         .running
         .as_ref()
-        .ok_or_else(|| refused("the server is not running\nHINT:  Start it with the old version first."))?;
+        .ok_or_else(|| refused("the server is not running").hint("Start it with the old version first."))?;
     let process = PathBuf::from(format!("/proc/{}", running.pid));
     let words = String::from_utf8(fs::read(process.join("cmdline"))?)
         .context("the server's command line is not valid UTF-8")?;
@@ -129,12 +129,13 @@ fn describe(args: &Upgrade, dir: &DataDir, new: Tools) -> Result<Host> {
     let row = client.query_one(query, &[])?;
     let (superuser, extension): (String, String) = (row.get(0), row.get(1));
     if member.mode == Mode::Regular && (extension != BIHA_VERSION || !health::is_supported(&mut client)?) {
-        return Err(refused(format!(
-            "this node does not run biha {BIHA_VERSION}\nHINT:  Update biha and its extension first."
-        )));
+        return Err(refused(format!("this node does not run biha {BIHA_VERSION}"))
+            .hint("Update biha and its extension first."));
     }
     let mut session = superuser_session(&steps::local_login(running, Some(&superuser))).map_err(|error| {
-        refused(format!("{error:#}\nHINT:  The upgrade needs a local login as \"{superuser}\". Allow it in pg_hba.conf, or set PGPASSWORD."))
+        refused(format!("{error:#}")).hint(format!(
+            "The upgrade needs a local login as \"{superuser}\". Allow it in pg_hba.conf, or set PGPASSWORD."
+        ))
     })?;
     let mut setting = |name: &str| {
         Ok::<String, anyhow::Error>(session.query_one("SELECT current_setting($1)", &[&name])?.get(0))
@@ -242,9 +243,9 @@ fn check(args: &Upgrade, host: &mut Host) -> Result<(Vec<Task>, bool)> {
         ui::say("rehearsing on a copy of the schema");
         let begin = Instant::now();
         let refusal = |error: anyhow::Error, more: &str| {
-            refused(format!(
-                "{error:#}\nHINT:  Nothing was changed. Correct the cause, and repeat the command.{more}"
-            ))
+            refused(format!("{error:#}"))
+                .hint("Nothing was changed. Correct the cause, and repeat the command.")
+                .hint(more)
         };
         let checked = pg_upgrade::check(host);
         interrupt::check()?;
@@ -382,7 +383,7 @@ fn check_host(findings: &mut Findings, tasks: &mut Vec<Task>, host: &mut Host) -
                 "pg_upgrade would pass \"{}\" to a shell without quoting its special characters",
                 path.display()
             );
-            return Err(refused(format!("{text}\nHINT:  Rename that directory.")));
+            return Err(refused(text.to_string()).hint("Rename that directory."));
         }
     }
     checks::log(findings, &host.log);
@@ -431,8 +432,9 @@ fn check_space(host: &Host) -> Result<()> {
         if free < needed {
             let (shown, needed, free) = (directory.display(), needed >> 20, free >> 20);
             return Err(refused(format!(
-                "the upgrade needs {needed} MB in \"{shown}\", but only {free} MB are free\nHINT:  Free disk space first."
-            )));
+                "the upgrade needs {needed} MB in \"{shown}\", but only {free} MB are free"
+            ))
+            .hint("Free disk space first."));
         }
     }
     Ok(())

@@ -12,7 +12,7 @@ use super::options::Upgrade;
 use super::pause_point::pause_point;
 use super::peers::{POLL_INTERVAL, Peer, Peers};
 use crate::directory_state::upgrade::Stage;
-use crate::outcome::refused;
+use crate::outcome::{Advice, failed, refused};
 use crate::{interrupt, report, ui};
 
 pub struct Session<'a> {
@@ -87,9 +87,8 @@ impl<'a> Session<'a> {
                 Stage::Installed => self.complete(),
                 Stage::Done => return self.report_success(),
                 Stage::Abandoned => {
-                    return Err(refused(
-                        "this node's data was abandoned\nHINT:  Empty the directory, and add the node again.",
-                    ));
+                    return Err(refused("this node's data was abandoned")
+                        .hint("Empty the directory, and add the node again."));
                 }
             };
             match step {
@@ -102,9 +101,7 @@ impl<'a> Session<'a> {
                         _ if stage.is_committed() => "The upgrade is committed, but incomplete on this host",
                         _ => "The outcome is undecided, so this server remains stopped",
                     };
-                    bail!(
-                        "{error:#}\nHINT:  {state}. Correct the cause, and repeat the command on every host that has not finished."
-                    );
+                    return Err(failed(format!("{error:#}")).hint(format!("{state}. Correct the cause, and repeat the command on every host that has not finished.")));
                 }
             }
         }

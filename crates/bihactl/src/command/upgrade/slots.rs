@@ -7,13 +7,14 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use biha_health::upgrade_tasks::Evidence;
 
 use super::host::{Host, entries};
 use super::losses::MANUAL;
 use super::tasks::Task;
 use crate::checks::Findings;
+use crate::outcome::{Advice, failed};
 use crate::sql::{Client, LossyText, describe};
 use crate::{files, ui};
 
@@ -136,11 +137,9 @@ pub fn await_consumers(host: &Host, timeout: Duration, mut poll: impl FnMut() ->
     let (mut session, begin, mut has_said) = (host.superuser_session("biha_db")?, Instant::now(), false);
     let end: String = session.query_one("SELECT pg_current_wal_flush_lsn()::text", &[])?.get(0);
     while let Some(names) = session.query_one(BEHIND, &[&end])?.get::<_, Option<String>>(0) {
-        ensure!(
-            begin.elapsed() < timeout,
-            "the consumer of logical replication slot {names} has not confirmed position {end} within {} s\nHINT:  Let it catch up, or increase --timeout.",
-            timeout.as_secs()
-        );
+        if !(begin.elapsed() < timeout) {
+            return Err(failed(format!("the consumer of logical replication slot {names} has not confirmed position {end} within {} s", timeout.as_secs())).hint("Let it catch up, or increase --timeout."));
+        }
         if !std::mem::replace(&mut has_said, true) {
             ui::say("waiting for the consumers of the logical slots; the cluster still accepts writes");
         }

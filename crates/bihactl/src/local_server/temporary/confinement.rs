@@ -15,7 +15,7 @@ use biha_io::replaced;
 
 use crate::files::{self, BrokenLinks};
 use crate::local_server::LocalServer;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::pid_file::{Owner, PidFile};
 
 /// The settings of every temporary server.
@@ -43,10 +43,13 @@ const FIRST_SCRIPT: &str = "extension/biha--0.6.0.sql";
 pub fn require_library(server: &LocalServer) -> Result<()> {
     match server.tools.directory("--sharedir") {
         Some(share) if !share.join(FIRST_SCRIPT).exists() => Err(refused(format!(
-            "the recovery needs biha 0.6.0 or later in the PostgreSQL of \"{}\"\nHINT:  Install biha for that PostgreSQL, or name \
-             another one with --bindir.",
+            "the recovery needs biha 0.6.0 or later in the PostgreSQL of \"{}\"",
             server.tools.bindir.display()
-        ))),
+        ))
+        .hint(
+            "Install biha for that PostgreSQL, or name \
+             another one with --bindir.",
+        )),
         _ => Ok(()),
     }
 }
@@ -57,10 +60,8 @@ pub fn require_own_directory(server: &LocalServer) -> Result<()> {
     if fs::canonicalize(&configured).ok() == Some(fs::canonicalize(&server.pgdata)?) {
         return Ok(());
     }
-    Err(refused(format!(
-        "the copy's configuration names the data directory \"{configured}\"\nHINT:  Correct data_directory in \"{}\".",
-        server.config_file.display()
-    )))
+    Err(refused(format!("the copy's configuration names the data directory \"{configured}\""))
+        .hint(format!("Correct data_directory in \"{}\".", server.config_file.display())))
 }
 
 /// The entries of a data directory through which its server, or bihactl, would write to files that have another name too.
@@ -111,11 +112,14 @@ impl Links {
             };
             if let Some(link) = self.symbolic.iter().find(|link| fs::canonicalize(link).is_ok_and(is_used)) {
                 return Err(refused(format!(
-                    "the copy shares \"{}\" with the server that runs on \"{}\"\nHINT:  Copy that directory too, and make the copy's \
-                     link point to the new directory. A backup's command must relocate the tablespaces.",
+                    "the copy shares \"{}\" with the server that runs on \"{}\"",
                     link.strip_prefix(&self.pgdata)?.display(),
                     other.display()
-                )));
+                ))
+                .hint(
+                    "Copy that directory too, and make the copy's \
+                     link point to the new directory. A backup's command must relocate the tablespaces.",
+                ));
             }
         }
         Ok(())

@@ -43,7 +43,7 @@ fn try_one(node: &NodeView, facts: &ServerFacts) -> Answer<Option<Endpoint>> {
         .is_ok_and(|mut all| all.all(|address| address.ip().is_loopback()));
     // Only an address of this machine can be bound.
     if is_loopback && UdpSocket::bind((node.host.as_str(), 0)).is_err() {
-        return Err("it answers HTTP only on its own machine".to_owned());
+        return Err("it answers HTTP only on its own machine".into());
     }
     let is_tls = settings.get("biha.http_ssl").is_some_and(|value| value == "on");
     let path = if facts.in_recovery == Ok(false) { "/primary" } else { "/liveness" };

@@ -15,6 +15,7 @@ pub use self::checks::{Verdict, between as differences, examine, json, text};
 use crate::connect::{self, Connect};
 use crate::interrupt;
 use crate::node_files::NodeFiles;
+use crate::outcome::{Advice, failed};
 use crate::sql::{Client, Login, NoAnswer, NodeView, Refusal, ServerFacts, read_view};
 
 /// How long a member may take to connect, and for each answer.
@@ -49,12 +50,9 @@ pub fn ask_any(args: &Connect) -> Result<Answers> {
             let id = i32::try_from(files.id.0)?;
             Ok(Answers { local_fault: fault.map(|fault| (id, fault)), ..cluster })
         }
-        (_, Some(fault)) => Err(anyhow!(
-            "no member of the cluster could be queried\nDETAIL:  Node {}: {}\nHINT:  {}",
-            files.id,
-            fault.text,
-            fault.advice
-        )),
+        (_, Some(fault)) => Err(failed("no member of the cluster could be queried")
+            .detail(format!("Node {}: {}", files.id, fault.text))
+            .hint(fault.advice.to_string())),
         (Some(Err(_)), None) => Err(error.context("no member of the cluster could be queried")),
         (None, None) => Err(error),
     }

@@ -20,6 +20,7 @@ use super::metrics::Metrics;
 use super::resolver::Resolver;
 use super::routes::{Port, Routes};
 use super::status;
+use crate::outcome::{Advice, failed};
 
 /// How long a new connection waits for a node, unless an option says otherwise. A failover with much WAL to replay takes a fraction
 /// of that.
@@ -74,7 +75,7 @@ pub fn start(settings: &Settings) -> Result<usize> {
     let _context = control.enter();
     let bind = |address: &ListenAddress, hint: &str| {
         listen(address)
-            .map_err(|error| anyhow::anyhow!("could not listen on {address}: {error}\nHINT:  {hint}"))
+            .map_err(|error| failed(format!("could not listen on {address}: {error}")).hint(hint.to_string()))
     };
     let ports = settings.ports().map(|(port, address)| Ok((port, bind(&address, settings.port_hint)?)));
     let ports = ports.collect::<Result<Vec<_>>>()?;

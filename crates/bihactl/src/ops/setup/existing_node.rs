@@ -15,7 +15,7 @@ use crate::directory_state::DirectoryState;
 use crate::hint::bihactl;
 use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{find_leader, mode_name, read_view};
 use crate::{files, interrupt, ui};
 
@@ -55,14 +55,13 @@ impl ExistingNode {
         let loads_biha = files::read(&server.config_file)?.is_some_and(|text| remove_include(&text) != text);
         let (Some(files), Some(state), true) = (NodeFiles::read(&dir.path), state, loads_biha) else {
             return Err(refused(format!(
-                "\"{path}\" is a biha node whose files are incomplete or unreadable\nHINT:  {inspect}"
-            )));
+                "\"{path}\" is a biha node whose files are incomplete or unreadable"
+            ))
+            .hint(inspect.to_string()));
         };
         if is_off {
-            return Err(refused(format!(
-                "biha is off in \"{path}\"\nHINT:  To turn it on again: {}",
-                bihactl("on").on(&dir.path)
-            )));
+            return Err(refused(format!("biha is off in \"{path}\""))
+                .hint(format!("To turn it on again: {}", bihactl("on").on(&dir.path))));
         }
         let Some(member) = files.config.members.get(&files.id).cloned() else {
             return Err(removed(&dir, files.id));
@@ -72,15 +71,16 @@ impl ExistingNode {
             && options.port.is_none_or(|port| port == member.port)
             && options.biha_port.is_none_or(|port| port == member.biha_port);
         if !is_requested {
-            return Err(refused(format!(
-                "\"{path}\" is another biha node\nDETAIL:  It is node {} with mode {}, host \"{}\", port {} and control port {}.\n\
-                 HINT:  Correct the options, or specify another directory.",
-                state.node,
-                mode_name(member.mode),
-                member.host,
-                member.port,
-                member.biha_port
-            )));
+            return Err(refused(format!("\"{path}\" is another biha node"))
+                .detail(format!(
+                    "It is node {} with mode {}, host \"{}\", port {} and control port {}.",
+                    state.node,
+                    mode_name(member.mode),
+                    member.host,
+                    member.port,
+                    member.biha_port
+                ))
+                .hint("Correct the options, or specify another directory."));
         }
         Ok(Some(ExistingNode { dir, files, member, cluster: state.cluster }))
     }
@@ -90,10 +90,13 @@ impl ExistingNode {
         let (path, id) = (self.dir.path.display(), self.files.id);
         if let Some(cluster) = cluster.filter(|cluster| *cluster != self.cluster) {
             return Err(refused(format!(
-                "\"{path}\" is a node of cluster {}, but the magic string is for cluster {cluster}\nHINT:  Use a magic string of \
-                 the node's cluster, or specify another directory.",
+                "\"{path}\" is a node of cluster {}, but the magic string is for cluster {cluster}",
                 self.cluster
-            )));
+            ))
+            .hint(
+                "Use a magic string of \
+                 the node's cluster, or specify another directory.",
+            ));
         }
         // The node's files decide if no leader answers, so that the command also works while the cluster is down.
         let leader = self.files.others().and_then(|others| find_leader(&others).ok().flatten());
@@ -129,8 +132,8 @@ impl ExistingNode {
 
 fn removed(dir: &DataDir, id: NodeId) -> anyhow::Error {
     let path = dir.path.display();
-    refused(format!(
-        "node {id} in \"{path}\" was removed from its cluster\nHINT:  To return it with its data, start its server and run: {}",
+    refused(format!("node {id} in \"{path}\" was removed from its cluster")).hint(format!(
+        "To return it with its data, start its server and run: {}",
         bihactl("rejoin").on(&dir.path)
     ))
 }

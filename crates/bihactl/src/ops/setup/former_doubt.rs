@@ -10,7 +10,7 @@ use biha_io::record::{Loaded, Unreadable};
 
 use super::removal::KEPT_DIRECTORY;
 use crate::hint::{self, Placeholder};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::ClusterView;
 use crate::ui;
 
@@ -45,8 +45,8 @@ pub fn refuse(pgdata: &Path, cluster: ClusterId, view: &ClusterView) -> Result<(
             Loaded::Unreadable(record) => Some(describe_unknown(pgdata, &record)),
         };
         if let Some(why) = objection {
-            return Err(refused(format!(
-                "{why}\nHINT:  Copy a member into an empty directory: {}",
+            return Err(refused(why.to_string()).hint(format!(
+                "Copy a member into an empty directory: {}",
                 hint::add_node(Placeholder::Dir)
             )));
         }

@@ -25,7 +25,7 @@ use crate::hint::{self, Placeholder};
 use crate::local_server::LocalServer;
 use crate::local_server::debian::{self, DebianCluster};
 use crate::node_files::NodeFiles;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::plan::{self, Finish, NodeSpec, Step};
 use crate::secret::ConnectionString;
 use crate::settings::{ServerSettings, Wanted, first_node};
@@ -614,10 +614,8 @@ fn running_facts(login: Login, dir: &DataDir, server: LocalServer) -> Result<Ser
     let mut session = superuser_session(&login)?;
     let running = running_server(&mut session)?;
     if !running.superuser {
-        return Err(refused(format!(
-            "\"{}\" is not a superuser\nHINT:  Name one with --username or --conninfo.",
-            login.user
-        )));
+        return Err(refused(format!("\"{}\" is not a superuser", login.user))
+            .hint("Name one with --username or --conninfo."));
     }
     if std::fs::canonicalize(&running.data_directory).ok() != std::fs::canonicalize(&dir.path).ok() {
         bail!(

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use biha_core::{Lsn, Timeline};
+use biha_core::{Diagnostic, Lsn, Timeline, failure};
 use biha_io::ListenAddress;
 use biha_io::secret_text::SecretText;
 use clap::Args;
@@ -186,8 +186,8 @@ pub struct Backup {
     pub restore_command: Option<SecretText>,
 }
 
-fn http_listen(text: &str) -> Result<ListenAddress, String> {
-    text.parse().map_err(|why| format!("it {why}. {}", ListenAddress::EXAMPLES))
+fn http_listen(text: &str) -> Result<ListenAddress, Diagnostic> {
+    text.parse().map_err(|why| failure!("it {why}. {}", ListenAddress::EXAMPLES))
 }
 
 fn host(text: &str) -> Result<String, std::convert::Infallible> {

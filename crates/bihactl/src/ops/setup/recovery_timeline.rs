@@ -6,7 +6,7 @@ use biha_core::{Lsn, Timeline, history_file_name};
 
 use super::options::Recovery;
 use crate::local_server::LocalServer;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::wal::archive::Archive;
 use crate::wal::target::Point;
 use crate::wal::timeline::Timelines;
@@ -37,9 +37,9 @@ pub fn choose(
         Some(number) if all.contains(&number) => number,
         Some(number) => {
             return Err(refused(format!(
-                "the archive has no timeline {number} that descends from the backup\nHINT:  Name one of these with --target-timeline: {}.",
-                list(&all)
-            )));
+                "the archive has no timeline {number} that descends from the backup"
+            ))
+            .hint(format!("Name one of these with --target-timeline: {}.", list(&all))));
         }
         None if all.len() == 1 => newest,
         None => for_target(server, recovery, &timelines, archive)?,
@@ -80,12 +80,13 @@ fn for_target(
     let end = if let Point::Lsn(lsn) = point { lsn } else { Lsn(u64::MAX) };
     match timelines.abandoned(end, first_time)?.as_slice() {
         [] => Ok(newest),
-        abandoned => Err(refused(format!(
-            "this {} can belong to several timelines\nDETAIL:  Timeline {newest} is the newest. It lacks commits of these timelines, \
-             because of a failover or an earlier restore: {}.\nHINT:  Repeat the command with --target-timeline.",
-            point.noun(),
-            list(abandoned)
-        ))),
+        abandoned => Err(refused(format!("this {} can belong to several timelines", point.noun()))
+            .detail(format!(
+                "Timeline {newest} is the newest. It lacks commits of these timelines, \
+             because of a failover or an earlier restore: {}.",
+                list(abandoned)
+            ))
+            .hint("Repeat the command with --target-timeline.")),
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, anyhow, bail};
 use biha_core::confinement::NewTablespaces;
 use biha_core::wal::{RecoveryStart, SegmentSize, history};
-use biha_core::{Lsn, Position, Timeline, history_file_name};
+use biha_core::{Diagnostic, Lsn, Position, Timeline, failure, history_file_name};
 use biha_io::archive_command::{expand, private_environment};
 use biha_io::database_copies::DatabaseCopies;
 use biha_io::secret_text::SecretText;
@@ -30,7 +30,7 @@ use crate::local_server::{LocalServer, debian};
 use crate::message_texts::server as logged;
 use crate::node_files::NodeFiles;
 use crate::ops::plain_server::Tls;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Login, LossyText, describe, os_user, parameters, superuser_session};
 use crate::steps;
 use crate::steps::inherited::Inherited;
@@ -146,9 +146,9 @@ impl Place<'_> {
             return findings.report().map(|()| None);
         };
         if dir.running.is_some() {
-            return Err(refused(format!(
-                "a server runs in \"{path}\"\nHINT:  Stop it, or name another directory."
-            )));
+            return Err(
+                refused(format!("a server runs in \"{path}\"")).hint("Stop it, or name another directory.")
+            );
         }
         let timelines = mark.timeline.zip(self.recovery.target_timeline);
         if mark.command == self.command().expose()
@@ -159,9 +159,9 @@ impl Place<'_> {
         }
         if mark.begun && !dir.recovery {
             return Err(refused(format!(
-                "\"{path}\" holds a server that was restored by another command, or up to another target\n\
-                 HINT:  Delete it, or name another directory."
-            )));
+                "\"{path}\" holds a server that was restored by another command, or up to another target"
+            ))
+            .hint("Delete it, or name another directory."));
         }
         Ok(None)
     }
@@ -178,9 +178,8 @@ impl Place<'_> {
         }
         let (dir, server) = self.probe()?;
         if !self.command().expose().contains("%d") {
-            return Err(refused(
-                "the backup's command does not specify where to restore\n\
-                 HINT:  Write %d in place of the data directory: --from-backup 'barman restore \
+            return Err(refused("the backup's command does not specify where to restore").hint(
+                "Write %d in place of the data directory: --from-backup 'barman restore \
                  --get-wal pg latest %d'",
             ));
         }
@@ -246,7 +245,7 @@ impl Place<'_> {
                         "the recovery will change the files in \"{}\", which the backup's command has not written",
                         fs::canonicalize(link)?.display()
                     ),
-                    "nothing was changed\nHINT:  Let the backup's command copy that directory too, and correct the link.",
+                    Diagnostic::new("nothing was changed").hint("Let the backup's command copy that directory too, and correct the link."),
                 )?;
             }
         }
@@ -285,9 +284,8 @@ impl Place<'_> {
             }
         };
         if let Some(damage) = DatabaseCopies::load(&dir.path)?.damage() {
-            return Err(refused(format!(
-                "{damage}\nHINT:  Use another backup, or copy the leader without --from-backup."
-            )));
+            return Err(refused(damage.to_string())
+                .hint("Use another backup, or copy the leader without --from-backup."));
         }
         short_of_target(&log, "time")?;
         let reached =
@@ -295,7 +293,7 @@ impl Place<'_> {
         let reached = reached.context("the server's log does not show how far recovery got")?;
         set_signal(&dir, "standby.signal")?;
         self.drop_removed_wal(&dir, &server)?;
-        reached.parse().map_err(|why: String| anyhow!(why))
+        Ok(reached.parse()?)
     }
 
     /// Removes what the copy has of the member from which it was made.
@@ -354,13 +352,11 @@ impl Place<'_> {
             Mark::remove(&dir.path)?;
             self.doubt(
                 &missing,
-                &format!(
-                    "the restored server stays in \"{0}\", as plain PostgreSQL\nHINT:  If more WAL \
-                     becomes available: delete \"{0}\" and repeat the command. To use the data as it \
-                     is: {1}",
+                failure!("the restored server stays in \"{}\", as plain PostgreSQL", dir.path.display()).hint(format!(
+                    "If more WAL becomes available: delete \"{}\" and repeat the command. To use the data as it is: {}",
                     dir.path.display(),
                     hint::first_node("init --convert", &dir.path)
-                ),
+                )),
             )?;
             mark.write(&dir.path)?;
         }
@@ -373,7 +369,7 @@ impl Place<'_> {
         if let Some(damage) = DatabaseCopies::load(self.pgdata)?.damage() {
             self.doubt(
                 &damage,
-                "the restore is unfinished\nHINT:  Use another backup. To use the other databases of this one, repeat the command with --yes.",
+                Diagnostic::new("the restore is unfinished").hint("Use another backup. To use the other databases of this one, repeat the command with --yes."),
             )?;
         }
         Ok(DatabaseCopies::remove(self.pgdata)?)
@@ -390,7 +386,7 @@ impl Place<'_> {
     }
 
     /// Asks whether to continue although something is missing.
-    fn doubt(&self, text: &str, otherwise: &str) -> Result<()> {
+    fn doubt(&self, text: &str, otherwise: impl Into<Diagnostic>) -> Result<()> {
         if self.purpose == Purpose::Rehearsal {
             return Err(refused(text));
         }
@@ -407,7 +403,10 @@ impl Place<'_> {
                 && node_files.login(vec![(host.clone(), port)]).connect_within(QUERY_TIMEOUT).is_ok()
             {
                 return Err(refused(format!(
-                    "the cluster is not lost: its node {id} answers at {host}:{port}\nHINT:  To replace it, \
+                    "the cluster is not lost: its node {id} answers at {host}:{port}"
+                ))
+                .hint(format!(
+                    "To replace it, \
                      stop all its servers, or repeat this with --force. For point-in-time recovery into a \
                      separate server: {}",
                     bihactl("restore")
@@ -504,7 +503,7 @@ impl Place<'_> {
         } else {
             "Run the restore_command by hand for that file. --restore-command sets another command."
         };
-        self.doubt(&why, &format!("nothing was changed\nHINT:  {hint}"))?;
+        self.doubt(&why, Diagnostic::new("nothing was changed").hint(hint.to_string()))?;
         Ok(archive)
     }
 
@@ -619,9 +618,8 @@ fn missing(reached: &Reached, wanted: Timeline, archive: &Archive) -> Result<Opt
 /// What PostgreSQL says when the WAL ends before the point that was asked for. Anything else is an error.
 fn short_of_target(log: &str, noun: &str) -> Result<String> {
     if log.contains(logged::TARGET_BEFORE_CONSISTENCY) {
-        return Err(refused(format!(
-            "the backup was not complete yet at the {noun} that you named\nHINT:  Name an older backup in --from-backup."
-        )));
+        return Err(refused(format!("the backup was not complete yet at the {noun} that you named"))
+            .hint("Name an older backup in --from-backup."));
     }
     if !log.contains(logged::TARGET_NOT_REACHED) {
         let lines: Vec<&str> = log.lines().filter(|line| !line.contains(logged::LOG)).collect();

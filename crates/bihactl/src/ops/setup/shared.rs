@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use biha_core::failure;
 
 use super::options::NodeOptions;
 use crate::checks::configuration::{self, Starter};
@@ -43,13 +44,13 @@ pub fn new_directory(findings: &mut Findings, dir: &DataDir) {
         return checks::new_directory(findings, dir);
     }
     let (path, data) = (dir.path.display(), dir.path.join("data"));
-    findings.error(
-        format!("\"{path}\" is the root of a file system: it holds lost+found"),
-        format!(
-            "Use a directory in it: -D {}\nHINT:  If you may not create one, as root: {}",
-            hint::quoted(&data),
-            hint::program("install").words("-d -m 700").option("-o", os_user()).arg(&data)
-        ),
+    findings.errors.push(
+        failure!("\"{path}\" is the root of a file system: it holds lost+found")
+            .hint(format!("Use a directory in it: -D {}", hint::quoted(&data)))
+            .hint(format!(
+                "If you may not create one, as root: {}",
+                hint::program("install").words("-d -m 700").option("-o", os_user()).arg(&data)
+            )),
     );
 }
 

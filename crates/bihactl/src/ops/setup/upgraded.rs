@@ -3,6 +3,7 @@
 //! pg_upgrade keeps the cluster parameters, which are a table, and none of biha's files.
 
 use anyhow::Result;
+use biha_core::failure;
 
 use super::options::NodeOptions;
 use crate::conf::{ARCHIVE_ACCESS, CLUSTER_CONF_FILE, Parameters, Role, setting_line};
@@ -71,18 +72,21 @@ fn adapt_parameters(work: &mut Work, mut parameters: Parameters) -> Result<()> {
     );
     interrupt::check()?;
     if !archive.is_empty() {
-        ui::warn(
-            &format!(
+        ui::warn_of(
+            &failure!(
                 "these cluster parameters are removed, because the old archive must not be used any more: {}",
                 archive.join(", ")
-            ),
-            &format!(
-                "WAL accumulates until you name a new archive: {}\nHINT:  Then take a new base backup. To show the old values: {}",
+            )
+            .hint(format!(
+                "WAL accumulates until you name a new archive: {}",
                 bihactl("settings set")
                     .args(["archive_command", "restore_command"].map(Placeholder::CommandFor))
-                    .on(&work.server.pgdata),
+                    .on(&work.server.pgdata)
+            ))
+            .hint(format!(
+                "Then take a new base backup. To show the old values: {}",
                 bihactl("settings history").on(&work.server.pgdata)
-            ),
+            )),
         );
     }
     if !invalid.is_empty() {

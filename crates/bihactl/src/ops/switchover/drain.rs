@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
-use biha_core::{Drain, OnDrainTimeout};
+use anyhow::Result;
+use biha_core::{Diagnostic, Drain, OnDrainTimeout, failure};
 use clap::Args;
 use serde_json::{Value, json};
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 
-use crate::outcome::refused;
+use crate::outcome::{Advice, failed, refused};
 use crate::sql::{Client, SqlError, describe};
 use crate::{render, report, ui};
 
@@ -30,9 +30,9 @@ pub struct Options {
     pub on_drain_timeout: Option<OnDrainTimeout>,
 }
 
-fn parse_seconds(text: &str) -> Result<Duration, String> {
+fn parse_seconds(text: &str) -> Result<Duration, Diagnostic> {
     let seconds = text.parse().ok().filter(|seconds| (0.0..=f64::from(Drain::MAX_SECONDS)).contains(seconds));
-    seconds.map(Duration::from_secs_f64).ok_or(format!("must be a number from 0 to {}", Drain::MAX_SECONDS))
+    seconds.map(Duration::from_secs_f64).ok_or(failure!("must be a number from 0 to {}", Drain::MAX_SECONDS))
 }
 
 impl Options {
@@ -43,7 +43,9 @@ impl Options {
     /// Fails if the options contradict each other.
     pub(super) fn check(&self) -> Result<()> {
         if self.drain == Some(Duration::ZERO) && self.on_drain_timeout == Some(OnDrainTimeout::Cancel) {
-            bail!("--on-drain-timeout cancel needs a drain\nHINT:  Give --drain a value above 0.");
+            return Err(
+                failed("--on-drain-timeout cancel needs a drain").hint("Give --drain a value above 0.")
+            );
         }
         Ok(())
     }
@@ -51,10 +53,8 @@ impl Options {
     /// Fails if an option is given that this server cannot obey.
     pub(super) fn check_server(&self, client: &mut Client) -> Result<()> {
         if self.is_given() && !is_supported(client).map_err(|e| refused(describe(&e)))? {
-            return Err(refused(
-                "this cluster's biha does not support --drain and --on-drain-timeout\nHINT:  Omit these options. Or update biha \
-                 on every node and restart them, then on the leader, in database biha_db: ALTER EXTENSION biha UPDATE",
-            ));
+            return Err(refused("this cluster's biha does not support --drain and --on-drain-timeout").hint("Omit these options. Or update biha \
+                 on every node and restart them, then on the leader, in database biha_db: ALTER EXTENSION biha UPDATE"));
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use self::readiness::{ready_soonest, to_receive, to_replay};
 use super::{doctor, plain_member};
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
-use crate::outcome::{CommitsLost, refused};
+use crate::outcome::{Advice, CommitsLost, refused};
 use crate::sql::verification::known_difference;
 use crate::sql::{
     Client, ClusterView, Configuration, Login, NodeView, SqlError, describe, find_leader, is_loss,
@@ -74,8 +74,8 @@ pub fn perform(connect: &Connect, request: &Request) -> Result<()> {
     let (mut client, view) = match found {
         Some(found) => found,
         None if request.to_site.is_some() => {
-            return Err(refused(format!(
-                "the cluster has no leader now\nHINT:  To have a node elected, name it with --to. To list the nodes: {}",
+            return Err(refused("the cluster has no leader now").hint(format!(
+                "To have a node elected, name it with --to. To list the nodes: {}",
                 bihactl("status")
             )));
         }
@@ -91,9 +91,12 @@ pub fn perform(connect: &Connect, request: &Request) -> Result<()> {
         Some(site) if site::is_without_votes(&view, site) => {
             if request.drain.is_given() {
                 return Err(refused(format!(
-                    "site \"{site}\" has no votes, and the switchover that moves them uses the default drain\nHINT:  Omit \
-                     --drain and --on-drain-timeout."
-                )));
+                    "site \"{site}\" has no votes, and the switchover that moves them uses the default drain"
+                ))
+                .hint(
+                    "Omit \
+                     --drain and --on-drain-timeout.",
+                ));
             }
             return site::give_votes(&login, &mut client, &view, site, timeout, request.dry_run);
         }
@@ -152,12 +155,16 @@ fn member_beside_closed_leader(login: &Login) -> Option<(Client, ClusterView)> {
 /// Refuses an election while a member accepts writes as plain PostgreSQL, because biha cannot stop that server.
 fn refuse_second_primary(view: &ClusterView, login: &Login) -> Result<()> {
     let Some(NodeView { id, .. }) = plain_member::find(view, login) else { return Ok(()) };
-    Err(refused(format!(
-        "node {id} accepts writes without biha\nDETAIL:  With a new leader two servers would accept \
-         writes, and those of node {id} would be lost.\nHINT:  Run \"{}\" on the machine of \
+    Err(refused(format!("node {id} accepts writes without biha"))
+        .detail(format!(
+            "With a new leader two servers would accept \
+         writes, and those of node {id} would be lost."
+        ))
+        .hint(format!(
+            "Run \"{}\" on the machine of \
          node {id}. To discard its writes instead, stop its server and repeat this command.",
-        bihactl("on").elsewhere()
-    )))
+            bihactl("on").elsewhere()
+        )))
 }
 
 /// Warns of settings and rules for clients that the switchover would change. They do not prevent it.
@@ -217,7 +224,7 @@ fn best_candidate<'a>(client: &mut Client, view: &'a ClusterView) -> Result<&'a 
         |node: &&NodeView| node.online && !node.is_referee() && node.can_be_leader && node.can_vote;
     let best = rows.iter().filter_map(|row| view.node(row.get(0))).find(can_lead);
     best.ok_or_else(|| {
-        refused(format!("no node that answers can lead\nHINT:  To list the nodes: {}", bihactl("status")))
+        refused("no node that answers can lead").hint(format!("To list the nodes: {}", bihactl("status")))
     })
 }
 
@@ -259,8 +266,8 @@ pub fn switch_over(
     };
     Err(match unfinished {
         Unfinished::Interrupted => anyhow!("interrupted: {outcome}"),
-        Unfinished::Late(why) => refused(format!(
-            "{outcome}\nDETAIL:  {why}\nHINT:  --dry-run shows what node {} lacks, and --timeout gives \
+        Unfinished::Late(why) => refused(outcome.to_string()).detail(why.to_string()).hint(format!(
+            "--dry-run shows what node {} lacks, and --timeout gives \
              it more time.",
             target.id
         )),

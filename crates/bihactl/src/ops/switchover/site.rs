@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 
 use super::readiness::ready_soonest;
 use crate::hint::{Placeholder, bihactl};
-use crate::outcome::refused;
+use crate::outcome::{Advice, failed, refused};
 use crate::sql::{Client, ClusterView, Login, NodeView, describe, read_cluster, read_view};
 use crate::{interrupt, render, report, ui};
 
@@ -31,7 +31,7 @@ pub fn target<'a>(view: &'a ClusterView, site: &str) -> Result<Option<&'a NodeVi
         true => format!("To list its nodes: {}", bihactl("status")),
         false => format!("To let its nodes lead: {}", commands.join("; ")),
     };
-    Err(refused(format!("no node at site \"{site}\" could lead now\nHINT:  {hint}")))
+    Err(refused(format!("no node at site \"{site}\" could lead now")).hint(hint.to_string()))
 }
 
 /// Must the votes come to this site before one of its nodes can lead? Servers of older versions cannot move them.
@@ -94,12 +94,11 @@ pub fn give_votes(
     }
     let left = votes_elsewhere(&last, site);
     if !leads(&last, site) {
-        return Err(refused(format!(
-            "no node at site \"{site}\" leads after {} s\nHINT:  The cluster keeps trying, and \
+        return Err(refused(format!("no node at site \"{site}\" leads after {} s", timeout.as_secs())).hint(
+            "The cluster keeps trying, and \
              biha.history() shows what it is waiting for. To revert the switchover, name the other \
              site.",
-            timeout.as_secs()
-        )));
+        ));
     }
     let (ms, leader) = (start.elapsed().as_secs_f64() * 1000.0, last.leader.unwrap_or_default());
     report::set("leader", leader);
@@ -129,7 +128,7 @@ fn members<'a>(view: &'a ClusterView, site: &str) -> Result<Vec<&'a NodeView>> {
         true => "No node has a site. Set biha.site on each node.".to_owned(),
         false => format!("The sites are {}.", sites.keys().copied().collect::<Vec<_>>().join(", ")),
     };
-    Err(refused(format!("no node is at site \"{site}\"\nHINT:  {hint}")))
+    Err(refused(format!("no node is at site \"{site}\"")).hint(hint.to_string()))
 }
 
 /// Which nodes remain, and which are evicted.
@@ -148,11 +147,14 @@ fn divide(view: &ClusterView, site: &str) -> Result<Division> {
         let place =
             if node.site.is_empty() { "no site".to_owned() } else { format!("site \"{}\"", node.site) };
         return Err(refused(format!(
-            "the other nodes are not lost: node {}, which has {place}, answers\nHINT:  Without --force \
+            "the other nodes are not lost: node {}, which has {place}, answers",
+            node.id
+        ))
+        .hint(
+            "Without --force \
              the leader switches over, and nothing is lost. To evict nodes that answer, stop them \
              first.",
-            node.id
-        )));
+        ));
     }
     if lost.is_empty() {
         return Err(refused("no node is lost: all nodes answer"));
@@ -242,12 +244,11 @@ pub fn force(login: &Login, site: &str, reason: &str, timeout: Duration, dry_run
         interrupt::check()?;
         thread::sleep(POLL_INTERVAL);
     }
-    Err(anyhow!(
-        "no node accepts writes after {} s\nHINT:  The other nodes have been evicted. To see \
+    Err(failed(format!("no node accepts writes after {} s", timeout.as_secs())).hint(format!(
+        "The other nodes have been evicted. To see \
          why none of the remaining nodes leads: {}",
-        timeout.as_secs(),
         bihactl("status")
-    ))
+    )))
 }
 
 /// Are all lost nodes that had WAL at one site?

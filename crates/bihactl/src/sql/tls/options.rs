@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use anyhow::{Context, Result, bail};
+use biha_core::failure;
 use rustls::SupportedProtocolVersion;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -12,6 +13,7 @@ use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
 
 use super::verify::Trust;
+use crate::outcome::{Advice, failed};
 use crate::sql::Parameters;
 
 /// The values of `sslmode`, from the weakest to the strongest.
@@ -99,10 +101,13 @@ impl TlsOptions {
         let root_file = match existing(&self.root_file) {
             _ if self.uses_system_roots => None,
             Some(file) => Some(file.to_owned()),
-            None if self.mode >= SslMode::VerifyCa => bail!(
-                "root certificate file \"{}\" does not exist\nHINT:  Name the file with sslrootcert or PGSSLROOTCERT.",
-                self.root_file.as_deref().unwrap_or(Path::new("root.crt")).display()
-            ),
+            None if self.mode >= SslMode::VerifyCa => {
+                return Err(failed(format!(
+                    "root certificate file \"{}\" does not exist",
+                    self.root_file.as_deref().unwrap_or(Path::new("root.crt")).display()
+                ))
+                .hint("Name the file with sslrootcert or PGSSLROOTCERT."));
+            }
             None => return Ok(None),
         };
         Ok(Some(Trust { root_file, crl_file: existing(&self.crl_file).map(Path::to_owned) }))
@@ -127,7 +132,8 @@ fn choice<T: Copy>(parameters: &Parameters, keyword: &str, choices: &[(&str, T)]
     let found = choices.iter().find(|(name, _)| name.eq_ignore_ascii_case(value));
     found.map(|(_, meaning)| Some(*meaning)).with_context(|| {
         let names: Vec<_> = choices.iter().map(|(name, _)| *name).collect();
-        format!("invalid {keyword} value \"{value}\"\nHINT:  Valid values are {}.", names.join(", "))
+        failure!("invalid {keyword} value \"{value}\"")
+            .hint(format!("Valid values are {}.", names.join(", ")))
     })
 }
 
@@ -155,7 +161,8 @@ fn read_key(file: &Path) -> Result<PrivateKeyDer<'static>> {
         bail!("it is not a regular file");
     }
     if metadata.mode() & if metadata.uid() == 0 { 0o037 } else { 0o077 } != 0 {
-        bail!("it has group or world access\nHINT:  Its mode must be 0600, or 0640 if it belongs to root.");
+        return Err(failed("it has group or world access")
+            .hint("Its mode must be 0600, or 0640 if it belongs to root."));
     }
     let content = biha_io::read_user_file(file)?;
     let key = PrivateKeyDer::from_pem_slice(&content).ok().or_else(|| content.try_into().ok());

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use biha_core::wal::history::timeline_of_history_file;
 use biha_io::archive_inquiry::{Answer, Inquiry, Reply};
 
 use super::command::{ABORTED, RestoreCommand, remove};
+use crate::outcome::{Advice, failed};
 use crate::{interrupt, ui};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
@@ -48,12 +49,8 @@ impl Search<'_> {
                 ));
             }
             if failing_since.get_or_insert_with(Instant::now).elapsed() >= self.timeout {
-                return Err(anyhow!(
-                    "it is unknown whether the archive has {name}, because restore_command has failed for {seconds} s: {}\n\
-                     HINT:  Make the archive available, and repeat the command. If that file is damaged and has no other copy, \
-                     move it out of the archive.",
-                    failure.trim_end()
-                ));
+                return Err(failed(format!("it is unknown whether the archive has {name}, because restore_command has failed for {seconds} s: {}", failure.trim_end())).hint("Make the archive available, and repeat the command. If that file is damaged and has no other copy, \
+                     move it out of the archive."));
             }
             interrupt::pause(pause)?;
             pause = (pause * 2).min(LONGEST_PAUSE);

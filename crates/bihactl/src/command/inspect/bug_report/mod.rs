@@ -21,7 +21,7 @@ use self::templates::Templates;
 use crate::connect::{self, Connect};
 use crate::node_files::NodeFiles;
 use crate::ops::doctor;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Login, read_view};
 use crate::{interrupt, ui};
 
@@ -48,10 +48,8 @@ pub struct Report {
 pub fn run(args: &Report) -> Result<()> {
     let output = std::path::absolute(&args.output)?;
     if output.exists() {
-        return Err(refused(format!(
-            "\"{}\" exists already\nHINT:  Name another file with --output.",
-            output.display()
-        )));
+        return Err(refused(format!("\"{}\" exists already", output.display()))
+            .hint("Name another file with --output."));
     }
     let file =
         tempfile::NamedTempFile::new_in(output.parent().unwrap_or(Path::new("/"))).with_context(|| {

@@ -11,7 +11,7 @@ use biha_pgdata::paths;
 use crate::hint::{self, bihactl};
 use crate::local_server::LocalServer;
 use crate::node_files::NodeFiles;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::require_leader;
 use crate::wal::dump::{DumpEnd, WalDump};
 use crate::wal::timeline::history_of_primary;
@@ -61,7 +61,8 @@ impl Branch {
             |saved| Ok(fs::canonicalize(saved).unwrap_or_else(|_| saved.to_owned())),
         )?;
         let (timeline, lsn) = parse_name(&directory).filter(|_| directory.is_dir()).ok_or_else(|| {
-            refused(format!("\"{}\" is not a directory of saved WAL\nHINT:  SELECT DISTINCT wal_directory FROM biha.lost_transactions()", directory.display()))
+            refused(format!("\"{}\" is not a directory of saved WAL", directory.display()))
+                .hint("SELECT DISTINCT wal_directory FROM biha.lost_transactions()")
         })?;
         let history = read_history(&directory, timeline)?;
         let fork = Position {
@@ -122,10 +123,8 @@ fn newest_saved(pgdata: &Path) -> Result<PathBuf> {
     let mut sets: Vec<PathBuf> = entries.filter(|path| parse_name(path).is_some()).collect();
     sets.sort_by_key(|path| parse_name(path));
     let newest = sets.pop().ok_or_else(|| {
-        refused(format!(
-            "this node is not known to have diverged, and has no saved WAL\nHINT:  To find the node that has lost commits: {}",
-            bihactl("status")
-        ))
+        refused("this node is not known to have diverged, and has no saved WAL")
+            .hint(format!("To find the node that has lost commits: {}", bihactl("status")))
     })?;
     sets.iter()
         .for_each(|older| ui::note(&format!("for an earlier failover: --wal {}", hint::quoted(older))));

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use biha_core::{Diagnostic, failure};
 
 use super::copy::WorkingCopy;
 use super::privileges::save_rows;
@@ -90,7 +91,7 @@ pub struct Before {
     /// The file number of every table, by OID.
     files: BTreeMap<u32, u32>,
     /// The tables that may have changed, each with the file that has its rows.
-    saved: BTreeMap<u32, (Table, Result<PathBuf, String>)>,
+    saved: BTreeMap<u32, (Table, Result<PathBuf, Diagnostic>)>,
 }
 
 impl Before {
@@ -112,10 +113,10 @@ impl Before {
             let rows = match !copy.is_exact
                 && records.removed.contains(&RelationFile { database, number: table.file })
             {
-                true => Err("its former file is gone; use --from-backup".to_owned()),
+                true => Err("its former file is gone; use --from-backup".into()),
                 false => {
                     save_rows(&mut client, login, &table, &rows_of(&table, records, database, false), &path)
-                        .map_err(|error| format!("{error:#}"))
+                        .map_err(|error| failure!("{error:#}"))
                 }
             };
             before.saved.insert(table.oid, (table, rows.map(|()| path)));
@@ -167,7 +168,7 @@ impl Before {
                 let at_end = copy.directory.path().join("at_end");
                 save_rows(client, login, &table, &rows, &at_end)
                     .and_then(|()| difference(client, &table, saved.as_deref(), &at_end))
-                    .map_err(|error| format!("{error:#}"))
+                    .map_err(|error| failure!("{error:#}"))
             }) {
                 Ok(count) => {
                     recovered.extend(

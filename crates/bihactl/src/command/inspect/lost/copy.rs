@@ -23,7 +23,7 @@ use crate::local_server::progress::ProgressMonitor;
 use crate::local_server::temporary::confinement::Links;
 use crate::local_server::temporary::{PrivateServer, Purpose, RecoveryEnd};
 use crate::ops::setup::restore::run_backup_command;
-use crate::outcome::refused;
+use crate::outcome::{Advice, failed, refused};
 use crate::sql::{Login, NoAnswer, Refusal};
 use crate::steps::control_file;
 use crate::wal::archive::Archive;
@@ -109,7 +109,8 @@ impl<'a> WorkingCopy<'a> {
         ui::say("copying the diverged node");
         let wal = copy.gather_wal(first, |name, to| Ok(fs::copy(branch.directory.join(name), to).is_ok()))?;
         let checkpoint = wal.last_checkpoint(size.start(first), branch.fork.lsn)?.ok_or_else(|| {
-            refused("the node no longer has the WAL since the last checkpoint before the fork\nHINT:  Name a base backup with --from-backup.")
+            refused("the node no longer has the WAL since the last checkpoint before the fork")
+                .hint("Name a base backup with --from-backup.")
         })?;
         copy.records = Records::read(&wal, size.start(first), checkpoint.redo, branch.fork.lsn)?;
         let is_of_database = |name: &str| {
@@ -126,10 +127,9 @@ impl<'a> WorkingCopy<'a> {
                 )?;
             }
         }
-        ensure!(
-            Branch::find(node, None).is_ok_and(|now| !now.is_saved),
-            "the node was rewound during the copy\nHINT:  Use --from-backup."
-        );
+        if !Branch::find(node, None).is_ok_and(|now| !now.is_saved) {
+            return Err(failed("the node was rewound during the copy").hint("Use --from-backup."));
+        }
         let timeline = history::timeline_at(&branch.history, checkpoint.redo).unwrap_or(branch.fork.timeline);
         let redo = Position { timeline, lsn: checkpoint.redo };
         control_file::replay_from(&copy.server, checkpoint.location, redo, branch.fork)?;
@@ -171,9 +171,8 @@ impl<'a> WorkingCopy<'a> {
         restore_command: Option<&SecretText>,
     ) -> Result<Self> {
         if !command.expose().contains("%d") {
-            return Err(refused(
-                "the backup's command does not specify where to restore\nHINT:  Write %d in place of the data directory.",
-            ));
+            return Err(refused("the backup's command does not specify where to restore")
+                .hint("Write %d in place of the data directory."));
         }
         let (mut copy, size) = (WorkingCopy::new(node, branch, output, true)?, branch.segment_size);
         let pgdata = copy.server.pgdata.clone();
@@ -224,7 +223,7 @@ impl<'a> WorkingCopy<'a> {
         } else {
             return Ok(start);
         };
-        Err(refused(format!("the backup {fault}\nHINT:  Name another backup with --from-backup.")))
+        Err(refused(format!("the backup {fault}")).hint("Name another backup with --from-backup."))
     }
 
     /// Replaces each link by a copy, so that the server writes nowhere else.
@@ -265,9 +264,8 @@ impl<'a> WorkingCopy<'a> {
             } else if number > size.containing(fork.lsn) {
                 break;
             } else if !is_common || !fetch(&name, &to)? {
-                return Err(refused(format!(
-                    "WAL file {name} is missing\nHINT:  Name the archive with --restore-command, or use a later backup."
-                )));
+                return Err(refused(format!("WAL file {name} is missing"))
+                    .hint("Name the archive with --restore-command, or use a later backup."));
             }
             fs::hard_link(to, scan.join(size.file_name(1, number)))?;
             interrupt::check()?;
@@ -290,7 +288,7 @@ impl<'a> WorkingCopy<'a> {
                 Ok(true) => return Ok(login),
                 Ok(false) => interrupt::pause(POLL_INTERVAL)?,
                 Err(error) if NoAnswer::refusals(&error).contains(&Refusal::NotAllowed) => {
-                    bail!("{error:#}\nHINT:  Name a superuser with -U.")
+                    return Err(failed(format!("{error:#}")).hint("Name a superuser with -U."));
                 }
                 Err(_) if datadir::running(&self.server.pgdata)?.is_some() && progress.poll()? => {}
                 Err(error) => bail!(

@@ -42,7 +42,7 @@ use crate::checks::{self, Findings};
 use crate::connect::{self, Connect};
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
-use crate::outcome::{Incomplete, refused};
+use crate::outcome::{Advice, failed, incomplete, refused};
 use crate::secret;
 use crate::sql::{Login, MEMBER_USER, os_user};
 use crate::undo::Undo;
@@ -91,7 +91,7 @@ pub fn run(args: &Lost) -> Result<()> {
         .connect
         .pgdata
         .as_deref()
-        .context("the former leader's data directory is needed\nHINT:  Name it with -D.")?;
+        .ok_or_else(|| failed("the former leader's data directory is needed").hint("Name it with -D."))?;
     let mut findings = Findings::default();
     checks::user(&mut findings, pgdata);
     findings.report()?;
@@ -101,7 +101,10 @@ pub fn run(args: &Lost) -> Result<()> {
     let branch = Branch::find(&node, args.wal.as_deref())?;
     if branch.is_saved && args.from_backup.is_none() {
         return Err(refused(
-            "this node has been rewound, so a base backup from before the failover is needed\nHINT:  Add --from-backup with a command \
+            "this node has been rewound, so a base backup from before the failover is needed",
+        )
+        .hint(
+            "Add --from-backup with a command \
              that restores it, such as: --from-backup 'cp -a /backups/monday/. %d'",
         ));
     }
@@ -125,7 +128,7 @@ pub fn run(args: &Lost) -> Result<()> {
     files::replace_secret(&output.join("summary.json"), format!("{:#}\n", summary.json()).as_bytes())?;
     undo.disarm();
     ui::result(&if args.json { summary.json().to_string() } else { summary.text() });
-    if summary.gaps.is_empty() { Ok(()) } else { Err(Incomplete("the result is incomplete").into()) }
+    if summary.gaps.is_empty() { Ok(()) } else { Err(incomplete("the result is incomplete")) }
 }
 
 fn check_output(output: &Path, node: &LocalServer) -> Result<()> {
@@ -138,7 +141,7 @@ fn check_output(output: &Path, node: &LocalServer) -> Result<()> {
     } else {
         return Ok(());
     };
-    Err(refused(format!("\"{}\" {fault}\nHINT:  Name another directory with --output.", output.display())))
+    Err(refused(format!("\"{}\" {fault}", output.display())).hint("Name another directory with --output."))
 }
 
 fn recover(args: &Lost, node: &LocalServer, branch: &Branch, output: &Path) -> Result<Summary> {

@@ -9,7 +9,7 @@ use biha_core::Lsn;
 
 use super::row_history::{RelationFile, RowHistory, Slot, Xid};
 use crate::conf::STANDBY_LIMITS;
-use crate::outcome::refused;
+use crate::outcome::{Advice, failed, refused};
 use crate::tools::Tools;
 use crate::wal::dump::{DumpEnd, WalDump};
 
@@ -193,15 +193,17 @@ impl Records {
             found.add_requirement(record);
         })?;
         if found.last < fork && !found.committed.is_empty() {
-            bail!(
-                "the WAL cannot be read beyond {}, before the fork at {fork}\nHINT:  Name the archive with --restore-command.",
+            return Err(failed(format!(
+                "the WAL cannot be read beyond {}, before the fork at {fork}",
                 found.last
-            );
+            ))
+            .hint("Name the archive with --restore-command."));
         }
         if let Some(at) = found.stop.filter(|at| *at < fork) {
             return Err(refused(format!(
-                "the WAL creates a tablespace at {at}, and its replay would write into that tablespace\nHINT:  Name a later backup with --from-backup."
-            )));
+                "the WAL creates a tablespace at {at}, and its replay would write into that tablespace"
+            ))
+            .hint("Name a later backup with --from-backup."));
         }
         let is_older = |first: Checkpoint| {
             found.committed.keys().any(|xid| xid.wrapping_sub(first.next_xid).cast_signed() < 0)

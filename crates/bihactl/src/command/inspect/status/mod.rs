@@ -6,14 +6,14 @@ mod state;
 use std::io::IsTerminal;
 use std::time::Duration;
 
-use anyhow::{Error, Result, anyhow, bail};
+use anyhow::{Error, Result, bail};
 use clap::Args;
 
 use self::state::State;
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
 use crate::ops::settle;
-use crate::outcome::refused;
+use crate::outcome::{Advice, failed, refused};
 use crate::sql::Login;
 use crate::{datadir, directory_state, interrupt, ui};
 
@@ -51,7 +51,9 @@ pub fn run(args: &Status) -> Result<()> {
     let Some(seconds) = args.watch else {
         if args.connect.host.is_none() && args.connect.pgdata.as_deref().is_some_and(directory_state::is_off)
         {
-            bail!("biha is off on this server\nHINT:  To turn it on again: {}", bihactl("on"));
+            return Err(
+                failed("biha is off on this server").hint(format!("To turn it on again: {}", bihactl("on")))
+            );
         }
         if let Some(seconds) = args.wait {
             wait(args, &login, seconds)?;
@@ -77,21 +79,19 @@ fn wait(args: &Status, login: &Login, seconds: u32) -> Result<()> {
     if let Ok(state) = State::read(&args.connect, login) {
         ui::result(&text(args, &state));
     }
-    Err(refused(format!(
-        "the cluster has not settled within {seconds} s\nDETAIL:  {}\nHINT:  Wait longer with --wait=SECONDS, or find the cause: {}",
-        unmet.join("\n         "),
-        bihactl("doctor")
-    )))
+    Err(refused(format!("the cluster has not settled within {seconds} s"))
+        .detail(unmet.join("\n         ").to_string())
+        .hint(format!("Wait longer with --wait=SECONDS, or find the cause: {}", bihactl("doctor"))))
 }
 
 /// Adds a hint to the error of a server that could not be queried.
 fn explain(args: &Status, error: Error) -> Error {
     let pgdata = args.connect.pgdata.as_deref().filter(|_| args.connect.host.is_none());
     match pgdata.filter(|pgdata| matches!(datadir::running(pgdata), Ok(None))) {
-        Some(_) => anyhow!(
-            "{error:#}\nHINT:  The server is not running. To check its configuration and the other nodes: {}",
+        Some(_) => failed(format!("{error:#}")).hint(format!(
+            "The server is not running. To check its configuration and the other nodes: {}",
             bihactl("doctor")
-        ),
+        )),
         None => connect::explain(&args.connect, error),
     }
 }

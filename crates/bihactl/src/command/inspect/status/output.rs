@@ -1,13 +1,14 @@
 //! The output of `bihactl status`.
 
 use anyhow::Result;
+use biha_core::Diagnostic;
 use biha_health::checks::leaves_service_unknown;
 use biha_health::text::utc;
 use biha_health::{Code, Problem, Severity};
 use serde_json::Value;
 
 use super::state::State;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::render;
 use crate::sql::health::remedy;
 
@@ -28,7 +29,11 @@ pub fn text(State { view, problems }: &State) -> String {
     let entries = problems.iter().map(|problem| {
         let since = problem.since.map(|since| format!(", since {}", utc(since))).unwrap_or_default();
         let severity = problem.severity.name().to_uppercase();
-        format!("\n\n{severity} {}{since}\n{}\nHINT:  {}", problem.code, with_node(problem), remedy(problem))
+        format!(
+            "\n\n{severity} {}{since}\n{}",
+            problem.code,
+            Diagnostic::new(with_node(problem)).hint(remedy(problem))
+        )
     });
     render::table(view) + &entries.collect::<String>()
 }
@@ -41,7 +46,7 @@ pub fn conclude(state: &State) -> Result<()> {
     };
     let critical = state.problems.iter().filter(|problem| problem.is_critical() || leaves_unknown(problem));
     let lines: Vec<String> =
-        critical.map(|problem| format!("{}\nHINT:  {}", problem.detail, remedy(problem))).collect();
+        critical.map(|problem| Diagnostic::new(&problem.detail).hint(remedy(problem)).to_string()).collect();
     if lines.is_empty() { Ok(()) } else { Err(refused(lines.join("\nbihactl: "))) }
 }
 

@@ -2,14 +2,14 @@
 
 mod output;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use clap::Args;
 use serde_json::json;
 use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::hint::{self, bihactl};
-use crate::outcome::{Incomplete, refused};
+use crate::outcome::{Advice, failed, incomplete, refused};
 use crate::progress_bar::ProgressBar;
 use crate::sql::verification::{Comparison, Finding, Progress, Request};
 use crate::sql::{Client, NodeView, SqlError, describe, read_view};
@@ -56,7 +56,7 @@ pub fn run(args: &Verify) -> Result<()> {
     match output::verdict(&findings) {
         Comparison::Equal => Ok(()),
         Comparison::NotCompared => {
-            Err(Incomplete("no difference was found, but the comparison is incomplete").into())
+            Err(incomplete("no difference was found, but the comparison is incomplete"))
         }
         Comparison::Different => Err(refused("the nodes do not hold the same data")),
     }
@@ -104,10 +104,10 @@ fn connect_to_data_node(args: &Connect) -> Result<Client> {
     };
     connected().map_err(|error: anyhow::Error| match login.dbname.as_str() {
         "biha_db" => error,
-        name => anyhow!(
-            "{error:#}\nHINT:  -d names the database of the connection. To compare a database: --database {}",
+        name => failed(format!("{error:#}")).hint(format!(
+            "-d names the database of the connection. To compare a database: --database {}",
             hint::quoted(name)
-        ),
+        )),
     })
 }
 
@@ -115,13 +115,20 @@ fn check_function(client: &mut Client) -> Result<()> {
     const MAY_CALL: &str = "SELECT has_function_privilege(to_regprocedure('biha.verify(text[], text[], bigint, interval, boolean)'), 'EXECUTE')";
     match client.query_one(MAY_CALL, &[])?.get(0) {
         Some(true) => Ok(()),
-        Some(false) => bail!(
-            "this user may not compare the nodes\nHINT:  Use -D on a member's machine, or a member of BIHA_CLUSTER_MANAGEMENT_ROLE."
-        ),
-        None => bail!(
-            "the cluster's extension is older than biha 0.5.0, and cannot compare the nodes\nHINT:  Install the new version on all \
-             nodes, and run: {}\nHINT:  Then, in biha_db on the leader: ALTER EXTENSION biha UPDATE",
-            bihactl("restart --rolling")
-        ),
+        Some(false) => {
+            return Err(failed("this user may not compare the nodes")
+                .hint("Use -D on a member's machine, or a member of BIHA_CLUSTER_MANAGEMENT_ROLE."));
+        }
+        None => {
+            return Err(failed(
+                "the cluster's extension is older than biha 0.5.0, and cannot compare the nodes",
+            )
+            .hint(format!(
+                "Install the new version on all \
+             nodes, and run: {}",
+                bihactl("restart --rolling")
+            ))
+            .hint("Then, in biha_db on the leader: ALTER EXTENSION biha UPDATE"));
+        }
     }
 }

@@ -4,7 +4,7 @@ use biha_core::NOBODY_LED;
 
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{NodeView, read_cluster};
 
 /// A member that does not answer must not hold up the others. pg_receivewal has no timeout of its own, and would wait for a failed host for
@@ -21,10 +21,8 @@ pub fn read(args: &Connect, site: Option<&str>) -> anyhow::Result<String> {
         return Err(refused("the cluster has no member with data"));
     }
     if let Some(site) = site.filter(|site| site.is_empty() || servers.iter().all(|node| node.site != *site)) {
-        return Err(refused(format!(
-            "no member with data is at site \"{site}\"\nHINT:  To list the sites: {}",
-            bihactl("status")
-        )));
+        return Err(refused(format!("no member with data is at site \"{site}\""))
+            .hint(format!("To list the sites: {}", bihactl("status"))));
     }
     Ok(file(&servers, site))
 }

@@ -11,7 +11,7 @@ use clap::Args;
 use super::members::{Member, ReachableMembers};
 use crate::address::{IpAndLength, interface};
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 
 /// Where an installed bihactl is.
 const USUAL: [&str; 2] = ["/usr/bin/bihactl", "/usr/local/bin/bihactl"];
@@ -36,10 +36,8 @@ impl ConfigAddress {
     pub fn check_unused(&self, cluster: &ReachableMembers) -> Result<()> {
         let address = self.virtual_ip.address;
         match cluster.members.iter().find(|member| member.host.parse() == Ok(address)) {
-            Some(member) => Err(refused(format!(
-                "{address} is the address of node {}\nHINT:  Choose a free address of the members' network with --virtual-ip.",
-                member.id
-            ))),
+            Some(member) => Err(refused(format!("{address} is the address of node {}", member.id))
+                .hint("Choose a free address of the members' network with --virtual-ip.")),
             None => Ok(()),
         }
     }
@@ -137,12 +135,9 @@ fn own_server(members: &[Member]) -> Result<String> {
     {
         return Ok(format!("--http 127.0.0.1:{port}{}", if tls { " --https" } else { "" }));
     }
-    Err(refused(format!(
-        "the members answer health checks in different ways, or not on all their addresses\nHINT:  Keepalived's file is the \
+    Err(refused("the members answer health checks in different ways, or not on all their addresses").hint(format!("Keepalived's file is the \
          same for all members. Write biha.http_listen = '*:8008' and the same biha.http_ssl into postgresql.conf of each of them, \
-         and restart them: {}",
-        bihactl("restart --rolling")
-    )))
+         and restart them: {}", bihactl("restart --rolling"))))
 }
 
 #[cfg(test)]

@@ -164,7 +164,10 @@ fn judge(
             Some(Ok(setting)) => listens(setting, &node.host),
             _ if args.http_port.is_some() => Ok((None, args.http_port.unwrap_or_default())),
             silent => {
-                let why = silent.and_then(|answer| answer.as_ref().err()).map_or("", String::as_str);
+                let why = silent
+                    .and_then(|answer| answer.as_ref().err())
+                    .map(ToString::to_string)
+                    .unwrap_or_default();
                 findings.error(
                     format!("node {} did not report its HTTP port: {why}", node.id),
                     format!(
@@ -296,15 +299,15 @@ pub mod tests {
         ConfigCluster { connect, http_port }
     }
 
-    fn says(value: &str) -> Result<HttpSetting, String> {
+    fn says(value: &str) -> Result<HttpSetting, Diagnostic> {
         Ok(HttpSetting { value: Some(value.to_owned()), waits: false, tls: false })
     }
 
     /// The members of two nodes on "a" and "b", or what is said of them.
     fn judged(
-        answers: [Result<HttpSetting, String>; 2],
+        answers: [Result<HttpSetting, Diagnostic>; 2],
         http_port: Option<u16>,
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<Vec<String>, Diagnostic> {
         let mut nodes = [node(1, "LEADER_RW"), node(2, "FOLLOWER")];
         for (node, host) in nodes.iter_mut().zip(["a", "b"]) {
             node.host = host.to_owned();
@@ -328,7 +331,7 @@ pub mod tests {
 
     #[test]
     fn a_member_that_is_down_needs_a_port_from_the_operator() {
-        let answers = || [says("*:80"), Err("no answer".to_owned())];
+        let answers = || [says("*:80"), Err("no answer".into())];
         let refusal = judged(answers(), None).expect_err("a refusal");
         assert!(refusal.contains("node 2 did not report its HTTP port: no answer"), "{refusal}");
         assert!(refusal.contains("--http-port 8008"), "{refusal}");

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 
 use super::members::ReachableMembers;
 use super::ports::{READ_PORT, WRITE_PORT};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::ui;
 
 /// Where PgBouncer listens.
@@ -181,10 +181,8 @@ fn pooling(cluster: &ReachableMembers, options: &ConfigPgbouncer) -> (String, u3
 fn on_member(cluster: &ReachableMembers, id: i32) -> Result<(String, String)> {
     let Some(member) = cluster.members.iter().find(|member| member.id == id) else {
         let ids: Vec<String> = cluster.members.iter().map(|member| member.id.to_string()).collect();
-        return Err(refused(format!(
-            "node {id} is not a member that serves clients\nHINT:  Give --node one of {}.",
-            ids.join(", ")
-        )));
+        return Err(refused(format!("node {id} is not a member that serves clients"))
+            .hint(format!("Give --node one of {}.", ids.join(", "))));
     };
     Ok((
         format!("Run PgBouncer on node {id}, behind \"bihactl generate haproxy --to-pgbouncer\"."),

@@ -29,7 +29,7 @@ use self::lease::{LIFETIME, Lease, Millis, now};
 use self::netlink::{Assigned, Interface, Netlink};
 use self::server::Server;
 use crate::address::{IpAndLength, interface};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::{hint, interrupt, ui};
 
 /// Interval at which the server is polled.
@@ -83,11 +83,10 @@ pub fn run(args: &Vip) -> Result<()> {
 fn lock(args: &Vip) -> Result<UnixDatagram> {
     let name = UnixAddress::from_abstract_name(format!("bihactl vip {}", args.address.address))?;
     UnixDatagram::bind_addr(&name).map_err(|error| match error.kind() {
-        ErrorKind::AddrInUse => refused(format!(
-            "another \"bihactl vip\" manages {} on this machine\nHINT:  {}",
-            args.address.address,
-            hint::program("systemctl").words("list-units biha-vip@*")
-        )),
+        ErrorKind::AddrInUse => {
+            refused(format!("another \"bihactl vip\" manages {} on this machine", args.address.address))
+                .hint(format!("{}", hint::program("systemctl").words("list-units biha-vip@*")))
+        }
         _ => error.into(),
     })
 }
@@ -99,11 +98,8 @@ fn prepare(args: &Vip) -> Result<Holder> {
     let Some(interface) = interfaces.iter().find(|interface| interface.name == args.interface) else {
         let names: Vec<_> =
             interfaces.iter().filter(|one| one.hardware.is_some()).map(|one| &*one.name).collect();
-        return Err(refused(format!(
-            "there is no network interface \"{}\"\nHINT:  This machine has: {}",
-            args.interface,
-            names.join(", ")
-        )));
+        return Err(refused(format!("there is no network interface \"{}\"", args.interface))
+            .hint(format!("This machine has: {}", names.join(", "))));
     };
     let Some(hardware) = interface.hardware else {
         return Err(refused(format!(
@@ -114,10 +110,10 @@ fn prepare(args: &Vip) -> Result<Holder> {
     let assigned = netlink.addresses()?;
     let host = args.server.http.ip();
     if !host.is_loopback() && !assigned.iter().any(|one| one.address.address == host) {
-        return Err(refused(format!(
-            "{host} is not an address of this machine\nHINT:  --http is the HTTP address of the local \
-             server, such as 127.0.0.1:8008."
-        )));
+        return Err(refused(format!("{host} is not an address of this machine")).hint(
+            "--http is the HTTP address of the local \
+             server, such as 127.0.0.1:8008.",
+        ));
     }
     let left_over = is_left_over(args, interface, &assigned)?;
     let announcer = Announcer::open(interface, hardware, args.address.address).map_err(explain)?;
@@ -153,12 +149,12 @@ fn is_left_over(args: &Vip, interface: &Interface, assigned: &[Assigned]) -> Res
     if found.lifetime <= LIFETIME && found.interface == interface.index {
         return Ok(true);
     }
-    Err(refused(format!(
-        "this machine has {} already, and not from \"bihactl vip\"\nHINT:  Choose a free address of \
+    Err(refused(format!("this machine has {} already, and not from \"bihactl vip\"", args.address.address))
+        .hint(
+            "Choose a free address of \
          the members' network. If another program has assigned it, such as Keepalived, stop that \
          program first.",
-        args.address.address
-    )))
+        ))
 }
 
 /// Fails if another machine has the address although this one's server leads. While another one leads, it rightly has it.
@@ -172,9 +168,12 @@ fn expect_free(args: &Vip, interface: &Interface, hardware: [u8; 6]) -> Result<(
         if now() > begin + REMAINDER {
             let owner = owner.map(|byte| format!("{byte:02x}")).join(":");
             return Err(refused(format!(
-                "another machine has {address} already, with the hardware address {owner}\nHINT:  Choose a free address of the \
-                 members' network."
-            )));
+                "another machine has {address} already, with the hardware address {owner}"
+            ))
+            .hint(
+                "Choose a free address of the \
+                 members' network.",
+            ));
         }
         interrupt::pause(POLL_INTERVAL)?;
     }
@@ -185,8 +184,8 @@ fn explain(error: io::Error) -> anyhow::Error {
     if error.kind() != ErrorKind::PermissionDenied {
         return error.into();
     }
-    refused(
-        "this needs the capabilities CAP_NET_ADMIN and CAP_NET_RAW\nHINT:  Run it with sudo, or as the service biha-vip@.service, which \
+    refused("this needs the capabilities CAP_NET_ADMIN and CAP_NET_RAW").hint(
+        "Run it with sudo, or as the service biha-vip@.service, which \
          has just these two.",
     )
 }

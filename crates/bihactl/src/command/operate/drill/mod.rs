@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
 use crate::ops::{settle, switchover};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Client, ClusterView, Login, NodeView, describe, require_leader};
 use crate::{prompt, render, report, ui};
 
@@ -75,10 +75,8 @@ pub fn run(args: &Drill) -> Result<()> {
 /// The successive leaders: the present one, every other node that can lead, and the present one again.
 fn route(view: &ClusterView) -> Result<Vec<&NodeView>> {
     if view.service_mode {
-        return Err(refused(format!(
-            "service mode is on\nHINT:  When the maintenance is over: {}",
-            bihactl("service-mode off")
-        )));
+        return Err(refused("service mode is on")
+            .hint(format!("When the maintenance is over: {}", bihactl("service-mode off"))));
     }
     let leader = view.leader().context("the cluster has no leader now")?;
     let can_lead = |node: &NodeView| !node.is_referee() && node.can_be_leader && node.can_vote;
@@ -87,10 +85,8 @@ fn route(view: &ClusterView) -> Result<Vec<&NodeView>> {
     }
     let others: Vec<_> = view.nodes.iter().filter(|node| node.id != leader.id && can_lead(node)).collect();
     if others.is_empty() {
-        return Err(refused(format!(
-            "there is no follower that could lead\nHINT:  To list the nodes: {}",
-            bihactl("status")
-        )));
+        return Err(refused("there is no follower that could lead")
+            .hint(format!("To list the nodes: {}", bihactl("status"))));
     }
     Ok([vec![leader], others, vec![leader]].concat())
 }
@@ -99,12 +95,9 @@ fn route(view: &ClusterView) -> Result<Vec<&NodeView>> {
 fn settled(login: &Login, timeout: Duration) -> Result<(Client, ClusterView)> {
     let unmet = settle::wait(login, timeout)?;
     if !unmet.is_empty() {
-        return Err(refused(format!(
-            "the cluster has not settled within {} s\nDETAIL:  {}\nHINT:  To find the cause: {}",
-            timeout.as_secs(),
-            unmet.join("\n         "),
-            bihactl("doctor")
-        )));
+        return Err(refused(format!("the cluster has not settled within {} s", timeout.as_secs()))
+            .detail(unmet.join("\n         ").to_string())
+            .hint(format!("To find the cause: {}", bihactl("doctor"))));
     }
     require_leader(login)
 }

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::Duration;
 
-use anyhow::{Error, Result, anyhow};
+use anyhow::{Error, Result};
 use serde_json::Value;
 
 use super::cluster_settings::{Difference, Setters, Wanted};
@@ -11,7 +11,7 @@ use super::nodes::{self, Report};
 use super::{Changing, Cluster, input, logins, show, superuser};
 use crate::conf::{Change, LOWERED_LIMITS, Parameters};
 use crate::hint::bihactl;
-use crate::outcome::{Refused, refused};
+use crate::outcome::{Advice, failed, is_refusal, refused};
 use crate::sql::parameters::{self, Version};
 use crate::sql::{Client, Login};
 use crate::{report, ui};
@@ -56,12 +56,12 @@ fn with_progress(error: &Error, has_new_parameters: bool, setters: &Setters) -> 
     let applied =
         list(parameters.into_iter().chain(setters.applied().iter().map(Difference::assignment)).collect());
     let remaining = list(setters.remaining().iter().map(Difference::assignment).collect());
-    let text = format!(
-        "{error:#}\nApplied before this error: {applied}.\nStill to be applied: {remaining}.\nHINT:  The command can be repeated. \
-         To show the present values: {}",
+    let text = format!("{error:#}\nApplied before this error: {applied}.\nStill to be applied: {remaining}.");
+    let error = if is_refusal(error) { refused(text) } else { failed(text) };
+    error.hint(format!(
+        "The command can be repeated. To show the present values: {}",
         bihactl("settings show --all")
-    );
-    if error.is::<Refused>() { refused(text) } else { anyhow!(text) }
+    ))
 }
 
 /// Stores what `make` makes of the current version, and returns the changes. `make` gets the session on the leader, in which other
@@ -104,9 +104,8 @@ fn store(
         && parameters::numbered(&mut cluster.leader, version + 1)
             .is_ok_and(|next| next.parameters == current.parameters)
     {
-        return Err(refused(format!(
-            "version {version} has been rolled back\nHINT:  If the leader has failed the service test with it, the leader's log gives the reason."
-        )));
+        return Err(refused(format!("version {version} has been rolled back"))
+            .hint("If the leader has failed the service test with it, the leader's log gives the reason."));
     }
     show::print_changes(&changes);
     reports.iter().flat_map(Report::deviations).for_each(|line| ui::warn(&line, ""));
@@ -138,11 +137,8 @@ pub fn edit(args: &Changing) -> Result<()> {
     let result = input::read(file.path()).and_then(|(wanted, settings)| {
         let make = |_: &mut Client, current: Version| match current == edited {
             true => Ok(wanted),
-            false => Err(refused(format!(
-                "{} has changed the cluster parameters meanwhile\nHINT:  To show the change: {}",
-                current.author,
-                bihactl("settings history")
-            ))),
+            false => Err(refused(format!("{} has changed the cluster parameters meanwhile", current.author))
+                .hint(format!("To show the change: {}", bihactl("settings history")))),
         };
         with_settings(args, &settings, Some(make))
     });

@@ -7,7 +7,7 @@ use biha_core::parameters::exclusion;
 
 use crate::conf::{CLUSTER_CONF_FILE, Parameters, RULE_FILES, Role, is_per_node};
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Client, ServerFiles, describe};
 use crate::ui;
 
@@ -39,9 +39,9 @@ pub fn from_leader(leader: &mut Client, mut parameters: Parameters) -> Result<Pa
         // The lines do not show a rule as it was written if it names a file.
         if !current.iter().filter(|rule| !rule.contains('@')).all(is_loaded) {
             return Err(refused(format!(
-                "the leader's {file}.conf does not have the cluster's current rules\nHINT:  For the reason, run: {}",
-                bihactl("settings show")
-            )));
+                "the leader's {file}.conf does not have the cluster's current rules"
+            ))
+            .hint(format!("For the reason, run: {}", bihactl("settings show"))));
         }
         parameters.set_rules(file, rules);
     }
@@ -52,5 +52,5 @@ pub fn from_leader(leader: &mut Client, mut parameters: Parameters) -> Result<Pa
 
 fn utf8(text: &[u8], place: impl FnOnce() -> String) -> Result<&str> {
     str::from_utf8(text)
-        .map_err(|_| refused(format!("{} is not valid UTF-8\nHINT:  Convert the file.", place())))
+        .map_err(|_| refused(format!("{} is not valid UTF-8", place())).hint("Convert the file."))
 }

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use biha_core::Diagnostic;
 
 use super::cluster_settings::{Wanted, is_cluster_setting};
 use crate::conf::{NodeValue, Parameters, Role};
@@ -16,7 +17,7 @@ use crate::outcome::refused;
 const MAX_MEGABYTES: u64 = 2 * (biha_core::parameters::MAX_SIZE as u64 >> 20);
 
 /// Parses `NAME=VALUE`.
-pub fn assignment(text: &str) -> Result<(String, String), String> {
+pub fn assignment(text: &str) -> Result<(String, String), Diagnostic> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }

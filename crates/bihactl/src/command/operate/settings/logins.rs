@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 
 use super::Cluster;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Client, Login, NoAnswer, Refusal, SqlError, describe};
 use crate::{interrupt, ui};
 
@@ -141,5 +141,7 @@ fn compare(before: &Results, now: Results) -> Result<()> {
             "Add a rule for this login. To store the rules anyway, add --force.".to_owned(),
         ),
     };
-    Err(refused(format!("the rules were not stored, because {what}\nDETAIL:  {error}\nHINT:  {hint}")))
+    Err(refused(format!("the rules were not stored, because {what}"))
+        .detail(error.to_string())
+        .hint(hint.to_string()))
 }

@@ -6,7 +6,7 @@ use anyhow::Result;
 use biha_health::Code;
 
 use super::{Changing, change, show, superuser};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Client, Login, describe, find_leader, health, parameters, read_view};
 use crate::{connect, interrupt, report, ui};
 
@@ -36,11 +36,8 @@ fn without_commit(args: &Changing, client: &mut Client, version: i32) -> Result<
     let current = parameters::current(client)?;
     let changes = current.parameters.changes_to(&parameters::numbered(client, version)?.parameters);
     if changes.is_empty() {
-        return Err(refused(format!(
-            "no leader can store a change, and this node knows only version {}, which has these parameters already\nHINT:  If there is a \
-             later version, run the command on the last leader's machine.",
-            current.number
-        )));
+        return Err(refused(format!("no leader can store a change, and this node knows only version {}, which has these parameters already", current.number)).hint("If there is a \
+             later version, run the command on the last leader's machine."));
     }
     ui::say("no leader can store a change now, so the nodes get the rollback over the control channel");
     client

@@ -5,7 +5,7 @@ use std::env;
 use anyhow::{Result, ensure};
 
 use crate::connect::Connect;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Client, Login, MEMBER_USER, find_leader, no_leader, os_user};
 
 pub const HINT: &str = "Only a superuser may change cluster parameters. Run this command with -D on the leader's \
@@ -32,7 +32,7 @@ pub fn open(
         Some(user) => as_user(user).or_else(|first| as_user(os_user()).map_err(|_| first)),
         None => as_user(os_user()),
     };
-    opened.map_err(|error| refused(format!("{error:#}\nHINT:  {hint}")))
+    opened.map_err(|error| refused(format!("{error:#}")).hint(hint.to_string()))
 }
 
 pub fn on_leader(args: &Connect, login: &Login) -> Result<(Client, Login)> {

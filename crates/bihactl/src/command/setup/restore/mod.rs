@@ -16,7 +16,7 @@ use crate::local_server::temporary::confinement;
 use crate::ops::setup::options::Recovery;
 use crate::ops::setup::receipt::Receipt;
 use crate::ops::setup::restore::{Place, Purpose, write_settings};
-use crate::outcome::Incomplete;
+use crate::outcome::incomplete;
 use crate::secret::ConnectionString;
 use crate::sql::os_user;
 use crate::steps::inherited::Successor;
@@ -139,7 +139,7 @@ pub fn run(args: &Restore) -> Result<()> {
     if is_exact {
         Ok(())
     } else {
-        Err(Incomplete("the server runs, but some of its files are newer than the rewind").into())
+        Err(incomplete("the server runs, but some of its files are newer than the rewind"))
     }
 }
 

@@ -20,7 +20,7 @@ use crate::local_server::LocalServer;
 use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
 use crate::ops::setup::restore::{Place, set_signal, write_client_rules};
 use crate::ops::setup::shared;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::steps::control_file;
 use crate::tools::{self, Show};
 use crate::undo::Undo;
@@ -52,9 +52,8 @@ pub fn restore(path: &Path, place: &Place<'_>) -> Result<bool> {
     findings.report()?;
     let existing = dir.path.ancestors().find_map(|path| fs::canonicalize(path).ok()).unwrap_or_default();
     if existing.starts_with(node.as_ref().unwrap_or(&set.path)) {
-        return Err(refused(
-            "the new data directory is within the data to be copied\nHINT:  Name another directory with -D.",
-        ));
+        return Err(refused("the new data directory is within the data to be copied")
+            .hint("Name another directory with -D."));
     }
     let (mut undo, is_new, filled) = (Undo::default(), !dir.path.exists(), dir.path.clone());
     undo.push(format!("empty \"{}\"", dir.path.display()), move || files::empty(&filled, is_new));
@@ -119,10 +118,7 @@ fn find(path: &Path) -> Result<(Set, Option<PathBuf>)> {
             format!("Name one of these directories, of which the last is the newest: {}", known.join(", "))
         }
     };
-    Err(refused(format!(
-        "\"{}\" is not a set that can be restored\nDETAIL:  Only the set of a re-clone or a rewind can be named. It must have its original name, and that of a rewind must be in its node.\nHINT:  {hint}",
-        path.display()
-    )))
+    Err(refused(format!("\"{}\" is not a set that can be restored", path.display())).detail("Only the set of a re-clone or a rewind can be named. It must have its original name, and that of a rewind must be in its node.").hint(hint.to_string()))
 }
 
 /// The files that a rewind has left in place.

@@ -9,7 +9,7 @@ use crate::sql::{Answer, ServerFacts, health};
 /// What a server's own check has observed. [`add`] replaces the finding if the check has found problems.
 pub(super) fn outcome(facts: &ServerFacts, check: &str) -> Answer<Judged> {
     if facts.is_plain_primary() {
-        return Err("it runs without biha".to_owned());
+        return Err("it runs without biha".into());
     }
     let outcome = facts
         .health
@@ -20,7 +20,7 @@ pub(super) fn outcome(facts: &ServerFacts, check: &str) -> Answer<Judged> {
         .ok_or("the server has not completed its checks")?;
     match &outcome.verdict {
         checks::Verdict::Passed(seen) | checks::Verdict::Failed(seen) => Ok(Judged::seen(seen)),
-        checks::Verdict::Unknown(reason) => Err(reason.clone()),
+        checks::Verdict::Unknown(reason) => Err(reason.clone().into()),
     }
 }
 
@@ -34,7 +34,7 @@ pub(super) fn lost_commits(cluster: &Answers) -> Answer<Judged> {
         true => Ok(Judged::seen("none that are not acknowledged")),
         false => Err(
             "the cluster has no biha.problems() yet. In biha_db on the leader: ALTER EXTENSION biha UPDATE"
-                .to_owned(),
+                .into(),
         ),
     }
 }

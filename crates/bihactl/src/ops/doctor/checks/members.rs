@@ -1,6 +1,6 @@
 //! Whether the members reach each other, follow, and could take over.
 
-use biha_core::NodeState;
+use biha_core::{NodeState, failure};
 
 use super::{Answers, Code, Endpoint, Judged, Silence, Subject, listed, numbers, own_state};
 use crate::hint::bihactl;
@@ -103,7 +103,7 @@ pub(super) fn server(cluster: &Answers, node: &NodeView) -> Answer<Judged> {
             let seen = cluster.leader().ok().and_then(|(_, leader)| leader.view.as_ref().ok()?.node(node.id));
             judge_silence(silence, seen, cluster.is_heard(node.id), node.port, &cluster.user)
         }
-        None => Err("it was not queried".to_owned()),
+        None => Err("it was not queried".into()),
     }
 }
 
@@ -134,7 +134,7 @@ fn judge_silence(
     let advice = match silence.refusal {
         // That is no fault of the node.
         Some(Refusal::NoPassword | Refusal::NotAllowed) if user != MEMBER_USER => {
-            return Err(format!("it rejects user \"{user}\". On a member's machine use -D"));
+            return Err(failure!("it rejects user \"{user}\". On a member's machine use -D"));
         }
         Some(Refusal::NoPassword | Refusal::NotAllowed) => {
             format!("It also refuses the other members once it leads. {LOGIN_ADVICE}")
@@ -175,7 +175,7 @@ pub(super) fn control_channel(cluster: &Answers, node: &NodeView) -> Answer<Judg
     if seen.is_empty() {
         return match cluster.view.nodes.len() {
             1 => Ok(Judged::seen("there is no other node")),
-            _ => Err("no other node answers".to_owned()),
+            _ => Err("no other node answers".into()),
         };
     }
     // If no node receives its heartbeats, its server or its biha is down, which another check reports.
@@ -220,13 +220,13 @@ fn judge_connections(seen: &[(i32, &NodeView)], node: &NodeView) -> Judged {
 
 pub(super) fn state(subject: &Subject<'_>) -> Answer<Judged> {
     if subject.facts.is_plain_primary() {
-        return Err("it runs without biha".to_owned());
+        return Err("it runs without biha".into());
     }
     if let Err(why) = &subject.facts.view {
         let mut judged = Judged::default();
         judged.fail(
             Code::ControllerUnresponsive,
-            why,
+            why.to_string(),
             "The server answers, but it neither votes nor follows. Its log shows why biha's controller \
              is not running.",
         );
@@ -237,11 +237,11 @@ pub(super) fn state(subject: &Subject<'_>) -> Answer<Judged> {
         && subject.cluster.plain_primary().is_some()
         && subject.cluster.leader().is_err()
     {
-        return Err("the last leader runs without biha".to_owned());
+        return Err("the last leader runs without biha".into());
     }
     let (watch, mut judged) = (bihactl("status --watch"), Judged::seen(state));
     if state == NodeState::NodeError.name() && subject.facts.health.is_ok() {
-        return Err("the servers' list has its error".to_owned());
+        return Err("the servers' list has its error".into());
     } else if ![NodeState::LeaderRw, NodeState::Follower, NodeState::Referee]
         .map(NodeState::name)
         .contains(&state)

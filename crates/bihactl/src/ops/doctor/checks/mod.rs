@@ -95,7 +95,7 @@ impl Answers {
     fn facts(&self, id: i32) -> Answer<&ServerFacts> {
         match self.servers.get(&id) {
             Some(Ok(facts)) => Ok(facts),
-            _ => Err("it could not be queried".to_owned()),
+            _ => Err("it could not be queried".into()),
         }
     }
 
@@ -126,7 +126,7 @@ impl Answers {
         let leads = |(node, facts): &(&NodeView, &ServerFacts)| {
             own_state(node, facts) == Some(NodeState::LeaderRw.name())
         };
-        self.with_data().find(leads).ok_or_else(|| "no node that answers accepts writes".to_owned())
+        self.with_data().find(leads).ok_or_else(|| "no node that answers accepts writes".into())
     }
 }
 
@@ -319,7 +319,7 @@ fn results(check: &'static str, node: Option<i32>, judged: Answer<Judged>) -> Ve
     let finding =
         |verdict, value, advice| Finding { check, node, verdict, value, advice, code: None, since: None };
     match judged {
-        Err(why) => vec![finding(Verdict::NotChecked, None, Some(why))],
+        Err(why) => vec![finding(Verdict::NotChecked, None, Some(why.to_string()))],
         Ok(judged) if judged.problems.is_empty() => vec![finding(Verdict::Ok, Some(judged.seen), None)],
         Ok(judged) => judged
             .problems

@@ -1,6 +1,6 @@
 //! Whether a background worker is free. The server cannot check that, because its checks need a worker themselves.
 
-use biha_core::OWN_WORKERS;
+use biha_core::{OWN_WORKERS, failure};
 
 use super::{Code, Judged, Subject};
 use crate::hint::bihactl;
@@ -16,7 +16,7 @@ pub(super) fn number(settings: &Settings, name: &str) -> Answer<i32> {
         .values
         .get(name)
         .and_then(|value| value.parse().ok())
-        .ok_or_else(|| format!("{name} is not known"))
+        .ok_or_else(|| failure!("{name} is not known"))
 }
 
 pub(super) fn worker_processes(subject: &Subject<'_>) -> Answer<Judged> {

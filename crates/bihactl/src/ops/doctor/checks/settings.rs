@@ -177,7 +177,7 @@ pub(super) fn archives(settings: &Settings) -> bool {
 pub(super) fn waiting(subject: &Subject<'_>) -> Answer<Judged> {
     if subject.facts.configuration_errors.as_ref().is_ok_and(|errors| !errors.is_empty()) {
         // A restart must not be advised for a server that would not come back.
-        return Err("its configuration files have errors".to_owned());
+        return Err("its configuration files have errors".into());
     }
     let mut settings = subject.facts.settings.clone()?;
     let configuration = &subject.facts.configuration;

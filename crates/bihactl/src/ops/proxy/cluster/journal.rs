@@ -45,7 +45,7 @@ impl Journal {
                     report.cluster
                 ),
             },
-            Err(why) => why.clone(),
+            Err(why) => why.to_string(),
         };
         let problem = self
             .problems

@@ -6,6 +6,7 @@ use std::os::unix::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use biha_core::Diagnostic;
 use biha_io::routing::RoutingReport;
 use rustix::process::geteuid;
 use rustls::ClientConfig;
@@ -37,7 +38,7 @@ pub enum Source {
 }
 
 /// A node's current report, or why there is none.
-pub type Contact = Result<RoutingReport, String>;
+pub type Contact = Result<RoutingReport, Diagnostic>;
 
 /// What all watchers need.
 #[derive(Clone)]
@@ -93,7 +94,7 @@ impl Watcher {
 
     async fn conclude(&mut self, result: io::Result<()>) {
         if let Err(error) = result {
-            self.tell(Err(error.to_string())).await;
+            self.tell(Err(Diagnostic::of(error))).await;
         }
     }
 
@@ -135,7 +136,8 @@ impl Watcher {
             };
             if let Some(data) = line.strip_prefix("data:") {
                 let report: Option<RoutingReport> = serde_json::from_str(data).map_err(|_| not_a_node())?;
-                self.tell(report.ok_or_else(|| "biha's controller is not running there".to_owned())).await;
+                self.tell(report.ok_or_else(|| Diagnostic::new("biha's controller is not running there")))
+                    .await;
                 has_reported = true;
             }
         }

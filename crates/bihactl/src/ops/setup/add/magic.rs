@@ -4,13 +4,14 @@ use std::fs::File;
 use std::path::PathBuf;
 
 use anyhow::{Context, Error, Result, anyhow, bail};
+use biha_core::{Diagnostic, failure};
 use biha_io::Magic;
 use biha_io::secret_text::SecretText;
 use clap::Args;
 
 use crate::hint::{self, Placeholder};
 use crate::local_server::LocalServer;
-use crate::outcome::{Refused, refused};
+use crate::outcome::{Advice, is_refusal, refused};
 use crate::secret::{self, ConnectionString};
 use crate::sql::{Client, Login, Parameters, SqlError, Variables, describe, os_user};
 use crate::{certs, files};
@@ -32,16 +33,16 @@ pub struct Source {
 
 /// The magic string as typed, or that on standard input. The list of processes shows what is typed to everybody, and a file
 /// that one user has written may be closed to the one who runs the server.
-fn magic_string(text: &str) -> Result<SecretText, String> {
+fn magic_string(text: &str) -> Result<SecretText, Diagnostic> {
     if text != "-" {
         return Ok(secret::of_option(text, Placeholder::MagicString));
     }
     let bytes = files::read_small(std::io::stdin())
-        .map_err(|error| format!("could not read standard input: {error}"))?;
+        .map_err(|error| failure!("could not read standard input: {error}"))?;
     let read = String::from_utf8_lossy(&bytes);
     let line = read.lines().map(str::trim).rfind(|line| !line.is_empty());
     line.map(|line| line.to_owned().into())
-        .ok_or_else(|| "there is no magic string on standard input".to_owned())
+        .ok_or_else(|| Diagnostic::new("there is no magic string on standard input"))
 }
 
 /// Reads the magic string from the option or the file, or asks a member for it.
@@ -99,22 +100,20 @@ pub fn check_authority(leader: &mut Client, magic: &Magic) -> Result<()> {
     match current.is_some_and(|pem| {
         certs::are_outdated(&magic.ca_certificate, &String::from_utf8_lossy(&pem), magic.cluster)
     }) {
-        true => Err(refused(format!(
-            "the magic string has a certificate authority that was replaced\nHINT:  Get a new string from any running member: {}",
-            query_command()
-        ))),
+        true => Err(refused("the magic string has a certificate authority that was replaced")
+            .hint(format!("Get a new string from any running member: {}", query_command()))),
         false => Ok(()),
     }
 }
 
 /// Adds a hint to an error, because the magic string names only one node, and any other member can give a new string.
 pub fn explain(error: Error, magic: &Magic) -> Error {
-    if error.chain().any(|cause| cause.is::<Refused>()) || crate::interrupt::requested() {
+    if is_refusal(&error) || crate::interrupt::requested() {
         return error;
     }
     let encryption = if magic.requires_encryption { ", or encryption was turned off" } else { "" };
-    refused(format!(
-        "{error:#}\nHINT:  The magic string points to \"{}\", port {}. If that node is gone or has \
+    refused(format!("{error:#}")).hint(format!(
+        "The magic string points to \"{}\", port {}. If that node is gone or has \
          moved, or the password was rotated{encryption}, get a new string from any running member: {}",
         magic.host,
         magic.port,

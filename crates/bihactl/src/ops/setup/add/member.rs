@@ -6,7 +6,7 @@ use anyhow::{Context, Result, anyhow};
 use biha_core::{NodeId, NodeState, Standing, Use};
 
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::render::bytes;
 use crate::sql::{Client, ClusterView, Login, NodeView, describe};
 
@@ -37,9 +37,12 @@ pub fn to_copy(
     let is_leader_fit = leader.standing.allows_leader(Use::SupplyCopy);
     let leader_in_doubt = |reasons: &[String]| {
         refused(format!(
-            "the leader must not be copied: {}\nHINT:  Run \"{}\" on its host for the remedy. If the leader's data is right \
+            "the leader must not be copied: {}",
+            [&[leader.standing.describe(leader.node_id())], reasons].concat().join("; ")
+        ))
+        .hint(format!(
+            "Run \"{}\" on its host for the remedy. If the leader's data is right \
              nevertheless, call biha.declare_intact({}).",
-            [&[leader.standing.describe(leader.node_id())], reasons].concat().join("; "),
             bihactl("status").elsewhere(),
             leader.id
         ))
@@ -51,9 +54,8 @@ pub fn to_copy(
         return match why_not(node).filter(|_| node.id != leader.id) {
             None if node.id == leader.id && !is_leader_fit => Err(leader_in_doubt(&[])),
             None => Ok((node, None)),
-            Some(why) => Err(refused(format!(
-                "node {id} cannot be copied: {why}\nHINT:  Omit --from, or name another member."
-            ))),
+            Some(why) => Err(refused(format!("node {id} cannot be copied: {why}"))
+                .hint("Omit --from, or name another member.")),
         };
     }
     let mut nodes: Vec<_> = view.nodes.iter().filter(|node| !node.joining && !node.is_referee()).collect();

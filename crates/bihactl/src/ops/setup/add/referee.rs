@@ -8,7 +8,7 @@ use biha_core::Mode;
 use super::AddOptions;
 use crate::checks::Findings;
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Client, Login, describe, os_user};
 
 /// Refuses options that make no sense for a referee.
@@ -22,8 +22,9 @@ pub fn check_options(args: &AddOptions) -> Result<()> {
         {
             Err(refused(
                 "a referee holds no data: it cannot be used with --convert-standby, --from, \
-                 --from-backup or --backup-options\nHINT:  Specify a new data directory.",
-            ))
+                 --from-backup or --backup-options",
+            )
+            .hint("Specify a new data directory."))
         }
         Mode::Referee | Mode::RefereeWithWal => Ok(()),
     }

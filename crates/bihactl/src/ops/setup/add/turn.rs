@@ -10,7 +10,7 @@ use biha_core::NodeId;
 use super::AddOptions;
 use crate::hint::bihactl;
 use crate::ops::setup::shared;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Client, ClusterView, Login, find_leader, read_cluster};
 use crate::{interrupt, ui};
 
@@ -52,7 +52,7 @@ pub fn wait_for_turn(args: &AddOptions, login: &Login) -> Result<(Client, Cluste
                 }
                 if stalled >= shared::timeout(&args.node) {
                     let (why, hint) = why;
-                    return Err(refused(format!("timed out without progress: {why}\nHINT:  {hint}")));
+                    return Err(refused(format!("timed out without progress: {why}")).hint(hint.to_string()));
                 }
                 why
             }
@@ -62,8 +62,7 @@ pub fn wait_for_turn(args: &AddOptions, login: &Login) -> Result<(Client, Cluste
             None => ("the cluster has no leader now".to_owned(), String::new()),
         };
         if args.no_wait {
-            let hint = if hint.is_empty() { hint } else { format!("\nHINT:  {hint}") };
-            return Err(refused(format!("{why}{hint}")));
+            return Err(refused(why).hint(hint));
         }
         if told.insert(why.clone()) {
             ui::say(&format!("waiting: {why}"));

@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use biha_io::ListenAddress;
 use biha_io::https::Files;
 
@@ -18,6 +18,7 @@ use crate::checks::Findings;
 use crate::conf::{BihaConf, is_true};
 use crate::ops::setup::options::NodeOptions;
 use crate::ops::setup::shared;
+use crate::outcome::{Advice, failed};
 use crate::steps::Addition;
 use crate::{interrupt, ui};
 
@@ -268,11 +269,8 @@ impl Expectation {
                     true => options,
                     false => format!(" To keep the difference, add:{options}"),
                 };
-                bail!(
-                    "the node is converted, but does not answer the health checks as Patroni did: {}\nHINT:  The server's log or the field \
-                     \"reason\" of the answer has the cause. Correct it, and repeat this command.{alternative}",
-                    texts.join("; ")
-                );
+                return Err(failed(format!("the node is converted, but does not answer the health checks as Patroni did: {}", texts.join("; "))).hint(format!("The server's log or the field \
+                     \"reason\" of the answer has the cause. Correct it, and repeat this command.{alternative}")));
             }
             interrupt::pause(RETRY_INTERVAL)?;
         }

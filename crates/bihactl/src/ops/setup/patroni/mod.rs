@@ -37,7 +37,7 @@ use crate::checks::{self, Findings, configuration};
 use crate::conf::{BihaConf, RULE_FILES, remove_hba};
 use crate::datadir::{DataDir, Running};
 use crate::hint;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::secret::ConnectionString;
 use crate::sql::{Client, Login, RunningServer, hba_mistakes, running_server, superuser_session};
 use crate::{files, report, steps, ui};
@@ -77,10 +77,9 @@ impl Patroni {
         findings.report()?;
         let dir = DataDir::probe(&node.pgdata)?;
         let Some(running) = &dir.running else {
-            return Err(refused(format!(
-                "no server runs in \"{}\"\nHINT:  Give Patroni's data_dir with -D, and let Patroni start the server. After an interrupted \
+            return Err(refused(format!("no server runs in \"{}\"", dir.path.display())).hint(format!(
+                "Give Patroni's data_dir with -D, and let Patroni start the server. After an interrupted \
                  conversion, start the server yourself: {}",
-                dir.path.display(),
                 hint::program("pg_ctl").words("start -D").arg(&dir.path)
             )));
         };
@@ -246,9 +245,10 @@ fn check_directory(config: &Config, daemon: Option<&Daemon>, dir: &DataDir) -> R
     match fs::canonicalize(path).ok() == fs::canonicalize(&dir.path).ok() {
         true => Ok(()),
         false => Err(refused(format!(
-            "Patroni's postgresql.data_dir is \"{named}\", not \"{}\"\nHINT:  Correct -D or --from-patroni.",
+            "Patroni's postgresql.data_dir is \"{named}\", not \"{}\"",
             dir.path.display()
-        ))),
+        ))
+        .hint("Correct -D or --from-patroni.")),
     }
 }
 

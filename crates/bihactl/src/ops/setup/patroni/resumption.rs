@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use biha_pgdata::paths;
 
 use super::Patroni;
@@ -16,6 +16,7 @@ use crate::local_server::control;
 use crate::node_files::NodeFiles;
 use crate::ops::setup::options::NodeOptions;
 use crate::ops::setup::shared;
+use crate::outcome::{Advice, failed};
 use crate::sql::require_leader;
 use crate::{checks, files, interrupt, report, ui};
 
@@ -51,11 +52,12 @@ pub fn resume(path: &Path, node: &NodeOptions, accepted: &[String]) -> Result<bo
     while !require_leader(&members)
         .is_ok_and(|(_, view)| view.member(own.id).is_some_and(|member| member.online && !member.joining))
     {
-        ensure!(
-            start.elapsed() < shared::timeout(node),
-            "the node has not joined yet\nHINT:  Repeat this command when the cause is gone. To find it: {}",
-            bihactl("status").on(&dir.path)
-        );
+        if !(start.elapsed() < shared::timeout(node)) {
+            return Err(failed("the node has not joined yet").hint(format!(
+                "Repeat this command when the cause is gone. To find it: {}",
+                bihactl("status").on(&dir.path)
+            )));
+        }
         interrupt::pause(Duration::from_millis(200))?;
     }
     let mut node = node.clone();

@@ -12,7 +12,7 @@ use crate::checks::Findings;
 use crate::conf::BihaConf;
 use crate::hint::bihactl;
 use crate::ops::setup::options::NodeOptions;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::plan::Step;
 use crate::sql::{Client, ClusterView, Login, parameters, require_leader, superuser_session};
 use crate::steps::{Addition, Leader};
@@ -30,13 +30,9 @@ impl Patroni {
         for (file, path) in self.rule_files.iter().filter(|(file, _)| !shared.rules(file).is_empty()) {
             if split_rules(file, &rules_in(path)?).is_none_or(|(rules, _)| rules != shared.rules(file)) {
                 if !self.config.local["postgresql"][file].is_null() {
-                    return Err(refused(format!(
-                        "this node has its own postgresql.{file}, which the cluster's rules would override\nHINT:  To accept the cluster's rules, \
+                    return Err(refused(format!("this node has its own postgresql.{file}, which the cluster's rules would override")).hint(format!("To accept the cluster's rules, \
                          remove that key from Patroni's file. To keep different rules, move the cluster's rules into each node's file. To \
-                         compare \"{}\" with them, run on a member's host: {}",
-                        path.display(),
-                        bihactl("settings show").elsewhere()
-                    )));
+                         compare \"{}\" with them, run on a member's host: {}", path.display(), bihactl("settings show").elsewhere())));
                 }
                 ui::warn(
                     &format!(

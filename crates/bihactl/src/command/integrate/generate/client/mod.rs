@@ -4,13 +4,14 @@ mod quote;
 mod text;
 
 use anyhow::{Result, anyhow};
+use biha_core::{Diagnostic, failure};
 use biha_io::ListenAddress;
 use clap::{Args, ValueEnum};
 
 use self::text::{Route, Server, Target};
 use super::members::{self, ConfigCluster, Wanted};
 use crate::checks::Findings;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::sql::{Client, describe};
 
 /// PostgreSQL truncates longer names (NAMEDATALEN - 1).
@@ -60,14 +61,14 @@ impl Driver {
     }
 }
 
-fn name(text: &str) -> Result<String, String> {
+fn name(text: &str) -> Result<String, Diagnostic> {
     match text.len() {
         1..=MAX_NAME_BYTES => Ok(text.to_owned()),
-        _ => Err(format!("a name has 1 to {MAX_NAME_BYTES} bytes")),
+        _ => Err(failure!("a name has 1 to {MAX_NAME_BYTES} bytes")),
     }
 }
 
-fn proxy(text: &str) -> Result<Server, String> {
+fn proxy(text: &str) -> Result<Server, Diagnostic> {
     let invalid = |why| format!("it {why}; write a host and a port, as in proxy1:5000 or [::1]:5000");
     let ListenAddress { host, port } = text.parse().map_err(invalid)?;
     let host = host.filter(|host| members::is_plain(host));
@@ -108,10 +109,10 @@ fn only_database(databases: Vec<String>) -> Result<String> {
         [] => Ok("postgres".to_owned()),
         [only] => Ok(only.clone()),
         [first, second, ..] => Err(refused(format!(
-            "the cluster has {} application databases, such as {first:?} and {second:?}\n\
-             HINT:  Choose one with --database NAME.",
+            "the cluster has {} application databases, such as {first:?} and {second:?}",
             databases.len()
-        ))),
+        ))
+        .hint("Choose one with --database NAME.")),
     }
 }
 
@@ -130,7 +131,7 @@ fn read_role(
         (None, Some(owner)) => owner.try_get(0)?,
         (None, None) => {
             let hint = "Correct --database. For a database that will be created later, add --role NAME.";
-            return Err(refused(format!("{missing}\nHINT:  {hint}")));
+            return Err(refused(missing.to_string()).hint(hint.to_string()));
         }
         (Some(role), Some(_)) => role.to_owned(),
         (Some(role), None) => {

@@ -6,14 +6,14 @@ use std::ops::RangeInclusive;
 
 use anyhow::Result;
 use biha_core::{
-    ClusterConfig, Encryption, Level, MaxLoss, Member, MemberSetting, Mode, NodeId, REPLAY_LAG_BOUNDS,
-    Setting, Settings, WhenUnavailable, is_valid_site, not_a_site,
+    ClusterConfig, Diagnostic, Encryption, Level, MaxLoss, Member, MemberSetting, Mode, NodeId,
+    REPLAY_LAG_BOUNDS, Setting, Settings, WhenUnavailable, failure, is_valid_site, not_a_site,
 };
 use serde_json::{Value, json};
 
 use crate::conf::{Role, setting_line};
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 
 pub const DURABILITY: &str = "biha.durability";
 pub const LOSSLESS: &str = "biha.lossless";
@@ -237,24 +237,21 @@ impl Wanted {
         }
         let Some(default) = default_value(&name, node.is_some()) else {
             return Err(refused(match node {
-                _ if name == SERVICE_MODE => {
-                    format!(
-                        "{name} is a state, and not a setting\nHINT:  To begin it: {}\nHINT:  To end it: {}",
-                        bihactl("service-mode on"),
-                        bihactl("service-mode off")
-                    )
-                }
-                None => format!(
-                    "each node has its own value of {name}\nHINT:  Name the node with --node ID, or in a file with a line [node ID]."
-                ),
-                Some(_) => format!(
-                    "{name} cannot be set for one node\nHINT:  A node has biha.can_be_leader, biha.can_vote, biha.node_priority and \
-                     biha.site. To give a node its own value of a parameter, use ALTER SYSTEM there."
+                _ if name == SERVICE_MODE => failure!("{name} is a state, and not a setting")
+                    .hint(format!("To begin it: {}", bihactl("service-mode on")))
+                    .hint(format!("To end it: {}", bihactl("service-mode off"))),
+                None => failure!("each node has its own value of {name}")
+                    .hint("Name the node with --node ID, or in a file with a line [node ID]."),
+                Some(_) => failure!("{name} cannot be set for one node").hint(
+                    "A node has biha.can_be_leader, biha.can_vote, biha.node_priority and \
+                     biha.site. To give a node its own value of a parameter, use ALTER SYSTEM there.",
                 ),
             }));
         };
         let value = value.unwrap_or(&default);
-        let invalid = |why| refused(format!("invalid value for {name}: \"{value}\"\nDETAIL:  {why}"));
+        let invalid = |why: Diagnostic| {
+            refused(format!("invalid value for {name}: \"{value}\"")).detail(why.to_string())
+        };
         match node {
             Some(id) => {
                 drop(self.of_nodes.insert((id, name.clone()), parse_own(&name, value).map_err(invalid)?))
@@ -265,7 +262,7 @@ impl Wanted {
     }
 }
 
-fn parse_common(name: &str, value: &str) -> Result<Option<Setting>, String> {
+fn parse_common(name: &str, value: &str) -> Result<Option<Setting>, Diagnostic> {
     let is = |word: &str| value.eq_ignore_ascii_case(word);
     let count = || integer(value, 0..=u32::from(u16::MAX));
     let of_nodes =
@@ -288,7 +285,7 @@ fn parse_common(name: &str, value: &str) -> Result<Option<Setting>, String> {
             "off" => Encryption::Off,
             "offer" => Encryption::Offer,
             "require" | "on" => Encryption::Require,
-            _ => return Err("The value must be require or off.".to_owned()),
+            _ => return Err("The value must be require or off.".into()),
         }),
         "biha.heartbeat_max_lost" => Setting::HeartbeatMaxLost(integer(value, 2..=1000)?),
         "biha.heartbeat_send_period" => Setting::HeartbeatSendPeriod(milliseconds(value, 10..=60_000)?),
@@ -296,42 +293,42 @@ fn parse_common(name: &str, value: &str) -> Result<Option<Setting>, String> {
             _ if is("off") => None,
             Ok(MaxLoss::Time(bound)) if REPLAY_LAG_BOUNDS.contains(&bound) => Some(bound),
             _ => {
-                return Err(
-                    "The value must be off, or from 1s to 1h with the unit ms, s, min or h.".to_owned()
-                );
+                return Err("The value must be off, or from 1s to 1h with the unit ms, s, min or h.".into());
             }
         }),
         "biha.minnodes" => Setting::Minnodes(of_nodes()?),
         "biha.no_wal_on_follower" => Setting::NoWalOnFollower(milliseconds(value, 1000..=86_400_000)?),
         "biha.nquorum" => Setting::Nquorum(of_nodes()?),
         "biha.voting_site" => Setting::VotingSite(site(value)?),
-        _ => return Err("This setting cannot be changed.".to_owned()),
+        _ => return Err("This setting cannot be changed.".into()),
     }))
 }
 
-fn parse_own(name: &str, value: &str) -> Result<MemberSetting, String> {
-    let boolean = || match value.to_ascii_lowercase().as_str() {
-        "on" | "true" | "yes" | "1" => Ok(true),
-        "off" | "false" | "no" | "0" => Ok(false),
-        _ => Err("The value must be on or off.".to_owned()),
+fn parse_own(name: &str, value: &str) -> Result<MemberSetting, Diagnostic> {
+    let boolean = || -> Result<bool, Diagnostic> {
+        match value.to_ascii_lowercase().as_str() {
+            "on" | "true" | "yes" | "1" => Ok(true),
+            "off" | "false" | "no" | "0" => Ok(false),
+            _ => Err("The value must be on or off.".into()),
+        }
     };
     Ok(match name {
         "biha.can_be_leader" => MemberSetting::CanBeLeader(boolean()?),
         "biha.can_vote" => MemberSetting::CanVote(boolean()?),
         "biha.node_priority" => MemberSetting::Priority(milliseconds(value, -1..=60_000)?),
         "biha.site" => MemberSetting::Site(site(value)?),
-        _ => return Err("This setting cannot be changed.".to_owned()),
+        _ => return Err("This setting cannot be changed.".into()),
     })
 }
 
 /// Splits `VALUE[,wait|continue]`.
-fn with_when(text: &str) -> Result<(&str, WhenUnavailable), String> {
+fn with_when(text: &str) -> Result<(&str, WhenUnavailable), Diagnostic> {
     let (value, when) = text.split_once(',').unwrap_or((text, WhenUnavailable::Wait.name()));
     Ok((value.trim(), when.trim().parse()?))
 }
 
-fn site(text: &str) -> Result<String, String> {
-    if is_valid_site(text) { Ok(text.to_owned()) } else { Err(not_a_site().to_string()) }
+fn site(text: &str) -> Result<String, Diagnostic> {
+    if is_valid_site(text) { Ok(text.to_owned()) } else { Err(not_a_site().to_string().into()) }
 }
 
 fn within<T>(number: Option<i64>, range: &RangeInclusive<T>) -> Option<T>
@@ -341,16 +338,16 @@ where
     T::try_from(number?).ok().filter(|number| range.contains(number))
 }
 
-fn integer<T>(text: &str, range: RangeInclusive<T>) -> Result<T, String>
+fn integer<T>(text: &str, range: RangeInclusive<T>) -> Result<T, Diagnostic>
 where
     T: TryFrom<i64> + PartialOrd + fmt::Display,
 {
     within(text.parse().ok(), &range)
-        .ok_or_else(|| format!("The value must be an integer from {} to {}.", range.start(), range.end()))
+        .ok_or_else(|| failure!("The value must be an integer from {} to {}.", range.start(), range.end()))
 }
 
 /// Accepts the units with which SHOW prints a time.
-fn milliseconds<T>(text: &str, range: RangeInclusive<T>) -> Result<T, String>
+fn milliseconds<T>(text: &str, range: RangeInclusive<T>) -> Result<T, Diagnostic>
 where
     T: TryFrom<i64> + PartialOrd + fmt::Display,
 {
@@ -360,7 +357,7 @@ where
         text.strip_suffix(unit)?.trim_end().parse::<i64>().ok()?.checked_mul(factor)
     });
     within(number, &range)
-        .ok_or_else(|| format!("The value must be from {} to {} ms.", range.start(), range.end()))
+        .ok_or_else(|| failure!("The value must be from {} to {} ms.", range.start(), range.end()))
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 
 use anyhow::Result;
 use biha_core::{
-    ClusterConfig, Encryption, Level, Lossless, Member, MemberSetting, Mode, NodeId, Setting, Settings,
-    WhenUnavailable,
+    ClusterConfig, Diagnostic, Encryption, Level, Lossless, Member, MemberSetting, Mode, NodeId, Setting,
+    Settings, WhenUnavailable, failure,
 };
 
 use super::names::{
@@ -16,7 +16,7 @@ use super::names::{
     Wanted,
 };
 use crate::hint::bihactl;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 
 /// One change of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Plan {
 
 impl Plan {
     pub fn new(before: ClusterConfig, leader: Option<NodeId>, wanted: &Wanted) -> Result<Plan> {
-        let refuse = |why: String| refused(format!("{why}\nHINT:  Nothing was changed."));
+        let refuse = |why: Diagnostic| refused(why).hint("Nothing was changed.");
         let mut queues = queues(&before, wanted).map_err(refuse)?;
         let mut plan = Plan { before, steps: Vec::new() };
         loop {
@@ -52,7 +52,7 @@ impl Plan {
             });
             match (next, first_obstacle) {
                 (Some(step), _) => plan.steps.push(step),
-                (None, Some(why)) => return Err(refuse(why)),
+                (None, Some(why)) => return Err(refuse(why.into())),
                 (None, None) => break,
             }
         }
@@ -70,12 +70,12 @@ impl Plan {
 }
 
 /// The steps that change something. Those of one queue depend on their order, and an earlier queue is preferred.
-fn queues(config: &ClusterConfig, wanted: &Wanted) -> Result<Vec<VecDeque<Step>>, String> {
+fn queues(config: &ClusterConfig, wanted: &Wanted) -> Result<Vec<VecDeque<Step>>, Diagnostic> {
     let now = &config.settings;
     let mut single = Vec::new();
     for ((id, _), setting) in &wanted.of_nodes {
         if !config.members.contains_key(id) {
-            return Err(format!("node {id} is not a member of the cluster"));
+            return Err(failure!("node {id} is not a member of the cluster"));
         }
         single.push(Step::Node(*id, setting.clone()));
     }
@@ -94,7 +94,7 @@ fn queues(config: &ClusterConfig, wanted: &Wanted) -> Result<Vec<VecDeque<Step>>
 }
 
 /// As its function does, a level or a bound ends the overrides that are not named with it.
-fn wanted_commits(now: &Settings, wanted: &Wanted) -> Result<Commits, String> {
+fn wanted_commits(now: &Settings, wanted: &Wanted) -> Result<Commits, Diagnostic> {
     let mut goal = Commits::of(now);
     if let Some(&Some(Setting::Durability(level, when))) = wanted.of_cluster.get(DURABILITY) {
         // Level `async` does not remove a bound.
@@ -121,7 +121,7 @@ fn wanted_commits(now: &Settings, wanted: &Wanted) -> Result<Commits, String> {
     goal.standbys = goal.standbys.filter(|count| *count > 0 || goal.level != Level::Async);
     let is_synchronous = goal.level != Level::Async || goal.standbys.is_some() || goal.effective_sites() > 0;
     if goal.max_loss.is_some() && is_synchronous {
-        return Err(format!(
+        return Err(failure!(
             "{MAX_LOSS} cannot be set while replication is synchronous: set {DURABILITY} to async, or {MAX_LOSS} to off"
         ));
     }
@@ -129,7 +129,7 @@ fn wanted_commits(now: &Settings, wanted: &Wanted) -> Result<Commits, String> {
 }
 
 /// Only what differs is set, because choosing a level again would end the overrides for a moment.
-fn commit_changes(now: &Settings, wanted: &Wanted) -> Result<Vec<Setting>, String> {
+fn commit_changes(now: &Settings, wanted: &Wanted) -> Result<Vec<Setting>, Diagnostic> {
     let goal = wanted_commits(now, wanted)?;
     let lossless = match wanted.of_cluster.get(LOSSLESS) {
         Some(Some(Setting::Lossless(lossless))) => Some(*lossless),
@@ -278,7 +278,7 @@ fn faults(config: &ClusterConfig) -> [Option<String>; 5] {
 }
 
 /// The leader would change such a vote back.
-fn check_votes(config: &ClusterConfig, wanted: &Wanted) -> Result<(), String> {
+fn check_votes(config: &ClusterConfig, wanted: &Wanted) -> Result<(), Diagnostic> {
     let voting_site = config.settings.voting_site.as_str();
     let contradicting = wanted.of_nodes.iter().find(|((id, _), setting)| {
         let site = config.site_of(*id);
@@ -287,7 +287,7 @@ fn check_votes(config: &ClusterConfig, wanted: &Wanted) -> Result<(), String> {
             && **setting == MemberSetting::CanVote(site != voting_site)
     });
     contradicting.map_or(Ok(()), |((id, _), _)| {
-        Err(format!("\"{voting_site}\" is the voting site, which determines the vote of node {id}: omit its biha.can_vote"))
+        Err(failure!("\"{voting_site}\" is the voting site, which determines the vote of node {id}: omit its biha.can_vote"))
     })
 }
 

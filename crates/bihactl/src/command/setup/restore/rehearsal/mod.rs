@@ -10,7 +10,7 @@ mod scratch;
 use std::path::Path;
 use std::time::{Instant, SystemTime};
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow};
 use biha_core::Lsn;
 use biha_core::confinement::NewTablespaces;
 use biha_core::wal::history;
@@ -26,7 +26,7 @@ use crate::hint::bihactl;
 use crate::local_server::temporary::{PrivateServer, Purpose, confinement};
 use crate::node_files::NodeFiles;
 use crate::ops::setup::restore::{Place, Reached, duration};
-use crate::outcome::{Incomplete, refused};
+use crate::outcome::{Advice, failed, incomplete, refused};
 use crate::render::bytes;
 use crate::secret::ConnectionString;
 use crate::sql::{Client, Login, require_leader};
@@ -75,16 +75,17 @@ pub fn run(place: Place<'_>, cluster: Option<&ConnectionString>) -> Result<()> {
     match result {
         RehearsalResult::Equal => Ok(()),
         RehearsalResult::NotCompared => {
-            Err(Incomplete("no difference was found, but the comparison is incomplete").into())
+            Err(incomplete("no difference was found, but the comparison is incomplete"))
         }
-        RehearsalResult::Different => Err(refused(format!(
-            "the restored data differs from the leader's\nHINT:  Run \"{}\" on a member's host, and check the named relations with \
+        RehearsalResult::Different => {
+            Err(refused("the restored data differs from the leader's").hint(format!(
+                "Run \"{}\" on a member's host, and check the named relations with \
              amcheck. If the cluster is intact, take a new base backup. Keep this backup until then.",
-            bihactl("verify").elsewhere()
-        ))),
-        RehearsalResult::Failed => Err(refused(
-            "the restore has failed, or is incomplete\nHINT:  Correct the cause, or take a new base backup.",
-        )),
+                bihactl("verify").elsewhere()
+            )))
+        }
+        RehearsalResult::Failed => Err(refused("the restore has failed, or is incomplete")
+            .hint("Correct the cause, or take a new base backup.")),
     }
 }
 
@@ -200,9 +201,8 @@ impl Cluster {
     fn named(given: &ConnectionString) -> Result<Cluster> {
         let pgdata = Some(Path::new(given.expose())).filter(|path| path.is_dir());
         if let (None, Some(text)) = (pgdata, given.as_name()) {
-            bail!(
-                "\"{text}\" is neither a directory nor a connection string\nHINT:  Use --cluster /data/pg, or --cluster 'host=db1 user=postgres'."
-            );
+            return Err(failed(format!("\"{text}\" is neither a directory nor a connection string"))
+                .hint("Use --cluster /data/pg, or --cluster 'host=db1 user=postgres'."));
         }
         let dbname = if pgdata.is_some() { ConnectionString::new("biha_db") } else { given.clone() };
         Cluster::checked(connect::login(&Connect {
@@ -220,7 +220,7 @@ impl Cluster {
                 files.config.members.values().map(|member| (member.host.clone(), member.port)).collect(),
             ))
         });
-        found.map_err(|error| anyhow!("{error:#}\nHINT:  Name the cluster with --cluster."))
+        found.map_err(|error| failed(format!("{error:#}")).hint("Name the cluster with --cluster."))
     }
 
     fn checked(login: Login) -> Result<Cluster> {

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use crate::datadir::{self, DataDir};
 use crate::local_server::LocalServer;
 use crate::local_server::control;
+use crate::outcome::{Advice, failed};
 use crate::{files, ui};
 
 /// Nothing outside of this subdirectory is removed.
@@ -24,11 +25,10 @@ impl Scratch {
     pub fn create(parent: &Path, bindir: Option<&Path>) -> Result<Scratch> {
         let parent = std::path::absolute(parent)?;
         let existing = parent.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
-        ensure!(
-            existing.ancestors().all(|path| !path.join("PG_VERSION").exists()),
-            "\"{}\" belongs to a data directory\nHINT:  -D names a directory for the temporary copy, and --cluster names the cluster.",
-            parent.display()
-        );
+        if !(existing.ancestors().all(|path| !path.join("PG_VERSION").exists())) {
+            return Err(failed(format!("\"{}\" belongs to a data directory", parent.display()))
+                .hint("-D names a directory for the temporary copy, and --cluster names the cluster."));
+        }
         let create = |path: &Path| {
             DirBuilder::new()
                 .recursive(true)
