@@ -15,6 +15,7 @@ use crate::board::damaged_pages::{forget, noted};
 use crate::board::{self, Status};
 use crate::hooks::runs;
 use crate::members::block_repair::{self, Reasons};
+use crate::members::call;
 use crate::members::psql::Psql;
 use crate::pg::block::{self, Fork, Place, Stored};
 use crate::pg::block_range::BlockRange;
@@ -299,7 +300,7 @@ fn begin(status: &Status, place: &Place) -> Option<Running> {
     status.config.members.get(&leader).filter(|member| is_regular(member))?;
     let path = place.relation_path();
     let order = format!("SELECT biha.repair_block('{}', {})", path.display(), place.block);
-    let psql = Psql::start(leader, NAME, &[&order]).ok()?;
+    let psql = call::start(leader, NAME, &[&order]).ok()?;
     Some(Running::ByLeader { leader, psql, since: Instant::now() })
 }
 

@@ -2,24 +2,12 @@
 
 use std::io;
 
+pub use biha_health::verification::Summary;
 use biha_io::record::{Class, Record};
-use serde::{Deserialize, Serialize};
 
 use super::paths;
 
 const RECORD: Record<Summary> = Record::json(paths::LAST_VERIFICATION, Class::Evidence);
-
-/// The counts are sums over all nodes, of blocks, files and transactions.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Summary {
-    /// Seconds since 1970.
-    pub finished_at: u64,
-    pub equal: u64,
-    pub different: u64,
-    pub not_compared: u64,
-    /// The first difference, or else the first reason why something was not compared.
-    pub detail: String,
-}
 
 /// `None` if no result is known.
 pub fn read() -> Option<Summary> {

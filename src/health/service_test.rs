@@ -12,7 +12,9 @@ use rustls::{ClientConnection, StreamOwned};
 
 use crate::board;
 use crate::files::referee;
+use crate::members::call::{Member, Waiter};
 use crate::members::logins;
+use crate::members::psql::PsqlError;
 use crate::pg::{recovery, wait, walreceiver, walsender};
 use crate::settings::guc;
 
@@ -64,9 +66,14 @@ fn is_interrupted() -> bool {
     wait::stop_requested()
 }
 
-fn log_in() -> Result<Vec<u8>, crate::members::psql::PsqlError> {
+fn log_in() -> Result<(), PsqlError> {
     let mode = if referee::is_referee() { Mode::Referee } else { Mode::Regular };
-    logins::begin(guc::node_id(), mode)?.wait(TIMEOUT, is_interrupted)
+    logins::test(
+        Member::with_id(guc::node_id(), logins::NAME),
+        mode,
+        TIMEOUT,
+        Waiter::Worker(&mut is_interrupted),
+    )
 }
 
 /// On the leader one lasting stream suffices, because a follower may stop at any time.

@@ -21,7 +21,7 @@ use biha_health::incidents::Change;
 use crate::board::block_repairs::{Refusal, Repair};
 use crate::board::{self, Status};
 use crate::members::block_state::BlockState;
-use crate::members::psql::{self, Psql};
+use crate::members::call;
 use crate::members::replaced_pages;
 use crate::pg::block::{self, Fork, Page, Place, Stored};
 use crate::pg::{heap_page, recovery, xlog};
@@ -326,7 +326,7 @@ fn ask_others(status: &Status, place: &Place) -> (Answers, Vec<(NodeId, String)>
         .map(|(id, _)| *id);
     let is_online = |id: &NodeId| status.members.iter().any(|member| member.id == *id && member.online);
     let (online, away): (Vec<NodeId>, Vec<NodeId>) = data.partition(is_online);
-    let asked = psql::run_on(online, QUERY_TIMEOUT, |id| Psql::start(id, NAME, &[&replayed, &question]));
+    let asked = call::run_on(online, QUERY_TIMEOUT, |id| call::start(id, NAME, &[&replayed, &question]));
     let mut silent: Vec<_> = away.into_iter().map(|id| (id, "it is offline".to_owned())).collect();
     let mut answers = Vec::new();
     for (id, output) in asked {

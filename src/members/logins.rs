@@ -8,29 +8,37 @@ use std::time::Duration;
 
 use biha_core::{ClusterConfig, Mode, NodeId};
 
-use crate::members::psql::{self, Psql, PsqlError};
+use super::call::{Member, Waiter};
+use super::request::Statements;
+use crate::members::call;
+use crate::members::psql::{Psql, PsqlError};
 
 /// How long all logins together may take. They are made at the same time.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(6);
 /// The connections' `application_name`.
-const NAME: &str = "biha_login_check";
+pub const NAME: &str = "biha_login_check";
 /// psql's commands for a second login, for replication this time.
 const STREAM: [&str; 2] = [r"\connect -reuse-previous=on replication=true", "IDENTIFY_SYSTEM"];
 
 /// Logs in to all other members that have the cluster's WAL. Returns for each why that failed, or `None` if it did not.
 pub fn try_all(config: &ClusterConfig) -> Vec<(NodeId, Option<String>)> {
-    let attempts = psql::run_on_all(config, LOGIN_TIMEOUT, begin).into_iter();
+    let attempts = call::run_on_all(config, LOGIN_TIMEOUT, begin).into_iter();
     attempts.map(|(id, output)| (id, output.err().map(|error| error.to_string()))).collect()
 }
 
-/// Begins the same logins to one member, encrypted and verified.
-pub fn begin_encrypted(member: NodeId, mode: Mode) -> Result<Psql, PsqlError> {
-    Psql::start_encrypted(member, NAME, &commands(mode))
+/// Makes the logins that the members need on one node.
+pub fn test(
+    member: Result<Member, PsqlError>,
+    mode: Mode,
+    timeout: Duration,
+    waiter: Waiter<'_>,
+) -> Result<(), PsqlError> {
+    member?.call(&Statements(&commands(mode)), timeout, waiter).map(drop)
 }
 
 /// Begins the logins to one member, which may be this node.
-pub fn begin(member: NodeId, mode: Mode) -> Result<Psql, PsqlError> {
-    Psql::start(member, NAME, &commands(mode))
+fn begin(member: NodeId, mode: Mode) -> Result<Psql, PsqlError> {
+    call::start(member, NAME, &commands(mode))
 }
 
 fn commands(mode: Mode) -> Vec<&'static str> {

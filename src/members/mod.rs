@@ -6,6 +6,7 @@
 pub mod accepted_password;
 pub mod block_repair;
 pub mod block_state;
+pub mod call;
 pub mod conninfo;
 pub mod hba;
 pub mod libpq_environment;
@@ -13,5 +14,6 @@ pub mod logins;
 pub mod psql;
 pub mod query;
 pub mod replaced_pages;
+pub mod request;
 pub mod role;
 pub mod rows;

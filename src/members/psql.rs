@@ -1,8 +1,7 @@
 //! Runs psql on another member's server. biha's processes ask each other's servers in this way: most of them have no
 //! database connection, and none may wait for libpq.
 //!
-//! [`command`] is the only place that builds psql's command line. There are two ways to wait for it: workers and sessions use [`Psql`],
-//! which waits on their latch; an exiting postmaster has no latch, and uses `lifecycle/repair/source_server.rs`.
+//! [`command`] is the only place that builds psql's command line. [`call`](super::call) waits for its answers.
 
 use std::fmt::{self, Display, Formatter};
 use std::fs::File;
@@ -11,16 +10,13 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use biha_core::{ClusterConfig, Mode, NodeId};
 use rustix::fs::{MemfdFlags, memfd_create};
-use serde::de::DeserializeOwned;
 
-use crate::members::{conninfo, rows};
+use crate::members::conninfo;
 use crate::pg::exec::OwnedChild;
-use crate::pg::{postmaster, wait};
-use crate::settings::guc;
+use crate::pg::postmaster;
 
 /// Why psql has given no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,8 +27,10 @@ pub enum PsqlError {
     TimedOut(Duration),
     /// The caller has stopped waiting.
     Abandoned,
-    /// The connection has failed, or the answer is malformed.
+    /// The connection has failed.
     Failed(String),
+    /// The output does not have the form of the answer.
+    Malformed,
     /// The other server has raised an error.
     Statement { sqlstate: String, message: String },
 }
@@ -59,6 +57,7 @@ impl Display for PsqlError {
             | PsqlError::Failed(text)
             | PsqlError::Statement { message: text, .. } => f.write_str(text),
             PsqlError::TimedOut(timeout) => write!(f, "no answer within {} s", timeout.as_secs()),
+            PsqlError::Malformed => f.write_str("its answer is malformed"),
             PsqlError::Abandoned => f.write_str("the answer is no longer needed"),
         }
     }
@@ -82,17 +81,9 @@ pub struct Psql {
 }
 
 impl Psql {
-    /// Has psql carry out these commands, each in a transaction of its own, as user biha_replication_user in database
-    /// biha_db. `name` is the connection's `application_name`.
-    pub fn start(member: NodeId, name: &str, commands: &[&str]) -> Result<Psql, PsqlError> {
-        let conninfo = conninfo::for_repair(member).map_err(|error| PsqlError::NotRun(error.into()))?;
-        Self::spawn(command(&conninfo::named(&conninfo, name), commands), None)
-    }
-
-    /// As [`Psql::start`], but with the connection that a cluster makes if it requires encryption.
-    pub fn start_encrypted(member: NodeId, name: &str, commands: &[&str]) -> Result<Psql, PsqlError> {
-        let conninfo = conninfo::for_repair(member).map_err(|error| PsqlError::NotRun(error.into()))?;
-        Self::spawn(command(&conninfo::named(&conninfo::encrypted(&conninfo), name), commands), None)
+    /// Starts a psql that runs these commands.
+    pub(super) fn start(conninfo: &str, commands: &[String]) -> Result<Psql, PsqlError> {
+        Self::spawn(command(conninfo, &Vec::from_iter(commands.iter().map(String::as_str))), None)
     }
 
     /// Starts a psql that reads its statements from `socket`, answers there, and exits at the first error. Any thread may call this.
@@ -101,22 +92,6 @@ impl Psql {
         let options = biha_core::session_options(pgrx::pg_sys::PG_MAJORVERSION_NUM);
         psql.env("PGOPTIONS", options + " -c client_min_messages=error");
         Self::spawn(psql, Some(socket.into()))
-    }
-
-    /// Runs psql to its end without a latch, so that any thread may call this.
-    pub fn run_in_thread(
-        conninfo: &str,
-        name: &str,
-        commands: &[&str],
-        timeout: Duration,
-    ) -> Result<Vec<u8>, PsqlError> {
-        const POLL_INTERVAL: Duration = Duration::from_millis(10);
-        let (mut psql, began) =
-            (Self::spawn(command(&conninfo::named(conninfo, name), commands), None)?, Instant::now());
-        while psql.is_running() && began.elapsed() < timeout {
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        psql.result(timeout)
     }
 
     fn spawn(mut psql: Command, socket: Option<OwnedFd>) -> Result<Psql, PsqlError> {
@@ -135,18 +110,6 @@ impl Psql {
 
     pub fn is_running(&mut self) -> bool {
         self.child.is_running()
-    }
-
-    /// Waits for the output until `timeout` has passed, or until the answer is not needed any more.
-    pub fn wait(
-        mut self,
-        timeout: Duration,
-        mut gives_up: impl FnMut() -> bool,
-    ) -> Result<Vec<u8>, PsqlError> {
-        if wait::until(timeout, || !self.is_running() || gives_up()) && self.is_running() {
-            return Err(PsqlError::Abandoned);
-        }
-        self.result(timeout)
     }
 
     /// The output of a psql that had until `timeout` to end.
@@ -172,48 +135,6 @@ fn contents(file: &File) -> io::Result<Vec<u8>> {
 
 fn unreadable(error: io::Error) -> PsqlError {
     PsqlError::NotRun(format!("could not read from psql: {error}"))
-}
-
-/// The rows of queries that run in one session.
-pub fn query<Row: DeserializeOwned>(
-    member: NodeId,
-    name: &str,
-    queries: &[&str],
-    timeout: Duration,
-    gives_up: impl FnMut() -> bool,
-) -> Result<Vec<Row>, PsqlError> {
-    let statements: Vec<String> = queries.iter().map(|query| rows::statement(query)).collect();
-    let statements: Vec<&str> = statements.iter().map(String::as_str).collect();
-    let output = Psql::start(member, name, &statements)?.wait(timeout, gives_up)?;
-    rows::parse(&String::from_utf8_lossy(&output))
-        .ok_or_else(|| PsqlError::Failed("its answer is malformed".to_owned()))
-}
-
-/// Runs psql on every other member that has the cluster's WAL, as [`run_on`] does.
-pub fn run_on_all(
-    config: &ClusterConfig,
-    timeout: Duration,
-    start: impl Fn(NodeId, Mode) -> Result<Psql, PsqlError>,
-) -> Vec<(NodeId, Result<String, PsqlError>)> {
-    let mode = |id: &NodeId| config.members.get(id).map_or(Mode::Referee, |member| member.mode);
-    let others = config.members.keys().filter(|id| **id != guc::node_id() && mode(id) != Mode::Referee);
-    run_on(others.copied(), timeout, |id| start(id, mode(&id)))
-}
-
-/// Runs psql on these members at the same time, and returns each output without its last line ending. An interrupt raises an ERROR.
-pub fn run_on(
-    members: impl IntoIterator<Item = NodeId>,
-    timeout: Duration,
-    start: impl Fn(NodeId) -> Result<Psql, PsqlError>,
-) -> Vec<(NodeId, Result<String, PsqlError>)> {
-    let mut attempts: Vec<_> = members.into_iter().map(|id| (id, start(id))).collect();
-    wait::until(timeout, || {
-        pgrx::check_for_interrupts!();
-        !attempts.iter_mut().any(|(_, attempt)| attempt.as_mut().is_ok_and(Psql::is_running))
-    });
-    let text =
-        |psql: Psql| Ok(String::from_utf8_lossy(&psql.result(timeout)?).trim_end_matches('\n').to_owned());
-    attempts.into_iter().map(|(id, attempt)| (id, attempt.and_then(text))).collect()
 }
 
 /// libpq's verbose format is `SEVERITY:  SQLSTATE: message` in every language (`pqBuildErrorMessage3` in fe-protocol3.c).

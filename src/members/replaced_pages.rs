@@ -11,6 +11,7 @@ use crate::pg::block::{Fork, Page, Place};
 use crate::pg::intercept::redo::{self, Message};
 use crate::pg::live_pages::LivePages;
 use crate::pg::place::Locator;
+use crate::pg::place::RelationBlocks;
 use crate::settings::guc;
 
 const PREFIX: &CStr = c"biha.page_repair";

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use biha_core::{Diagnostic, failure};
+use biha_health::verification::EarlierWrites;
 use pgrx::{PgSqlErrorCode, PgTryBuilder, pg_sys};
 use twox_hash::XxHash3_64;
 
@@ -79,17 +80,6 @@ pub fn writers(page: &Page) -> impl Iterator<Item = u32> {
     let deleter =
         |row: Row| if row.has_deleter() && !row.has(pg_sys::HEAP_XMAX_IS_MULTI) { row.xmax } else { 0 };
     rows(page).flat_map(move |row| [row.xmin, deleter(row)]).filter(|xid| *xid >= FIRST_NORMAL)
-}
-
-/// What the transactions before a given one have left in a page. Once they have ended, later changes can only remove those traces.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct EarlierWrites {
-    /// Their insertions and deletions.
-    count: usize,
-    /// The distance of the newest of those transactions from the given one.
-    age: Option<u32>,
-    /// The deletions by members of multixacts, which may be further such writes.
-    in_multixacts: usize,
 }
 
 pub fn writes_before(page: &Page, xid: u32) -> EarlierWrites {

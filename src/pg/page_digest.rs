@@ -1,9 +1,9 @@
 //! The digest of a page without the parts that replay need not reproduce, which `wal_consistency_checking` ignores too.
 
 use biha_core::{Diagnostic, Lsn};
+pub use biha_health::verification::Method;
 use pgrx::pg_sys::submodules::ffi::pg_guard_ffi_boundary;
 use pgrx::pg_sys::{self, RmgrIds};
-use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
 use super::block::{HEADER_SIZE, LOWER, Page, Place, SPECIAL};
@@ -20,49 +20,32 @@ const PAGES_IN_REACH: usize = (1 << 16) / super::block::SIZE + 1;
 const GIST_OPAQUE_SIZE: usize = 16;
 const GIST_FOLLOW_RIGHT: u16 = 1 << 3;
 
-/// The access method that defines the layout of a relation's pages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Method {
-    Heap,
-    Btree,
-    Hash,
-    Gin,
-    Gist,
-    SpGist,
-    Brin,
-    Sequence,
-    /// An extension's, of which only the page header is known.
-    Other,
+/// The method of a relation with storage, by its `relam`.
+pub(super) fn method_of(access_method: pg_sys::Oid) -> Method {
+    match access_method {
+        pg_sys::InvalidOid => Method::Sequence,
+        pg_sys::HEAP_TABLE_AM_OID => Method::Heap,
+        pg_sys::BTREE_AM_OID => Method::Btree,
+        pg_sys::HASH_AM_OID => Method::Hash,
+        pg_sys::GIN_AM_OID => Method::Gin,
+        pg_sys::GIST_AM_OID => Method::Gist,
+        pg_sys::SPGIST_AM_OID => Method::SpGist,
+        pg_sys::BRIN_AM_OID => Method::Brin,
+        _ => Method::Other,
+    }
 }
 
-impl Method {
-    /// The method of a relation with storage, by its `relam`.
-    pub(super) fn of(access_method: pg_sys::Oid) -> Method {
-        match access_method {
-            pg_sys::InvalidOid => Method::Sequence,
-            pg_sys::HEAP_TABLE_AM_OID => Method::Heap,
-            pg_sys::BTREE_AM_OID => Method::Btree,
-            pg_sys::HASH_AM_OID => Method::Hash,
-            pg_sys::GIN_AM_OID => Method::Gin,
-            pg_sys::GIST_AM_OID => Method::Gist,
-            pg_sys::SPGIST_AM_OID => Method::SpGist,
-            pg_sys::BRIN_AM_OID => Method::Brin,
-            _ => Method::Other,
-        }
-    }
-
-    fn resource_manager(self) -> RmgrIds::Type {
-        match self {
-            Method::Heap => RmgrIds::RM_HEAP_ID,
-            Method::Btree => RmgrIds::RM_BTREE_ID,
-            Method::Hash => RmgrIds::RM_HASH_ID,
-            Method::Gin => RmgrIds::RM_GIN_ID,
-            Method::Gist => RmgrIds::RM_GIST_ID,
-            Method::SpGist => RmgrIds::RM_SPGIST_ID,
-            Method::Brin => RmgrIds::RM_BRIN_ID,
-            Method::Sequence => RmgrIds::RM_SEQ_ID,
-            Method::Other => RmgrIds::RM_GENERIC_ID,
-        }
+fn resource_manager_of(method: Method) -> RmgrIds::Type {
+    match method {
+        Method::Heap => RmgrIds::RM_HEAP_ID,
+        Method::Btree => RmgrIds::RM_BTREE_ID,
+        Method::Hash => RmgrIds::RM_HASH_ID,
+        Method::Gin => RmgrIds::RM_GIN_ID,
+        Method::Gist => RmgrIds::RM_GIST_ID,
+        Method::SpGist => RmgrIds::RM_SPGIST_ID,
+        Method::Brin => RmgrIds::RM_BRIN_ID,
+        Method::Sequence => RmgrIds::RM_SEQ_ID,
+        Method::Other => RmgrIds::RM_GENERIC_ID,
     }
 }
 
@@ -161,7 +144,7 @@ impl PageDigests {
             }
             _ => {}
         }
-        if let Some(mask) = resource_manager(method.resource_manager() as u8).rm_mask {
+        if let Some(mask) = resource_manager(resource_manager_of(method) as u8).rm_mask {
             let page = self.scratch.as_mut_ptr();
             // SAFETY: the page's header is valid, and everything that a line pointer can reach belongs to the scratch space.
             unsafe { pg_guard_ffi_boundary(|| mask(page.cast(), place.block)) };

@@ -4,8 +4,8 @@ use std::ffi::{CStr, OsStr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
+pub use biha_health::verification::Locator;
 use pgrx::pg_sys;
-use serde::{Deserialize, Serialize};
 
 /// A relation's fork, of which each has files of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -47,18 +47,13 @@ impl Fork {
     }
 }
 
-/// The numbers of the tablespace, the database and the file that name a relation's files: PostgreSQL's `RelFileLocator`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-#[repr(transparent)]
-pub struct Locator(pub [u32; 3]);
+/// The blocks of a relation's files.
+pub trait RelationBlocks {
+    fn place(self, fork: Fork, block: u32) -> Place;
+}
 
-impl Locator {
-    /// Number of the database; 0 if all share the relation.
-    pub fn database(self) -> u32 {
-        self.0[1]
-    }
-
-    pub fn place(self, fork: Fork, block: u32) -> Place {
+impl RelationBlocks for Locator {
+    fn place(self, fork: Fork, block: u32) -> Place {
         let [tablespace, database, file] = self.0;
         Place { tablespace, database, file, fork, block }
     }

@@ -6,14 +6,15 @@ use std::ffi::CStr;
 use std::time::Duration;
 
 use biha_core::{Diagnostic, failure};
+pub use biha_health::verification::{Database, Relation, Storage};
 use pgrx::{PgSqlErrorCode, PgTryBuilder, pg_sys};
-use serde::{Deserialize, Serialize};
 
 use super::block::{Fork, Page, Place};
 use super::catalog_files::relation_map;
 use super::live_pages::{self, LivePages};
-use super::page_digest::Method;
+use super::page_digest;
 use super::place::Locator;
+use super::place::RelationBlocks;
 use super::xact_log::XactLog;
 use super::{heap_page, wait};
 
@@ -26,44 +27,15 @@ const BEING_DROPPED: i32 = -2;
 /// A catalog can be rewritten, and a page can be written, while it is read.
 const ATTEMPTS: u32 = 5;
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Database {
-    pub oid: u32,
-    pub name: String,
-    pub tablespace: u32,
-    pub encoding: i32,
+/// The blocks of the fork that is replicated.
+pub trait ReplicatedBlocks {
+    fn place(&self, block: u32) -> Place;
 }
 
-/// The replicated files of a relation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Storage {
-    pub locator: Locator,
-    pub method: Method,
-    /// Only the initialization fork is replicated.
-    pub is_unlogged: bool,
-}
-
-impl Storage {
-    pub fn place(&self, block: u32) -> Place {
+impl ReplicatedBlocks for Storage {
+    fn place(&self, block: u32) -> Place {
         self.locator.place(if self.is_unlogged { Fork::Init } else { Fork::Main }, block)
     }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Relation {
-    pub oid: u32,
-    pub schema: String,
-    pub name: String,
-    /// `None` for a partitioned relation, and for an index whose build has not finished and may not be logged yet.
-    pub storage: Option<Storage>,
-    /// Its indexes, TOAST table, partitions and inheritance children.
-    pub parts: Vec<u32>,
-    /// The increment of a sequence. Version 0.5.0 does not report it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub increment: Option<i64>,
-    /// Versions before 0.7.0 do not report this.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_index: bool,
 }
 
 pub fn databases() -> Result<Vec<Database>, Diagnostic> {
@@ -125,8 +97,11 @@ fn read_relations(database: &Database) -> Result<Vec<Relation>, Diagnostic> {
         let is_built =
             kind != pg_sys::RELKIND_INDEX || indexes.get(&oid).is_some_and(|index| index.indisready);
         let is_unlogged = persistence == pg_sys::RELPERSISTENCE_UNLOGGED;
-        let storage =
-            locate(oid).map(|locator| Storage { locator, method: Method::of(row.relam), is_unlogged });
+        let storage = locate(oid).map(|locator| Storage {
+            locator,
+            method: page_digest::method_of(row.relam),
+            is_unlogged,
+        });
         (persistence != pg_sys::RELPERSISTENCE_TEMP && (storage.is_some() || is_partitioned)).then(|| {
             Relation {
                 oid,

@@ -11,6 +11,7 @@ use pgrx::pg_sys::{self, RmgrIds};
 use super::compat;
 use super::place::{Fork, Locator, Place, database_directory};
 use super::visibility_map::{ALL_FROZEN, ALL_VISIBLE};
+use crate::pg::place::RelationBlocks;
 
 /// `XLOG_HEAP_OPMASK` and the kinds of heap records (heapam_xlog.h), for which pgrx has no bindings in PostgreSQL 15.
 const HEAP_OPERATION: u32 = 0x70;

@@ -11,7 +11,8 @@ use super::question::{self, Answer, SETTING};
 use super::{DEFAULT_TABLESPACE, Need, make_room};
 use crate::board::{self, Status};
 use crate::files;
-use crate::members::psql::{self, Psql, PsqlError};
+use crate::members::call;
+use crate::members::psql::PsqlError;
 use crate::pg::client::acts_as_superuser;
 use crate::pg::place::database_directory;
 use crate::pg::report::ToPostgres;
@@ -157,7 +158,7 @@ fn ask(status: &Status, others: &[NodeId], need: &Need) {
 
 /// Runs these statements on the members, and returns the answer of each.
 fn put(members: &[NodeId], statements: &[&str]) -> Vec<(NodeId, Answer)> {
-    let ended = psql::run_on(members.iter().copied(), QUERY_TIMEOUT, |id| Psql::start(id, NAME, statements));
+    let ended = call::run_on(members.iter().copied(), QUERY_TIMEOUT, |id| call::start(id, NAME, statements));
     ended.into_iter().map(|(id, output)| (id, Answer::of(output.err()))).collect()
 }
 

@@ -10,8 +10,9 @@ use pgrx::prelude::*;
 use super::command::submit;
 use super::{error_with_detail, published_status, require};
 use crate::files::paths;
+use crate::members::call::{Member, Waiter};
 use crate::members::logins;
-use crate::members::psql::{Psql, PsqlError};
+use crate::members::request::Statements;
 use crate::pg::report::ToPostgres;
 use crate::pg::wait;
 
@@ -45,7 +46,8 @@ fn turn_on(before: Encryption) {
     change(Encryption::Offer);
     let verified = for_each_member(|id, mode| {
         await_true(id, USES_TLS)?;
-        answer(logins::begin_encrypted(id, mode)).map(drop)
+        logins::test(Member::encrypted(id, logins::NAME), mode, MEMBER_TIMEOUT, Waiter::Session)
+            .map_err(Diagnostic::of)
     });
     if let Err((id, why)) = verified {
         change(before);
@@ -90,12 +92,9 @@ fn rules_that_need_tls() -> Result<Vec<String>, Obstacle> {
     let mut found = Vec::new();
     for_each_member(|id, mode| {
         if mode == Mode::Regular {
-            let rules = answer(Psql::start(id, "biha_set_encryption", &[&query]))?;
+            let rules = ask(id, &query)?;
             found.extend(
-                String::from_utf8_lossy(&rules)
-                    .lines()
-                    .filter(|line| !line.is_empty())
-                    .map(|line| format!("Node {id}: {line}.")),
+                rules.lines().filter(|line| !line.is_empty()).map(|line| format!("Node {id}: {line}.")),
             );
         }
         Ok(())
@@ -130,7 +129,7 @@ fn for_each_member(mut step: impl FnMut(NodeId, Mode) -> Result<(), Diagnostic>)
 fn await_true(member: NodeId, query: &str) -> Result<(), Diagnostic> {
     let end = Instant::now() + MEMBER_TIMEOUT;
     while Instant::now() < end {
-        if answer(Psql::start(member, "biha_set_encryption", &[query]))? == b"t\n" {
+        if ask(member, query)? == "t" {
             return Ok(());
         }
         wait::latch(POLL_INTERVAL);
@@ -139,12 +138,9 @@ fn await_true(member: NodeId, query: &str) -> Result<(), Diagnostic> {
     Err(failure!("It has not applied the change within {} s.", MEMBER_TIMEOUT.as_secs()))
 }
 
-fn answer(psql: Result<Psql, PsqlError>) -> Result<Vec<u8>, Diagnostic> {
-    let answered = psql.and_then(|mut psql| {
-        wait_for(|| !psql.is_running());
-        psql.result(MEMBER_TIMEOUT)
-    });
-    answered.map_err(Diagnostic::of)
+fn ask(member: NodeId, query: &str) -> Result<String, Diagnostic> {
+    let member = Member::with_id(member, "biha_set_encryption").map_err(Diagnostic::of)?;
+    member.call(&Statements(&[query]), MEMBER_TIMEOUT, Waiter::Session).map_err(Diagnostic::of)
 }
 
 /// The wait must not delay a cancel or a shutdown.

@@ -7,7 +7,7 @@ use pgrx::prelude::*;
 
 use super::command::submit;
 use super::{error_with_detail, published_status, require};
-use crate::members::psql::{self, Psql};
+use crate::members::call;
 
 /// How long all members together may take to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(6);
@@ -39,7 +39,7 @@ fn refuse_older_members(config: &ClusterConfig, force: bool) {
     const UNDEFINED_OBJECT: &str = "42704";
     let ask = format!("SHOW {SETTING}");
     let answers =
-        psql::run_on_all(config, QUERY_TIMEOUT, |id, _| Psql::start(id, "biha_service_mode", &[&ask]));
+        call::run_on_all(config, QUERY_TIMEOUT, |id, _| call::start(id, "biha_service_mode", &[&ask]));
     let mut silent = Vec::new();
     for (id, answer) in answers {
         match answer.err() {

@@ -16,6 +16,8 @@ use crate::board::backups;
 use crate::files::last_verification;
 use crate::pg::block::{Fork, Page};
 use crate::pg::page_digest::{Defect, Method, PageDigests};
+use crate::pg::place::RelationBlocks;
+use crate::pg::raw_catalog::ReplicatedBlocks;
 use crate::pg::raw_catalog::Storage;
 use crate::pg::xact_log::{self, FIRST_NORMAL, Status, XactLog};
 use crate::pg::{

@@ -21,6 +21,7 @@ use crate::pg::control::ControlFile;
 use crate::pg::live_pages::{self, LivePages};
 use crate::pg::page_digest::Method;
 use crate::pg::place::Locator;
+use crate::pg::place::RelationBlocks;
 use crate::pg::walreader::{Files, WalReader};
 use crate::pg::xact_log::{Commits, Status, StoredLog, XactLog, is_prepared, precedes};
 use crate::pg::{catalog_files, heap_page, page_scan, raw_catalog, recovery, wait, xlog};

@@ -7,6 +7,7 @@ use super::protocol::{Item, Target};
 use super::report::Finding;
 use crate::files::{self, paths};
 use crate::pg::block::{self, Stored};
+use crate::pg::raw_catalog::ReplicatedBlocks;
 
 /// The most pages that are saved.
 const MAX_PAGES: usize = 100;

@@ -320,6 +320,11 @@ mod tests {
             };
             assert_eq!(conditions, expected, "{query}");
         }
-        assert!(Conditions::parse("lag=much").unwrap_err().contains("\"much\" is not a valid amount of WAL"));
+        assert!(
+            Conditions::parse("lag=much")
+                .unwrap_err()
+                .message
+                .contains("\"much\" is not a valid amount of WAL")
+        );
     }
 }

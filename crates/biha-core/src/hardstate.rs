@@ -471,7 +471,7 @@ mod tests {
         hard.timelines.insert(4, TimelineEntry { term: Term(4), leader: NodeId(1), fork: Lsn(0x80) });
         assert!(
             hard.record_unelected_promotion(HERE)
-                .is_err_and(|text| text.ends_with("on timeline 4, which is node 1's"))
+                .is_err_and(|error| error.message.ends_with("on timeline 4, which is node 1's"))
         );
         assert_eq!(hard.timelines.get(&4).map(|entry| entry.term), Some(Term(0)));
     }

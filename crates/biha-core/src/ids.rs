@@ -188,7 +188,7 @@ mod tests {
             assert_eq!(lsn.to_string().parse(), Ok(lsn));
         }
         for wrong in ["", "/", "0/", "/0", "0", "0/+1", "0/ 1", "0/1/2", "0/123456789", "g/0"] {
-            assert!(wrong.parse::<Lsn>().is_err_and(|text| text.contains(wrong)), "{wrong}");
+            assert!(wrong.parse::<Lsn>().is_err_and(|error| error.message.contains(wrong)), "{wrong}");
         }
     }
 

@@ -16,6 +16,7 @@ pub mod releases;
 pub mod text;
 pub mod transfer;
 pub mod upgrade_tasks;
+pub mod verification;
 
 pub use problem::{Code, Problem, Severity, keep_start_times, merge};
 

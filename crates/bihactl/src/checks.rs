@@ -369,7 +369,7 @@ mod tests {
     fn texts(check: impl FnOnce(&mut Findings)) -> Vec<String> {
         let mut findings = Findings::default();
         check(&mut findings);
-        findings.errors.into_iter().map(|(text, _)| text).collect()
+        findings.errors.into_iter().map(|error| error.message).collect()
     }
 
     #[test]

@@ -14,7 +14,8 @@ use biha_io::record::{Class, Record};
 use super::value_trial::{self, Failure};
 use super::{at_transaction_end, rule_trial, try_start};
 use crate::files::{cluster_rules, paths};
-use crate::members::psql::{self, Psql, PsqlError};
+use crate::members::call;
+use crate::members::psql::PsqlError;
 use crate::settings::guc;
 use crate::settings::parameters::{MAX_SIZE, Parameters, SMALL_SIZE};
 
@@ -179,5 +180,5 @@ fn ask(
     query: &str,
     timeout: Duration,
 ) -> Vec<(NodeId, Result<String, PsqlError>)> {
-    psql::run_on(members, timeout, |id| Psql::start(id, NAME, &[query]))
+    call::run_on(members, timeout, |id| call::start(id, NAME, &[query]))
 }

@@ -13,7 +13,9 @@ use serde::Deserialize;
 use super::hot_pages::{Batch, MAX_PAGES, Queue};
 use super::{NAME, POLL_INTERVAL, worker};
 use crate::board;
-use crate::members::psql::{self, PsqlError};
+use crate::members::call::{Member, Waiter};
+use crate::members::psql::PsqlError;
+use crate::members::request::Rows;
 use crate::pg::buffer_cache::{self, Loaded};
 use crate::pg::place::{Fork, Place};
 use crate::pg::task::{Launcher, Task, Urgency};
@@ -93,9 +95,13 @@ impl Load {
         let query = format!(
             "SELECT database::bigint, tablespace::bigint, filenode::bigint, fork, frequent, blocks FROM biha.hot_pages({limit})"
         );
-        let rows = psql::query(self.leader, NAME, &[&query], LIST_TIMEOUT, || {
+        let leader = Member::with_id(self.leader, NAME);
+        let mut gives_up = || {
             self.stop = self.expect_wanted().err();
             self.stop.is_some()
+        };
+        let rows = leader.and_then(|leader| {
+            leader.call(&Rows::of(&[&query]), LIST_TIMEOUT, Waiter::Worker(&mut gives_up))
         })?;
         let batches: Option<_> = rows.into_iter().map(Row::into_batch).collect();
         batches.ok_or_else(|| PsqlError::Failed("the list is malformed".to_owned()))

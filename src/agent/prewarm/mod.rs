@@ -13,6 +13,7 @@ use biha_core::{Drain, NodeId};
 use pgrx::log;
 
 use crate::board::{self, Status};
+use crate::members::call;
 use crate::members::psql::{Psql, PsqlError};
 use crate::pg::{block, wait};
 use crate::settings::guc;
@@ -46,7 +47,7 @@ impl Request {
 
     fn start(follower: NodeId, timeout: Duration) -> Option<Request> {
         let call = format!("CALL biha.prewarm('{} ms')", timeout.mul_f64(LOAD_SHARE).as_millis());
-        let psql = Psql::start(follower, NAME, &[&call]);
+        let psql = call::start(follower, NAME, &[&call]);
         let psql = psql.inspect_err(|error| log_failure(follower, error)).ok()?;
         Some(Request { follower, psql, began: Instant::now(), timeout })
     }

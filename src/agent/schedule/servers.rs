@@ -9,7 +9,8 @@ use serde::de::DeserializeOwned;
 
 use super::next::JobError;
 use crate::health::service_test;
-use crate::members::psql;
+use crate::members::call::{Member, Waiter};
+use crate::members::request::Rows;
 use crate::pg::wait;
 
 /// How long a query may take, which may include a trial start.
@@ -19,7 +20,10 @@ const START_TIME: &str = "(extract(epoch FROM pg_postmaster_start_time()) * 1000
 
 /// The rows of queries that run in one session.
 fn ask<Row: DeserializeOwned>(id: NodeId, queries: &[&str]) -> Result<Vec<Row>, JobError> {
-    psql::query(id, "biha_schedule", queries, TIMEOUT, wait::stop_requested)
+    Member::with_id(id, "biha_schedule")
+        .and_then(|member| {
+            member.call(&Rows::of(queries), TIMEOUT, Waiter::Worker(&mut wait::stop_requested))
+        })
         .map_err(|error| JobError::Temporary(format!("could not query node {id}: {error}")))
 }
 

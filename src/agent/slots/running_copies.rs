@@ -10,6 +10,7 @@ use biha_health::transfer::target_of_copy;
 use biha_health::{Code, Problem, Severity};
 
 use crate::board::{self, Status};
+use crate::members::call;
 use crate::members::psql::Psql;
 use crate::pg::{activity, slots, xlog};
 
@@ -77,7 +78,7 @@ impl RunningCopies {
         };
         let statements: String = received.iter().map(advance).collect();
         self.request =
-            Psql::start(leader, "biha_agent", &[&statements]).ok().map(|psql| (psql, Instant::now()));
+            call::start(leader, "biha_agent", &[&statements]).ok().map(|psql| (psql, Instant::now()));
         self.advanced = received;
     }
 }

@@ -310,6 +310,8 @@ fn surplus(sizes: &[u64], new: u64, limit: u64) -> usize {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use std::os::unix::fs::FileExt;
+
     use biha_core::Lsn;
 
     use super::*;
@@ -413,8 +415,10 @@ mod tests {
     #[test]
     fn a_fork_that_is_not_on_the_own_history_is_refused() {
         let node = Node::new();
-        assert!(node.keep(at(3, 9 * SEGMENT / 2 + 1), u64::MAX).unwrap_err().contains("does not contain"));
-        assert!(node.keep(at(6, 20 * SEGMENT), u64::MAX).unwrap_err().contains("not in pg_wal"));
+        assert!(
+            node.keep(at(3, 9 * SEGMENT / 2 + 1), u64::MAX).unwrap_err().message.contains("does not contain")
+        );
+        assert!(node.keep(at(6, 20 * SEGMENT), u64::MAX).unwrap_err().message.contains("not in pg_wal"));
         assert_eq!(node.sets(), []);
     }
 
@@ -423,7 +427,9 @@ mod tests {
         let node = Node::new();
         node.keep(at(6, 6 * SEGMENT), u64::MAX).unwrap();
         let before = node.sets();
-        assert!(node.keep(at(6, 5 * SEGMENT), 2 * SEGMENT).unwrap_err().contains("biha.keep_lost_wal"));
+        assert!(
+            node.keep(at(6, 5 * SEGMENT), 2 * SEGMENT).unwrap_err().message.contains("biha.keep_lost_wal")
+        );
         assert_eq!(node.sets(), before);
     }
 

@@ -20,6 +20,7 @@ use super::pg_rewind_output::error_messages;
 use super::program_output::ProgramOutput;
 use crate::files::paths;
 use crate::files::pause_point;
+use crate::members::request::{self, Rows, Statements};
 use crate::members::{conninfo, psql, rows};
 use crate::pg::{control, postmaster, xlog};
 use crate::settings::guc;
@@ -242,18 +243,17 @@ impl Source<'_> {
 
     /// Runs these statements, and ignores their results.
     pub fn execute(&self, statements: &[&str]) -> Result<(), Failure> {
-        self.psql(statements).map(drop)
+        self.call(&Statements(statements)).map(drop)
     }
 
     /// The rows of a query.
     pub fn rows<Row: DeserializeOwned>(&self, query: &str) -> Result<Vec<Row>, Failure> {
-        let output = self.psql(&[&rows::statement(query)])?;
-        rows::parse(&output).ok_or_else(|| no_answer(&output))
+        self.call(&Rows::of(&[query]))
     }
 
     /// The row of a query that always has one.
     pub fn row<Row: DeserializeOwned>(&self, query: &str) -> Result<Row, Failure> {
-        last_row(&self.psql(&[&rows::statement(query)])?)
+        self.rows(query)?.pop().ok_or_else(|| no_answer(""))
     }
 
     /// [`Source::value`] for an expression that can exceed the limit of a command line.
@@ -278,8 +278,10 @@ impl Source<'_> {
         self.row(&format!("SELECT {expression} AS value")).map(|Value { value }| value)
     }
 
-    fn psql(&self, statements: &[&str]) -> Result<String, Failure> {
-        run(self.psql_command(statements), "psql")
+    fn call<R: request::Request>(&self, request: &R) -> Result<R::Answer, Failure> {
+        let commands = request.commands();
+        let output = run(self.psql_command(&Vec::from_iter(commands.iter().map(String::as_str))), "psql")?;
+        request.answer(output.as_bytes()).ok_or_else(|| no_answer(&output))
     }
 
     /// A psql that runs these statements, for a caller that waits for it in its own way.

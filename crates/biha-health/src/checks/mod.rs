@@ -184,6 +184,8 @@ pub fn incomplete(detail: &str) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use biha_core::Diagnostic;
+
     use std::time::Duration;
 
     use super::*;
@@ -193,7 +195,7 @@ mod tests {
 
     impl Server for Hung {
         fn texts(&mut self, _query: &str) -> Result<Vec<String>, Diagnostic> {
-            Err("timeout".to_owned())
+            Err("timeout".into())
         }
 
         fn pause(&mut self, _time: Duration) {}

@@ -121,3 +121,54 @@ pub fn tail(log: &Path) -> String {
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(12)..].join("\n")
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+    use crate::pid_file::tests::Occupant;
+    use crate::tools::Tools;
+
+    /// A server in this directory, with this script in the place of pg_ctl.
+    fn server(dir: &Path, script: &str) -> LocalServer {
+        let program = dir.join("pg_ctl");
+        fs::write(&program, format!("#!/bin/sh\n{script}\n")).expect("written");
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).expect("mode");
+        LocalServer {
+            tools: Tools { bindir: dir.to_owned(), version: 15 },
+            pgdata: dir.to_owned(),
+            config_file: dir.join("postgresql.conf"),
+        }
+    }
+
+    #[test]
+    fn a_server_that_does_not_end_is_told_of_with_what_to_do() {
+        let dir = tempfile::tempdir().expect("directory");
+        let wait = Duration::from_secs(7);
+        ensure_stopped(&server(dir.path(), "exit 1"), wait).expect("none runs");
+        let _server = Occupant::start(dir.path(), "postgres");
+        let runs_on = server(dir.path(), "echo \"$*\"; echo not yet >&2; exit 1");
+        let error = format!("{:#}", ensure_stopped(&runs_on, wait).expect_err("it runs on"));
+        assert!(error.contains("stop -w -m fast -t 7 -D"), "{error}");
+        assert!(error.contains("not yet"), "{error}");
+        ensure_stopped(&server(dir.path(), "rm \"$8\"/postmaster.pid; exit 1"), wait)
+            .expect("it ended by itself");
+    }
+
+    #[test]
+    fn a_start_that_left_no_server_has_failed() {
+        let dir = tempfile::tempdir().expect("directory");
+        let log = dir.path().join("log");
+        let start =
+            |script: &str| pg_ctl_start(&server(dir.path(), script), &log, Duration::from_secs(7), &[], None);
+        let error = format!("{:#}", start("echo 'FATAL:  no room' >\"$8\"; exit 0").expect_err("none runs"));
+        assert!(error.contains("did not start") && error.contains("FATAL:  no room"), "{error}");
+        let _server = Occupant::start(dir.path(), "postgres");
+        start("exit 0").expect("it runs");
+        start("exit 1").expect_err("it is not known why");
+        let slow = "echo 'pg_ctl: server did not start in time' >&2; exit 1";
+        start(slow).expect("it goes on recovering");
+    }
+}

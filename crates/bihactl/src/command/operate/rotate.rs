@@ -66,8 +66,9 @@ pub fn run(args: &Rotate) -> Result<()> {
         .with_context(|| format!("the rotation continues ({} shows its progress)", bihactl("status")))?;
     report::set("waiting_for", unfinished.as_ref().map_or(&[][..], |rotation| &rotation.waiting_for));
     if let Some(rotation) = unfinished {
-        return Err(refused(format!("timed out: {rotation}"))
-            .hint(format!("{}", hint::with_route(&rotation.advice()))));
+        return Err(
+            refused(format!("timed out: {rotation}")).hint(hint::with_route(&rotation.advice()).to_string())
+        );
     }
     ui::result(&format!("the rotation of {noun} is finished"));
     if args.secret != Secret::Certificates {

@@ -200,17 +200,15 @@ impl Configuration {
     fn check_member_files(&self) -> Result<()> {
         let mut needed = [BIHA_CONF_FILE, paths::CONF].into_iter().map(|name| self.server.pgdata.join(name));
         match needed.find(|file| !file.exists()) {
-            Some(file) => {
-                return Err(failed(format!(
-                    "\"{}\" is missing, so the server would run without biha",
-                    file.display()
-                ))
-                .hint(format!(
-                    "If the cluster still runs, empty this volume, \
+            Some(file) => Err(failed(format!(
+                "\"{}\" is missing, so the server would run without biha",
+                file.display()
+            ))
+            .hint(format!(
+                "If the cluster still runs, empty this volume, \
                  and the node joins again. To make a new cluster of this data: {}",
-                    hint::first_node("clone", &self.server.pgdata)
-                )));
-            }
+                hint::first_node("clone", &self.server.pgdata)
+            ))),
             None => Ok(()),
         }
     }

@@ -167,10 +167,8 @@ impl Environment {
             durability: variable("BIHA_DURABILITY")
                 .map(|text| match crate::parse::durability(&text) {
                     Ok(_) => Ok(text),
-                    Err(why) => {
-                        return Err(failed(format!("BIHA_DURABILITY is \"{text}\": {why}"))
-                            .hint("For example: node, or node,continue."));
-                    }
+                    Err(why) => Err(failed(format!("BIHA_DURABILITY is \"{text}\": {why}"))
+                        .hint("For example: node, or node,continue.")),
                 })
                 .transpose()?,
             encryption: switch("BIHA_ENCRYPTION", true)?,

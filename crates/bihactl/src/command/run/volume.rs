@@ -64,13 +64,11 @@ pub fn inspect(environment: &Environment) -> Result<Found> {
     layout::check(&dir.path)?;
     match dir.content {
         Content::Missing | Content::Empty => Ok(Found::Nothing),
-        _ => {
-            return Err(failed(format!("\"{shown}\" is neither empty nor a data directory")).hint(format!(
-                "Set PGDATA to a directory of \
+        _ => Err(failed(format!("\"{shown}\" is neither empty nor a data directory")).hint(format!(
+            "Set PGDATA to a directory of \
              its own, such as {}",
-                dir.path.join(SUBDIRECTORY).display()
-            )));
-        }
+            dir.path.join(SUBDIRECTORY).display()
+        ))),
     }
 }
 

@@ -71,8 +71,9 @@ mod tests {
         let mut findings = Findings::default();
         let tasks = judge(&mut findings, &losses, &["origin:a".to_owned(), "origin".to_owned()]);
         assert_eq!(tasks, Vec::from_iter(losses[0].task.clone()));
-        let [(text, hint)] = findings.errors.as_slice() else { panic!("{findings:?}") };
-        assert_eq!(text, "origin:a b is lost");
+        let [error] = findings.errors.as_slice() else { panic!("{findings:?}") };
+        assert_eq!(error.message, "origin:a b is lost");
+        let hint = &error.hints[0];
         assert!(hint.ends_with("--accept 'origin:a b'"), "{hint}");
     }
 }

@@ -137,7 +137,7 @@ pub fn await_consumers(host: &Host, timeout: Duration, mut poll: impl FnMut() ->
     let (mut session, begin, mut has_said) = (host.superuser_session("biha_db")?, Instant::now(), false);
     let end: String = session.query_one("SELECT pg_current_wal_flush_lsn()::text", &[])?.get(0);
     while let Some(names) = session.query_one(BEHIND, &[&end])?.get::<_, Option<String>>(0) {
-        if !(begin.elapsed() < timeout) {
+        if begin.elapsed() >= timeout {
             return Err(failed(format!("the consumer of logical replication slot {names} has not confirmed position {end} within {} s", timeout.as_secs())).hint("Let it catch up, or increase --timeout."));
         }
         if !std::mem::replace(&mut has_said, true) {

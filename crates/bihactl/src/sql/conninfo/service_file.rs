@@ -34,10 +34,10 @@ pub fn lookup(service: &str, variable: &dyn Fn(&str) -> Option<String>) -> Resul
             return Ok(pairs);
         }
     }
-    return Err(failed(format!("definition of service \"{service}\" not found")).hint(
+    Err(failed(format!("definition of service \"{service}\" not found")).hint(
         "Define it in ~/.pg_service.conf, or name another file with \
          PGSERVICEFILE.",
-    ));
+    ))
 }
 
 /// libpq has this directory compiled in. A client machine may lack pg_config, which reports it.
@@ -60,10 +60,8 @@ fn section(text: &str, service: &str) -> Result<Option<Pairs>> {
         _ if line.starts_with("ldap") => bail!("line {number}: bihactl does not support LDAP lookups"),
         Some(("service", _)) => bail!("line {number}: services cannot be nested"),
         Some((keyword, value)) if is_keyword(keyword) => Ok((keyword.to_owned(), value.to_owned())),
-        _ => {
-            return Err(failed(format!("syntax error in line {number}"))
-                .hint("Write keyword=value, without spaces around \"=\"."));
-        }
+        _ => Err(failed(format!("syntax error in line {number}"))
+            .hint("Write keyword=value, without spaces around \"=\".")),
     };
     lines.take_while(|(_, line)| !line.starts_with('[')).map(entry).collect::<Result<_>>().map(Some)
 }

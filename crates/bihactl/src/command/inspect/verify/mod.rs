@@ -115,20 +115,14 @@ fn check_function(client: &mut Client) -> Result<()> {
     const MAY_CALL: &str = "SELECT has_function_privilege(to_regprocedure('biha.verify(text[], text[], bigint, interval, boolean)'), 'EXECUTE')";
     match client.query_one(MAY_CALL, &[])?.get(0) {
         Some(true) => Ok(()),
-        Some(false) => {
-            return Err(failed("this user may not compare the nodes")
-                .hint("Use -D on a member's machine, or a member of BIHA_CLUSTER_MANAGEMENT_ROLE."));
-        }
-        None => {
-            return Err(failed(
-                "the cluster's extension is older than biha 0.5.0, and cannot compare the nodes",
-            )
+        Some(false) => Err(failed("this user may not compare the nodes")
+            .hint("Use -D on a member's machine, or a member of BIHA_CLUSTER_MANAGEMENT_ROLE.")),
+        None => Err(failed("the cluster's extension is older than biha 0.5.0, and cannot compare the nodes")
             .hint(format!(
                 "Install the new version on all \
              nodes, and run: {}",
                 bihactl("restart --rolling")
             ))
-            .hint("Then, in biha_db on the leader: ALTER EXTENSION biha UPDATE"));
-        }
+            .hint("Then, in biha_db on the leader: ALTER EXTENSION biha UPDATE")),
     }
 }

@@ -266,6 +266,8 @@ fn is_local(host: &str) -> bool {
 
 #[cfg(test)]
 pub mod tests {
+    use biha_core::Diagnostic;
+
     use super::*;
     use crate::outcome::exit_status;
     use crate::render::tests::node;
@@ -307,7 +309,7 @@ pub mod tests {
     fn judged(
         answers: [Result<HttpSetting, Diagnostic>; 2],
         http_port: Option<u16>,
-    ) -> Result<Vec<String>, Diagnostic> {
+    ) -> Result<Vec<String>, String> {
         let mut nodes = [node(1, "LEADER_RW"), node(2, "FOLLOWER")];
         for (node, host) in nodes.iter_mut().zip(["a", "b"]) {
             node.host = host.to_owned();

@@ -225,7 +225,7 @@ pub(super) mod tests {
                 "work_mem is \"4MB\", and \"64MB\" on node 1, the leader",
             ]
         );
-        let unknown = Configuration { lines: Err("not allowed".to_owned()), ..own };
+        let unknown = Configuration { lines: Err("not allowed".into()), ..own };
         assert_eq!(between(&unknown, &leaders, 1).len(), 1, "only work_mem can be compared");
     }
 

@@ -52,7 +52,7 @@ pub fn resume(path: &Path, node: &NodeOptions, accepted: &[String]) -> Result<bo
     while !require_leader(&members)
         .is_ok_and(|(_, view)| view.member(own.id).is_some_and(|member| member.online && !member.joining))
     {
-        if !(start.elapsed() < shared::timeout(node)) {
+        if start.elapsed() >= shared::timeout(node) {
             return Err(failed("the node has not joined yet").hint(format!(
                 "Repeat this command when the cause is gone. To find it: {}",
                 bihactl("status").on(&dir.path)

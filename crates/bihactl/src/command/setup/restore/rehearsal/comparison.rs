@@ -7,11 +7,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use biha_core::Lsn;
 use biha_health::backups::RehearsalResult;
+use biha_health::verification::{
+    Database, FANOUT, Item, Overview, REVISION, Reading, Relation, Storage, Target,
+};
 use serde::Serialize;
 use serde_json::json;
 
 use super::Conclusion;
-use super::digests::{Database, FANOUT, Item, Overview, REVISION, Reading, Server, Storage, Target};
+use super::digests::Server;
 use super::rules::{Verdict, judge};
 use crate::progress_bar::ProgressBar;
 use crate::sql::verification::Progress;
@@ -57,21 +60,36 @@ pub struct Tally {
     findings: Vec<Finding>,
 }
 
+/// Elements that are compared, and the relation to which they belong.
+#[derive(Clone, Copy)]
+struct Part<'a> {
+    item: Item,
+    relation: Option<&'a Relation>,
+}
+
+impl Part<'_> {
+    fn split(self, length: u32) -> impl Iterator<Item = Self> {
+        self.item.split(length).map(move |item| Part { item, ..self })
+    }
+}
+
 impl Tally {
-    fn add(&mut self, database: Option<&Database>, item: Option<&Item<'_>>, verdict: Verdict) {
-        let numbered = item.filter(|item| !matches!(item.target, Target::File(_) | Target::RelationMap(_)));
-        let pages = numbered.filter(|item| item.relation.is_some()).map_or(0, |item| u64::from(item.count));
+    fn add(&mut self, database: Option<&Database>, part: Option<&Part<'_>>, verdict: Verdict) {
+        let numbered =
+            part.filter(|part| !matches!(part.item.target, Target::File(_) | Target::RelationMap(_)));
+        let pages =
+            numbered.filter(|part| part.relation.is_some()).map_or(0, |part| u64::from(part.item.count));
         let (result, detail) = match verdict {
             Verdict::Equal => return self.equal_pages += pages,
             Verdict::Changed => return self.changed_pages += pages,
             Verdict::NotCompared(detail) => (RehearsalResult::NotCompared, detail),
             Verdict::Different(detail) => (RehearsalResult::Different, detail),
         };
-        let relation = item
-            .and_then(|item| item.relation)
+        let relation = part
+            .and_then(|part| part.relation)
             .map(|relation| format!("{}.{}", relation.schema, relation.name));
         let (database, block) =
-            (database.map(|database| database.name.clone()), numbered.map(|item| item.first));
+            (database.map(|database| database.name.clone()), numbered.map(|part| part.item.first));
         let is_same = |known: &&mut Finding| {
             (&known.database, &known.relation, &known.detail) == (&database, &relation, &detail)
         };
@@ -160,36 +178,35 @@ impl Comparison {
             Vec::new()
         });
         self.list_leaders()?;
-        let stored = relations.iter().filter_map(|relation| Some((relation, relation.storage.as_ref()?)));
-        let stored: Vec<_> = stored.filter(|(_, storage)| with_shared || storage.locator[1] != 0).collect();
+        let stored = relations.iter().filter_map(|relation| Some((relation, relation.storage?)));
+        let stored: Vec<_> =
+            stored.filter(|(_, storage)| with_shared || storage.locator.database() != 0).collect();
         let mut contents = Vec::new();
         for batch in stored.chunks(BATCH) {
-            let item = |relation, target| Item { target, first: 0, count: 1, relation: Some(relation) };
+            let part = |relation, target| Part { item: Item::single(target, 0), relation: Some(relation) };
             let maps = batch.iter().filter(|(relation, _)| CATALOGS_WITH_MAP.contains(&relation.oid));
             let files: Vec<_> =
-                (batch.iter().map(|(relation, storage)| item(*relation, Target::File(storage))))
-                    .chain(maps.map(|(relation, storage)| item(*relation, Target::RelationMap(storage))))
+                (batch.iter().map(|(relation, storage)| part(*relation, Target::File(*storage))))
+                    .chain(maps.map(|(relation, storage)| part(*relation, Target::RelationMap(*storage))))
                     .collect();
             for ((relation, storage), (own, leaders)) in batch.iter().zip(self.compare_batch(&files)?) {
                 let increment = relation.increment.filter(|_| self.revision > 0);
                 let target = increment
-                    .map_or(Target::Blocks(storage), |increment| Target::Sequence(storage, increment));
-                contents.push(Item {
-                    count: own.blocks.max(leaders.blocks).unwrap_or(0),
-                    ..item(*relation, target)
-                });
+                    .map_or(Target::Blocks(*storage), |increment| Target::Sequence(*storage, increment));
+                let count = own.blocks.max(leaders.blocks).unwrap_or(0);
+                contents.push(Part { item: Item { target, first: 0, count }, relation: Some(relation) });
             }
         }
         let mut bar = ProgressBar::start();
-        let bytes = |item: &Item<'_>| i64::from(item.count) * PAGE_BYTES;
+        let bytes = |part: &Part<'_>| i64::from(part.item.count) * PAGE_BYTES;
         let mut progress = Progress { done: 0, total: contents.iter().map(bytes).sum() };
         let mut ranges =
-            contents.iter().flat_map(|item| item.split(FANOUT)).enumerate().map(|(index, item)| {
+            contents.iter().flat_map(|part| part.split(FANOUT)).enumerate().map(|(index, part)| {
                 if index % BATCH == 0 {
                     bar.draw(progress);
                 }
-                progress.done += bytes(&item);
-                item
+                progress.done += bytes(&part);
+                part
             });
         let compared = self.compare(&mut ranges);
         ProgressBar::erase();
@@ -210,9 +227,9 @@ impl Comparison {
         Ok(())
     }
 
-    fn compare(&mut self, items: &mut dyn Iterator<Item = Item<'_>>) -> Result<()> {
+    fn compare(&mut self, parts: &mut dyn Iterator<Item = Part<'_>>) -> Result<()> {
         loop {
-            let batch: Vec<_> = items.take(BATCH).collect();
+            let batch: Vec<_> = parts.take(BATCH).collect();
             if batch.is_empty() {
                 return Ok(());
             }
@@ -221,38 +238,38 @@ impl Comparison {
     }
 
     /// Returns the first readings of the restored server and of the leader.
-    fn compare_batch(&mut self, items: &[Item<'_>]) -> Result<Vec<(Reading, Reading)>> {
-        let (readings, mut ranges, mut suspects) = (self.read(items)?, Vec::new(), Vec::new());
-        for (item, pair) in items.iter().zip(&readings) {
-            match self.judge(item, pair) {
-                Verdict::NotCompared(_) | Verdict::Different(_) if item.count > 1 => ranges.push(*item),
+    fn compare_batch(&mut self, parts: &[Part<'_>]) -> Result<Vec<(Reading, Reading)>> {
+        let (readings, mut ranges, mut suspects) = (self.read(parts)?, Vec::new(), Vec::new());
+        for (part, pair) in parts.iter().zip(&readings) {
+            match self.judge(part, pair) {
+                Verdict::NotCompared(_) | Verdict::Different(_) if part.item.count > 1 => ranges.push(*part),
                 // A second reading cannot change the result, and would slow down the comparison of a ruined backup.
                 verdict @ Verdict::Different(_)
                     if self.tally.conclusion().0 == RehearsalResult::Different && pair.1.lsn.0 != 0 =>
                 {
-                    self.tally.add(self.database.as_ref(), Some(item), verdict)
+                    self.tally.add(self.database.as_ref(), Some(part), verdict)
                 }
-                Verdict::NotCompared(_) | Verdict::Different(_) => suspects.push(*item),
-                verdict => self.tally.add(self.database.as_ref(), Some(item), verdict),
+                Verdict::NotCompared(_) | Verdict::Different(_) => suspects.push(*part),
+                verdict => self.tally.add(self.database.as_ref(), Some(part), verdict),
             }
         }
-        self.compare(&mut ranges.iter().flat_map(|range| range.split(range.count.div_ceil(FANOUT))))?;
+        self.compare(&mut ranges.iter().flat_map(|range| range.split(range.item.count.div_ceil(FANOUT))))?;
         if !suspects.is_empty() {
             interrupt::pause(PAUSE)?;
             let again = self.read(&suspects)?;
             self.list_leaders()?;
-            for (item, pair) in suspects.iter().zip(again) {
-                let verdict = self.judge(item, &pair);
-                self.tally.add(self.database.as_ref(), Some(item), verdict);
+            for (part, pair) in suspects.iter().zip(again) {
+                let verdict = self.judge(part, &pair);
+                self.tally.add(self.database.as_ref(), Some(part), verdict);
             }
         }
         Ok(readings)
     }
 
-    fn judge(&self, item: &Item<'_>, (restored, leaders): &(Reading, Reading)) -> Verdict {
-        let storage = item.relation.and_then(|relation| relation.storage.as_ref());
+    fn judge(&self, part: &Part<'_>, (restored, leaders): &(Reading, Reading)) -> Verdict {
+        let storage = part.relation.and_then(|relation| relation.storage.as_ref());
         judge(
-            item.target,
+            part.item.target,
             restored,
             storage.is_none_or(|storage| self.on_leader.contains(storage)).then_some(leaders),
             self.end,
@@ -260,27 +277,26 @@ impl Comparison {
     }
 
     /// Both servers read at the same time.
-    fn read(&mut self, items: &[Item<'_>]) -> Result<Vec<(Reading, Reading)>> {
+    fn read(&mut self, parts: &[Part<'_>]) -> Result<Vec<(Reading, Reading)>> {
         let Comparison { restored, leader, revision, first_open, .. } = self;
+        let items: Vec<Item> = parts.iter().map(|part| part.item).collect();
         thread::scope(|scope| {
             let leaders = scope
-                .spawn(|| leader.read(items, *revision, *first_open).context("the leader did not answer"));
-            let own =
-                restored.read(items, *revision, *first_open).context("the restored server did not answer")?;
+                .spawn(|| leader.read(&items, *revision, *first_open).context("the leader did not answer"));
+            let own = restored
+                .read(&items, *revision, *first_open)
+                .context("the restored server did not answer")?;
             Ok(own.into_iter().zip(leaders.join().map_err(|_| anyhow!("a thread has panicked"))??).collect())
         })
     }
 }
 
 /// The transactions whose status both servers still have, and which cannot have changed since the backup.
-fn ended_transactions(restored: &Overview, leaders: &Overview, first_open: u32) -> Item<'static> {
+fn ended_transactions(restored: &Overview, leaders: &Overview, first_open: u32) -> Part<'static> {
     let (first, next) =
         (restored.transactions.start.max(leaders.transactions.start), restored.transactions.end);
     let end = next.saturating_sub((next as u32).wrapping_sub(first_open).into());
-    Item {
-        target: Target::Transactions,
-        first: first as u32,
-        count: end.saturating_sub(first) as u32,
-        relation: None,
-    }
+    let item =
+        Item { target: Target::Transactions, first: first as u32, count: end.saturating_sub(first) as u32 };
+    Part { item, relation: None }
 }

@@ -15,8 +15,8 @@ use biha_core::Lsn;
 use biha_core::confinement::NewTablespaces;
 use biha_core::wal::history;
 use biha_health::backups::{BackupState, Rehearsal, RehearsalResult};
+use biha_health::verification::Request;
 use biha_pgdata::ControlData;
-use serde_json::json;
 
 use self::comparison::Comparison;
 use self::digests::Server;
@@ -96,8 +96,7 @@ fn rehearse_and_record(place: Place<'_>, named: Option<&ConnectionString>) -> Re
         rehearse(&Place { pgdata: &scratch.pgdata(), ..place }, &mut cluster)?;
     interrupt::check()?;
     let recorded = cluster.context("the cluster is not known; name it with --cluster").and_then(|cluster| {
-        Server::new(cluster.leader()?)?
-            .ask::<()>(&json!({"Rehearsed": {"result": result, "detail": public_detail}}))
+        Server::new(cluster.leader()?)?.ask::<()>(&Request::Rehearsed { result, detail: public_detail })
     });
     report::set("recorded", recorded.is_ok());
     if let Err(error) = recorded {

@@ -2,7 +2,9 @@
 
 use biha_core::Lsn;
 
-use super::digests::{EMPTY, EarlierWrites, Reading, Target, Value};
+use biha_health::verification::{EarlierWrites, Method, Reading, Target, Value};
+
+use super::digests::EMPTY;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
@@ -14,7 +16,7 @@ pub enum Verdict {
 }
 
 /// `leaders` is `None` if the cluster no longer has the relation. The recovery has ended at `end`.
-pub fn judge(target: Target<'_>, restored: &Reading, leaders: Option<&Reading>, end: Lsn) -> Verdict {
+pub fn judge(target: Target, restored: &Reading, leaders: Option<&Reading>, end: Lsn) -> Verdict {
     if let Value::Defect(why) = &restored.value {
         return Verdict::Different(format!("in the restored data, {why}"));
     }
@@ -34,7 +36,7 @@ pub fn judge(target: Target<'_>, restored: &Reading, leaders: Option<&Reading>, 
         },
         // A truncation leaves no LSN.
         (_, &EMPTY) if leaders.lsn.0 == 0 => Verdict::Changed,
-        (Target::Blocks(storage), _) if storage.method == "Other" && leaders.lsn == restored.lsn => {
+        (Target::Blocks(storage), _) if storage.method == Method::Other && leaders.lsn == restored.lsn => {
             Verdict::NotCompared("the page has the leader's LSN but other bytes, which the extension's access method may allow".to_owned())
         }
         _ if restored.value == EMPTY => Verdict::Different("the restored page is empty or missing".to_owned()),
@@ -51,33 +53,29 @@ fn lacks(own: EarlierWrites, leaders: EarlierWrites) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::digests::Storage;
+    use biha_health::verification::{Locator, Storage};
+
     use super::*;
 
     #[test]
     fn only_equal_digests_are_equal_and_only_a_later_change_excuses_a_difference() {
-        let storage = Storage { locator: [1, 2, 3], method: "Heap".into(), is_unlogged: false };
+        let storage = Storage { locator: Locator([1, 2, 3]), method: Method::Heap, is_unlogged: false };
         let values = [EMPTY, Value::Digest(1), Value::Digest(2), Value::Defect("corrupt".into())];
         let readings = || {
             values.iter().flat_map(|value| {
-                [0, 5, 10, 11].map(|lsn| Reading {
-                    value: value.clone(),
-                    lsn: Lsn(lsn),
-                    blocks: None,
-                    writes: None,
-                })
+                [0, 5, 10, 11].map(|lsn| Reading { lsn: Lsn(lsn), ..Reading::new(value.clone()) })
             })
         };
         for (restored, leaders) in
             readings().flat_map(|restored| readings().map(move |leaders| (restored.clone(), leaders)))
         {
-            let verdict = judge(Target::Blocks(&storage), &restored, Some(&leaders), Lsn(10));
+            let verdict = judge(Target::Blocks(storage), &restored, Some(&leaders), Lsn(10));
             let is_sound = matches!(restored.value, Value::Digest(_));
             let may_have_changed = leaders.lsn.max(restored.lsn) == Lsn(11) || leaders.value == EMPTY;
             assert_eq!(verdict == Verdict::Equal, is_sound && restored.value == leaders.value);
             assert!(verdict != Verdict::Changed || is_sound && may_have_changed, "{restored:?} {leaders:?}");
             assert_eq!(
-                judge(Target::Blocks(&storage), &restored, None, Lsn(10)) == Verdict::Changed,
+                judge(Target::Blocks(storage), &restored, None, Lsn(10)) == Verdict::Changed,
                 is_sound
             );
         }

@@ -33,7 +33,7 @@ impl Proxy {
     /// The addresses without a report have failed.
     fn hears(&mut self, reports: &[RoutingReport]) -> &mut Self {
         let contacts: Vec<Contact> =
-            (0..3).map(|at| reports.get(at).cloned().ok_or_else(String::new)).collect();
+            (0..3).map(|at| reports.get(at).cloned().ok_or_else(|| "no answer".into())).collect();
         let reports: Vec<_> = reports.iter().collect();
         self.trust.update(&contacts.iter().map(Some).collect::<Vec<_>>(), &reports);
         self.routes = self.decider.decide(&self.trust, &reports);
