@@ -8,12 +8,12 @@
 //! RESET ALL is allowed, because it only removes values from postgresql.auto.conf.
 
 use biha_core::failure;
+use biha_core::{CLUSTER_SETTINGS, ClusterSetting};
 use pgrx::PgSqlErrorCode;
 
 use crate::pg::postmaster;
 use crate::pg::report::ToPostgres;
 use crate::pg::utility::{AlterSystem, TakenAway, UtilityStatement};
-use crate::settings::cluster;
 
 /// Why a setting may not be changed by ALTER SYSTEM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ const MANAGED: &[(&str, Managed)] = &[
 
 /// All managed settings.
 fn managed() -> impl Iterator<Item = (&'static str, Managed)> {
-    let of_cluster = cluster::SHOWN.iter().filter_map(|(name, how_to_change)| {
+    let of_cluster = CLUSTER_SETTINGS.iter().filter_map(|ClusterSetting { name, how_to_change, .. }| {
         Some((name.to_str().ok()?, Managed::OfCluster(how_to_change.to_str().ok()?)))
     });
     MANAGED.iter().copied().chain(of_cluster)

@@ -9,7 +9,8 @@
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, c_char, c_void};
 
-use biha_core::{ClusterConfig, Member, MemberSetting, NodeId, is_valid_site};
+use biha_core::{CLUSTER_SETTINGS, ValueKind};
+use biha_core::{Member, MemberSetting, NodeId, is_valid_site};
 use pgrx::{GucContext, GucFlags, GucRegistry, GucSetting, pg_guard, pg_sys};
 use serde::Serialize;
 
@@ -42,96 +43,32 @@ type ShowHook = unsafe extern "C-unwind" fn() -> *const c_char;
 type CheckHook =
     unsafe extern "C-unwind" fn(*mut *mut c_char, *mut *mut c_void, pg_sys::GucSource::Type) -> bool;
 
-/// What PostgreSQL says of a value in pg_settings.
-enum Kind {
-    Number,
-    Ms,
-    Text,
-}
-
-/// Makes [`SHOWN`] and `define_shown` of one table. The names stand apart from the functions, because unit tests are linked
-/// without PostgreSQL, which those functions need.
-macro_rules! settings_of_the_cluster {
-    ($($name:literal $kind:ident $value:expr, $what:literal, $how_to_change:literal;)*) => {
-        /// The settings that show the cluster's configuration, and how each is changed. ALTER SYSTEM refuses them.
-        pub const SHOWN: &[(&CStr, &CStr)] = &[$(($name, $how_to_change)),*];
-
-        fn define_shown() {
-            $({
-                #[pg_guard]
-                unsafe extern "C-unwind" fn show() -> *const c_char {
-                    let value: fn(&ClusterConfig) -> _ = $value;
-                    shown(|status| Some(value(&status.config).to_string()))
-                }
-                define(Kind::$kind, $name, $what, $how_to_change, show);
-            })*
-        }
+/// PostgreSQL passes no argument to a show hook, so each row of the table needs its own function.
+macro_rules! show_hooks {
+    ($($row:literal)*) => {
+        [$({
+            #[pg_guard]
+            unsafe extern "C-unwind" fn show() -> *const c_char {
+                shown(|status| Some((CLUSTER_SETTINGS.get($row)?.in_force)(&status.config)))
+            }
+            show as ShowHook
+        }),*]
     };
 }
 
-settings_of_the_cluster! {
-    c"biha.nquorum" Number |config| config.nquorum(),
-        c"Shows how many votes elect a leader.",
-        c"biha.set_nquorum() changes it on all nodes.";
-    c"biha.minnodes" Number |config| config.minnodes(),
-        c"Shows how many nodes must be running for the leader to accept writes.",
-        c"biha.set_minnodes() changes it on all nodes.";
-    c"biha.heartbeat_send_period" Ms |config| config.settings.heartbeat_send_period,
-        c"Shows how often the leader sends heartbeats.",
-        c"biha.set_heartbeat_send_period() changes it on all nodes.";
-    c"biha.heartbeat_max_lost" Number |config| config.settings.heartbeat_max_lost,
-        c"Shows after how many missed heartbeats another node is elected.",
-        c"biha.set_heartbeat_max_lost() changes it on all nodes.";
-    c"biha.no_wal_on_follower" Ms |config| config.settings.no_wal_on_follower,
-        c"Shows after how long without WAL a follower reconnects.",
-        c"biha.set_no_wal_on_follower() changes it on all nodes.";
-    c"biha.durability" Text |config| config.settings.durability.level.name(),
-        c"Shows the chosen level of durability: async, node or site.",
-        c"biha.set_durability() changes it on all nodes. biha.durability() shows whether it is in force.";
-    c"biha.max_loss" Text |config| config.settings.max_loss_text(),
-        c"Shows how much of the acknowledged commits an asynchronous failover may lose.",
-        c"biha.set_max_loss() changes it on all nodes. biha.max_loss() shows whether it is in force.";
-    c"biha.max_replay_lag" Text |config| config.settings.max_replay_lag_text(),
-        c"Shows within how much time a follower shall be able to finish its replay.",
-        c"biha.set_max_replay_lag() changes it on all nodes. biha.failover_estimate() shows the present time.";
-    c"biha.sync_standbys" Number |config| config.settings.sync_standbys,
-        c"Shows how many standbys a commit waits for now.",
-        c"biha.set_sync_standbys() changes it on all nodes. With biha.sync_standbys_min it is lower while standbys are missing.";
-    c"biha.sync_standbys_min" Number |config| config.settings.sync_standbys_min,
-        c"Shows how few standbys a commit may wait for while others are missing.",
-        c"biha.set_sync_standbys_min() changes it on all nodes. -1 turns relaxed mode off.";
-    c"biha.sync_sites" Number |config| config.settings.sync_sites,
-        c"Shows how many sites besides the leader's must receive a commit.",
-        c"biha.set_sync_sites() changes it on all nodes.";
-    c"biha.sync_sites_now" Number |config| config.settings.sync_sites_now,
-        c"Shows how many other sites a commit waits for now.",
-        c"biha.set_sync_sites() changes it on all nodes. It is lower while sites are missing in relaxed mode, or were evicted.";
-    c"biha.sync_sites_behind" Text |config| on_or_off(config.settings.sync_sites_behind),
-        c"Shows whether other sites may lack commits that were acknowledged before commits waited for them.",
-        c"It is on for a while after biha.set_sync_sites(), and after a site has come back.";
-    c"biha.lossless" Text |config| config.settings.lossless.name(),
-        c"Shows how strictly synchronous commits are guarded.",
-        c"biha.set_lossless() changes it on all nodes.";
-    c"biha.service_mode" Text |config| on_or_off(config.settings.service_mode),
-        c"Shows whether service mode is on, which leaves roles and data directories to the operator.",
-        c"biha.service_mode() changes it on all nodes.";
-    c"biha.encryption" Text |config| config.settings.encryption.name(),
-        c"Shows whether replication and copies are encrypted: off, offer or require.",
-        c"biha.set_encryption() changes it on all nodes.";
-    c"biha.voting_site" Text |config| config.settings.voting_site.clone(),
-        c"Shows the site whose nodes vote and can lead.",
-        c"biha.set_voting_site() changes it on all nodes. If empty, votes are set per node.";
-    c"biha.given_up_nodes" Text |config| json(&config.given_up.iter().map(|(id, node)| (*id, &node.site)).collect()),
-        c"Shows the nodes that were evicted with their site and may rejoin, each with its site, as JSON.",
-        c"biha.remove_node() removes such a node permanently.";
-    c"biha.sites" Text |config| json(&config.sites()),
-        c"Shows the site of each member that has one, as JSON.",
-        c"biha.site in the configuration files of a node sets that node's site.";
+fn define_shown() {
+    const MAX_ROWS: usize = 32;
+    const { assert!(CLUSTER_SETTINGS.len() <= MAX_ROWS) };
+    let hooks: [ShowHook; MAX_ROWS] =
+        show_hooks!(0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29 30 31);
+    for (setting, show) in CLUSTER_SETTINGS.iter().zip(hooks) {
+        define(setting.kind, setting.name, setting.description, setting.how_to_change, show);
+    }
 }
 
 /// Defines a setting that can only be read.
 fn define(
-    kind: Kind,
+    kind: ValueKind,
     name: &'static CStr,
     what: &'static CStr,
     how_to_change: &'static CStr,
@@ -142,13 +79,13 @@ fn define(
     static TEXT: GucSetting<Option<CString>> = GucSetting::<Option<CString>>::new(None);
     let context = GucContext::Internal;
     let flags = match kind {
-        Kind::Ms => GucFlags::DISALLOW_IN_FILE | GucFlags::UNIT_MS,
-        Kind::Number | Kind::Text => GucFlags::DISALLOW_IN_FILE,
+        ValueKind::Ms => GucFlags::DISALLOW_IN_FILE | GucFlags::UNIT_MS,
+        ValueKind::Number | ValueKind::Text => GucFlags::DISALLOW_IN_FILE,
     };
     // SAFETY: the function has the signature of a show hook. PostgreSQL never unloads the library.
     unsafe {
         match kind {
-            Kind::Text => GucRegistry::define_string_guc_with_hooks(
+            ValueKind::Text => GucRegistry::define_string_guc_with_hooks(
                 name,
                 what,
                 how_to_change,
@@ -159,7 +96,7 @@ fn define(
                 None,
                 Some(show),
             ),
-            Kind::Number | Kind::Ms => GucRegistry::define_int_guc_with_hooks(
+            ValueKind::Number | ValueKind::Ms => GucRegistry::define_int_guc_with_hooks(
                 name,
                 what,
                 how_to_change,
@@ -183,7 +120,7 @@ fn define_wal_sources() {
         shown(|status| Some(json(&status.wal_sources)))
     }
     define(
-        Kind::Text,
+        ValueKind::Text,
         c"biha.wal_sources",
         c"Shows the members that receive WAL from a node other than the leader, and their sources, as JSON.",
         c"These members are at a different site than the leader.",
@@ -198,7 +135,7 @@ fn define_unverified_nodes() {
         shown(|status| serde_json::to_string(&Vec::from_iter(status.standings.keys())).ok())
     }
     define(
-        Kind::Text,
+        ValueKind::Text,
         c"biha.unverified_nodes",
         c"Shows the members whose data is not trusted, as JSON.",
         c"biha.data_standings shows the reason.",
@@ -212,7 +149,7 @@ fn define_data_standings() {
         shown(|status| serde_json::to_string(&status.standings).ok())
     }
     define(
-        Kind::Text,
+        ValueKind::Text,
         c"biha.data_standings",
         c"Shows the standing of each member whose data is not trusted, as JSON.",
         c"The standings are pending, corrupt, disputed and differs.",
@@ -230,7 +167,7 @@ fn define_round_trips() {
         })
     }
     define(
-        Kind::Text,
+        ValueKind::Text,
         c"biha.round_trips",
         c"Shows the round-trip time between the leader and each member in milliseconds, as JSON.",
         c"Known only on the leader. The value is the minimum since the member connected.",

@@ -6,8 +6,8 @@ use biha_core::Diagnostic;
 use biha_core::parameters::{Exclusion, exclusion};
 use serde::{Deserialize, Serialize};
 
+use super::Invalid;
 use super::client_rules::RuleFile;
-use super::{Invalid, cluster};
 
 pub use biha_core::parameters::{MAX_SIZE, SMALL_SIZE};
 
@@ -120,9 +120,9 @@ pub fn check(name: &str, value: &str) -> Result<(), Invalid> {
 }
 
 fn why_excluded(name: &str) -> Option<&'static str> {
-    exclusion(name).map(Exclusion::reason).or_else(|| {
-        cluster::SHOWN.iter().find(|(shown, _)| shown.to_bytes() == name.as_bytes())?.1.to_str().ok()
-    })
+    exclusion(name)
+        .map(Exclusion::reason)
+        .or_else(|| biha_core::ClusterSetting::named(name)?.how_to_change.to_str().ok())
 }
 
 #[cfg(test)]

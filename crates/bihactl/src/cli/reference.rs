@@ -12,6 +12,7 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/bi
 const REGENERATE: &str = "BIHA_REGENERATE";
 /// The line before a generated part, which continues with the command's name or [`CONNECTION`].
 const BEGIN: &str = "<!-- generated from the help: ";
+const SETTINGS_HEADER: &str = "| name | default | range | description |\n|---|---|---|---|\n";
 const END: &str = "<!-- end of the generated part -->\n";
 /// The heading of the options that many commands share. The page lists them once.
 const CONNECTION: &str = "Connection options";
@@ -152,5 +153,29 @@ fn the_reference_is_up_to_date() {
     assert!(
         page == wanted,
         "docs/reference/bihactl.md differs from the help: {difference:?}\nRun: {REGENERATE}=1 cargo test -p bihactl --lib reference"
+    );
+}
+
+#[test]
+fn the_table_of_cluster_settings_is_up_to_date() {
+    let path = PAGE.replace("bihactl.md", "configuration.md");
+    let page = fs::read_to_string(&path).expect("the reference page");
+    let (before, rest) = page.split_once(SETTINGS_HEADER).expect("the table of cluster settings");
+    // The settings of single nodes follow.
+    let after = &rest[rest.find("| `priority` ").expect("the row of priority")..];
+    let mut rows = String::new();
+    for setting in biha_core::CLUSTER_SETTINGS {
+        if let Some(biha_core::ReferenceRow { default, range, description }) = &setting.reference {
+            let name = setting.name().trim_start_matches("biha.");
+            rows += &format!("| `{name}` | {default} | {range} | {description} |\n").replace("|  |", "| |");
+        }
+    }
+    let wanted = format!("{before}{SETTINGS_HEADER}{rows}{after}");
+    if env::var_os(REGENERATE).is_some() {
+        return fs::write(path, wanted).expect("the page is written");
+    }
+    assert!(
+        page == wanted,
+        "docs/reference/configuration.md differs from the table of settings\nRun: {REGENERATE}=1 cargo test -p bihactl --lib reference"
     );
 }

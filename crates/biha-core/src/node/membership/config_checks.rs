@@ -208,16 +208,16 @@ pub(in crate::node) fn checked_site(name: String) -> Result<String, CommandError
 }
 
 pub(in crate::node) fn check_times(settings: &Settings) -> Result<(), CommandError> {
-    if !(10..=60_000).contains(&settings.heartbeat_send_period) {
+    if !crate::HEARTBEAT_SEND_PERIODS.contains(&settings.heartbeat_send_period) {
         return Err(invalid("heartbeat_send_period must be between 10 and 60000 ms", ""));
     }
     if settings.max_replay_lag.is_some_and(|bound| !crate::REPLAY_LAG_BOUNDS.contains(&bound)) {
         return Err(invalid("max_replay_lag must be between 1s and 1h", ""));
     }
-    if !(2..=1000).contains(&settings.heartbeat_max_lost) {
+    if !crate::HEARTBEATS_LOST.contains(&settings.heartbeat_max_lost) {
         return Err(invalid("heartbeat_max_lost must be between 2 and 1000", ""));
     }
-    if !(1000..=86_400_000).contains(&settings.no_wal_on_follower) {
+    if !crate::TIMES_WITHOUT_WAL.contains(&settings.no_wal_on_follower) {
         return Err(invalid("no_wal_on_follower must be between 1000 and 86400000 ms", ""));
     }
     Ok(())

@@ -2,89 +2,61 @@
 
 use std::path::Path;
 
-use biha_core::{ClusterConfig, Level, Lossless, Member, Mode, NodeId, Schedule, Settings};
-use postgres_protocol::escape::escape_literal;
+use biha_core::{CLUSTER_SETTINGS, Restore, Setting, WhenUnavailable};
+use biha_core::{ClusterConfig, Level, Member, Mode, NodeId, Schedule, Settings};
 
 use crate::hint::{Placeholder, bihactl};
 use crate::sql::mode_name;
 use crate::{report, ui};
 
-/// The settings of the first node. Every field is named, so that a new setting does not compile until it is restored or an exception.
+/// The settings of the first node. The states of the lost cluster, and the settings of later releases, are not restored.
 pub fn restored(former: &Settings) -> Settings {
-    let Settings {
-        heartbeat_send_period,
-        heartbeat_max_lost,
-        nquorum,
-        minnodes,
-        no_wal_on_follower,
-        lossless,
-        encryption,
-        max_replay_lag,
-        durability,
-        // A single node could not commit with these. `statements` restores them later.
-        sync_standbys: _,
-        sync_standbys_min: _,
-        sync_sites: _,
-        max_loss: _,
-        voting_site: _,
-        // These are states of the lost cluster, and not settings.
-        sync_standbys_lowered_from: _,
-        sync_sites_now: _,
-        sync_sites_behind: _,
-        service_mode: _,
-        schedule: _,
-        switchover_from: _,
-        // This release cannot tell whether a single node would work with these.
-        unknown: _,
-    } = *former;
-    let mut settings = Settings {
-        heartbeat_send_period,
-        heartbeat_max_lost,
-        nquorum,
-        minnodes,
-        no_wal_on_follower,
-        // `require` refuses every configuration that could lose commits, such as that of a cluster that is still growing.
-        lossless: if lossless == Lossless::Require { Lossless::Warn } else { lossless },
-        encryption,
-        max_replay_lag,
-        ..Settings::default()
-    };
-    settings.choose_durability(durability.level, former.when_unavailable());
+    let mut settings = Settings::default();
+    for choice in CLUSTER_SETTINGS.iter().filter_map(|setting| setting.choice.as_ref()) {
+        if let Restore::AtOnce(copy) = choice.restore {
+            copy(&mut settings, former);
+        }
+    }
     settings
 }
 
-/// The calls that restore the remaining synchronous settings.
-fn synchronous_calls(former: &Settings) -> Vec<String> {
-    if let Some(bound) = former.max_loss {
-        let continues = if former.sync_standbys_min < 0 { "" } else { ", 'continue'" };
-        return vec![format!("set_max_loss('{bound}'{continues})")];
+/// The changes that restore the remaining synchronous settings.
+fn synchronous_changes(former: &Settings) -> Vec<Setting> {
+    if former.max_loss.is_some() {
+        let when =
+            if former.sync_standbys_min < 0 { WhenUnavailable::Wait } else { WhenUnavailable::Continue };
+        return vec![Setting::MaxLoss(former.max_loss, when)];
     }
-    let (first, standbys) = (restored(former), former.full_sync_standbys());
-    let is_derived = former.durability.level != Level::Async && !former.durability.standbys_overridden;
-    let is_chosen = !is_derived && (standbys > 0 || former.durability.standbys_overridden);
-    [
-        is_chosen.then(|| format!("set_sync_standbys({standbys})")),
-        (former.sync_standbys_min != first.sync_standbys_min)
-            .then(|| format!("set_sync_standbys_min({})", former.sync_standbys_min)),
-        (former.sync_sites != first.sync_sites).then(|| format!("set_sync_sites({})", former.sync_sites)),
-        (former.lossless != first.lossless).then(|| format!("set_lossless('{}')", former.lossless.name())),
-    ]
-    .into_iter()
-    .flatten()
-    .collect()
+    let first = restored(former);
+    let standbys = former.full_sync_standbys();
+    let mut changes = Vec::new();
+    if former.durability.standbys_overridden || former.durability.level == Level::Async && standbys > 0 {
+        changes.push(Setting::SyncStandbys(standbys));
+    }
+    if former.sync_standbys_min != first.sync_standbys_min {
+        changes.push(Setting::SyncStandbysMin(former.sync_standbys_min));
+    }
+    if former.sync_sites != first.sync_sites {
+        changes.push(Setting::SyncSites(former.sync_sites));
+    }
+    if former.lossless != first.lossless {
+        changes.push(Setting::Lossless(former.lossless));
+    }
+    changes
 }
 
 /// The statements that restore what needs the other nodes. `keeps_durability` is false if the options have chosen another level.
 pub fn statements(former: &ClusterConfig, keeps_durability: bool) -> Vec<String> {
     let site = &former.settings.voting_site;
-    let mut calls =
-        Vec::from_iter((!site.is_empty()).then(|| format!("set_voting_site({})", escape_literal(site))));
+    let mut calls = Vec::from_iter((!site.is_empty()).then(|| Setting::VotingSite(site.clone()).call()));
     for (id, member) in former.members.iter().filter(|(_, member)| member.mode == Mode::Regular) {
         // The voting site decides the votes.
         calls.extend((!member.can_vote && site.is_empty()).then(|| format!("set_can_vote({id}, false)")));
         calls.extend((!member.can_be_leader).then(|| format!("set_can_be_leader({id}, false)")));
     }
-    calls.extend(synchronous_calls(&former.settings).into_iter().filter(|_| keeps_durability));
+    if keeps_durability {
+        calls.extend(synchronous_changes(&former.settings).iter().map(Setting::call));
+    }
     calls.iter().map(|call| format!("SELECT biha.{call};")).collect()
 }
 
@@ -147,7 +119,7 @@ pub fn tell(former: &ClusterConfig, now: &Settings, first: NodeId, pgdata: &Path
 
 #[cfg(test)]
 mod tests {
-    use biha_core::{MaxLoss, WhenUnavailable};
+    use biha_core::{Lossless, MaxLoss, WhenUnavailable};
 
     use super::*;
 

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::ops::RangeInclusive;
 
 use anyhow::Result;
+use biha_core::setting_values::{milliseconds, site};
+use biha_core::{CLUSTER_SETTINGS, ClusterSetting};
 use biha_core::{
-    ClusterConfig, Diagnostic, Encryption, Level, MaxLoss, Member, MemberSetting, Mode, NodeId,
-    REPLAY_LAG_BOUNDS, Setting, Settings, WhenUnavailable, failure, is_valid_site, not_a_site,
+    ClusterConfig, Diagnostic, Encryption, Member, MemberSetting, Mode, NodeId, Setting, Settings, failure,
 };
 use serde_json::{Value, json};
 
@@ -23,95 +23,10 @@ pub const SYNC_STANDBYS: &str = "biha.sync_standbys";
 pub const SYNC_STANDBYS_MIN: &str = "biha.sync_standbys_min";
 const SERVICE_MODE: &str = "biha.service_mode";
 
-/// The value of a number that follows from the members, the durability or `max_loss`. A file that had the number itself would
-/// override the next durability that is written into the file.
-const AUTO: &str = "auto";
-
-/// What commits wait for, as the operator has chosen it. A number is `None` if it follows from the level or the bound.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Commits {
-    pub level: Level,
-    pub max_loss: Option<MaxLoss>,
-    pub when: WhenUnavailable,
-    pub standbys: Option<u32>,
-    pub standbys_min: Option<i32>,
-    pub sites: Option<u32>,
-}
-
-impl Commits {
-    pub fn of(settings: &Settings) -> Commits {
-        let (level, max_loss) = (settings.durability.level, settings.max_loss);
-        let is_chosen = match level {
-            Level::Async => max_loss.is_none() && settings.full_sync_standbys() > 0,
-            Level::Node | Level::Site => settings.durability.standbys_overridden,
-        };
-        let standbys = is_chosen.then(|| settings.full_sync_standbys());
-        let when = settings.when_unavailable();
-        let derived = Commits { level, max_loss, when, standbys, standbys_min: None, sites: None };
-        Commits {
-            standbys_min: Some(settings.sync_standbys_min).filter(|min| *min != derived.effective_min()),
-            sites: Some(settings.sync_sites).filter(|sites| *sites != derived.effective_sites()),
-            ..derived
-        }
-    }
-
-    pub fn effective_min(self) -> i32 {
-        let is_derived = self.level != Level::Async || self.max_loss.is_some();
-        self.standbys_min.unwrap_or(if is_derived && self.when == WhenUnavailable::Continue { 0 } else { -1 })
-    }
-
-    pub fn effective_sites(self) -> u32 {
-        self.sites.unwrap_or(u32::from(self.level == Level::Site))
-    }
-}
-
-/// Every field is named, so that a new setting does not compile until it is shown or an exception.
+/// The settings that an operator can choose.
 fn of_cluster(settings: &Settings) -> Vec<(&'static str, String)> {
-    let Settings {
-        heartbeat_send_period,
-        heartbeat_max_lost,
-        nquorum,
-        minnodes,
-        no_wal_on_follower,
-        lossless,
-        voting_site,
-        encryption,
-        max_replay_lag: _,
-        // `Commits` has these.
-        durability: _,
-        max_loss: _,
-        sync_standbys: _,
-        sync_standbys_min: _,
-        sync_sites: _,
-        // These are states, which a file must not restore.
-        sync_standbys_lowered_from: _,
-        sync_sites_now: _,
-        sync_sites_behind: _,
-        service_mode: _,
-        schedule: _,
-        switchover_from: _,
-        // This release does not know their names.
-        unknown: _,
-    } = settings;
-    let commits = Commits::of(settings);
-    let when =
-        |applies: bool| if applies && commits.when == WhenUnavailable::Continue { ",continue" } else { "" };
-    vec![
-        (DURABILITY, format!("{}{}", commits.level.name(), when(commits.level != Level::Async))),
-        ("biha.encryption", encryption.name().to_owned()),
-        ("biha.heartbeat_max_lost", heartbeat_max_lost.to_string()),
-        ("biha.heartbeat_send_period", heartbeat_send_period.to_string()),
-        (LOSSLESS, lossless.name().to_owned()),
-        (MAX_LOSS, format!("{}{}", settings.max_loss_text(), when(commits.max_loss.is_some()))),
-        ("biha.max_replay_lag", settings.max_replay_lag_text()),
-        ("biha.minnodes", or_auto(*minnodes)),
-        ("biha.no_wal_on_follower", no_wal_on_follower.to_string()),
-        ("biha.nquorum", or_auto(*nquorum)),
-        (SYNC_SITES, or_auto(commits.sites)),
-        (SYNC_STANDBYS, or_auto(commits.standbys)),
-        (SYNC_STANDBYS_MIN, or_auto(commits.standbys_min)),
-        ("biha.voting_site", voting_site.clone()),
-    ]
+    let text = |setting: &ClusterSetting| Some((setting.name(), (setting.choice.as_ref()?.text)(settings)));
+    CLUSTER_SETTINGS.iter().filter_map(text).collect()
 }
 
 /// `with_vote` is false if the voting site decides the vote.
@@ -126,10 +41,6 @@ fn of_node(member: &Member, with_vote: bool) -> Vec<(&'static str, String)> {
         Some(("biha.site", site.clone())),
     ];
     lines.into_iter().flatten().collect()
-}
-
-fn or_auto(number: Option<impl ToString>) -> String {
-    number.map_or_else(|| AUTO.to_owned(), |number| number.to_string())
 }
 
 /// The value that `reset` gives a setting of the cluster or of a node; `None` for any other name.
@@ -263,45 +174,8 @@ impl Wanted {
 }
 
 fn parse_common(name: &str, value: &str) -> Result<Option<Setting>, Diagnostic> {
-    let is = |word: &str| value.eq_ignore_ascii_case(word);
-    let count = || integer(value, 0..=u32::from(u16::MAX));
-    let of_nodes =
-        || if is(AUTO) { Ok(None) } else { count().map(|count| Some(count).filter(|count| *count > 0)) };
-    Ok(Some(match name {
-        SYNC_SITES | SYNC_STANDBYS | SYNC_STANDBYS_MIN if is(AUTO) => return Ok(None),
-        SYNC_SITES => Setting::SyncSites(count()?),
-        SYNC_STANDBYS => Setting::SyncStandbys(count()?),
-        SYNC_STANDBYS_MIN => Setting::SyncStandbysMin(integer(value, -1..=i32::from(u16::MAX))?),
-        DURABILITY => {
-            let (level, when) = with_when(value)?;
-            Setting::Durability(level.parse()?, when)
-        }
-        MAX_LOSS => {
-            let (bound, when) = with_when(value)?;
-            Setting::MaxLoss((!bound.eq_ignore_ascii_case("off")).then(|| bound.parse()).transpose()?, when)
-        }
-        LOSSLESS => Setting::Lossless(value.to_ascii_lowercase().parse()?),
-        "biha.encryption" => Setting::Encryption(match value.to_ascii_lowercase().as_str() {
-            "off" => Encryption::Off,
-            "offer" => Encryption::Offer,
-            "require" | "on" => Encryption::Require,
-            _ => return Err("The value must be require or off.".into()),
-        }),
-        "biha.heartbeat_max_lost" => Setting::HeartbeatMaxLost(integer(value, 2..=1000)?),
-        "biha.heartbeat_send_period" => Setting::HeartbeatSendPeriod(milliseconds(value, 10..=60_000)?),
-        "biha.max_replay_lag" => Setting::MaxReplayLag(match value.parse() {
-            _ if is("off") => None,
-            Ok(MaxLoss::Time(bound)) if REPLAY_LAG_BOUNDS.contains(&bound) => Some(bound),
-            _ => {
-                return Err("The value must be off, or from 1s to 1h with the unit ms, s, min or h.".into());
-            }
-        }),
-        "biha.minnodes" => Setting::Minnodes(of_nodes()?),
-        "biha.no_wal_on_follower" => Setting::NoWalOnFollower(milliseconds(value, 1000..=86_400_000)?),
-        "biha.nquorum" => Setting::Nquorum(of_nodes()?),
-        "biha.voting_site" => Setting::VotingSite(site(value)?),
-        _ => return Err("This setting cannot be changed.".into()),
-    }))
+    let choice = ClusterSetting::named(name).and_then(|setting| setting.choice.as_ref());
+    (choice.ok_or("This setting cannot be changed.")?.parse)(value)
 }
 
 fn parse_own(name: &str, value: &str) -> Result<MemberSetting, Diagnostic> {
@@ -321,45 +195,6 @@ fn parse_own(name: &str, value: &str) -> Result<MemberSetting, Diagnostic> {
     })
 }
 
-/// Splits `VALUE[,wait|continue]`.
-fn with_when(text: &str) -> Result<(&str, WhenUnavailable), Diagnostic> {
-    let (value, when) = text.split_once(',').unwrap_or((text, WhenUnavailable::Wait.name()));
-    Ok((value.trim(), when.trim().parse()?))
-}
-
-fn site(text: &str) -> Result<String, Diagnostic> {
-    if is_valid_site(text) { Ok(text.to_owned()) } else { Err(not_a_site().to_string().into()) }
-}
-
-fn within<T>(number: Option<i64>, range: &RangeInclusive<T>) -> Option<T>
-where
-    T: TryFrom<i64> + PartialOrd,
-{
-    T::try_from(number?).ok().filter(|number| range.contains(number))
-}
-
-fn integer<T>(text: &str, range: RangeInclusive<T>) -> Result<T, Diagnostic>
-where
-    T: TryFrom<i64> + PartialOrd + fmt::Display,
-{
-    within(text.parse().ok(), &range)
-        .ok_or_else(|| failure!("The value must be an integer from {} to {}.", range.start(), range.end()))
-}
-
-/// Accepts the units with which SHOW prints a time.
-fn milliseconds<T>(text: &str, range: RangeInclusive<T>) -> Result<T, Diagnostic>
-where
-    T: TryFrom<i64> + PartialOrd + fmt::Display,
-{
-    const UNITS: [(&str, i64); 6] =
-        [("", 1), ("ms", 1), ("s", 1000), ("min", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-    let number = UNITS.into_iter().find_map(|(unit, factor)| {
-        text.strip_suffix(unit)?.trim_end().parse::<i64>().ok()?.checked_mul(factor)
-    });
-    within(number, &range)
-        .ok_or_else(|| failure!("The value must be from {} to {} ms.", range.start(), range.end()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -374,14 +209,6 @@ mod tests {
             wanted.set(Role::All, Some(NodeId(1)), name, Some(&value)).expect(name);
         }
         assert!(!is_cluster_setting("biha.verify_interval") && is_cluster_setting("BIHA.Durability"));
-    }
-
-    #[test]
-    fn a_time_may_have_a_unit() {
-        assert_eq!(
-            ["200", "2s", "1 min"].map(|text| milliseconds(text, 10..=60_000)),
-            [Ok(200), Ok(2000), Ok(60_000)]
-        );
     }
 
     #[test]

@@ -6,14 +6,14 @@
 use std::collections::VecDeque;
 
 use anyhow::Result;
+use biha_core::ChosenCommits;
 use biha_core::{
     ClusterConfig, Diagnostic, Encryption, Level, Lossless, Member, MemberSetting, Mode, NodeId, Setting,
     Settings, WhenUnavailable, failure,
 };
 
 use super::names::{
-    Commits, DURABILITY, Difference, LOSSLESS, MAX_LOSS, SYNC_SITES, SYNC_STANDBYS, SYNC_STANDBYS_MIN, Shown,
-    Wanted,
+    DURABILITY, Difference, LOSSLESS, MAX_LOSS, SYNC_SITES, SYNC_STANDBYS, SYNC_STANDBYS_MIN, Shown, Wanted,
 };
 use crate::hint::bihactl;
 use crate::outcome::{Advice, refused};
@@ -94,18 +94,25 @@ fn queues(config: &ClusterConfig, wanted: &Wanted) -> Result<Vec<VecDeque<Step>>
 }
 
 /// As its function does, a level or a bound ends the overrides that are not named with it.
-fn wanted_commits(now: &Settings, wanted: &Wanted) -> Result<Commits, Diagnostic> {
-    let mut goal = Commits::of(now);
+fn wanted_commits(now: &Settings, wanted: &Wanted) -> Result<ChosenCommits, Diagnostic> {
+    let mut goal = ChosenCommits::of(now);
     if let Some(&Some(Setting::Durability(level, when))) = wanted.of_cluster.get(DURABILITY) {
         // Level `async` does not remove a bound.
         if level != Level::Async || goal.max_loss.is_none() {
-            goal = Commits { level, max_loss: None, when, standbys: None, standbys_min: None, sites: None };
+            goal = ChosenCommits {
+                level,
+                max_loss: None,
+                when,
+                standbys: None,
+                standbys_min: None,
+                sites: None,
+            };
         }
     }
     if let Some(&Some(Setting::MaxLoss(max_loss, when))) = wanted.of_cluster.get(MAX_LOSS)
         && max_loss.or(goal.max_loss).is_some()
     {
-        goal = Commits { max_loss, when, standbys_min: None, ..goal };
+        goal = ChosenCommits { max_loss, when, standbys_min: None, ..goal };
     }
     for (name, setting) in &wanted.of_cluster {
         match (name.as_str(), setting) {
@@ -136,8 +143,8 @@ fn commit_changes(now: &Settings, wanted: &Wanted) -> Result<Vec<Setting>, Diagn
         _ => None,
     };
     let (mut settings, mut changes) = (now.clone(), Vec::new());
-    let mut add = |change: Setting, is_needed: &dyn Fn(&Settings, Commits) -> bool| {
-        if is_needed(&settings, Commits::of(&settings)) {
+    let mut add = |change: Setting, is_needed: &dyn Fn(&Settings, ChosenCommits) -> bool| {
+        if is_needed(&settings, ChosenCommits::of(&settings)) {
             change_settings(&mut settings, &change);
             changes.push(change);
         }
@@ -165,25 +172,11 @@ fn commit_changes(now: &Settings, wanted: &Wanted) -> Result<Vec<Setting>, Diagn
 }
 
 fn change_settings(settings: &mut Settings, change: &Setting) {
-    match change.clone() {
-        Setting::HeartbeatSendPeriod(ms) => settings.heartbeat_send_period = ms,
-        Setting::HeartbeatMaxLost(count) => settings.heartbeat_max_lost = count,
-        Setting::Nquorum(count) => settings.nquorum = count,
-        Setting::Minnodes(count) => settings.minnodes = count,
-        Setting::NoWalOnFollower(ms) => settings.no_wal_on_follower = ms,
-        Setting::SyncStandbys(count) => {
-            settings.durability.standbys_overridden = settings.durability.level != Level::Async;
-            (settings.sync_standbys, settings.sync_standbys_lowered_from) = (count, None);
-        }
-        Setting::SyncStandbysMin(count) => settings.sync_standbys_min = count,
-        Setting::Lossless(lossless) => settings.lossless = lossless,
-        Setting::ServiceMode(is_on) => settings.service_mode = is_on,
-        Setting::VotingSite(site) => settings.voting_site = site,
-        Setting::SyncSites(count) => (settings.sync_sites, settings.sync_sites_now) = (count, count),
-        Setting::Durability(level, when) => settings.choose_durability(level, when),
-        Setting::Encryption(encryption) => settings.encryption = encryption,
-        Setting::MaxLoss(bound, when) => settings.choose_max_loss(bound, when),
-        Setting::MaxReplayLag(bound) => settings.max_replay_lag = bound,
+    settings.set(change.clone());
+    // The plan concerns the chosen number, and not a lower number that is in force while standbys are missing.
+    if let Setting::SyncStandbys(count) = *change {
+        settings.sync_standbys = count;
+        settings.sync_standbys_lowered_from = None;
     }
 }
 
@@ -259,7 +252,7 @@ fn faults(config: &ClusterConfig) -> [Option<String>; 5] {
         let number = number.filter(|number| *number as usize > limit)?;
         Some(format!("{name} {number} exceeds the number of {what}, which is {limit}"))
     };
-    let commits = Commits::of(settings);
+    let commits = ChosenCommits::of(settings);
     let is_derived = commits.standbys.is_none();
     let awaited =
         Some(settings.full_sync_standbys()).filter(|_| !is_derived || commits.when == WhenUnavailable::Wait);

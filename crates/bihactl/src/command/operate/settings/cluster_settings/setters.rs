@@ -130,27 +130,7 @@ fn statement(step: &Step) -> String {
         Step::Node(id, MemberSetting::CanBeLeader(can)) => format!("set_can_be_leader({id}, {can})"),
         Step::Node(id, MemberSetting::CanVote(can)) => format!("set_can_vote({id}, {can})"),
         Step::Node(id, MemberSetting::Priority(ms)) => format!("set_priority({id}, {ms})"),
-        Step::Cluster(setting) => match setting {
-            Setting::HeartbeatSendPeriod(ms) => format!("set_heartbeat_send_period({ms})"),
-            Setting::HeartbeatMaxLost(count) => format!("set_heartbeat_max_lost({count})"),
-            Setting::Nquorum(count) => format!("set_nquorum({})", count.unwrap_or(0)),
-            Setting::Minnodes(count) => format!("set_minnodes({})", count.unwrap_or(0)),
-            Setting::NoWalOnFollower(ms) => format!("set_no_wal_on_follower({ms})"),
-            Setting::SyncStandbys(count) => format!("set_sync_standbys({count})"),
-            Setting::SyncStandbysMin(count) => format!("set_sync_standbys_min({count})"),
-            Setting::Lossless(lossless) => format!("set_lossless('{}')", lossless.name()),
-            Setting::ServiceMode(is_on) => format!("service_mode({is_on})"),
-            Setting::VotingSite(site) => format!("set_voting_site({})", escape_literal(site)),
-            Setting::SyncSites(count) => format!("set_sync_sites({count})"),
-            Setting::Durability(level, when) => {
-                format!("set_durability('{}', '{}')", level.name(), when.name())
-            }
-            Setting::Encryption(encryption) => format!("set_encryption({})", encryption.is_required()),
-            Setting::MaxLoss(Some(bound), when) => format!("set_max_loss('{bound}', '{}')", when.name()),
-            Setting::MaxLoss(None, _) => "set_max_loss('off')".to_owned(),
-            Setting::MaxReplayLag(Some(ms)) => format!("set_max_replay_lag('{ms}ms')"),
-            Setting::MaxReplayLag(None) => "set_max_replay_lag('off')".to_owned(),
-        },
+        Step::Cluster(setting) => setting.call(),
     };
     format!("SELECT biha.{call}")
 }

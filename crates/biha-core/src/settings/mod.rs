@@ -1,9 +1,15 @@
 //! The settings that all nodes share. `CONTRIBUTING.md` tells how to add one.
 
+mod chosen_commits;
+pub mod setting_values;
+mod table;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::chosen_commits::ChosenCommits;
+pub use self::table::*;
 use crate::{
     Diagnostic, Durability, Level, MaxLoss, Millis, NodeId, Schedule, WallTime, WhenUnavailable, failure,
 };
@@ -124,7 +130,7 @@ pub enum Setting {
 
 impl Settings {
     /// Makes one change.
-    pub(crate) fn set(&mut self, change: Setting) {
+    pub fn set(&mut self, change: Setting) {
         match change {
             Setting::HeartbeatSendPeriod(ms) => self.heartbeat_send_period = ms,
             Setting::HeartbeatMaxLost(count) => self.heartbeat_max_lost = count,
