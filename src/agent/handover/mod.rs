@@ -1,4 +1,8 @@
 //! The agent's part in a planned change of leader, and in restarts of this server.
+//!
+//! The core decides when a hand-over begins and ends (`node/handover/mod.rs` in biha-core). It gives the agent two orders. [`prepare`] does all
+//! slow work while clients can still write, so that the pause is short. [`restart`] or [`seal`] then ends the WAL and the server, and the
+//! postmaster restarts in place as a standby.
 
 mod checkpoints;
 pub mod seal;
@@ -38,13 +42,41 @@ pub const RECOVERY_END_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a switchover waits for `biha.event_command`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// See [`biha_core::Order::PrepareHandover`].
+/// See [`biha_core::Order::PrepareHandover`]. An error cancels the hand-over.
 pub fn prepare(id: OrderId, target: NodeId, drain: Drain) -> Result<OrderResult, Diagnostic> {
-    let latches = board::latches();
-    latches.handover_is_near.store(false, Ordering::SeqCst);
+    board::latches().handover_is_near.store(false, Ordering::SeqCst);
+    // This server must be able to start again, or the switchover would cost the cluster a node.
     check_files()?;
+    let checkpoints = Checkpoints::new(drain, || expect_wanted(id));
+    write_buffers_and_prewarm(id, target, drain, &checkpoints)?;
+    let transactions = Transactions::drain(id, target, drain);
+    if let Some(transactions) = &transactions {
+        let waited = transactions.await_old()?;
+        if waited > CHECKPOINT_VALIDITY {
+            checkpoints.make()?;
+        }
+    }
+    segment_padding::send_in_advance(id, target);
+    expect_wanted(id)?;
+    run_event_command(id);
+    // The hold comes last, because a pooler that pauses waits for the transactions that it has already sent.
+    if let Some(transactions) = &transactions {
+        pause_point::reach("switchover-hold");
+        transactions.hold_new()?;
+    }
+    finish_commits(id);
+    Ok(OrderResult::Done)
+}
+
+/// Makes checkpoints, so that the shutdown has little to write. The target loads this server's hot pages meanwhile.
+fn write_buffers_and_prewarm(
+    id: OrderId,
+    target: NodeId,
+    drain: Drain,
+    checkpoints: &Checkpoints<impl Fn() -> Result<(), Diagnostic>>,
+) -> Result<(), Diagnostic> {
     let prewarming = prewarm::Request::for_switchover(target, drain);
-    let (checkpoints, first_checkpoint) = (Checkpoints::new(drain, || expect_wanted(id)), Instant::now());
+    let first_checkpoint = Instant::now();
     checkpoints.make()?;
     if let Some(request) = prewarming {
         request.wait(|| expect_wanted(id).is_err());
@@ -53,28 +85,16 @@ pub fn prepare(id: OrderId, target: NodeId, drain: Drain) -> Result<OrderResult,
     if drain.timeout > 0 {
         checkpoints.repeat(first_checkpoint.elapsed())?;
     }
-    let transactions = Transactions::drain(id, target, drain);
-    if let Some(transactions) = &transactions
-        && transactions.await_old()? > CHECKPOINT_VALIDITY
-    {
-        checkpoints.make()?;
-    }
-    segment_padding::send_in_advance(id, target);
-    expect_wanted(id)?;
-    latches.handover_is_near.store(true, Ordering::SeqCst);
-    latches.wake_events();
-    await_event_command(id);
-    // The hold comes last, because a pooler that pauses waits for the transactions that it has already sent.
-    if let Some(transactions) = &transactions {
-        pause_point::reach("switchover-hold");
-        transactions.hold_new()?;
-    }
+    Ok(())
+}
+
+/// Holds back new commits, and lets the commits in progress complete, so that the closing gate leaves none with an unknown outcome.
+fn finish_commits(id: OrderId) {
     drain_commits(|| is_superseded(id));
     // The target must receive the commits that did not wait for their flush, and the WAL writer would take up to 0.6 s.
     if board::commits().lowered_end.load(Ordering::SeqCst) > xact::flushed().0 {
         xlog::flush();
     }
-    Ok(OrderResult::Done)
 }
 
 /// Fails if the hand-over that this order prepares was canceled, or has proceeded without it.
@@ -83,8 +103,10 @@ fn expect_wanted(id: OrderId) -> Result<(), Diagnostic> {
 }
 
 /// Lets `biha.event_command` tell poolers that they must hold back new transactions. This leader accepts writes meanwhile.
-fn await_event_command(id: OrderId) {
+fn run_event_command(id: OrderId) {
     let latches = board::latches();
+    latches.handover_is_near.store(true, Ordering::SeqCst);
+    latches.wake_events();
     if guc::event_command().is_some() && latches.events.load(Ordering::SeqCst) != 0 {
         let has_ended = || latches.handover_told.load(Ordering::SeqCst) || is_superseded(id);
         if !wait::until(COMMAND_TIMEOUT, has_ended) {
@@ -96,7 +118,8 @@ fn await_event_command(id: OrderId) {
     }
 }
 
-/// See [`biha_core::Order::Restart`].
+/// See [`biha_core::Order::Restart`]. `rewind` is the leader to which the postmaster rewinds this node before it restarts. With `drain`,
+/// the followers receive all WAL before the server ends.
 pub fn restart(rewind: Option<NodeId>, drain: bool) -> Result<OrderResult, Diagnostic> {
     if rewind.is_none() && recovery::in_progress() {
         check_files()?;
@@ -109,7 +132,8 @@ pub fn restart(rewind: Option<NodeId>, drain: bool) -> Result<OrderResult, Diagn
         None => None,
     };
     // A WAL sender whose follower does not answer would hold up the shutdown.
-    walsender::end(&if drain { walsenders_of_silent_members() } else { walsender::pids() });
+    let walsenders = if drain { walsenders_of_silent_members() } else { walsender::pids() };
+    walsender::end(&walsenders);
     await_answer_to_client();
     if drain && lifecycle::is_stopping() && !lifecycle::is_stopping_fast() {
         // A smart shutdown would wait for the last client, while the target waits for the end of the WAL. The server stays down.

@@ -12,13 +12,13 @@ use pgrx::pg_guard;
 
 use super::report;
 use crate::board;
-use crate::board::clients::{self, Slot, TransactionState};
+use crate::board::clients::{self, SessionEntry, TransactionState};
 use crate::members::role;
 use crate::pg::{interrupts, process, wait, xact};
 
 /// This session, if a switchover waits for it.
 struct Own {
-    slot: &'static Slot,
+    slot: &'static SessionEntry,
     /// It is connected to biha's database, in which operators must be able to watch and cancel the switchover.
     is_administrative: bool,
 }

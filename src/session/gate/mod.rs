@@ -1,13 +1,27 @@
 //! The commit gate, which every session passes: a write is confirmed to a client only if this node provably leads.
 //!
+//! The proof is the leader's *lease*. The controller stores its expiry time in shared memory whenever a quorum has answered a heartbeat, and
+//! no other node can be elected before that time. Each session compares that time with the clock by itself, so a frozen or killed controller
+//! cannot leave the gate open. [`GateState`] has the three results of the comparison.
+//!
 //! A transaction that has written is checked twice.
-//! 1. Before its commit record is written ([`before_commit`]): it can still fail.
-//! 2. Before the client is told ([`confirm`]): it is durable now. All that can still be done is to end the
-//!    session without an answer.
+//! 1. Before its commit record is written ([`before_commit`]). If the gate is shut, the transaction is rolled back with an ERROR. Otherwise the
+//!    transaction has *passed* the gate, and remembers the *incarnation*, which identifies the controller process that holds the lease.
+//! 2. Before the client gets its answer ([`confirm`]). The same incarnation must still hold the lease, and the commit must be on as many
+//!    standbys and sites as the cluster's settings require. The commit is already durable and cannot be rolled back. If this check fails,
+//!    the session therefore ends without an answer, and the client must treat the outcome as unknown.
 //!
 //! The second check is the very last thing that a transaction does. Between the event COMMIT and the answer to the
 //! client PostgreSQL still deletes files (of dropped tables, temporary tables and notifications), and the lease may end
 //! meanwhile.
+//!
+//! Each check has two implementations with the same rules. The *fast path* handles a commit that has nothing to wait for, and changes nothing
+//! if it cannot finish. The *slow path* may wait and report, and therefore runs inside pgrx's error boundary, which is too costly for every commit.
+//!
+//! | PostgreSQL's event | Fast path | Slow path |
+//! |---|---|---|
+//! | PRE_COMMIT, PRE_PREPARE | [`try_before_commit`] | [`before_commit`] |
+//! | the very end of a commit, PREPARE | [`try_confirm`] | [`confirm`] |
 //!
 //! Statements that cannot be rolled back are stopped before they begin ([`statement`]). During a switchover new transactions wait
 //! before their first statement ([`hold`]).
@@ -61,7 +75,13 @@ pub use statement::{
 const POLL_INTERVAL: Millis = 5;
 
 /// The incarnation under which this session's transaction has passed the gate; 0 if there is nothing to confirm.
-static PASSED: AtomicU64 = AtomicU64::new(0);
+static PASSED_INCARNATION: AtomicU64 = AtomicU64::new(0);
+
+/// Whether this session's transaction has passed the first check, and is not confirmed or aborted yet.
+#[inline]
+fn has_passed() -> bool {
+    PASSED_INCARNATION.load(Relaxed) != 0
+}
 
 /// Registers the gate's callback for transactions. Called in `_PG_init`, and only on a
 /// configured node. `is_stopping` tells whether the server is being shut down.
@@ -132,34 +152,55 @@ fn wait_until_open(reserve: Millis) -> Option<u64> {
 /// The callback that PostgreSQL calls at each event of a transaction.
 ///
 /// It has no pgrx error boundary, which would cost more than all that is done here: nearly every transaction ends in
-/// [`is_done_at_once`]. An ERROR may jump over this function, because nothing in it can panic or has a destructor.
+/// [`try_fast_path`]. An ERROR may jump over this function, because nothing in it can panic or has a destructor.
 #[unsafe(link_section = ".text.hot")]
 unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_void) {
-    if event == XACT_EVENT_PRE_COMMIT {
-        late_writes::note_first_check();
-    } else if event == XACT_EVENT_COMMIT && PASSED.load(Relaxed) == 0 && late_writes::have_occurred() {
-        pass_late();
-    }
-    if matches!(event, XACT_EVENT_COMMIT | XACT_EVENT_PREPARE | XACT_EVENT_ABORT) {
-        hold::after_transaction();
-        if event == XACT_EVENT_ABORT {
-            outcomes::note_abort();
+    match event {
+        XACT_EVENT_PRE_COMMIT => {
+            late_writes::note_first_check();
+            throttle_if_written();
         }
-        outcomes::note_transaction_end(event != XACT_EVENT_ABORT, PASSED.load(Relaxed) != 0);
-        subscription::intercept_feedback();
-        throttle::update_debt();
-        shadows::exempt_extension_worker();
+        XACT_EVENT_PRE_PREPARE => throttle_if_written(),
+        XACT_EVENT_COMMIT => {
+            if !has_passed() && late_writes::have_occurred() {
+                pass_late();
+            }
+            note_transaction_end(event);
+        }
+        XACT_EVENT_PREPARE | XACT_EVENT_ABORT => note_transaction_end(event),
+        _ => {}
     }
-    if matches!(event, XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE) && xact::wrote() {
-        throttle::pace();
-    }
-    if !is_done_at_once(event) {
+    if !try_fast_path(event) {
         // SAFETY: the arguments are passed on as they came.
-        unsafe { on_xact_event_guarded(event, argument) }
+        unsafe { run_slow_path(event, argument) }
     }
-    if event == XACT_EVENT_PRE_COMMIT && PASSED.load(Relaxed) != 0 {
+    if event == XACT_EVENT_PRE_COMMIT && has_passed() {
         xact::at_very_end(on_very_end);
     }
+}
+
+/// Slows a writer down while the followers' replay lags too much.
+#[inline]
+#[unsafe(link_section = ".text.hot")]
+fn throttle_if_written() {
+    if xact::wrote() {
+        throttle::pace();
+    }
+}
+
+/// Tells the other parts of a session that its transaction has ended. None of them decides about the commit.
+#[inline]
+#[unsafe(link_section = ".text.hot")]
+fn note_transaction_end(event: xact::Event) {
+    let is_abort = event == XACT_EVENT_ABORT;
+    hold::after_transaction();
+    if is_abort {
+        outcomes::note_abort();
+    }
+    outcomes::note_transaction_end(!is_abort, has_passed());
+    subscription::intercept_feedback();
+    throttle::update_debt();
+    shadows::exempt_extension_worker();
 }
 
 /// Runs when a transaction that has passed the gate has nothing left to do, also if it was aborted after all. It has no
@@ -167,27 +208,27 @@ unsafe extern "C-unwind" fn on_xact_event(event: xact::Event, argument: *mut c_v
 #[unsafe(link_section = ".text.hot")]
 unsafe extern "C-unwind" fn on_very_end(argument: *mut c_void) {
     synchronous::note_commit_end();
-    if !confirms_at_once(|| synchronous::is_replicated(xact::commit_end())) {
+    if !try_confirm(|| synchronous::is_replicated(xact::commit_end())) {
         // SAFETY: the argument is not used.
-        unsafe { on_very_end_guarded(argument) }
+        unsafe { confirm_slowly(argument) }
     }
 }
 
-/// Does what an event asks for if there is nothing to wait for, to refuse or to restore. False if there is, and nothing
-/// is done yet.
-fn is_done_at_once(event: xact::Event) -> bool {
+/// Handles an event if there is nothing to wait for, to refuse or to restore. Returns false, without any change, if the event needs
+/// [`run_slow_path`].
+fn try_fast_path(event: xact::Event) -> bool {
     match event {
         // A commit that has written nothing needs no check. PREPARE TRANSACTION does, because it writes a record
         // even then.
         XACT_EVENT_PRE_COMMIT if !xact::wrote() => true,
         XACT_EVENT_PRE_COMMIT | XACT_EVENT_PRE_PREPARE => match gate_state(0) {
             GateState::Open(incarnation) if !sites::is_wanted() && max_loss::admits_at_once() => {
-                passes_at_once(incarnation)
+                try_before_commit(incarnation)
             }
             _ => false,
         },
         // Only `confirm` finds out where a prepared transaction's WAL ends.
-        XACT_EVENT_PREPARE => !max_loss::is_wanted() && confirms_at_once(|| false),
+        XACT_EVENT_PREPARE => !max_loss::is_wanted() && try_confirm(|| false),
         XACT_EVENT_ABORT if !synchronous::is_guarded() => {
             forget_pass();
             true
@@ -197,13 +238,16 @@ fn is_done_at_once(event: xact::Event) -> bool {
     }
 }
 
-/// Does what [`before_commit`] does at an open gate, unless commits are held back, the session has lowered `synchronous_commit` in a
-/// synchronous cluster, or the process is another extension's worker. An interrupt raises an ERROR.
+/// The fast path of [`before_commit`], at an open gate. Returns false if commits are held back, if the session has lowered
+/// `synchronous_commit` in a synchronous cluster, or if the process is another extension's worker. An interrupt raises an ERROR.
 #[inline]
-fn passes_at_once(incarnation: u64) -> bool {
+fn try_before_commit(incarnation: u64) -> bool {
     let is_synchronous = synchronous::is_wanted();
     let is_lowered = is_synchronous && !xact::commits_synchronously();
-    if is_lowered || process::is_extension_worker() || !pass(incarnation) {
+    if is_lowered || process::is_extension_worker() {
+        return false;
+    }
+    if !pass(incarnation) {
         return false;
     }
     synchronous::note_session_setting();
@@ -213,11 +257,11 @@ fn passes_at_once(incarnation: u64) -> bool {
     true
 }
 
-/// Does what [`confirm`] does, if there is nothing to wait for. `is_replicated` tells whether enough standbys are known to have
+/// The fast path of [`confirm`]. Returns false if the commit must wait for anything. `is_replicated` tells whether enough standbys are known to have
 /// the transaction.
 #[inline]
-fn confirms_at_once(is_replicated: impl FnOnce() -> bool) -> bool {
-    let passed = PASSED.load(Relaxed);
+fn try_confirm(is_replicated: impl FnOnce() -> bool) -> bool {
+    let passed = PASSED_INCARNATION.load(Relaxed);
     if passed == 0 {
         return true;
     }
@@ -232,7 +276,7 @@ fn confirms_at_once(is_replicated: impl FnOnce() -> bool) -> bool {
 }
 
 #[pg_guard]
-unsafe extern "C-unwind" fn on_xact_event_guarded(event: xact::Event, _argument: *mut c_void) {
+unsafe extern "C-unwind" fn run_slow_path(event: xact::Event, _argument: *mut c_void) {
     match event {
         XACT_EVENT_PRE_COMMIT => before_commit("COMMIT"),
         XACT_EVENT_PRE_PREPARE => before_commit("PREPARE TRANSACTION"),
@@ -243,7 +287,7 @@ unsafe extern "C-unwind" fn on_xact_event_guarded(event: xact::Event, _argument:
 }
 
 #[pg_guard]
-unsafe extern "C-unwind" fn on_very_end_guarded(_argument: *mut c_void) {
+unsafe extern "C-unwind" fn confirm_slowly(_argument: *mut c_void) {
     confirm(xact::commit_end);
 }
 
@@ -251,19 +295,20 @@ unsafe extern "C-unwind" fn on_very_end_guarded(_argument: *mut c_void) {
 fn pass(incarnation: u64) -> bool {
     let passed = drain::begin_commit();
     if passed {
-        PASSED.store(incarnation, Relaxed);
+        PASSED_INCARNATION.store(incarnation, Relaxed);
     }
     passed
 }
 
-/// Has a commit confirmed that has not passed the first check. No ERROR is raised here.
+/// Subjects a commit to the second check although it has skipped the first, because another extension's callback wrote after
+/// [`on_xact_event`] had found no writes. No ERROR is raised here.
 #[cold]
 fn pass_late() {
     /// No controller has this incarnation, so the commit is never confirmed.
     const NO_CONTROLLER: u64 = u64::MAX;
     let incarnation = board::gate().incarnation.load(SeqCst);
     drain::count_commit();
-    PASSED.store(if incarnation == 0 { NO_CONTROLLER } else { incarnation }, Relaxed);
+    PASSED_INCARNATION.store(if incarnation == 0 { NO_CONTROLLER } else { incarnation }, Relaxed);
     synchronous::note_session_setting();
     xact::at_very_end(on_very_end);
 }
@@ -286,8 +331,8 @@ fn wait_to_pass(reserve: Millis) -> bool {
 
 /// The transaction is confirmed, aborted or left unacknowledged, so it no longer counts as one that is being committed.
 fn forget_pass() {
-    if PASSED.load(Relaxed) != 0 {
-        PASSED.store(0, Relaxed);
+    if has_passed() {
+        PASSED_INCARNATION.store(0, Relaxed);
         drain::end_commit();
     }
 }
@@ -315,43 +360,65 @@ fn before_commit(command: &str) {
 ///
 /// `commit_end` tells where the commit's WAL ends.
 fn confirm(commit_end: impl FnOnce() -> Lsn) {
-    let passed = PASSED.load(Relaxed);
+    let passed = PASSED_INCARNATION.load(Relaxed);
     if passed != 0 {
         let end = commit_end();
-        while let Err(warn) = await_confirmation(passed, end) {
-            if !extension_workers::await_reopening(passed) {
-                warn();
-                xact::end_session_unacknowledged();
-                break;
+        while let Err(reason) = await_confirmation(passed, end) {
+            // Another extension's worker has no client, and waits for the gate instead of exiting.
+            if extension_workers::await_reopening(passed) {
+                continue;
             }
+            reason.warn();
+            xact::end_session_unacknowledged();
+            break;
         }
     }
     end_transaction();
 }
 
-/// The waits of [`confirm`]. The error is the function that reports why the commit is not confirmed.
-fn await_confirmation(passed: u64, end: Lsn) -> Result<(), fn()> {
-    if !max_loss::await_acknowledgement(passed, end) {
-        Err(report::warn_beyond_max_loss)
-    } else if sites::is_needed() && !poll::after_commit(passed, || sites::have(end)) {
-        Err(report::warn_not_at_other_sites)
-    } else if !becomes_confirmed(passed, synchronous::is_needed().then_some(end)) {
-        Err(report::warn_unacknowledged)
-    } else {
-        Ok(())
+/// Why a durable commit is not confirmed.
+#[derive(Clone, Copy)]
+enum Unconfirmed {
+    BeyondMaxLoss,
+    NotAtOtherSites,
+    NoLeaseOrStandbys,
+}
+
+impl Unconfirmed {
+    fn warn(self) {
+        match self {
+            Unconfirmed::BeyondMaxLoss => report::warn_beyond_max_loss(),
+            Unconfirmed::NotAtOtherSites => report::warn_not_at_other_sites(),
+            Unconfirmed::NoLeaseOrStandbys => report::warn_unacknowledged(),
+        }
     }
 }
 
+/// Waits for each condition of [`confirm`]. The lease comes last, because it may expire during the other waits.
+fn await_confirmation(passed: u64, end: Lsn) -> Result<(), Unconfirmed> {
+    if !max_loss::await_acknowledgement(passed, end) {
+        return Err(Unconfirmed::BeyondMaxLoss);
+    }
+    if sites::is_needed() && !poll::after_commit(passed, || sites::have(end)) {
+        return Err(Unconfirmed::NotAtOtherSites);
+    }
+    let needed_on_standbys = synchronous::is_needed().then_some(end);
+    if !await_lease_and_standbys(passed, needed_on_standbys) {
+        return Err(Unconfirmed::NoLeaseOrStandbys);
+    }
+    Ok(())
+}
+
 /// Waits up to one election timeout for the renewal of the lease, and for the standbys to flush WAL up to `needed`.
-fn becomes_confirmed(passed: u64, needed: Option<Lsn>) -> bool {
+fn await_lease_and_standbys(passed: u64, needed: Option<Lsn>) -> bool {
     let end = clock::boottime() + Millis::from(board::gate().election_timeout.load(Relaxed));
     loop {
         let state = gate_state(0);
         if state == GateState::Open(passed) && needed.is_none_or(synchronous::is_replicated) {
             return true;
         }
-        let may_come = state == GateState::Open(passed) || state == GateState::Expired;
-        if !may_come || clock::boottime() >= end {
+        let may_still_succeed = state == GateState::Open(passed) || state == GateState::Expired;
+        if !may_still_succeed || clock::boottime() >= end {
             return false;
         }
         xact::sleep(1);

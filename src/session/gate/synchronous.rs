@@ -6,7 +6,7 @@
 //! meanwhile, the wait ends and the commit is acknowledged all the same.
 //!
 //! So between the gate and the acknowledgement a session holds back the signals for cancel and termination, unless they
-//! come from the controller. And before it acknowledges a commit, it checks for itself that enough standbys have it.
+//! come from the controller. And before it acknowledges a commit, it checks for itself that enough standbys have it. Such a commit is called *guarded*.
 
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering::Relaxed, Ordering::SeqCst};
 
@@ -20,7 +20,7 @@ use crate::pg::{compat, interrupts, postmaster, process, walsender, xact};
 /// The signals that end PostgreSQL's wait for standbys: cancel and termination.
 const HELD_SIGNALS: [c_int; 2] = [SIGINT, SIGTERM];
 
-/// Whether the commit that is being made must be on standbys. Signals are held back as long.
+/// Whether the commit that is being made must be on standbys. Signals are held back meanwhile.
 static GUARDED: AtomicBool = AtomicBool::new(false);
 /// Whether this session's `synchronous_commit` does not wait for standbys.
 static LOWERED: AtomicBool = AtomicBool::new(false);
@@ -95,8 +95,8 @@ pub fn is_guarded() -> bool {
     GUARDED.load(Relaxed)
 }
 
-/// Whether the commit that was just made must be on standbys. That is so even if the configuration wanted it only after
-/// the commit had begun: whoever changed the configuration has been told by now that the change is in force.
+/// Whether the commit that was just made must be on standbys. This includes a commit that began before the configuration required
+/// standbys, because the operator may already have been told that the change is in force.
 #[inline]
 pub fn is_needed() -> bool {
     is_guarded() || is_wanted() && session_waits()
@@ -118,8 +118,8 @@ pub fn is_replicated(end: Lsn) -> bool {
     walsender::synchronous_at(end) >= board::gate().sync_standbys.load(SeqCst)
 }
 
-/// Whether as many standbys have flushed the WAL up to `end` as the configuration asks for, also where PostgreSQL alone sees
-/// to that (`lossless = off`).
+/// Whether as many standbys have flushed the WAL up to `end` as the configuration asks for, also if only PostgreSQL
+/// enforces that number (`lossless = off`).
 pub fn is_on_standbys(end: Lsn) -> bool {
     let asked = board::status().map_or(0, |status| status.sync.standbys);
     is_replicated(end) && walsender::synchronous_at(end) >= asked
@@ -169,7 +169,8 @@ fn hold_signals() {
 /// the wait for standbys ends, and the commit is not acknowledged. Any other signal is held back until [`end`].
 /// Without a controller nobody else could end the wait, so every signal goes to PostgreSQL's handler.
 extern "C" fn on_signal(signo: c_int, info: *mut siginfo_t, context: *mut c_void) {
-    let (controller, sender) = (board::gate().controller_pid.load(SeqCst), signal::sender(info));
+    let controller = board::gate().controller_pid.load(SeqCst);
+    let sender = signal::sender(info);
     let holds_back = controller != 0 && is_wanted();
     if holds_back && signo == SIGINT && sender == postmaster::my_pid() {
         // PostgreSQL's timeouts send SIGINT to their own process.

@@ -12,20 +12,28 @@ use crate::{
 
 use super::{Node, invalid};
 
+/// This node's copy of the cluster's record of doubts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct DoubtRecord {
+    merged: Doubts,
+    /// The stored copy was unreadable, and no other member's copy has been merged since.
+    is_lost: bool,
+}
+
 impl Node {
     /// This node's copy of the record. The caller stores it, and sends it to the other members.
     pub fn doubts(&self) -> &Doubts {
-        &self.doubts
+        &self.doubts.merged
     }
 
     /// The stored record of doubts is unreadable. This node's own data then counts as unverified, until another member's record is merged.
     pub fn note_lost_doubts(&mut self) {
-        self.has_lost_doubts = true;
+        self.doubts.is_lost = true;
     }
 
     /// Whether this node has lost its record of doubts, and another member could supply that record.
     pub fn awaits_doubts(&self) -> bool {
-        self.has_lost_doubts && self.config.members.len() > 1
+        self.doubts.is_lost && self.config.members.len() > 1
     }
 
     /// The standing of a member, as far as this node knows.
@@ -37,7 +45,7 @@ impl Node {
         } else {
             Standing::Trusted
         };
-        self.doubts.standing(id).max(unrecorded)
+        self.doubts.merged.standing(id).max(unrecorded)
     }
 
     /// What this node knows of its last repair. The error outlasts a restart.
@@ -45,7 +53,7 @@ impl Node {
         match self.hard.error.as_ref().map(|error| error.kind) {
             Some(NodeErrorKind::VerificationFailed) => Standing::Differs,
             Some(NodeErrorKind::VerificationUndecided) => Standing::Disputed,
-            _ if self.repair_check.is_unverified() || self.awaits_doubts() => Standing::Pending,
+            _ if self.repair_check.latest().is_unverified() || self.awaits_doubts() => Standing::Pending,
             _ => Standing::Trusted,
         }
     }
@@ -58,7 +66,7 @@ impl Node {
 
     /// The operator's next step, or `None` if the record has no doubt about a member.
     pub fn doubt_remedy(&self) -> Option<DoubtRemedy> {
-        if !self.doubts.has_node_in_doubt() {
+        if !self.doubts.merged.has_node_in_doubt() {
             return None;
         }
         let mut nodes = Vec::new();
@@ -69,7 +77,8 @@ impl Node {
                 continue;
             };
             // The other members know of this node's own error only that its data is unverified, and all must name the same step.
-            let standing = self.doubts.standing(seen.id).max(self.standing(seen.id).min(Standing::Pending));
+            let standing =
+                self.doubts.merged.standing(seen.id).max(self.standing(seen.id).min(Standing::Pending));
             nodes.push(DataNode {
                 id: seen.id,
                 standing,
@@ -86,24 +95,27 @@ impl Node {
     }
 
     pub(super) fn change_doubts(&mut self, change: &DoubtChange) {
-        let (before, me) = (self.doubts.clone(), self.hard.node);
+        let before = self.doubts.merged.clone();
+        let me = self.hard.node;
         let data_nodes = self.config.members.values().filter(|member| member.mode == Mode::Regular).count();
-        self.doubts.apply(change, self.hard.term, data_nodes);
+        self.doubts.merged.apply(change, self.hard.term, data_nodes);
         // The node that makes a change records it for the whole cluster.
         let is_merge = matches!(change, DoubtChange::Merge(_));
         if !is_merge {
             self.record_doubt_events(&before, change);
         }
-        let is_restored = is_merge && std::mem::take(&mut self.has_lost_doubts);
-        if is_restored || before.standing(me) != self.doubts.standing(me) {
+        let is_restored = is_merge && std::mem::take(&mut self.doubts.is_lost);
+        if is_restored || before.standing(me) != self.doubts.merged.standing(me) {
             self.acknowledge_again();
         }
     }
 
     fn record_doubt_events(&mut self, before: &Doubts, change: &DoubtChange) {
         let members = self.config.members.keys().copied();
-        for id in Vec::from_iter(members.filter(|id| before.standing(*id) != self.doubts.standing(*id))) {
-            let text = match (self.doubts.about(id), change) {
+        for id in
+            Vec::from_iter(members.filter(|id| before.standing(*id) != self.doubts.merged.standing(*id)))
+        {
+            let text = match (self.doubts.merged.about(id), change) {
                 (Some(doubt), _) => format!("{}: {}", doubt.standing.describe(id), doubt.detail),
                 (None, DoubtChange::DeclareIntact(_)) => format!("an operator has declared node {id} intact"),
                 (None, DoubtChange::Replaced(_)) => format!("node {id} has a new copy of the data"),
@@ -136,7 +148,7 @@ impl Node {
             self.change_doubts(&DoubtChange::DeclareIntact(leader));
         }
         if self.standing(me) == Standing::Disputed {
-            self.doubts.raise(
+            self.doubts.merged.raise(
                 me,
                 Doubt::new(Standing::Differs, "an operator has given up this copy"),
                 self.hard.term,

@@ -80,7 +80,7 @@ impl Node {
         match self.hard.record_unelected_promotion(position) {
             Ok(false) => {}
             Ok(true) => {
-                self.observe_timeline(position.timeline);
+                self.known_terms.note_timeline(position.timeline);
                 self.record_event(
                     EventKind::Demoted,
                     "the server was promoted without an election",
@@ -186,7 +186,7 @@ impl Node {
         if let Role::Follower(follower) = &mut self.role {
             follower.must_read_position = false;
         }
-        self.observe_timeline(max_timeline.max(position.timeline));
+        self.known_terms.note_timeline(max_timeline.max(position.timeline));
         self.on_fetch_ended(position);
         if first {
             self.check_first_position(position);

@@ -89,7 +89,7 @@ impl Node {
         }
         self.record_peer_views(&heartbeat);
         self.probes.note_heartbeat(from, &heartbeat.probes);
-        self.observe_timeline(heartbeat.history.last().map_or(0, |e| e.timeline));
+        self.known_terms.note_timeline(heartbeat.history.last().map_or(0, |e| e.timeline));
         let handover =
             (heartbeat.handover.target == Some(self.hard.node)).then_some(heartbeat.handover.number);
         self.last_leader = Some((self.hard.term, heartbeat.handover.target));

@@ -618,7 +618,7 @@ impl Node {
         let last: Option<(Timeline, crate::Lsn)> = leader.history.last().map(|e| (e.timeline, e.fork));
         self.renew_lease();
         self.hard.promotion = None;
-        self.observe_timeline(term.0);
+        self.known_terms.note_timeline(term.0);
         self.forget_replicated_of_other_terms();
         // Timelines that this node has heard of, but that are not in the history of its WAL, must not be
         // taken for a part of it later.

@@ -11,6 +11,9 @@
 //! [`Node::drive`], which compares what the server should be doing with the last order that it was given. No
 //! other function gives orders.
 //!
+//! Each subject has a module that adds its methods to [`Node`]. State that only one subject changes is a type of that module with private
+//! fields, such as [`Orders`] and [`stall::StreamWatch`].
+//!
 //! **Architecture invariant:** no clock, no randomness, no input or output here. Time comes in with each
 //! step, randomness as the seed of a generator.
 
@@ -20,6 +23,8 @@ mod drive;
 mod election;
 mod follow;
 mod handover;
+mod jitter;
+mod known_terms;
 mod lead;
 mod membership;
 mod orders;
@@ -27,6 +32,7 @@ mod peers;
 mod repair;
 mod replay_lag;
 mod requests;
+mod revisions;
 mod service_mode;
 mod sites;
 mod stall;
@@ -34,7 +40,7 @@ mod verification;
 mod view;
 mod wal_loss;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use crate::command::{Command, CommandError};
 use crate::config::{ClusterConfig, Mode};
@@ -42,7 +48,7 @@ use crate::event::{Event, EventKind, Step};
 use crate::hardstate::{HardState, NodeError, NodeErrorKind, RepairFailure, Repaired};
 use crate::message::{Envelope, Goodbye, Heartbeat, Message};
 use crate::step::{Input, Output, ServerStatus};
-use crate::{Doubts, Incarnation, Millis, NodeId, Position, RepairCheck, Revision, Term, Timeline};
+use crate::{Incarnation, Millis, NodeId, Position, Term, Timeline};
 
 pub use commit::rule::{CommitRule, LossRule};
 pub use commit::sync::SyncRule;
@@ -50,6 +56,8 @@ use election::by_operator::ElectionOrder;
 use election::candidacy::Candidacy;
 use election::elect::Candidate;
 use election::planned_stop::ObservedLeader;
+use jitter::Jitter;
+use known_terms::KnownTerms;
 use lead::Leader;
 use membership::addresses::Addresses;
 use membership::own_settings::OwnSettings;
@@ -100,14 +108,10 @@ pub struct Node {
     /// Before this moment the node neither votes nor stands for election, because of promises that it gave
     /// before it was restarted.
     silent_until: Millis,
-    /// The highest term or timeline number known from anywhere in the cluster.
-    highest_term: Term,
-    /// The highest timeline number that is known to be in use.
-    highest_timeline: Timeline,
+    known_terms: KnownTerms,
     peers: BTreeMap<NodeId, Peer>,
     behind: sites::cascade::Behind,
-    /// The newest formats that each node has announced, with the incarnation that did so.
-    readers: BTreeMap<NodeId, (Incarnation, Revision)>,
+    revisions: revisions::AnnouncedRevisions,
     orders: Orders,
     restarting: bool,
     stopping: bool,
@@ -118,13 +122,10 @@ pub struct Node {
     addresses: Addresses,
     /// It was recorded that this node must be rewound, and that the rewind is postponed.
     rewind_put_off: bool,
-    repair_check: RepairCheck,
-    doubts: Doubts,
-    has_lost_doubts: bool,
+    repair_check: verification::RepairCheckState,
+    doubts: doubts::DoubtRecord,
     replay: replay_lag::Reports,
-    /// The reasons for a postponed verification that the history has already.
-    recorded_postponements: BTreeSet<String>,
-    rng: u64,
+    jitter: Jitter,
     /// The [`tag`](crate::PeerMemory::tag) of this incarnation.
     tag: u32,
     /// When the hard state must be written at the latest, because what other members have said of their
@@ -217,7 +218,7 @@ impl Node {
     ) -> (Node, Vec<Output>) {
         let silent_until = if hard.longest_promise > 0 { now + hard.longest_promise } else { now };
         let timeline = hard.timelines.keys().next_back().copied().unwrap_or(0);
-        let known = hard.term.max(Term(timeline));
+        let known_terms = KnownTerms::new(hard.term, timeline);
         let observed = hard.at_stop.take().map(ObservedLeader::restored);
         hard.incarnation.0 += 1;
         let orders = Orders::new(hard.incarnation);
@@ -241,11 +242,10 @@ impl Node {
             observed,
             loss_accepted_until: 0,
             silent_until,
-            highest_term: known,
-            highest_timeline: timeline,
+            known_terms,
             peers: BTreeMap::new(),
             behind: BTreeMap::new(),
-            readers: BTreeMap::new(),
+            revisions: Default::default(),
             orders,
             restarting: false,
             stopping: false,
@@ -254,12 +254,10 @@ impl Node {
             own_settings: OwnSettings::default(),
             addresses: Addresses::default(),
             rewind_put_off: false,
-            repair_check: RepairCheck::NotNeeded,
-            doubts: Doubts::default(),
-            has_lost_doubts: false,
+            repair_check: verification::RepairCheckState::new(),
+            doubts: Default::default(),
             replay: replay_lag::Reports::default(),
-            recorded_postponements: BTreeSet::new(),
-            rng: if seed as u32 == 0 { 0 } else { seed | 1 },
+            jitter: Jitter::new(seed),
             tag: (seed >> 32) as u32,
             persist_by: Millis::MAX,
             commit_rule: None,
@@ -343,14 +341,7 @@ impl Node {
         }
         match message {
             // A node may say so before it is a member, and it does not repeat it.
-            Message::Reads(revision) => {
-                let known = self.readers.entry(from).or_insert((incarnation, revision));
-                *known = if known.0 == incarnation {
-                    (incarnation, revision.max(known.1))
-                } else {
-                    (incarnation, revision)
-                };
-            }
+            Message::Reads(revision) => self.revisions.note(from, incarnation, revision),
             // Those that the others evicted may have elected a leader of their own.
             Message::Heartbeat(_) if self.is_of_removed_member(from, &message) => {
                 self.on_nonmember_message(from, &message);
@@ -405,7 +396,7 @@ impl Node {
 
     /// What must hold after every step. It is checked in every build.
     fn check_invariants(&self) {
-        assert!(self.highest_term >= self.hard.term, "a known term is never below the own");
+        assert!(self.known_terms.highest() >= self.hard.term, "a known term is never below the own");
         if let Role::Leader(leader) = &self.role {
             assert!(leader.term == self.hard.term, "a leader leads its current term only");
             assert!(self.hard.voted_for == Some(self.hard.node), "a leader has voted for itself");
@@ -468,7 +459,7 @@ impl Node {
         let before = std::mem::replace(&mut self.server, status);
         self.note_stream_progress(&before);
         self.advance_wal_marks();
-        self.observe_timeline(status.archived_timeline);
+        self.known_terms.note_timeline(status.archived_timeline);
         let now = self.now;
         if disk_health_changed {
             self.on_disk_health_change(status.disk_sick);
@@ -530,7 +521,7 @@ impl Node {
 
     /// Takes note of a term. A higher one than the own ends the role that this node had.
     fn observe_term(&mut self, term: Term) {
-        self.highest_term = self.highest_term.max(term);
+        self.known_terms.note_term(term);
         if term <= self.hard.term {
             return;
         }
@@ -575,12 +566,6 @@ impl Node {
         self.outputs.push(Output::Gate(until));
     }
 
-    /// Takes note that the timelines up to this number are in use.
-    fn observe_timeline(&mut self, timeline: Timeline) {
-        self.highest_timeline = self.highest_timeline.max(timeline);
-        self.highest_term = self.highest_term.max(Term(timeline));
-    }
-
     fn own_member(&self) -> Option<&crate::Member> {
         self.config.members.get(&self.hard.node)
     }
@@ -616,14 +601,6 @@ impl Node {
             Wal::Stopped { position } if !self.server.in_production => Some(position),
             _ => self.server.position_hint,
         }
-    }
-
-    /// A random number below `below`, from the node's own generator (xorshift64*; Vigna 2016).
-    fn random(&mut self, below: Millis) -> Millis {
-        self.rng ^= self.rng >> 12;
-        self.rng ^= self.rng << 25;
-        self.rng ^= self.rng >> 27;
-        (self.rng.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33) % below.max(1)
     }
 
     fn send(&mut self, to: NodeId, message: Message) {

@@ -229,12 +229,11 @@ impl Node {
 
     /// The newest formats that this node is known to read.
     pub(super) fn revision_of(&self, id: NodeId) -> Revision {
-        let current = self.hard.peer_memories.get(&id).map(|memory| memory.incarnation);
-        match self.readers.get(&id) {
-            _ if id == self.hard.node => wire::REVISION,
-            Some((incarnation, revision)) if Some(*incarnation) == current => *revision,
-            _ => wire::UNANNOUNCED,
+        if id == self.hard.node {
+            return wire::REVISION;
         }
+        let current = self.hard.peer_memories.get(&id).map(|memory| memory.incarnation);
+        self.revisions.of(id, current)
     }
 
     pub(super) fn on_goodbye(&mut self, from: NodeId, goodbye: Goodbye) {

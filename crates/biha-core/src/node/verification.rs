@@ -1,5 +1,7 @@
 //! The consequences of the comparison that follows a repair. Until it has passed, the node's WAL is trusted but its data files are not.
 
+use std::collections::BTreeSet;
+
 use crate::hardstate::RewindState;
 use crate::{EventKind, RepairCheck, Standing};
 
@@ -8,16 +10,40 @@ use super::{Node, Role};
 /// Reasons that contain changing figures must not displace the other events of the history.
 const MAX_RECORDED_POSTPONEMENTS: usize = 16;
 
+/// The state of the comparison, as the agent has last reported it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct RepairCheckState {
+    latest: RepairCheck,
+    /// The reasons for a postponed verification that the history has already.
+    recorded_postponements: BTreeSet<String>,
+}
+
+impl RepairCheckState {
+    pub fn new() -> RepairCheckState {
+        RepairCheckState { latest: RepairCheck::NotNeeded, recorded_postponements: BTreeSet::new() }
+    }
+
+    pub fn latest(&self) -> &RepairCheck {
+        &self.latest
+    }
+
+    /// Notes the reason, and returns whether the history should get an event for it.
+    fn note_postponement(&mut self, reason: &str) -> bool {
+        self.recorded_postponements.len() < MAX_RECORDED_POSTPONEMENTS
+            && self.recorded_postponements.insert(reason.to_owned())
+    }
+}
+
 impl Node {
     pub(super) fn on_repair_check(&mut self, check: RepairCheck) {
-        if std::mem::replace(&mut self.repair_check, check.clone()) == check {
+        if self.repair_check.latest == check {
             return;
         }
+        self.repair_check.latest = check.clone();
         match check {
             RepairCheck::NotNeeded | RepairCheck::Pending => {}
             RepairCheck::Postponed(reason) => {
-                let recorded = &mut self.recorded_postponements;
-                if recorded.len() < MAX_RECORDED_POSTPONEMENTS && recorded.insert(reason.clone()) {
+                if self.repair_check.note_postponement(&reason) {
                     self.record_verification(&format!("the repair is not verified: {reason}"));
                 }
             }
@@ -38,7 +64,7 @@ impl Node {
     /// Does this node follow a leader although its data is known to differ? Without a leader an operator may reset the error, because
     /// this node may be the only one left.
     pub(super) fn follows_with_different_data(&self) -> bool {
-        self.repair_check.difference().is_some() && self.heard_leader().is_some()
+        self.repair_check.latest().difference().is_some() && self.heard_leader().is_some()
     }
 
     pub(super) fn tick_repair_check(&mut self) {
@@ -49,7 +75,8 @@ impl Node {
 
     /// Any other error stays in place, because it also keeps the node from voting.
     fn enter_verification_error(&mut self) {
-        let (Some((kind, difference)), None) = (self.repair_check.difference(), &self.hard.error) else {
+        let (Some((kind, difference)), None) = (self.repair_check.latest().difference(), &self.hard.error)
+        else {
             return;
         };
         let text = failure(difference);

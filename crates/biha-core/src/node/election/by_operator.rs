@@ -138,7 +138,7 @@ impl Node {
 
     /// Calls off the order to stand for election that a request at this node has given. `Ok` proves that this node is not
     /// elected because of it.
-    pub(in crate::node) fn call_off_election(&mut self, ordered: RequestId) -> CommandResult {
+    pub(in crate::node) fn cancel_election(&mut self, ordered: RequestId) -> CommandResult {
         let own = Origin::User(self.hard.node, ordered);
         self.election_order.take_if(|order| order.origin == own).ok_or(CommandError::Unknown)?;
         if matches!(self.role, Role::Candidate(_)) {

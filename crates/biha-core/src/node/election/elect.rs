@@ -1,4 +1,12 @@
 //! Standing for election: a pre-vote, then the vote (Ongaro 2014, §3.4, §9.6).
+//!
+//! ```text
+//! tick_follower -> become_candidate -> start_pre_vote -> count_pre_votes -> start_vote -> count_votes -> become_leader
+//!                                      `------- Phase::PreVote ------'   Phase::Stopping  Phase::Vote
+//! ```
+//!
+//! Each reply and each completed order runs the check of the current phase again. If a phase has no result in time, [`Node::tick_candidate`]
+//! begins a new pre-vote.
 
 use std::collections::BTreeSet;
 
@@ -36,13 +44,12 @@ pub(in crate::node) struct Candidate {
     pub(super) rival_wait: RivalWait,
     /// In this round a node has answered that comes first in the ranking, and should stand instead.
     pub(in crate::node) outranked: bool,
-    /// A voter that cannot lead has more WAL than this node believes to have. What a running receiver reports
-    /// is not exact, so it must be stopped and the position read.
+    /// A voter that cannot lead has reported more WAL than this node. The position of a running WAL receiver
+    /// is not exact, so the receiver must be stopped and the position read.
     pub(in crate::node) must_read_position: bool,
     /// WAL that must be fetched from a voter, because only that voter has it, and it cannot lead.
     pub(in crate::node) fetch: WalFetch,
-    /// The latest time until which a restarted voter, by its own answer, may not vote. Before that nobody may be
-    /// able to win.
+    /// The latest time until which a restarted voter, by its own answer, may not vote. It may be impossible to win before that time.
     pub(in crate::node) voters_silent_until: Millis,
     /// Number of pre-vote rounds so far.
     pre_vote_rounds: u32,
@@ -63,6 +70,22 @@ enum Phase {
     Stopping,
     /// Asks for votes.
     Vote,
+}
+
+/// The two requests of an election.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ballot {
+    PreVote,
+    Vote,
+}
+
+/// The answers in a candidate's current round. Only voters of the newest configuration count.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::node) struct AnswerCount {
+    /// The voters that have agreed.
+    pub granted: usize,
+    /// The voters that have answered with a known position.
+    pub answered: usize,
 }
 
 impl Candidate {
@@ -106,9 +129,8 @@ impl Candidate {
         self.phase = Phase::PreVote;
     }
 
-    /// Must the WAL receiver be stopped now? If the leader is known to be dead, yes. After a mere timeout
-    /// only when a quorum has agreed, since the leader may be alive and streaming, or when the exact position
-    /// is needed.
+    /// Whether the WAL receiver must be stopped now. After a mere timeout the leader may be alive and streaming, so the receiver runs until a
+    /// quorum has agreed or the exact position is needed.
     pub(in crate::node) fn must_stop_receiving(&self) -> bool {
         self.phase != Phase::PreVote
             || self.must_read_position
@@ -183,6 +205,7 @@ impl Node {
         if self.now < candidacy.at {
             return;
         }
+        // A leader that shuts down cleanly is still sending the rest of its WAL.
         if let Some(until) = self.draining_until() {
             self.set_candidacy(Candidacy { at: until, ..candidacy });
             return;
@@ -198,9 +221,10 @@ impl Node {
                 self.record_silent_leader();
             }
             self.greet_if_operator_decides();
-            let retry = self.now
-                + self.promise_remaining().unwrap_or(Millis::MAX).clamp(1, self.election_timeout() / 4);
-            self.set_candidacy(Candidacy { at: retry, ..candidacy });
+            // The conditions are checked again when the promise ends, and at least four times in an election timeout.
+            let promise = self.promise_remaining().unwrap_or(Millis::MAX);
+            let pause = promise.clamp(1, self.election_timeout() / 4);
+            self.set_candidacy(Candidacy { at: self.now + pause, ..candidacy });
         }
     }
 
@@ -218,12 +242,12 @@ impl Node {
 
     /// Does everything permit this node to stand for election now?
     fn may_become_candidate(&self, cause: Cause) -> bool {
-        let exempt = matches!(cause, Cause::Handover(_));
+        let is_released_from_promise = matches!(cause, Cause::Handover(_));
         self.may_stand()
             && self.is_ready_for_election()
             && self.position().is_some()
             && self.now >= self.silent_until
-            && (exempt || self.promise_remaining().is_none())
+            && (is_released_from_promise || self.promise_remaining().is_none())
             && !self.server.in_production
             && !self.stopping
             && !self.restarting
@@ -262,10 +286,11 @@ impl Node {
     }
 
     pub(in crate::node) fn start_pre_vote(&mut self) {
-        let term = self.highest_term.max(self.hard.term).next();
+        let term = self.known_terms.highest().max(self.hard.term).next();
         let retry = self.now + Millis::from(self.config.settings.heartbeat_send_period).max(50);
-        let retry = retry + self.random(self.config.settings.candidate_spacing());
-        let (me, position) = (self.hard.node, self.position());
+        let retry = retry + self.jitter.below(self.config.settings.candidate_spacing());
+        let me = self.hard.node;
+        let position = self.position();
         let Role::Candidate(candidate) = &mut self.role else { return };
         candidate.phase = Phase::PreVote;
         candidate.pre_vote_position = position;
@@ -276,7 +301,7 @@ impl Node {
         candidate.outranked = false;
         candidate.fetch.start_round();
         candidate.pre_vote_rounds += 1;
-        self.send_vote_requests(false);
+        self.send_vote_requests(Ballot::PreVote);
         self.count_pre_votes();
     }
 
@@ -287,23 +312,27 @@ impl Node {
         }
     }
 
-    /// Sends a vote request, or a pre-vote request, to all other voters. Members without a vote get the pre-vote request
-    /// if their WAL counts.
-    fn send_vote_requests(&mut self, vote: bool) {
+    /// Sends the request to all other voters. Members without a vote get the pre-vote request if their WAL counts.
+    fn send_vote_requests(&mut self, ballot: Ballot) {
         let Role::Candidate(candidate) = &self.role else { return };
-        let (handover, Some(position)) = (candidate.handover(), self.position()) else { return };
-        let request = self.vote_request(candidate.term, position, handover);
-        let holders = if vote { Vec::new() } else { self.wal_sources_of_election() };
-        let voters: BTreeSet<NodeId> =
-            self.config.voters().chain(holders).filter(|id| *id != self.hard.node).collect();
-        for voter in voters {
-            // A voter with an older configuration might refuse because it does not know this node as
-            // electable.
-            if !vote && self.peers.get(&voter).is_some_and(|p| p.config < self.config.version) {
-                self.send(voter, Message::Config(Box::new(self.config.clone())));
+        let Some(position) = self.position() else { return };
+        let request = self.vote_request(candidate.term, position, candidate.handover());
+        let mut recipients: BTreeSet<NodeId> = self.config.voters().collect();
+        if ballot == Ballot::PreVote {
+            recipients.extend(self.wal_sources_of_election());
+        }
+        recipients.remove(&self.hard.node);
+        for recipient in recipients {
+            match ballot {
+                Ballot::PreVote => {
+                    // A voter with an older configuration might refuse because it does not know this node as electable.
+                    if self.peers.get(&recipient).is_some_and(|peer| peer.config < self.config.version) {
+                        self.send(recipient, Message::Config(Box::new(self.config.clone())));
+                    }
+                    self.send(recipient, Message::PreVote(request.clone()));
+                }
+                Ballot::Vote => self.send(recipient, Message::Vote(request.clone())),
             }
-            let request = request.clone();
-            self.send(voter, if vote { Message::Vote(request) } else { Message::PreVote(request) });
         }
     }
 
@@ -330,27 +359,25 @@ impl Node {
         if term > self.hard.term {
             self.adopt_term_as_candidate(term);
         }
-        let ahead = self.is_better_candidate(from, reply);
-        let returns = self.was_last_leader(reply);
-        let voter = self.config.members.get(&from);
-        let has_wal = voter.is_some_and(|m| m.mode != Mode::Referee);
-        let electable = voter.is_some_and(Member::is_electable);
-        let stands = self.is_expected_to_lead(from, reply.position);
-        // A holder of copies that still hears the leader may get more commits after this answer.
-        let may_get_more =
-            matches!(reply.refusal, Some(Refusal::LeaderAlive(_))) && self.holds_site_copy(from);
+        let voter_is_better = self.is_better_candidate(from, reply);
+        let led_last = self.was_last_leader(reply);
+        let voter_is_electable = self.config.members.get(&from).is_some_and(Member::is_electable);
+        let voter_will_stand = self.is_expected_to_lead(from, reply.position);
+        let tells_position = self.tells_final_position(from, reply);
         let Role::Candidate(candidate) = &mut self.role else { return };
         if candidate.phase != Phase::PreVote || reply.term != candidate.term {
             return;
         }
-        if candidate.cause == Cause::Startup && electable && returns {
+        if candidate.cause == Cause::Startup && voter_is_electable && led_last {
             candidate.cause = Cause::Return;
         }
-        candidate.outranked |= ahead;
-        candidate.must_read_position |= reply.refusal == Some(Refusal::PositionBehind) && !stands;
-        // A voter that does not know its position yet does not count as heard: it may turn out to have the
-        // most WAL.
-        if (reply.position.is_some() || !has_wal) && !may_get_more {
+        if voter_is_better {
+            candidate.outranked = true;
+        }
+        if reply.refusal == Some(Refusal::PositionBehind) && !voter_will_stand {
+            candidate.must_read_position = true;
+        }
+        if tells_position {
             candidate.answered.insert(from);
         }
         match reply.refusal {
@@ -362,7 +389,17 @@ impl Node {
         self.count_pre_votes();
     }
 
-    /// Does the voter have more WAL, and can it lead itself? Then it is left to stand for one election
+    /// Whether the reply tells how much WAL the voter has. A voter that does not know its position yet may turn out to have the most.
+    fn tells_final_position(&self, voter: NodeId, reply: &VoteReply) -> bool {
+        // A holder of copies that still hears the leader may get more commits after this answer.
+        if matches!(reply.refusal, Some(Refusal::LeaderAlive(_))) && self.holds_site_copy(voter) {
+            return false;
+        }
+        let has_wal = self.config.members.get(&voter).is_some_and(|member| member.mode != Mode::Referee);
+        reply.position.is_some() || !has_wal
+    }
+
+    /// Whether the voter has more WAL and can lead. This node then gives way for one election
     /// timeout, or for as long as a starting cluster waits.
     fn is_better_candidate(&self, voter: NodeId, reply: &VoteReply) -> bool {
         let Role::Candidate(candidate) = &self.role else { return false };
@@ -376,7 +413,7 @@ impl Node {
 
     /// Takes over a higher term. A candidate that has not voted for itself yet continues as a candidate.
     fn adopt_term_as_candidate(&mut self, term: Term) {
-        self.highest_term = self.highest_term.max(term);
+        self.known_terms.note_term(term);
         match &self.role {
             Role::Candidate(c) if c.phase != Phase::Vote => {
                 self.hard.term = term;
@@ -389,7 +426,7 @@ impl Node {
     }
 
     fn record_vote_reply(&mut self, from: NodeId, reply: &VoteReply) {
-        self.highest_term = self.highest_term.max(reply.highest_term);
+        self.known_terms.note_term(reply.highest_term);
         if self.candidate().is_some() {
             self.note_replicated(reply.replicated);
         }
@@ -406,7 +443,7 @@ impl Node {
     /// Decides by the reason of a refusal when to ask again.
     fn on_refusal(&mut self, refusal: Refusal) {
         let spacing = self.config.settings.candidate_spacing();
-        let jitter = self.random(spacing);
+        let jitter = self.jitter.below(spacing);
         let now = self.now;
         let Role::Candidate(candidate) = &mut self.role else { return };
         let wait = match refusal {
@@ -434,37 +471,37 @@ impl Node {
         candidate.retry_at = if wait == 0 { now + 1 } else { candidate.retry_at.min(now + wait) };
     }
 
-    /// How many voters have agreed in this round, and how many have answered with a known position. Only
-    /// voters of the newest configuration count.
-    pub(in crate::node) fn count_answers(&self) -> (usize, usize) {
-        let Role::Candidate(candidate) = &self.role else { return (0, 0) };
+    pub(in crate::node) fn count_answers(&self) -> AnswerCount {
+        let Role::Candidate(candidate) = &self.role else { return AnswerCount::default() };
         let among = |set: &BTreeSet<NodeId>| self.config.voters().filter(|id| set.contains(id)).count();
-        (among(&candidate.granted), among(&candidate.answered))
+        AnswerCount { granted: among(&candidate.granted), answered: among(&candidate.answered) }
     }
 
+    /// Ends the pre-vote if a quorum has agreed, and no better node or missing WAL must be awaited.
     pub(in crate::node) fn count_pre_votes(&mut self) {
-        let nquorum = self.config.nquorum();
-        let voters = self.config.voters().count();
-        let (granted, answered) = self.count_answers();
-        let patient = self.now < self.startup_wait_until();
-        let wait = self.voting_round_timeout();
-        let fetches = self.must_fetch_first();
-        let now = self.now;
-        let Role::Candidate(candidate) = &mut self.role else { return };
-        if candidate.phase != Phase::PreVote || candidate.outranked || fetches || granted < nquorum {
+        let answers = self.count_answers();
+        let must_fetch = self.must_fetch_first();
+        let Role::Candidate(candidate) = &self.role else { return };
+        if candidate.phase != Phase::PreVote || answers.granted < self.config.nquorum() {
+            return;
+        }
+        if candidate.outranked || must_fetch {
             return;
         }
         // A starting cluster waits for the positions of all voters: the last one to answer may hold
         // acknowledged commits that the others lack.
-        if candidate.cause == Cause::Startup && patient && answered < voters {
+        let is_starting = candidate.cause == Cause::Startup && self.now < self.startup_wait_until();
+        if is_starting && answers.answered < self.config.voters().count() {
             return;
         }
         if self.awaits_wal() || self.awaits_favored_rival() {
             return;
         }
+        let now = self.now;
+        let round_timeout = self.voting_round_timeout();
         let Role::Candidate(candidate) = &mut self.role else { return };
         candidate.phase = Phase::Stopping;
-        candidate.retry_at = now + 2 * wait;
+        candidate.retry_at = now + 2 * round_timeout;
         candidate.finish_fetch(now);
         candidate.finish_step("prevote", now);
         self.start_vote();
@@ -472,7 +509,7 @@ impl Node {
 
     /// Asks for votes as soon as the WAL receiver has stopped.
     pub(in crate::node) fn start_vote(&mut self) {
-        let term = self.highest_term.max(self.hard.term).next();
+        let term = self.known_terms.highest().max(self.hard.term).next();
         let Role::Candidate(candidate) = &self.role else { return };
         if candidate.phase != Phase::Stopping {
             return;
@@ -498,12 +535,12 @@ impl Node {
         self.hard.term = term;
         self.hard.voted_for = Some(self.hard.node);
         self.hard.lower_bound = Some(position);
-        self.highest_term = self.highest_term.max(term);
+        self.known_terms.note_term(term);
         self.known_leader = None;
         self.persist();
         let retry = self.now
             + self.voting_round_timeout()
-            + self.random(4 * self.config.settings.candidate_spacing());
+            + self.jitter.below(4 * self.config.settings.candidate_spacing());
         let now = self.now;
         let me = self.hard.node;
         let awaited_voters = self.voters_with_unsettled_wal();
@@ -514,7 +551,7 @@ impl Node {
         candidate.retry_at = retry;
         candidate.granted = BTreeSet::from([me]);
         candidate.finish_step("stop", now);
-        self.send_vote_requests(true);
+        self.send_vote_requests(Ballot::Vote);
         self.count_votes();
     }
 
@@ -546,9 +583,10 @@ impl Node {
     /// Has this candidate received the votes of a quorum?
     fn is_elected(&self) -> bool {
         matches!(&self.role, Role::Candidate(candidate) if candidate.phase == Phase::Vote)
-            && self.count_answers().0 >= self.config.nquorum()
+            && self.count_answers().granted >= self.config.nquorum()
     }
 
+    /// Makes this node the leader if a quorum has voted for it.
     fn count_votes(&mut self) {
         if !self.is_elected() {
             return;
@@ -557,15 +595,19 @@ impl Node {
         if self.awaited_wal().is_some_and(|wal| wal.cause == MissingCause::CopyLost) {
             return self.start_pre_vote();
         }
-        let (now, discarded, wait) = (self.now, self.discarded_wal(), self.voting_round_timeout() / 2);
+        let now = self.now;
+        let discarded = self.discarded_wal();
+        let grace = self.voting_round_timeout() / 2;
         let Role::Candidate(candidate) = &mut self.role else { return };
+        // A voter that has not answered yet may have received more WAL since the pre-vote, so it gets a short time to say so.
         if !candidate.awaited_voters.is_empty() && now < candidate.retry_at {
-            candidate.retry_at = candidate.retry_at.min(now + wait);
+            candidate.retry_at = candidate.retry_at.min(now + grace);
             return;
         }
         candidate.finish_step("vote", now);
-        let (cause, leader_lost_at, steps) =
-            (candidate.cause, candidate.leader_lost_at, std::mem::take(&mut candidate.steps));
+        let cause = candidate.cause;
+        let leader_lost_at = candidate.leader_lost_at;
+        let steps = std::mem::take(&mut candidate.steps);
         self.become_leader(cause, leader_lost_at, steps, discarded);
     }
 

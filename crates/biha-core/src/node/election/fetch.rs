@@ -108,7 +108,7 @@ impl Node {
         let (from, until) = candidate.fetch.holder?;
         // While a cluster starts, a voter may still appear that has more WAL, of a history to which this WAL
         // does not belong.
-        let all = self.count_answers().1 == self.config.voters().count();
+        let all = self.count_answers().answered == self.config.voters().count();
         let waits = candidate.cause == Cause::Startup && self.now < self.startup_wait_until() && !all;
         let possible = candidate.is_in_pre_vote() && !candidate.outranked && !waits;
         let due = until > position && self.now >= candidate.fetch.not_before;

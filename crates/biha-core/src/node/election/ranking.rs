@@ -45,7 +45,8 @@ impl Node {
         let margin = if nearer.is_empty() { 0 } else { MARGIN_OF_NEARER };
         let before = (nearer.len() + rivals.into_iter().filter(|id| ranks_before(id)).count()) as Millis;
         let before = (before + margin).max(after_all);
-        let jitter = if before == 0 { 0 } else { self.random(self.config.settings.candidate_spacing() / 2) };
+        let jitter =
+            if before == 0 { 0 } else { self.jitter.below(self.config.settings.candidate_spacing() / 2) };
         let others = self.config.members.iter().any(|(id, m)| m.is_electable() && *id != self.hard.node);
         let sick = if self.is_sick() && others { SICK_DISK_TIMEOUTS * self.election_timeout() } else { 0 };
         let delay = before * self.config.settings.candidate_spacing() + jitter + self.priority_delay() + sick;
@@ -114,7 +115,7 @@ impl Node {
     /// restarted and may vote.
     pub(in crate::node) fn outranks(&self, asker: NodeId, request: &VoteRequest) -> bool {
         let Role::Candidate(candidate) = &self.role else { return false };
-        let (_, answered) = self.count_answers();
+        let answered = self.count_answers().answered;
         let waits = candidate.cause == Cause::Startup && answered < self.config.voters().count();
         // The target stays the chosen node after a first vote that a slow voter has not answered in time.
         let chosen = self.last_leader.is_some_and(|(_, target)| target == Some(self.hard.node));

@@ -1,4 +1,7 @@
 //! Voting: when a voter agrees, and what it does before (Ongaro 2014, §3.4, §3.6.1, §4.2.3).
+//!
+//! A pre-vote is answered at once, and binds the voter to nothing. A vote is checked twice with [`Node::refusal`]: when the request arrives, and
+//! again with the exact position after the WAL receiver has stopped ([`Node::cast_pending_vote`]).
 
 use crate::config::Mode;
 use crate::hardstate::{RewindState, TimelineEntry};
@@ -7,6 +10,7 @@ use crate::step::Order;
 use crate::{LeaderFate, Millis, NodeId, Position, Term};
 
 use super::candidacy::{Candidacy, Cause};
+use super::elect::Ballot;
 use crate::node::{Node, Role, Wal};
 
 impl Node {
@@ -38,14 +42,15 @@ impl Node {
         {
             return Some(Refusal::LeaderAlive(self.voting_round_timeout()));
         }
-        let voted_in_it = request.term == self.hard.term && self.hard.voted_for == Some(candidate);
-        if voted_in_it {
+        let has_voted_for_candidate =
+            request.term == self.hard.term && self.hard.voted_for == Some(candidate);
+        if has_voted_for_candidate {
             return None;
         }
         if request.term == self.hard.term && self.hard.voted_for.is_some() {
             return Some(Refusal::AlreadyVoted);
         }
-        if request.term <= self.highest_term && !self.own_term_is_free(request.term) {
+        if request.term <= self.known_terms.highest() && !self.own_term_is_free(request.term) {
             return Some(Refusal::TermTooLow);
         }
         if !self.is_ready_to_vote() {
@@ -64,12 +69,12 @@ impl Node {
         None
     }
 
-    /// Is this the voter's own term, in which it has not voted, and whose number no timeline has?
+    /// Whether this voter can still vote in its current term: it has not voted, and no timeline has the term's number.
     fn own_term_is_free(&self, term: Term) -> bool {
         term == self.hard.term
             && self.hard.voted_for.is_none()
-            && term == self.highest_term
-            && Term(self.highest_timeline) < term
+            && term == self.known_terms.highest()
+            && !self.known_terms.is_used_by_timeline(term)
     }
 
     /// For how many ms this node must still neither vote nor stand, because of its promise to a leader.
@@ -108,14 +113,15 @@ impl Node {
 
     /// The position must be known, no rewind unfinished, and there must be no error that forbids voting.
     fn is_ready_to_vote(&self) -> bool {
-        let known = self.wal != Wal::Unknown || !self.stores_wal();
+        let knows_position = self.wal != Wal::Unknown || !self.stores_wal();
         // After a rewind, the data is complete only when recovery has become consistent.
-        let whole = self.server.consistent || !self.stores_wal();
-        let unfinished = matches!(self.hard.rewind, RewindState::Requested(_) | RewindState::Recloning);
+        let is_consistent = self.server.consistent || !self.stores_wal();
+        let is_being_repaired =
+            matches!(self.hard.rewind, RewindState::Requested(_) | RewindState::Recloning);
         // This node was the leader and gave way during its promotion. The server will be out of recovery, with
         // WAL of its own.
-        let promoting = matches!(self.orders.outstanding(), Some(Order::Promote { .. }));
-        known && whole && !unfinished && !promoting && !self.has_disabling_error()
+        let is_promoting = matches!(self.orders.outstanding(), Some(Order::Promote { .. }));
+        knows_position && is_consistent && !is_being_repaired && !is_promoting && !self.has_disabling_error()
     }
 
     fn has_disabling_error(&self) -> bool {
@@ -123,20 +129,21 @@ impl Node {
     }
 
     pub(in crate::node) fn on_pre_vote(&mut self, from: NodeId, request: &VoteRequest) {
-        // Only a node that waits takes the acceptance over, so that two candidates do not renew it for each other.
+        // The request carries an operator's acceptance of a loss. Only a node that waits for WAL adopts it, so that two candidates do
+        // not renew it for each other.
         if request.accepts_loss && self.awaited_wal().is_some() && !self.accepts_loss() {
             self.stop_waiting();
         }
-        let refusal = self
-            .refusal(from, request)
-            .or_else(|| self.would_vote_late().then_some(Refusal::NotReady))
-            .or_else(|| self.outranks(from, request).then_some(Refusal::Outranked));
-        self.send_vote_reply(from, request, refusal, true);
-        // A node that stands itself reads its position when it does.
-        let stands = self.stands_by_itself(self.hard.node);
-        let read = matches!(self.wal, Wal::Stopped { .. });
-        if let Role::Follower(follower) = &mut self.role {
-            follower.must_read_position |= refusal == Some(Refusal::PositionBehind) && !stands && !read;
+        let refusal = self.pre_vote_refusal(from, request);
+        self.send_vote_reply(from, request, refusal, Ballot::PreVote);
+        // The candidate needs the exact position of a voter that is ahead. A node that will stand reads its position anyway.
+        let is_position_exact = matches!(self.wal, Wal::Stopped { .. });
+        if refusal == Some(Refusal::PositionBehind)
+            && !is_position_exact
+            && !self.stands_by_itself(self.hard.node)
+            && let Role::Follower(follower) = &mut self.role
+        {
+            follower.must_read_position = true;
         }
         match refusal {
             None if self.stands_instead(from, request) => self.stand_now(),
@@ -146,8 +153,22 @@ impl Node {
         }
     }
 
-    /// A vote needs the WAL receiver stopped. While the agent hangs, a pre-vote would only make the candidate use up one term after
-    /// the other, and each is a timeline number that is left out.
+    /// A pre-vote is refused for two more reasons than a vote. Neither is needed for safety.
+    fn pre_vote_refusal(&self, candidate: NodeId, request: &VoteRequest) -> Option<Refusal> {
+        if let Some(refusal) = self.refusal(candidate, request) {
+            return Some(refusal);
+        }
+        if self.would_vote_late() {
+            return Some(Refusal::NotReady);
+        }
+        if self.outranks(candidate, request) {
+            return Some(Refusal::Outranked);
+        }
+        None
+    }
+
+    /// Whether the agent hangs, and thus cannot stop the WAL receiver for a vote. Granting the pre-vote would make the candidate
+    /// use up one term after another, and each term is a skipped timeline number.
     fn would_vote_late(&self) -> bool {
         !matches!(self.wal, Wal::Stopped { .. })
             && self
@@ -170,7 +191,7 @@ impl Node {
 
     pub(in crate::node) fn on_vote(&mut self, from: NodeId, request: VoteRequest) {
         if let Some(refusal) = self.refusal(from, &request) {
-            self.send_vote_reply(from, &request, Some(refusal), false);
+            self.send_vote_reply(from, &request, Some(refusal), Ballot::Vote);
             return;
         }
         if matches!(self.role, Role::Candidate(_)) {
@@ -198,24 +219,31 @@ impl Node {
         let Role::Follower(follower) = &mut self.role else { return };
         let Some((from, request)) = follower.pending_vote.take() else { return };
         let refusal = self.refusal(from, &request);
-        let again = self.hard.term == request.term && self.hard.voted_for == Some(from);
-        if refusal.is_none() && !again {
+        let is_repeated = self.hard.term == request.term && self.hard.voted_for == Some(from);
+        if refusal.is_none() && !is_repeated {
             if request.term > self.hard.term {
                 self.hard.term = request.term;
                 self.known_leader = None;
             }
             self.hard.voted_for = Some(from);
-            self.highest_term = self.highest_term.max(request.term);
+            self.known_terms.note_term(request.term);
             if let Wal::Stopped { position } = self.wal {
                 self.hard.lower_bound = Some(position);
             }
             self.persist();
         }
-        self.send_vote_reply(from, &request, refusal, false);
+        self.send_vote_reply(from, &request, refusal, Ballot::Vote);
     }
 
-    fn send_vote_reply(&mut self, to: NodeId, request: &VoteRequest, refusal: Option<Refusal>, pre: bool) {
-        // A candidate that may not lead any more learns it, too.
+    fn send_vote_reply(
+        &mut self,
+        to: NodeId,
+        request: &VoteRequest,
+        refusal: Option<Refusal>,
+        ballot: Ballot,
+    ) {
+        let is_pre_vote = ballot == Ballot::PreVote;
+        // The newer configuration also tells a candidate that it may no longer lead.
         let older = request.config < self.config.version;
         if older && matches!(refusal, Some(Refusal::ConfigOlder | Refusal::NotElectable)) {
             let config = Box::new(self.config.clone());
@@ -234,16 +262,19 @@ impl Node {
             term: request.term,
             refusal,
             position,
-            highest_term: self.highest_term,
+            highest_term: self.known_terms.highest(),
             last_leader_term,
             // A node that was stopped under a working leader knows nothing that could hold up another one.
-            known_wal: self.known_wal().filter(|known| pre && known.fate != LeaderFate::Unobserved),
+            known_wal: self.known_wal().filter(|known| is_pre_vote && known.fate != LeaderFate::Unobserved),
             replicated: self.wal_marks().replicated,
             is_promoted: position.is_some() && position != self.position(),
             is_unverified: self.is_unverified(self.hard.node),
-            stands_instead: pre && self.stands_instead(to, request),
+            stands_instead: is_pre_vote && self.stands_instead(to, request),
         };
-        self.send(to, if pre { Message::PreVoteReply(reply) } else { Message::VoteReply(reply) });
+        match ballot {
+            Ballot::PreVote => self.send(to, Message::PreVoteReply(reply)),
+            Ballot::Vote => self.send(to, Message::VoteReply(reply)),
+        }
         // After a failed promotion, the candidate gets time to fetch this node's WAL.
         let has_failed = self.hard.promotion.is_some_and(|intent| Term(intent.timeline) == self.hard.term);
         if refusal == Some(Refusal::PositionBehind) && !has_failed {

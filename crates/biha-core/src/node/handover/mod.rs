@@ -1,8 +1,21 @@
-//! Hand-over: the leader passes its role to another node (Ongaro 2014, §3.10). Each hand-over has a number,
-//! which Raft's leadership transfer has not. After a hand-over is cancelled, an acknowledgement that still
-//! belongs to it must not open the gate, and its permission to stand must not elect anybody.
+//! Hand-over: the leader passes its role to another node, the *target* (Ongaro 2014, §3.10).
 //!
-//! The leader begins its shutdown only when the target has every acknowledged commit. Until then it can resume writes.
+//! An operator's switchover begins in [`Node::set_leader`], which first waits until the target has nearly caught up (`target.rs`). The
+//! [`watchdog`] also begins hand-overs. The leader then goes through the phases of [`HandoverPhase`]:
+//!
+//! | Phase | Writes | What happens | Next step |
+//! |---|---|---|---|
+//! | `Waiting` | continue | the leader waits until the target streams | [`Node::tick_handover`] |
+//! | `Preparing` | continue, then wait | the agent makes a checkpoint and drains the transactions | [`Node::on_handover_prepared`] |
+//! | `Announced` | the gate is shut | the heartbeats name the target, which must confirm every commit | [`Node::on_handover_acknowledged`] |
+//! | `Leaving` | the gate is shut | the server sends its remaining WAL, and restarts as a standby | the target stands for election |
+//!
+//! The leader begins its shutdown only when the target has every acknowledged commit. Until then a timeout or a request cancels the
+//! hand-over, and writes resume. The target is elected by an ordinary vote, but without a timeout, because the announcement releases the
+//! voters from their promises to the leader, for that target only.
+//!
+//! Unlike Raft's leadership transfer, each hand-over has a number. After a hand-over is canceled, an acknowledgment that still
+//! belongs to it must not open the gate, and its permission to stand must not elect anybody.
 
 use crate::command::{CommandError, CommandResult, RequestId};
 use crate::config::Mode;
@@ -61,14 +74,14 @@ pub(super) enum HandoverPhase {
     Leaving,
 }
 
-/// What came of calling off a switchover.
-enum CalledOff {
-    /// It will not happen. This request had ordered it, and has been answered.
-    Yes(Origin),
-    /// The server is being stopped already, and this node takes over.
+/// The result of an attempt to cancel a switchover.
+enum Cancellation {
+    /// The switchover will not happen. This request had ordered it, and has been answered.
+    Canceled(Origin),
+    /// The server is already being stopped, and this node will be the leader.
     TooLate(NodeId),
-    /// There is none.
-    Nothing,
+    /// No such switchover is in progress.
+    NoSwitchover,
 }
 
 fn too_late(target: NodeId) -> CommandError {
@@ -96,6 +109,7 @@ impl OngoingHandover {
         matches!(self.phase, HandoverPhase::Announced | HandoverPhase::Leaving)
     }
 
+    /// What the agent must do in this phase.
     pub(super) fn order(&self) -> Option<Order> {
         match self.phase {
             HandoverPhase::Preparing => {
@@ -109,6 +123,7 @@ impl OngoingHandover {
 }
 
 impl Node {
+    /// Handles the command `biha.set_leader()` on the leader.
     pub(super) fn set_leader(&mut self, origin: Origin, target: NodeId, drain: Drain) {
         if let Err(error) = self.may_hand_over_to(target) {
             self.answer_request(origin, Err(error));
@@ -145,31 +160,31 @@ impl Node {
         id == self.hard.node || leader.is_live(id, self.now, self.election_timeout())
     }
 
-    /// Calls off the switchover that was ordered from such a place, as long as the server has not been told to restart.
-    fn call_off_switchover(&mut self, from: impl Fn(Origin) -> bool, why: &str) -> CalledOff {
+    /// Cancels the switchover if `from` accepts the request that ordered it, and the server has not been told to restart.
+    fn cancel_switchover(&mut self, from: impl Fn(Origin) -> bool, why: &str) -> Cancellation {
         if let Some(origin) = self.give_up_awaited_target(&from, why) {
-            return CalledOff::Yes(origin);
+            return Cancellation::Canceled(origin);
         }
-        let Role::Leader(leader) = &self.role else { return CalledOff::Nothing };
-        let Some(ongoing) = leader.ongoing_handover else { return CalledOff::Nothing };
+        let Role::Leader(leader) = &self.role else { return Cancellation::NoSwitchover };
+        let Some(ongoing) = leader.ongoing_handover else { return Cancellation::NoSwitchover };
         match ongoing.origin.filter(|origin| from(*origin)) {
-            None => CalledOff::Nothing,
-            Some(_) if ongoing.phase == HandoverPhase::Leaving => CalledOff::TooLate(ongoing.target),
+            None => Cancellation::NoSwitchover,
+            Some(_) if ongoing.phase == HandoverPhase::Leaving => Cancellation::TooLate(ongoing.target),
             Some(origin) => {
                 self.cancel_handover(why);
-                CalledOff::Yes(origin)
+                Cancellation::Canceled(origin)
             }
         }
     }
 
-    /// The leader shall stay the leader, so a switchover that was ordered before is called off. A node whose user waits
-    /// for that switchover no longer sends this with the number of the first order, which has been answered then.
+    /// Handles a switchover to the current leader, which cancels an earlier switchover. A follower cancels its user's switchover in this way,
+    /// with the ID of the original request. The cancellation answers that request, so it needs no second answer.
     fn stay_leader(&mut self, origin: Origin) {
-        let result = match self.call_off_switchover(|_| true, "it was canceled") {
-            CalledOff::Yes(ordered) if ordered == origin => return,
-            CalledOff::Yes(_) => Ok(()),
-            CalledOff::TooLate(target) => Err(too_late(target)),
-            CalledOff::Nothing => match &self.role {
+        let result = match self.cancel_switchover(|_| true, "it was canceled") {
+            Cancellation::Canceled(ordered) if ordered == origin => return,
+            Cancellation::Canceled(_) => Ok(()),
+            Cancellation::TooLate(target) => Err(too_late(target)),
+            Cancellation::NoSwitchover => match &self.role {
                 Role::Leader(leader) if leader.ongoing_handover.is_some() => Err(CommandError::Busy),
                 _ => Ok(()),
             },
@@ -177,14 +192,14 @@ impl Node {
         self.answer_request(origin, result);
     }
 
-    /// Calls off what a request at this node has ordered. `Ok` proves that it will not happen.
-    pub(super) fn call_off_own(&mut self, ordered: RequestId) -> CommandResult {
+    /// Cancels the switchover that a request at this node has ordered. `Ok` proves that the switchover will not happen.
+    pub(super) fn cancel_own_switchover(&mut self, ordered: RequestId) -> CommandResult {
         let own = Origin::User(self.hard.node, ordered);
-        match self.call_off_switchover(|origin| origin == own, "it was canceled") {
-            CalledOff::Yes(_) => Ok(()),
+        match self.cancel_switchover(|origin| origin == own, "it was canceled") {
+            Cancellation::Canceled(_) => Ok(()),
             // This node may have become the leader by that very request.
-            CalledOff::Nothing => Err(CommandError::Unknown),
-            CalledOff::TooLate(target) => Err(too_late(target)),
+            Cancellation::NoSwitchover => Err(CommandError::Unknown),
+            Cancellation::TooLate(target) => Err(too_late(target)),
         }
     }
 
@@ -220,7 +235,7 @@ impl Node {
         Ok(())
     }
 
-    /// The checkpoint is done: shuts the gate, and names the target to all members.
+    /// The agent has finished its preparation. Shuts the gate, and names the target to all members.
     pub(super) fn on_handover_prepared(&mut self) {
         let now = self.now;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -237,10 +252,8 @@ impl Node {
             return;
         }
         // The checkpoint may have taken long, and has written WAL itself.
-        if let Some(obstacle) = self
-            .obstacle_at_target(ongoing.target)
-            .filter(|_| self.disk_sick_since.is_none() && !ongoing.after_failed_probe)
-        {
+        let is_urgent = self.disk_sick_since.is_some() || ongoing.after_failed_probe;
+        if !is_urgent && let Some(obstacle) = self.obstacle_at_target(ongoing.target) {
             self.retry_handover(&obstacle.describe(ongoing.target));
             return;
         }
@@ -250,37 +263,53 @@ impl Node {
         ongoing.since = now;
         leader.handover.number += 1;
         leader.handover.target = Some(ongoing.target);
+        // An announced hand-over has no lease, so this shuts the gate.
         self.renew_lease();
         self.send_heartbeats();
     }
 
     /// A member has acknowledged a heartbeat. If the target has heard of the hand-over and has every commit, the server can be restarted.
     pub(super) fn on_handover_acknowledged(&mut self, from: NodeId) {
-        let (own, received) = (self.position(), self.peers.get(&from).and_then(|peer| peer.position));
+        let now = self.now;
+        let own_position = self.position();
+        let received = self.peers.get(&from).and_then(|peer| peer.position);
         let Role::Leader(leader) = &mut self.role else { return };
-        let number = leader.handover.number;
-        let is_announced = |ongoing: &&mut OngoingHandover| ongoing.phase == HandoverPhase::Announced;
-        let Some(ongoing) = leader.ongoing_handover.as_mut().filter(is_announced) else { return };
-        ongoing.end.advance(own);
-        if ongoing.after_failed_probe && from == ongoing.target && received > ongoing.received {
-            (ongoing.received, ongoing.since) = (received, self.now);
+        let Some(ongoing) = &mut leader.ongoing_handover else { return };
+        if ongoing.phase != HandoverPhase::Announced {
+            return;
+        }
+        ongoing.end.advance(own_position);
+        if from != ongoing.target {
+            return;
+        }
+        // A failed leader has nothing to resume, so each progress of the target restarts the timeout.
+        if ongoing.after_failed_probe && received > ongoing.received {
+            ongoing.received = received;
+            ongoing.since = now;
         }
         let ongoing = *ongoing;
-        let Some(ack) = leader.ack(from).filter(|ack| from == ongoing.target && ack.handover == number)
-        else {
-            return;
-        };
-        let has_commits =
-            ack.streaming && received.is_some_and(|received| ongoing.end.is_passed_by(received.lsn));
-        if !has_commits && self.disk_sick_since.is_none() {
-            // The arrival of WAL does not wake the target's controller, but a heartbeat does.
-            leader.hasten_heartbeat(self.now + 1 + (self.now - ongoing.since) / POLL_DIVISOR);
+        let Some(ack) = leader.ack(from) else { return };
+        if ack.handover != leader.handover.number {
             return;
         }
-        let (since, may_seal) = (self.now, self.may_seal(ongoing.target));
+        let has_commits =
+            ack.streaming && received.is_some_and(|received| ongoing.end.is_passed_by(received.lsn));
+        // A sick disk may never deliver the last commits, so such a leader does not wait for the target.
+        if has_commits || self.disk_sick_since.is_some() {
+            self.leave_for_target(ongoing);
+        } else {
+            // The arrival of WAL does not wake the target's controller, but a heartbeat does.
+            leader.hasten_heartbeat(now + 1 + (now - ongoing.since) / POLL_DIVISOR);
+        }
+    }
+
+    /// Enters the last phase. [`Node::drive`] then orders the restart (see [`OngoingHandover::order`]).
+    fn leave_for_target(&mut self, mut ongoing: OngoingHandover) {
+        ongoing.phase = HandoverPhase::Leaving;
+        ongoing.since = self.now;
+        ongoing.may_seal = self.may_seal(ongoing.target);
         let Role::Leader(leader) = &mut self.role else { return };
-        leader.ongoing_handover =
-            Some(OngoingHandover { phase: HandoverPhase::Leaving, since, may_seal, ..ongoing });
+        leader.ongoing_handover = Some(ongoing);
         let cause = format!("switchover to node {}", ongoing.target);
         self.record_event(EventKind::Demoted, &cause, Vec::new());
         if let Some(origin) = ongoing.origin {
@@ -288,6 +317,8 @@ impl Node {
         }
     }
 
+    /// Whether the WAL may be *sealed*, which ends it without waiting for a shutdown checkpoint.
+    ///
     /// After a seal this node returns later than after a clean shutdown, so the target must be able to accept writes without it. A seal also
     /// needs a working disk and postmaster.
     fn may_seal(&self, target: NodeId) -> bool {
@@ -311,6 +342,7 @@ impl Node {
         })
     }
 
+    /// Begins the preparation when the target streams, and applies the timeout of each phase.
     pub(super) fn tick_handover(&mut self) {
         let timeout = self.election_timeout();
         self.tick_watchdog();
@@ -337,8 +369,8 @@ impl Node {
             }
             HandoverPhase::Waiting if late => self.cancel_handover("the target is not streaming"),
             HandoverPhase::Announced if late && answers => {
-                let (id, ms) = (ongoing.target, limit);
-                self.retry_handover(&format!("node {id} did not receive the last commits within {ms} ms"));
+                let id = ongoing.target;
+                self.retry_handover(&format!("node {id} did not receive the last commits within {limit} ms"));
             }
             HandoverPhase::Announced if late => self.cancel_handover("the target does not answer"),
             // Normally the restart ends this process. If the agent or the postmaster hangs, the leader gives
@@ -356,8 +388,11 @@ impl Node {
     fn retry_handover(&mut self, why: &str) {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(ongoing) = &mut leader.ongoing_handover else { return };
-        let (target, drain, failed) = (ongoing.target, ongoing.drain, ongoing.failed_attempts + 1);
-        let origin = ongoing.origin.take_if(|_| failed < MAX_ATTEMPTS);
+        let target = ongoing.target;
+        let drain = ongoing.drain;
+        let failed = ongoing.failed_attempts + 1;
+        // Without its origin the cancellation does not answer the request, which thus remains open for the next attempt.
+        let origin = if failed < MAX_ATTEMPTS { ongoing.origin.take() } else { None };
         self.cancel_handover(why);
         if let Some(origin) = origin {
             self.await_target(origin, target, drain, failed);

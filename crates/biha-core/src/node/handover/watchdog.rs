@@ -205,7 +205,7 @@ impl Node {
     /// A leader whose repair has failed its verification hands over as soon as a trusted member is ready, and leads until then. It also
     /// hands over to its opponent in a dispute: as a follower it stops replaying, so that both copies stay as they are.
     fn hand_over_if_data_differs(&mut self) {
-        let may_leave = self.repair_check.difference().is_some()
+        let may_leave = self.repair_check.latest().difference().is_some()
             && matches!(&self.role, Role::Leader(leader) if leader.is_free_to_change())
             && !self.in_service_mode()
             && self.others_can_take_over();

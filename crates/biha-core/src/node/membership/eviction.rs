@@ -37,13 +37,13 @@ impl Node {
 
     /// Leaves the next terms to the evicted nodes. If this node leads, that ends its leadership.
     pub(in crate::node) fn leave_terms_out(&mut self) {
-        self.observe_term(Term(self.highest_term.0.saturating_add(TERMS_LEFT)));
+        self.observe_term(Term(self.known_terms.highest().0.saturating_add(TERMS_LEFT)));
     }
 
     /// The other nodes learn of those terms from the version of the configuration.
     pub(in crate::node) fn note_terms_left_out(&mut self) {
         if !self.config.given_up.is_empty() {
-            self.highest_term = self.highest_term.max(self.config.version.term);
+            self.known_terms.note_term(self.config.version.term);
         }
     }
 

@@ -90,7 +90,7 @@ impl Node {
         let pause = match &result {
             Ok(()) => 0,
             Err(CommandError::Invalid { .. }) => RETRY_INTERVAL,
-            Err(_) => BUSY_RETRY_INTERVAL + self.random(BUSY_RETRY_INTERVAL),
+            Err(_) => BUSY_RETRY_INTERVAL + self.jitter.below(BUSY_RETRY_INTERVAL),
         };
         let own = &mut self.own_settings;
         let Some(setting) = own.asked.take() else { return };

@@ -22,7 +22,7 @@ pub const MAX_MEMBERS: usize = 64;
 impl Node {
     pub(in crate::node) fn on_command(&mut self, origin: Origin, command: Command) {
         if let Command::CallOff(ordered) = command {
-            self.call_off(origin, ordered);
+            self.cancel_request(origin, ordered);
             return;
         }
         if self.searches_at_given_address(&command) {

@@ -113,9 +113,9 @@ impl Node {
 
     /// `biha.set_leader()` has ended before its answer came. Its switchover must not happen later, or its user must know
     /// that it may: the answer is `Ok` if it is called off for certain.
-    pub(in crate::node) fn call_off(&mut self, origin: Origin, ordered: RequestId) {
+    pub(in crate::node) fn cancel_request(&mut self, origin: Origin, ordered: RequestId) {
         if matches!(self.role, Role::Leader(_)) {
-            let result = self.call_off_own(ordered);
+            let result = self.cancel_own_switchover(ordered);
             self.reply(origin, result);
             return;
         }
@@ -138,7 +138,7 @@ impl Node {
         if let Some(at) = at {
             self.pending_requests.swap_remove(at);
         }
-        let result = self.call_off_election(ordered);
+        let result = self.cancel_election(ordered);
         self.reply(origin, result);
     }
 
