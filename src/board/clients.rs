@@ -42,7 +42,7 @@ impl Name {
 
 /// One session. It writes here in every transaction, so no two sessions share a cache line.
 #[repr(C, align(64))]
-pub struct Slot {
+pub struct SessionEntry {
     /// The last session that had this slot. It has ended unless it owns the latch.
     pid: AtomicI32,
     latch: AtomicUsize,
@@ -53,7 +53,7 @@ pub struct Slot {
     database: Name,
 }
 
-impl Slot {
+impl SessionEntry {
     #[inline]
     pub fn is(&self, state: TransactionState) -> bool {
         self.state.load(SeqCst) == state as u8
@@ -80,7 +80,7 @@ impl Slot {
 /// A session as other processes see it. It may end at any time.
 #[derive(Clone, Copy)]
 pub struct Session {
-    slot: &'static Slot,
+    slot: &'static SessionEntry,
     pub pid: i32,
 }
 
@@ -170,7 +170,7 @@ pub fn sessions() -> impl Iterator<Item = Session> {
 }
 
 /// Gives this session its slot; `None` if this process is no client backend.
-pub fn claim(user: &CStr, database: &CStr) -> Option<&'static Slot> {
+pub fn claim(user: &CStr, database: &CStr) -> Option<&'static SessionEntry> {
     let slot = slots().get(process::my_index()?)?;
     slot.set(TransactionState::None);
     slot.user.set(user);
@@ -181,7 +181,7 @@ pub fn claim(user: &CStr, database: &CStr) -> Option<&'static Slot> {
 }
 
 /// The first of `max_connections` slots. pgrx's own types for shared memory have a fixed size.
-struct Slots(AtomicPtr<Slot>);
+struct Slots(AtomicPtr<SessionEntry>);
 
 static SLOTS: Slots = Slots(AtomicPtr::new(std::ptr::null_mut()));
 
@@ -190,7 +190,7 @@ fn slot_count() -> usize {
     unsafe { pg_sys::MaxConnections }.unsigned_abs() as usize
 }
 
-fn slots() -> &'static [Slot] {
+fn slots() -> &'static [SessionEntry] {
     let first = SLOTS.0.load(Relaxed);
     // SAFETY: there are so many slots, which consist of atomics and live as long as any process that uses them.
     if first.is_null() { &[] } else { unsafe { std::slice::from_raw_parts(first, slot_count()) } }
@@ -202,14 +202,15 @@ impl PgSharedMemoryInitialization for Slots {
 
     unsafe fn on_shmem_request(&'static self) {
         // SAFETY: the caller is PostgreSQL's hook for such requests.
-        unsafe { pg_sys::RequestAddinShmemSpace(slot_count() * size_of::<Slot>()) };
+        unsafe { pg_sys::RequestAddinShmemSpace(slot_count() * size_of::<SessionEntry>()) };
     }
 
     unsafe fn on_shmem_startup(&'static self, count: usize) {
-        let (size, mut existed) = (count * size_of::<Slot>(), false);
+        let (size, mut existed) = (count * size_of::<SessionEntry>(), false);
         // SAFETY: only the postmaster runs now. The space was requested, and begins on a cache line. Zero is valid for each field.
         unsafe {
-            let first = pg_sys::ShmemInitStruct(c"biha clients".as_ptr(), size, &mut existed).cast::<Slot>();
+            let first =
+                pg_sys::ShmemInitStruct(c"biha clients".as_ptr(), size, &mut existed).cast::<SessionEntry>();
             first.write_bytes(0, count);
             self.0.store(first, Relaxed);
         }

@@ -83,7 +83,7 @@ impl Series {
 }
 
 /// The outcomes in one database.
-pub struct Slot {
+pub struct DatabaseOutcomes {
     name: Text<64>,
     /// The last success of each [`Attempt`], in CLOCK_BOOTTIME ms, or 0.
     succeeded_at: [AtomicU64; 3],
@@ -93,7 +93,7 @@ pub struct Slot {
     refusals: [Series; 3],
 }
 
-impl Slot {
+impl DatabaseOutcomes {
     #[inline]
     pub fn count_success(&self, attempt: Attempt) {
         let (now, succeeded_at) = (clock::boottime(), &self.succeeded_at[attempt as usize]);
@@ -144,7 +144,7 @@ impl Slot {
 struct Outcomes {
     /// The database of each slot. The keys are apart, so that a reader touches only the slots in use.
     keys: [AtomicU64; DATABASES],
-    slots: [Slot; DATABASES],
+    slots: [DatabaseOutcomes; DATABASES],
     /// The keys of clients that have had a session, inverted after a failed authentication.
     clients: [AtomicU64; CLIENTS],
     /// A process has had an error since the probe last looked.
@@ -164,7 +164,7 @@ pub(super) fn register() {
 
 /// The slot of a database; `None` if other databases are using all its candidates.
 #[inline]
-pub fn slot(key: Key, name: &[u8]) -> Option<&'static Slot> {
+pub fn slot(key: Key, name: &[u8]) -> Option<&'static DatabaseOutcomes> {
     let Outcomes { keys, slots, .. } = *OUTCOMES.get()?;
     let candidates = || (0..CANDIDATES).map(|offset| (key.index(DATABASES) + offset) % DATABASES);
     let take = || {

@@ -6,7 +6,7 @@ use pgrx::{PGRXSharedMemory, PgAtomic, pg_guard, pg_shmem_init, pg_sys};
 
 /// How the worker has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum ParameterWorkerEnd {
     /// The cluster has never had parameters.
     Unused = 1,
     /// This node's file has the current parameters.
@@ -29,7 +29,7 @@ struct Words {
     transaction: AtomicU32,
     /// An operator wants harmful parameters to be tried again.
     retries: AtomicBool,
-    /// An [`Outcome`], or 0.
+    /// An [`ParameterWorkerEnd`], or 0.
     outcome: AtomicU8,
     /// The version with which this server has failed after a restart, or 0.
     own_failure: AtomicI32,
@@ -104,13 +104,13 @@ pub fn has_failed(version: i32) -> bool {
     version != 0 && (own_failure() == Some(version) || WORDS.get().members_failure.load(SeqCst) == version)
 }
 
-pub fn report(outcome: Outcome) {
+pub fn report(outcome: ParameterWorkerEnd) {
     WORDS.get().outcome.store(outcome as u8, SeqCst);
 }
 
 /// The outcome that was reported since the last call.
-pub fn take_outcome() -> Option<Outcome> {
-    use Outcome::{Applied, Behind, Refused, Uncommitted, Unloaded, Unused};
+pub fn take_outcome() -> Option<ParameterWorkerEnd> {
+    use ParameterWorkerEnd::{Applied, Behind, Refused, Uncommitted, Unloaded, Unused};
     let number = WORDS.get().outcome.swap(0, SeqCst);
     [Unused, Applied, Unloaded, Refused, Uncommitted, Behind]
         .into_iter()

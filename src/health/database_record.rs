@@ -2,7 +2,7 @@
 //!
 //! Every other check examines all its subjects in each run. The databases take turns, so a finding could otherwise be missing for hours.
 
-use biha_health::checks::{Outcome, Results, Verdict};
+use biha_health::checks::{CheckResult, CheckVerdict, Results};
 use biha_health::{Code, Problem, Severity};
 use biha_io::record::{Class, Record};
 
@@ -25,8 +25,8 @@ impl DatabaseRecord {
         // The file may be a copy from another node, or from a time in which this node was the leader.
         let as_own =
             |problem: &Problem| Problem { severity: Severity::Error, ..problem.clone() }.on(guc::node_id());
-        results.outcomes.entry(CODE.check().to_owned()).or_insert_with(|| Outcome {
-            verdict: Verdict::Unknown("the check has not run yet".to_owned()),
+        results.outcomes.entry(CODE.check().to_owned()).or_insert_with(|| CheckResult {
+            verdict: CheckVerdict::Unknown("the check has not run yet".to_owned()),
             problems: self.0.iter().map(as_own).collect(),
         });
     }

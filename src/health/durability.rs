@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use biha_core::{Level, Verdict};
+use biha_core::{DurabilityVerdict, Level};
 
 use crate::board::{self, Status};
 
@@ -12,26 +12,26 @@ pub const ONLY_COPY: &str =
     "a referee has removed WAL that no follower has received, so only the leader has those commits";
 
 /// The verdict on the configuration, with what only this server knows: a change in progress, and commits that have asked for less.
-pub fn verdict(status: &Status) -> Verdict {
+pub fn verdict(status: &Status) -> DurabilityVerdict {
     let verdict = status.config.durability();
     if status.lacks_second_copy && verdict.in_force > Level::Async {
         let text =
             format!("durability {} is not in force: {ONLY_COPY}", verdict.level.max(Level::Node).name());
-        return Verdict { in_force: Level::Async, text, ..verdict };
+        return DurabilityVerdict { in_force: Level::Async, text, ..verdict };
     }
     if status.raises_durability && verdict.in_force == Level::Node {
         let text =
             format!("durability {} is not in force: {CATCHING_UP}", verdict.level.max(Level::Node).name());
-        return Verdict { in_force: Level::Async, text, ..verdict };
+        return DurabilityVerdict { in_force: Level::Async, text, ..verdict };
     }
     if let Some(bound) = status.config.settings.max_loss.filter(|_| status.raises_durability) {
-        return Verdict {
+        return DurabilityVerdict {
             text: format!("durability async: max_loss {bound} is not in force: {CATCHING_UP}"),
             ..verdict
         };
     }
     match lowered_commits().filter(|_| verdict.in_force > Level::Async) {
-        Some(exception) => Verdict { text: format!("{}; {exception}", verdict.text), ..verdict },
+        Some(exception) => DurabilityVerdict { text: format!("{}; {exception}", verdict.text), ..verdict },
         None => verdict,
     }
 }

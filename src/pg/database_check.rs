@@ -33,7 +33,7 @@ const STATEMENT: &str = "SELECT relname::pg_catalog.text FROM pg_catalog.pg_clas
 
 /// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum DatabaseCheckResult {
     /// A session has started, and its query has returned this text.
     Usable(String),
     /// The session has ended with this error.
@@ -60,7 +60,7 @@ impl Preload {
     }
 }
 
-/// The kinds of [`Outcome`] that a worker reports. Zero means that it has reported nothing.
+/// The kinds of [`DatabaseCheckResult`] that a worker reports. Zero means that it has reported nothing.
 #[repr(u8)]
 enum Kind {
     Usable = 1,
@@ -97,24 +97,28 @@ impl Report {
         }
     }
 
-    fn load(&self) -> Option<Outcome> {
+    fn load(&self) -> Option<DatabaseCheckResult> {
         let kind = self.kind.load(SeqCst);
         let bytes: Vec<u8> =
             self.text.iter().take(self.length.load(SeqCst)).map(|byte| byte.load(SeqCst)).collect();
         // The message has the encoding of the other database.
         let text = bytes.iter().map(|byte| if byte.is_ascii() { char::from(*byte) } else { '?' }).collect();
         match kind {
-            _ if kind == Kind::Usable as u8 => Some(Outcome::Usable(text)),
-            _ if kind == Kind::Failed as u8 => Some(Outcome::Failed(text)),
-            _ if kind == Kind::SessionLibrary as u8 => Some(Outcome::LibraryFailed(Preload::Session, text)),
-            _ if kind == Kind::LocalLibrary as u8 => Some(Outcome::LibraryFailed(Preload::Local, text)),
+            _ if kind == Kind::Usable as u8 => Some(DatabaseCheckResult::Usable(text)),
+            _ if kind == Kind::Failed as u8 => Some(DatabaseCheckResult::Failed(text)),
+            _ if kind == Kind::SessionLibrary as u8 => {
+                Some(DatabaseCheckResult::LibraryFailed(Preload::Session, text))
+            }
+            _ if kind == Kind::LocalLibrary as u8 => {
+                Some(DatabaseCheckResult::LibraryFailed(Preload::Local, text))
+            }
             _ => None,
         }
     }
 }
 
 /// Checks a database. `None` if there is no such database, or if it was dropped during the check.
-pub fn check(database: pg_sys::Oid) -> Option<Outcome> {
+pub fn check(database: pg_sys::Oid) -> Option<DatabaseCheckResult> {
     run(database, STATEMENT, Libraries::Check)
 }
 
@@ -122,14 +126,16 @@ pub fn check(database: pg_sys::Oid) -> Option<Outcome> {
 pub fn text(database: pg_sys::Oid, query: &str) -> Result<String, Diagnostic> {
     match run(database, query, Libraries::Ignore) {
         None => Ok(String::new()),
-        Some(Outcome::Usable(text)) => Ok(text),
-        Some(Outcome::Failed(error) | Outcome::LibraryFailed(_, error) | Outcome::Unknown(error)) => {
-            Err(error.into())
-        }
+        Some(DatabaseCheckResult::Usable(text)) => Ok(text),
+        Some(
+            DatabaseCheckResult::Failed(error)
+            | DatabaseCheckResult::LibraryFailed(_, error)
+            | DatabaseCheckResult::Unknown(error),
+        ) => Err(error.into()),
     }
 }
 
-fn run(database: pg_sys::Oid, query: &str, libraries: Libraries) -> Option<Outcome> {
+fn run(database: pg_sys::Oid, query: &str, libraries: Libraries) -> Option<DatabaseCheckResult> {
     if !exists(database) {
         return None;
     }
@@ -161,14 +167,16 @@ fn exists(database: pg_sys::Oid) -> bool {
 /// The process ID of this session's last worker, if that worker was still running when it had reported.
 static LAST_WORKER: AtomicI32 = AtomicI32::new(0);
 
-fn run_worker(task: &str, report: &Report) -> Outcome {
+fn run_worker(task: &str, report: &Report) -> DatabaseCheckResult {
     report.latch.store(process::my_latch(), SeqCst);
     let mut launcher = Launcher::new(Task::DatabaseCheck);
     let previous = LAST_WORKER.swap(0, SeqCst);
     if !launcher.start(Urgency::Optional, task) {
         poll(START_TIMEOUT, || (!backends::exists(previous)).then_some(()));
         if poll(SLOT_TIMEOUT, || launcher.start(Urgency::Optional, task).then_some(())).is_none() {
-            return Outcome::Unknown("no background worker is free (max_worker_processes)".to_owned());
+            return DatabaseCheckResult::Unknown(
+                "no background worker is free (max_worker_processes)".to_owned(),
+            );
         }
     }
     // The worker's exit takes a third of its time, so the next check need not wait for that exit unless no other slot is free.
@@ -178,7 +186,7 @@ fn run_worker(task: &str, report: &Report) -> Outcome {
     });
     LAST_WORKER.store(launcher.pid().unwrap_or(0), SeqCst);
     report.load().unwrap_or_else(|| {
-        Outcome::Unknown(match has_ended {
+        DatabaseCheckResult::Unknown(match has_ended {
             Some(()) => "the session was interrupted".to_owned(),
             None => format!("no session has started within {} s", START_TIMEOUT.as_secs()),
         })

@@ -9,7 +9,7 @@ use twox_hash::XxHash3_64;
 
 use super::block::{FLAGS, HEADER_SIZE, LOWER, Page, SIZE, SPECIAL};
 use super::visibility_map::{ALL_FROZEN, ALL_VISIBLE};
-use super::xact_log::{FIRST_NORMAL, Outcome, Status, XactLog, precedes};
+use super::xact_log::{FIRST_NORMAL, Status, TransactionStatus, XactLog, precedes};
 
 /// Offsets in `HeapTupleHeaderData`, and its size without the null bitmap.
 const INFOMASK: usize = 20;
@@ -167,7 +167,7 @@ impl Row {
 
     /// Whether the row becomes live when a prepared transaction commits.
     pub fn is_prepared(&self, log: &mut XactLog) -> bool {
-        !self.has_deleter() && log.outcome(self.xmin) == Outcome::Prepared
+        !self.has_deleter() && log.outcome(self.xmin) == TransactionStatus::Prepared
     }
 
     /// The transaction that has updated or deleted the row, whatever its outcome; 0 if there is none.
@@ -201,10 +201,10 @@ impl Row {
             return false;
         }
         match log.outcome(xid) {
-            Outcome::Committed => self.has(invalid),
-            Outcome::NotCommitted => self.has(committed),
-            Outcome::Prepared => true,
-            Outcome::Forgotten => false,
+            TransactionStatus::Committed => self.has(invalid),
+            TransactionStatus::NotCommitted => self.has(committed),
+            TransactionStatus::Prepared => true,
+            TransactionStatus::Forgotten => false,
         }
     }
 
@@ -219,7 +219,9 @@ impl Row {
         if self.flags & pg_sys::HEAP_MOVED != 0 && self.xmin >= FIRST_NORMAL {
             return Err("a row is wrongly marked as moved".into());
         }
-        if is_all_visible && matches!(log.outcome(self.xmin), Outcome::NotCommitted | Outcome::Prepared) {
+        if is_all_visible
+            && matches!(log.outcome(self.xmin), TransactionStatus::NotCommitted | TransactionStatus::Prepared)
+        {
             return Err("the page is marked as all-visible, but has a row that is not committed".into());
         }
         Ok(())
@@ -243,7 +245,9 @@ impl Row {
         if self.has_wrong_hint(deleter, [pg_sys::HEAP_XMAX_COMMITTED, pg_sys::HEAP_XMAX_INVALID], log) {
             return Err(wrong_hint(deleter).into());
         }
-        if is_all_visible && matches!(log.outcome(deleter), Outcome::Committed | Outcome::Prepared) {
+        if is_all_visible
+            && matches!(log.outcome(deleter), TransactionStatus::Committed | TransactionStatus::Prepared)
+        {
             return Err("the page is marked as all-visible, but has a deleted row".into());
         }
         Ok(deleter)

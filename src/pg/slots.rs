@@ -10,7 +10,7 @@ use crate::pg::{compat, internals, recovery, wait};
 
 /// A replication slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Slot {
+pub struct SlotState {
     pub name: String,
     /// Process ID of the WAL sender or session that uses it.
     pub user: Option<i32>,
@@ -20,7 +20,7 @@ pub struct Slot {
     pub lost: bool,
 }
 
-impl Slot {
+impl SlotState {
     /// As a copy of a slot of the leader.
     pub fn as_copy(&self) -> SlotCopy {
         SlotCopy { restart: self.restart, lost: self.lost }
@@ -28,19 +28,19 @@ impl Slot {
 }
 
 /// All physical slots.
-pub fn list() -> Vec<Slot> {
+pub fn list() -> Vec<SlotState> {
     all(|data| data.database == pg_sys::InvalidOid)
 }
 
 /// The physical slots that stay until somebody drops them. Those of a base backup, for example, go with its session.
-pub fn persistent() -> Vec<Slot> {
+pub fn persistent() -> Vec<SlotState> {
     let stays = pg_sys::ReplicationSlotPersistency::RS_PERSISTENT;
     all(|data| data.database == pg_sys::InvalidOid && data.persistency == stays)
 }
 
 /// The physical slots that keep the cluster from removing dead rows, because a standby has asked for them
 /// (`hot_standby_feedback`).
-pub fn keeping_rows() -> Vec<Slot> {
+pub fn keeping_rows() -> Vec<SlotState> {
     let keeps = |xmin| xmin != pg_sys::InvalidTransactionId;
     all(|data| data.database == pg_sys::InvalidOid && (keeps(data.xmin) || keeps(data.catalog_xmin)))
 }
@@ -50,7 +50,7 @@ pub fn can_decode() -> bool {
     compat::DECODES_ON_DEMAND || super::settings::get(c"wal_level").as_deref() == Some("logical")
 }
 
-pub fn logical() -> Vec<Slot> {
+pub fn logical() -> Vec<SlotState> {
     all(|data| data.database != pg_sys::InvalidOid)
 }
 
@@ -71,7 +71,7 @@ pub fn holds_temporary() -> bool {
 #[derive(Clone, Debug)]
 pub struct Logical {
     /// What all slots have.
-    pub slot: Slot,
+    pub slot: SlotState,
     /// What decoding needs. Whether it needs a saved state is not known here.
     pub decoding: LogicalSlot,
 }
@@ -129,7 +129,7 @@ pub fn keeping_catalog_rows() -> Vec<(String, u32)> {
 }
 
 /// The logical slots that this server, now a standby, can only have from the time when it was a primary.
-pub fn of_a_primary() -> Vec<Slot> {
+pub fn of_a_primary() -> Vec<SlotState> {
     all(|data| data.database != pg_sys::InvalidOid && compat::slot_is_of_a_primary(data))
 }
 
@@ -167,12 +167,12 @@ fn is_synchronized(data: &pg_sys::ReplicationSlotPersistentData) -> bool {
     compat::is_failover_slot(data) && !compat::slot_is_of_a_primary(data)
 }
 
-fn all(is_wanted: impl Fn(&pg_sys::ReplicationSlotPersistentData) -> bool) -> Vec<Slot> {
+fn all(is_wanted: impl Fn(&pg_sys::ReplicationSlotPersistentData) -> bool) -> Vec<SlotState> {
     each(|data, user| is_wanted(data).then(|| describe(data, user)))
 }
 
-fn describe(data: &pg_sys::ReplicationSlotPersistentData, user: i32) -> Slot {
-    Slot {
+fn describe(data: &pg_sys::ReplicationSlotPersistentData, user: i32) -> SlotState {
+    SlotState {
         name: text(&data.name),
         user: (user != 0).then_some(user),
         restart: (data.restart_lsn != 0).then_some(Lsn(data.restart_lsn)),

@@ -76,7 +76,7 @@ pub struct Checkpoint {
 }
 
 /// What the record of a commit or a rollback says.
-pub struct Outcome<'a> {
+pub struct TransactionEnd<'a> {
     /// The transaction and subtransactions whose status it sets in pg_xact.
     pub transactions: Vec<u32>,
     pub removed_relations: &'a [Locator],
@@ -192,7 +192,7 @@ impl<'a> Decoded<'a> {
     }
 
     /// The commit or rollback that the record describes, also of a prepared transaction.
-    pub fn outcome(&self) -> Option<Outcome<'a>> {
+    pub fn outcome(&self) -> Option<TransactionEnd<'a>> {
         if self.manager() != RmgrIds::RM_XACT_ID {
             return None;
         }
@@ -204,7 +204,7 @@ impl<'a> Decoded<'a> {
                 let is_prepared = parsed.xinfo & pg_sys::XACT_XINFO_HAS_TWOPHASE != 0;
                 let top = if is_prepared { parsed.twophase_xid } else { self.header.xl_xid };
                 let children = items(parsed.subxacts, parsed.nsubxacts as usize);
-                Some(Outcome {
+                Some(TransactionEnd {
                     transactions: children.iter().chain([&top]).map(|xid| xid.into_inner()).collect(),
                     removed_relations: items(compat::removed_files!(parsed).cast(), parsed.nrels as usize),
                     is_plain_rollback: self.kind() & pg_sys::XLOG_XACT_OPMASK == pg_sys::XLOG_XACT_ABORT,

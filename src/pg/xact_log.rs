@@ -43,7 +43,7 @@ impl Status {
 
 /// What a hint bit may state about a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum TransactionStatus {
     Committed,
     /// It was rolled back, has crashed, or is in progress. A standby cannot tell the last two apart.
     NotCommitted,
@@ -153,21 +153,23 @@ pub struct XactLog {
 
 impl XactLog {
     /// ID 0 stands for no transaction, and the other special IDs count as committed.
-    pub fn outcome(&mut self, xid: u32) -> Outcome {
+    pub fn outcome(&mut self, xid: u32) -> TransactionStatus {
         if xid < FIRST_NORMAL {
-            return if xid == 0 { Outcome::NotCommitted } else { Outcome::Committed };
+            return if xid == 0 { TransactionStatus::NotCommitted } else { TransactionStatus::Committed };
         }
         match self.status(xid) {
-            None => Outcome::Forgotten,
-            Some(Status::Committed) => Outcome::Committed,
-            Some(Status::InProgress) if xid != self.unprepared && is_prepared(xid) => Outcome::Prepared,
+            None => TransactionStatus::Forgotten,
+            Some(Status::Committed) => TransactionStatus::Committed,
+            Some(Status::InProgress) if xid != self.unprepared && is_prepared(xid) => {
+                TransactionStatus::Prepared
+            }
             Some(Status::InProgress) => {
                 self.unprepared = xid;
-                Outcome::NotCommitted
+                TransactionStatus::NotCommitted
             }
             // The file can still have the entries of truncated transactions.
-            Some(_) if is_truncated(xid) => Outcome::Forgotten,
-            Some(_) => Outcome::NotCommitted,
+            Some(_) if is_truncated(xid) => TransactionStatus::Forgotten,
+            Some(_) => TransactionStatus::NotCommitted,
         }
     }
 

@@ -10,7 +10,7 @@ use biha_health::clients::{Attempt, Cause};
 use once_cell::sync::OnceCell;
 use pgrx::PgLogLevel;
 
-use crate::board::outcomes::{self, ClientHistory, Key, Slot};
+use crate::board::outcomes::{self, ClientHistory, DatabaseOutcomes, Key};
 use crate::members::role;
 use crate::pg::log_hook::{self, Condition};
 use crate::pg::{client, recovery, settings, slots, xact};
@@ -45,17 +45,17 @@ impl Client {
     }
 
     #[inline]
-    fn slot(&self) -> Option<&'static Slot> {
+    fn slot(&self) -> Option<&'static DatabaseOutcomes> {
         outcomes::slot(self.database_key, self.database.to_bytes())
     }
 
     /// A client may name any text as its database, so the name is used only if the server has found that database.
-    fn slot_at_start(&self) -> Option<&'static Slot> {
+    fn slot_at_start(&self) -> Option<&'static DatabaseOutcomes> {
         if client::has_database() || self.was_admitted() { self.slot() } else { nameless_slot() }
     }
 }
 
-fn nameless_slot() -> Option<&'static Slot> {
+fn nameless_slot() -> Option<&'static DatabaseOutcomes> {
     outcomes::slot(Key::of(c""), b"")
 }
 
@@ -142,7 +142,7 @@ pub fn note_error(condition: Condition<'_>, template: &CStr, text: &CStr) {
 }
 
 /// The failure of a client that is not authenticated.
-fn refusal(condition: Condition<'_>) -> Option<(&'static Slot, Cause)> {
+fn refusal(condition: Condition<'_>) -> Option<(&'static DatabaseOutcomes, Cause)> {
     if !matches!(&condition.code(), b"28000" | b"53300") {
         return None;
     }

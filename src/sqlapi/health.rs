@@ -10,7 +10,7 @@ use super::read::sql_id;
 use super::{error_with_hint, published_status, require};
 use crate::files::disk_usage::DiskUsage;
 use crate::members::logins;
-use crate::pg::database_check::{self, Outcome};
+use crate::pg::database_check::{self, DatabaseCheckResult};
 use crate::pg::text::Text;
 use crate::pg::{postmaster, settings};
 use crate::{board, files, wal};
@@ -64,10 +64,10 @@ fn check_database(
         board::checks_worker::shared().checked_databases.fetch_add(1, SeqCst);
     }
     TableIterator::new(outcome.map(|outcome| match outcome {
-        Outcome::Usable(_) => ("usable", None),
-        Outcome::Failed(error) => ("failed", Some(error)),
-        Outcome::LibraryFailed(setting, error) => (setting.name(), Some(error)),
-        Outcome::Unknown(reason) => ("unknown", Some(reason)),
+        DatabaseCheckResult::Usable(_) => ("usable", None),
+        DatabaseCheckResult::Failed(error) => ("failed", Some(error)),
+        DatabaseCheckResult::LibraryFailed(setting, error) => (setting.name(), Some(error)),
+        DatabaseCheckResult::Unknown(reason) => ("unknown", Some(reason)),
     }))
 }
 

@@ -7,7 +7,7 @@ use pgrx::prelude::*;
 use pgrx::spi;
 
 use super::{error_with_detail, error_with_hint, invalid, published_status, require, require_member};
-use crate::agent::parameters::proposal::{self, Verdict};
+use crate::agent::parameters::proposal::{self, ProposalAnswer};
 use crate::agent::parameters::refusal::Refusal;
 use crate::agent::parameters::value_trial::{self, Failure};
 use crate::agent::parameters::{rule_trial, table, try_start};
@@ -349,8 +349,11 @@ fn require_trials(parameters: &Parameters) -> spi::Result<()> {
         error_with_hint(PgSqlErrorCode::ERRCODE_IO_ERROR, text, "")
     });
     let status = published_status();
-    let mut followers: Vec<NodeId> =
-        verdicts.iter().filter(|(_, verdict)| *verdict == Verdict::Accepts).map(|(id, _)| *id).collect();
+    let mut followers: Vec<NodeId> = verdicts
+        .iter()
+        .filter(|(_, verdict)| *verdict == ProposalAnswer::Accepts)
+        .map(|(id, _)| *id)
+        .collect();
     followers.sort_by_key(|id| !status.active_followers.contains(id));
     raise_refusals(verdicts);
     // The followers' function is missing until ALTER EXTENSION.
@@ -362,34 +365,34 @@ fn require_trials(parameters: &Parameters) -> spi::Result<()> {
     Ok(())
 }
 
-fn raise_refusals(verdicts: impl IntoIterator<Item = (NodeId, Verdict)>) {
+fn raise_refusals(verdicts: impl IntoIterator<Item = (NodeId, ProposalAnswer)>) {
     for (id, verdict) in verdicts {
         match verdict {
-            Verdict::Accepts => {}
-            Verdict::Refuses(reason) => error_with_detail(
+            ProposalAnswer::Accepts => {}
+            ProposalAnswer::Refuses(reason) => error_with_detail(
                 PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR,
                 format!("node {id} cannot use these parameters"),
                 &format!("Its trial start shows that {reason}."),
                 "Correct the change or that node's files. ALTER SYSTEM gives a node its own value of a parameter.",
             ),
-            Verdict::IsHarmed(reason) => error_with_detail(
+            ProposalAnswer::IsHarmed(reason) => error_with_detail(
                 PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR,
                 format!("node {id} does not work with these parameters"),
                 &format!("With the parameters in force, {reason}."),
                 "Nothing was stored, and the node has returned to its previous parameters.",
             ),
-            Verdict::TooOld => error_with_hint(
+            ProposalAnswer::TooOld => error_with_hint(
                 PgSqlErrorCode::ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE,
                 format!("node {id} runs a version of biha without cluster parameters"),
                 "Upgrade biha on that node, and restart it.",
             ),
-            Verdict::TooLarge => error_with_detail(
+            ProposalAnswer::TooLarge => error_with_detail(
                 PgSqlErrorCode::ERRCODE_PROGRAM_LIMIT_EXCEEDED,
                 "the cluster parameters are too large",
                 &format!("Node {id} runs a version of biha that limits them to {SMALL_SIZE} bytes as JSON."),
                 "Upgrade biha on that node, and restart it.",
             ),
-            Verdict::NoAnswer(error) => {
+            ProposalAnswer::NoAnswer(error) => {
                 let text = format!("node {id} has not checked the parameters: {error}");
                 Diagnostic::new(text).detail("It makes a trial start when it receives them, and applies them only if that succeeds.").report(PgLogLevel::WARNING, PgSqlErrorCode::ERRCODE_WARNING);
             }

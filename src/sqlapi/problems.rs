@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use biha_health::checks::Verdict;
+use biha_health::checks::CheckVerdict;
 use biha_health::incidents::Change;
 use biha_health::{Code, Problem, Severity, choices};
 use pgrx::prelude::*;
@@ -64,9 +64,9 @@ fn run_checks(
     let databases = u16::try_from(non_negative("databases", databases)).unwrap_or(u16::MAX);
     let results = health::worker::run_now(databases).unwrap_or_default();
     TableIterator::new(results.outcomes.into_iter().map(|(name, outcome)| match outcome.verdict {
-        Verdict::Passed(seen) => (name, true, Text(seen), None),
-        Verdict::Failed(seen) => (name, false, Text(seen), None),
-        Verdict::Unknown(reason) => (name, false, Text::default(), Some(Text(reason))),
+        CheckVerdict::Passed(seen) => (name, true, Text(seen), None),
+        CheckVerdict::Failed(seen) => (name, false, Text(seen), None),
+        CheckVerdict::Unknown(reason) => (name, false, Text::default(), Some(Text(reason))),
     }))
 }
 

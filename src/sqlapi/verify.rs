@@ -19,7 +19,7 @@ use crate::pg::text::Text;
 use crate::replay::confinement;
 use crate::verify::connection::Addresses;
 use crate::verify::databases::{self, Limits, Selection, TableName};
-use crate::verify::report::Verdict;
+use crate::verify::report::RelationVerdict;
 use crate::verify::{Caller, Error, answer, protocol};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -219,7 +219,7 @@ fn last_verification() -> TableIterator<
             [last.equal, last.different, last.not_compared].map(u64::cast_signed);
         (
             pgrx::datum::datetime_support::to_timestamp(last.finished_at as f64),
-            Verdict::of(&last).name(),
+            RelationVerdict::of(&last).name(),
             equal,
             different,
             not_compared,

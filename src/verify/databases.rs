@@ -11,7 +11,7 @@ use super::names::qualified;
 pub use super::nodes::Limits;
 use super::nodes::Nodes;
 use super::protocol::{Item, Overview, Request, Target};
-use super::report::{ComparisonReport, Finding, Kind, Verdict};
+use super::report::{ComparisonReport, Finding, Kind, RelationVerdict};
 use super::{Caller, Error};
 use crate::pg::raw_catalog::{Database, Relation};
 
@@ -55,7 +55,7 @@ pub(super) fn compare(comparison: &mut Comparison<'_>, selection: &Selection) ->
     if comparison.nodes.followers().is_empty() {
         let leader = Some(comparison.nodes.leader);
         comparison.report.add(Finding::new(
-            Verdict::NotCompared,
+            RelationVerdict::NotCompared,
             leader,
             Kind::Node,
             "no other node has data",
@@ -129,7 +129,7 @@ fn add_with_parts(
             None => chosen.extend(&relation.parts),
             Some(storage) => {
                 let finding = Finding::new(
-                    Verdict::NotCompared,
+                    RelationVerdict::NotCompared,
                     None,
                     Kind::File,
                     "the relation is unlogged, so only the leader has its rows",
@@ -152,7 +152,7 @@ pub(super) fn list_or_report(
         let detail = format!("the leader cannot list the relations of this database: {why}");
         let hint = "Repair the leader's catalog with \"bihactl repair\", or switch over, and repeat the verification.";
         let name = Name { database: Some(database.name.clone()), relation: None };
-        comparison.report.add(Finding { name, ..Finding::new(Verdict::NotCompared, None, Kind::File, detail, hint) });
+        comparison.report.add(Finding { name, ..Finding::new(RelationVerdict::NotCompared, None, Kind::File, detail, hint) });
     });
     Ok(listed.ok())
 }

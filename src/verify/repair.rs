@@ -11,8 +11,8 @@ use super::connection::Addresses;
 use super::databases::{self, Selection, list_or_report};
 use super::nodes::{Limits, Nodes};
 use super::protocol::{Item, Request, Target};
-use super::repair_verdict::{Outcome, Participants, about};
-use super::report::{Kind, Verdict};
+use super::repair_verdict::{Participants, RepairVerdict, about};
+use super::report::{Kind, RelationVerdict};
 use super::{Caller, Error};
 use crate::pg::page_digest::Method;
 use crate::wal::footprint::Footprint;
@@ -26,7 +26,7 @@ pub fn verify(
     me: NodeId,
     footprint: &Footprint,
     caller: &dyn Caller,
-) -> Result<(Outcome, Findings), Error> {
+) -> Result<(RepairVerdict, Findings), Error> {
     let (began, leads) = (Instant::now(), addresses.leader == me);
     let run = |others: Vec<NodeId>, max_lag| {
         let mut comparison =
@@ -53,7 +53,7 @@ pub fn verify(
     }
     let (findings, for_record) = (report.findings(), report.for_record(addresses.began, false));
     if let Some(outcome) = participants.outcome(&findings) {
-        if let Outcome::NeedsRebuild(_) = outcome {
+        if let RepairVerdict::NeedsRebuild(_) = outcome {
             // No standing reports this difference, so the repair passes only when the leader has stored it.
             let limits = Limits { max_rate: None, max_lag: Duration::ZERO };
             Nodes::connect(addresses, [], limits, caller)
@@ -61,10 +61,10 @@ pub fn verify(
         }
         return Ok((outcome, for_record));
     }
-    let equal = about(&findings, Verdict::Equal, me);
+    let equal = about(&findings, RelationVerdict::Equal, me);
     let [blocks, files, transactions] = [Kind::Block, Kind::File, Kind::Transaction]
         .map(|kind| equal.iter().find(|found| found.kind == kind).map_or(0, |found| found.count));
-    let passed = Outcome::Passed(format!(
+    let passed = RepairVerdict::Passed(format!(
         "{blocks} blocks, {files} files and {transactions} transactions are equal to those of {}, and newer WAL has overwritten \
          {overwritten} blocks ({} ms)",
         if leads { "the followers".into() } else { format!("node {}", addresses.leader) },

@@ -15,22 +15,22 @@ use crate::files::last_verification::Summary;
 const MAX_LISTED: usize = 1000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub enum Verdict {
+pub enum RelationVerdict {
     Different,
     NotCompared,
     Equal,
 }
 
-impl Verdict {
+impl RelationVerdict {
     pub fn name(self) -> &'static str {
         ["different", "not compared", "equal"][self as usize]
     }
 
-    pub fn of(summary: &Summary) -> Verdict {
+    pub fn of(summary: &Summary) -> RelationVerdict {
         match summary {
-            Summary { different: 1.., .. } => Verdict::Different,
-            Summary { not_compared: 1.., .. } => Verdict::NotCompared,
-            _ => Verdict::Equal,
+            Summary { different: 1.., .. } => RelationVerdict::Different,
+            Summary { not_compared: 1.., .. } => RelationVerdict::NotCompared,
+            _ => RelationVerdict::Equal,
         }
     }
 }
@@ -61,7 +61,7 @@ impl Kind {
 /// A statement about some elements on one node.
 #[derive(Clone, Debug, Serialize)]
 pub struct Finding {
-    pub verdict: Verdict,
+    pub verdict: RelationVerdict,
     /// `None` if the nodes disagree without a majority, or if the finding concerns all nodes.
     pub node: Option<NodeId>,
     pub kind: Kind,
@@ -80,7 +80,7 @@ pub struct Finding {
 
 impl Finding {
     pub(super) fn new(
-        verdict: Verdict,
+        verdict: RelationVerdict,
         node: Option<NodeId>,
         kind: Kind,
         detail: impl Into<String>,
@@ -131,11 +131,11 @@ impl Display for Finding {
 }
 
 /// The findings that are counted together: their verdict, node and kind, and [`Finding::needs_rebuild`].
-type Group = (Verdict, Option<NodeId>, Kind, bool);
+type Group = (RelationVerdict, Option<NodeId>, Kind, bool);
 
 #[derive(Debug, Default)]
 pub struct ComparisonReport {
-    listed: BTreeMap<Verdict, Vec<Finding>>,
+    listed: BTreeMap<RelationVerdict, Vec<Finding>>,
     /// The count and a hint.
     unlisted: BTreeMap<Group, (u64, String)>,
     /// The first of the worst differences of each node.
@@ -144,7 +144,7 @@ pub struct ComparisonReport {
 
 impl ComparisonReport {
     /// Counts the elements of an item without listing them.
-    pub(super) fn count(&mut self, verdict: Verdict, node: NodeId, item: Item) {
+    pub(super) fn count(&mut self, verdict: RelationVerdict, node: NodeId, item: Item) {
         self.unlisted.entry((verdict, Some(node), Kind::of(item.target), false)).or_default().0 +=
             u64::from(item.count);
     }
@@ -184,7 +184,7 @@ impl ComparisonReport {
         let findings = self.findings();
         let is_equal = |id: &NodeId| {
             let mut own = findings.iter().filter(|found| found.node.is_none_or(|node| node == *id));
-            covers_all_data && own.all(|found| found.verdict == Verdict::Equal)
+            covers_all_data && own.all(|found| found.verdict == RelationVerdict::Equal)
         };
         let equal = findings.iter().filter_map(|found| found.node).filter(is_equal).collect();
         Findings { began, suspects: self.suspects.clone(), equal }
@@ -193,7 +193,7 @@ impl ComparisonReport {
     /// All findings, the differences first.
     pub fn findings(&self) -> Vec<Finding> {
         let totals = self.unlisted.iter().map(|(&(verdict, node, kind, needs_rebuild), (count, hint))| {
-            let detail = if verdict == Verdict::Equal {
+            let detail = if verdict == RelationVerdict::Equal {
                 String::new()
             } else {
                 format!("these {}s are not listed individually", kind.name())
@@ -203,7 +203,8 @@ impl ComparisonReport {
         let mut all: Vec<Finding> = self.listed.values().flatten().cloned().chain(totals).collect();
         all.sort_by_key(|finding| (finding.verdict, finding.needs_rebuild));
         // A node that is wrong in one place can have the only intact copy of a disputed place, so no re-clone is advised.
-        let is_grave = |finding: &Finding| finding.verdict == Verdict::Different && !finding.needs_rebuild;
+        let is_grave =
+            |finding: &Finding| finding.verdict == RelationVerdict::Different && !finding.needs_rebuild;
         let tie = all.iter().find(|finding| is_grave(finding) && finding.node.is_none());
         if let Some(hint) = tie.map(|tie| tie.hint.clone()) {
             all.iter_mut()
@@ -220,12 +221,12 @@ impl ComparisonReport {
         };
         Summary {
             finished_at: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs()),
-            equal: total(Verdict::Equal),
-            different: total(Verdict::Different),
-            not_compared: total(Verdict::NotCompared),
+            equal: total(RelationVerdict::Equal),
+            different: total(RelationVerdict::Different),
+            not_compared: total(RelationVerdict::NotCompared),
             detail: findings
                 .first()
-                .filter(|first| first.verdict != Verdict::Equal)
+                .filter(|first| first.verdict != RelationVerdict::Equal)
                 .map(Finding::to_string)
                 .unwrap_or_default(),
         }

@@ -49,7 +49,7 @@ pub(super) fn kept(status: &Status) -> Vec<Kept> {
         return Vec::new();
     }
     let own = if is_synchronized { slots::failover() } else { slots::persistent_logical() };
-    let is_usable = |slot: &slots::Slot| !slot.lost && slot.restart.is_some_and(can_decode_from);
+    let is_usable = |slot: &slots::SlotState| !slot.lost && slot.restart.is_some_and(can_decode_from);
     if !recovery::in_progress() {
         let kept = |Logical { slot, .. }| Kept {
             lacking: false,
@@ -75,7 +75,7 @@ pub(super) fn kept(status: &Status) -> Vec<Kept> {
         .collect()
 }
 
-fn kept_as(name: &str, ready: bool, slot: Option<&slots::Slot>) -> Kept {
+fn kept_as(name: &str, ready: bool, slot: Option<&slots::SlotState>) -> Kept {
     Kept {
         name: name.to_owned(),
         ready,

@@ -11,7 +11,7 @@ use biha_io::record::{self, Class, Record};
 
 use crate::board::{self, Status};
 use crate::files::{paths, state_files};
-use crate::pg::slots::{self, Slot};
+use crate::pg::slots::{self, SlotState};
 use crate::pg::{control, recovery, wal_page, walsender, xlog};
 use crate::settings::keep_slots;
 use crate::wal::{DIR, history};
@@ -42,7 +42,7 @@ pub struct Kept {
 pub(super) fn kept(status: &Status) -> Vec<Kept> {
     let own = made_by_users();
     if !recovery::in_progress() {
-        let kept = |slot: Slot| Kept {
+        let kept = |slot: SlotState| Kept {
             ready: !slot.lost && slot.restart.is_none_or(can_stream_from),
             lacking: false,
             restart: slot.restart,
@@ -59,7 +59,7 @@ pub(super) fn kept(status: &Status) -> Vec<Kept> {
 }
 
 /// The state of the copy of this slot of the leader. `copies` names those of this node's `own` slots that are copies.
-fn copy_of(leaders: KeptSlot, own: &[Slot], copies: &BTreeSet<String>) -> Kept {
+fn copy_of(leaders: KeptSlot, own: &[SlotState], copies: &BTreeSet<String>) -> Kept {
     let slot = own.iter().find(|slot| slot.name == leaders.name);
     let copy = slot.filter(|slot| copies.contains(&slot.name));
     let needed = Some(leaders.restart_lsn).filter(|restart| restart.0 != 0);
@@ -95,7 +95,7 @@ fn has_files(names: impl Fn(&[HistoryEntry], Lsn, SegmentSize) -> Vec<String>) -
 }
 
 /// The physical slots on this server that are no member's, and stay until somebody drops them.
-pub fn made_by_users() -> Vec<Slot> {
+pub fn made_by_users() -> Vec<SlotState> {
     slots::persistent()
         .into_iter()
         .filter(|slot| !slot.name.starts_with(NodeId::SERVER_NAME_PREFIX))
@@ -105,7 +105,8 @@ pub fn made_by_users() -> Vec<Slot> {
 /// How far the members that receive WAL from this server have it on disk. Each streams through a slot with its name.
 pub fn flushed_by_members() -> BTreeMap<NodeId, Lsn> {
     let (slots, flushed) = (slots::list(), walsender::flushed());
-    let of_member = |slot: Slot| Some((NodeId::from_server_name(&slot.name)?, *flushed.get(&slot.user?)?));
+    let of_member =
+        |slot: SlotState| Some((NodeId::from_server_name(&slot.name)?, *flushed.get(&slot.user?)?));
     slots.into_iter().filter_map(of_member).collect()
 }
 
@@ -137,7 +138,10 @@ pub fn read_local() -> io::Result<BTreeSet<String>> {
 }
 
 /// Updates and returns the list of this node's local slots. `is_local` gets each slot's name, and whether the slot is listed.
-pub fn update_local(own: &[Slot], is_local: impl Fn(&str, bool) -> bool) -> io::Result<BTreeSet<String>> {
+pub fn update_local(
+    own: &[SlotState],
+    is_local: impl Fn(&str, bool) -> bool,
+) -> io::Result<BTreeSet<String>> {
     let before = read_local()?;
     let local = own
         .iter()

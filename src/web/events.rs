@@ -19,7 +19,7 @@ use super::last_verification;
 use super::shared::Shared;
 use super::snapshot::Snapshot;
 use crate::board;
-use crate::verify::report::Verdict;
+use crate::verify::report::RelationVerdict;
 
 /// The format's name for `Content-Type`.
 pub const TYPE: &str = "text/event-stream";
@@ -94,7 +94,7 @@ fn cluster(seen: &Snapshot) -> Value {
             biha_health::text::failover_estimate(estimate.after_crash, estimate.after_timeout, limit)
         }),
         "archive": archive(seen),
-        "verification": last_verification::get().map(|last| json!({ "result": Verdict::of(&last).name(), "at": last.finished_at * 1_000_000 })),
+        "verification": last_verification::get().map(|last| json!({ "result": RelationVerdict::of(&last).name(), "at": last.finished_at * 1_000_000 })),
         "node": status.node,
         "term": status.term,
         "leader": status.leader,

@@ -11,7 +11,7 @@ use super::last_verification;
 use super::snapshot::Snapshot;
 use crate::board::counts::{CHANGES, Distribution, KINDS, ROUND_TRIPS, STEP_TIMES, STEPS};
 use crate::board::verification::RepairCheck;
-use crate::verify::report::Verdict;
+use crate::verify::report::RelationVerdict;
 use crate::wal::rate;
 
 /// The format's name for `Content-Type`.
@@ -547,11 +547,11 @@ fn verification(page: &mut Page, seen: &Snapshot) {
         "gauge",
         "1 for the result of the last comparison of the nodes' data; 0 for all others.",
     );
-    for result in [Verdict::Equal, Verdict::Different, Verdict::NotCompared] {
+    for result in [RelationVerdict::Equal, RelationVerdict::Different, RelationVerdict::NotCompared] {
         page.value(
             name,
             &[("result", &result.name())],
-            u8::from(last.as_ref().map(Verdict::of) == Some(result)),
+            u8::from(last.as_ref().map(RelationVerdict::of) == Some(result)),
         );
     }
     page.gauge(

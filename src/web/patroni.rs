@@ -274,7 +274,7 @@ mod tests {
 
     use super::*;
     use crate::board::Status;
-    use crate::pg::slots::Slot;
+    use crate::pg::slots::SlotState;
     use crate::web::facts::Facts;
     use crate::web::patroni_metrics;
     use crate::web::snapshot::Details;
@@ -298,7 +298,7 @@ mod tests {
             members: (1..=3).map(member).collect(),
             ..Status::default()
         };
-        let slot = |id, user| Slot { name: NodeId(id).server_name(), user, restart: None, lost: false };
+        let slot = |id, user| SlotState { name: NodeId(id).server_name(), user, restart: None, lost: false };
         let mut seen = Snapshot {
             status: Some(status),
             at: 1_000_000_000,

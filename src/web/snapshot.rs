@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use biha_core::{EventRecord, Lsn, Millis, Mode, NodeId, NodeState, Standing, Verdict};
+use biha_core::{DurabilityVerdict, EventRecord, Lsn, Millis, Mode, NodeId, NodeState, Standing};
 use biha_health::backups::BackupState;
 use biha_health::{Code, Problem};
 
@@ -15,7 +15,7 @@ use crate::board::{self, MemberStatus, Status};
 use crate::health;
 use crate::pg::archiver;
 use crate::pg::overview::{self, Overview};
-use crate::pg::slots::{self, Slot};
+use crate::pg::slots::{self, SlotState};
 use crate::pg::{clock, status};
 use crate::settings::guc;
 use crate::wal::archive_status;
@@ -54,7 +54,7 @@ pub struct Snapshot {
 #[derive(Clone, Debug, Default)]
 pub struct Details {
     /// The server's replication slots.
-    pub slots: Vec<Slot>,
+    pub slots: Vec<SlotState>,
     /// Those of backup servers and other consumers that are no members.
     pub kept_slots: Vec<Kept>,
     /// Bytes of WAL a second, lately.
@@ -69,7 +69,7 @@ pub struct Details {
     /// The verification of this node's last repair.
     pub repair_check: RepairCheck,
     pub problems: Vec<Problem>,
-    pub durability: Option<Verdict>,
+    pub durability: Option<DurabilityVerdict>,
     /// How long sessions have waited because of `max_replay_lag`.
     pub throttled_ms: Millis,
 }

@@ -39,7 +39,7 @@ pub struct Durability {
 
 /// How durable commits are now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verdict {
+pub struct DurabilityVerdict {
     /// The level that was chosen.
     pub level: Level,
     /// What commits do while that level cannot be had.
@@ -189,7 +189,7 @@ impl ClusterConfig {
     }
 
     /// How durable commits are now.
-    pub fn durability(&self) -> Verdict {
+    pub fn durability(&self) -> DurabilityVerdict {
         let (level, when_unavailable) = (self.settings.durability.level, self.settings.when_unavailable());
         let (lossless, why) = self.lossless();
         let has_sites = self.has_other_site();
@@ -230,7 +230,7 @@ impl ClusterConfig {
             true => format!("durability {} is not in force: {why}", level.name()),
             false => format!("durability {}: {why}", in_force.name()),
         };
-        Verdict { level, when_unavailable, in_force, text }
+        DurabilityVerdict { level, when_unavailable, in_force, text }
     }
 }
 

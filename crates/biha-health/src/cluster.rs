@@ -114,7 +114,7 @@ pub struct Cluster {
     pub sites: Awaited,
     /// The bound on asynchronous loss with its unit, and whether that bound is in force.
     pub max_loss: Option<(String, bool)>,
-    pub durability: Option<biha_core::Verdict>,
+    pub durability: Option<biha_core::DurabilityVerdict>,
     pub error: Option<OwnError>,
     pub awaited_wal: Option<AwaitedWal>,
     pub rotation: Option<Rotation>,

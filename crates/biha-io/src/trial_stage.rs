@@ -74,7 +74,7 @@ impl TrialStage {
 impl Drop for TrialStage {
     fn drop(&mut self) {
         // This removes links, and not what they lead to.
-        let _ = fs::remove_dir_all(&self.0);
+        let _ = crate::files::remove_tree(&self.0);
     }
 }
 

@@ -15,7 +15,7 @@ use crate::datadir::{Content, Control, DataDir, State, UNFINISHED};
 use crate::files;
 use crate::hint::{self, Placeholder, bihactl};
 use crate::local_server::{LocalServer, service};
-use crate::outcome::{Advice, refused};
+use crate::outcome::refused;
 use crate::plan::NodeSpec;
 use crate::settings::ServerSettings;
 use crate::tools::{Tools, VERSIONS};

@@ -71,7 +71,7 @@ pub enum Command {
     #[command(about = "Acknowledge incidents and intended refusals")]
     Acknowledge(acknowledge::Acknowledge),
     #[command(about = "Write an archive for a bug report, without secrets")]
-    Report(bug_report::Report),
+    Report(bug_report::BugReport),
     #[command(about = "Make another node the leader")]
     Switchover(switchover::Switchover),
     #[command(about = "Rehearse a switchover to every node, and report the downtime")]

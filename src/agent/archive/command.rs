@@ -16,7 +16,7 @@ const KILL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How a [`Fetch`] has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum FetchResult {
     Fetched,
     /// The command has exited with this status. The archive lacks the file, or cannot be reached.
     Failed(i32),
@@ -50,7 +50,7 @@ impl Fetch {
 
     /// `None` as long as the command runs. A killed command may remain for a while, if it waits for a file system that does
     /// not answer.
-    pub fn poll(&mut self) -> Option<Outcome> {
+    pub fn poll(&mut self) -> Option<FetchResult> {
         let ended = match self.command.try_wait() {
             Ok(None) => {
                 if Instant::now() > self.deadline && !std::mem::replace(&mut self.killed, true) {
@@ -63,9 +63,9 @@ impl Fetch {
         // WAL-G leaves a process behind that prefetches the next segments, which nobody will ask for.
         signal::kill_group(self.command.id());
         Some(match ended {
-            Some(status) if status.success() && self.path.exists() => Outcome::Fetched,
-            _ if self.killed => Outcome::TimedOut,
-            ended => ended.and_then(|status| status.code()).map_or(Outcome::Killed, Outcome::Failed),
+            Some(status) if status.success() && self.path.exists() => FetchResult::Fetched,
+            _ if self.killed => FetchResult::TimedOut,
+            ended => ended.and_then(|status| status.code()).map_or(FetchResult::Killed, FetchResult::Failed),
         })
     }
 }

@@ -14,8 +14,8 @@ use biha_health::backups::BackupChange;
 use biha_health::backups::Lost;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
-use super::verification::{Verdict, Verification};
-use crate::agent::owed_wal::Outcome;
+use super::verification::{ArchivedCopy, Verification};
+use crate::agent::owed_wal::DownloadResult;
 use crate::board::backups;
 use crate::files::paths::ARCHIVE_GAP_SEARCH;
 use crate::pg::report::ToPostgres;
@@ -67,7 +67,7 @@ pub struct Gaps {
     missing: BTreeMap<u64, (String, Members)>,
     search: Option<Verification>,
     /// The last segment that was not found in the archive. The search stops there.
-    not_found: Option<(String, Verdict)>,
+    not_found: Option<(String, ArchivedCopy)>,
     since: Instant,
     is_reported: bool,
 }
@@ -94,7 +94,7 @@ impl Gaps {
         self.missing.remove(&number);
     }
 
-    pub fn note_fetch(&mut self, outcome: &Outcome) {
+    pub fn note_fetch(&mut self, outcome: &DownloadResult) {
         for (number, (_, members)) in &mut self.missing {
             if outcome.nowhere.contains(number) {
                 *members = Members::LackIt;
@@ -118,7 +118,7 @@ impl Gaps {
     }
 
     /// Returns the verdict once the archive has not supplied the first missing segment.
-    fn search_archive(&mut self) -> io::Result<Option<Verdict>> {
+    fn search_archive(&mut self) -> io::Result<Option<ArchivedCopy>> {
         while let Some((_, (name, _))) = self.missing.first_key_value() {
             if let Some((_, verdict)) = self.not_found.as_ref().filter(|(searched, _)| searched == name) {
                 return Ok(Some(*verdict));
@@ -130,7 +130,7 @@ impl Gaps {
                     self.search = Some(search);
                     return Ok(None);
                 }
-                Some(Verdict::Archived) => {
+                Some(ArchivedCopy::Archived) => {
                     log!(
                         "restore_command shows that the archive has \"{name}\", which this node has removed"
                     );
@@ -144,7 +144,7 @@ impl Gaps {
     }
 
     /// Takes the step of the first segment, together with the next segments that have the same step.
-    fn decide(&mut self, verdict: Verdict) {
+    fn decide(&mut self, verdict: ArchivedCopy) {
         let (record, limit) = (backups::record(), kept::limit(xlog::inserted()));
         let mut steps = self.missing.iter().map(|(number, (name, members))| {
             let (is_accepted, is_beyond_limit) =
@@ -174,12 +174,14 @@ fn exists(name: &str) -> bool {
     Path::new(wal::DIR).join(name).exists()
 }
 
-fn report_gap(first: String, last: String, verdict: Verdict, is_final: bool) {
+fn report_gap(first: String, last: String, verdict: ArchivedCopy, is_final: bool) {
     let text = format!(
         "the archive may have a gap: the WAL files \"{first}\" to \"{last}\" are not known to be archived"
     );
     let search = match verdict {
-        Verdict::NoRestoreCommand => "The archive cannot be searched because restore_command is not set.",
+        ArchivedCopy::NoRestoreCommand => {
+            "The archive cannot be searched because restore_command is not set."
+        }
         _ => "restore_command could not fetch the first file.",
     };
     Diagnostic::new(text).detail(format!("No leader has reported the files as archived, and no available node has them. {search}")).hint(match is_final {

@@ -41,7 +41,7 @@ use self::placeholders::Placeholders;
 use self::progress::{Progress, ProgressFile};
 use self::refusals::Refusals;
 use self::timelines::ArchivedTimelines;
-use super::owed_wal::Outcome;
+use super::owed_wal::DownloadResult;
 use crate::board::leader_wal::{Told, told};
 use crate::board::{self, Status};
 use crate::files::paths;
@@ -198,7 +198,7 @@ impl Archive {
         }
     }
 
-    pub fn note_fetch(&mut self, outcome: &Outcome) {
+    pub fn note_fetch(&mut self, outcome: &DownloadResult) {
         if let Some(Leadership { inheritance: Some(inheritance), .. }) = &mut self.leads {
             inheritance.gaps.note_fetch(outcome);
         }

@@ -15,7 +15,7 @@ use biha_core::wal::timeline_of_file;
 use biha_core::{Diagnostic, Timeline};
 use pgrx::{PgLogLevel, PgSqlErrorCode, log};
 
-use super::verification::{Verdict, Verification};
+use super::verification::{ArchivedCopy, Verification};
 use crate::files::paths::ARCHIVE_VERIFICATION;
 use crate::pg::archiver::{self, Work};
 use crate::pg::report::ToPostgres;
@@ -35,7 +35,7 @@ struct Refused {
     /// Whether the archive's copy has been looked for since then.
     verified: bool,
     /// The verdict that was last logged.
-    reported: Option<Verdict>,
+    reported: Option<ArchivedCopy>,
 }
 
 /// The refused files of one leadership.
@@ -118,7 +118,7 @@ impl Refusals {
         self.verification = None;
         let Some(file) = self.refused.get_mut(&name) else { return Ok(()) };
         let verdict = verdict?;
-        if verdict == Verdict::Archived {
+        if verdict == ArchivedCopy::Archived {
             archive_status::note_archived(&name)?;
         }
         if file.reported.replace(verdict) != Some(verdict) {
@@ -165,20 +165,20 @@ impl Failures {
     }
 }
 
-fn report(name: &str, verdict: Verdict) {
+fn report(name: &str, verdict: ArchivedCopy) {
     let (reason, hint) = match verdict {
-        Verdict::Archived => {
+        ArchivedCopy::Archived => {
             return log!("the archive refuses \"{name}\", and restore_command shows that it has the file");
         }
-        Verdict::Different => (
+        ArchivedCopy::Different => (
             "The archive has a file of this name with different contents.",
             "If the archived file is incomplete or belongs to another server, move it out of the archive.".to_owned(),
         ),
-        Verdict::NotFetched => (
+        ArchivedCopy::NotFetched => (
             "restore_command could not fetch the file from the archive.",
             "Fix the cause of the failure of archive_command. If the archive has the file, check restore_command.".to_owned(),
         ),
-        Verdict::NoRestoreCommand => (
+        ArchivedCopy::NoRestoreCommand => (
             "The former leader may have archived the file, but that cannot be verified because restore_command is not set.",
             format!(
                 "Fix the cause of the failure of archive_command. If the archive has the file, set restore_command in \

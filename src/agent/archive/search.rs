@@ -6,7 +6,7 @@ use std::time::Duration;
 use biha_io::archive_inquiry::{Answer, Inquiry, Reply};
 use biha_io::secret_text::SecretText;
 
-use super::command::{Fetch, Outcome};
+use super::command::{Fetch, FetchResult};
 use crate::files;
 
 /// How long `restore_command` may take for one file.
@@ -35,9 +35,9 @@ impl Search {
         if let Some(fetch) = &mut self.fetch {
             let answer = match fetch.poll() {
                 None => return Ok(None),
-                Some(Outcome::Fetched) => self.inquiry.advance(Reply::File),
-                Some(Outcome::Failed(status)) => self.inquiry.advance(Reply::Status(status)),
-                Some(Outcome::Killed | Outcome::TimedOut) => Some(Answer::Failed),
+                Some(FetchResult::Fetched) => self.inquiry.advance(Reply::File),
+                Some(FetchResult::Failed(status)) => self.inquiry.advance(Reply::Status(status)),
+                Some(FetchResult::Killed | FetchResult::TimedOut) => Some(Answer::Failed),
             };
             if answer.is_some() {
                 return Ok(answer);

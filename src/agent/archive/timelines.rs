@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use biha_core::{Diagnostic, Timeline};
 use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 
-use super::command::{Fetch, Outcome};
+use super::command::{Fetch, FetchResult};
 use crate::board::{self, Status};
 use crate::files::paths;
 use crate::pg::report::ToPostgres;
@@ -39,14 +39,14 @@ impl ArchivedTimelines {
             let Some(outcome) = fetch.poll() else { return };
             let timeline = *timeline;
             self.question = None;
-            if outcome == Outcome::TimedOut && !std::mem::replace(&mut self.warned, true) {
+            if outcome == FetchResult::TimedOut && !std::mem::replace(&mut self.warned, true) {
                 warning!(
                     "restore_command was terminated because it ran for more than {} s: it is not known whether the archive has \
                      timeline {timeline}",
                     COMMAND_TIMEOUT.as_secs()
                 );
             }
-            if outcome == Outcome::Fetched {
+            if outcome == FetchResult::Fetched {
                 board::agent().archived_timeline.fetch_max(timeline, Ordering::SeqCst);
                 AGENT.log(&format!("the archive has timeline {timeline}"));
                 report_if_foreign(timeline);

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use biha_io::secret_text::SecretText;
 
-use super::command::{Fetch, Outcome};
+use super::command::{Fetch, FetchResult};
 use super::search::TIMEOUT;
 use crate::files::{self, paths};
 use crate::pg::recovery;
@@ -17,7 +17,7 @@ const CHUNK: u64 = 1 << 20;
 
 /// What is known of the archive's copy of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ArchivedCopy {
     Archived,
     Different,
     NotFetched,
@@ -44,11 +44,13 @@ impl Verification {
     }
 
     /// `None` as long as the command runs.
-    pub fn poll(&mut self) -> Option<io::Result<Verdict>> {
-        let Some(fetch) = &mut self.fetch else { return Some(Ok(Verdict::NoRestoreCommand)) };
+    pub fn poll(&mut self) -> Option<io::Result<ArchivedCopy>> {
+        let Some(fetch) = &mut self.fetch else { return Some(Ok(ArchivedCopy::NoRestoreCommand)) };
         Some(match fetch.poll()? {
-            Outcome::Fetched => compare(wal::DIR.as_ref(), self.directory.as_ref(), &self.name),
-            Outcome::Failed(_) | Outcome::Killed | Outcome::TimedOut => Ok(Verdict::NotFetched),
+            FetchResult::Fetched => compare(wal::DIR.as_ref(), self.directory.as_ref(), &self.name),
+            FetchResult::Failed(_) | FetchResult::Killed | FetchResult::TimedOut => {
+                Ok(ArchivedCopy::NotFetched)
+            }
         })
     }
 }
@@ -62,7 +64,7 @@ impl Drop for Verification {
     }
 }
 
-fn compare(wal: &Path, fetched: &Path, name: &str) -> io::Result<Verdict> {
+fn compare(wal: &Path, fetched: &Path, name: &str) -> io::Result<ArchivedCopy> {
     let own = wal.join(name);
     // Two leaders can write different files of these kinds under one name, and either file will do. A placeholder only has
     // to exist, and the WAL of a partial segment is repeated in the first segment of the next timeline. A file that this node
@@ -73,7 +75,7 @@ fn compare(wal: &Path, fetched: &Path, name: &str) -> io::Result<Verdict> {
     let archived = fetched.join(name);
     let is_archived =
         any_will_do || has_same_content(&own, &archived)? || has_same_history(&own, &archived, name)?;
-    Ok(if is_archived { Verdict::Archived } else { Verdict::Different })
+    Ok(if is_archived { ArchivedCopy::Archived } else { ArchivedCopy::Different })
 }
 
 /// A history file that was derived from a descendant's file may have other blank lines and reasons than the original.
@@ -106,7 +108,7 @@ fn has_same_content(one: &Path, other: &Path) -> io::Result<bool> {
 mod tests {
     use super::*;
 
-    fn verdict(name: &str, own: &[u8], archived: &[u8]) -> Verdict {
+    fn verdict(name: &str, own: &[u8], archived: &[u8]) -> ArchivedCopy {
         let (wal, fetched) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         fs::write(wal.path().join(name), own).unwrap();
         fs::write(fetched.path().join(name), archived).unwrap();
@@ -116,16 +118,19 @@ mod tests {
     #[test]
     fn a_segment_must_be_equal_to_its_last_byte() {
         let (name, own) = ("000000010000000000000002", vec![7; 2 << 20]);
-        assert_eq!(verdict(name, &own, &own), Verdict::Archived);
-        assert_eq!(verdict(name, &own, &own[..1 << 20]), Verdict::Different);
-        assert_eq!(verdict(name, &own, &[&own[1..], &[8]].concat()), Verdict::Different);
+        assert_eq!(verdict(name, &own, &own), ArchivedCopy::Archived);
+        assert_eq!(verdict(name, &own, &own[..1 << 20]), ArchivedCopy::Different);
+        assert_eq!(verdict(name, &own, &[&own[1..], &[8]].concat()), ArchivedCopy::Different);
     }
 
     #[test]
     fn only_a_placeholder_may_have_another_history_than_the_archived_file() {
         let other = b"1\t0/3000000\tno recovery target specified\n";
-        assert_eq!(verdict("00000002.history", history::NOBODY_LED.as_bytes(), other), Verdict::Archived);
-        assert_eq!(verdict("00000002.history", b"1\t0/4000000\treason\n", other), Verdict::Different);
-        assert_eq!(verdict("00000002.history", b"\n1\t0/3000000\treason\n", other), Verdict::Archived);
+        assert_eq!(
+            verdict("00000002.history", history::NOBODY_LED.as_bytes(), other),
+            ArchivedCopy::Archived
+        );
+        assert_eq!(verdict("00000002.history", b"1\t0/4000000\treason\n", other), ArchivedCopy::Different);
+        assert_eq!(verdict("00000002.history", b"\n1\t0/3000000\treason\n", other), ArchivedCopy::Archived);
     }
 }

@@ -51,7 +51,7 @@ pub struct Fetch {
 }
 
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub struct DownloadResult {
     pub fetched: Vec<String>,
     /// The segments of which every member has said that it has no valid file.
     pub nowhere: BTreeSet<u64>,
@@ -63,8 +63,8 @@ pub struct Outcome {
 }
 
 impl Fetch {
-    pub fn run(&self, install: Install<'_>) -> Outcome {
-        let (mut outcome, mut listings) = (Outcome::default(), Vec::new());
+    pub fn run(&self, install: Install<'_>) -> DownloadResult {
+        let (mut outcome, mut listings) = (DownloadResult::default(), Vec::new());
         if self.may_give_up_replaced_data {
             let needed = (RESERVED_SEGMENTS + 1) * self.size.bytes();
             if let Err(error) =

@@ -16,7 +16,7 @@ use biha_core::wal::timeline_of_file;
 use biha_core::{Lsn, Mode, NodeId};
 use pgrx::{log, warning};
 
-pub use self::fetch::Outcome;
+pub use self::fetch::DownloadResult;
 use self::fetch::{Fetch, Source, Wanted};
 use super::archive::Archive;
 use crate::board::Status;
@@ -39,7 +39,7 @@ pub struct OwedWal {
 }
 
 struct Running {
-    thread: worker::ThreadJob<Outcome>,
+    thread: worker::ThreadJob<DownloadResult>,
     downloaded: Receiver<Wanted>,
     installed: Sender<io::Result<bool>>,
 }
@@ -59,7 +59,7 @@ impl OwedWal {
         status: &Status,
         unarchived: Option<Lsn>,
         gaps: &BTreeSet<u64>,
-    ) -> Option<Outcome> {
+    ) -> Option<DownloadResult> {
         if self.running.is_none() {
             match plan(status, unarchived, gaps).filter(|_| !fault::is_injected("hold-wal-fetch")) {
                 Some(fetch) => self.start_if_due(fetch),

@@ -22,7 +22,7 @@ use biha_core::Diagnostic;
 use pgrx::{PgXactCallbackEvent, register_xact_callback, warning};
 
 use super::trial_start;
-use crate::board::parameters::{self as board, Outcome};
+use crate::board::parameters::{self as board, ParameterWorkerEnd};
 use crate::files::cluster_rules::{self, Update};
 use crate::files::{cluster_conf, paths};
 use crate::pg::intercept::redo::Message;
@@ -150,16 +150,20 @@ impl Scheduler {
     }
 
     /// A worker that has raised an ERROR leaves no outcome.
-    fn schedule(&mut self, outcome: Option<Outcome>) {
-        self.is_used = outcome.map_or(self.is_used, |outcome| outcome != Outcome::Unused);
-        self.checks_at_reload = matches!(outcome, Some(Outcome::Applied | Outcome::Refused));
+    fn schedule(&mut self, outcome: Option<ParameterWorkerEnd>) {
+        self.is_used = outcome.map_or(self.is_used, |outcome| outcome != ParameterWorkerEnd::Unused);
+        self.checks_at_reload =
+            matches!(outcome, Some(ParameterWorkerEnd::Applied | ParameterWorkerEnd::Refused));
         let pause = match outcome {
-            Some(Outcome::Applied | Outcome::Unloaded | Outcome::Unused) => CHECK_INTERVAL,
-            Some(Outcome::Refused) => TRIAL_INTERVAL,
-            Some(Outcome::Uncommitted) => COMMIT_POLL_INTERVAL,
-            Some(Outcome::Behind) | None => Task::Parameters.shortest_pause(),
+            Some(ParameterWorkerEnd::Applied | ParameterWorkerEnd::Unloaded | ParameterWorkerEnd::Unused) => {
+                CHECK_INTERVAL
+            }
+            Some(ParameterWorkerEnd::Refused) => TRIAL_INTERVAL,
+            Some(ParameterWorkerEnd::Uncommitted) => COMMIT_POLL_INTERVAL,
+            Some(ParameterWorkerEnd::Behind) | None => Task::Parameters.shortest_pause(),
         };
-        self.is_periodic = !matches!(outcome, Some(Outcome::Uncommitted | Outcome::Behind) | None);
+        self.is_periodic =
+            !matches!(outcome, Some(ParameterWorkerEnd::Uncommitted | ParameterWorkerEnd::Behind) | None);
         self.due = self.is_used.then(|| Instant::now() + pause);
     }
 }

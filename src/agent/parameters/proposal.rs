@@ -34,7 +34,7 @@ const SINCE_LARGE_PARAMETERS: &str = "biha.replaced_data_bytes";
 
 /// What a member has answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ProposalAnswer {
     Accepts,
     Refuses(String),
     /// It has failed the service test with the parameters in force.
@@ -69,25 +69,28 @@ pub fn own() -> Option<Parameters> {
 }
 
 /// Has all members with data make trial starts, this leader first. The caller holds the table's lock.
-pub fn try_on_all(config: &ClusterConfig, parameters: &Parameters) -> io::Result<Vec<(NodeId, Verdict)>> {
+pub fn try_on_all(
+    config: &ClusterConfig,
+    parameters: &Parameters,
+) -> io::Result<Vec<(NodeId, ProposalAnswer)>> {
     let own = guc::node_id();
     if let Err(reason) = try_start(parameters) {
-        return Ok(vec![(own, Verdict::Refuses(reason.to_string()))]);
+        return Ok(vec![(own, ProposalAnswer::Refuses(reason.to_string()))]);
     }
     publish(parameters)?;
     let others = config.members.iter().filter(|(id, member)| **id != own && member.mode == Mode::Regular);
     let (mut verdicts, mut supporting) = (Vec::new(), Vec::new());
     let (setting, refusal) = if parameters.to_json().len() > SMALL_SIZE {
-        (SINCE_LARGE_PARAMETERS, Verdict::TooLarge)
+        (SINCE_LARGE_PARAMETERS, ProposalAnswer::TooLarge)
     } else {
-        (SINCE_PARAMETERS, Verdict::TooOld)
+        (SINCE_PARAMETERS, ProposalAnswer::TooOld)
     };
     let is_supported = format!("SELECT pg_catalog.pg_settings_get_flags('{setting}') IS NOT NULL");
     for (id, answer) in ask(others.map(|(id, _)| *id), &is_supported, QUERY_TIMEOUT) {
         match answer {
             Ok(answer) if answer == "t" => supporting.push(id),
             Ok(_) => verdicts.push((id, refusal.clone())),
-            Err(error) => verdicts.push((id, Verdict::NoAnswer(error))),
+            Err(error) => verdicts.push((id, ProposalAnswer::NoAnswer(error))),
         }
     }
     // New rules go to one follower at a time, and to no further node after a refusal.
@@ -97,17 +100,19 @@ pub fn try_on_all(config: &ClusterConfig, parameters: &Parameters) -> io::Result
         groups.flat_map(|ids| ask(ids.iter().copied(), "SELECT biha.check_parameters()", TRIAL_TIMEOUT))
     {
         let verdict = match answer {
-            Ok(reason) if reason.is_empty() => Verdict::Accepts,
+            Ok(reason) if reason.is_empty() => ProposalAnswer::Accepts,
             Ok(reason) => {
-                verdicts.push((id, Verdict::Refuses(reason)));
+                verdicts.push((id, ProposalAnswer::Refuses(reason)));
                 return Ok(verdicts);
             }
-            Err(error) => Verdict::NoAnswer(error),
+            Err(error) => ProposalAnswer::NoAnswer(error),
         };
         verdicts.push((id, verdict));
     }
     verdicts.extend(
-        try_member_logins(config, parameters).err().map(|why| (own, Verdict::Refuses(why.to_string()))),
+        try_member_logins(config, parameters)
+            .err()
+            .map(|why| (own, ProposalAnswer::Refuses(why.to_string()))),
     );
     Ok(verdicts)
 }
@@ -118,16 +123,16 @@ pub fn try_on_all(config: &ClusterConfig, parameters: &Parameters) -> io::Result
 pub fn try_in_force(
     followers: impl Iterator<Item = NodeId>,
     parameters: &Parameters,
-) -> Option<(NodeId, Verdict)> {
+) -> Option<(NodeId, ProposalAnswer)> {
     for id in followers {
         if let Some((_, Ok(reason))) =
             ask([id].into_iter(), "SELECT biha.try_parameters()", TRIAL_TIMEOUT).pop()
         {
-            return (!reason.is_empty()).then_some((id, Verdict::IsHarmed(reason)));
+            return (!reason.is_empty()).then_some((id, ProposalAnswer::IsHarmed(reason)));
         }
     }
     match value_trial::try_proposal(parameters) {
-        Err(Failure::Harmful(reason)) => Some((guc::node_id(), Verdict::IsHarmed(reason))),
+        Err(Failure::Harmful(reason)) => Some((guc::node_id(), ProposalAnswer::IsHarmed(reason))),
         // Each node tries the values again when it applies them.
         _ => None,
     }

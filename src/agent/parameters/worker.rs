@@ -14,7 +14,7 @@ use super::table::{self, Version};
 use super::trial_lock::Lock;
 use super::value_trial::{self, Failure};
 use super::{own_role, restart_trial, try_start, withdrawal};
-use crate::board::parameters::{self as board, Outcome};
+use crate::board::parameters::{self as board, ParameterWorkerEnd};
 use crate::files::cluster_rules::{self, Update};
 use crate::files::probation::Probation;
 use crate::files::{cluster_conf, paths};
@@ -43,7 +43,7 @@ pub fn main() {
             if withdrawal::due(&newest).is_some() && !store_rollback(withdrawal::store) {
                 return;
             }
-            board::report(if is_uncommitted { Outcome::Uncommitted } else { outcome });
+            board::report(if is_uncommitted { ParameterWorkerEnd::Uncommitted } else { outcome });
         }
         // Without an outcome the agent starts the next worker soon, until a leader has stored the rollback.
         Ok((_, Some(earlier))) => {
@@ -62,22 +62,22 @@ fn store_rollback(store: fn() -> spi::Result<()>) -> bool {
             .is_ok()
 }
 
-fn update(version: &Version, has_replayed_all: bool) -> Outcome {
+fn update(version: &Version, has_replayed_all: bool) -> ParameterWorkerEnd {
     // After a crash a standby opens before it has replayed all that it had replayed earlier. Otherwise a lower number means
     // that a failover has lost the change.
     if version.number < guc::PARAMETERS_VERSION.get() && !has_replayed_all {
-        return Outcome::Behind;
+        return ParameterWorkerEnd::Behind;
     }
     let is_unused = version.number == 0 && !Path::new(paths::CLUSTER_CONF).exists();
-    let outcome = match if is_unused { Ok(Outcome::Unused) } else { apply(version) } {
-        Ok(Outcome::Uncommitted) => return Outcome::Uncommitted,
+    let outcome = match if is_unused { Ok(ParameterWorkerEnd::Unused) } else { apply(version) } {
+        Ok(ParameterWorkerEnd::Uncommitted) => return ParameterWorkerEnd::Uncommitted,
         Ok(outcome) => outcome,
         Err(refusal) => {
             report(&refusal);
             if let Err(error) = keep_previous(version.number) {
                 log!("could not apply the previous cluster parameters for this role: {error}");
             }
-            return Outcome::Refused;
+            return ParameterWorkerEnd::Refused;
         }
     };
     if let Err(error) = Refusal::remove() {
@@ -86,13 +86,15 @@ fn update(version: &Version, has_replayed_all: bool) -> Outcome {
     outcome
 }
 
-fn apply(version: &Version) -> Result<Outcome, Refusal> {
+fn apply(version: &Version) -> Result<ParameterWorkerEnd, Refusal> {
     let refusal =
         |reason: Diagnostic| Refusal { version: version.number, reason: reason.into(), harmful: None };
     let parameters = version.parameters.as_ref().map_err(|reason| refusal(Diagnostic::of(reason)))?;
     // The row may have been inserted without biha's functions.
     parameters.check().map_err(|invalid| refusal(invalid.message.into()))?;
-    let Some(lock) = Lock::acquire(LOCK_TIMEOUT).map_err(refusal)? else { return Ok(Outcome::Uncommitted) };
+    let Some(lock) = Lock::acquire(LOCK_TIMEOUT).map_err(refusal)? else {
+        return Ok(ParameterWorkerEnd::Uncommitted);
+    };
     let (retries, harmful) =
         (board::take_retry_request(), Some(crc32c::crc32c(parameters.to_json().as_bytes())));
     restart_trial::conclude(retries).map_err(|error| refusal(Diagnostic::of(error)))?;
@@ -104,23 +106,23 @@ fn apply(version: &Version) -> Result<Outcome, Refusal> {
 
     let text = text_of(version.number, parameters, own_role());
     let is_tried = switch_role(version.number, parameters).map_err(refusal)?;
-    let mut outcome = Outcome::Applied;
+    let mut outcome = ParameterWorkerEnd::Applied;
     if !is_tried || !cluster_rules::updates(parameters).map_err(refusal)?.is_empty() {
         try_start(parameters).map_err(refusal)?;
         match value_trial::adopt(&lock, &text) {
             Ok(()) => install_version(version.number, parameters, &text).map_err(refusal)?,
             Err(Failure::Harmful(reason)) if undo_everywhere(version.number, &reason) => {
-                return Ok(Outcome::Uncommitted);
+                return Ok(ParameterWorkerEnd::Uncommitted);
             }
             Err(Failure::Harmful(reason)) => {
                 return Err(Refusal { harmful, ..refusal(failure!("with these parameters {reason}")) });
             }
-            Err(Failure::Interrupted(_)) => return Ok(Outcome::Uncommitted),
+            Err(Failure::Interrupted(_)) => return Ok(ParameterWorkerEnd::Uncommitted),
             Err(Failure::NotTried(reason)) => return Err(refusal(reason.into())),
         }
     } else if version.number != guc::PARAMETERS_VERSION.get() {
         xlog::signal_postmaster(libc::SIGHUP);
-        outcome = Outcome::Unloaded;
+        outcome = ParameterWorkerEnd::Unloaded;
     }
     match restart_trial::failed(&cluster_conf::text(0, &parameters.all))
         .as_ref()

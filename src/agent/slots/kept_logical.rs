@@ -22,7 +22,7 @@ use pgrx::{PgLogLevel, PgSqlErrorCode, warning};
 use crate::board::{self, Status};
 use crate::files::state_files;
 use crate::pg::report::ToPostgres;
-use crate::pg::slots::{self, Logical, Slot};
+use crate::pg::slots::{self, Logical, SlotState};
 use crate::pg::{compat, recovery, status, wait, walreceiver, xlog};
 use crate::settings::log_level::AGENT;
 use crate::settings::{guc, keep_slots};
@@ -91,8 +91,9 @@ impl KeptLogicalSlots {
         } else {
             files::read_good()?.into_keys().collect()
         };
-        let is_unused_copy = |slot: &&Slot| slot.user.is_none() && !slot.lost && copies.contains(&slot.name);
-        for Slot { name, .. } in slots::logical().iter().filter(is_unused_copy) {
+        let is_unused_copy =
+            |slot: &&SlotState| slot.user.is_none() && !slot.lost && copies.contains(&slot.name);
+        for SlotState { name, .. } in slots::logical().iter().filter(is_unused_copy) {
             let dropped = slots::drop(name);
             if dropped.is_ok() {
                 AGENT.log(&format!("dropped the copy of logical replication slot \"{name}\": this node streams from a follower"));
@@ -263,7 +264,7 @@ enum Step<'a> {
     /// The slot was dropped on the leader, or the copy has lost WAL or rows.
     Drop(&'a str),
     /// The slot was good under a former leader, and this one has none.
-    End(&'a Slot),
+    End(&'a SlotState),
 }
 
 impl<'a> Step<'a> {
@@ -426,9 +427,9 @@ fn drop_overtaken(end: Position) -> bool {
     }
 }
 
-fn find_overtaken(end: Position) -> Result<Vec<Slot>, Diagnostic> {
+fn find_overtaken(end: Position) -> Result<Vec<SlotState>, Diagnostic> {
     let good = files::read_good().map_err(Diagnostic::of)?;
-    let is_copy_in_the_making = |slot: &Slot| good.get(&slot.name) == Some(&0);
+    let is_copy_in_the_making = |slot: &SlotState| good.get(&slot.name) == Some(&0);
     let mut overtaken: Vec<_> = slots::logical().into_iter().filter(is_copy_in_the_making).collect();
     let suspects: Vec<_> =
         slots::of_a_primary().into_iter().filter(|slot| !is_copy_in_the_making(slot)).collect();
@@ -487,7 +488,7 @@ fn is_overtaken(
 }
 
 /// Drops the slot unless it is in use. Returns whether it is gone.
-fn drop_logical(slot: &Slot) -> bool {
+fn drop_logical(slot: &SlotState) -> bool {
     if slot.user.is_some() {
         return false;
     }
@@ -533,7 +534,7 @@ mod tests {
     }
 
     fn copy(restart: u64, catalog_xmin: u32) -> Logical {
-        let slot = Slot { name: "cdc".to_owned(), user: None, restart: Some(Lsn(restart)), lost: false };
+        let slot = SlotState { name: "cdc".to_owned(), user: None, restart: Some(Lsn(restart)), lost: false };
         Logical { slot, decoding: LogicalSlot { has_state: false, ..leaders(restart, catalog_xmin) } }
     }
 

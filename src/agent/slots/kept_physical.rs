@@ -17,7 +17,7 @@ use super::members::release_rows;
 use crate::board::{self, Status};
 use crate::files::slot_directory;
 use crate::pg::report::ToPostgres;
-use crate::pg::slots::{self, Slot};
+use crate::pg::slots::{self, SlotState};
 use crate::pg::{recovery, wal_page, xlog};
 use crate::settings::log_level::AGENT;
 use crate::settings::{guc, keep_slots};
@@ -67,7 +67,8 @@ impl KeptPhysicalSlots {
         own.retain(|slot| !local.contains(&slot.name));
         let copies = own.iter().map(|slot| &slot.name).filter(|name| keep_slots::names(name));
         self.set_copies(copies.cloned().collect())?;
-        let kept = |slot: Slot| KeptSlot { name: slot.name, restart_lsn: slot.restart.unwrap_or(Lsn(0)) };
+        let kept =
+            |slot: SlotState| KeptSlot { name: slot.name, restart_lsn: slot.restart.unwrap_or(Lsn(0)) };
         Ok(own.into_iter().map(kept).collect())
     }
 
@@ -150,7 +151,7 @@ impl KeptPhysicalSlots {
         self.set_copies(copies)
     }
 
-    fn warn_of_lost(&mut self, own: &[Slot]) {
+    fn warn_of_lost(&mut self, own: &[SlotState]) {
         self.reported.retain(|name| own.iter().any(|slot| slot.lost && slot.name == *name));
         for slot in own.iter().filter(|slot| slot.lost) {
             if self.reported.insert(slot.name.clone()) {
@@ -213,12 +214,12 @@ fn followed_until(timeline: Timeline) -> Option<SystemTime> {
 }
 
 /// Empty on a file system that does not record these times.
-fn creation_times(slots: &[Slot]) -> BTreeMap<String, SystemTime> {
+fn creation_times(slots: &[SlotState]) -> BTreeMap<String, SystemTime> {
     let created = |name| Path::new(slot_directory::DIR).join(name).metadata().ok()?.created().ok();
     slots.iter().filter_map(|slot| Some((slot.name.clone(), created(&slot.name)?))).collect()
 }
 
-fn has(slots: &[Slot], name: &str) -> bool {
+fn has(slots: &[SlotState], name: &str) -> bool {
     slots.iter().any(|slot| slot.name == name)
 }
 
@@ -234,18 +235,18 @@ enum Step<'a> {
 /// What is to be done so that the follower's `copies` among its `own` slots are as the leader's slots that it `wanted`.
 fn steps<'a>(
     wanted: &'a [KeptSlot],
-    own: &'a [Slot],
+    own: &'a [SlotState],
     copies: &BTreeSet<String>,
     wal: FollowerWal,
 ) -> Vec<Step<'a>> {
-    let is_free_copy = |slot: &&Slot| copies.contains(&slot.name) && slot.user.is_none();
-    let gone = |slot: &&Slot| !wanted.iter().any(|wanted| wanted.name == slot.name);
+    let is_free_copy = |slot: &&SlotState| copies.contains(&slot.name) && slot.user.is_none();
+    let gone = |slot: &&SlotState| !wanted.iter().any(|wanted| wanted.name == slot.name);
     let mut steps: Vec<_> =
         own.iter().filter(is_free_copy).filter(gone).map(|slot| Step::Drop(&slot.name)).collect();
     for KeptSlot { name, restart_lsn } in wanted {
         let own = own.iter().find(|slot| slot.name == *name);
         if own.is_none_or(|slot| is_free_copy(&slot)) {
-            let step = next_copy_step(*restart_lsn, own.map(Slot::as_copy), wal);
+            let step = next_copy_step(*restart_lsn, own.map(SlotState::as_copy), wal);
             steps.extend(step.map(|step| Step::Copy(name, step)));
         }
     }
@@ -267,7 +268,7 @@ mod tests {
     #[test]
     fn only_copies_are_touched_and_only_unused_ones() {
         let leaders = [KeptSlot { name: "w".to_owned(), restart_lsn: Lsn(300) }];
-        let own = |user| [Slot { name: "w".to_owned(), user, restart: Some(Lsn(200)), lost: false }];
+        let own = |user| [SlotState { name: "w".to_owned(), user, restart: Some(Lsn(200)), lost: false }];
         let (free, used) = (own(None), own(Some(4711)));
         let (none, copies) = (BTreeSet::new(), BTreeSet::from(["w".to_owned()]));
         assert_eq!(steps(&leaders, &free, &copies, WAL), [Step::Copy("w", CopyStep::Move(Lsn(300)))]);

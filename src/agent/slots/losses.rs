@@ -7,9 +7,9 @@ use biha_core::Lsn;
 use biha_health::backups::{Lost, SlotFate};
 use pgrx::warning;
 
-use crate::agent::owed_wal::Outcome;
+use crate::agent::owed_wal::DownloadResult;
 use crate::board::{self, Status};
-use crate::pg::slots::{self, Slot};
+use crate::pg::slots::{self, SlotState};
 use crate::pg::{compat, recovery, xlog};
 use crate::settings::keep_slots;
 use crate::wal::slots::{made_by_users, read_copies};
@@ -61,7 +61,7 @@ impl SlotLosses {
         });
     }
 
-    pub fn note_fetch(&mut self, outcome: &Outcome) {
+    pub fn note_fetch(&mut self, outcome: &DownloadResult) {
         let Some(end) = outcome.nowhere.last().map(|number| xlog::segment_size().end(*number)) else {
             return;
         };
@@ -78,7 +78,7 @@ impl SlotLosses {
 }
 
 /// A follower's copy has no consumer, and is created again.
-fn is_copy(Slot { name, .. }: &Slot) -> bool {
+fn is_copy(SlotState { name, .. }: &SlotState) -> bool {
     recovery::in_progress()
         && (read_copies().is_ok_and(|copies| copies.contains(name))
             || logical_slots::are_kept()

@@ -9,7 +9,7 @@ use biha_core::{Diagnostic, Lsn, Mode, NodeId, Position};
 use pgrx::warning;
 
 use crate::board::{self, Status};
-use crate::pg::slots::{self, Slot};
+use crate::pg::slots::{self, SlotState};
 use crate::pg::{backends, compat, recovery, wait};
 use crate::settings::log_level::AGENT;
 use crate::wal::kept;
@@ -78,7 +78,7 @@ impl MemberSlots {
     /// Until then the member's slot here keeps them.
     fn release_rows_of_others(&mut self, status: &Status) {
         let receives_elsewhere =
-            |slot: &Slot| status.wal_sources.keys().any(|member| member.server_name() == slot.name);
+            |slot: &SlotState| status.wal_sources.keys().any(|member| member.server_name() == slot.name);
         let keeping = slots::keeping_rows();
         let left: BTreeSet<&String> = keeping
             .iter()
@@ -97,7 +97,7 @@ impl MemberSlots {
     /// A slot has lost WAL. On a follower it is dropped and recreated, as nobody streams through it. On the leader it
     /// stays, since it shows that its member needs a new copy. But if the member lacks no WAL any more, for example as it
     /// had an archive, it gets a new slot.
-    fn on_lost(&mut self, slot: &Slot, id: NodeId, status: &Status, follows: bool) {
+    fn on_lost(&mut self, slot: &SlotState, id: NodeId, status: &Status, follows: bool) {
         if follows {
             drop_slot(slot);
         } else if compat::LOST_SLOTS_STAY_LOST && can_stream(status, id) {
@@ -139,9 +139,9 @@ fn streaming_members(status: &Status) -> impl Iterator<Item = NodeId> + '_ {
 pub fn awaited_by_logical(status: &Status) -> Vec<String> {
     let existing = slots::list();
     let of = |id: NodeId| existing.iter().find(|slot| slot.name == id.server_name() && !slot.lost);
-    let voters: Vec<&Slot> =
+    let voters: Vec<&SlotState> =
         status.config.wal_voters().filter(|id| *id != status.node).filter_map(of).collect();
-    let streaming: Vec<&Slot> = voters.iter().copied().filter(|slot| slot.user.is_some()).collect();
+    let streaming: Vec<&SlotState> = voters.iter().copied().filter(|slot| slot.user.is_some()).collect();
     let leads = !recovery::in_progress();
     let streams = |id: NodeId| streaming.iter().any(|slot| slot.name == id.server_name());
     let awaited = if leads && status.config.consumer_rule(status.node).survives_election(streams) {
@@ -162,7 +162,7 @@ fn create_slot(id: NodeId) {
     }
 }
 
-fn drop_slot(slot: &Slot) {
+fn drop_slot(slot: &SlotState) {
     if slot.user.is_some() {
         return;
     }
@@ -182,18 +182,18 @@ fn can_stream(status: &Status, id: NodeId) -> bool {
 
 /// Drops a slot that has lost WAL, and creates it again. If the member streams through the old slot, that stream
 /// is ended first, because the slot keeps no WAL for it.
-fn recreate(slot: &Slot, id: NodeId) {
+fn recreate(slot: &SlotState, id: NodeId) {
     slot.user.into_iter().for_each(backends::terminate);
     let is_free = || slots::list().iter().all(|now| now.name != slot.name || now.lost && now.user.is_none());
     if wait::until(IN_USE_TIMEOUT, is_free) {
-        drop_slot(&Slot { user: None, ..slot.clone() });
+        drop_slot(&SlotState { user: None, ..slot.clone() });
         create_slot(id);
     }
 }
 
 /// The slots of a former leader are where its followers were, and new ones begin at the last checkpoint. If the archive lacks older
 /// WAL, a slot is moved back to that, as far as this node has it or may fetch it. Returns whether it was.
-fn keep_for_archive(slot: &Slot, needed: Option<Lsn>) -> bool {
+fn keep_for_archive(slot: &SlotState, needed: Option<Lsn>) -> bool {
     let (Some(needed), Some(restart), Some(replayed)) = (needed, slot.restart, recovery::replayed()) else {
         return false;
     };
@@ -216,7 +216,7 @@ fn position(status: &Status, id: NodeId) -> Option<Position> {
 }
 
 /// Advances the slot of a member that receives its WAL from another node. `own` is how far this one has come.
-fn advance(slot: &Slot, status: &Status, id: NodeId, own: Option<Position>, needed: Option<Lsn>) {
+fn advance(slot: &SlotState, status: &Status, id: NodeId, own: Option<Position>, needed: Option<Lsn>) {
     let (Some(member), Some(own), Some(restart)) = (position(status, id), own, slot.restart) else { return };
     let Some(to) = safe_to_release(member, own) else { return };
     let to = to.min(needed.unwrap_or(to));

@@ -22,7 +22,7 @@ use self::kept_physical::KeptPhysicalSlots;
 use self::losses::SlotLosses;
 use self::members::MemberSlots;
 use self::running_copies::RunningCopies;
-use super::owed_wal::Outcome;
+use super::owed_wal::DownloadResult;
 use crate::board::Status;
 use crate::pg::recovery;
 
@@ -64,7 +64,7 @@ impl Slots {
         Some((physical, logical))
     }
 
-    pub fn note_fetch(&mut self, outcome: &Outcome) {
+    pub fn note_fetch(&mut self, outcome: &DownloadResult) {
         self.losses.note_fetch(outcome);
     }
 

@@ -10,7 +10,7 @@ use crate::files::last_verification::{self, Summary};
 use crate::settings::guc;
 use crate::verify::connection::Addresses;
 use crate::verify::databases::{self, Limits, Selection};
-use crate::verify::report::Verdict;
+use crate::verify::report::RelationVerdict;
 
 const MAX_LAG: Duration = Duration::from_secs(30);
 /// The wait after a change of leader or a failed run, in which the other nodes can return.
@@ -35,14 +35,16 @@ impl Periodic {
             let Some(result) = job.poll(status) else { return };
             match &result {
                 Err(error) => pgrx::log!("the periodic verification failed: {error}"),
-                Ok(summary) => match Verdict::of(summary) {
-                    Verdict::Equal => {
+                Ok(summary) => match RelationVerdict::of(summary) {
+                    RelationVerdict::Equal => {
                         pgrx::log!("the periodic verification found the same data on all nodes")
                     }
-                    Verdict::NotCompared => {
+                    RelationVerdict::NotCompared => {
                         pgrx::log!("the periodic verification was incomplete: {}", summary.detail)
                     }
-                    Verdict::Different => pgrx::warning!("the nodes hold different data: {}", summary.detail),
+                    RelationVerdict::Different => {
+                        pgrx::warning!("the nodes hold different data: {}", summary.detail)
+                    }
                 },
             }
             *self = Periodic {

@@ -13,7 +13,7 @@ use crate::pg::{control, recovery};
 use crate::verify::Error;
 use crate::verify::connection::Addresses;
 use crate::verify::repair;
-use crate::verify::repair_verdict::Outcome;
+use crate::verify::repair_verdict::RepairVerdict;
 use crate::verify::report::Finding;
 use crate::wal::footprint::Footprint;
 use crate::{lifecycle, wal};
@@ -27,7 +27,7 @@ const MAX_RETRY: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub struct RepairVerifier {
-    job: Option<Job<Outcome>>,
+    job: Option<Job<RepairVerdict>>,
     failures: Option<Failures>,
 }
 
@@ -76,34 +76,34 @@ impl RepairVerifier {
         self.job = Some(Job::start(status, move |caller| repair::verify(&addresses, me, &footprint, caller)));
     }
 
-    fn conclude(&mut self, status: &Status, result: Result<Outcome, Error>) {
+    fn conclude(&mut self, status: &Status, result: Result<RepairVerdict, Error>) {
         let now = Instant::now();
         let failures = self.failures.get_or_insert(Failures { term: status.term, since: now, retry_at: now });
         let failing_for = now - failures.since;
         failures.retry_at = now + (failing_for / 2).clamp(MIN_RETRY, MAX_RETRY);
         let obstacle = match result {
-            Ok(Outcome::Passed(text)) => return pass(text),
-            Ok(Outcome::LeaderDiffers(findings)) => {
+            Ok(RepairVerdict::Passed(text)) => return pass(text),
+            Ok(RepairVerdict::LeaderDiffers(findings)) => {
                 let text = save_evidence(&findings);
                 warning!("the nodes hold different data: {text}");
                 return pass(format!(
                     "this node is intact, but the leader is not, so run \"bihactl verify\": {text}"
                 ));
             }
-            Ok(Outcome::NeedsRebuild(findings)) => {
+            Ok(RepairVerdict::NeedsRebuild(findings)) => {
                 let text = save_evidence(&findings);
                 warning!("the nodes hold different data: {text}");
                 return pass(format!(
                     "the tables are equal, but an index or a map must be rebuilt, so run \"bihactl verify\": {text}"
                 ));
             }
-            Ok(Outcome::Failed(findings)) => {
+            Ok(RepairVerdict::Failed(findings)) => {
                 failures.retry_at = now + MAX_RETRY;
                 let text = save_evidence(&findings);
                 warning!("the verification of this node's repair failed: {text}");
                 return publish(RepairCheck::Failed(text));
             }
-            Ok(Outcome::Undecided(findings)) => {
+            Ok(RepairVerdict::Undecided(findings)) => {
                 failures.retry_at = now + MAX_RETRY;
                 let text = save_evidence(&findings);
                 warning!(
@@ -112,7 +112,7 @@ impl RepairVerifier {
                 return publish(RepairCheck::Undecided(text));
             }
             Err(error @ Error::Unsupported(_)) => return postpone(error.to_string()),
-            Ok(Outcome::Incomplete(reason)) => reason,
+            Ok(RepairVerdict::Incomplete(reason)) => reason,
             Err(error) => error.to_string(),
         };
         if failing_for >= FAILURE_TIMEOUT {

@@ -28,7 +28,7 @@ pub struct Ending {
 
 /// What pg_rewind has done to the data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RewindEffect {
     Rewound,
     /// It is unchanged, as no rewind is needed: this node's WAL ends where the source's history has left it.
     NotNeeded,
@@ -123,22 +123,22 @@ fn position_after(words: &str, log: &str) -> Option<Position> {
 }
 
 /// Judges by pg_rewind's end what it has done.
-pub fn verdict(ending: &Ending) -> Verdict {
+pub fn verdict(ending: &Ending) -> RewindEffect {
     match (ending.success, Ending::changes_begun(&ending.log)) {
-        (true, true) => Verdict::Rewound,
+        (true, true) => RewindEffect::Rewound,
         // pg_rewind of PostgreSQL 15 compares no more than the timelines of the two last checkpoints.
-        (true, false) if ending.log.contains(pg_rewind::SAME_TIMELINE) => Verdict::Failed(RepairFailure {
+        (true, false) if ending.log.contains(pg_rewind::SAME_TIMELINE) => RewindEffect::Failed(RepairFailure {
             text: "pg_rewind saw source and target on the same timeline: the source has made no checkpoint since its promotion, \
                  or two histories have the same number"
                 .into(),
             transient: false,
         }),
-        (true, false) if ending.log.contains(pg_rewind::NOT_NEEDED) => Verdict::NotNeeded,
+        (true, false) if ending.log.contains(pg_rewind::NOT_NEEDED) => RewindEffect::NotNeeded,
         // If nothing says that the files are untouched, no server may start on them.
-        (true, false) => Verdict::Broken("pg_rewind did not report its result".into()),
-        (false, true) => Verdict::Broken(ending.reason()),
-        (false, false) if ending.stop => Verdict::Stopped,
-        (false, false) => Verdict::Failed(ending.failure()),
+        (true, false) => RewindEffect::Broken("pg_rewind did not report its result".into()),
+        (false, true) => RewindEffect::Broken(ending.reason()),
+        (false, false) if ending.stop => RewindEffect::Stopped,
+        (false, false) => RewindEffect::Failed(ending.failure()),
     }
 }
 
@@ -173,31 +173,37 @@ mod tests {
 
     #[test]
     fn success() {
-        assert_eq!(verdict(&ending(&format!("{BEGUN}pg_rewind: Done!\n"), true)), Verdict::Rewound);
+        assert_eq!(verdict(&ending(&format!("{BEGUN}pg_rewind: Done!\n"), true)), RewindEffect::Rewound);
     }
 
     #[test]
     fn not_needed_only_after_comparing_histories() {
         let log = "pg_rewind: servers diverged at WAL location 0/3000148 on timeline 1\n\
                    pg_rewind: no rewind required\n";
-        assert_eq!(verdict(&ending(log, true)), Verdict::NotNeeded);
+        assert_eq!(verdict(&ending(log, true)), RewindEffect::NotNeeded);
         let log = "pg_rewind: source and target cluster are on the same timeline\n\
                    pg_rewind: no rewind required\n";
-        assert!(matches!(verdict(&ending(log, true)), Verdict::Failed(_)));
-        assert!(matches!(verdict(&ending("pg_rewind: connected to server\n", true)), Verdict::Broken(_)));
+        assert!(matches!(verdict(&ending(log, true)), RewindEffect::Failed(_)));
+        assert!(matches!(
+            verdict(&ending("pg_rewind: connected to server\n", true)),
+            RewindEffect::Broken(_)
+        ));
     }
 
     #[test]
     fn a_source_that_cannot_be_reached_changes_nothing() {
         let log = "pg_rewind: error: connection to server failed: Connection refused\n";
         let text = "error: connection to server failed: Connection refused".into();
-        assert_eq!(verdict(&ending(log, false)), Verdict::Failed(RepairFailure { text, transient: true }));
+        assert_eq!(
+            verdict(&ending(log, false)),
+            RewindEffect::Failed(RepairFailure { text, transient: true })
+        );
     }
 
     #[test]
     fn what_it_says_of_the_data_will_not_pass() {
         let passes = |ending: &Ending| match verdict(ending) {
-            Verdict::Failed(why) => why.transient,
+            RewindEffect::Failed(why) => why.transient,
             other => panic!("{other:?}"),
         };
         let log = "pg_rewind: error: could not open file \"pg_wal/00000001000000000000000A\": No such file\n";
@@ -215,27 +221,27 @@ mod tests {
     #[test]
     fn killed_before_and_after_the_point_of_no_return() {
         let mut early = ending("pg_rewind: connected to server\n", false);
-        assert!(matches!(verdict(&early), Verdict::Failed(_)));
+        assert!(matches!(verdict(&early), RewindEffect::Failed(_)));
         early.stop = true;
-        assert_eq!(verdict(&early), Verdict::Stopped);
+        assert_eq!(verdict(&early), RewindEffect::Stopped);
         let mut late = ending(BEGUN, false);
-        assert_eq!(verdict(&late), Verdict::Broken("pg_rewind ended with exit status: 1".into()));
+        assert_eq!(verdict(&late), RewindEffect::Broken("pg_rewind ended with exit status: 1".into()));
         late.stop = true;
         late.given_up = Some("why".into());
-        assert_eq!(verdict(&late), Verdict::Broken("why".into()));
+        assert_eq!(verdict(&late), RewindEffect::Broken("why".into()));
     }
 
     #[test]
     fn a_stop_while_it_succeeds_is_success() {
         let mut ending = ending(BEGUN, true);
         ending.stop = true;
-        assert_eq!(verdict(&ending), Verdict::Rewound);
+        assert_eq!(verdict(&ending), RewindEffect::Rewound);
     }
 
     #[test]
     fn reasons_are_cut_at_a_character() {
         let log = format!("pg_rewind: error: {}\n", "ä".repeat(1000));
-        let Verdict::Failed(why) = verdict(&ending(&log, false)) else { panic!("not a failure") };
+        let RewindEffect::Failed(why) = verdict(&ending(&log, false)) else { panic!("not a failure") };
         assert!(why.text.len() <= MAX_TEXT);
     }
 }

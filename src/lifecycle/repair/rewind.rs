@@ -18,7 +18,7 @@ use pgrx::PgLogLevel;
 
 use super::disk_error::disk_error;
 use super::page_edits::PageEdits;
-use super::pg_rewind_output::{self, Ending, Verdict, verdict};
+use super::pg_rewind_output::{self, Ending, RewindEffect, verdict};
 use super::rewind_preparation::{self, NotBegun, Prepared};
 use super::source_follower::Follower;
 use super::truncated_indexes::RelationSizes;
@@ -70,17 +70,17 @@ pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound>
 
     // What the next start is told about files that pg_rewind has left unchanged.
     let outcome = match verdict(&ending) {
-        Verdict::Broken(why) => return Err(HalfRewound { why }),
-        Verdict::Rewound => return complete(&data, &prepared, &ending, sizes_before),
-        Verdict::NotNeeded => Some(Ok(Repaired::Rewound)),
-        Verdict::Failed(mut why) => {
+        RewindEffect::Broken(why) => return Err(HalfRewound { why }),
+        RewindEffect::Rewound => return complete(&data, &prepared, &ending, sizes_before),
+        RewindEffect::NotNeeded => Some(Ok(Repaired::Rewound)),
+        RewindEffect::Failed(mut why) => {
             // The data files may have pages whose WAL only the previous source had, which pg_rewind reports like corrupt WAL.
             if was_inconsistent && !why.transient {
                 why.text.push_str(" (the node had not reached a consistent state after its previous repair)");
             }
             Some(Err(why))
         }
-        Verdict::Stopped => None,
+        RewindEffect::Stopped => None,
     };
     if let Err(error) = undo(&data, &prepared) {
         return handle_failed_move(&data, &error);

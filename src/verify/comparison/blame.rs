@@ -8,7 +8,7 @@ use super::{Comparison, Open};
 use crate::pg::page_digest::Method;
 use crate::verify::catalog::Name;
 use crate::verify::protocol::{Target, Value};
-use crate::verify::report::{Finding, Verdict};
+use crate::verify::report::{Finding, RelationVerdict};
 
 /// The leader's writes reach all nodes, so a later comparison may no longer show what the index has caused.
 const WRONG_INDEX_ON_LEADER: &str = " Do so at once, because a wrong unique index on the leader accepts duplicate rows. If REINDEX finds \
@@ -71,7 +71,7 @@ impl Comparison<'_> {
         }
         match leaders.value {
             Value::Digest(digest) => groups.entry(digest).or_default().extend(&open.matched),
-            _ => open.matched.iter().for_each(|id| self.report.count(Verdict::Equal, *id, item)),
+            _ => open.matched.iter().for_each(|id| self.report.count(RelationVerdict::Equal, *id, item)),
         }
         let mut groups: Vec<Vec<NodeId>> = groups.into_values().collect();
         groups.iter_mut().for_each(|group| group.sort());
@@ -96,7 +96,7 @@ impl Comparison<'_> {
                 // A single intact copy was compared with nothing.
                 if majority.len() > 1 {
                     let intact = majority.iter().filter(|id| !map_defects.contains_key(id));
-                    intact.for_each(|id| self.report.count(Verdict::Equal, *id, item));
+                    intact.for_each(|id| self.report.count(RelationVerdict::Equal, *id, item));
                 }
             }
             None if groups.is_empty() => {}
@@ -141,7 +141,7 @@ impl Comparison<'_> {
         let finding = Finding {
             needs_rebuild: rebuild.is_some() && !is_leader_right,
             evidence: open.readings.clone(),
-            ..self.finding(Verdict::Different, node, open.item, &detail, &hint)
+            ..self.finding(RelationVerdict::Different, node, open.item, &detail, &hint)
         };
         self.report.add_difference(finding, &nodes, standing);
     }

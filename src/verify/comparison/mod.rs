@@ -18,7 +18,7 @@ use super::Error;
 use super::catalog::{Catalog, Sizes};
 use super::nodes::Nodes;
 use super::protocol::{FANOUT, Item, Reading, Target, Value};
-use super::report::{ComparisonReport, Finding, Kind, Verdict};
+use super::report::{ComparisonReport, Finding, Kind, RelationVerdict};
 use crate::pg::raw_catalog::Storage;
 
 /// The leader logs a commit or a truncation before it changes pg_xact or the file, so a follower can be ahead for a moment.
@@ -124,7 +124,7 @@ impl<'a> Comparison<'a> {
                 let hint =
                     "Repeat the verification when the node follows the leader and runs this version of biha.";
                 self.report.add(Finding::new(
-                    Verdict::NotCompared,
+                    RelationVerdict::NotCompared,
                     Some(node),
                     Kind::Node,
                     error.to_string(),
@@ -250,7 +250,7 @@ impl<'a> Comparison<'a> {
             match readings.get(id) {
                 Some(own) if !own[index].digests().any(is_leaders) => return true,
                 Some(_) => open.matched.push(*id),
-                None => self.report.count(Verdict::NotCompared, *id, item),
+                None => self.report.count(RelationVerdict::NotCompared, *id, item),
             }
             false
         });
@@ -265,7 +265,7 @@ impl<'a> Comparison<'a> {
             open.matched
                 .into_iter()
                 .chain(leader)
-                .for_each(|id| self.report.count(Verdict::Equal, id, open.item));
+                .for_each(|id| self.report.count(RelationVerdict::Equal, id, open.item));
         } else if open.item.count == 1 {
             self.open.push(open);
         } else {
@@ -283,13 +283,13 @@ impl<'a> Comparison<'a> {
 
     fn abandon(&mut self, item: Item, nodes: Vec<NodeId>, detail: &str, hint: &str) {
         for node in nodes {
-            self.report.add(self.finding(Verdict::NotCompared, Some(node), item, detail, hint));
+            self.report.add(self.finding(RelationVerdict::NotCompared, Some(node), item, detail, hint));
         }
     }
 
     fn finding(
         &self,
-        verdict: Verdict,
+        verdict: RelationVerdict,
         node: Option<NodeId>,
         item: Item,
         detail: &str,

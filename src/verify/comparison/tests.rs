@@ -111,7 +111,7 @@ fn compare(nodes: &[Simulated], repaired_at: Option<Lsn>) -> Result<Vec<String>,
     let show = |f: &Finding| {
         format!("{} {} {}+{}", f.verdict.name(), f.node.unwrap_or_default(), f.first().unwrap_or(0), f.count)
     };
-    Ok(findings.iter().filter(|finding| finding.verdict != Verdict::Equal).map(show).collect())
+    Ok(findings.iter().filter(|finding| finding.verdict != RelationVerdict::Equal).map(show).collect())
 }
 
 #[test]

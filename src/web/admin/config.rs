@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio_postgres::Client;
 
 use super::operations::{boolean, status};
-use super::reply::{Outcome, Reply};
+use super::reply::{Reply, ReplyResult};
 use super::screening::Credentials;
 use super::{Fields, session};
 use crate::settings::parameters::Parameters;
@@ -44,7 +44,7 @@ struct ParametersPatch {
 }
 
 /// Applies the patch, and returns the resulting configuration.
-pub async fn patch(client: &Client, shared: &Shared, caller: &Credentials, fields: &Fields) -> Outcome {
+pub async fn patch(client: &Client, shared: &Shared, caller: &Credentials, fields: &Fields) -> ReplyResult {
     let seen = shared.fresh().await;
     let status = status(&seen)?;
     let sync_standbys = status.config.settings.strict_sync_standbys().cast_signed();

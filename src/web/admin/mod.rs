@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use tokio_postgres::Client;
 
 use self::operations::Handover;
-use self::reply::{Outcome, Reply};
+use self::reply::{Reply, ReplyResult};
 use self::screening::Credentials;
 use super::connection::{Content, Peer};
 use super::shared::{News, Shared};
@@ -69,7 +69,7 @@ pub async fn answer(shared: &Arc<Shared>, request: Request<Incoming>, peer: &Pee
     reply.into_response()
 }
 
-async fn handle(shared: &Arc<Shared>, request: Request<Incoming>, peer: &Peer) -> Outcome {
+async fn handle(shared: &Arc<Shared>, request: Request<Incoming>, peer: &Peer) -> ReplyResult {
     let (head, body) = request.into_parts();
     // The body is read first, because closing a connection with unread input may discard the response.
     let body = timeout(STEP_TIMEOUT, read_body(body)).await;
@@ -145,7 +145,7 @@ struct Job {
 
 impl Job {
     /// Returns the outcome and, after a successful login, a clone of [`super::admin_limits::AdminLimits::unanswered`].
-    async fn run(&self) -> (Outcome, Option<Arc<()>>) {
+    async fn run(&self) -> (ReplyResult, Option<Arc<()>>) {
         let state = self.shared.admin();
         let facts = Arc::clone(&self.shared.fresh().await.facts);
         let login = timeout(STEP_TIMEOUT, session::open(&facts, &self.credentials)).await;
@@ -170,7 +170,7 @@ impl Job {
         (outcome, unanswered)
     }
 
-    async fn perform(&self, client: &Client) -> Outcome {
+    async fn perform(&self, client: &Client) -> ReplyResult {
         // As in Patroni, the content type is ignored: `curl -d` declares a form.
         let fields: Fields = match self.body.trim_ascii() {
             [] => Fields::new(),

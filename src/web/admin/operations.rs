@@ -6,7 +6,7 @@ use serde_json::Value;
 use tokio_postgres::Client;
 
 use super::Fields;
-use super::reply::{Outcome, Reply, is_disconnection};
+use super::reply::{Reply, ReplyResult, is_disconnection};
 use crate::board::Status;
 use crate::web::snapshot::Snapshot;
 
@@ -22,7 +22,7 @@ pub enum Handover {
 }
 
 /// `POST /switchover` and `POST /failover`.
-pub async fn hand_over(client: &Client, seen: &Snapshot, fields: &Fields, kind: Handover) -> Outcome {
+pub async fn hand_over(client: &Client, seen: &Snapshot, fields: &Fields, kind: Handover) -> ReplyResult {
     let leader = text(fields, "leader")?;
     let candidate = text(fields, "candidate")?.or(text(fields, "member")?);
     let time = time(fields, "scheduled_at")?;
@@ -95,7 +95,7 @@ async fn set_leader(client: &Client, status: &Status, candidate: Option<NodeId>)
 }
 
 /// `POST /restart`.
-pub async fn restart(client: &Client, seen: &Snapshot, fields: &Fields) -> Outcome {
+pub async fn restart(client: &Client, seen: &Snapshot, fields: &Fields) -> ReplyResult {
     // Patroni's `timeout` limits how long a primary keeps its lock during the restart. A leader hands over first here.
     const KEYS: [&str; 5] = ["restart_pending", "role", "postgres_version", "schedule", "timeout"];
     if let Some(key) = fields.keys().find(|key| !KEYS.contains(&key.as_str())) {
@@ -145,19 +145,19 @@ pub async fn restart(client: &Client, seen: &Snapshot, fields: &Fields) -> Outco
 }
 
 /// `POST /reload`.
-pub async fn reload(client: &Client) -> Outcome {
+pub async fn reload(client: &Client) -> ReplyResult {
     client.batch_execute("SELECT biha.reload()").await?;
     Ok(Reply::text(StatusCode::ACCEPTED, "reload scheduled"))
 }
 
 /// `POST /reinitialize`.
-pub async fn reinitialize(client: &Client) -> Outcome {
+pub async fn reinitialize(client: &Client) -> ReplyResult {
     client.batch_execute("SELECT biha.reclone_follower()").await?;
     Ok(Reply::text(StatusCode::OK, "reinitialize started"))
 }
 
 /// `DELETE /restart`. As in Patroni, it leaves the restart of another node alone.
-pub async fn cancel_restart(client: &Client, seen: &Snapshot) -> Outcome {
+pub async fn cancel_restart(client: &Client, seen: &Snapshot) -> ReplyResult {
     let status = status(seen)?;
     let node = status.config.settings.schedule.job(Operation::Restart).and_then(|job| job.task.node());
     if node.is_some_and(|node| node != status.node) {
@@ -167,7 +167,7 @@ pub async fn cancel_restart(client: &Client, seen: &Snapshot) -> Outcome {
 }
 
 /// Cancels a scheduled operation.
-pub async fn cancel(client: &Client, operation: &str) -> Outcome {
+pub async fn cancel(client: &Client, operation: &str) -> ReplyResult {
     match client.query_one("SELECT biha.cancel_scheduled($1)", &[&operation]).await?.try_get(0)? {
         true => Ok(Reply::text(StatusCode::OK, format!("scheduled {operation} deleted"))),
         false => Err(Reply::text(StatusCode::NOT_FOUND, format!("no {operation} is scheduled"))),

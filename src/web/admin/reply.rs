@@ -12,7 +12,7 @@ use crate::web::connection::Content;
 use crate::web::response::{JSON, answer};
 
 /// `Err` is a refusal or a failure.
-pub type Outcome = Result<Reply, Reply>;
+pub type ReplyResult = Result<Reply, Reply>;
 
 #[derive(Debug)]
 pub struct Reply {

@@ -35,7 +35,7 @@ pub enum Depth {
 
 /// How a check has ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
+pub enum CheckVerdict {
     /// The check has run to its end without a problem, and has observed this.
     Passed(String),
     /// The check has run to its end, and has observed this besides its problems.
@@ -46,22 +46,22 @@ pub enum Verdict {
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outcome {
-    pub verdict: Verdict,
+pub struct CheckResult {
+    pub verdict: CheckVerdict,
     /// If the verdict is unknown, these include the earlier findings.
     pub problems: Vec<Problem>,
 }
 
-impl Outcome {
-    fn new(answer: Answer<String>, problems: Vec<Problem>) -> Outcome {
+impl CheckResult {
+    fn new(answer: Answer<String>, problems: Vec<Problem>) -> CheckResult {
         let verdict = match (answer, problems.iter().find(|problem| problem.is(Code::CheckIncomplete))) {
-            (Err(Skipped::Unavailable(reason)), _) => Verdict::Unknown(reason),
-            (Err(Skipped::Failed(reason)), _) => Verdict::Unknown(reason.into()),
-            (Ok(_), Some(incomplete)) => Verdict::Unknown(incomplete.detail.clone()),
-            (Ok(seen), None) if problems.is_empty() => Verdict::Passed(seen),
-            (Ok(seen), None) => Verdict::Failed(seen),
+            (Err(Skipped::Unavailable(reason)), _) => CheckVerdict::Unknown(reason),
+            (Err(Skipped::Failed(reason)), _) => CheckVerdict::Unknown(reason.into()),
+            (Ok(_), Some(incomplete)) => CheckVerdict::Unknown(incomplete.detail.clone()),
+            (Ok(seen), None) if problems.is_empty() => CheckVerdict::Passed(seen),
+            (Ok(seen), None) => CheckVerdict::Failed(seen),
         };
-        Outcome { verdict, problems: merge(problems).into_iter().take(MAX_PROBLEMS).collect() }
+        CheckResult { verdict, problems: merge(problems).into_iter().take(MAX_PROBLEMS).collect() }
     }
 }
 
@@ -69,7 +69,7 @@ impl Outcome {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Results {
     /// By the name of the check in `bihactl doctor`.
-    pub outcomes: BTreeMap<String, Outcome>,
+    pub outcomes: BTreeMap<String, CheckResult>,
     /// The OID of the database in which the last session was tried.
     pub last_database: u32,
 }
@@ -162,7 +162,7 @@ pub fn run(
             problems.extend_from_slice(known);
         }
         keep_start_times(&mut problems, known, cluster.own, now);
-        results.outcomes.insert((*name).to_owned(), Outcome::new(answer, problems));
+        results.outcomes.insert((*name).to_owned(), CheckResult::new(answer, problems));
     }
     results
 }
@@ -203,9 +203,9 @@ mod tests {
 
     #[test]
     fn a_finding_stays_while_the_leader_accepts_no_writes() {
-        let known = Outcome {
+        let known = CheckResult {
             problems: vec![Problem::new(Code::DataDiffers, Severity::Error, "", "")],
-            verdict: Verdict::Failed(String::new()),
+            verdict: CheckVerdict::Failed(String::new()),
         };
         let before =
             Results { outcomes: BTreeMap::from([("verification".to_owned(), known)]), last_database: 0 };
@@ -217,13 +217,13 @@ mod tests {
 
     #[test]
     fn a_check_that_fails_does_not_pass_and_clears_no_problem() {
-        let known = Outcome {
+        let known = CheckResult {
             problems: vec![Problem::new(Code::ReadOnly, Severity::Critical, "", "")],
-            verdict: Verdict::Failed(String::new()),
+            verdict: CheckVerdict::Failed(String::new()),
         };
         let before = Results { outcomes: BTreeMap::from([("writes".to_owned(), known)]), last_database: 0 };
         let results = run(&mut Hung, &three(), Depth::Databases(1), &before, 5);
-        assert!(results.outcomes.values().all(|outcome| matches!(outcome.verdict, Verdict::Unknown(_))));
+        assert!(results.outcomes.values().all(|outcome| matches!(outcome.verdict, CheckVerdict::Unknown(_))));
         let codes: Vec<_> =
             results.outcomes["writes"].problems.iter().filter_map(Problem::known_code).collect();
         assert_eq!(codes, [Code::ReadOnly, Code::CheckIncomplete]);

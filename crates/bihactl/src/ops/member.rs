@@ -6,7 +6,7 @@ use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
-use crate::outcome::{Advice, refused};
+use crate::outcome::refused;
 use crate::sql::{ClusterView, Login, NodeView, SqlError, describe, read_view};
 
 /// The cluster, as the first member that answers sees it.

@@ -45,7 +45,7 @@ pub struct ServerFacts {
     /// The extensions that are installed on its machine.
     pub extensions: Answer<BTreeSet<String>>,
     /// Replication slots, without temporary ones.
-    pub slots: Answer<Vec<Slot>>,
+    pub slots: Answer<Vec<SlotFacts>>,
     /// How archive_command fails for a file that it has archived; `None` if it succeeds.
     pub archive_refusal: Answer<Option<String>>,
     /// How many timeline numbers elections have left out in the last week.
@@ -108,7 +108,7 @@ pub struct Collation {
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Slot {
+pub struct SlotFacts {
     pub name: String,
     pub logical: bool,
     pub is_lost: bool,
@@ -304,13 +304,13 @@ fn settings(rows: Vec<(String, String, bool)>) -> Settings {
     Settings { values: rows.into_iter().map(|(name, value, _)| (name, value)).collect(), waiting }
 }
 
-fn slots(client: &mut Client) -> Answer<Vec<Slot>> {
+fn slots(client: &mut Client) -> Answer<Vec<SlotFacts>> {
     // A cluster that was not updated yet has no such function.
     let kept: Vec<String> =
         call(client, "biha.kept_slots()", KEPT_SLOTS, |row| row.try_get(0)).unwrap_or_default();
     rows(client, SLOTS, |row| {
         let name = row.try_get(0)?;
-        Ok(Slot {
+        Ok(SlotFacts {
             copy: row.try_get(4)? || kept.contains(&name),
             name,
             logical: row.try_get(1)?,

@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
-use biha_core::{Diagnostic, NodeId, NodeState, ProbeFailure, Verdict};
-use biha_health::checks::{self, Depth, Outcome, Results};
+use biha_core::{Diagnostic, DurabilityVerdict, NodeId, NodeState, ProbeFailure};
+use biha_health::checks::{self, CheckResult, Depth, Results};
 use biha_health::cluster::{Awaited, AwaitedWal, Cluster, Member, OwnError};
 use biha_health::{Problem, Severity, keep_start_times, merge};
 
@@ -72,11 +72,11 @@ pub fn checked(client: &mut Client, view: &ClusterView, databases: u16) -> Resul
             .query("SELECT name, seen, skipped, passed FROM biha.run_checks($1)", &[&i32::from(databases)])?
         {
             let verdict = match (row.get(2), row.get(3)) {
-                (Some(reason), _) => checks::Verdict::Unknown(reason),
-                (None, true) => checks::Verdict::Passed(row.get(1)),
-                (None, false) => checks::Verdict::Failed(row.get(1)),
+                (Some(reason), _) => checks::CheckVerdict::Unknown(reason),
+                (None, true) => checks::CheckVerdict::Passed(row.get(1)),
+                (None, false) => checks::CheckVerdict::Failed(row.get(1)),
             };
-            results.outcomes.insert(row.get(0), Outcome { verdict, problems: Vec::new() });
+            results.outcomes.insert(row.get(0), CheckResult { verdict, problems: Vec::new() });
         }
     }
     // The server is of an earlier release, or its worker is missing or busy.
@@ -172,7 +172,7 @@ fn cluster(client: &mut Client, view: &ClusterView) -> Result<Cluster> {
         },
         sites: Awaited { now: view.sync_sites_now, configured: view.sync_sites },
         max_loss: view.max_loss.as_ref().map(|max_loss| (max_loss.bound.clone(), max_loss.in_force)),
-        durability: view.durability.clone().map(|shown| Verdict {
+        durability: view.durability.clone().map(|shown| DurabilityVerdict {
             level: shown.level,
             when_unavailable: shown.when_unavailable,
             in_force: shown.in_force,

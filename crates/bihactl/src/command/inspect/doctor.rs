@@ -4,7 +4,7 @@ use anyhow::Result;
 use clap::Args;
 
 use crate::connect::Connect;
-use crate::ops::doctor::{Verdict, ask_any, examine, json, text};
+use crate::ops::doctor::{DoctorVerdict, ask_any, examine, json, text};
 use crate::outcome::refused;
 use crate::{interrupt, ui};
 
@@ -36,7 +36,7 @@ pub fn run(args: &Doctor) -> Result<()> {
     } else {
         text(&findings, &cluster.view, args.all)
     });
-    match findings.iter().any(|finding| finding.verdict == Verdict::Error) {
+    match findings.iter().any(|finding| finding.verdict == DoctorVerdict::Error) {
         true => Err(refused("the cluster is not ready for its next failover")),
         false => Ok(()),
     }

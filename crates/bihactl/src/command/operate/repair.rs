@@ -11,7 +11,7 @@ use clap::Args;
 use tokio_postgres::error::SqlState;
 
 use crate::connect::{self, Connect};
-use crate::outcome::{Advice, refused};
+use crate::outcome::refused;
 use crate::sql::{Client, Login, NodeView, SqlError, describe};
 use crate::{interrupt, prompt, report, ui};
 

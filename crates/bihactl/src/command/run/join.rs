@@ -13,7 +13,7 @@ use super::no_data::{Key, NoData, has_no_data};
 use super::{first_node, volume};
 use crate::local_server::arguments::Arguments;
 use crate::ops::setup::add;
-use crate::outcome::{Advice, refused};
+use crate::outcome::refused;
 use crate::sql::{Client, ClusterView, Login, NoAnswer, Refusal, describe};
 use crate::steps::staging;
 use crate::tools::Tools;

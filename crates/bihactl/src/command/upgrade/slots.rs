@@ -44,7 +44,7 @@ pub enum State {
     Synchronized,
 }
 
-pub struct Slot {
+pub struct SlotToUpgrade {
     pub name: String,
     pub state: State,
     /// The properties that pg_upgrade keeps.
@@ -53,8 +53,8 @@ pub struct Slot {
     is_on_standby: bool,
 }
 
-pub fn list(session: &mut Client) -> Result<Vec<Slot>> {
-    let slot = |row: &tokio_postgres::Row| Slot {
+pub fn list(session: &mut Client) -> Result<Vec<SlotToUpgrade>> {
+    let slot = |row: &tokio_postgres::Row| SlotToUpgrade {
         name: row.get(0),
         state: match (row.get(1), row.get::<_, Option<bool>>(4), row.get(5)) {
             (false, ..) => State::Physical,

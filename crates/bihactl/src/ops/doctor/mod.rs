@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow};
 
 use self::checks::{Answers, Silence};
-pub use self::checks::{Verdict, between as differences, examine, json, text};
+pub use self::checks::{DoctorVerdict, between as differences, examine, json, text};
 use crate::connect::{self, Connect};
 use crate::interrupt;
 use crate::node_files::NodeFiles;

@@ -30,7 +30,7 @@ use crate::{interrupt, ui};
 /// Server logs are reduced to the templates of their messages. Passwords, keys, commands and quoted values are removed
 /// everywhere. Nodes that are down are listed as missing; the files of the local node are read in any case.
 #[derive(Debug, Args)]
-pub struct Report {
+pub struct BugReport {
     /// How to reach the cluster.
     #[command(flatten)]
     pub connect: Connect,
@@ -45,7 +45,7 @@ pub struct Report {
     pub full_log: bool,
 }
 
-pub fn run(args: &Report) -> Result<()> {
+pub fn run(args: &BugReport) -> Result<()> {
     let output = std::path::absolute(&args.output)?;
     if output.exists() {
         return Err(refused(format!("\"{}\" exists already", output.display()))

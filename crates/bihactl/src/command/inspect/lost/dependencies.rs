@@ -8,7 +8,7 @@ use tokio_postgres::Row;
 
 use super::copy::WorkingCopy;
 use super::plan::{Dependencies, Part};
-use super::row_history::{RelationFile, Slot};
+use super::row_history::{RelationFile, RowLocation};
 use super::table::{Table, fields};
 use crate::sql::Client;
 
@@ -36,9 +36,9 @@ pub struct Losses {
 }
 
 /// The slot that a value of the type tid names.
-fn slot_at(file: RelationFile, place: &str) -> Option<Slot> {
+fn slot_at(file: RelationFile, place: &str) -> Option<RowLocation> {
     let (block, offset) = place.trim_matches(['(', ')']).split_once(',')?;
-    Some(Slot { file, block: block.parse().ok()?, offset: offset.parse().ok()? })
+    Some(RowLocation { file, block: block.parse().ok()?, offset: offset.parse().ok()? })
 }
 
 fn for_each_row(private: &mut Client, query: &str, mut visit: impl FnMut(&Row)) -> Result<()> {
@@ -111,7 +111,7 @@ impl Losses {
         copy: &WorkingCopy<'_>,
         database: u32,
         tables: &[Table],
-    ) -> Result<[HashSet<Slot>; 2]> {
+    ) -> Result<[HashSet<RowLocation>; 2]> {
         let (records, mut found) = (&copy.records, [HashSet::new(), HashSet::new()]);
         let tables: BTreeMap<u32, &Table> = tables.iter().map(|table| (table.oid, table)).collect();
         // If the WAL does not show every change, any transaction may depend on any other.

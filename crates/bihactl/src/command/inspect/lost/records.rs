@@ -1,13 +1,12 @@
 //! What pg_waldump shows of the WAL: which transactions were lost, and which blocks they have changed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::io::BufRead;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use biha_core::Lsn;
 
-use super::row_history::{RelationFile, RowHistory, Slot, Xid};
+use super::row_history::{RelationFile, RowHistory, RowLocation, Xid};
 use crate::conf::STANDBY_LIMITS;
 use crate::outcome::{Advice, failed, refused};
 use crate::tools::Tools;
@@ -244,7 +243,8 @@ impl Records {
         for (file, block) in &blocks {
             self.blocks.entry(*file).or_default().insert(*block);
         }
-        let slot = |&(file, block): &(RelationFile, u32), offset: &u16| Slot { file, block, offset: *offset };
+        let slot =
+            |&(file, block): &(RelationFile, u32), offset: &u16| RowLocation { file, block, offset: *offset };
         match (record.kind, &blocks[..], &record.offsets()[..]) {
             ("MULTI_INSERT", [(file, block)], _) => self.history.copy(*file, *block, xid),
             ("INSERT", [block], [offset]) => self.history.create(slot(block, offset), xid),
@@ -295,8 +295,8 @@ mod tests {
             let mut records = Records { committed: [(9, 8)].into(), ..Records::default() };
             Record::parse(&line).iter().for_each(|record| records.add_rows(record));
             let file = RelationFile { database: 5, number: 16384 };
-            records.history.end(Slot { file, block: 4, offset: 2 }, 10);
-            assert_eq!(records.history.endings[&Slot { file, block: 3, offset: 7 }].xid, 8);
+            records.history.end(RowLocation { file, block: 4, offset: 2 }, 10);
+            assert_eq!(records.history.endings[&RowLocation { file, block: 3, offset: 7 }].xid, 8);
             assert_eq!((records.history.links, records.is_unbounded), ([[8, 10]].into(), false));
         }
     }

@@ -14,7 +14,7 @@ pub type Xid = u32;
 
 /// The place of a row version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Slot {
+pub struct RowLocation {
     pub file: RelationFile,
     pub block: u32,
     pub offset: u16,
@@ -33,17 +33,17 @@ pub struct Ending {
 pub struct RowHistory {
     /// The pairs of transactions that have changed the same row. Only the net change of a row is known, so neither can be repeated alone.
     pub links: BTreeSet<[Xid; 2]>,
-    pub endings: HashMap<Slot, Ending>,
+    pub endings: HashMap<RowLocation, Ending>,
     /// The transactions that have changed rows in each file.
     pub writers: BTreeMap<RelationFile, BTreeSet<Xid>>,
     /// The creators of the versions that no lost transaction has ended.
-    pub creators: HashMap<Slot, Xid>,
+    pub creators: HashMap<RowLocation, Xid>,
     /// The transactions that have added several rows at once to each block.
     pub copiers: HashMap<(RelationFile, u32), BTreeSet<Xid>>,
 }
 
 impl RowHistory {
-    pub fn create(&mut self, slot: Slot, xid: Xid) {
+    pub fn create(&mut self, slot: RowLocation, xid: Xid) {
         self.writers.entry(slot.file).or_default().insert(xid);
         self.creators.insert(slot, xid);
     }
@@ -54,7 +54,7 @@ impl RowHistory {
         self.copiers.entry((file, block)).or_default().insert(xid);
     }
 
-    pub fn end(&mut self, slot: Slot, xid: Xid) {
+    pub fn end(&mut self, slot: RowLocation, xid: Xid) {
         self.writers.entry(slot.file).or_default().insert(xid);
         if let Some(creator) = self.creators.remove(&slot) {
             self.links.extend((creator != xid).then_some([creator, xid]));

@@ -8,7 +8,7 @@ use biha_health::{Code, Problem, Severity};
 use serde_json::Value;
 
 use super::state::State;
-use crate::outcome::{Advice, refused};
+use crate::outcome::refused;
 use crate::render;
 use crate::sql::health::remedy;
 

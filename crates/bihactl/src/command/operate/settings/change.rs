@@ -7,7 +7,7 @@ use anyhow::{Error, Result};
 use serde_json::Value;
 
 use super::cluster_settings::{Difference, Setters, Wanted};
-use super::nodes::{self, Report};
+use super::nodes::{self, NodeSettings};
 use super::{Changing, Cluster, input, logins, show, superuser};
 use crate::conf::{Change, LOWERED_LIMITS, Parameters};
 use crate::hint::bihactl;
@@ -98,7 +98,7 @@ fn store(
     report::set("dry_run", args.dry_run);
     report::set("version", version);
     report::set("changes", show::changes_json(&changes));
-    report::set("nodes", reports.iter().map(Report::json).collect::<Value>());
+    report::set("nodes", reports.iter().map(NodeSettings::json).collect::<Value>());
     let is_superseded = is_stored && reports.iter().any(|report| report.version > Some(version));
     if is_superseded
         && parameters::numbered(&mut cluster.leader, version + 1)
@@ -108,7 +108,7 @@ fn store(
             .hint("If the leader has failed the service test with it, the leader's log gives the reason."));
     }
     show::print_changes(&changes);
-    reports.iter().flat_map(Report::deviations).for_each(|line| ui::warn(&line, ""));
+    reports.iter().flat_map(NodeSettings::deviations).for_each(|line| ui::warn(&line, ""));
     if reports.iter().any(|report| report.has_lowered_limit) {
         ui::note(LOWERED_LIMITS);
     }

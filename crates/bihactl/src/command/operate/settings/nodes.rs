@@ -15,7 +15,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What a node with data reports.
 #[derive(Debug, Default)]
-pub struct Report {
+pub struct NodeSettings {
     id: i32,
     /// The version that it has loaded; `None` if it did not answer.
     pub version: Option<i32>,
@@ -27,7 +27,7 @@ pub struct Report {
     pub has_lowered_limit: bool,
 }
 
-impl Report {
+impl NodeSettings {
     pub fn json(&self) -> Value {
         let overrides = self.overrides.iter().map(|(name, place)| json!({"name": name, "source": place}));
         json!({
@@ -50,7 +50,7 @@ impl Report {
 }
 
 /// Asks all nodes with data at the same time. Each has until `timeout` to apply or refuse this version.
-pub fn ask(login: &Login, view: &ClusterView, version: i32, timeout: Duration) -> Vec<Report> {
+pub fn ask(login: &Login, view: &ClusterView, version: i32, timeout: Duration) -> Vec<NodeSettings> {
     thread::scope(|scope| {
         let nodes = view.nodes.iter().filter(|node| !node.is_referee());
         let asked: Vec<_> = nodes
@@ -58,24 +58,24 @@ pub fn ask(login: &Login, view: &ClusterView, version: i32, timeout: Duration) -
             .collect();
         let reports = asked.into_iter().map(|(id, thread)| {
             let report = thread.join().unwrap_or_else(|_| Err(anyhow!("internal error")));
-            report.unwrap_or_else(|error| Report {
+            report.unwrap_or_else(|error| NodeSettings {
                 id,
                 error: Some(format!("could not be queried: {error:#}")),
-                ..Report::default()
+                ..NodeSettings::default()
             })
         });
         reports.collect()
     })
 }
 
-fn ask_node(login: &Login, node: &NodeView, version: i32, timeout: Duration) -> Result<Report> {
+fn ask_node(login: &Login, node: &NodeView, version: i32, timeout: Duration) -> Result<NodeSettings> {
     let mut client = login.at(&node.host, node.port).connect_within(QUERY_TIMEOUT)?;
     client.set_timeout(QUERY_TIMEOUT)?;
     let (loaded, error) = wait_for_version(&mut client, version, timeout)?;
     let configuration = Configuration::read(&mut client);
     let overrides = configuration.overrides().into_iter().map(|(name, place)| (name.to_owned(), place));
     let pending = configuration.pending_restart().map_err(|why| anyhow!(why))?;
-    Ok(Report {
+    Ok(NodeSettings {
         id: node.id,
         version: Some(loaded),
         has_lowered_limit: configuration.has_lowered_limit(),

@@ -7,7 +7,7 @@ use anyhow::Result;
 use serde_json::{Value, json};
 
 use super::cluster_settings::{Difference, Plan, Shown, Wanted, read_config};
-use super::nodes::{self, Report};
+use super::nodes::{self, NodeSettings};
 use super::{Cluster, Reading, input};
 use crate::conf::{Change, Parameters};
 use crate::sql::parameters;
@@ -20,7 +20,7 @@ pub fn current(args: &Reading, all: bool) -> Result<()> {
     let current = parameters::current(&mut cluster.leader)?;
     let reports = nodes::ask(&cluster.login, &cluster.view, current.number, Duration::ZERO);
     if args.json {
-        let nodes: Vec<Value> = reports.iter().map(Report::json).collect();
+        let nodes: Vec<Value> = reports.iter().map(NodeSettings::json).collect();
         let mut shown =
             json!({"version": current.number, "parameters": current.parameters.json(), "nodes": nodes});
         if let Some(config) = &config {
@@ -33,7 +33,7 @@ pub fn current(args: &Reading, all: bool) -> Result<()> {
         return Ok(());
     }
     let mut text = format!("# version {}\n", current.number);
-    text.extend(reports.iter().flat_map(Report::deviations).map(|line| format!("# {line}\n")));
+    text.extend(reports.iter().flat_map(NodeSettings::deviations).map(|line| format!("# {line}\n")));
     match &config {
         None => text += &current.parameters.text(),
         Some(config) => {

@@ -1,9 +1,13 @@
-//! `bihactl restore`.
+//! `bihactl restore`: a backup becomes a standalone server beside the cluster.
+//!
+//! [`crate::ops::setup::restore`] explains the stages of the restore itself. This command then isolates the server from the cluster and starts
+//! it. With `--from-replaced` the data comes from what a repair has replaced ([`replaced`]). With `--verify` the server is compared with the
+//! cluster, and deleted ([`rehearsal`]).
 
 mod rehearsal;
 mod replaced;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -11,11 +15,11 @@ use clap::Args;
 use serde_json::json;
 
 use crate::checks::{self, Findings};
-use crate::local_server::control;
 use crate::local_server::temporary::confinement;
+use crate::local_server::{LocalServer, control};
 use crate::ops::setup::options::Recovery;
 use crate::ops::setup::receipt::Receipt;
-use crate::ops::setup::restore::{Place, Purpose, write_settings};
+use crate::ops::setup::restore::{Purpose, Restoration, write_settings};
 use crate::outcome::incomplete;
 use crate::secret::ConnectionString;
 use crate::sql::os_user;
@@ -36,7 +40,7 @@ pub struct Restore {
     /// Port of the new server.
     #[arg(short = 'p', long, value_parser = clap::value_parser!(u16).range(1..), required_unless_present = "verify", help_heading = "Server options")]
     pub port: Option<u16>,
-    /// What it is made from.
+    /// The backup and the target.
     #[command(flatten)]
     pub recovery: Recovery,
     /// Instead of a backup, restore the data that a rewind or a re-clone has replaced: a directory in the node's pg_biha/pgsql_tmp.
@@ -75,26 +79,25 @@ pub fn run(args: &Restore) -> Result<()> {
     let mut findings = Findings::default();
     checks::user(&mut findings, &args.pgdata);
     findings.report()?;
-    let place = Place {
+    let restoration = Restoration {
         pgdata: &args.pgdata,
         config_file: None,
         bindir: args.bindir.as_deref(),
         user: args.username.clone().unwrap_or_else(os_user),
         timeout: Duration::from_secs(args.timeout.max(1)),
         recovery: &args.recovery,
-        purpose: Purpose::Look,
+        purpose: Purpose::Standalone,
     };
-    let Some(port) = args.port.filter(|_| !args.verify) else {
-        return rehearsal::run(Place { purpose: Purpose::Rehearsal, ..place }, args.cluster.as_ref());
-    };
-    let Recovery { target_time, target_timeline, .. } = &args.recovery;
-    let mut request = json!({"restore": place.command().expose(), "target_time": target_time, "port": port});
-    // The receipts of earlier versions have only the keys above.
-    let other_target = args.recovery.target().filter(|target| target_time.is_none() || target.is_exclusive);
-    if other_target.is_some() || target_timeline.is_some() {
-        request["target"] = json!([other_target, target_timeline]);
+    match args.port {
+        Some(port) if !args.verify => restore_standalone(args, &restoration, port),
+        _ => {
+            rehearsal::run(Restoration { purpose: Purpose::Rehearsal, ..restoration }, args.cluster.as_ref())
+        }
     }
-    let receipt = Receipt { pgdata: &args.pgdata, request };
+}
+
+fn restore_standalone(args: &Restore, restoration: &Restoration<'_>, port: u16) -> Result<()> {
+    let receipt = receipt(args, restoration, port);
     if args.if_not_exists && receipt.exists()? && Mark::read(&args.pgdata)?.is_none() {
         ui::say(&format!("this backup is restored in \"{}\" already", args.pgdata.display()));
         if datadir::running(&args.pgdata)?.is_none() {
@@ -102,50 +105,78 @@ pub fn run(args: &Restore) -> Result<()> {
         }
         return Ok(());
     }
-    place.check_directory()?;
+    restoration.check_directory()?;
+    let mut findings = Findings::default();
     checks::free_port(&mut findings, port, "--port");
     findings.report()?;
-    let (former, is_exact) = match &args.from_replaced {
-        Some(set) => (None, replaced::restore(set, &place)?),
-        None => (Some(place.bring_back()?), true),
-    };
-    let (dir, server) = place.probe()?;
-    let overrides = beside(port);
-    write_settings(&dir, &overrides)?;
-    let log = args.log.clone().unwrap_or_else(|| {
-        let mut name = dir.path.components().as_path().as_os_str().to_owned();
-        name.push(".log");
-        PathBuf::from(name)
-    });
-    control::start_server(&server, &log, place.timeout, &[])?;
+
+    let mut former_cluster = None;
+    let mut is_exact = true;
+    match &args.from_replaced {
+        Some(set) => is_exact = replaced::restore(set, restoration)?,
+        None => former_cluster = Some(restoration.restore_and_recover()?),
+    }
+
+    let (dir, server) = restoration.probe()?;
+    let isolation = isolating_settings(port);
+    write_settings(&dir, &isolation)?;
+    control::start_server(&server, &log_file(args, &dir.path), restoration.timeout, &[])?;
     receipt.write()?;
     Mark::remove(&dir.path)?;
-    let disabled: Vec<&str> =
-        overrides.iter().map(|(name, _)| *name).filter(|name| *name != "port").collect();
-    if let Some(former) = former {
-        former.inherited.tell(Successor::Standalone, &disabled);
+
+    if let Some(former_cluster) = former_cluster {
+        let disabled: Vec<&str> =
+            isolation.iter().map(|(name, _)| *name).filter(|name| *name != "port").collect();
+        former_cluster.inherited.tell(Successor::Standalone, &disabled);
     }
-    // The pg_hba.conf that is made for a backup without one admits only the socket.
-    let (host, port) = datadir::running(&dir.path)?.context("the server has stopped")?.address();
+    print_next_steps(&server, &dir.path, &restoration.user)?;
+    if !is_exact {
+        return Err(incomplete("the server runs, but some of its files are newer than the rewind"));
+    }
+    Ok(())
+}
+
+/// The record by which `--if-not-exists` recognizes a completed restore with the same options.
+fn receipt<'a>(args: &'a Restore, restoration: &Restoration<'_>, port: u16) -> Receipt<'a> {
+    let Recovery { target_time, target_timeline, .. } = &args.recovery;
+    let mut request =
+        json!({"restore": restoration.command().expose(), "target_time": target_time, "port": port});
+    // The receipts of earlier versions have only the keys above.
+    let other_target = args.recovery.target().filter(|target| target_time.is_none() || target.is_exclusive);
+    if other_target.is_some() || target_timeline.is_some() {
+        request["target"] = json!([other_target, target_timeline]);
+    }
+    Receipt { pgdata: &args.pgdata, request }
+}
+
+fn log_file(args: &Restore, pgdata: &Path) -> PathBuf {
+    if let Some(log) = &args.log {
+        return log.clone();
+    }
+    // The components have no trailing slash.
+    let mut name = pgdata.components().as_path().as_os_str().to_owned();
+    name.push(".log");
+    PathBuf::from(name)
+}
+
+fn print_next_steps(server: &LocalServer, pgdata: &Path, user: &str) -> Result<()> {
+    // The pg_hba.conf that is made for a backup without that file admits only the socket.
+    let (host, port) = datadir::running(pgdata)?.context("the server has stopped")?.address();
     ui::say(&format!(
         "the server runs separately from the cluster, and archives nothing. To connect: {}",
-        hint::client("psql", host, port).option("-U", &place.user).database("postgres")
+        hint::client("psql", host, port).option("-U", user).database("postgres")
     ));
     ui::say(&format!(
         "to remove it: {} && {}",
         server.pg_ctl().words("stop"),
-        hint::program("rm").option("-r", &dir.path)
+        hint::program("rm").option("-r", pgdata)
     ));
-    if is_exact {
-        Ok(())
-    } else {
-        Err(incomplete("the server runs, but some of its files are newer than the rewind"))
-    }
+    Ok(())
 }
 
-/// Settings of a server that must be isolated from the cluster. Its configuration is that of a member, whose files, archive,
-/// clients and publishers are none of its business.
-fn beside(port: u16) -> Vec<(&'static str, String)> {
+/// Settings of a server that must be isolated from the cluster. Its configuration is that of a member, so it would
+/// otherwise use that member's files, archive, clients and publishers.
+fn isolating_settings(port: u16) -> Vec<(&'static str, String)> {
     let fixed = [("listen_addresses", "localhost"), confinement::NO_ARCHIVING, confinement::NO_WORKERS]
         .into_iter()
         .chain(confinement::SETTINGS);

@@ -18,7 +18,7 @@ use crate::datadir::DataDir;
 use crate::files::BrokenLinks;
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
-use crate::ops::setup::restore::{Place, set_signal, write_client_rules};
+use crate::ops::setup::restore::{Restoration, set_signal, write_client_rules};
 use crate::ops::setup::shared;
 use crate::outcome::{Advice, refused};
 use crate::steps::control_file;
@@ -44,10 +44,10 @@ struct LaterChanges {
     newest_page: Lsn,
 }
 
-/// Leaves a stopped server in the place's directory. Returns whether it has exactly the data from before the repair.
-pub fn restore(path: &Path, place: &Place<'_>) -> Result<bool> {
+/// Leaves a stopped server in the new data directory. Returns whether it has exactly the data from before the repair.
+pub fn restore(path: &Path, restoration: &Restoration<'_>) -> Result<bool> {
     let (set, node) = find(path)?;
-    let (dir, mut findings) = (DataDir::probe(place.pgdata)?, Findings::default());
+    let (dir, mut findings) = (DataDir::probe(restoration.pgdata)?, Findings::default());
     shared::new_directory(&mut findings, &dir);
     findings.report()?;
     let existing = dir.path.ancestors().find_map(|path| fs::canonicalize(path).ok()).unwrap_or_default();
@@ -65,19 +65,22 @@ pub fn restore(path: &Path, place: &Place<'_>) -> Result<bool> {
         files::copy_tree(&set.path.join(&name), &dir.path.join(name), BrokenLinks::Fail)?;
     }
     files::empty(&dir.file("pg_replslot"), false)?;
-    let server =
-        LocalServer::probe(&DataDir::probe(&dir.path)?, Some(&dir.file("postgresql.conf")), place.bindir)?;
+    let server = LocalServer::probe(
+        &DataDir::probe(&dir.path)?,
+        Some(&dir.file("postgresql.conf")),
+        restoration.bindir,
+    )?;
     let changes = match node.as_ref().filter(|_| set.kind == Kind::Rewind) {
         Some(node) => complete(&server, &Base::of(&set, node)?)?,
         None => LaterChanges::default(),
     };
     ensure!(set.path.exists(), "the server has removed \"{}\" during the copy", set.path.display());
     configure(&server, node.as_deref(), &changes)?;
-    write_client_rules(&dir, &place.user)?;
+    write_client_rules(&dir, &restoration.user)?;
     set_signal(&dir, "recovery.signal")?;
     let signal = (set.kind == Kind::Rewind).then(|| dir.file(RECOVERY_SIGNAL));
     signal.iter().try_for_each(|file| fs::write(file, ""))?;
-    recover(&server, place, changes.newest_page)?;
+    recover(&server, restoration, changes.newest_page)?;
     signal.iter().try_for_each(fs::remove_file)?;
     if !changes.files.is_empty() {
         fs::write(dir.file(CHANGED_FILES), changes.files.join("\n") + "\n")?;
@@ -245,7 +248,7 @@ fn configure(server: &LocalServer, node: Option<&Path>, changes: &LaterChanges) 
     Ok(fs::write(&server.config_file, text)?)
 }
 
-fn recover(server: &LocalServer, place: &Place<'_>, newest_page: Lsn) -> Result<()> {
+fn recover(server: &LocalServer, restoration: &Restoration<'_>, newest_page: Lsn) -> Result<()> {
     let timeline = server.control_data()?.timeline()?;
     ui::say(&format!("recovering the server on timeline {timeline}"));
     // The WAL mentions pages that the cluster has removed since.
@@ -253,7 +256,7 @@ fn recover(server: &LocalServer, place: &Place<'_>, newest_page: Lsn) -> Result<
         [&format!("recovery_target_timeline={timeline}"), "restore_command=false", "ignore_invalid_pages=on"];
     match PrivateServer::recover(
         server,
-        place.timeout,
+        restoration.timeout,
         NewTablespaces::Relocated,
         &settings.map(str::to_owned),
     )? {

@@ -3,7 +3,7 @@
 use biha_health::checks::{self, incomplete};
 use biha_health::{Code, Problem, Severity, choices, merge};
 
-use super::{Answers, Finding, Judged, Verdict};
+use super::{Answers, DoctorVerdict, Finding, Judged};
 use crate::sql::{Answer, ServerFacts, health};
 
 /// What a server's own check has observed. [`add`] replaces the finding if the check has found problems.
@@ -19,8 +19,8 @@ pub(super) fn outcome(facts: &ServerFacts, check: &str) -> Answer<Judged> {
         .get(check)
         .ok_or("the server has not completed its checks")?;
     match &outcome.verdict {
-        checks::Verdict::Passed(seen) | checks::Verdict::Failed(seen) => Ok(Judged::seen(seen)),
-        checks::Verdict::Unknown(reason) => Err(reason.clone().into()),
+        checks::CheckVerdict::Passed(seen) | checks::CheckVerdict::Failed(seen) => Ok(Judged::seen(seen)),
+        checks::CheckVerdict::Unknown(reason) => Err(reason.clone().into()),
     }
 }
 
@@ -78,7 +78,8 @@ pub(super) fn add(cluster: &Answers, findings: &mut Vec<Finding>) {
             continue;
         }
         let (check, node) = place(cluster, &problem);
-        let verdict = if problem.severity >= Severity::Error { Verdict::Error } else { Verdict::Warning };
+        let verdict =
+            if problem.severity >= Severity::Error { DoctorVerdict::Error } else { DoctorVerdict::Warning };
         let (code, since) = (Some(problem.code.clone()), problem.since);
         let is_diagnosed =
             [Code::NoLeader, Code::MemberOffline, Code::ConfigurationError, Code::ParametersRefused]
@@ -101,9 +102,9 @@ pub(super) fn add(cluster: &Answers, findings: &mut Vec<Finding>) {
                 || problem.is_critical() && finding.check == "writes"
         };
         findings.retain(|finding| {
-            finding.verdict >= Verdict::Warning
+            finding.verdict >= DoctorVerdict::Warning
                 || !contradicts(finding)
-                || finding.verdict == Verdict::NotChecked && finding.check != check
+                || finding.verdict == DoctorVerdict::NotChecked && finding.check != check
         });
         let advice = Some(health::remedy(&problem));
         findings.push(Finding { check, node, verdict, value: Some(problem.detail), advice, code, since });

@@ -322,7 +322,7 @@ fn judge_login(judged: &mut Judged, from: i32, node: &NodeView, error: Option<&s
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::DoctorVerdict;
     use super::*;
     use crate::render::tests::node;
 
@@ -382,9 +382,9 @@ mod tests {
             seen.replay_lag = replay_lag;
             judge_silence(&silence, Some(&seen), true, 5432, "watcher").expect("judged").problems[0].verdict
         };
-        assert_eq!(verdict(Some(MAX_LAG)), Verdict::Warning);
-        assert_eq!(verdict(Some(MAX_LAG + 1)), Verdict::Error);
-        assert_eq!(verdict(None), Verdict::Error, "it does not stream");
+        assert_eq!(verdict(Some(MAX_LAG)), DoctorVerdict::Warning);
+        assert_eq!(verdict(Some(MAX_LAG + 1)), DoctorVerdict::Error);
+        assert_eq!(verdict(None), DoctorVerdict::Error, "it does not stream");
     }
 
     #[test]

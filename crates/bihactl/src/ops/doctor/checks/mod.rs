@@ -27,7 +27,7 @@ use crate::sql::{Answer, ClusterView, NodeView, Refusal, ServerFacts};
 
 /// What a check has come to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
+pub enum DoctorVerdict {
     Ok,
     /// The server did not give what is needed for this check.
     NotChecked,
@@ -43,7 +43,7 @@ pub struct Finding {
     pub check: &'static str,
     /// Number of the node; `None` if it is about the whole cluster.
     pub node: Option<i32>,
-    pub verdict: Verdict,
+    pub verdict: DoctorVerdict,
     /// What was seen; `None` if it was not checked.
     pub value: Option<String>,
     /// Why it matters and what to type next, or why it was not checked; `None` if all is well.
@@ -146,14 +146,14 @@ struct Subject<'a> {
 #[derive(Clone, Debug, PartialEq)]
 struct Problem {
     code: Code,
-    verdict: Verdict,
+    verdict: DoctorVerdict,
     value: String,
     advice: String,
 }
 
 impl Problem {
     fn warning(code: Code, value: impl Into<String>, advice: impl Into<String>) -> Problem {
-        Problem { code, verdict: Verdict::Warning, value: value.into(), advice: advice.into() }
+        Problem { code, verdict: DoctorVerdict::Warning, value: value.into(), advice: advice.into() }
     }
 }
 
@@ -177,7 +177,7 @@ impl Judged {
     fn fail(&mut self, code: Code, value: impl Into<String>, advice: impl Into<String>) {
         self.problems.push(Problem {
             code,
-            verdict: Verdict::Error,
+            verdict: DoctorVerdict::Error,
             value: value.into(),
             advice: advice.into(),
         });
@@ -319,8 +319,8 @@ fn results(check: &'static str, node: Option<i32>, judged: Answer<Judged>) -> Ve
     let finding =
         |verdict, value, advice| Finding { check, node, verdict, value, advice, code: None, since: None };
     match judged {
-        Err(why) => vec![finding(Verdict::NotChecked, None, Some(why.to_string()))],
-        Ok(judged) if judged.problems.is_empty() => vec![finding(Verdict::Ok, Some(judged.seen), None)],
+        Err(why) => vec![finding(DoctorVerdict::NotChecked, None, Some(why.to_string()))],
+        Ok(judged) if judged.problems.is_empty() => vec![finding(DoctorVerdict::Ok, Some(judged.seen), None)],
         Ok(judged) => judged
             .problems
             .into_iter()

@@ -5,30 +5,30 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json as object};
 
-use super::{Finding, Verdict, numbers};
+use super::{DoctorVerdict, Finding, numbers};
 use crate::render::address;
 use crate::sql::ClusterView;
 
 /// How many skipped checks are named; more are only counted.
 const MAX_NAMED: usize = 4;
 
-impl Verdict {
+impl DoctorVerdict {
     /// Its name in JSON.
     fn name(self) -> &'static str {
         match self {
-            Verdict::Ok => "ok",
-            Verdict::NotChecked => "not_checked",
-            Verdict::Warning => "warning",
-            Verdict::Error => "error",
+            DoctorVerdict::Ok => "ok",
+            DoctorVerdict::NotChecked => "not_checked",
+            DoctorVerdict::Warning => "warning",
+            DoctorVerdict::Error => "error",
         }
     }
 
     fn label(self) -> &'static str {
         match self {
-            Verdict::Ok => "ok",
-            Verdict::NotChecked => "-",
-            Verdict::Warning => "WARNING",
-            Verdict::Error => "ERROR",
+            DoctorVerdict::Ok => "ok",
+            DoctorVerdict::NotChecked => "-",
+            DoctorVerdict::Warning => "WARNING",
+            DoctorVerdict::Error => "ERROR",
         }
     }
 }
@@ -55,7 +55,7 @@ pub fn text(findings: &[Finding], view: &ClusterView, all: bool) -> String {
     let nodes = view.nodes.iter().map(|node| Some(node.id));
     for node in [None].into_iter().chain(nodes) {
         let is_shown =
-            |finding: &&Finding| finding.node == node && (all || finding.verdict >= Verdict::Warning);
+            |finding: &&Finding| finding.node == node && (all || finding.verdict >= DoctorVerdict::Warning);
         let mut shown: Vec<&Finding> = findings.iter().filter(is_shown).collect();
         if shown.is_empty() {
             continue;
@@ -95,7 +95,7 @@ fn lines(finding: &Finding) -> String {
 /// The checks that could not be made, one line for each reason.
 fn not_checked(findings: &[Finding]) -> String {
     let mut of_nodes: BTreeMap<(&str, Option<i32>), Vec<&str>> = BTreeMap::new();
-    for finding in findings.iter().filter(|finding| finding.verdict == Verdict::NotChecked) {
+    for finding in findings.iter().filter(|finding| finding.verdict == DoctorVerdict::NotChecked) {
         let why = finding.advice.as_deref().unwrap_or_default();
         of_nodes.entry((why, finding.node)).or_default().push(finding.check);
     }
@@ -120,14 +120,14 @@ fn summary(findings: &[Finding]) -> String {
         _ => format!("{count} {word}s"),
     };
     let mut parts = Vec::new();
-    for (verdict, word) in [(Verdict::Error, "error"), (Verdict::Warning, "warning")] {
+    for (verdict, word) in [(DoctorVerdict::Error, "error"), (DoctorVerdict::Warning, "warning")] {
         if count(verdict) > 0 {
             parts.push(plural(count(verdict), word));
         }
     }
-    parts.push(format!("{} passed", plural(count(Verdict::Ok), "check")));
-    if count(Verdict::NotChecked) > 0 {
-        parts.push(format!("{} skipped", count(Verdict::NotChecked)));
+    parts.push(format!("{} passed", plural(count(DoctorVerdict::Ok), "check")));
+    if count(DoctorVerdict::NotChecked) > 0 {
+        parts.push(format!("{} skipped", count(DoctorVerdict::NotChecked)));
     }
     parts.join(", ")
 }
@@ -148,11 +148,11 @@ mod tests {
             advice: advice.map(str::to_owned),
         };
         vec![
-            finding("leader", None, Verdict::Ok, Some("node 1 accepts writes"), None),
-            finding("clock", Some(1), Verdict::Warning, Some("it is late"), Some("Set it.")),
-            finding("slots", Some(1), Verdict::Error, Some("one is lost"), Some("Drop it.")),
-            finding("clock", Some(2), Verdict::NotChecked, None, Some("it does not answer")),
-            finding("slots", Some(2), Verdict::NotChecked, None, Some("it does not answer")),
+            finding("leader", None, DoctorVerdict::Ok, Some("node 1 accepts writes"), None),
+            finding("clock", Some(1), DoctorVerdict::Warning, Some("it is late"), Some("Set it.")),
+            finding("slots", Some(1), DoctorVerdict::Error, Some("one is lost"), Some("Drop it.")),
+            finding("clock", Some(2), DoctorVerdict::NotChecked, None, Some("it does not answer")),
+            finding("slots", Some(2), DoctorVerdict::NotChecked, None, Some("it does not answer")),
         ]
     }
 

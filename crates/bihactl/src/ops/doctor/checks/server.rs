@@ -251,10 +251,10 @@ fn judge_clock(own: &Clock, leaders: &Clock, leader: i32) -> Judged {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::DoctorVerdict;
     use super::*;
 
-    fn verdicts(judged: &Judged) -> Vec<Verdict> {
+    fn verdicts(judged: &Judged) -> Vec<DoctorVerdict> {
         judged.problems.iter().map(|problem| problem.verdict).collect()
     }
 
@@ -264,7 +264,7 @@ mod tests {
         let own = of(&["biha", "only_here"]);
         assert_eq!(judge_extensions(&own, &of(&["biha"]), 1).problems, []);
         let judged = judge_extensions(&own, &of(&["biha", "postgis", "postgis_raster"]), 1);
-        assert_eq!(verdicts(&judged), [Verdict::Warning]);
+        assert_eq!(verdicts(&judged), [DoctorVerdict::Warning]);
         assert!(judged.problems[0].value.ends_with(": postgis, postgis_raster"), "{judged:?}");
     }
 
@@ -288,10 +288,14 @@ mod tests {
         let (old, new) = (with("2.31", "2.31"), with("2.31", "2.36"));
         assert_eq!(judge_collations(&old, None, 1).problems, []);
         assert_eq!(judge_collations(&old, Some(&old), 2).problems, []);
-        assert_eq!(verdicts(&judge_collations(&new, None, 1)), [Verdict::Warning], "the leader was upgraded");
+        assert_eq!(
+            verdicts(&judge_collations(&new, None, 1)),
+            [DoctorVerdict::Warning],
+            "the leader was upgraded"
+        );
         assert_eq!(judge_collations(&new, Some(&new), 2).problems, [], "the leader has it, too");
         let judged = judge_collations(&new, Some(&old), 2);
-        assert_eq!(verdicts(&judged), [Verdict::Error]);
+        assert_eq!(verdicts(&judged), [DoctorVerdict::Error]);
         assert!(judged.problems[0].advice.ends_with("biha.set_can_be_leader(2, false)"), "{judged:?}");
     }
 

@@ -267,7 +267,7 @@ fn judge_crash_safety(settings: &Settings) -> Judged {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::DoctorVerdict;
     use super::*;
 
     fn settings(values: &[(&str, &str)]) -> Settings {
@@ -361,10 +361,10 @@ mod tests {
         own.values.insert("wal_log_hints".to_owned(), "off".to_owned());
         assert_eq!(judge_crash_safety(&own).problems, []);
         for (name, verdict) in [
-            ("fsync", Verdict::Error),
-            ("full_page_writes", Verdict::Error),
-            ("restart_after_crash", Verdict::Warning),
-            ("data_checksums", Verdict::Warning),
+            ("fsync", DoctorVerdict::Error),
+            ("full_page_writes", DoctorVerdict::Error),
+            ("restart_after_crash", DoctorVerdict::Warning),
+            ("data_checksums", DoctorVerdict::Warning),
         ] {
             let mut own = own.clone();
             own.values.insert(name.to_owned(), "off".to_owned());

@@ -7,7 +7,7 @@ use biha_health::choices;
 
 use super::{Answers, Code, Judged, Subject};
 use crate::hint::bihactl;
-use crate::sql::{Answer, Configuration, Slot};
+use crate::sql::{Answer, Configuration, SlotFacts};
 use crate::wal::check::{WHOLE, WHOLE_WITHOUT_ARCHIVE};
 
 /// From this version on PostgreSQL itself copies logical slots to the followers, and before it biha does.
@@ -41,7 +41,7 @@ pub(super) fn backups(cluster: &Answers) -> Answer<Judged> {
     Ok(judged)
 }
 
-fn streams_wal(slot: &Slot) -> bool {
+fn streams_wal(slot: &SlotFacts) -> bool {
     !slot.logical && NodeId::from_server_name(&slot.name).is_none()
 }
 
@@ -74,7 +74,7 @@ pub(super) fn logical_slots(subject: &Subject<'_>) -> Answer<Judged> {
     let configurations = Vec::from_iter(others().map(|(node, facts)| (node.id, &facts.configuration)));
     let (slots, has_failover_slots) = (subject.facts.slots.as_ref()?, version >= FAILOVER_SLOTS);
     let is_synchronized = configurations.iter().all(|(_, node)| lacking(node, &TO_SYNCHRONIZE).is_empty());
-    let advice = |slot: &Slot| match (has_failover_slots, slot.failover) {
+    let advice = |slot: &SlotFacts| match (has_failover_slots, slot.failover) {
         (false, _) => Some(advice_on_copies(&configurations, &TO_COPY)),
         (true, false) => Some(WITH_FAILOVER.to_owned()),
         // A follower with these settings reports a copy that does not become ready.
@@ -115,17 +115,17 @@ fn advice_on_copies(others: &[(i32, &Configuration)], needed: &[(&str, &str)]) -
 
 /// `advice` is `None` for a slot that the followers will copy.
 fn judge_logical_slots(
-    slots: &[Slot],
-    others: &[&[Slot]],
-    advice: impl Fn(&Slot) -> Option<String>,
+    slots: &[SlotFacts],
+    others: &[&[SlotFacts]],
+    advice: impl Fn(&SlotFacts) -> Option<String>,
 ) -> Judged {
     let mut judged = Judged::seen("none would be lost in a failover");
     let is_copied = |name: &str| {
         let has_copy =
-            |slots: &&[Slot]| slots.iter().any(|slot| slot.logical && slot.copy && slot.name == name);
+            |slots: &&[SlotFacts]| slots.iter().any(|slot| slot.logical && slot.copy && slot.name == name);
         !others.is_empty() && others.iter().all(has_copy)
     };
-    let ends = |slot: &&Slot| slot.logical && !slot.is_lost && !is_copied(&slot.name);
+    let ends = |slot: &&SlotFacts| slot.logical && !slot.is_lost && !is_copied(&slot.name);
     for (slot, advice) in slots.iter().filter(ends).filter_map(|slot| Some((slot, advice(slot)?))) {
         judged.warn(
             Code::SlotWithoutFailover,
@@ -211,13 +211,13 @@ fn judge_rights(missing: &[String]) -> Judged {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Verdict;
+    use super::super::DoctorVerdict;
     use super::super::differences::tests::server;
     use super::*;
     use crate::sql::Origin;
 
-    fn slot(name: &str) -> Slot {
-        Slot { name: name.to_owned(), ..Slot::default() }
+    fn slot(name: &str) -> SlotFacts {
+        SlotFacts { name: name.to_owned(), ..SlotFacts::default() }
     }
 
     #[test]
@@ -228,19 +228,19 @@ mod tests {
         };
         assert_eq!(verdict(WHOLE), None);
         let missing = "the archive: 00000002000000000000001C is missing";
-        assert_eq!(verdict(missing), Some((Verdict::Error, format!("2026-12-24 03:00: {missing}"))));
+        assert_eq!(verdict(missing), Some((DoctorVerdict::Error, format!("2026-12-24 03:00: {missing}"))));
         assert_eq!(judge_wal_files(None).problems, []);
     }
 
     #[test]
     fn logical_slots_that_end_with_the_leader_are_named() {
-        let logical = Slot { logical: true, ..slot("subscriber") };
-        let failover = Slot { failover: true, ..logical.clone() };
-        let advice = |slot: &Slot| (!slot.failover).then(String::new);
+        let logical = SlotFacts { logical: true, ..slot("subscriber") };
+        let failover = SlotFacts { failover: true, ..logical.clone() };
+        let advice = |slot: &SlotFacts| (!slot.failover).then(String::new);
         assert_eq!(judge_logical_slots(&[slot("physical"), failover], &[], advice).problems, []);
-        let copy = [Slot { copy: true, ..logical.clone() }];
+        let copy = [SlotFacts { copy: true, ..logical.clone() }];
         let slots = [logical];
-        let advised = |others: &[&[Slot]]| judge_logical_slots(&slots, others, advice).problems;
+        let advised = |others: &[&[SlotFacts]]| judge_logical_slots(&slots, others, advice).problems;
         assert_eq!(advised(&[]).len(), 1, "there is no other node");
         assert_eq!(advised(&[&copy, &[]]).len(), 1, "one node has no copy");
         assert_eq!(advised(&[&copy, &copy]), []);

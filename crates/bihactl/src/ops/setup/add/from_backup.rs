@@ -7,7 +7,7 @@ use super::{AddOptions, add, magic, referee};
 use crate::checks::{self, Findings};
 use crate::local_server::debian::DebianCluster;
 use crate::ops::setup::options::{Backup, NodeOptions, Recovery};
-use crate::ops::setup::restore::{Place, Purpose};
+use crate::ops::setup::restore::{Purpose, Restoration};
 use crate::ops::setup::{former_doubt, shared};
 use crate::sql::{Client, describe, os_user, require_leader};
 use crate::{files, ui};
@@ -18,7 +18,7 @@ pub fn run(args: &AddOptions) -> Result<()> {
     checks::user(&mut findings, &args.node.pgdata);
     findings.report()?;
     let recovery = Recovery { backup: args.backup.clone(), ..Recovery::default() };
-    let place = Place {
+    let restoration = Restoration {
         pgdata: &args.node.pgdata,
         config_file: args.node.config_file.as_deref(),
         bindir: args.node.bindir.as_deref(),
@@ -27,7 +27,7 @@ pub fn run(args: &AddOptions) -> Result<()> {
         recovery: &recovery,
         purpose: Purpose::Standby,
     };
-    place.check_directory()?;
+    restoration.check_directory()?;
     // The backup has the port of the member from which it was made.
     let port =
         args.node.server_port(DebianCluster::of(&args.node.pgdata).and_then(|cluster| cluster.port()))?;
@@ -35,12 +35,13 @@ pub fn run(args: &AddOptions) -> Result<()> {
     // What does not need the backup is found out before hours are spent on it.
     add(&AddOptions { node: NodeOptions { dry_run: true, ..node.clone() }, ..args.clone() })?;
     if args.node.dry_run {
-        return place.show();
+        return restoration.show();
     }
     let magic = magic::read(&args.source)?;
     let login = magic::login(&magic, None);
-    let reached = place
-        .standby(|| former_doubt::refuse(&args.node.pgdata, magic.cluster, &require_leader(&login)?.1))?;
+    let reached = restoration.restore_as_standby(|| {
+        former_doubt::refuse(&args.node.pgdata, magic.cluster, &require_leader(&login)?.1)
+    })?;
     let (mut client, _) = require_leader(&login)?;
     let convert_standby = has_wal_since(&mut client, reached)?;
     drop(client);
@@ -56,7 +57,7 @@ pub fn run(args: &AddOptions) -> Result<()> {
     }
     let backup = Backup { from_backup: None, restore_command: None };
     add(&AddOptions { node, convert_standby, backup, is_restored: true, ..args.clone() })
-        .inspect_err(|_| place.note_copy())
+        .inspect_err(|_| restoration.note_copy())
 }
 
 /// Has the leader the WAL after this position? What it has not archived yet it never removes.

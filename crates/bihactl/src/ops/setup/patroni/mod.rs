@@ -31,7 +31,7 @@ use self::certificate::{CERTIFICATE_FILE, KEY_FILE};
 use self::config::{Config, is_on, text};
 use self::daemon::Daemon;
 pub use self::resumption::resume;
-use self::slots::Slot;
+use self::slots::PatroniSlot;
 use super::options::NodeOptions;
 use crate::checks::{self, Findings, configuration};
 use crate::conf::{BihaConf, RULE_FILES, remove_hba};
@@ -57,7 +57,7 @@ pub struct Patroni {
     listen: ListenAddress,
     /// The names of the differences that the operator accepts.
     accepted: Vec<String>,
-    slots: Vec<Slot>,
+    slots: Vec<PatroniSlot>,
     /// The settings in the postgresql.conf that Patroni has written.
     written: BihaConf,
     /// The paths of [`RULE_FILES`].

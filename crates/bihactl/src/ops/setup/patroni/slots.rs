@@ -13,7 +13,7 @@ use crate::sql::Client;
 /// How long the WAL sender of a standby that has restarted may keep its slot.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub struct Slot {
+pub struct PatroniSlot {
     pub name: String,
     pub is_logical: bool,
     pub is_active: bool,
@@ -21,7 +21,7 @@ pub struct Slot {
 }
 
 /// The slots of a server that Patroni manages.
-pub fn managed(session: &mut Client, config: &Config) -> Result<Vec<Slot>> {
+pub fn managed(session: &mut Client, config: &Config) -> Result<Vec<PatroniSlot>> {
     if config.dynamic["postgresql"].get("use_slots").is_some_and(|value| !is_on(value)) {
         return Ok(Vec::new());
     }
@@ -42,7 +42,7 @@ pub fn managed(session: &mut Client, config: &Config) -> Result<Vec<Slot>> {
         if !config.dynamic["ignore_slots"].as_array().is_some_and(|patterns| patterns.iter().any(matches)) {
             let name: String = row.get("name");
             let is_permanent = is_permanent(config, &name);
-            slots.push(Slot {
+            slots.push(PatroniSlot {
                 name,
                 is_logical: row.get::<_, &str>("type") == "logical",
                 is_active: row.get("active"),

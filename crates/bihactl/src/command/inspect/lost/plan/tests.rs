@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::row_history::RelationFile;
-use super::super::row_history::{RowHistory, Slot};
+use super::super::row_history::{RowHistory, RowLocation};
 use super::*;
 
 const SEEDS: u64 = 3000;
@@ -37,8 +37,12 @@ impl Random {
     }
 }
 
-fn slot(number: u16) -> Slot {
-    Slot { file: RelationFile { database: 5, number: 1 }, block: (number / 4).into(), offset: number % 4 }
+fn slot(number: u16) -> RowLocation {
+    RowLocation {
+        file: RelationFile { database: 5, number: 1 },
+        block: (number / 4).into(),
+        offset: number % 4,
+    }
 }
 
 impl Ledger {

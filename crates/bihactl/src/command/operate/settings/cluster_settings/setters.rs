@@ -12,7 +12,7 @@ use super::plan::Step;
 use super::{Difference, Plan, Shown, Wanted, read_config};
 use crate::connect::Connect;
 use crate::node_files::NodeFiles;
-use crate::outcome::{Advice, refused};
+use crate::outcome::refused;
 use crate::sql::{Client, SqlError, describe, is_loss};
 use crate::{hint, interrupt, ui};
 

@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::Conclusion;
 use super::digests::Server;
-use super::rules::{Verdict, judge};
+use super::rules::{PageVerdict, judge};
 use crate::progress_bar::ProgressBar;
 use crate::sql::verification::Progress;
 use crate::{interrupt, report, ui};
@@ -74,16 +74,16 @@ impl Part<'_> {
 }
 
 impl Tally {
-    fn add(&mut self, database: Option<&Database>, part: Option<&Part<'_>>, verdict: Verdict) {
+    fn add(&mut self, database: Option<&Database>, part: Option<&Part<'_>>, verdict: PageVerdict) {
         let numbered =
             part.filter(|part| !matches!(part.item.target, Target::File(_) | Target::RelationMap(_)));
         let pages =
             numbered.filter(|part| part.relation.is_some()).map_or(0, |part| u64::from(part.item.count));
         let (result, detail) = match verdict {
-            Verdict::Equal => return self.equal_pages += pages,
-            Verdict::Changed => return self.changed_pages += pages,
-            Verdict::NotCompared(detail) => (RehearsalResult::NotCompared, detail),
-            Verdict::Different(detail) => (RehearsalResult::Different, detail),
+            PageVerdict::Equal => return self.equal_pages += pages,
+            PageVerdict::Changed => return self.changed_pages += pages,
+            PageVerdict::NotCompared(detail) => (RehearsalResult::NotCompared, detail),
+            PageVerdict::Different(detail) => (RehearsalResult::Different, detail),
         };
         let relation = part
             .and_then(|part| part.relation)
@@ -173,7 +173,7 @@ impl Comparison {
             self.tally.add(
                 self.database.as_ref(),
                 None,
-                Verdict::Different(format!("the restored catalogs cannot be read: {why}")),
+                PageVerdict::Different(format!("the restored catalogs cannot be read: {why}")),
             );
             Vec::new()
         });
@@ -219,7 +219,7 @@ impl Comparison {
             self.tally.add(
                 Some(database),
                 None,
-                Verdict::NotCompared(format!("the leader's catalogs cannot be read: {why}")),
+                PageVerdict::NotCompared(format!("the leader's catalogs cannot be read: {why}")),
             );
             Vec::new()
         });
@@ -242,14 +242,16 @@ impl Comparison {
         let (readings, mut ranges, mut suspects) = (self.read(parts)?, Vec::new(), Vec::new());
         for (part, pair) in parts.iter().zip(&readings) {
             match self.judge(part, pair) {
-                Verdict::NotCompared(_) | Verdict::Different(_) if part.item.count > 1 => ranges.push(*part),
+                PageVerdict::NotCompared(_) | PageVerdict::Different(_) if part.item.count > 1 => {
+                    ranges.push(*part)
+                }
                 // A second reading cannot change the result, and would slow down the comparison of a ruined backup.
-                verdict @ Verdict::Different(_)
+                verdict @ PageVerdict::Different(_)
                     if self.tally.conclusion().0 == RehearsalResult::Different && pair.1.lsn.0 != 0 =>
                 {
                     self.tally.add(self.database.as_ref(), Some(part), verdict)
                 }
-                Verdict::NotCompared(_) | Verdict::Different(_) => suspects.push(*part),
+                PageVerdict::NotCompared(_) | PageVerdict::Different(_) => suspects.push(*part),
                 verdict => self.tally.add(self.database.as_ref(), Some(part), verdict),
             }
         }
@@ -266,7 +268,7 @@ impl Comparison {
         Ok(readings)
     }
 
-    fn judge(&self, part: &Part<'_>, (restored, leaders): &(Reading, Reading)) -> Verdict {
+    fn judge(&self, part: &Part<'_>, (restored, leaders): &(Reading, Reading)) -> PageVerdict {
         let storage = part.relation.and_then(|relation| relation.storage.as_ref());
         judge(
             part.item.target,

@@ -25,7 +25,7 @@ use crate::connect::{self, Connect};
 use crate::hint::bihactl;
 use crate::local_server::temporary::{PrivateServer, Purpose, confinement};
 use crate::node_files::NodeFiles;
-use crate::ops::setup::restore::{Place, Reached, duration};
+use crate::ops::setup::restore::{RecoveredPosition, Restoration, duration};
 use crate::outcome::{Advice, failed, incomplete, refused};
 use crate::render::bytes;
 use crate::secret::ConnectionString;
@@ -63,9 +63,9 @@ impl Ending {
     }
 }
 
-pub fn run(place: Place<'_>, cluster: Option<&ConnectionString>) -> Result<()> {
+pub fn run(restoration: Restoration<'_>, cluster: Option<&ConnectionString>) -> Result<()> {
     // Only the text is kept, because a refusal would have exit status 1, which means an unusable backup here.
-    let (result, detail) = rehearse_and_record(place, cluster).map_err(|error| {
+    let (result, detail) = rehearse_and_record(restoration, cluster).map_err(|error| {
         report::set("result", "error");
         anyhow!("{error:#}")
     })?;
@@ -89,11 +89,11 @@ pub fn run(place: Place<'_>, cluster: Option<&ConnectionString>) -> Result<()> {
     }
 }
 
-fn rehearse_and_record(place: Place<'_>, named: Option<&ConnectionString>) -> Result<Conclusion> {
+fn rehearse_and_record(restoration: Restoration<'_>, named: Option<&ConnectionString>) -> Result<Conclusion> {
     let mut cluster = named.map(Cluster::named).transpose()?;
-    let scratch = Scratch::create(place.pgdata, place.bindir)?;
+    let scratch = Scratch::create(restoration.pgdata, restoration.bindir)?;
     let Ending { result, detail, public_detail } =
-        rehearse(&Place { pgdata: &scratch.pgdata(), ..place }, &mut cluster)?;
+        rehearse(&Restoration { pgdata: &scratch.pgdata(), ..restoration }, &mut cluster)?;
     interrupt::check()?;
     let recorded = cluster.context("the cluster is not known; name it with --cluster").and_then(|cluster| {
         Server::new(cluster.leader()?)?.ask::<()>(&Request::Rehearsed { result, detail: public_detail })
@@ -106,10 +106,10 @@ fn rehearse_and_record(place: Place<'_>, named: Option<&ConnectionString>) -> Re
 }
 
 /// An error says nothing about the backup.
-fn rehearse(place: &Place<'_>, cluster: &mut Option<Cluster>) -> Result<Ending> {
+fn rehearse(restoration: &Restoration<'_>, cluster: &mut Option<Cluster>) -> Result<Ending> {
     let began = Instant::now();
-    let copied = place.copy().and_then(|mark| {
-        let (_, server) = place.probe()?;
+    let copied = restoration.copy().and_then(|mark| {
+        let (_, server) = restoration.probe()?;
         Ok((mark, server.control_data()?, server))
     });
     let (mark, control, server) = match copied {
@@ -117,7 +117,7 @@ fn rehearse(place: &Place<'_>, cluster: &mut Option<Cluster>) -> Result<Ending> 
         Err(error) => return Ok(Ending::error("the backup's command", &error)),
     };
     confinement::require_library(&server)?;
-    let found = cluster.take().map_or_else(|| Cluster::of_backup(place.pgdata), Ok)?;
+    let found = cluster.take().map_or_else(|| Cluster::of_backup(restoration.pgdata), Ok)?;
     let cluster = cluster.insert(found);
     let before = Leader::read(&mut cluster.leader()?)?;
     if before.system != control.value::<u64>("Database system identifier")? {
@@ -125,11 +125,12 @@ fn rehearse(place: &Place<'_>, cluster: &mut Option<Cluster>) -> Result<Ending> 
         return Ok(Ending::finding("the check of the backup", detail.to_owned()));
     }
     let (workers, none) = confinement::NO_WORKERS;
-    let recovered = place.recover_all(mark).and_then(|reached| {
+    let recovered = restoration.recover_to_end(mark).and_then(|reached| {
         let settings = [format!("{workers}={none}")];
         let purpose = Purpose::Replay { tablespaces: NewTablespaces::Relocated, settings: &settings };
-        let private = PrivateServer::start(&server, place.timeout, purpose)?;
-        let session = Login { dbname: "biha_db".to_owned(), ..private.login(&place.user)? }.connect()?;
+        let private = PrivateServer::start(&server, restoration.timeout, purpose)?;
+        let session =
+            Login { dbname: "biha_db".to_owned(), ..private.login(&restoration.user)? }.connect()?;
         Ok((reached, Server::new(session)?, private))
     });
     let (reached, restored, _private) = match recovered {
@@ -177,7 +178,7 @@ fn first_open_transaction(control: &ControlData) -> Result<u32> {
 }
 
 /// Describes what the leader has written after the end of the recovery.
-fn loss(reached: &Reached, leader: &Leader) -> String {
+fn loss(reached: &RecoveredPosition, leader: &Leader) -> String {
     let lost = leader.position.0.saturating_sub(reached.fork.lsn.0);
     let age =
         reached.last_commit.map(|last| leader.now.duration_since(last).unwrap_or_default().as_secs_f64());

@@ -7,7 +7,7 @@ use biha_health::verification::{EarlierWrites, Method, Reading, Target, Value};
 use super::digests::EMPTY;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum PageVerdict {
     Equal,
     /// The cluster has changed or removed the element since the end of the recovery.
     Changed,
@@ -16,32 +16,32 @@ pub enum Verdict {
 }
 
 /// `leaders` is `None` if the cluster no longer has the relation. The recovery has ended at `end`.
-pub fn judge(target: Target, restored: &Reading, leaders: Option<&Reading>, end: Lsn) -> Verdict {
+pub fn judge(target: Target, restored: &Reading, leaders: Option<&Reading>, end: Lsn) -> PageVerdict {
     if let Value::Defect(why) = &restored.value {
-        return Verdict::Different(format!("in the restored data, {why}"));
+        return PageVerdict::Different(format!("in the restored data, {why}"));
     }
-    let Some(leaders) = leaders else { return Verdict::Changed };
+    let Some(leaders) = leaders else { return PageVerdict::Changed };
     match (target, &leaders.value) {
-        _ if [&restored.value, &leaders.value].contains(&&Value::Truncated) => Verdict::Changed,
-        (_, value) if *value == restored.value => Verdict::Equal,
-        (_, Value::Defect(why)) => Verdict::NotCompared(format!("on the leader, {why}")),
+        _ if [&restored.value, &leaders.value].contains(&&Value::Truncated) => PageVerdict::Changed,
+        (_, value) if *value == restored.value => PageVerdict::Equal,
+        (_, Value::Defect(why)) => PageVerdict::NotCompared(format!("on the leader, {why}")),
         // The rewrite of a catalog changes its map.
-        (Target::File(_) | Target::RelationMap(_), _) => Verdict::Changed,
-        (Target::Transactions, _) => Verdict::Different("the status differs from the leader's".to_owned()),
+        (Target::File(_) | Target::RelationMap(_), _) => PageVerdict::Changed,
+        (Target::Transactions, _) => PageVerdict::Different("the status differs from the leader's".to_owned()),
         // The restored server's own sessions can prune a page of a catalog.
-        _ if restored.lsn > end => Verdict::Changed,
+        _ if restored.lsn > end => PageVerdict::Changed,
         _ if leaders.lsn > end => match restored.writes.zip(leaders.writes) {
-            Some((own, leaders)) if lacks(own, leaders) => Verdict::Different("the restored page lacks changes from before the backup".to_owned()),
-            _ => Verdict::Changed,
+            Some((own, leaders)) if lacks(own, leaders) => PageVerdict::Different("the restored page lacks changes from before the backup".to_owned()),
+            _ => PageVerdict::Changed,
         },
         // A truncation leaves no LSN.
-        (_, &EMPTY) if leaders.lsn.0 == 0 => Verdict::Changed,
+        (_, &EMPTY) if leaders.lsn.0 == 0 => PageVerdict::Changed,
         (Target::Blocks(storage), _) if storage.method == Method::Other && leaders.lsn == restored.lsn => {
-            Verdict::NotCompared("the page has the leader's LSN but other bytes, which the extension's access method may allow".to_owned())
+            PageVerdict::NotCompared("the page has the leader's LSN but other bytes, which the extension's access method may allow".to_owned())
         }
-        _ if restored.value == EMPTY => Verdict::Different("the restored page is empty or missing".to_owned()),
-        _ if restored.lsn < leaders.lsn => Verdict::Different("the restored page is older than the leader's".to_owned()),
-        _ => Verdict::Different("the page differs from the leader's".to_owned()),
+        _ if restored.value == EMPTY => PageVerdict::Different("the restored page is empty or missing".to_owned()),
+        _ if restored.lsn < leaders.lsn => PageVerdict::Different("the restored page is older than the leader's".to_owned()),
+        _ => PageVerdict::Different("the page differs from the leader's".to_owned()),
     }
 }
 
@@ -72,10 +72,13 @@ mod tests {
             let verdict = judge(Target::Blocks(storage), &restored, Some(&leaders), Lsn(10));
             let is_sound = matches!(restored.value, Value::Digest(_));
             let may_have_changed = leaders.lsn.max(restored.lsn) == Lsn(11) || leaders.value == EMPTY;
-            assert_eq!(verdict == Verdict::Equal, is_sound && restored.value == leaders.value);
-            assert!(verdict != Verdict::Changed || is_sound && may_have_changed, "{restored:?} {leaders:?}");
+            assert_eq!(verdict == PageVerdict::Equal, is_sound && restored.value == leaders.value);
+            assert!(
+                verdict != PageVerdict::Changed || is_sound && may_have_changed,
+                "{restored:?} {leaders:?}"
+            );
             assert_eq!(
-                judge(Target::Blocks(storage), &restored, None, Lsn(10)) == Verdict::Changed,
+                judge(Target::Blocks(storage), &restored, None, Lsn(10)) == PageVerdict::Changed,
                 is_sound
             );
         }

@@ -1,0 +1,221 @@
+//! The options of `bihactl init`, their checks, and what follows from them for the node.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use biha_core::{Level, Mode, NodeId, Settings, WhenUnavailable};
+use clap::Args;
+
+use crate::checks::Findings;
+use crate::hint::{self, Placeholder};
+use crate::ops::setup::options::{NodeOptions, Recovery};
+use crate::ops::setup::shared;
+use crate::ops::setup::without_effect::InitWithoutEffect;
+use crate::plan::NodeSpec;
+use crate::secret::ConnectionString;
+use crate::settings::Wanted;
+use crate::{parse, ui};
+
+pub const DEFAULT_NODE_ID: u32 = 1;
+const DEFAULT_SYNC_STANDBYS: u32 = 0;
+/// The value of `sync_standbys_min` that turns relaxed mode off.
+const STRICT: i32 = -1;
+
+/// How the first node is created. The doc comments of the fields are help texts.
+#[derive(Clone, Debug, Args)]
+pub struct InitOptions {
+    /// Options that every node has.
+    #[command(flatten)]
+    pub node: NodeOptions,
+    /// ID of this node, unique in the cluster.
+    #[arg(short = 'I', long, value_name = "N", default_value_t = DEFAULT_NODE_ID, value_parser = clap::value_parser!(u32).range(1..=i32::MAX as i64), help_heading = "Node options")]
+    pub biha_node_id: u32,
+    /// Convert the existing server in the data directory into the first node.
+    #[arg(long, conflicts_with_all = ["options", "from_backup"], help_heading = "Conversion options")]
+    pub convert: bool,
+    /// With --convert: take the running primary over from a paused Patroni that runs with this file or directory.
+    #[arg(long, value_name = "FILE", requires = "convert", conflicts_with_all = ["no_restart", "username", "durability", "sync_standbys", "sync_standbys_min"], help_heading = "Conversion options")]
+    pub from_patroni: Option<PathBuf>,
+    /// With --from-patroni: convert despite the difference in health checks that a refusal has named so. Can be repeated.
+    #[arg(long, value_name = "NAME", requires = "from_patroni", help_heading = "Conversion options")]
+    pub accept: Vec<String>,
+    /// If the data directory already is this node, succeed and only output the magic string again.
+    #[arg(long)]
+    pub if_not_exists: bool,
+    /// The backup from which a lost cluster is rebuilt.
+    #[command(flatten)]
+    pub recovery: Recovery,
+    /// With --from-backup: continue although a member of the old cluster responds.
+    #[arg(long, requires = "from_backup", help_heading = "Backup options")]
+    pub force: bool,
+    /// With --convert: superuser connection string for the running server [default: the operating system user on the
+    /// local socket].
+    #[arg(long, value_name = "CONNINFO", requires = "convert", help_heading = "Conversion options")]
+    pub conninfo: Option<ConnectionString>,
+    /// With --convert of a running server: leave the restart to the operator.
+    #[arg(long, requires = "convert", conflicts_with = "start", help_heading = "Conversion options")]
+    pub no_restart: bool,
+    /// Name of the superuser [default: the operating system user].
+    #[arg(short = 'U', long, value_name = "NAME", help_heading = "Server options")]
+    pub username: Option<String>,
+    /// Votes needed to elect a leader; takes effect once the cluster has that many voters [default: the majority of
+    /// voters].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100), help_heading = "Cluster options")]
+    pub nquorum: Option<u32>,
+    /// Running nodes needed to accept writes; takes effect once the cluster has that many nodes [default: nquorum].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100), help_heading = "Cluster options")]
+    pub minnodes: Option<u32>,
+    /// Durability level: async (the default), node (acknowledged commits survive the loss of any node) or site (of any
+    /// site). While too few nodes or sites are available, commits wait, unless ",continue" is appended.
+    #[arg(long, value_name = "LEVEL[,continue]", value_parser = parse::durability, conflicts_with_all = ["sync_standbys", "sync_standbys_min"], help_heading = "Cluster options")]
+    pub durability: Option<(Level, WhenUnavailable)>,
+    /// Synchronous replication: each commit waits for this many other nodes.
+    #[arg(long, value_name = "K", default_value_t = DEFAULT_SYNC_STANDBYS, value_parser = clap::value_parser!(u32).range(0..=100), help_heading = "Cluster options")]
+    pub sync_standbys: u32,
+    /// Relaxed mode: the minimum number of nodes that a commit waits for while standbys are missing; -1 is strict.
+    #[arg(
+        long,
+        value_name = "K",
+        default_value_t = STRICT,
+        allow_negative_numbers = true,
+        value_parser = clap::value_parser!(i32).range(-1..=100),
+        help_heading = "Cluster options"
+    )]
+    pub sync_standbys_min: i32,
+    /// Do not encrypt replication and copies. "bihactl encryption on" can do so later.
+    #[arg(long, help_heading = "Cluster options")]
+    pub no_encryption: bool,
+    /// Write the magic string to this file (mode 0600) instead of printing it.
+    #[arg(short = 'f', long, value_name = "FILE", help_heading = "Cluster options")]
+    pub magic_file: Option<PathBuf>,
+    /// Additional options for initdb, quoted as in a shell.
+    #[arg(
+        short = 'o',
+        long,
+        value_name = "OPTIONS",
+        allow_hyphen_values = true,
+        conflicts_with = "from_backup",
+        help_heading = "Server options"
+    )]
+    pub options: Option<String>,
+    /// Accepted for scripts that were written for BiHA.
+    #[command(flatten)]
+    pub without_effect: InitWithoutEffect,
+    /// The settings that a restore has found in its backup. The options take precedence.
+    #[arg(skip)]
+    pub former_settings: Option<Settings>,
+}
+
+impl InitOptions {
+    /// The options of `bihactl init --convert`, with the defaults for all that are not given here.
+    pub fn conversion(
+        node: NodeOptions,
+        username: Option<String>,
+        magic_file: Option<PathBuf>,
+    ) -> InitOptions {
+        InitOptions {
+            node,
+            biha_node_id: DEFAULT_NODE_ID,
+            convert: true,
+            from_patroni: None,
+            accept: Vec::new(),
+            if_not_exists: false,
+            recovery: Recovery::default(),
+            force: false,
+            conninfo: None,
+            no_restart: false,
+            username,
+            nquorum: None,
+            minnodes: None,
+            durability: None,
+            sync_standbys: DEFAULT_SYNC_STANDBYS,
+            sync_standbys_min: STRICT,
+            no_encryption: false,
+            magic_file,
+            options: None,
+            without_effect: InitWithoutEffect::default(),
+            former_settings: None,
+        }
+    }
+
+    pub(super) fn chooses_durability(&self) -> bool {
+        self.durability.is_some() || self.sync_standbys > 0
+    }
+}
+
+pub(super) fn check_durability(findings: &mut Findings, args: &InitOptions) {
+    if let Some((level @ (Level::Node | Level::Site), WhenUnavailable::Wait)) = args.durability {
+        let needed = if level == Level::Site { "a node at another site" } else { "a follower" };
+        findings.warn(
+            format!("with durability {} commits wait until the cluster has {needed}", level.name()),
+            format!("Add it with: {}", hint::add_node(Placeholder::Dir)),
+        );
+    }
+    if matches!(args.durability, Some((Level::Site, _))) && args.node.site.is_none() {
+        findings.error(
+            "durability site needs the site of this node",
+            "Add --site NAME. In a container, set BIHA_SITE.",
+        );
+    }
+}
+
+/// Checks the options that become settings of the cluster.
+pub(super) fn check_cluster_options(findings: &mut Findings, args: &InitOptions) {
+    for (name, number) in [("nquorum", args.nquorum), ("minnodes", args.minnodes)] {
+        if let Some(number) = number.filter(|number| *number > 1) {
+            ui::note(&format!(
+                "{name} {number} takes effect once the cluster has {number} nodes. Until then it is the majority."
+            ));
+        }
+    }
+    if args.sync_standbys_min > i32::try_from(args.sync_standbys).unwrap_or(i32::MAX) {
+        findings.error("--sync-standbys-min is larger than --sync-standbys", "");
+    }
+    check_durability(findings, args);
+    if args.sync_standbys > 0 {
+        findings.warn(
+            "with --sync-standbys commits wait until the cluster has followers",
+            format!("Add them with: {}", hint::add_node(Placeholder::Dir)),
+        );
+    }
+}
+
+/// What the options ask of postgresql.biha.conf.
+pub(super) fn wanted_settings<'a>(args: &'a InitOptions, node: &'a NodeSpec) -> Wanted<'a> {
+    Wanted {
+        id: node.id,
+        host: &node.host,
+        port: node.port,
+        biha_port: node.biha_port,
+        listen_addresses: &args.node.listen_addresses,
+        http_listen: args.node.http_listen.as_ref(),
+        nquorum: args.nquorum,
+        site: args.node.site.as_deref(),
+    }
+}
+
+pub(super) fn node_spec(args: &InitOptions, port: u16) -> Result<NodeSpec> {
+    let biha_port = shared::biha_port(&args.node, port)?;
+    Ok(NodeSpec {
+        id: NodeId(args.biha_node_id),
+        host: args.node.host.clone(),
+        port,
+        biha_port,
+        mode: Mode::Regular,
+        priority: args.node.priority,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_conversion_has_the_defaults_of_the_command_line() {
+        let command = InitOptions::augment_args(clap::Command::new("init"));
+        let matches = command.get_matches_from(["init", "--convert", "-D", "/d", "--host", "h"]);
+        let parsed: InitOptions = clap::FromArgMatches::from_arg_matches(&matches).expect("valid options");
+        let built = InitOptions::conversion(parsed.node.clone(), None, None);
+        assert_eq!(format!("{built:?}"), format!("{parsed:?}"));
+    }
+}

@@ -1,0 +1,109 @@
+//! The second stage of a restore: the copy loses the identity of the member from which the backup was made.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Result;
+use biha_core::Member;
+use biha_pgdata::Procedure;
+
+use super::server_files::{make_config_files, write_settings};
+use super::{Purpose, Restoration};
+use crate::datadir::DataDir;
+use crate::hint::{Placeholder, bihactl};
+use crate::interrupt;
+use crate::local_server::LocalServer;
+use crate::local_server::temporary::confinement::{self};
+use crate::node_files::NodeFiles;
+use crate::ops::plain_server::Tls;
+use crate::ops::setup::{former_doubt, removal};
+use crate::outcome::{Advice, refused};
+use crate::steps::inherited::Inherited;
+use crate::steps::restore_mark::Mark;
+use crate::undo::Undo;
+
+/// How long a member of the lost cluster has to answer.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Restoration<'_> {
+    /// Turns the copy into a plain PostgreSQL server that can replay the archive. Notes the former cluster's settings in the mark.
+    pub(super) fn remove_biha(&self, mark: &mut Mark) -> Result<(DataDir, LocalServer)> {
+        let (dir, server) = self.probe()?;
+        make_config_files(&dir, &server, &self.user)?;
+        confinement::require_own_directory(&server)?;
+        if dir.biha {
+            former_doubt::warn(&dir.path);
+            if let Some(node_files) = NodeFiles::read(&dir.path) {
+                self.refuse_running_cluster(&node_files)?;
+                mark.config = Some(node_files.config);
+            }
+            mark.inherited = Inherited::read(&dir)?;
+            // The next step deletes the files from which these values were read.
+            mark.write(&dir.path)?;
+            let hba_file = self.hba_file_to_edit(&dir, &server)?;
+            self.keep_certificate(&dir, &server)?;
+            removal::out_of_copy(Procedure::Restore, &dir, &server, hba_file)?;
+        }
+        allow_prepared_transactions(&dir, &server)?;
+        Ok((dir, server))
+    }
+
+    fn hba_file_to_edit(&self, dir: &DataDir, server: &LocalServer) -> Result<PathBuf> {
+        let configured = dir.file(&server.setting("hba_file")?);
+        // A file outside the copy may be that of a member on this host.
+        if self.purpose.never_joins() && !configured.starts_with(&dir.path) {
+            return Ok(dir.file("pg_hba.conf"));
+        }
+        Ok(configured)
+    }
+
+    /// A new member gets a new certificate. A standalone server needs the old certificate for the same rules in pg_hba.conf.
+    fn keep_certificate(&self, dir: &DataDir, server: &LocalServer) -> Result<()> {
+        let tls = if self.purpose.never_joins() { Tls::decide(server) } else { Tls::Unchanged };
+        tls.announce(server);
+        let mut undo = Undo::default();
+        tls.copy_certificate(&dir.path, &mut undo)?;
+        if tls == Tls::Kept {
+            let settings = tls.settings().into_iter().map(|(name, value)| (name, value.to_owned()));
+            write_settings(dir, &Vec::from_iter(settings))?;
+        }
+        undo.disarm();
+        Ok(())
+    }
+
+    /// No member of the cluster that the copy was made from may run: there would be two clusters with the same data, and applications
+    /// that write into both.
+    fn refuse_running_cluster(&self, node_files: &NodeFiles) -> Result<()> {
+        for (id, member) in &node_files.config.members {
+            let Member { host, port, .. } = member;
+            if self.purpose == (Purpose::Cluster { force: false })
+                && node_files.login(vec![(host.clone(), *port)]).connect_within(QUERY_TIMEOUT).is_ok()
+            {
+                return Err(refused(format!(
+                    "the cluster is not lost: its node {id} answers at {host}:{port}"
+                ))
+                .hint(format!(
+                    "To replace it, \
+                     stop all its servers, or repeat this with --force. For point-in-time recovery into a \
+                     separate server: {}",
+                    bihactl("restore")
+                        .elsewhere()
+                        .option("-p", Placeholder::Port)
+                        .option("--from-backup", Placeholder::Command)
+                )));
+            }
+            interrupt::check()?;
+        }
+        Ok(())
+    }
+}
+
+/// Replay needs the original server's `max_prepared_transactions`, which may have come from the command line or from a file outside of the backup.
+fn allow_prepared_transactions(dir: &DataDir, server: &LocalServer) -> Result<()> {
+    const NAME: &str = "max_prepared_transactions";
+    let needed: u32 = server.control_data()?.value("max_prepared_xacts setting")?;
+    if needed > 0 && server.setting(NAME)?.parse::<u32>()? < needed {
+        write_settings(dir, &[(NAME, needed.to_string())])?;
+    }
+    Ok(())
+}

@@ -1,0 +1,228 @@
+//! Restores a backup, for `bihactl restore` and `--from-backup`.
+//!
+//! biha has no backup format. The operator names a command that fills a directory, and PostgreSQL recovers that copy from the archive. The
+//! [`Purpose`] says what becomes of the server afterward. Every purpose has the same stages:
+//!
+//! 1. **Copy** ([`copy`]). The directory must be unused. The backup's command fills it, and a failure empties it again. Links that lead into the
+//!    backup or into another server are replaced or reported, because the recovery would write through them.
+//! 2. **Remove biha** ([`former_member`]). The copy has the identity of a member, and must never act as that member. Its configuration of the
+//!    cluster is read first, so that a new cluster can inherit the settings.
+//! 3. **Replay** ([`replay`]). A server to which only bihactl can connect replays the archive up to the target, or to the end, and is promoted.
+//!    A future standby is not promoted.
+//! 4. **Judge** ([`position`]). PostgreSQL ends a recovery without an error at the first missing file, so the archive is searched for later WAL.
+//!    Whenever data may be missing, the operator must confirm ([`Restoration::confirm_risk`]).
+//!
+//! A copy can take hours. After the first stage, the file of [`Mark`] therefore records the command, the target and the progress, and the same
+//! command resumes from the copy. The result is a stopped server without biha. The caller starts or converts it, and removes the mark.
+
+mod copy;
+mod former_member;
+mod position;
+mod replay;
+mod server_files;
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Result;
+use biha_core::{Diagnostic, Lsn, Timeline, failure, history_file_name};
+use biha_io::database_copies::DatabaseCopies;
+use biha_io::secret_text::SecretText;
+
+pub use self::copy::run_backup_command;
+pub use self::position::{RecoveredPosition, duration};
+use self::server_files::OWNER_ONLY;
+pub use self::server_files::{
+    make_config_files, remove_settings, set_signal, write_client_rules, write_settings,
+};
+use crate::conf::RECOVERY_TARGETS;
+use crate::datadir::DataDir;
+use crate::hint::{self};
+use crate::local_server::LocalServer;
+use crate::ops::setup::options::Recovery;
+use crate::ops::setup::shared;
+use crate::outcome::refused;
+use crate::steps::restore_mark::Mark;
+use crate::{files, prompt, report, ui};
+
+/// Where Barman puts the WAL of a restore without --get-wal.
+const BARMAN_WAL: &str = "barman_wal";
+
+/// What the restored server is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// The server becomes the first node of a cluster that replaces a lost cluster. With `force`, members of that cluster may still run.
+    Cluster { force: bool },
+    /// The server becomes a further node of the cluster from which the backup was made.
+    Standby,
+    /// The server runs beside the cluster, for point-in-time recovery.
+    Standalone,
+    /// The server is compared with the cluster, and deleted.
+    Rehearsal,
+}
+
+impl Purpose {
+    /// Whether the server never becomes a member.
+    fn never_joins(self) -> bool {
+        matches!(self, Purpose::Standalone | Purpose::Rehearsal)
+    }
+}
+
+/// A request to restore a backup into a directory.
+pub struct Restoration<'a> {
+    pub pgdata: &'a Path,
+    pub config_file: Option<&'a Path>,
+    pub bindir: Option<&'a Path>,
+    /// A superuser of the backup.
+    pub user: String,
+    pub timeout: Duration,
+    pub recovery: &'a Recovery,
+    pub purpose: Purpose,
+}
+
+impl Restoration<'_> {
+    pub fn probe(&self) -> Result<(DataDir, LocalServer)> {
+        let dir = DataDir::probe(self.pgdata)?;
+        let server = LocalServer::probe(&dir, self.config_file, self.bindir)?;
+        Ok((shared::without_private_server(dir, &server)?, server))
+    }
+
+    pub fn command(&self) -> SecretText {
+        self.recovery.backup.from_backup.clone().unwrap_or_default()
+    }
+
+    /// Shows what [`Restoration::restore_and_recover`] would do.
+    pub fn show(&self) -> Result<()> {
+        let dir = std::path::absolute(self.pgdata)?;
+        ui::result("would be done:");
+        ui::result(&format!("  restoring the backup into \"{}\"", dir.display()));
+        ui::result("  recovering it from the archive, on a timeline that descends from it");
+        ui::result(match self.purpose {
+            Purpose::Standby => "  adding it to the cluster as a standby",
+            _ => "  turning it into the first node of a new cluster",
+        });
+        Ok(())
+    }
+
+    /// Prints that a later run need not restore the backup again, if that is so.
+    pub fn note_copy(&self) {
+        if Mark::read(self.pgdata).is_ok_and(|mark| mark.is_some()) {
+            ui::note(&format!(
+                "the restored copy stays in \"{}\": the same command resumes from it",
+                self.pgdata.display()
+            ));
+        }
+    }
+
+    /// Restores the backup and recovers it. Leaves a stopped server without biha. The mark describes the cluster from which the
+    /// backup was made.
+    pub fn restore_and_recover(&self) -> Result<Mark> {
+        let mark = self.copy()?;
+        // The recovery also changes a copy that an earlier run has restored.
+        report::record_change();
+        self.recover(mark).inspect_err(|_| self.note_copy())
+    }
+
+    /// Restores the backup and applies the archive's WAL to it. Leaves a stopped standby without biha. Returns the position that
+    /// it has reached. `check_copy` runs while the copy still has biha's files.
+    pub fn restore_as_standby(&self, check_copy: impl FnOnce() -> Result<()>) -> Result<Lsn> {
+        let mut mark = self.copy()?;
+        check_copy().inspect_err(|_| self.note_copy())?;
+        self.replay_as_standby(&mut mark).inspect_err(|_| self.note_copy())
+    }
+
+    fn recover(&self, mut mark: Mark) -> Result<Mark> {
+        let (dir, _) = self.probe()?;
+        // PostgreSQL removes recovery.signal when a recovery is complete.
+        if mark.begun && !dir.recovery {
+            ui::say("it is recovered already");
+            self.check_database_copies()?;
+            return Ok(mark);
+        }
+        let (dir, server) = self.remove_biha(&mut mark)?;
+        let reached = self.replay_archive(&dir, &server, &mut mark)?;
+        self.clean_up(&dir, &server, reached.timeline)?;
+        if let Some(missing) = reached.missing {
+            // Without the mark a later run refuses the directory, so it cannot resume without this confirmation.
+            Mark::remove(&dir.path)?;
+            self.confirm_risk(
+                &missing,
+                failure!("the restored server stays in \"{}\", as plain PostgreSQL", dir.path.display()).hint(format!(
+                    "If more WAL becomes available: delete \"{}\" and repeat the command. To use the data as it is: {}",
+                    dir.path.display(),
+                    hint::first_node("init --convert", &dir.path)
+                )),
+            )?;
+            mark.write(&dir.path)?;
+        }
+        self.check_database_copies()?;
+        Ok(mark)
+    }
+
+    /// Replay may have copied a database from a template that was newer than the copy. The record of that stays until the operator has
+    /// accepted the damage, so a later run asks again.
+    fn check_database_copies(&self) -> Result<()> {
+        if let Some(damage) = DatabaseCopies::load(self.pgdata)?.damage() {
+            self.confirm_risk(
+                &damage,
+                Diagnostic::new("the restore is unfinished").hint("Use another backup. To use the other databases of this one, repeat the command with --yes."),
+            )?;
+        }
+        Ok(DatabaseCopies::remove(self.pgdata)?)
+    }
+
+    /// Recovers a new copy to the end of the archive, whatever target the backup's command has set.
+    pub fn recover_to_end(&self, mut mark: Mark) -> Result<RecoveredPosition> {
+        let (dir, server) = self.remove_biha(&mut mark)?;
+        remove_settings(&dir, &RECOVERY_TARGETS)?;
+        write_settings(&dir, &[("autovacuum", "off".to_owned())])?;
+        let reached = self.replay_archive(&dir, &server, &mut mark)?;
+        self.check_database_copies()?;
+        Ok(reached)
+    }
+
+    /// Warns that data may be missing or damaged, and asks whether to continue. `otherwise` is the error if the operator declines. A rehearsal
+    /// never continues.
+    fn confirm_risk(&self, text: &str, otherwise: impl Into<Diagnostic>) -> Result<()> {
+        if self.purpose == Purpose::Rehearsal {
+            return Err(refused(text));
+        }
+        ui::warn(text, "");
+        if self.recovery.yes { Ok(()) } else { prompt::confirm(otherwise) }
+    }
+
+    /// A tool that sets a recovery_end_command has put WAL beside the data, for this recovery alone. The command itself is not run,
+    /// because it could also be a member's, which acts on the cluster.
+    fn remove_backup_tools_wal(&self, dir: &DataDir, server: &LocalServer) -> Result<()> {
+        if server.setting("recovery_end_command")?.is_empty() {
+            return Ok(());
+        }
+        if dir.file(BARMAN_WAL).is_dir() && self.purpose != Purpose::Standby {
+            files::empty(&dir.file(BARMAN_WAL), true)?;
+        }
+        remove_settings(dir, &["recovery_end_command"])?;
+        match self.recovery.backup.restore_command {
+            None => remove_settings(dir, &["restore_command"]),
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Removes the backup tool's leftovers, and prepares a future member for archiving.
+    fn clean_up(&self, dir: &DataDir, server: &LocalServer, timeline: Timeline) -> Result<()> {
+        self.remove_backup_tools_wal(dir, server)?;
+        if self.purpose.never_joins() {
+            return Ok(());
+        }
+        // Nothing was archived during the recovery. Without this file no later restore would find the new timeline. A container
+        // turns archiving on with an argument, which the backup does not have.
+        let status = dir.file("pg_wal/archive_status");
+        files::replace(&status.join(format!("{}.ready", history_file_name(timeline))), b"", OWNER_ONLY)?;
+        if server.setting("archive_mode")? != "off" && server.setting("archive_command")? == "false" {
+            ui::warn(
+                "archive_command is \"false\", as some tools set it in what they restore: WAL is not archived, and piles up",
+                "Set it in postgresql.conf as it was before.",
+            );
+        }
+        Ok(())
+    }
+}

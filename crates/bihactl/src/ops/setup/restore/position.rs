@@ -1,0 +1,102 @@
+//! Where a recovery has ended, and whether the archive has WAL beyond that position.
+
+use std::time::SystemTime;
+
+use anyhow::{Context, Result, anyhow};
+use biha_core::wal::{SegmentSize, history};
+use biha_core::{Lsn, Position, Timeline, history_file_name};
+
+use super::Restoration;
+use crate::datadir::DataDir;
+use crate::local_server::temporary::PrivateServer;
+use crate::sql::{describe, superuser_session};
+use crate::wal::archive::Archive;
+use crate::wal::timeline::later_segments;
+use crate::{files, ui};
+
+/// Where a recovery has ended.
+pub struct RecoveredPosition {
+    /// The new timeline.
+    pub(super) timeline: Timeline,
+    /// Where the new timeline has left its parent, which is the end of the replayed WAL.
+    pub fork: Position,
+    /// Later than the fork if the archive ends within a record.
+    pub read_up_to: Lsn,
+    /// The time of the last transaction that was replayed.
+    pub last_commit: Option<SystemTime>,
+    pub(super) segment_size: SegmentSize,
+    /// Describes a gap in the archive, if the recovery was to replay all WAL.
+    pub missing: Option<String>,
+}
+
+impl Restoration<'_> {
+    /// Prints the time up to which the data was restored.
+    pub(super) fn report_position(
+        &self,
+        dir: &DataDir,
+        private: &PrivateServer,
+        target: Option<&str>,
+    ) -> Result<RecoveredPosition> {
+        let login = private.login(&self.user)?;
+        let mut session = superuser_session(&login).with_context(|| {
+            format!("could not log in as \"{}\": name a superuser with --username", login.user)
+        })?;
+        let row = session.query_one(
+            "SELECT date_trunc('milliseconds', last)::text, extract(epoch FROM $1::text::timestamptz - last)::float8, \
+                    left(pg_walfile_name(pg_current_wal_insert_lsn()), 8), \
+                    (SELECT setting::bigint FROM pg_settings WHERE name = 'wal_segment_size'), last \
+             FROM pg_last_xact_replay_timestamp() last",
+            &[&target],
+        );
+        let row = row.map_err(|e| anyhow!(describe(&e)))?;
+        let last: Option<String> = row.get(0);
+        let before: Option<f64> = row.get(1);
+        let timeline = Timeline::from_str_radix(row.get(2), 16)?;
+        let history =
+            files::read_text(&dir.file("pg_wal").join(history_file_name(timeline)))?.unwrap_or_default();
+        let history = history::parse(timeline, &history).unwrap_or_default();
+        let fork = history::switch_points(&history)
+            .next_back()
+            .context("the server has not opened a new timeline")?;
+        let last = last.unwrap_or_else(|| "the end of the backup".to_owned());
+        let before = before.map(|seconds| format!("; {} before the time that you named", duration(seconds)));
+        ui::say(&format!("restored to {last} on timeline {}{}", fork.timeline, before.unwrap_or_default()));
+        let segment_size =
+            SegmentSize::new(row.get::<_, i64>(3).try_into()?).context("invalid wal_segment_size")?;
+        Ok(RecoveredPosition {
+            timeline,
+            fork,
+            read_up_to: fork.lsn,
+            last_commit: row.get(4),
+            segment_size,
+            missing: None,
+        })
+    }
+}
+
+/// Is there WAL in the archive that should have been applied, and was not?
+pub(super) fn find_gap(
+    reached: &RecoveredPosition,
+    wanted: Timeline,
+    archive: &Archive,
+) -> Result<Option<String>> {
+    let Position { timeline: parent, lsn: at } = reached.fork;
+    if parent != wanted {
+        return Ok(Some(format!(
+            "WAL is missing in the archive: timeline {parent} ends at {at}, before the change to timeline {wanted}"
+        )));
+    }
+    let later = later_segments(parent, reached.read_up_to, reached.segment_size);
+    let found = archive.find(&later)?;
+    Ok(found.map(|name| {
+        format!("WAL is missing in the archive: recovery has ended at {at}, but there is {name}, too")
+    }))
+}
+
+pub fn duration(seconds: f64) -> String {
+    match seconds {
+        seconds if seconds < 120.0 => format!("{} s", (seconds * 10.0).round() / 10.0),
+        seconds if seconds < 7200.0 => format!("{:.0} min", seconds / 60.0),
+        seconds => format!("{:.0} h", seconds / 3600.0),
+    }
+}

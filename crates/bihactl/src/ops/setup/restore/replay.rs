@@ -1,0 +1,236 @@
+//! The third stage of a restore: a private server replays the WAL of the archive.
+
+use anyhow::{Context, Result, bail};
+use biha_core::confinement::NewTablespaces;
+use biha_core::wal::RecoveryStart;
+use biha_core::{Diagnostic, Lsn, Timeline};
+use biha_io::database_copies::DatabaseCopies;
+
+use super::position::{RecoveredPosition, find_gap};
+use super::server_files::{remove_settings, set_signal, write_settings};
+use super::{Purpose, Restoration};
+use crate::conf::RECOVERY_TARGETS;
+use crate::datadir::DataDir;
+use crate::local_server::LocalServer;
+use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
+use crate::message_texts::server as logged;
+use crate::ops::setup::recovery_timeline;
+use crate::outcome::{Advice, refused};
+use crate::sql::{Login, LossyText, parameters, superuser_session};
+use crate::steps::restore_mark::Mark;
+use crate::wal::archive::Archive;
+use crate::wal::last_record;
+use crate::wal::target::{self, Target};
+use crate::{files, ui};
+
+const NEVER: &str = "9999-12-31 00:00:00+00";
+
+impl Restoration<'_> {
+    /// Replays the archive's WAL up to the target or to the end, and promotes the server. The server is stopped afterward.
+    pub(super) fn replay_archive(
+        &self,
+        dir: &DataDir,
+        server: &LocalServer,
+        mark: &mut Mark,
+    ) -> Result<RecoveredPosition> {
+        let start = recovery_start(dir, server)?;
+        let archive = self.open_archive(dir, server, &start)?;
+        let timeline = recovery_timeline::choose(server, self.recovery, &start, &archive)?;
+        set_signal(dir, "recovery.signal")?;
+        mark.begun = true;
+        mark.timeline = Some(timeline);
+        mark.write(&dir.path)?;
+
+        // Without a target on the command line, the backup's command may have configured a target.
+        let mut target = mark.target.as_ref();
+        if target.is_some() {
+            remove_settings(dir, &RECOVERY_TARGETS)?;
+        }
+        let noun = target.map_or("target", |target| target.point.noun());
+        let mut wants_all_wal = target.is_none() && !target::is_configured(server)?;
+        ui::say(&format!("recovering the server on timeline {timeline}"));
+        let private = loop {
+            let log = match self.run_recovery(server, &archive, timeline, target)? {
+                RecoveryEnd::Done(private) => break private,
+                RecoveryEnd::Broken(log) => log,
+            };
+            // If the WAL ends before the target, the operator may accept the end of the WAL instead.
+            self.confirm_risk(&explain_missed_target(&log, noun)?, "nothing was changed")?;
+            target = None;
+            remove_settings(dir, &RECOVERY_TARGETS)?;
+            // A gap may be the reason why the target was not reached.
+            wants_all_wal = true;
+        };
+
+        let mut reached = self.report_position(dir, &private, self.recovery.target_time.as_deref())?;
+        self.inspect_and_stop(private, server, mark)?;
+        if wants_all_wal {
+            reached.read_up_to =
+                last_record::end_in_archive(reached.fork, reached.segment_size, |name| archive.read(name))?;
+            reached.missing = find_gap(&reached, timeline, &archive)?;
+        }
+        Ok(reached)
+    }
+
+    /// Runs a private server until it is promoted or fails.
+    fn run_recovery(
+        &self,
+        server: &LocalServer,
+        archive: &Archive,
+        timeline: Timeline,
+        target: Option<&Target>,
+    ) -> Result<RecoveryEnd> {
+        let mut settings =
+            vec![format!("recovery_target_timeline={timeline}"), "recovery_target_action=promote".to_owned()];
+        if let Some(target) = target {
+            settings.extend(target.settings());
+        }
+        settings.push(archive.setting()?);
+        let end = PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &settings)?;
+        archive.continue_after_recovery()?;
+        Ok(end)
+    }
+
+    /// Reads what only the running server can tell, and stops the server.
+    fn inspect_and_stop(&self, private: PrivateServer, server: &LocalServer, mark: &mut Mark) -> Result<()> {
+        let login = private.login(&self.user)?;
+        let mut cluster_parameters = None;
+        match self.purpose {
+            // A standalone server needs the cluster parameters of the restored time in its files, whereas a node applies the table itself.
+            // The backup of a server without biha has no such table.
+            Purpose::Standalone => {
+                let login = Login { dbname: "biha_db".to_owned(), ..login };
+                cluster_parameters =
+                    login.connect().and_then(|mut session| parameters::current(&mut session)).ok();
+            }
+            Purpose::Cluster { .. } => warn_of_logical_replication(&login)?,
+            Purpose::Standby | Purpose::Rehearsal => {}
+        }
+        private.stop()?;
+        if let Some(version) = cluster_parameters {
+            mark.inherited.update(&server.config_file, &version.parameters)?;
+        }
+        Ok(())
+    }
+
+    /// Replays all WAL of the archive without a promotion, and returns the position that replay has reached.
+    pub(super) fn replay_as_standby(&self, mark: &mut Mark) -> Result<Lsn> {
+        let (dir, server) = self.remove_biha(mark)?;
+        let start = recovery_start(&dir, &server)?;
+        let archive = self.open_archive(&dir, &server, &start)?;
+        let timeline = recovery_timeline::search(&start, &archive)?.newest();
+        set_signal(&dir, "recovery.signal")?;
+        ui::say(&format!("applying the archive's WAL on timeline {timeline}"));
+        remove_settings(&dir, &RECOVERY_TARGETS)?;
+        // With a time that never comes PostgreSQL stops at the end of the WAL, and the server can follow another one.
+        let mut settings =
+            vec![format!("recovery_target_timeline={timeline}"), format!("recovery_target_time={NEVER}")];
+        settings.push(archive.setting()?);
+        let log = match PrivateServer::recover(&server, self.timeout, self.new_tablespaces(), &settings)? {
+            RecoveryEnd::Broken(log) => log,
+            RecoveryEnd::Done(private) => {
+                private.stop()?;
+                bail!("the server has ended its recovery at a target time that cannot be reached");
+            }
+        };
+        if let Some(damage) = DatabaseCopies::load(&dir.path)?.damage() {
+            return Err(refused(damage.to_string())
+                .hint("Use another backup, or copy the leader without --from-backup."));
+        }
+        explain_missed_target(&log, "time")?;
+        let reached =
+            log.lines().rev().find_map(|line| line.split_once(logged::REDO_DONE_AT)?.1.split(' ').next());
+        let reached = reached.context("the server's log does not show how far recovery got")?;
+        set_signal(&dir, "standby.signal")?;
+        self.remove_backup_tools_wal(&dir, &server)?;
+        Ok(reached.parse()?)
+    }
+
+    fn new_tablespaces(&self) -> NewTablespaces {
+        if self.purpose.never_joins() { NewTablespaces::Relocated } else { NewTablespaces::IfUnoccupied }
+    }
+
+    /// Opens the archive with the operator's or the copy's `restore_command`. If the archive lacks the backup's first segment, the operator
+    /// must confirm.
+    fn open_archive(&self, dir: &DataDir, server: &LocalServer, start: &RecoveryStart) -> Result<Archive> {
+        if let Some(command) = &self.recovery.backup.restore_command {
+            write_settings(dir, &[("restore_command", command.expose().to_owned())])?;
+        }
+        let command = server.setting("restore_command")?;
+        let archive = Archive::new(&command, &dir.path, &start.segment)?.with_timeout(self.timeout);
+        // If the leader changed within that segment, the next timeline repeats it, and the promotion has archived it as partial.
+        let first_segments = [start.segment.clone(), format!("{}.partial", start.segment)];
+        if self.purpose == Purpose::Standby {
+            // The leader may have the missing WAL. The request only gives the archive a known file, with which later failures can be told
+            // from missing files.
+            archive.find(&first_segments)?;
+            return Ok(archive);
+        }
+        let has_first_segment = archive.find_first_file(&first_segments)?.is_some();
+        let why = if command.is_empty() {
+            "no restore_command is known, so only the backup itself is restored, without what was written later".to_owned()
+        } else if !has_first_segment {
+            format!(
+                "the archive does not have {}, with which the backup begins, or does not answer, so what was written later may be missing",
+                start.segment
+            )
+        } else {
+            return Ok(archive);
+        };
+        let hint = if command.is_empty() {
+            "Specify with --restore-command how to fetch a file from the archive."
+        } else {
+            "Run the restore_command by hand for that file. --restore-command sets another command."
+        };
+        self.confirm_risk(&why, Diagnostic::new("nothing was changed").hint(hint))?;
+        Ok(archive)
+    }
+}
+
+/// Where recovery begins, by the copy's own files.
+fn recovery_start(dir: &DataDir, server: &LocalServer) -> Result<RecoveryStart> {
+    if let Some(label) = files::read_text(&dir.file("backup_label"))? {
+        return RecoveryStart::of_label(&label).context("unexpected content of backup_label");
+    }
+    server.tools.control_data(&dir.path)?.recovery_start().context("unexpected output of pg_controldata")
+}
+
+/// Describes a recovery whose WAL has ended before the target, which `noun` names. Any other failure in the log is an error.
+fn explain_missed_target(log: &str, noun: &str) -> Result<String> {
+    if log.contains(logged::TARGET_BEFORE_CONSISTENCY) {
+        return Err(refused(format!("the backup was not complete yet at the {noun} that you named"))
+            .hint("Name an older backup in --from-backup."));
+    }
+    if !log.contains(logged::TARGET_NOT_REACHED) {
+        let lines: Vec<&str> = log.lines().filter(|line| !line.contains(logged::LOG)).collect();
+        bail!("the recovery failed; the server's log says:\n{}", lines.join("\n"));
+    }
+    let last = log.lines().rev().find_map(|line| line.split_once(logged::LAST_TRANSACTION_AT));
+    let last = last.map_or("the end of the backup", |(_, time)| time);
+    Ok(match noun {
+        "time" => format!("the WAL ends at {last}, before the time that you named"),
+        _ => format!("the WAL from the backup to {last} does not have the {noun} that you named"),
+    })
+}
+
+/// Neither side of a logical replication notices that a restore has returned the other side to an earlier state.
+fn warn_of_logical_replication(login: &Login) -> Result<()> {
+    let mut session = superuser_session(login)?;
+    for row in session.query("SELECT subname::text FROM pg_subscription ORDER BY 1", &[])? {
+        ui::warn(
+            &format!(
+                "subscription \"{}\" MAY LACK ROWS, and continues without an error",
+                row.get::<_, LossyText>(0).0
+            ),
+            "The publisher does not send again what the lost cluster had confirmed. Compare the subscribed tables with the publisher's, or \
+             copy them again.",
+        );
+    }
+    if session.query_one("SELECT current_setting('wal_level') = 'logical'", &[])?.get(0) {
+        ui::warn(
+            "a backup has no replication slots, so no logical consumer can continue",
+            "Give each consumer a new slot and a new copy of the tables.",
+        );
+    }
+    Ok(())
+}
