@@ -149,6 +149,110 @@ fn the_core_has_no_clock_no_files_and_no_hash_maps() {
     }
 }
 
+/// The product's Rust files, with their paths from the root of the repository.
+fn product_sources() -> Vec<(String, String)> {
+    let crates = ["biha-core", "biha-health", "biha-io", "biha-pgdata", "bihactl"];
+    let mut found = sources(&root().join("src"));
+    for name in crates {
+        found.extend(sources(&root().join("crates").join(name).join("src")));
+    }
+    found.retain(|(path, _)| !path.ends_with("tests.rs"));
+    let relative = |path: &Path| path.strip_prefix(root()).unwrap().to_str().unwrap().to_owned();
+    found.into_iter().map(|(path, code)| (relative(&path), code)).collect()
+}
+
+/// Texts that reveal a mechanism, each with the only files or folders that may contain it. ARCHITECTURE.md lists the mechanisms.
+const MECHANISMS: [(&str, &[&str]); 12] = [
+    ("KEPT_SUFFIX", &["crates/biha-io/src/record.rs", "crates/biha-pgdata/src/"]),
+    ("load_dynamic", &["src/pg/task/"]),
+    ("remove_dir_all", &["crates/biha-io/src/files/"]),
+    ("statvfs", &["crates/biha-io/src/files/"]),
+    ("const SHORT_PAGE_HEADER", &["crates/biha-core/src/wal/page_header.rs"]),
+    ("\"pg_waldump\"", &["crates/bihactl/src/wal/dump.rs"]),
+    // The other two files only look for this option on a command line.
+    (
+        "\"--single\"",
+        &[
+            "crates/bihactl/src/local_server/temporary/",
+            "crates/bihactl/src/command/run/arguments.rs",
+            "src/lifecycle/start/lowered_settings.rs",
+        ],
+    ),
+    ("ErrorReport::new", &["src/pg/report.rs"]),
+    ("\\nHINT:", &["crates/biha-core/src/diagnostic.rs"]),
+    ("\\nDETAIL:", &["crates/biha-core/src/diagnostic.rs"]),
+    ("Psql::start", &["src/members/", "src/verify/connection.rs"]),
+    ("how_to_change: c", &["crates/biha-core/src/settings/table.rs"]),
+];
+
+#[test]
+fn each_mechanism_stays_in_its_module() {
+    let sources = product_sources();
+    let mut wrong = Vec::new();
+    for (file, code) in &sources {
+        if ["xlp_", "XLP_", "XLogPageHeaderData"].iter().any(|name| code.contains(name)) {
+            wrong.push(format!("{file} reads a WAL page header without biha_core::wal::PageHeader"));
+        }
+    }
+    for (text, owners) in MECHANISMS {
+        assert!(sources.iter().any(|(_, code)| code.contains(text)), "no file has {text}");
+        for (file, code) in &sources {
+            if code.contains(text) && !owners.iter().any(|owner| file.starts_with(owner)) {
+                wrong.push(format!("{file} has {text}, which belongs to {}", owners[0]));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// Whether a line of code has a `Result` whose error is a string.
+fn has_string_error(line: &str) -> bool {
+    line.match_indices("Result<").any(|(at, start)| {
+        let mut depth = 1;
+        let arguments = &line[at + start.len()..];
+        let end = arguments.find(|c| {
+            depth += i32::from(c == '<') - i32::from(c == '>');
+            depth == 0
+        });
+        end.is_some_and(|end| arguments[..end].ends_with(", String"))
+    })
+}
+
+#[test]
+fn errors_for_people_are_diagnostics() {
+    assert!(has_string_error("fn f() -> Result<Vec<u8>, String> {"));
+    assert!(!has_string_error("fn f() -> Result<BTreeMap<u8, String>> {"));
+    // These errors are a released format between members, and the name of an unknown placeholder.
+    let exceptions = ["Result<Vec<Relation>, String>", "fn expand("];
+    let mut wrong = Vec::new();
+    for (file, code) in product_sources() {
+        for line in code.lines().filter(|line| has_string_error(line)) {
+            if !exceptions.iter().any(|exception| line.contains(exception)) {
+                wrong.push(format!("{file}: {line}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "use biha_core::Diagnostic:\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn a_scenario_damages_every_record() {
+    let scenario = include_str!("../scenarios/damaged_records.rs");
+    let mut records = BTreeSet::new();
+    for (_, code) in product_sources() {
+        // A record is a constant whose first argument is its path.
+        for (at, _) in code.match_indices(": Record<") {
+            let definition = code[at..].split(';').next().unwrap();
+            if let Some((_, rest)) = definition.rsplit_once("paths::") {
+                records.insert(rest.split([',', ')']).next().unwrap().to_owned());
+            }
+        }
+    }
+    assert!(records.len() > 20, "only {records:?} were found");
+    records.retain(|record| !scenario.contains(&format!("paths::{record},")));
+    assert_eq!(records, BTreeSet::new(), "add these records to damaged_records.rs");
+}
+
 /// The paths that `text` begins with: one, or those of a `use` list.
 fn leading_paths(text: &str) -> Vec<Vec<&str>> {
     if let Some(list) = text.strip_prefix('{') {

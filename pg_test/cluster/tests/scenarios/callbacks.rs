@@ -159,9 +159,11 @@ fn a_callback_waits_for_a_free_worker() {
             signal(agent, Signal::CONT)?;
             leader.wait_log(0, "there is no free background worker", LONG_ENOUGH)?;
             wait_severity(leader, Code::CheckIncomplete, "error", || Ok(()))?;
+            wait_severity(leader, Code::TaskWaiting, "warning", || Ok(()))?;
             leader.query(&format!("SELECT pg_cancel_backend(min(leader_pid)) {workers}"))
         })?;
         wait_severity(leader, Code::CheckIncomplete, "", || Ok(()))?;
+        wait_severity(leader, Code::TaskWaiting, "", || Ok(()))?;
         leader.wait_log(0, &called(&id, "NODE_REMOVED"), LONG_ENOUGH)
     });
 }

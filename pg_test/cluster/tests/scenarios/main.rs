@@ -47,6 +47,7 @@ mod configuration_tour;
 mod confined_servers;
 mod copies;
 mod damaged_pages;
+mod damaged_records;
 mod data_in_doubt;
 mod database_copies;
 mod declarations;

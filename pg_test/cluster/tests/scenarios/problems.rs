@@ -112,6 +112,8 @@ fn each_code_has_an_entry_in_the_manual_and_a_test() {
         include_str!("rehearsal.rs"),
         include_str!("client_outcomes.rs"),
         include_str!("other_libraries.rs"),
+        include_str!("callbacks.rs"),
+        include_str!("damaged_records.rs"),
         include_str!("in_place_upgrade/tasks.rs"),
     ]
     .concat();
