@@ -367,7 +367,7 @@ pub fn read_view(client: &mut Client) -> Result<(ClusterView, bool)> {
 }
 
 fn read_members(client: &mut Client) -> Result<ClusterView> {
-    let rows = client.query(QUERY, &[]).map_err(|e| anyhow::Error::msg(super::describe(&e)));
+    let rows = client.query(QUERY, &[]).map_err(|e| super::server_error(&e));
     let rows = rows.context("could not read the state of the cluster")?;
     let mut view = ClusterView::default();
     for row in &rows {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use biha_core::{Diagnostic, failure};
 
-use super::{Client, ClusterView, Login, describe};
+use super::{Client, ClusterView, Login, server_error};
 
 /// Timeout for querying each member.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,7 +62,7 @@ fn ask_at(login: &Login, id: i32) -> Result<HttpSetting> {
 }
 
 fn ask(client: &mut Client) -> Result<(i32, HttpSetting)> {
-    let row = client.query_one(QUERY, &[]).map_err(|e| anyhow!(describe(&e)))?;
+    let row = client.query_one(QUERY, &[]).map_err(|e| server_error(&e))?;
     let setting = HttpSetting { value: row.try_get(1)?, waits: row.try_get(2)?, tls: row.try_get(3)? };
     Ok((row.try_get(0)?, setting))
 }

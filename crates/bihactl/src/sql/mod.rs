@@ -45,13 +45,22 @@ pub use tls::supports_channel_binding;
 
 /// A server's error with its detail and hint, as psql shows it.
 pub fn describe(error: &SqlError) -> String {
-    let Some(db) = error.as_db_error() else { return error.to_string() };
+    server_error(error).to_string()
+}
+
+/// As [`describe`], with the detail and the hint as separate parts.
+pub fn server_error(error: &SqlError) -> anyhow::Error {
+    let Some(db) = error.as_db_error() else { return Diagnostic::of(error).into() };
     let lock_hint = "It may have waited for a lock: pg_stat_activity and pg_locks show who holds it.";
     let default_hint = if *db.code() == SqlState::QUERY_CANCELED { lock_hint } else { "" };
-    let report = Diagnostic::new(db.message())
+    let mut report = Diagnostic::new(db.message())
         .detail(db.detail().unwrap_or_default())
         .hint(db.hint().unwrap_or(default_hint));
-    hint::with_route(&report.to_string())
+    // The sentence with the options that reach the cluster follows the last part, whichever part names a command.
+    let text = report.to_string();
+    let last_part = report.hints.last_mut().or(report.detail.as_mut()).unwrap_or(&mut report.message);
+    last_part.push_str(hint::with_route(&text).strip_prefix(&text).unwrap_or_default());
+    report.into()
 }
 
 /// Did the server go away, rather than answer the request?

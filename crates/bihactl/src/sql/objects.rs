@@ -4,10 +4,10 @@ mod existing;
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use postgres_protocol::password::scram_sha_256;
 
-use super::{Client, Login, describe};
+use super::{Client, Login, server_error};
 use crate::{interrupt, ui};
 
 pub use existing::{RunningServer, databases, hba_mistakes, running_server, unlogged_tables};
@@ -64,7 +64,7 @@ pub fn superuser_session(login: &Login) -> Result<Client> {
 }
 
 fn run(client: &mut Client, statement: &str) -> Result<()> {
-    client.batch_execute(statement).map_err(|e| anyhow!(describe(&e)))
+    client.batch_execute(statement).map_err(|e| server_error(&e))
 }
 
 /// Makes roles, database and extension. `created` tells what was made, also if it fails half-way.
@@ -123,7 +123,7 @@ pub fn create_objects(objects: &Objects<'_>, created: &mut Created) -> Result<()
 fn keep_from_promoting(login: &Login, database: &str, created: &mut Created) -> Result<()> {
     let mut session = superuser_session(login)?;
     let query = format!("SELECT has_function_privilege('public', '{PROMOTE}', 'EXECUTE')");
-    let everybody = session.query_one(&query, &[]).map_err(|e| anyhow!(describe(&e)))?;
+    let everybody = session.query_one(&query, &[]).map_err(|e| server_error(&e))?;
     if everybody.try_get(0)? {
         run(&mut session, &format!("REVOKE EXECUTE ON FUNCTION {PROMOTE} FROM PUBLIC"))?;
         created.revoked.push(database.to_owned());
@@ -142,7 +142,7 @@ pub fn drop_objects(login: &Login, created: Created) -> Result<()> {
     let mut session = superuser_session(login)?;
     if created.database {
         // It waits for a checkpoint, which may have much to write.
-        session.set_timeout(Duration::from_secs(600)).map_err(|e| anyhow!(describe(&e)))?;
+        session.set_timeout(Duration::from_secs(600)).map_err(|e| server_error(&e))?;
         run(&mut session, "DROP DATABASE IF EXISTS biha_db WITH (FORCE)")?;
     }
     for role in created.roles {
@@ -156,6 +156,6 @@ fn at(login: &Login, database: &str) -> Login {
 }
 
 fn exists(client: &mut Client, query: &str, name: &str) -> Result<bool> {
-    let row = client.query_opt(query, &[&name]).map_err(|e| anyhow!(describe(&e)))?;
+    let row = client.query_opt(query, &[&name]).map_err(|e| server_error(&e))?;
     Ok(row.is_some())
 }

@@ -18,7 +18,7 @@ use crate::wal::target::{Point, Target};
 
 const RECORD: Record<Mark> = Record::with_format(paths::RESTORE_MARK, Class::Evidence, encode, decode);
 
-/// What a copy was made for. It is no node yet.
+/// The request and the progress of a restore whose copy is not a node yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
     /// The command that has restored it.
@@ -29,11 +29,23 @@ pub struct Mark {
     pub begun: bool,
     /// The timeline of that recovery.
     pub timeline: Option<Timeline>,
+    /// Set from the start of the recovery until its result has been checked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unchecked: Option<UncheckedRecovery>,
     /// The configuration of the cluster from which it was made.
     pub config: Option<ClusterConfig>,
     /// The settings in biha's files, which are gone once biha is removed from the copy.
     #[serde(flatten)]
     pub inherited: Inherited,
+}
+
+/// What a later run needs in order to check a recovery that has already ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UncheckedRecovery {
+    /// The WAL segment with which the backup begins.
+    pub first_segment: String,
+    /// The recovery was to reach the end of the archive, and not a target.
+    pub wants_all_wal: bool,
 }
 
 /// The fields that versions up to 0.5.0 wrote in place of `target` and `config`.
@@ -127,6 +139,7 @@ mod tests {
             target: Some(Target { point: Point::Lsn(Lsn(7)), is_exclusive: true }),
             begun: true,
             timeline: Some(4),
+            unchecked: Some(UncheckedRecovery { first_segment: "0".repeat(24), wants_all_wal: true }),
             config: Some(config),
             inherited: Inherited { parameters: vec!["work_mem".into()], dropped: vec!["biha.site".into()] },
         };

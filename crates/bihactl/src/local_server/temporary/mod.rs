@@ -56,9 +56,9 @@ pub struct PrivateServer {
 /// How a recovery has ended.
 pub enum RecoveryEnd {
     /// The server accepts writes.
-    Done(PrivateServer),
+    Promoted(PrivateServer),
     /// The server has stopped before, with this log.
-    Broken(String),
+    Exited(String),
 }
 
 impl PrivateServer {
@@ -96,7 +96,7 @@ impl PrivateServer {
                 interrupt::check()?;
                 let log = files::read_text(&private.log())?.unwrap_or_default();
                 if log.contains(FATAL) {
-                    return Ok(RecoveryEnd::Broken(log));
+                    return Ok(RecoveryEnd::Exited(log));
                 }
                 started?;
                 bail!("the server has ended; its log says:\n{log}");
@@ -105,7 +105,7 @@ impl PrivateServer {
             progress.poll()?;
         }
         undo.disarm();
-        Ok(RecoveryEnd::Done(private))
+        Ok(RecoveryEnd::Promoted(private))
     }
 
     /// Makes the checks that the purpose needs, and creates the directory with the socket, the client rules and the log.

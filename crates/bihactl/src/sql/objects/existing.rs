@@ -4,11 +4,11 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use tokio_postgres::Row;
 
 use super::{at, superuser_session};
-use crate::sql::{Client, Login, describe};
+use crate::sql::{Client, Login, server_error};
 use crate::{interrupt, ui};
 
 /// What only the running server knows.
@@ -63,11 +63,11 @@ pub fn hba_mistakes(client: &mut Client) -> Result<Vec<(i32, String)>> {
 }
 
 fn one(client: &mut Client, query: &str) -> Result<Row> {
-    client.query_one(query, &[]).map_err(|e| anyhow!(describe(&e)))
+    client.query_one(query, &[]).map_err(|e| server_error(&e))
 }
 
 fn all(client: &mut Client, query: &str) -> Result<Vec<Row>> {
-    client.query(query, &[]).map_err(|e| anyhow!(describe(&e)))
+    client.query(query, &[]).map_err(|e| server_error(&e))
 }
 
 /// The databases that allow connections.

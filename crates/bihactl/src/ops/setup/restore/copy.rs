@@ -28,7 +28,9 @@ use crate::wal::archive::private_directory;
 use crate::{files, pid_file, report, ui};
 
 impl Restoration<'_> {
-    /// Checks the directory before anything is changed. Returns the mark if an earlier run of the same restore can be resumed.
+    /// Checks the directory. This changes no file, but stops a private server that an interrupted run has left.
+    ///
+    /// Returns the mark if an earlier run of the same restore can be resumed.
     pub fn check_directory(&self) -> Result<Option<Mark>> {
         let (dir, server) = self.probe()?;
         let path = dir.path.display();

@@ -71,8 +71,8 @@ impl Restoration<'_> {
         Ok(())
     }
 
-    /// No member of the cluster that the copy was made from may run: there would be two clusters with the same data, and applications
-    /// that write into both.
+    /// A new cluster must not be created while a member of the former cluster answers, unless it is forced. There would be two clusters with
+    /// the same data, and applications that write into both.
     fn refuse_running_cluster(&self, node_files: &NodeFiles) -> Result<()> {
         for (id, member) in &node_files.config.members {
             let Member { host, port, .. } = member;

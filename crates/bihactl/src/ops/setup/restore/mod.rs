@@ -1,19 +1,22 @@
 //! Restores a backup, for `bihactl restore` and `--from-backup`.
 //!
-//! biha has no backup format. The operator names a command that fills a directory, and PostgreSQL recovers that copy from the archive. The
-//! [`Purpose`] says what becomes of the server afterward. Every purpose has the same stages:
+//! biha has no backup format. The operator names a command that fills a directory, and PostgreSQL recovers that copy from the archive.
+//! The [`Purpose`] says what becomes of the server afterward. The stages are:
 //!
-//! 1. **Copy** ([`copy`]). The directory must be unused. The backup's command fills it, and a failure empties it again. Links that lead into the
-//!    backup or into another server are replaced or reported, because the recovery would write through them.
-//! 2. **Remove biha** ([`former_member`]). The copy has the identity of a member, and must never act as that member. Its configuration of the
-//!    cluster is read first, so that a new cluster can inherit the settings.
-//! 3. **Replay** ([`replay`]). A server to which only bihactl can connect replays the archive up to the target, or to the end, and is promoted.
-//!    A future standby is not promoted.
-//! 4. **Judge** ([`position`]). PostgreSQL ends a recovery without an error at the first missing file, so the archive is searched for later WAL.
-//!    Whenever data may be missing, the operator must confirm ([`Restoration::confirm_risk`]).
+//! 1. **Copy** ([`copy`]). The directory must be unused. The backup's command fills it, and a failure empties it again. The recovery
+//!    would write through links into the backup or into another server. Such links become copies, but a future member keeps its
+//!    symbolic links, and asks about linked directories.
+//! 2. **Remove biha** ([`former_member`]). The copy has the identity of a member, and must never act as that member. Its configuration
+//!    of the cluster is read first, so that a new cluster can inherit the settings.
+//! 3. **Replay** ([`replay`]). A server to which only bihactl can connect replays the archive up to the target, or to the end, and is
+//!    promoted. A future standby is not promoted.
+//! 4. **Judge** ([`position`]). Without a target, PostgreSQL ends a recovery at the first missing file and reports no error, so the
+//!    archive is searched for later WAL. If data may be missing, the operator must confirm ([`Restoration::confirm_risk`]). A future
+//!    standby gets the rest from the leader.
 //!
-//! A copy can take hours. After the first stage, the file of [`Mark`] therefore records the command, the target and the progress, and the same
-//! command resumes from the copy. The result is a stopped server without biha. The caller starts or converts it, and removes the mark.
+//! A copy can take hours. After the first stage, the file of [`Mark`] therefore records the command, the target and the progress, and
+//! the same command resumes from the copy. The result is a stopped server without biha. The caller starts or converts it, and removes
+//! the mark.
 
 mod copy;
 mod former_member;
@@ -132,16 +135,33 @@ impl Restoration<'_> {
     }
 
     fn recover(&self, mut mark: Mark) -> Result<Mark> {
-        let (dir, _) = self.probe()?;
+        let (dir, server) = self.probe()?;
         // PostgreSQL removes recovery.signal when a recovery is complete.
         if mark.begun && !dir.recovery {
             ui::say("it is recovered already");
-            self.check_database_copies()?;
-            return Ok(mark);
+            if let Some(unchecked) = mark.unchecked.clone() {
+                let reached =
+                    self.check_earlier_recovery(&dir, &server, &mut mark, &unchecked.first_segment)?;
+                self.accept_recovery(&dir, &server, reached, &mut mark)?;
+            }
+        } else {
+            let (dir, server) = self.remove_biha(&mut mark)?;
+            let reached = self.replay_archive(&dir, &server, &mut mark)?;
+            self.accept_recovery(&dir, &server, reached, &mut mark)?;
         }
-        let (dir, server) = self.remove_biha(&mut mark)?;
-        let reached = self.replay_archive(&dir, &server, &mut mark)?;
-        self.clean_up(&dir, &server, reached.timeline)?;
+        self.check_database_copies()?;
+        Ok(mark)
+    }
+
+    /// Cleans up after a recovery, asks the operator about a gap in the archive, and notes in the mark that nothing is left to check.
+    fn accept_recovery(
+        &self,
+        dir: &DataDir,
+        server: &LocalServer,
+        reached: RecoveredPosition,
+        mark: &mut Mark,
+    ) -> Result<()> {
+        self.clean_up(dir, server, reached.timeline)?;
         if let Some(missing) = reached.missing {
             // Without the mark a later run refuses the directory, so it cannot resume without this confirmation.
             Mark::remove(&dir.path)?;
@@ -153,10 +173,9 @@ impl Restoration<'_> {
                     hint::first_node("init --convert", &dir.path)
                 )),
             )?;
-            mark.write(&dir.path)?;
         }
-        self.check_database_copies()?;
-        Ok(mark)
+        mark.unchecked = None;
+        mark.write(&dir.path)
     }
 
     /// Replay may have copied a database from a template that was newer than the copy. The record of that stays until the operator has

@@ -2,14 +2,14 @@
 
 use std::time::SystemTime;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use biha_core::wal::{SegmentSize, history};
 use biha_core::{Lsn, Position, Timeline, history_file_name};
 
 use super::Restoration;
 use crate::datadir::DataDir;
 use crate::local_server::temporary::PrivateServer;
-use crate::sql::{describe, superuser_session};
+use crate::sql::{server_error, superuser_session};
 use crate::wal::archive::Archive;
 use crate::wal::timeline::later_segments;
 use crate::{files, ui};
@@ -30,12 +30,12 @@ pub struct RecoveredPosition {
 }
 
 impl Restoration<'_> {
-    /// Prints the time up to which the data was restored.
+    /// Prints the time up to which the data was restored, or `unknown_time` if this server process has replayed no commit.
     pub(super) fn report_position(
         &self,
         dir: &DataDir,
         private: &PrivateServer,
-        target: Option<&str>,
+        unknown_time: &str,
     ) -> Result<RecoveredPosition> {
         let login = private.login(&self.user)?;
         let mut session = superuser_session(&login).with_context(|| {
@@ -46,9 +46,9 @@ impl Restoration<'_> {
                     left(pg_walfile_name(pg_current_wal_insert_lsn()), 8), \
                     (SELECT setting::bigint FROM pg_settings WHERE name = 'wal_segment_size'), last \
              FROM pg_last_xact_replay_timestamp() last",
-            &[&target],
+            &[&self.recovery.target_time],
         );
-        let row = row.map_err(|e| anyhow!(describe(&e)))?;
+        let row = row.map_err(|e| server_error(&e))?;
         let last: Option<String> = row.get(0);
         let before: Option<f64> = row.get(1);
         let timeline = Timeline::from_str_radix(row.get(2), 16)?;
@@ -58,7 +58,7 @@ impl Restoration<'_> {
         let fork = history::switch_points(&history)
             .next_back()
             .context("the server has not opened a new timeline")?;
-        let last = last.unwrap_or_else(|| "the end of the backup".to_owned());
+        let last = last.unwrap_or_else(|| unknown_time.to_owned());
         let before = before.map(|seconds| format!("; {} before the time that you named", duration(seconds)));
         ui::say(&format!("restored to {last} on timeline {}{}", fork.timeline, before.unwrap_or_default()));
         let segment_size =

@@ -12,12 +12,12 @@ use super::{Purpose, Restoration};
 use crate::conf::RECOVERY_TARGETS;
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
-use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
+use crate::local_server::temporary::{self, PrivateServer, RecoveryEnd};
 use crate::message_texts::server as logged;
 use crate::ops::setup::recovery_timeline;
 use crate::outcome::{Advice, refused};
 use crate::sql::{Login, LossyText, parameters, superuser_session};
-use crate::steps::restore_mark::Mark;
+use crate::steps::restore_mark::{Mark, UncheckedRecovery};
 use crate::wal::archive::Archive;
 use crate::wal::last_record;
 use crate::wal::target::{self, Target};
@@ -34,25 +34,26 @@ impl Restoration<'_> {
         mark: &mut Mark,
     ) -> Result<RecoveredPosition> {
         let start = recovery_start(dir, server)?;
-        let archive = self.open_archive(dir, server, &start)?;
+        let archive = self.open_archive(dir, server, &start.segment)?;
         let timeline = recovery_timeline::choose(server, self.recovery, &start, &archive)?;
         set_signal(dir, "recovery.signal")?;
         mark.begun = true;
         mark.timeline = Some(timeline);
-        mark.write(&dir.path)?;
 
         // Without a target on the command line, the backup's command may have configured a target.
-        let mut target = mark.target.as_ref();
+        let mut target = mark.target.clone();
         if target.is_some() {
             remove_settings(dir, &RECOVERY_TARGETS)?;
         }
-        let noun = target.map_or("target", |target| target.point.noun());
+        let noun = target.as_ref().map_or("target", |target| target.point.noun());
         let mut wants_all_wal = target.is_none() && !target::is_configured(server)?;
         ui::say(&format!("recovering the server on timeline {timeline}"));
         let private = loop {
-            let log = match self.run_recovery(server, &archive, timeline, target)? {
-                RecoveryEnd::Done(private) => break private,
-                RecoveryEnd::Broken(log) => log,
+            mark.unchecked = Some(UncheckedRecovery { first_segment: start.segment.clone(), wants_all_wal });
+            mark.write(&dir.path)?;
+            let log = match self.run_recovery(server, &archive, timeline, target.as_ref())? {
+                RecoveryEnd::Promoted(private) => break private,
+                RecoveryEnd::Exited(log) => log,
             };
             // If the WAL ends before the target, the operator may accept the end of the WAL instead.
             self.confirm_risk(&explain_missed_target(&log, noun)?, "nothing was changed")?;
@@ -61,15 +62,24 @@ impl Restoration<'_> {
             // A gap may be the reason why the target was not reached.
             wants_all_wal = true;
         };
-
-        let mut reached = self.report_position(dir, &private, self.recovery.target_time.as_deref())?;
+        let reached = self.report_position(dir, &private, "the end of the backup")?;
         self.inspect_and_stop(private, server, mark)?;
-        if wants_all_wal {
-            reached.read_up_to =
-                last_record::end_in_archive(reached.fork, reached.segment_size, |name| archive.read(name))?;
-            reached.missing = find_gap(&reached, timeline, &archive)?;
-        }
-        Ok(reached)
+        search_for_gap(reached, mark, &archive)
+    }
+
+    /// Does the rest of [`Restoration::replay_archive`], after an earlier run has failed between the promotion and the checks.
+    pub(super) fn check_earlier_recovery(
+        &self,
+        dir: &DataDir,
+        server: &LocalServer,
+        mark: &mut Mark,
+        first_segment: &str,
+    ) -> Result<RecoveredPosition> {
+        let archive = self.open_archive(dir, server, first_segment)?;
+        let private = PrivateServer::start(server, self.timeout, temporary::Purpose::Maintenance)?;
+        let reached = self.report_position(dir, &private, "where the earlier recovery has ended")?;
+        self.inspect_and_stop(private, server, mark)?;
+        search_for_gap(reached, mark, &archive)
     }
 
     /// Runs a private server until it is promoted or fails.
@@ -117,18 +127,18 @@ impl Restoration<'_> {
     pub(super) fn replay_as_standby(&self, mark: &mut Mark) -> Result<Lsn> {
         let (dir, server) = self.remove_biha(mark)?;
         let start = recovery_start(&dir, &server)?;
-        let archive = self.open_archive(&dir, &server, &start)?;
+        let archive = self.open_archive(&dir, &server, &start.segment)?;
         let timeline = recovery_timeline::search(&start, &archive)?.newest();
         set_signal(&dir, "recovery.signal")?;
         ui::say(&format!("applying the archive's WAL on timeline {timeline}"));
         remove_settings(&dir, &RECOVERY_TARGETS)?;
-        // With a time that never comes PostgreSQL stops at the end of the WAL, and the server can follow another one.
+        // With an unreachable target PostgreSQL exits at the end of the WAL without a promotion, so the server can still follow the leader.
         let mut settings =
             vec![format!("recovery_target_timeline={timeline}"), format!("recovery_target_time={NEVER}")];
         settings.push(archive.setting()?);
         let log = match PrivateServer::recover(&server, self.timeout, self.new_tablespaces(), &settings)? {
-            RecoveryEnd::Broken(log) => log,
-            RecoveryEnd::Done(private) => {
+            RecoveryEnd::Exited(log) => log,
+            RecoveryEnd::Promoted(private) => {
                 private.stop()?;
                 bail!("the server has ended its recovery at a target time that cannot be reached");
             }
@@ -137,6 +147,7 @@ impl Restoration<'_> {
             return Err(refused(damage.to_string())
                 .hint("Use another backup, or copy the leader without --from-backup."));
         }
+        // Any other reason for the exit is an error.
         explain_missed_target(&log, "time")?;
         let reached =
             log.lines().rev().find_map(|line| line.split_once(logged::REDO_DONE_AT)?.1.split(' ').next());
@@ -152,14 +163,14 @@ impl Restoration<'_> {
 
     /// Opens the archive with the operator's or the copy's `restore_command`. If the archive lacks the backup's first segment, the operator
     /// must confirm.
-    fn open_archive(&self, dir: &DataDir, server: &LocalServer, start: &RecoveryStart) -> Result<Archive> {
+    fn open_archive(&self, dir: &DataDir, server: &LocalServer, first_segment: &str) -> Result<Archive> {
         if let Some(command) = &self.recovery.backup.restore_command {
             write_settings(dir, &[("restore_command", command.expose().to_owned())])?;
         }
         let command = server.setting("restore_command")?;
-        let archive = Archive::new(&command, &dir.path, &start.segment)?.with_timeout(self.timeout);
+        let archive = Archive::new(&command, &dir.path, first_segment)?.with_timeout(self.timeout);
         // If the leader changed within that segment, the next timeline repeats it, and the promotion has archived it as partial.
-        let first_segments = [start.segment.clone(), format!("{}.partial", start.segment)];
+        let first_segments = [first_segment.to_owned(), format!("{}.partial", first_segment)];
         if self.purpose == Purpose::Standby {
             // The leader may have the missing WAL. The request only gives the archive a known file, with which later failures can be told
             // from missing files.
@@ -172,7 +183,7 @@ impl Restoration<'_> {
         } else if !has_first_segment {
             format!(
                 "the archive does not have {}, with which the backup begins, or does not answer, so what was written later may be missing",
-                start.segment
+                first_segment
             )
         } else {
             return Ok(archive);
@@ -185,6 +196,22 @@ impl Restoration<'_> {
         self.confirm_risk(&why, Diagnostic::new("nothing was changed").hint(hint))?;
         Ok(archive)
     }
+}
+
+/// Notes in `reached` whether the archive has WAL beyond that position, unless the recovery has stopped at its target.
+fn search_for_gap(
+    mut reached: RecoveredPosition,
+    mark: &Mark,
+    archive: &Archive,
+) -> Result<RecoveredPosition> {
+    if let (Some(UncheckedRecovery { wants_all_wal: true, .. }), Some(timeline)) =
+        (&mark.unchecked, mark.timeline)
+    {
+        reached.read_up_to =
+            last_record::end_in_archive(reached.fork, reached.segment_size, |name| archive.read(name))?;
+        reached.missing = find_gap(&reached, timeline, archive)?;
+    }
+    Ok(reached)
 }
 
 /// Where recovery begins, by the copy's own files.
