@@ -65,6 +65,10 @@ impl IncidentKeeper {
             Loaded::Present(_) | Loaded::Absent => None,
             Loaded::Unreadable(error) => {
                 warning!("{error}");
+                if error.is_damage() {
+                    // The file is reported at once. If this fails, the first write keeps the file.
+                    let _ = error.keep();
+                }
                 was_unreadable = true;
                 None
             }
@@ -84,7 +88,7 @@ impl IncidentKeeper {
             is_new_copy,
         };
         if was_unreadable {
-            // The first write must not be omitted, because it sets the damaged file aside.
+            // The first write must not be omitted, because it replaces the damaged file.
             keeper.queued.file.owner = None;
         }
         // The file may lack what an earlier controller has applied.
@@ -240,8 +244,10 @@ impl Controller {
     }
 
     /// Takes over the losses that the last repairs have found. To be called before the first [`Controller::update_incidents`].
-    pub(super) fn announce_losses(&mut self) -> io::Result<()> {
-        let mut losses = NEW_LOSSES.load_or_set_aside()?.unwrap_or_default();
+    pub(super) fn announce_losses(&mut self) {
+        // The node must start even if the file cannot be read. The next start tries again.
+        let stored = NEW_LOSSES.load_or_set_aside().inspect_err(|error| warning!("{error}"));
+        let mut losses = stored.unwrap_or_default().unwrap_or_default();
         losses.sort();
         // A repair that is repeated counts the same WAL again, or a part of it.
         for loss in losses.into_iter().rev().filter(|loss| loss.node == guc::node_id()) {
@@ -252,7 +258,6 @@ impl Controller {
                 self.record_note(EventKind::Repair, cause);
             }
         }
-        Ok(())
     }
 
     /// To be called for each event of this node.

@@ -189,7 +189,7 @@ impl Controller {
         counts::note_events(controller.history.records());
         controller.carry_out(first);
         controller.restore_doubts(was_recloned);
-        controller.announce_losses().map_err(Diagnostic::of)?;
+        controller.announce_losses();
         controller.marks.store(controller.node.wal_marks());
         lifecycle::remove_repair_result()?;
         controller.observe_repair_check();

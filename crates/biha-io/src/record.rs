@@ -3,8 +3,8 @@
 //! A [`Record`] names such a file, its format and its [`Class`]. Loading a record has three results ([`Loaded`]), because a damaged file is
 //! not a missing file: "no node is in doubt" must not be concluded from a record of doubts that cannot be read.
 //!
-//! Unreadable evidence is never overwritten or deleted. It is renamed with the suffix [`KEPT_SUFFIX`], and the server reports each such
-//! file ([`kept_files`]) until the operator removes it.
+//! Unreadable evidence is never overwritten or deleted. It is kept under a name with the suffix [`KEPT_SUFFIX`], and the server reports each
+//! such file ([`kept_files`]) until the operator removes it.
 //!
 //! The state files of the election have checksums and stricter rules; see [`StateFiles`](crate::StateFiles).
 
@@ -53,8 +53,29 @@ pub struct Unreadable {
 impl Unreadable {
     /// Whether the file itself is at fault. A lack of memory or of file descriptors says nothing about the file.
     pub fn is_damage(&self) -> bool {
-        let kinds = [ErrorKind::InvalidData, ErrorKind::IsADirectory, ErrorKind::PermissionDenied];
-        kinds.contains(&self.cause.kind()) || Errno::from_io_error(&self.cause) == Some(Errno::IO)
+        self.is_malformed()
+            || self.cause.kind() == ErrorKind::PermissionDenied
+            || Errno::from_io_error(&self.cause) == Some(Errno::IO)
+    }
+
+    /// Whether the value is lost for certain. After any other error a later attempt may read the file.
+    pub fn is_malformed(&self) -> bool {
+        matches!(self.cause.kind(), ErrorKind::InvalidData | ErrorKind::IsADirectory)
+    }
+
+    /// Gives the file a second name, by which it is reported. The first name stays until the record is replaced, so that a crash cannot
+    /// turn an unreadable record into an absent record.
+    pub fn keep(&self) -> io::Result<()> {
+        let kept = files::with_suffix(&self.path, KEPT_SUFFIX);
+        files::remove_tree(&kept)?;
+        fs::hard_link(&self.path, &kept)
+    }
+
+    fn set_aside(&self) -> io::Result<()> {
+        let kept = files::with_suffix(&self.path, KEPT_SUFFIX);
+        // rename(2) does nothing if both names are links to one file.
+        files::remove_tree(&kept)?;
+        files::move_over(&self.path, &kept)
     }
 }
 
@@ -153,17 +174,17 @@ impl<T> Record<T> {
         }
     }
 
-    /// As [`Record::load`], for a caller that must continue without a damaged file. Damaged evidence is set aside, and is thereby reported.
+    /// As [`Record::read`], for a caller that must continue without a malformed file. Such evidence is set aside, and is thereby reported.
     pub fn load_or_set_aside(&self) -> io::Result<Option<T>> {
         match self.read() {
             Ok(value) => Ok(value),
-            Err(unreadable) if !unreadable.is_damage() => Err(unreadable.into()),
-            Err(Unreadable { path, .. }) => {
+            Err(unreadable) if unreadable.is_malformed() => {
                 if self.class == Class::Evidence {
-                    files::move_over(&path, &files::with_suffix(&path, KEPT_SUFFIX))?;
+                    unreadable.set_aside()?;
                 }
                 Ok(None)
             }
+            Err(unreadable) => Err(unreadable.into()),
         }
     }
 
@@ -185,7 +206,7 @@ impl<T> Record<T> {
 
     /// Removes the file if it exists. The removal of evidence is durable, because an old record that reappears would be acted on again.
     pub fn remove(&self) -> io::Result<()> {
-        if !self.exists() {
+        if matches!(self.load(), Loaded::Absent) {
             return Ok(());
         }
         self.keep_damaged_evidence()?;
@@ -197,10 +218,16 @@ impl<T> Record<T> {
     }
 
     fn keep_damaged_evidence(&self) -> io::Result<()> {
-        if self.class == Class::Evidence {
-            self.load_or_set_aside()?;
+        if self.class == Class::Cache {
+            return Ok(());
         }
-        Ok(())
+        match self.read() {
+            // A directory and the file of another user cannot be linked.
+            Err(unreadable) if unreadable.is_damage() => {
+                unreadable.keep().or_else(|_| unreadable.set_aside())
+            }
+            _ => Ok(()),
+        }
     }
 
     /// For tests of the format: decodes the content of a file, and encodes the value again.
@@ -309,6 +336,18 @@ mod tests {
                 assert_eq!(fs::read(data.path().join(&kept[0])).unwrap(), content);
             }
         }
+    }
+
+    #[test]
+    fn damaged_evidence_does_not_become_absent_if_its_replacement_fails() {
+        let (data, record) = record(Class::Evidence);
+        fs::write(record.path(), DAMAGED[0]).unwrap();
+        fs::create_dir(files::with_suffix(&record.path(), ".tmp")).unwrap();
+        assert!(record.store(&vec![1]).is_err());
+        assert!(matches!(record.load(), Loaded::Unreadable(_)));
+        assert_eq!(kept_files(data.path()).unwrap().len(), 1);
+        assert_eq!(record.load_or_set_aside().unwrap(), None);
+        assert!(matches!(record.load(), Loaded::Absent));
     }
 
     #[test]

@@ -34,7 +34,8 @@ pub fn record(timeline: Timeline, fork: Position, is_saved: bool) {
 }
 
 fn append(loss: Loss) -> io::Result<()> {
-    let mut losses = NEW_LOSSES.load_or_set_aside()?.unwrap_or_default();
+    // An unreadable list is kept when it is replaced.
+    let mut losses = NEW_LOSSES.read().unwrap_or_default().unwrap_or_default();
     losses.push(loss);
     NEW_LOSSES.store(&losses)
 }

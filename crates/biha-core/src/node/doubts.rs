@@ -28,7 +28,8 @@ impl Node {
 
     /// The stored record of doubts is unreadable. This node's own data then counts as unverified, until another member's record is merged.
     pub fn note_lost_doubts(&mut self) {
-        self.doubts.is_lost = true;
+        // A single node has nobody to ask, and a node that joins later knows nothing of the past.
+        self.doubts.is_lost = self.config.members.len() > 1;
     }
 
     /// Whether this node has lost its record of doubts, and another member could supply that record.

@@ -180,7 +180,7 @@ const MECHANISMS: [(&str, &[&str]); 12] = [
     ),
     ("ErrorReport::new", &["src/pg/report.rs"]),
     ("\\nHINT:", &["crates/biha-core/src/diagnostic.rs"]),
-    ("\\nDETAIL:", &["crates/biha-core/src/diagnostic.rs"]),
+    ("\\nDETAIL:", &["crates/biha-core/src/diagnostic.rs", "crates/biha-core/src/protocol_texts.rs"]),
     ("Psql::start", &["src/members/", "src/verify/connection.rs"]),
     ("how_to_change: c", &["crates/biha-core/src/settings/table.rs"]),
 ];

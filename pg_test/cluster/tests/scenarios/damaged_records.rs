@@ -14,15 +14,14 @@ use biha_cluster_tests::scenario::run;
 use biha_health::Code;
 use biha_pgdata::paths;
 
-use crate::common::{expect_exit, fault_lines, make_leader, wait_severity};
+use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader, wait_severity};
 use crate::data_in_doubt::wait_standings;
 
 /// The evidence that a node reads at its start or as a new leader.
-const EVIDENCE_IN_USE: [&str; 12] = [
+const EVIDENCE_IN_USE: [&str; 10] = [
     paths::INCIDENTS,
     paths::NEW_LOSSES,
     paths::UNVERIFIED,
-    paths::REWIND_RESULT,
     paths::DAMAGED_PAGES,
     paths::PROBATION,
     paths::SLOTS,
@@ -30,7 +29,6 @@ const EVIDENCE_IN_USE: [&str; 12] = [
     paths::LAST_VERIFICATION,
     paths::RULES_BEFORE_TRIAL,
     paths::VALUES_BEFORE_TRIAL,
-    paths::DATABASE_COPIES,
 ];
 
 /// The evidence that only certain features read.
@@ -139,8 +137,33 @@ fn damage_every_record(name: &str, damage: Damage) {
         for file in biha_io::record::kept_files(&node.data)? {
             fs::remove_file(node.data.join(file))?;
         }
-        wait_severity(node, Code::RecordUnreadable, "", || Ok(()))
+        wait_severity(node, Code::RecordUnreadable, "", || Ok(()))?;
+        damage_records_of_repairs(cluster, leader, damage)
     });
+}
+
+/// Two records say whether the data files are usable, so a follower does not continue without them.
+fn damage_records_of_repairs(cluster: &Cluster, follower: &Node, damage: Damage) -> Result<()> {
+    follower.stop(StopMode::Fast)?;
+    damage_record(follower, paths::DATABASE_COPIES, damage)?;
+    let mark = follower.log_mark();
+    follower.start_unawaited()?;
+    follower.wait_log(
+        mark,
+        "replay waits: file \"biha_database_copies.json\" cannot be read",
+        LONG_ENOUGH,
+    )?;
+    fs::remove_file(follower.data.join(paths::DATABASE_COPIES))?;
+    cluster.settle()?;
+
+    follower.stop(StopMode::Fast)?;
+    let content = damage_record(follower, paths::REWIND_RESULT, damage)?;
+    let mark = follower.log_mark();
+    follower.start_unawaited()?;
+    follower.wait_log(mark, "was replaced by a copy", LONG_ENOUGH)?;
+    cluster.settle()?;
+    ensure!(fs::read(kept_file(follower, paths::REWIND_RESULT))? == content, "the damaged result is lost");
+    wait_severity(follower, Code::RecordUnreadable, "warning", || Ok(()))
 }
 
 #[test]
@@ -172,6 +195,9 @@ fn a_node_that_has_lost_its_doubts_does_not_trust_its_data() {
         damage_record(damaged, paths::INCIDENTS, truncated)?;
 
         damaged.start()?;
+        wait_standings(&[damaged], r#"{"2":"pending"}"#)?;
+        wait_severity(damaged, Code::RecordUnreadable, "warning", || Ok(()))?;
+        damaged.restart(StopMode::Fast)?;
         wait_standings(&[damaged], r#"{"2":"pending"}"#)?;
         first.start()?;
         third.start()?;
