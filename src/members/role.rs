@@ -75,11 +75,13 @@ pub struct Keeper {
     launcher: Launcher,
     /// When the role is to be checked next; `None`: as soon as this node leads.
     due: Option<Instant>,
+    /// The log says that the periodic check waits for a worker.
+    is_wait_logged: bool,
 }
 
 impl Keeper {
     pub fn new() -> Self {
-        Keeper { launcher: Launcher::new(Task::OwnRole), due: None }
+        Keeper { launcher: Launcher::new(Task::OwnRole), due: None, is_wait_logged: false }
     }
 
     /// To be called by the agent, again and again.
@@ -104,6 +106,10 @@ impl Keeper {
         self.launcher.back_off();
         if self.launcher.start(urgency, "") {
             self.due = Some(Instant::now() + PERIOD);
+            self.is_wait_logged = false;
+        } else if urgency == Urgency::Optional && !self.is_wait_logged {
+            pgrx::log!("role \"biha_replication_user\" is not checked: there is no free background worker");
+            self.is_wait_logged = true;
         }
     }
 }

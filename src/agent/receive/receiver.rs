@@ -158,7 +158,8 @@ impl Receiver {
             // The WAL is verified even if the order was superseded, because the next order reports its end.
             stop_walreceiver_unless(|| false)?;
             end::verify_fetched(end)?;
-            incomplete_record::abandon(end, &history::read(until.timeline)?)?;
+            // A fetch that has failed may not have brought the history file, and replay then stays on the old timeline.
+            incomplete_record::abandon(end, &history::read_as_postgresql(until.timeline)?)?;
             match fetched {
                 Ok(()) => {
                     AGENT.log(&format!("fetched the WAL from {end} to {until} from node {from} ({steps})"));

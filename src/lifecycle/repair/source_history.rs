@@ -47,7 +47,8 @@ impl Source<'_> {
         {
             return Ok(());
         }
-        let own = history::read(end.timeline).map_err(not_checked)?;
+        // A re-clone is the only remedy for a missing history file. Without ancestors, no WAL counts as common.
+        let own = history::read_as_postgresql(end.timeline).map_err(not_checked)?;
         let file = format!("pg_read_binary_file('{}')", history::path(timeline));
         let text: String =
             self.value(&format!("encode({file}, 'escape')")).map_err(|why| not_checked(text_of(why)))?;

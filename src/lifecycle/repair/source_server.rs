@@ -253,7 +253,7 @@ impl Source<'_> {
 
     /// The row of a query that always has one.
     pub fn row<Row: DeserializeOwned>(&self, query: &str) -> Result<Row, Failure> {
-        self.rows(query)?.pop().ok_or_else(|| no_answer(""))
+        last_row(&self.call(&Statements(&[&rows::statement(query)]))?)
     }
 
     /// [`Source::value`] for an expression that can exceed the limit of a command line.

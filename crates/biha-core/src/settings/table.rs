@@ -481,9 +481,14 @@ fn parse_encryption(text: &str) -> Result<Option<Setting>, Diagnostic> {
     Ok(Some(Setting::Encryption(encryption)))
 }
 
-/// `require` refuses every configuration that could lose commits, such as that of a cluster that is still growing.
+/// `require` refuses every configuration that could lose commits, such as that of a cluster that is still growing. A durability level
+/// raises `off`, as it does when the operator chooses the level.
 fn restore_lossless(new: &mut Settings, former: &Settings) {
-    new.lossless = if former.lossless == Lossless::Require { Lossless::Warn } else { former.lossless };
+    new.lossless = match former.lossless {
+        Lossless::Require => Lossless::Warn,
+        Lossless::Off if former.durability.level != Level::Async => Lossless::Warn,
+        other => other,
+    };
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use super::archive::Archive;
 use super::dump::WalDump;
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::single_user;
-use crate::tools::{Failed, Show, Tools, run};
+use crate::tools::{Show, Tools, run};
 
 /// The form of PostgreSQL's times, in which a zero stands for any digit.
 const PATTERN: &[u8] = b"0000-00-00 00:00:00.000000";
@@ -45,13 +45,9 @@ impl UtcTime {
         }
         let query = "SELECT to_char(least(current_setting('bihactl.target')::timestamptz AT TIME ZONE 'UTC', '9999-01-01'), \
                      'YYYY-MM-DD HH24:MI:SS.US')";
-        let answer = match single_user::execute(&server.tools, directory.path(), "postgres", &settings, query)
-        {
-            Ok(answer) => answer,
-            Err(error) if error.is::<Failed>() => String::new(),
-            Err(error) => return Err(error),
-        };
-        UtcTime::find(&answer).with_context(|| format!("PostgreSQL could not read the time \"{text}\""))
+        let problem = || format!("PostgreSQL could not read the time \"{text}\"");
+        let answer = single_user::execute(&server.tools, directory.path(), "postgres", &settings, query);
+        UtcTime::find(&answer.with_context(problem)?).with_context(problem)
     }
 }
 

@@ -136,6 +136,15 @@ mod tests {
     }
 
     #[test]
+    fn a_level_without_lossless_needs_a_statement() {
+        let mut former = Settings::default();
+        former.choose_durability(Level::Node, WhenUnavailable::Wait);
+        former.lossless = Lossless::Off;
+        assert_eq!(restored(&former).lossless, Lossless::Warn);
+        assert!(statements(&cluster(former), true).contains(&"SELECT biha.set_lossless('off');".to_owned()));
+    }
+
+    #[test]
     fn what_a_single_node_cannot_have_becomes_a_statement() {
         let lowered = Settings {
             sync_standbys: 1,
