@@ -1,8 +1,8 @@
 //! Promotes this server to a timeline with a chosen number, that of the term in which this node was elected.
 //!
-//! PostgreSQL opens the first timeline number that has no history file. So all numbers below the chosen one get empty
-//! history files, called placeholders. They stay for good, and are archived: followers fetch every history file between
-//! two timelines, and a restore to the latest timeline stops at the first gap.
+//! PostgreSQL opens the first timeline number that has no history file. So all numbers below the chosen one get empty history files,
+//! called placeholders. They get a line of text after the promotion, stay for good, and are archived: followers fetch every history
+//! file between two timelines, and a restore to the latest timeline stops at the first gap.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

@@ -2,8 +2,8 @@
 //! steps down is restarted by its own postmaster, in the same process. Where its WAL has diverged from the cluster's, the
 //! data directory is repaired in between: by pg_rewind, or by a new copy of the leader.
 //!
-//! All of this runs in the postmaster, except [`request_restart`], [`is_stopping`] and [`repair_result`], which its
-//! children call, and the wait of the startup process in [`crash_recovery`].
+//! All of this runs in the postmaster, except the functions with which its children ask for a restart or read its state, such as
+//! [`request_restart`] and [`repair_result`], and the wait of the startup process in [`crash_recovery`].
 //!
 //! **Architecture invariant:** nothing here decides about roles, and nothing here promotes: only the agent of an elected leader
 //! does. A leader is known here only as the server that is copied.

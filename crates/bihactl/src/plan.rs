@@ -145,7 +145,7 @@ impl Step {
 /// Whether the server runs while its files are edited, and what happens to it afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Finish {
-    /// It is left stopped.
+    /// It is left as it is, stopped or running.
     Nothing,
     /// It is started.
     Start,

@@ -1,8 +1,8 @@
 //! The agent's part in a planned change of leader, and in restarts of this server.
 //!
-//! The core decides when a hand-over begins and ends (`node/handover/mod.rs` in biha-core). It gives the agent two orders. [`prepare`] does all
-//! slow work while clients can still write, so that the pause is short. [`restart`] or [`seal`] then ends the WAL and the server, and the
-//! postmaster restarts in place as a standby.
+//! The core decides when a hand-over begins and ends (`node/handover/mod.rs` in biha-core). It gives the agent two orders. [`prepare`]
+//! does the slow work while clients can still write, so that the pause is short, and holds new transactions only at its end.
+//! [`restart`] or [`seal`] then ends the WAL and the server, and the postmaster restarts in place as a standby.
 
 mod checkpoints;
 pub mod seal;
@@ -88,7 +88,7 @@ fn write_buffers_and_prewarm(
     Ok(())
 }
 
-/// Holds back new commits, and lets the commits in progress complete, so that the closing gate leaves none with an unknown outcome.
+/// Holds back new commits, and waits briefly for the commits in progress, whose outcome the closing gate would make unknown.
 fn finish_commits(id: OrderId) {
     drain_commits(|| is_superseded(id));
     // The target must receive the commits that did not wait for their flush, and the WAL writer would take up to 0.6 s.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use biha_core::wal::SegmentSize;
 use biha_core::{Diagnostic, HistoryEntry, Position, Timeline, failure};
+use biha_io::files;
 use pgrx::PgLogLevel;
 
 use super::lost_commits;
@@ -126,7 +127,7 @@ impl Kept {
 
     /// Removes the set again if its WAL is still in pg_wal. To be called if this repair has discarded nothing.
     pub fn remove(&self) -> io::Result<()> {
-        if self.is_only_copy { Ok(()) } else { fs::remove_dir_all(&self.set.path) }
+        if self.is_only_copy { Ok(()) } else { files::remove_tree(&self.set.path) }
     }
 }
 
@@ -198,7 +199,7 @@ impl Keeper<'_> {
         let text = |error: io::Error| error.to_string();
         for leftover in [new.path.clone(), unfinished(new)] {
             if leftover.exists() {
-                fs::remove_dir_all(leftover).map_err(text)?;
+                files::remove_tree(&leftover).map_err(text)?;
             }
         }
         let sets = lost::all(self.data).map_err(text)?;
@@ -209,7 +210,7 @@ impl Keeper<'_> {
         let freed = sets.iter().zip(oldest).filter(is_on_same_disk).map(|(_, size)| size).sum();
         self.check_space(directory, bytes, freed)?;
         let removed: Vec<PathBuf> = sets.into_iter().take(oldest.len()).map(|old| old.path).collect();
-        removed.iter().try_for_each(fs::remove_dir_all).map_err(text)?;
+        removed.iter().try_for_each(|set| files::remove_tree(set)).map_err(text)?;
         Ok(removed)
     }
 
@@ -242,7 +243,7 @@ impl Keeper<'_> {
             .and_then(|()| sync_directory(directory));
         if done.is_err() {
             // The first error is the one to report. What cannot be removed now, the next attempt removes.
-            let _ = fs::remove_dir_all(&unfinished);
+            let _ = files::remove_tree(&unfinished);
         }
         done
     }

@@ -18,7 +18,7 @@ pub struct Ending {
     pub success: bool,
     /// Its exit status as text; empty if it was not run.
     pub status: String,
-    /// It was killed from outside: by another process, or by the kernel where memory was short.
+    /// A signal has ended it: from biha, from another process, or from the kernel when memory was short.
     pub killed: bool,
     /// An operator has stopped the server meanwhile.
     pub stop: bool,

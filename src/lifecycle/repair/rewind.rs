@@ -1,12 +1,14 @@
 //! Rewinds this node while the postmaster is between its shutdown and its restart in place.
 //!
-//! An interrupted pg_rewind leaves files on which a server would start without an error. So pg_rewind never works in the data directory:
+//! An interrupted pg_rewind leaves files on which a server would start without an error. So pg_rewind never changes files in their
+//! usual places:
 //!
-//! 1. [`super::rewind_preparation`] checks that the rewind is possible, and saves what the rewind will destroy.
+//! 1. [`super::rewind_preparation`] checks that the rewind is possible, and tries to save what the rewind will destroy.
 //! 2. The database's files move into a working directory, on which no server starts ([`crate::lifecycle::data_directory`]).
 //! 3. pg_rewind runs there ([`super::rewind_program`]).
-//! 4. If pg_rewind has succeeded, biha corrects the pages that it overlooks, and the files move back. They also move back if pg_rewind has
-//!    changed nothing. In any other case the files are unusable, and the node is re-cloned ([`super::resume`]).
+//! 4. If pg_rewind has succeeded, biha corrects the pages that it overlooks, and the files move back. They also move back if pg_rewind
+//!    has changed nothing. In any other case the files are unusable, and the node is re-cloned if `biha.autoreclone` is on.
+//!    [`super::resume`] continues after an interruption.
 //!
 //! The next controller learns of the outcome from a file ([`super::result`]).
 
@@ -37,11 +39,11 @@ pub struct HalfRewound {
     pub why: String,
 }
 
-/// Rewinds the database in this process's working directory, whose server must have been shut down cleanly. The source is the neighbor, or
+/// Rewinds the database in this process's current directory, whose server must have been shut down cleanly. The source is the neighbor, or
 /// the server at the connection string `leader`.
 ///
-/// After `Ok` this server can start, either rewound or unchanged, and the result is stored for that start. No result is stored if an
-/// operator has stopped the server, so that the rewind is tried again.
+/// After `Ok` this server can start, either rewound or unchanged, and the result is stored for that start. Without a result the
+/// rewind is tried again, as after an operator's stop that came before the first change.
 pub fn run(leader: &str, neighbor: Option<&Follower>) -> Result<(), HalfRewound> {
     let data = match DataDirectory::current() {
         Ok(data) => data,

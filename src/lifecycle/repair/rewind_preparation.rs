@@ -1,6 +1,7 @@
 //! Everything that precedes pg_rewind. No file of the database changes here, so the node can start as it is after any failure.
 //!
-//! The preparation first checks that the rewind is possible and permitted. Only then does it save what the rewind will destroy.
+//! The preparation first checks that the rewind is possible and permitted. Only then does it save what the rewind will destroy. The discarded WAL
+//! and the overwritten data are saved if that is possible, and the rewind continues otherwise.
 
 use std::path::Path;
 

@@ -158,7 +158,7 @@ fn add_options(command: &mut Command, target: &Path) {
     // which takes seconds. All that it has written is synced at once afterwards.
     command.args(["--no-sync", "--progress"]);
     let config_file = postmaster::config_file();
-    if has_restore_command(target, &config_file) {
+    if reveal_restore_command(target, &config_file) {
         command.arg("--restore-target-wal").arg("--config-file").arg(config_file);
     }
 }
@@ -170,7 +170,7 @@ fn in_english(command: &mut Command) -> &mut Command {
 
 /// Has the operator set a restore_command? biha's own settings hide it while no leader is known. So their file is
 /// removed first; the next start rewrites it.
-fn has_restore_command(data: &Path, config_file: &Path) -> bool {
+fn reveal_restore_command(data: &Path, config_file: &Path) -> bool {
     if remove_tree(paths::SERVER_CONF.as_ref()).is_err() {
         return false;
     }

@@ -1,7 +1,7 @@
 //! Commits that must be within `max_loss` of the standbys before they are acknowledged.
 //!
 //! A transaction normally waits before its commit record is written, where it is invisible and can be canceled. The check after the commit
-//! is the one that guarantees the bound. Only a commit that crosses the bound between the two waits there.
+//! is the one that guarantees the bound. A commit waits there only if it has exceeded the bound since the first check.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 

@@ -1,37 +1,40 @@
 //! The commit gate, which every session passes: a write is confirmed to a client only if this node provably leads.
 //!
-//! The proof is the leader's *lease*. The controller stores its expiry time in shared memory whenever a quorum has answered a heartbeat, and
-//! no other node can be elected before that time. Each session compares that time with the clock by itself, so a frozen or killed controller
-//! cannot leave the gate open. [`GateState`] has the three results of the comparison.
+//! The proof is the leader's *lease*. The controller stores its expiry time in shared memory whenever a quorum has answered a
+//! heartbeat, and no other node can be elected before that time, provided that any two quorums overlap. Each session compares that time
+//! with the clock by itself, so a frozen or killed controller cannot leave the gate open. [`GateState`] has the three results of the
+//! comparison.
 //!
 //! A transaction that has written is checked twice.
-//! 1. Before its commit record is written ([`before_commit`]). If the gate is shut, the transaction is rolled back with an ERROR. Otherwise the
-//!    transaction has *passed* the gate, and remembers the *incarnation*, which identifies the controller process that holds the lease.
-//! 2. Before the client gets its answer ([`confirm`]). The same incarnation must still hold the lease, and the commit must be on as many
-//!    standbys and sites as the cluster's settings require. The commit is already durable and cannot be rolled back. If this check fails,
-//!    the session therefore ends without an answer, and the client must treat the outcome as unknown.
+//! 1. Before its commit record is written ([`before_commit`]). If the gate is shut, or an expired lease is not renewed within an
+//!    election timeout, the transaction is rolled back with an ERROR. Otherwise the transaction has *passed* the gate, and remembers
+//!    the *incarnation*, which identifies the controller process that holds the lease.
+//! 2. Before the client gets its answer ([`confirm`]). The same incarnation must still hold the lease, and the commit must be within
+//!    `max_loss`. It must also be on the required standbys and sites, unless the session may lower `synchronous_commit` and has done
+//!    so. The commit is already durable and cannot be rolled back. If this check fails, the session therefore ends without an answer,
+//!    and the client must treat the outcome as unknown.
 //!
-//! The second check is the very last thing that a transaction does. Between the event COMMIT and the answer to the
-//! client PostgreSQL still deletes files (of dropped tables, temporary tables and notifications), and the lease may end
-//! meanwhile.
+//! The second check is the very last thing that a transaction does. Between the event COMMIT and the answer to the client PostgreSQL
+//! still deletes files (of dropped tables, temporary tables and notifications), and the lease may end meanwhile.
 //!
-//! Each check has two implementations with the same rules. The *fast path* handles a commit that has nothing to wait for, and changes nothing
-//! if it cannot finish. The *slow path* may wait and report, and therefore runs inside pgrx's error boundary, which is too costly for every commit.
+//! Each check has two implementations with the same rules. The *fast path* handles a commit that has nothing to wait for, and leaves
+//! any other commit to the slow path. The *slow path* may wait and report, and therefore runs inside pgrx's error boundary, which is
+//! too costly for every commit.
 //!
 //! | PostgreSQL's event | Fast path | Slow path |
 //! |---|---|---|
 //! | PRE_COMMIT, PRE_PREPARE | [`try_before_commit`] | [`before_commit`] |
 //! | the very end of a commit, PREPARE | [`try_confirm`] | [`confirm`] |
 //!
-//! Statements that cannot be rolled back are stopped before they begin ([`statement`]). During a switchover new transactions wait
+//! Statements that cannot be rolled back are checked before they begin ([`statement`]). During a switchover new transactions wait
 //! before their first statement ([`hold`]).
 //!
-//! The functions that every transaction calls are together in the section `.text.hot`, because a page of code costs more in cache and TLB
-//! misses than their instructions do.
+//! The functions that every transaction calls are together in the section `.text.hot`, because a page of code costs more in cache and
+//! TLB misses than their instructions do.
 //!
-//! **Architecture invariant:** while the gate is open no commit blocks, waits for a lock or makes a system call here. The
-//! exceptions are commits that wait for other nodes, renew the allowance of [`max_loss`] or are slowed ([`throttle`]), and the moment before
-//! the gate is shut in good order ([`drain`]).
+//! **Architecture invariant:** while the gate is open no commit blocks, waits for a lock or makes a system call here. The exceptions
+//! are commits that wait for other nodes, renew the allowance of [`max_loss`] or are slowed ([`throttle`]), and the moment before the
+//! gate is shut in good order ([`drain`]).
 
 pub mod drain;
 mod extension_workers;
@@ -214,7 +217,7 @@ unsafe extern "C-unwind" fn on_very_end(argument: *mut c_void) {
     }
 }
 
-/// Handles an event if there is nothing to wait for, to refuse or to restore. Returns false, without any change, if the event needs
+/// Handles an event if there is nothing to wait for, to refuse or to restore. Returns false if the event needs
 /// [`run_slow_path`].
 fn try_fast_path(event: xact::Event) -> bool {
     match event {
@@ -242,7 +245,7 @@ fn try_fast_path(event: xact::Event) -> bool {
 /// `synchronous_commit` in a synchronous cluster, or if the process is another extension's worker. An interrupt raises an ERROR.
 #[inline]
 fn try_before_commit(incarnation: u64) -> bool {
-    let is_synchronous = synchronous::is_wanted();
+    let is_synchronous = synchronous::is_enforced();
     let is_lowered = is_synchronous && !xact::commits_synchronously();
     if is_lowered || process::is_extension_worker() {
         return false;
@@ -266,7 +269,7 @@ fn try_confirm(is_replicated: impl FnOnce() -> bool) -> bool {
         return true;
     }
     let confirmed = max_loss::acknowledges_at_once(xact::commit_end())
-        && (!synchronous::is_needed() || is_replicated())
+        && (!synchronous::commit_needs_standbys() || is_replicated())
         && !sites::is_needed()
         && gate_state(0) == GateState::Open(passed);
     if confirmed {
@@ -402,7 +405,7 @@ fn await_confirmation(passed: u64, end: Lsn) -> Result<(), Unconfirmed> {
     if sites::is_needed() && !poll::after_commit(passed, || sites::have(end)) {
         return Err(Unconfirmed::NotAtOtherSites);
     }
-    let needed_on_standbys = synchronous::is_needed().then_some(end);
+    let needed_on_standbys = synchronous::commit_needs_standbys().then_some(end);
     if !await_lease_and_standbys(passed, needed_on_standbys) {
         return Err(Unconfirmed::NoLeaseOrStandbys);
     }

@@ -26,7 +26,7 @@ pub fn settle() -> bool {
         let state = gate_state(0);
         if state == GateState::Open(incarnation)
             && max_loss::acknowledges(end)
-            && synchronous::is_on_standbys(end)
+            && synchronous::is_on_configured_standbys(end)
             && sites::have(end)
         {
             return true;

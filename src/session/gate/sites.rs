@@ -1,7 +1,7 @@
 //! Commits that must be at other sites before they are acknowledged (`biha.set_sync_sites()`).
 //!
 //! PostgreSQL has no hook between a commit's record and the moment when other sessions see its rows. So they see them while the commit
-//! waits here. To keep that short, no commit begins while a site is missing.
+//! waits here. To keep that short, a synchronous commit first waits until enough sites are connected.
 
 use std::sync::atomic::Ordering::SeqCst;
 

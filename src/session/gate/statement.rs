@@ -27,8 +27,8 @@ enum Need {
     Nothing,
     /// The gate must be open, because the commit would be refused anyway.
     Open,
-    /// The lease must last long enough for the statement to finish: part of what it does cannot be rolled back, so the
-    /// check at its commit comes too late.
+    /// At least half of the lease must remain, so that the statement is likely to finish under it. Part of its work cannot be rolled back,
+    /// so the check at its commit comes too late.
     Lease,
     /// The same, and the statement must also be confirmed here: PostgreSQL calls no transaction callback when it
     /// commits.

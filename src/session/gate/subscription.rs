@@ -29,7 +29,7 @@ static FUNCTIONS: OnceCell<Functions> = OnceCell::new();
 /// Whether this is an apply, parallel apply or table synchronization worker, and the cluster's commits wait for other nodes.
 fn must_wait() -> bool {
     // SAFETY: the function only reads a variable of this process.
-    (synchronous::is_wanted() || sites::is_wanted()) && unsafe { pg_sys::IsLogicalWorker() }
+    (synchronous::is_enforced() || sites::is_wanted()) && unsafe { pg_sys::IsLogicalWorker() }
 }
 
 /// Applies the first rule to the transaction that is about to commit or to be prepared.

@@ -20,7 +20,7 @@ use crate::pg::{compat, interrupts, postmaster, process, walsender, xact};
 /// The signals that end PostgreSQL's wait for standbys: cancel and termination.
 const HELD_SIGNALS: [c_int; 2] = [SIGINT, SIGTERM];
 
-/// Whether the commit that is being made must be on standbys. Signals are held back meanwhile.
+/// Whether the commit that is being made must be on standbys, and [`on_signal`] is installed.
 static GUARDED: AtomicBool = AtomicBool::new(false);
 /// Whether this session's `synchronous_commit` does not wait for standbys.
 static LOWERED: AtomicBool = AtomicBool::new(false);
@@ -31,9 +31,9 @@ static TIMED_OUT: AtomicBool = AtomicBool::new(false);
 /// PostgreSQL's handlers of [`HELD_SIGNALS`]. Only this process's main thread and its signal handlers use it.
 static mut USUAL_HANDLERS: Option<[Previous; 2]> = None;
 
-/// Whether the cluster's configuration wants commits to be on standbys before they are acknowledged.
+/// Whether biha itself ensures that commits are on standbys before they are acknowledged. With `lossless = off` only PostgreSQL does so.
 #[inline]
-pub fn is_wanted() -> bool {
+pub fn is_enforced() -> bool {
     board::gate().sync_standbys.load(SeqCst) != 0
 }
 
@@ -56,7 +56,7 @@ pub fn note_commit_end() {
 /// Begins to guard the commit that is about to be made, if it must be on standbys. May raise an ERROR.
 pub fn begin() {
     note_session_setting();
-    if !is_wanted() {
+    if !is_enforced() {
         // With `lossless = off` the guard holds nothing back, but it still lets SIGTERM end a worker's wait for standbys.
         if process::is_extension_worker() && !LOWERED.load(Relaxed) && walsender::commits_wait() {
             hold_signals();
@@ -64,7 +64,7 @@ pub fn begin() {
         return;
     }
     if LOWERED.load(Relaxed) {
-        if !is_required() {
+        if !overrides_session_setting() {
             // These workers never wait for standbys, and acknowledge nothing to a client.
             if !process::is_maintenance_worker() {
                 board::commits().lowered.fetch_add(1, Relaxed);
@@ -85,7 +85,7 @@ pub fn begin_at_once() {
 }
 
 /// Whether commits are synchronous whatever the session's `synchronous_commit` says.
-fn is_required() -> bool {
+fn overrides_session_setting() -> bool {
     board::gate().lossless_required.load(SeqCst)
 }
 
@@ -98,14 +98,14 @@ pub fn is_guarded() -> bool {
 /// Whether the commit that was just made must be on standbys. This includes a commit that began before the configuration required
 /// standbys, because the operator may already have been told that the change is in force.
 #[inline]
-pub fn is_needed() -> bool {
-    is_guarded() || is_wanted() && session_waits()
+pub fn commit_needs_standbys() -> bool {
+    is_guarded() || is_enforced() && session_waits()
 }
 
 /// Whether this session's commit waits for other nodes, if the cluster's configuration wants that.
 #[inline]
 pub fn session_waits() -> bool {
-    !LOWERED.load(Relaxed) || is_required()
+    !LOWERED.load(Relaxed) || overrides_session_setting()
 }
 
 /// Whether this session was told to end, also by a signal that is held back.
@@ -120,7 +120,7 @@ pub fn is_replicated(end: Lsn) -> bool {
 
 /// Whether as many standbys have flushed the WAL up to `end` as the configuration asks for, also if only PostgreSQL
 /// enforces that number (`lossless = off`).
-pub fn is_on_standbys(end: Lsn) -> bool {
+pub fn is_on_configured_standbys(end: Lsn) -> bool {
     let asked = board::status().map_or(0, |status| status.sync.standbys);
     is_replicated(end) && walsender::synchronous_at(end) >= asked
 }
@@ -167,11 +167,11 @@ fn hold_signals() {
 
 /// Handles a signal while a commit is guarded. A signal from the controller goes to PostgreSQL's handler at once:
 /// the wait for standbys ends, and the commit is not acknowledged. Any other signal is held back until [`end`].
-/// Without a controller nobody else could end the wait, so every signal goes to PostgreSQL's handler.
+/// Without a controller nobody else could end the wait, so every signal then goes to PostgreSQL's handler, as it does with `lossless = off`.
 extern "C" fn on_signal(signo: c_int, info: *mut siginfo_t, context: *mut c_void) {
     let controller = board::gate().controller_pid.load(SeqCst);
     let sender = signal::sender(info);
-    let holds_back = controller != 0 && is_wanted();
+    let holds_back = controller != 0 && is_enforced();
     if holds_back && signo == SIGINT && sender == postmaster::my_pid() {
         // PostgreSQL's timeouts send SIGINT to their own process.
         TIMED_OUT.store(true, SeqCst);

@@ -180,8 +180,8 @@ struct KnownLeader {
     incarnation: Incarnation,
     heard_at: Millis,
     heartbeat: Heartbeat,
-    /// Set when there is proof that the leader is dead: it has said good-bye, or a newer incarnation of it
-    /// was heard. Its gate is shut for good.
+    /// Set when there is proof that the leader is dead: it has said good-bye, a newer incarnation of it
+    /// was heard, or its host has refused a connection and `biha.trust_refused` is on. Its gate is shut for good.
     death: Option<LeaderDeath>,
     /// In service mode: it was recorded that the leader is not heard any more.
     silence_recorded: bool,

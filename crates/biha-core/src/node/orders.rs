@@ -1,12 +1,12 @@
 //! The orders that the agent has been given.
 //!
-//! The agent executes one order at a time. A new order may replace only an order that merely waits, and the result of a replaced order is
+//! The agent executes one order at a time. A new order may replace only an order that can be interrupted safely, and the result of a replaced order is
 //! ignored. `drive.rs` decides which order is needed.
 
 use crate::step::{Order, OrderId, OrderResult};
 use crate::{Incarnation, Millis};
 
-/// After an order has failed, no other order is given for so many ms.
+/// After an order other than a promotion or the preparation of a hand-over has failed, no other order is given for so many ms.
 const PAUSE_AFTER_FAILURE: Millis = 1000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -1,6 +1,6 @@
 //! The options `--at` and `--cancel` of `bihactl switchover` and `bihactl restart`.
 
-use anyhow::{Error, Result, anyhow};
+use anyhow::{Error, Result};
 use biha_core::{Operation, Task};
 use clap::Args;
 use tokio_postgres::error::SqlState;
@@ -8,7 +8,7 @@ use tokio_postgres::error::SqlState;
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
 use crate::outcome::{Advice, failed, refused};
-use crate::sql::{Client, Scheduled, SqlError, describe, is_loss};
+use crate::sql::{Client, Scheduled, SqlError, describe, is_loss, server_error};
 use crate::{report, ui};
 
 /// A time as ISO 8601, for people, and as the wait until then. PostgreSQL parses it once, because it may be relative.
@@ -53,7 +53,7 @@ fn schedule(connect: &Connect, task: Task, time: &str) -> Result<()> {
     let row = client.query_one(PARSE, &[&time]).map_err(|error| match error.as_db_error() {
         Some(db) if db.code().code().starts_with("22") => failed(db.message().to_string())
             .hint("Give a date and a time, such as --at '2030-01-31 03:00+01'."),
-        _ => anyhow!(describe(&error)),
+        _ => server_error(&error),
     })?;
     let (at_iso, at, wait): (String, String, Option<String>) = (row.get(0), row.get(1), row.get(2));
     let wanted = Scheduled { task, at, at_iso, is_running: false, current_node: None };

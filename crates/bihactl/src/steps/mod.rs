@@ -69,7 +69,7 @@ impl CommandLine {
     }
 }
 
-/// A step that only a server with a particular past needs, such as a former member of Patroni.
+/// An extra action that runs before a step of the plan, such as the stop of Patroni.
 pub struct Addition {
     /// The step that it precedes; `None` is the end of the plan.
     before: Option<Step>,

@@ -21,7 +21,7 @@ use super::last_resort::RivalWait;
 use super::wal_wait::WalWait;
 use crate::node::{KnownLeader, Node, Role, Wal};
 
-/// A pre-vote that came before a voter noticed the leader's loss is repeated after the candidate spacing divided by this.
+/// A pre-vote that came before a voter noticed the leader's loss is repeated after twice the candidate spacing divided by this.
 const FIRST_RETRY_DIVISOR: Millis = 8;
 /// That delay doubles with each round, at most this many times.
 const RETRY_DOUBLINGS: u32 = 6;
@@ -47,9 +47,9 @@ pub(in crate::node) struct Candidate {
     /// A voter that cannot lead has reported more WAL than this node. The position of a running WAL receiver
     /// is not exact, so the receiver must be stopped and the position read.
     pub(in crate::node) must_read_position: bool,
-    /// WAL that must be fetched from a voter, because only that voter has it, and it cannot lead.
+    /// WAL that must be fetched from a voter, because only that voter has it, and it does not stand.
     pub(in crate::node) fetch: WalFetch,
-    /// The latest time until which a restarted voter, by its own answer, may not vote. It may be impossible to win before that time.
+    /// Until when the restarted voter that has answered last may not vote. It may be impossible to win before that time.
     pub(in crate::node) voters_silent_until: Millis,
     /// Number of pre-vote rounds so far.
     pre_vote_rounds: u32,
@@ -66,7 +66,7 @@ pub(in crate::node) struct Candidate {
 enum Phase {
     /// Asks for pre-votes, which raise no term.
     PreVote,
-    /// A quorum has promised its votes. The WAL receiver is being stopped.
+    /// A quorum has granted the pre-vote. The WAL receiver is being stopped.
     Stopping,
     /// Asks for votes.
     Vote,
@@ -494,7 +494,7 @@ impl Node {
         if is_starting && answers.answered < self.config.voters().count() {
             return;
         }
-        if self.awaits_wal() || self.awaits_favored_rival() {
+        if self.update_wal_wait() || self.awaits_favored_rival() {
             return;
         }
         let now = self.now;

@@ -92,7 +92,7 @@ impl Node {
     /// Returns to the pre-vote if WAL must be fetched first. The voter may have reported its position only
     /// after a quorum had agreed, while the WAL receiver was being stopped.
     pub(in crate::node) fn postpone_vote_for_fetch(&mut self) -> bool {
-        let fetches = self.must_fetch_first() || self.awaits_wal();
+        let fetches = self.must_fetch_first() || self.update_wal_wait();
         if fetches && let Role::Candidate(candidate) = &mut self.role {
             candidate.return_to_pre_vote();
         }

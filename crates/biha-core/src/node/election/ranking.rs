@@ -10,51 +10,82 @@ use crate::node::{Node, Role};
 const SICK_DISK_TIMEOUTS: Millis = 3;
 /// A node whose copies of the leader's replication slots are of no use lets those go first that have nearly as much WAL, within so many
 /// bytes.
-const NEARLY_AS_MUCH: u64 = 64 * 1024;
+const WAL_TOLERANCE_BYTES: u64 = 64 * 1024;
 /// While nodes of the last leader's site are there, those of other sites wait so many `candidate_spacing` longer. So a near one
 /// on a busy machine is still the first.
-const MARGIN_OF_NEARER: Millis = 3;
+const REMOTE_SITE_EXTRA_SPACINGS: Millis = 3;
 
 impl Node {
-    /// How long this node waits before it stands, in ms. The node with the best position stands first, then those of
-    /// the last leader's site, then the one with the lowest priority, then the one with the lowest number. Each waits for
-    /// `candidate_spacing` longer than the one before, and all but the first for a random time on
-    /// top. Where the consumers of the leader's replication slots could not continue, the node stands after all others with as much WAL. A node whose disk is sick waits much longer, but it does stand: the other disks may be as sick,
-    /// or the other nodes have less WAL. An unverified node stands after the verified ones.
+    /// How long this node waits before it stands, in ms.
+    ///
+    /// The node with the best position stands first. Ties go to the last leader's site, then to the lowest priority, then to the lowest ID. Each
+    /// node waits for `candidate_spacing` longer than the node before it, and all but the first add a random time. A sick node waits much longer,
+    /// but it does stand: the other disks may be as sick, or the other nodes may have less WAL.
     pub(in crate::node) fn candidacy_delay(&mut self) -> Millis {
-        let mine = self.config.rank(self.hard.node, self.position());
-        let gone = self.known_leader.as_ref().filter(|known| known.death.is_some()).map(|known| known.id);
-        let is_far = self.config.is_far(self.hard.node);
-        // What this node knows of the others' WAL is older than its own. So while clients write, a far node would always take
-        // itself for the first.
-        let is_nearer = |id: &NodeId| {
-            is_far && !self.config.is_far(*id) && self.peers.get(id).is_some_and(|peer| !peer.disconnected)
-        };
-        let ranks_before = |id: &NodeId| {
-            self.peers.get(id).is_some_and(|peer| {
-                (!peer.disconnected || peer.heard_at.is_some()) && self.config.rank(*id, peer.position) < mine
-            })
-        };
-        let rivals = self.config.members.iter().filter(|(_, member)| member.is_electable()).map(|(id, _)| id);
-        let rivals = rivals.filter(|id| **id != self.hard.node && Some(**id) != gone);
-        let rivals: Vec<&NodeId> = rivals.filter(|id| !self.precedes_disfavored(**id)).collect();
-        let gives_way = self.server.lacks_slots && rivals.iter().any(|id| self.has_nearly_as_much(**id))
-            || self.is_last_resort() && self.favored_rivals().next().is_some();
-        let after_all = if gives_way { 1 + rivals.len() as Millis } else { 0 };
-        let (nearer, rivals): (Vec<&NodeId>, Vec<&NodeId>) = rivals.into_iter().partition(|id| is_nearer(id));
-        let margin = if nearer.is_empty() { 0 } else { MARGIN_OF_NEARER };
-        let before = (nearer.len() + rivals.into_iter().filter(|id| ranks_before(id)).count()) as Millis;
-        let before = (before + margin).max(after_all);
-        let jitter =
-            if before == 0 { 0 } else { self.jitter.below(self.config.settings.candidate_spacing() / 2) };
-        let others = self.config.members.iter().any(|(id, m)| m.is_electable() && *id != self.hard.node);
-        let sick = if self.is_sick() && others { SICK_DISK_TIMEOUTS * self.election_timeout() } else { 0 };
-        let delay = before * self.config.settings.candidate_spacing() + jitter + self.priority_delay() + sick;
-        let gives_way_until = match &self.role {
-            Role::Follower(follower) => follower.gives_way_until,
-            Role::Candidate(_) | Role::Leader(_) => 0,
-        };
-        delay.max(gives_way_until.saturating_sub(self.now))
+        let spacing = self.config.settings.candidate_spacing();
+        let rivals = self.rivals();
+        let mut places_ahead = self.count_places_ahead(&rivals);
+        if self.must_yield_to_all(&rivals) {
+            places_ahead = places_ahead.max(1 + rivals.len() as Millis);
+        }
+        let mut delay = places_ahead * spacing + self.priority_delay();
+        if places_ahead > 0 {
+            delay += self.jitter.below(spacing / 2);
+        }
+        let others_can_lead =
+            self.config.members.iter().any(|(id, m)| m.is_electable() && *id != self.hard.node);
+        if self.is_sick() && others_can_lead {
+            delay += SICK_DISK_TIMEOUTS * self.election_timeout();
+        }
+        if let Role::Follower(follower) = &self.role {
+            delay = delay.max(follower.gives_way_until.saturating_sub(self.now));
+        }
+        delay
+    }
+
+    /// The other members that may stand before this node.
+    fn rivals(&self) -> Vec<NodeId> {
+        let dead_leader =
+            self.known_leader.as_ref().filter(|known| known.death.is_some()).map(|known| known.id);
+        let mut rivals = Vec::new();
+        for (&id, member) in &self.config.members {
+            let can_stand = member.is_electable() && id != self.hard.node && Some(id) != dead_leader;
+            if can_stand && !self.precedes_disfavored(id) {
+                rivals.push(id);
+            }
+        }
+        rivals
+    }
+
+    /// How many times this node waits for `candidate_spacing`, because of rivals with a better rank or site.
+    fn count_places_ahead(&self, rivals: &[NodeId]) -> Millis {
+        let own_rank = self.config.rank(self.hard.node, self.position());
+        let is_remote = self.config.is_far(self.hard.node);
+        let mut at_leaders_site = 0;
+        let mut with_better_rank = 0;
+        for id in rivals {
+            let Some(peer) = self.peers.get(id) else { continue };
+            // What this node knows of the others' WAL is older than its own. So while clients write, a remote node would always take
+            // itself for the first.
+            if is_remote && !self.config.is_far(*id) && !peer.disconnected {
+                at_leaders_site += 1;
+            } else if (!peer.disconnected || peer.heard_at.is_some())
+                && self.config.rank(*id, peer.position) < own_rank
+            {
+                with_better_rank += 1;
+            }
+        }
+        let margin = if at_leaders_site > 0 { REMOTE_SITE_EXTRA_SPACINGS } else { 0 };
+        at_leaders_site + with_better_rank + margin
+    }
+
+    /// Whether this node stands after all rivals. It does so if the consumers of the leader's replication slots could not continue here and a
+    /// rival has nearly as much WAL, or if its data is unverified and a rival's data is not.
+    fn must_yield_to_all(&self, rivals: &[NodeId]) -> bool {
+        if self.server.lacks_slots && rivals.iter().any(|id| self.has_nearly_as_much(*id)) {
+            return true;
+        }
+        self.is_last_resort() && self.favored_rivals().next().is_some()
     }
 
     /// Does a disk or the probe of this node fail?
@@ -66,13 +97,15 @@ impl Node {
     fn has_nearly_as_much(&self, id: NodeId) -> bool {
         let there = self.peers.get(&id).filter(|peer| !peer.disconnected);
         match (there.and_then(|peer| peer.position), self.position()) {
-            (Some(its), Some(own)) => its.timeline == own.timeline && its.lsn.0 + NEARLY_AS_MUCH >= own.lsn.0,
+            (Some(its), Some(own)) => {
+                its.timeline == own.timeline && its.lsn.0 + WAL_TOLERANCE_BYTES >= own.lsn.0
+            }
             _ => false,
         }
     }
 
     /// The delay that this node's priority adds. It adds none at the last leader's site while a node of another site could
-    /// lead: that one would stand first otherwise.
+    /// lead, because the remote node would otherwise stand first.
     fn priority_delay(&self) -> Millis {
         let electable = self.config.members.iter().filter(|(_, member)| member.is_electable());
         let others_are_far = electable.map(|(id, _)| *id).any(|id| self.config.is_far(id));

@@ -1,16 +1,18 @@
-//! An election does not discard acknowledged WAL that can still be had. A quorum need not include the node that has it, so a candidate with
-//! enough pre-votes still waits for:
+//! An election does not discard acknowledged WAL that can still be had. A quorum need not include the node that has it, so a candidate
+//! with enough pre-votes still waits for:
 //!
-//! - the last leader, if that was stopped on purpose with WAL that the candidate lacks (`planned_stop.rs`), or if it acknowledged commits
-//!   without the candidate's site, or led a whole term with referees alone. Only that WAL or an operator ends this wait;
+//! - the last leader, if that was stopped on purpose with WAL that the candidate lacks (`planned_stop.rs`), or if it acknowledged
+//!   commits without the candidate's site, or led a whole term with referees alone. Only that leader's answer or an operator ends this
+//!   wait;
 //! - a member that reports more WAL. That member stands itself or its WAL is fetched, for as long as there is progress;
 //! - the answers of the other connected members, for a short time.
 //!
 //! A position in the pre-vote is not final, because the WAL receiver may still be running. So a candidate with enough votes also waits
 //! briefly for the other voters, which stop their receivers before they agree.
 //!
-//! None of this is needed if k + 1 + nquorum > voters: then every quorum has every acknowledged commit. If a voter has lost such WAL
-//! nevertheless (`wal_loss.rs`), the candidate waits for the voters that may have another copy, or for an operator.
+//! None of this is needed if every quorum has every acknowledged commit. That requires enforced synchronous commits on k standbys, with
+//! k + 1 + nquorum > voters. If a voter has lost such WAL nevertheless (`wal_loss.rs`), the candidate waits for the voters that may
+//! have another copy, or for an operator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +26,7 @@ use crate::node::{Node, Role, Wal};
 /// WAL that a member reports is given up after so many election timeouts without progress. That leaves time for the member to stand, for
 /// this node to fetch, and for another candidate to fetch if this node cannot.
 const STALL_TIMEOUTS: Millis = 3;
-/// A leader that can deliver no WAL resigns within so many ms.
+/// A leader that can deliver no WAL resigns within so many ms, so a shorter term without WAL is treated like an ordinary failover.
 const BRIEF_TERM: Millis = 60_000;
 
 /// A candidate's wait for WAL.
@@ -38,7 +40,7 @@ pub(in crate::node) struct WalWait {
     awaited: Option<MissingWal>,
     /// What the election continues without.
     given_up: Option<MissingWal>,
-    /// The history says that an operator is needed.
+    /// The event that asks for an operator has been recorded.
     recorded: bool,
 }
 
@@ -251,37 +253,47 @@ impl Node {
         waits.max()
     }
 
-    /// A quorum would vote. Must the election still wait for WAL? If so, this plans to fetch it where possible.
-    pub(in crate::node) fn awaits_wal(&mut self) -> bool {
-        let (now, timeout, own) = (self.now, self.election_timeout(), self.position());
+    /// Called while a quorum would vote. Notes which WAL is missing, plans to fetch it where possible, and returns whether the election must wait.
+    pub(in crate::node) fn update_wal_wait(&mut self) -> bool {
+        let now = self.now;
+        let timeout = self.election_timeout();
+        let own = self.position();
         let Some(candidate) = self.candidate() else { return false };
         // After a time without a quorum the members get their whole time again: their links may have been cut, too.
-        let clock = candidate
-            .wal_wait
-            .clock
-            .filter(|clock| now < clock.confirmed + timeout + self.voting_round_timeout());
-        let clock =
-            Clock { confirmed: now, ..clock.unwrap_or(Clock { since: now, confirmed: now, progress: now }) };
-        let (fullest, silent) = (self.fullest_report(), self.silent_source(&candidate.answered));
+        let clock = match candidate.wal_wait.clock {
+            Some(clock) if now < clock.confirmed + timeout + self.voting_round_timeout() => {
+                Clock { confirmed: now, ..clock }
+            }
+            _ => Clock { since: now, confirmed: now, progress: now },
+        };
+        let member_ahead = self.fullest_report();
+        let silent_member = self.silent_source(&candidate.answered);
         let stall = if self.may_fetch() { STALL_TIMEOUTS * timeout } else { timeout };
-        let fetches = fullest.filter(|_| self.wal == Wal::Fetching || now < clock.progress + stall);
+        let makes_progress = self.wal == Wal::Fetching || now < clock.progress + stall;
+        let awaited_member = if makes_progress { member_ahead } else { None };
         // A member that can lead has an election timeout to stand itself.
-        let plans = fetches.filter(|(_, id)| now >= candidate.since + timeout || !self.stands_by_itself(*id));
+        let fetch_source =
+            awaited_member.filter(|(_, id)| now >= candidate.since + timeout || !self.stands_by_itself(*id));
 
         let ahead = |(end, id)| MissingWal::between(id, own, Some(end), MissingCause::NotFetched);
         let unanswered = |(_, _, node)| MissingWal { node, bytes: None, cause: MissingCause::Silent };
+        // The three waits of the module's description, in that order.
         let awaited = (self.wal_of_last_leader())
-            .or(fetches.map(ahead))
-            .or(silent.filter(|(wait, ..)| now < clock.since + wait).map(unanswered));
-        let given_up = fullest.map(ahead).or(silent.filter(|(_, has_copies, _)| *has_copies).map(unanswered));
+            .or(awaited_member.map(ahead))
+            .or(silent_member.filter(|(wait, ..)| now < clock.since + wait).map(unanswered));
+        let given_up = member_ahead
+            .map(ahead)
+            .or(silent_member.filter(|(_, has_copies, _)| *has_copies).map(unanswered));
         let to_record = awaited.filter(|wal| wal.needs_operator() && !candidate.wal_wait.recorded);
 
         let Role::Candidate(candidate) = &mut self.role else { return false };
-        candidate.must_read_position |= fetches.is_some();
+        candidate.must_read_position |= awaited_member.is_some();
         let wait = &mut candidate.wal_wait;
-        (wait.clock, wait.awaited, wait.given_up) = (Some(clock), awaited, given_up);
+        wait.clock = Some(clock);
+        wait.awaited = awaited;
+        wait.given_up = given_up;
         wait.recorded |= to_record.is_some();
-        if let Some((position, id)) = plans {
+        if let Some((position, id)) = fetch_source {
             self.plan_fetch(id, position);
         }
         if let Some(wal) = to_record {
@@ -314,8 +326,8 @@ impl Node {
         // What was received may end inside a record, as may what the leader had flushed.
         let own = self.position().max(self.server.position_hint);
         // With copies at other sites, WAL that only the leader had was not acknowledged.
-        let of_leader = known.filter(|_| !self.config.has_site_copies());
-        let of_members = sources.iter().filter_map(|id| {
+        let leader_wal = known.filter(|_| !self.config.has_site_copies());
+        let member_ends = sources.iter().filter_map(|id| {
             let end = self
                 .peers
                 .get(id)?
@@ -323,7 +335,8 @@ impl Node {
                 .filter(|end| Some(end.timeline) == known.map(|known| known.term.0))?;
             (Some(*id) != known.map(|known| known.leader)).then_some((end, *id))
         });
-        let ends = of_leader.and_then(|known| Some((known.end?, known.leader))).into_iter().chain(of_members);
+        let ends =
+            leader_wal.and_then(|known| Some((known.end?, known.leader))).into_iter().chain(member_ends);
         let lacking = ends.max().filter(|(end, _)| Some(*end) > own);
         let lacking =
             lacking.map(|(end, id)| MissingWal::between(id, own, Some(end), MissingCause::InTransit));
@@ -331,10 +344,13 @@ impl Node {
             known.fate == LeaderFate::Unobserved
                 && self.candidate().is_some_and(|c| !c.answered.contains(&known.leader))
         });
-        let behind = self.config.is_site_behind(self.hard.node).then_some(self.config.version.leader);
-        let accepted = behind.or(self.missed_term().map(|wal| wal.node)).filter(|_| self.accepts_loss());
-        let unknown = unobserved.map(|known| known.leader).or(accepted);
-        given_up.or(lacking).or(self.lost_copy()).or(unknown.map(|node| MissingWal {
+        let leader_of_lagging_site =
+            self.config.is_site_behind(self.hard.node).then_some(self.config.version.leader);
+        let leader_with_accepted_loss =
+            leader_of_lagging_site.or(self.missed_term().map(|wal| wal.node)).filter(|_| self.accepts_loss());
+        let node_with_unknown_loss = unobserved.map(|known| known.leader).or(leader_with_accepted_loss);
+        // A loss of known size is reported before a loss of unknown size.
+        given_up.or(lacking).or(self.lost_copy()).or(node_with_unknown_loss.map(|node| MissingWal {
             node,
             bytes: None,
             cause: MissingCause::Silent,

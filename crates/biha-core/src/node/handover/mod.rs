@@ -1,7 +1,7 @@
 //! Hand-over: the leader passes its role to another node, the *target* (Ongaro 2014, §3.10).
 //!
-//! An operator's switchover begins in [`Node::set_leader`], which first waits until the target has nearly caught up (`target.rs`). The
-//! [`watchdog`] also begins hand-overs. The leader then goes through the phases of [`HandoverPhase`]:
+//! An operator's switchover begins in [`Node::set_leader`], where a healthy leader first waits until the target has nearly caught up
+//! (`target.rs`). The [`watchdog`] also begins hand-overs. The leader then goes through the phases of [`HandoverPhase`]:
 //!
 //! | Phase | Writes | What happens | Next step |
 //! |---|---|---|---|
@@ -10,12 +10,12 @@
 //! | `Announced` | the gate is shut | the heartbeats name the target, which must confirm every commit | [`Node::on_handover_acknowledged`] |
 //! | `Leaving` | the gate is shut | the server sends its remaining WAL, and restarts as a standby | the target stands for election |
 //!
-//! The leader begins its shutdown only when the target has every acknowledged commit. Until then a timeout or a request cancels the
-//! hand-over, and writes resume. The target is elected by an ordinary vote, but without a timeout, because the announcement releases the
-//! voters from their promises to the leader, for that target only.
+//! The leader begins its shutdown only when the target has every acknowledged commit, unless its own disk fails and may never deliver
+//! them. Until then a timeout or a request cancels the hand-over, and writes resume. The target is elected by an ordinary vote, but
+//! without a timeout, because the announcement releases the voters from their promises to the leader, for that target only.
 //!
-//! Unlike Raft's leadership transfer, each hand-over has a number. After a hand-over is canceled, an acknowledgment that still
-//! belongs to it must not open the gate, and its permission to stand must not elect anybody.
+//! Unlike Raft's leadership transfer, each hand-over has a number. After a hand-over is canceled, an acknowledgment that still belongs
+//! to it must not open the gate, and its permission to stand must not elect anybody.
 
 use crate::command::{CommandError, CommandResult, RequestId};
 use crate::config::Mode;
@@ -66,11 +66,11 @@ pub(super) struct OngoingHandover {
 pub(super) enum HandoverPhase {
     /// The target is not known to stream. It may have begun a moment ago, so the leader waits a little.
     Waiting,
-    /// A checkpoint is being made, so that the shutdown takes less time, and transactions are drained. Commits continue meanwhile.
+    /// A checkpoint is being made, so that the shutdown takes less time, and transactions are drained. Commits wait only at its end.
     Preparing,
     /// The gate is shut and the target is named in the heartbeats. It has not acknowledged that yet, or lacks commits.
     Announced,
-    /// The server has been ordered to restart. From here on the hand-over cannot be cancelled.
+    /// The server has been ordered to restart. From here on only a failure of that order cancels the hand-over.
     Leaving,
 }
 
@@ -330,7 +330,7 @@ impl Node {
             && self.config.pause_without(self.hard.node, target, runs).is_none()
     }
 
-    /// Of the other members that can lead and satisfy the condition, the one with the most WAL, if possible at this site. A verified
+    /// Of the other members that can lead and satisfy the condition, the one with the most WAL, and among equals one at this site. A verified
     /// member comes first, unless a sick disk may keep the rest of the WAL from reaching it.
     pub(super) fn best_successor(&self, passes: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
         let position = |id: &NodeId| self.peers.get(id).and_then(|peer| peer.position);
@@ -342,7 +342,7 @@ impl Node {
         })
     }
 
-    /// Begins the preparation when the target streams, and applies the timeout of each phase.
+    /// Begins the preparation when the target streams, and applies the timeouts. The agent limits the time of the preparation.
     pub(super) fn tick_handover(&mut self) {
         let timeout = self.election_timeout();
         self.tick_watchdog();

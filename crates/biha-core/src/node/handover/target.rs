@@ -130,7 +130,7 @@ impl Node {
         }
     }
 
-    /// Waits for the target no longer, if the switchover was ordered from such a place. Gives that place.
+    /// Ends the wait for the target if `from` accepts the origin of the request, and returns that origin.
     pub(in crate::node) fn give_up_awaited_target(
         &mut self,
         from: impl Fn(Origin) -> bool,

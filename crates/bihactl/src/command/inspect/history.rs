@@ -1,13 +1,13 @@
 //! `bihactl history`.
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use clap::Args;
 use serde_json::{Value, json};
 use tokio_postgres::Row;
 
 use crate::connect::{self, Connect};
 use crate::render::{self, aligned};
-use crate::sql::describe;
+use crate::sql::server_error;
 use crate::ui;
 
 /// The selected events in the function's order, each as JSON and as the columns of the table.
@@ -42,8 +42,7 @@ pub fn run(args: &History) -> Result<()> {
     let login = connect::login(&args.connect)?;
     let mut client = login.connect().map_err(|e| connect::explain(&args.connect, e))?;
     let events: Vec<String> = args.event.iter().map(|name| name.trim().to_uppercase()).collect();
-    let rows =
-        client.query(QUERY, &[&events, &args.last.map(i64::from)]).map_err(|e| anyhow!(describe(&e)))?;
+    let rows = client.query(QUERY, &[&events, &args.last.map(i64::from)]).map_err(|e| server_error(&e))?;
     if args.json {
         let events = rows.iter().map(|row| serde_json::from_str(row.get(0)));
         ui::result(&json!({ "events": events.collect::<Result<Vec<Value>, _>>()? }).to_string());

@@ -1,12 +1,12 @@
 //! `bihactl cluster show-config`.
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use clap::Args;
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::connect::{self, Connect};
 use crate::render::aligned;
-use crate::sql::describe;
+use crate::sql::server_error;
 use crate::ui;
 
 /// The columns that are about one node. All others are the same in each row.
@@ -28,7 +28,7 @@ pub struct ShowConfig {
 pub fn run(args: &ShowConfig) -> Result<()> {
     let login = connect::login(&args.connect)?;
     let mut client = login.connect().map_err(|e| connect::explain(&args.connect, e))?;
-    let answer = client.simple_query(NODES).map_err(|e| anyhow!(describe(&e)))?;
+    let answer = client.simple_query(NODES).map_err(|e| server_error(&e))?;
     let rows = answer.iter().filter_map(|message| match message {
         SimpleQueryMessage::Row(row) => Some(row),
         _ => None,
@@ -48,7 +48,7 @@ pub fn run(args: &ShowConfig) -> Result<()> {
          WHERE name ^@ 'biha.' AND context = 'internal' AND substr(name, 6) NOT IN ({STATES}) ORDER BY 1"
     );
     if let Some(first) = rows.first_mut() {
-        for row in client.query(&settings, &[]).map_err(|e| anyhow!(describe(&e)))? {
+        for row in client.query(&settings, &[]).map_err(|e| server_error(&e))? {
             if first.iter().all(|(name, _)| name != row.get::<_, &str>(0)) {
                 first.push((row.get(0), row.get(1)));
             }

@@ -14,7 +14,7 @@ use super::{first_node, volume};
 use crate::local_server::arguments::Arguments;
 use crate::ops::setup::add;
 use crate::outcome::refused;
-use crate::sql::{Client, ClusterView, Login, NoAnswer, Refusal, describe};
+use crate::sql::{Client, ClusterView, Login, NoAnswer, Refusal, server_error};
 use crate::steps::staging;
 use crate::tools::Tools;
 use crate::{interrupt, ui};
@@ -146,13 +146,13 @@ fn is_free(environment: &Environment, mut client: Client, view: &ClusterView) ->
         return Ok(client);
     }
     ui::say(&format!("node {id} is a member and has lost its data: removing it, to join again"));
-    client.execute("SELECT biha.remove_node($1)", &[&id]).map_err(|error| anyhow!(describe(&error)))?;
+    client.execute("SELECT biha.remove_node($1)", &[&id]).map_err(|error| server_error(&error))?;
     Ok(client)
 }
 
 fn enter(environment: &Environment, tools: &Tools, mut client: Client) -> Result<()> {
     let magic = client.query_one("SELECT biha.get_magic_string()", &[]);
-    let magic: String = magic.map_err(|error| anyhow!(describe(&error)))?.try_get(0)?;
+    let magic: String = magic.map_err(|error| server_error(&error))?.try_get(0)?;
     drop(client);
     volume::prepare(environment, tools)?;
     ui::say(&format!("joining the cluster as node {}", environment.id));

@@ -209,8 +209,8 @@ fn recover(args: &CloneCopy, dir: &DataDir, server: &LocalServer) -> Result<()> 
         NewTablespaces::IfUnoccupied,
         &settings,
     )? {
-        RecoveryEnd::Done(private) => private.stop()?,
-        RecoveryEnd::Broken(log) => {
+        RecoveryEnd::Promoted(private) => private.stop()?,
+        RecoveryEnd::Exited(log) => {
             return Err(failed(format!("the copy could not be recovered; its server's log says:\n{log}"))
                 .hint(format!(
                     "A copy must be an atomic snapshot or a base backup \

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use biha_core::Mode;
 use biha_health::upgrade_tasks::Evidence;
 
@@ -13,7 +13,7 @@ use super::{archive, debian, install, pg_upgrade, task_list};
 use crate::directory_state::upgrade::Stage;
 use crate::hint::{self, bihactl};
 use crate::outcome::{Advice, refused};
-use crate::sql::{NoAnswer, Refusal, describe, find_leader};
+use crate::sql::{NoAnswer, Refusal, find_leader, server_error};
 use crate::tools::{Show, Tools, run_supervised};
 use crate::{interrupt, report, ui};
 
@@ -38,7 +38,7 @@ impl Session<'_> {
         if view.writable() && view.service_mode && !plan.keeps_service_mode && !self.args.finish {
             leader
                 .batch_execute("SELECT biha.service_mode(false, true)")
-                .map_err(|error| anyhow!(describe(&error)))?;
+                .map_err(|error| server_error(&error))?;
         }
         Ok(view.writable())
     }
@@ -62,7 +62,7 @@ impl Session<'_> {
                 && find_leader(&login)?.is_none()
             {
                 let order = format!("SELECT biha.set_leader({})", self.host().id);
-                login.connect()?.batch_execute(&order).map_err(|error| anyhow!(describe(&error)))?;
+                login.connect()?.batch_execute(&order).map_err(|error| server_error(&error))?;
             }
             Ok(false)
         })
@@ -90,7 +90,7 @@ impl Session<'_> {
                     if host.node_files()?.config.members.len() > 1 {
                         host.superuser_session("biha_db")?
                             .batch_execute(&order)
-                            .map_err(|error| anyhow!(describe(&error)))?;
+                            .map_err(|error| server_error(&error))?;
                     }
                     Ok(true)
                 })?;

@@ -8,7 +8,7 @@ use postgres_protocol::escape::escape_literal;
 use super::host::{BIHA_VERSION, Host};
 use super::tasks::{Goal, Task};
 use crate::checks::Findings;
-use crate::sql::{self, Client, describe};
+use crate::sql::{self, Client, server_error};
 use crate::ui;
 
 /// Transform modules need their language's library, whose name is shorter (`library_name_compare` in pg_upgrade).
@@ -119,7 +119,7 @@ pub fn load(client: &mut Client, loader: Loader, library: &str) -> Result<()> {
     };
     client
         .batch_execute(&format!("SET LOCAL ROLE {role}; LOAD {}", escape_literal(library)))
-        .map_err(|error| anyhow::anyhow!(describe(&error)))
+        .map_err(|error| server_error(&error))
 }
 
 /// `None` if the server has no such locale.

@@ -3,7 +3,7 @@
 use std::io::stdin;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use biha_core::{Mode, NodeId};
 use biha_io::secret_text::SecretText;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -17,7 +17,7 @@ use super::session::{Session, named};
 use super::{archive, archive_trial, bundle, losses, pg_upgrade, preflight, proof, slots, tasks};
 use crate::checks::Findings;
 use crate::directory_state::upgrade::Stage;
-use crate::sql::describe;
+use crate::sql::server_error;
 use crate::{hint, random, report, ui};
 
 impl Session<'_> {
@@ -149,7 +149,7 @@ impl Session<'_> {
             view.leader().is_some_and(|leader| leader.node_id() == host.id),
             "this node is no longer the leader"
         );
-        client.batch_execute("SELECT biha.service_mode(true)").map_err(|error| anyhow!(describe(&error)))?;
+        client.batch_execute("SELECT biha.service_mode(true)").map_err(|error| server_error(&error))?;
         pause_point(&host.pgdata, "frozen");
         host.checkpoint()?;
         host.sync()?;

@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use biha_core::Mode;
 
 use super::inventory::Inventory;
 use super::journal::Journal;
 use super::losses;
 use crate::checks::Findings;
-use crate::sql::{self, Client, Login, describe, superuser_session};
+use crate::sql::{self, Client, Login, server_error, superuser_session};
 
 /// For all databases together, because writes are paused.
 const READING_TIME: Duration = Duration::from_millis(500);
@@ -62,5 +62,5 @@ fn read_tables(session: &mut Client, seconds: f64) -> Result<()> {
     // A database's defaults could hide a damaged page, or even overwrite it.
     session
         .batch_execute("SET ignore_checksum_failure = off; SET zero_damaged_pages = off; SET jit = off")?;
-    session.query(READ_TABLES, &[&seconds]).map(drop).map_err(|error| anyhow!(describe(&error)))
+    session.query(READ_TABLES, &[&seconds]).map(drop).map_err(|error| server_error(&error))
 }

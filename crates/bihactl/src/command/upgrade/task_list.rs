@@ -1,6 +1,6 @@
 //! Prints the tasks that remain after an upgrade, and stores them in the cluster.
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use biha_health::upgrade_tasks::{Evidence, Relation};
 
 use super::host::Host;
@@ -8,7 +8,7 @@ use super::inventory::invalidated_indexes;
 use super::journal::Journal;
 use super::tasks::{Goal, Task};
 use crate::hint::bihactl;
-use crate::sql::{Client, describe, require_leader};
+use crate::sql::{Client, require_leader, server_error};
 use crate::{report, ui};
 
 /// Every host stores its own tasks, so another host may have been first.
@@ -68,7 +68,7 @@ pub fn store(host: &Host, tasks: &[Task]) -> Result<()> {
                 INSERT,
                 &[&i64::from(host.new.version), &storable(&task.name), &storable(&task.text), &evidence],
             )
-            .map_err(|error| anyhow!(describe(&error)))?;
+            .map_err(|error| server_error(&error))?;
     }
     Ok(())
 }

@@ -333,10 +333,10 @@ impl<'a> WorkingCopy<'a> {
             "ignore_system_indexes=off".to_owned(),
         ];
         match PrivateServer::recover(&self.server, TIMEOUT, NewTablespaces::Relocated, &settings)? {
-            RecoveryEnd::Done(private) => {
+            RecoveryEnd::Promoted(private) => {
                 Ok(Login { dbname: "biha_db".to_owned(), ..self.private.insert(private).login(user)? })
             }
-            RecoveryEnd::Broken(log) => {
+            RecoveryEnd::Exited(log) => {
                 bail!("the replay of the lost WAL has failed; the server's log says:\n{log}")
             }
         }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use biha_core::NodeId;
 use biha_io::ListenAddress;
 use clap::Args;
@@ -14,8 +14,8 @@ use crate::hint::bihactl;
 use crate::outcome::refused;
 use crate::render;
 use crate::sql::{
-    Client, ClusterView, HttpSetting, HttpSettings, Login, NodeView, describe, read_cluster,
-    read_http_settings,
+    Client, ClusterView, HttpSetting, HttpSettings, Login, NodeView, read_cluster, read_http_settings,
+    server_error,
 };
 
 /// How long the member that is asked first may take to answer.
@@ -116,7 +116,7 @@ pub fn connect_to_server(args: &Connect) -> Result<(Login, Client, ClusterView)>
 
 /// The names of the applications' databases.
 pub fn application_databases(client: &mut Client) -> Result<Vec<String>> {
-    Ok(client.query_one(DATABASES, &[]).map_err(|e| anyhow!(describe(&e)))?.try_get(0)?)
+    Ok(client.query_one(DATABASES, &[]).map_err(|e| server_error(&e))?.try_get(0)?)
 }
 
 /// Reads the members from the cluster. Everything that stands in the way is said at once.
@@ -128,7 +128,7 @@ pub fn read(args: &ConfigCluster, wanted: Wanted) -> Result<ReachableMembers> {
     let settings = read_http_settings(&mut client, &view, &login)?;
     let row = client
         .query_one("SELECT current_setting('max_connections')::int", &[])
-        .map_err(|e| anyhow!(describe(&e)))?;
+        .map_err(|e| server_error(&e))?;
     let mut findings = Findings::default();
     let members = judge(&mut findings, &view.nodes, &settings, args);
     findings.report()?;

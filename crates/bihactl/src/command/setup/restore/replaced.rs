@@ -260,8 +260,8 @@ fn recover(server: &LocalServer, restoration: &Restoration<'_>, newest_page: Lsn
         NewTablespaces::Relocated,
         &settings.map(str::to_owned),
     )? {
-        RecoveryEnd::Done(private) => private.stop()?,
-        RecoveryEnd::Broken(log) => {
+        RecoveryEnd::Promoted(private) => private.stop()?,
+        RecoveryEnd::Exited(log) => {
             bail!("the recovery failed, so the set may be damaged; the server's log says:\n{log}")
         }
     }

@@ -1,6 +1,6 @@
 //! A backup becomes a standby of the cluster, so that no member is copied.
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use biha_core::Lsn;
 
 use super::{AddOptions, add, magic, referee};
@@ -9,7 +9,7 @@ use crate::local_server::debian::DebianCluster;
 use crate::ops::setup::options::{Backup, NodeOptions, Recovery};
 use crate::ops::setup::restore::{Purpose, Restoration};
 use crate::ops::setup::{former_doubt, shared};
-use crate::sql::{Client, describe, os_user, require_leader};
+use crate::sql::{Client, os_user, require_leader, server_error};
 use crate::{files, ui};
 
 pub fn run(args: &AddOptions) -> Result<()> {
@@ -69,5 +69,5 @@ fn has_wal_since(client: &mut Client, position: Lsn) -> Result<bool> {
          WHERE file ~ '^[0-9A-F]{24}$' AND name = 'wal_segment_size' GROUP BY setting",
         &[&position.to_string()],
     );
-    Ok(row.map_err(|e| anyhow!(describe(&e)))?.get::<_, Option<bool>>(0) == Some(true))
+    Ok(row.map_err(|e| server_error(&e))?.get::<_, Option<bool>>(0) == Some(true))
 }

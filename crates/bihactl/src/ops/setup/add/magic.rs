@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::path::PathBuf;
 
-use anyhow::{Context, Error, Result, anyhow, bail};
+use anyhow::{Context, Error, Result, bail};
 use biha_core::{Diagnostic, failure};
 use biha_io::Magic;
 use biha_io::secret_text::SecretText;
@@ -13,7 +13,7 @@ use crate::hint::{self, Placeholder};
 use crate::local_server::LocalServer;
 use crate::outcome::{Advice, is_refusal, refused};
 use crate::secret::{self, ConnectionString};
-use crate::sql::{Client, Login, Parameters, SqlError, Variables, describe, os_user};
+use crate::sql::{Client, Login, Parameters, SqlError, Variables, os_user, server_error};
 use crate::{certs, files};
 
 /// How a new node finds the cluster.
@@ -66,7 +66,7 @@ pub fn read(source: &Source) -> Result<Magic> {
                 Login::resolve(Parameters::parse(conninfo.expose())?, Variables::Protection, &defaults)?
                     .connect()?
                     .query_one("SELECT biha.get_magic_string()", &[]);
-            Ok(Magic::decode(row.map_err(|e: SqlError| anyhow!(describe(&e)))?.get(0))?)
+            Ok(Magic::decode(row.map_err(|e: SqlError| server_error(&e))?.get(0))?)
         }
         _ => bail!("one of --magic-string, --magic-file and --use-leader is needed"),
     }

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use biha_core::{NodeId, NodeState, Standing, Use};
 
 use crate::hint::bihactl;
 use crate::outcome::{Advice, refused};
 use crate::render::bytes;
-use crate::sql::{Client, ClusterView, Login, NodeView, describe};
+use crate::sql::{Client, ClusterView, Login, NodeView, server_error};
 
 /// A follower that lacks more of the leader's WAL than this, in bytes, is not copied.
 const LITTLE_WAL: i64 = 16 << 20;
@@ -114,7 +114,7 @@ pub fn distance(login: &Login, site: &str, node: &NodeView) -> Distance {
 
 /// Where the tablespaces of this server lie.
 pub fn tablespaces(client: &mut Client) -> Result<String> {
-    Ok(client.query_one(TABLESPACES, &[]).map_err(|e| anyhow!(describe(&e)))?.get(0))
+    Ok(client.query_one(TABLESPACES, &[]).map_err(|e| server_error(&e))?.get(0))
 }
 
 /// Asks a follower why it cannot be copied. `tablespaces` are the leader's, for which there is a place on this machine.
@@ -127,7 +127,7 @@ pub fn ask(login: &Login, node: &NodeView, tablespaces: &str) -> Option<String> 
              CASE WHEN pg_is_in_recovery() THEN pg_get_wal_replay_pause_state() <> 'not paused' END",
             &[],
         );
-        let row = row.map_err(|e| anyhow!(describe(&e)))?;
+        let row = row.map_err(|e| server_error(&e))?;
         let (unreadable, paused): (String, Option<bool>) = (row.get(0), row.get(1));
         Ok(if !unreadable.is_empty() {
             Some(format!("its server cannot read {unreadable}"))

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use biha_core::Mode;
 
 use super::AddOptions;
 use crate::checks::Findings;
 use crate::hint::bihactl;
 use crate::outcome::{Advice, refused};
-use crate::sql::{Client, Login, describe, os_user};
+use crate::sql::{Client, Login, os_user, server_error};
 
 /// Refuses options that make no sense for a referee.
 pub fn check_options(args: &AddOptions) -> Result<()> {
@@ -33,7 +33,7 @@ pub fn check_options(args: &AddOptions) -> Result<()> {
 /// Checks that the leader knows referees. Version 0.1.0 does not, and lacks this setting.
 pub fn check_leader(findings: &mut Findings, client: &mut Client) -> Result<()> {
     let row = client.query_one("SELECT current_setting('biha.waiting_settings', true) IS NULL", &[]);
-    if row.map_err(|e| anyhow!(describe(&e)))?.get(0) {
+    if row.map_err(|e| server_error(&e))?.get(0) {
         findings.error(
             "the leader runs biha 0.1.0, which does not support referees",
             format!(

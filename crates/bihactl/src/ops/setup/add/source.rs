@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use biha_core::NodeId;
 use rustix::process::geteuid;
 use tokio_postgres::error::SqlState;
@@ -14,7 +14,7 @@ use crate::conf::{BIHA_CONF_FILE, BihaConf, CLUSTER_CONF_FILE, clean_auto_conf, 
 use crate::datadir::{DataDir, control};
 use crate::hint::{self, bihactl};
 use crate::render::bytes;
-use crate::sql::{Client, ServerFiles, SqlError, describe};
+use crate::sql::{Client, ServerFiles, SqlError, server_error};
 use crate::tools::{Show, Tools, run};
 
 /// What the leader's server reports.
@@ -66,7 +66,7 @@ pub fn facts(client: &mut Client, id: NodeId) -> Result<LeaderFacts> {
          (SELECT count(*) FROM pg_replication_slots WHERE slot_name <> $1)",
         &[&id.server_name()],
     );
-    let row = row.map_err(|e| anyhow!(describe(&e)))?;
+    let row = row.map_err(|e| server_error(&e))?;
     let tablespaces: Option<Vec<String>> = row.get(4);
     Ok(LeaderFacts {
         version: u32::try_from(row.get::<_, i32>(0))?,
@@ -229,9 +229,9 @@ fn mappings(options: &[String]) -> Vec<(PathBuf, PathBuf)> {
 /// Reads the leader's postgresql.biha.conf, from which a further node takes most of its settings.
 pub fn conf(client: &mut Client) -> Result<BihaConf> {
     let row = client.query_one("SELECT pg_read_binary_file($1)", &[&BIHA_CONF_FILE]);
-    let content: Vec<u8> = row.map_err(|e| anyhow!(describe(&e)))?.get(0);
+    let content: Vec<u8> = row.map_err(|e| server_error(&e))?.get(0);
     let mut conf = BihaConf::parse(&String::from_utf8_lossy(&content));
-    let overriding = overriding_settings(client, &conf).map_err(|e| anyhow!(describe(&e)))?;
+    let overriding = overriding_settings(client, &conf).map_err(|e| server_error(&e))?;
     for (name, value) in overriding.iter().filter(|(name, _)| !is_per_node(name)) {
         conf.set(name, &conf.reconcile(name, value));
     }
@@ -303,7 +303,7 @@ pub fn unreadable(client: &mut Client) -> Result<Vec<String>, SqlError> {
 /// older ones the leader's data directory is searched.
 pub fn check_readable(findings: &mut Findings, client: &mut Client) -> Result<()> {
     let told = client.query_one("SELECT current_setting('biha.unreadable_files', true)", &[]);
-    if let Some(told) = told.map_err(|e| anyhow!(describe(&e)))?.get::<_, Option<String>>(0) {
+    if let Some(told) = told.map_err(|e| server_error(&e))?.get::<_, Option<String>>(0) {
         if !told.is_empty() {
             findings.error(
                 format!(
@@ -315,8 +315,7 @@ pub fn check_readable(findings: &mut Findings, client: &mut Client) -> Result<()
         }
         return Ok(());
     }
-    let found: BTreeSet<String> =
-        unreadable(client).map_err(|e| anyhow!(describe(&e)))?.into_iter().collect();
+    let found: BTreeSet<String> = unreadable(client).map_err(|e| server_error(&e))?.into_iter().collect();
     if found.contains(".") {
         // The functions for the search may not be called, so the check is left to pg_basebackup.
         return Ok(());

@@ -30,7 +30,7 @@ pub(super) struct FirstNode {
     /// The content of postgresql.biha.conf.
     pub conf: conf::BihaConf,
     pub superuser: Login,
-    /// Whether a copy is kept of each configuration file that is edited.
+    /// Whether a copy of postgresql.auto.conf is kept if settings are removed from it.
     pub keep_copies: bool,
     pub command_line: CommandLine,
     /// Further actions, each of which runs before a certain step of the plan.

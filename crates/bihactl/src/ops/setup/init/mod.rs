@@ -1,14 +1,16 @@
 //! Creates the first node of a cluster, for `bihactl init`, `clone` and `run`.
 //!
-//! The server comes from one of three sources: initdb ([`new_server`]), an existing server ([`convert`]), or a backup ([`from_backup`]). Each
-//! source goes through the same stages:
+//! The server comes from one of three sources: initdb ([`new_server`]), an existing server ([`convert`]), or a backup
+//! ([`from_backup`]). Each source goes through the same stages:
 //!
-//! 1. **Check.** The checks add their errors and warnings to [`Findings`], so that the operator sees many at once. `Findings::report` ends the
-//!    command if there is an error. Nothing has been changed so far, except that a backup must be restored before its server can be checked.
-//! 2. **Plan.** [`crate::plan`] lists the steps: create biha's role, database and extension, write the node's identity and configuration
-//!    files, and start or restart the server if that is wanted. A server that does not run is started privately for the SQL commands.
-//! 3. **Execute** ([`create`]). The new cluster gets a random ID, a certificate authority and a password. A failure before the step `Commit`
-//!    undoes the earlier steps. A later failure keeps the node.
+//! 1. **Check.** The checks add their errors and warnings to [`Findings`], so that the operator sees many at once. `Findings::report`
+//!    ends the command if there is an error. Before that, the command only finishes the work of an interrupted run, and restores a
+//!    backup, whose server cannot be checked otherwise.
+//! 2. **Plan.** [`crate::plan`] lists the steps: create biha's role, database and extension, write the node's identity and
+//!    configuration files, and start or restart the server if that is wanted. A server that does not run is started privately for the
+//!    SQL commands.
+//! 3. **Execute** ([`create`]). The new cluster gets a random ID, a certificate authority and a password. A failure before the step
+//!    `Commit` undoes the earlier steps. A later failure keeps the node.
 //!
 //! The command elects nobody. The server starts as a standby like every member, and elects itself as the only voter. The *magic string*
 //! that the command prints contains the address and the secrets with which further nodes join.
@@ -39,7 +41,13 @@ pub fn run(args: &InitOptions) -> Result<()> {
     for note in args.node.without_effect.notes().iter().chain(&args.without_effect.notes()) {
         ui::note(note);
     }
-    if let Some(node) = find_finished_node(args)? {
+    let has_resumed_conversion = match &args.from_patroni {
+        Some(path) => patroni::resume(path, &args.node, &args.accept)?,
+        None => false,
+    };
+    if (args.if_not_exists || has_resumed_conversion)
+        && let Some(node) = ExistingNode::find(&args.node, NodeId(args.biha_node_id), Mode::Regular)?
+    {
         return repeat_output(args, &node);
     }
     let mut findings = Findings::default();
@@ -61,18 +69,6 @@ pub fn run(args: &InitOptions) -> Result<()> {
     }
 }
 
-/// The node that an earlier run has created, if the command may be repeated. An interrupted conversion from Patroni is completed first.
-fn find_finished_node(args: &InitOptions) -> Result<Option<ExistingNode>> {
-    let is_resumed = match &args.from_patroni {
-        Some(path) => patroni::resume(path, &args.node, &args.accept)?,
-        None => false,
-    };
-    if !args.if_not_exists && !is_resumed {
-        return Ok(None);
-    }
-    ExistingNode::find(&args.node, NodeId(args.biha_node_id), Mode::Regular)
-}
-
 /// A repeated command prints the magic string again, because a script that redirects the output would otherwise empty its file.
 fn repeat_output(args: &InitOptions, node: &ExistingNode) -> Result<()> {
     node.confirm(None)?;
@@ -87,7 +83,7 @@ fn adopt_patronis_options(args: &mut InitOptions) -> Result<Option<Rc<Patroni>>>
     let Some(path) = &args.from_patroni else { return Ok(None) };
     let patroni = Patroni::inspect(path, &mut args.node, args.conninfo.as_ref(), &args.accept)?;
     if patroni.is_synchronous() {
-        // Only members can confirm commits. The conversion of a standby makes the level strict.
+        // Only members can confirm commits, so commits continue without standbys until the first standby is converted.
         args.durability = Some((Level::Node, WhenUnavailable::Continue));
     }
     Ok(Some(patroni))

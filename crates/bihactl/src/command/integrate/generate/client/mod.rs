@@ -3,7 +3,7 @@
 mod quote;
 mod text;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use biha_core::{Diagnostic, failure};
 use biha_io::ListenAddress;
 use clap::{Args, ValueEnum};
@@ -12,7 +12,7 @@ use self::text::{Route, Server, Target};
 use super::members::{self, ConfigCluster, Wanted};
 use crate::checks::Findings;
 use crate::outcome::{Advice, refused};
-use crate::sql::{Client, describe};
+use crate::sql::{Client, server_error};
 
 /// PostgreSQL truncates longer names (NAMEDATALEN - 1).
 const MAX_NAME_BYTES: usize = 63;
@@ -85,7 +85,7 @@ pub fn read(args: &ConfigClient) -> Result<String> {
     };
     let role = read_role(&mut client, &mut findings, &database, args.role.as_deref())?;
     let tls = client.query_one("SELECT current_setting('ssl')::bool", &[]);
-    let tls = tls.map_err(|e| anyhow!(describe(&e)))?.try_get(0)?;
+    let tls = tls.map_err(|e| server_error(&e))?.try_get(0)?;
     let route = match &args.proxy {
         Some(proxy) => Route::Direct(vec![proxy.clone()]),
         None if args.driver.needs_proxy() => {
@@ -123,7 +123,7 @@ fn read_role(
     database: &str,
     wanted: Option<&str>,
 ) -> Result<String> {
-    let mut query = |sql, name: &str| client.query_opt(sql, &[&name]).map_err(|e| anyhow!(describe(&e)));
+    let mut query = |sql, name: &str| client.query_opt(sql, &[&name]).map_err(|e| server_error(&e));
     let owner =
         query("SELECT pg_get_userbyid(datdba)::text FROM pg_database WHERE datname = $1::text", database)?;
     let missing = format!("database {database:?} does not exist");

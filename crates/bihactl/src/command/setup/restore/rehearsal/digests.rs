@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 use biha_health::verification::{Item, Overview, Reading, Readings, Relation, Request, Value};
 use serde::de::DeserializeOwned;
 
-use crate::sql::{Client, describe};
+use crate::sql::{Client, server_error};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -25,10 +25,8 @@ impl Server {
     pub fn ask<Answer: DeserializeOwned>(&mut self, request: &Request<()>) -> Result<Answer> {
         const STEP: &str =
             "SELECT decode(biha.verify_step(replace(encode($1, 'base64'), chr(10), '')), 'base64')";
-        let row = self
-            .0
-            .query_one(STEP, &[&serde_json::to_vec(request)?])
-            .map_err(|error| anyhow!(describe(&error)))?;
+        let row =
+            self.0.query_one(STEP, &[&serde_json::to_vec(request)?]).map_err(|error| server_error(&error))?;
         Ok(serde_json::from_slice(row.get(0))?)
     }
 
