@@ -210,11 +210,15 @@ fn nobody_takes_a_restore_with_missing_wal_for_a_whole_one() {
     assert!(text(&output).contains("WAL is missing") && text(&output).contains(&name));
 
     // A run that fails after the promotion has not looked for the gap yet, so its repetition must do that.
+    let archived = || fs::read_dir(lost.world.path("archive")).expect("read").count();
+    let before = archived();
     let output = lost.init("n4", &ports(), &["--restore-command", &command, "--username", "nobody"]);
     assert!(text(&output).contains("name a superuser with --username"), "{}", text(&output));
+    assert!(!lost.world.path("n4/postmaster.pid").exists(), "its server still runs");
     let output = lost.init("n4", &ports(), &["--restore-command", &command]);
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));
     assert!(text(&output).contains("it is recovered already") && text(&output).contains(&name));
+    assert_eq!(archived(), before, "the copy has written into the archive");
 
     // With the file and the answer recovery of the copy resumes where it stopped.
     fs::rename(lost.world.path("aside"), missing).expect("moved");

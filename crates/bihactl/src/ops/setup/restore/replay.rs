@@ -12,7 +12,7 @@ use super::{Purpose, Restoration};
 use crate::conf::RECOVERY_TARGETS;
 use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
-use crate::local_server::temporary::{self, PrivateServer, RecoveryEnd};
+use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
 use crate::message_texts::server as logged;
 use crate::ops::setup::recovery_timeline;
 use crate::outcome::{Advice, refused};
@@ -62,8 +62,7 @@ impl Restoration<'_> {
             // A gap may be the reason why the target was not reached.
             wants_all_wal = true;
         };
-        let reached = self.report_position(dir, &private, "the end of the backup")?;
-        self.inspect_and_stop(private, server, mark)?;
+        let reached = self.inspect_and_stop(private, dir, server, mark, "the end of the backup")?;
         search_for_gap(reached, mark, &archive)
     }
 
@@ -76,9 +75,12 @@ impl Restoration<'_> {
         first_segment: &str,
     ) -> Result<RecoveredPosition> {
         let archive = self.open_archive(dir, server, first_segment)?;
-        let private = PrivateServer::start(server, self.timeout, temporary::Purpose::Maintenance)?;
-        let reached = self.report_position(dir, &private, "where the earlier recovery has ended")?;
-        self.inspect_and_stop(private, server, mark)?;
+        // Nothing is left to replay, but the server needs the isolation of a recovery: its archive_command is that of a member.
+        let private = match PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &[])? {
+            RecoveryEnd::Promoted(private) => private,
+            RecoveryEnd::Exited(log) => bail!("the server did not start; its log says:\n{log}"),
+        };
+        let reached = self.inspect_and_stop(private, dir, server, mark, "the end of the earlier recovery")?;
         search_for_gap(reached, mark, &archive)
     }
 
@@ -101,26 +103,46 @@ impl Restoration<'_> {
         Ok(end)
     }
 
-    /// Reads what only the running server can tell, and stops the server.
-    fn inspect_and_stop(&self, private: PrivateServer, server: &LocalServer, mark: &mut Mark) -> Result<()> {
+    /// Reads what only the running server can tell. The server is stopped even if that fails.
+    fn inspect_and_stop(
+        &self,
+        private: PrivateServer,
+        dir: &DataDir,
+        server: &LocalServer,
+        mark: &mut Mark,
+        unknown_time: &str,
+    ) -> Result<RecoveredPosition> {
+        let inspected = self.report_position(dir, &private, unknown_time).and_then(|reached| {
+            self.inspect_databases(&private, server, mark)?;
+            Ok(reached)
+        });
+        let stopped = private.stop();
+        let reached = inspected?;
+        stopped?;
+        Ok(reached)
+    }
+
+    fn inspect_databases(
+        &self,
+        private: &PrivateServer,
+        server: &LocalServer,
+        mark: &mut Mark,
+    ) -> Result<()> {
         let login = private.login(&self.user)?;
-        let mut cluster_parameters = None;
         match self.purpose {
             // A standalone server needs the cluster parameters of the restored time in its files, whereas a node applies the table itself.
             // The backup of a server without biha has no such table.
             Purpose::Standalone => {
                 let login = Login { dbname: "biha_db".to_owned(), ..login };
-                cluster_parameters =
-                    login.connect().and_then(|mut session| parameters::current(&mut session)).ok();
+                if let Ok(version) = login.connect().and_then(|mut session| parameters::current(&mut session))
+                {
+                    mark.inherited.update(&server.config_file, &version.parameters)?;
+                }
+                Ok(())
             }
-            Purpose::Cluster { .. } => warn_of_logical_replication(&login)?,
-            Purpose::Standby | Purpose::Rehearsal => {}
+            Purpose::Cluster { .. } => warn_of_logical_replication(&login),
+            Purpose::Standby | Purpose::Rehearsal => Ok(()),
         }
-        private.stop()?;
-        if let Some(version) = cluster_parameters {
-            mark.inherited.update(&server.config_file, &version.parameters)?;
-        }
-        Ok(())
     }
 
     /// Replays all WAL of the archive without a promotion, and returns the position that replay has reached.
