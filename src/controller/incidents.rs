@@ -65,10 +65,7 @@ impl IncidentKeeper {
             Loaded::Present(_) | Loaded::Absent => None,
             Loaded::Unreadable(error) => {
                 warning!("{error}");
-                if error.is_damage() {
-                    // The file is reported at once. If this fails, the first write keeps the file.
-                    let _ = error.keep();
-                }
+                error.report_damage();
                 was_unreadable = true;
                 None
             }

@@ -51,6 +51,7 @@ impl Footprint {
             Loaded::Present(footprint) => Some(footprint),
             Loaded::Absent => None,
             Loaded::Unreadable(error) => {
+                error.report_damage();
                 Some(Footprint { unknown: Some(error.to_string()), ..Footprint::default() })
             }
         }

@@ -63,9 +63,16 @@ impl Unreadable {
         matches!(self.cause.kind(), ErrorKind::InvalidData | ErrorKind::IsADirectory)
     }
 
+    /// For a caller that leaves unreadable evidence in its place. If this fails, the next change of the record keeps the file.
+    pub fn report_damage(&self) {
+        if self.is_damage() {
+            let _ = self.keep();
+        }
+    }
+
     /// Gives the file a second name, by which it is reported. The first name stays until the record is replaced, so that a crash cannot
     /// turn an unreadable record into an absent record.
-    pub fn keep(&self) -> io::Result<()> {
+    fn keep(&self) -> io::Result<()> {
         let kept = files::with_suffix(&self.path, KEPT_SUFFIX);
         files::remove_tree(&kept)?;
         fs::hard_link(&self.path, &kept)

@@ -22,8 +22,8 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 pub const VALUES_BEFORE_TRIAL: Record<String> = Record::with_format(
     paths::VALUES_BEFORE_TRIAL,
     Class::Evidence,
-    |text| Ok(text.clone().into_bytes()),
-    |content| record::decode_text(content).map(str::to_owned),
+    |text| Ok(encode_values(text)),
+    decode_values,
 );
 /// The client rules that this node had before a trial of other rules.
 pub const RULES_BEFORE_TRIAL: Record<Parameters> =
@@ -32,6 +32,21 @@ pub const RULES_BEFORE_TRIAL: Record<Parameters> =
 /// A record in the format that the table of versions has too.
 pub const fn parameters_record(name: &'static str, class: Class) -> Record<Parameters> {
     Record::with_format(name, class, |parameters| Ok(parameters.to_json().into_bytes()), record::decode_json)
+}
+
+/// An editor may have left the last line without its end.
+fn encode_values(text: &str) -> Vec<u8> {
+    let mut content = text.as_bytes().to_vec();
+    if !text.is_empty() && !text.ends_with('\n') {
+        content.push(b'\n');
+    }
+    content
+}
+
+/// A text that ends within a line is truncated, and could keep the server from starting if it were restored.
+fn decode_values(content: &[u8]) -> io::Result<String> {
+    record::decode_lines(content).map(drop)?;
+    record::decode_text(content).map(str::to_owned)
 }
 
 /// The right to change the cluster's parameters and rules in this node's files.

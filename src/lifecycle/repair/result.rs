@@ -49,11 +49,10 @@ fn decode(content: &[u8]) -> io::Result<RepairResult> {
         Ok(Ok(Repaired::Recloned))
     } else if let Some(reason) = text.strip_prefix(TRANSIENT) {
         Ok(Err(RepairFailure { text: reason.to_owned(), transient: true }))
-    } else if text.is_empty() {
-        Err(record::malformed())
-    } else {
-        let reason = text.strip_prefix(LASTING).unwrap_or(text);
+    } else if let Some(reason) = text.strip_prefix(LASTING) {
         Ok(Err(RepairFailure { text: reason.to_owned(), transient: false }))
+    } else {
+        Err(record::malformed())
     }
 }
 
