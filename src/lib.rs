@@ -102,7 +102,7 @@ pub extern "C-unwind" fn biha_web_main(_argument: pg_sys::Datum) {
     web::main(lifecycle::is_stopping);
 }
 
-/// The entry point of the workers of all [tasks](pg::task). The argument is the number of the task.
+/// The entry point of the workers of all tasks (`pg::task`). The argument is the number of the task.
 #[pg_guard]
 #[allow(unsafe_code)]
 #[unsafe(no_mangle)]

@@ -1,8 +1,8 @@
 //! `bihactl restore`: a backup becomes a standalone server beside the cluster.
 //!
 //! [`crate::ops::setup::restore`] explains the stages of the restore itself. This command then isolates the server from the cluster and starts
-//! it. With `--from-replaced` the data comes from what a repair has replaced ([`replaced`]). With `--verify` the server is compared with the
-//! cluster, and deleted ([`rehearsal`]).
+//! it. With `--from-replaced` the data comes from what a repair has replaced (`replaced.rs`). With `--verify` the server is compared with the
+//! cluster, and deleted (`rehearsal/`).
 
 mod rehearsal;
 mod replaced;

@@ -1,7 +1,7 @@
 //! Creates the first node of a cluster, for `bihactl init`, `clone` and `run`.
 //!
-//! The server comes from one of three sources: initdb ([`new_server`]), an existing server ([`convert`]), or a backup
-//! ([`from_backup`]). Each source goes through the same stages:
+//! The server comes from one of three sources: initdb (`new_server.rs`), an existing server (`convert.rs`), or a backup
+//! (`from_backup.rs`). Each source goes through the same stages:
 //!
 //! 1. **Check.** The checks add their errors and warnings to [`Findings`], so that the operator sees many at once. `Findings::report`
 //!    ends the command if there is an error. Before that, the command only finishes the work of an interrupted run, and restores a
@@ -9,7 +9,7 @@
 //! 2. **Plan.** [`crate::plan`] lists the steps: create biha's role, database and extension, write the node's identity and
 //!    configuration files, and start or restart the server if that is wanted. A server that does not run is started privately for the
 //!    SQL commands.
-//! 3. **Execute** ([`create`]). The new cluster gets a random ID, a certificate authority and a password. A failure before the step
+//! 3. **Execute** (`create.rs`). The new cluster gets a random ID, a certificate authority and a password. A failure before the step
 //!    `Commit` undoes the earlier steps. A later failure keeps the node.
 //!
 //! The command elects nobody. The server starts as a standby like every member, and elects itself as the only voter. The *magic string*

@@ -3,15 +3,15 @@
 //! biha has no backup format. The operator names a command that fills a directory, and PostgreSQL recovers that copy from the archive.
 //! The [`Purpose`] says what becomes of the server afterward. The stages are:
 //!
-//! 1. **Copy** ([`copy`]). The directory must be unused. The backup's command fills it, and a failure empties it again. The recovery
+//! 1. **Copy** (`copy.rs`). The directory must be unused. The backup's command fills it, and a failure empties it again. The recovery
 //!    would write through links into the backup or into another server. Such links become copies, but a future member keeps its
 //!    symbolic links, and asks about linked directories.
-//! 2. **Remove biha** ([`former_member`]). The copy has the identity of a member, and must never act as that member. Its configuration
+//! 2. **Remove biha** (`former_member.rs`). The copy has the identity of a member, and must never act as that member. Its configuration
 //!    of the cluster is read first, so that a new cluster can inherit the settings.
-//! 3. **Replay** ([`replay`]). A server to which only bihactl can connect replays the archive up to the target, or to the end, and is
+//! 3. **Replay** (`replay.rs`). A server to which only bihactl can connect replays the archive up to the target, or to the end, and is
 //!    promoted. A future standby is not promoted.
-//! 4. **Judge** ([`position`]). Without a target, PostgreSQL ends a recovery at the first missing file and reports no error, so the
-//!    archive is searched for later WAL. If data may be missing, the operator must confirm ([`Restoration::confirm_risk`]). A future
+//! 4. **Judge** (`position.rs`). Without a target, PostgreSQL ends a recovery at the first missing file and reports no error, so the
+//!    archive is searched for later WAL. If data may be missing, the operator must confirm (`confirm_risk`). A future
 //!    standby gets the rest from the leader.
 //!
 //! A copy can take hours. After the first stage, the file of [`Mark`] therefore records the command, the target and the progress, and
