@@ -242,7 +242,7 @@ impl Controller {
 
     /// Takes over the losses that the last repairs have found. To be called before the first [`Controller::update_incidents`].
     pub(super) fn announce_losses(&mut self) {
-        // The node must start even if the file cannot be read. The next start tries again.
+        // The node must start even if the file cannot be read. Its losses are then not announced.
         let stored = NEW_LOSSES.load_or_set_aside().inspect_err(|error| warning!("{error}"));
         let mut losses = stored.unwrap_or_default().unwrap_or_default();
         losses.sort();

@@ -3,8 +3,8 @@
 //! A [`Record`] names such a file, its format and its [`Class`]. Loading a record has three results ([`Loaded`]), because a damaged file is
 //! not a missing file: "no node is in doubt" must not be concluded from a record of doubts that cannot be read.
 //!
-//! Unreadable evidence is never overwritten or deleted. It is kept under a name with the suffix [`KEPT_SUFFIX`], and the server reports each
-//! such file ([`kept_files`]) until the operator removes it.
+//! Unreadable evidence is kept under a name with the suffix [`KEPT_SUFFIX`], and the server reports each such file ([`kept_files`]) until the
+//! operator removes it. Only the latest damaged version of a record is kept.
 //!
 //! The state files of the election have checksums and stricter rules; see [`StateFiles`](crate::StateFiles).
 

@@ -2,7 +2,7 @@
 //!
 //! The proof is the leader's *lease*. The controller stores its expiry time in shared memory whenever a quorum has answered a
 //! heartbeat, and no other node can be elected before that time, provided that any two quorums overlap. Each session compares that time
-//! with the clock by itself, so a frozen or killed controller cannot leave the gate open. [`GateState`] has the three results of the
+//! with the clock, so a frozen or killed controller cannot leave the gate open. [`GateState`] has the three results of the
 //! comparison.
 //!
 //! A transaction that has written is checked twice.

@@ -154,7 +154,7 @@ mod tests {
         assert!(error.contains("stop -w -m fast -t 7 -D"), "{error}");
         assert!(error.contains("not yet"), "{error}");
         ensure_stopped(&server(dir.path(), "rm \"$8\"/postmaster.pid; exit 1"), wait)
-            .expect("it ended by itself");
+            .expect("the server has already stopped");
     }
 
     #[test]
@@ -169,6 +169,6 @@ mod tests {
         start("exit 0").expect("it runs");
         start("exit 1").expect_err("it is not known why");
         let slow = "echo 'pg_ctl: server did not start in time' >&2; exit 1";
-        start(slow).expect("it goes on recovering");
+        start(slow).expect("the recovery continues");
     }
 }
