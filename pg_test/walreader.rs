@@ -112,4 +112,21 @@ mod tests {
         let next = Lsn((end.0 / SEGMENT + 1) * SEGMENT);
         assert_eq!(reader(1).seek(next).map(|record| record.end), Some(next));
     }
+
+    #[pg_test]
+    fn a_record_is_found_that_ends_in_the_first_page_of_a_segment() {
+        Spi::run("SELECT pg_advisory_xact_lock(1)").unwrap();
+        // At most one of two consecutive lengths needs no padding.
+        for odd in 0..2 {
+            // Other sessions may write in between, and then the record ends elsewhere.
+            let ends = (0..5).map(|_| {
+                let left = SEGMENT - lsn("pg_current_wal_insert_lsn()").0 % SEGMENT;
+                let length = (left - left / 8192 * 24) / 8 * 8 + 1000 + odd;
+                lsn(&format!("pg_logical_emit_message(false, 'biha', repeat('x', {length}))"))
+            });
+            let end = ends.into_iter().find(|end| end.0 % SEGMENT < 4096).unwrap();
+            Spi::run("CHECKPOINT").unwrap();
+            assert_eq!(reader(1).seek(end).map(|record| record.end), Some(end));
+        }
+    }
 }

@@ -81,7 +81,7 @@ pub fn latest_end(begin: Lsn) -> Option<Lsn> {
 }
 
 /// The most space that a record of this length takes, with the headers of its pages.
-fn max_size_of(length: u32) -> u64 {
+pub(super) fn max_size_of(length: u32) -> u64 {
     let length = u64::from(length);
     let pages = length / (xlog::PAGE - LONG_PAGE_HEADER) + 1;
     (length + pages * LONG_PAGE_HEADER).next_multiple_of(8)

@@ -373,34 +373,28 @@ impl WalReader {
         // which leaves the rest of its segment empty.
         let pages =
             (0..).map(|n| (1_u64 << n) - 1).map(|n| n * PAGE).take_while(|back| segment + back < page);
-        if let Some(record) =
-            pages.map(|back| page - back).find_map(|from| self.read_up_to(Lsn(from), position))
-        {
+        let mut starts = pages.map(|back| page - back).chain([segment]);
+        if let Some(record) = starts.find_map(|from| self.read_up_to(Lsn(from), position)) {
             return Some(record);
         }
-        // The record may be so long that it begins in an earlier segment. No other record begins in the segments that
-        // it fills.
+        // The record may begin in an earlier segment. No other record begins in the segments that it fills.
         let mut from = segment;
-        while position.0 - from <= MAX_SPAN && self.is_filled_up_to(from, position.0) {
+        while segment - from <= MAX_SPAN && self.continues_up_to(from, segment) {
             from = from.checked_sub(size.bytes())?;
         }
-        self.read_up_to(Lsn(from), position)
+        (from < segment).then(|| self.read_up_to(Lsn(from), position)).flatten()
     }
 
     /// Whether the page at `from` begins with the rest of a record that ends at `position` or later. This may
     /// return true by mistake, and then more WAL than necessary is read. It never returns false by mistake.
-    fn is_filled_up_to(&mut self, from: u64, position: u64) -> bool {
+    fn continues_up_to(&mut self, from: u64, position: u64) -> bool {
         let mut page = vec![0; PAGE as usize];
         // SAFETY: the source lives as long as this reader. PostgreSQL's reader, which also uses it, does not run now.
         if !unsafe { (*self.source).read_page(from, &mut page) } {
             return false;
         }
-        let Some(rest) = PageHeader::parse(&page).and_then(|header| header.continuation) else {
-            return false;
-        };
-        let rest = u64::from(rest);
-        let headers = (rest / (PAGE - LONG_PAGE_HEADER) + 1) * LONG_PAGE_HEADER;
-        from + rest + headers >= position
+        let rest = PageHeader::parse(&page).and_then(|header| header.continuation);
+        rest.is_some_and(|rest| from + super::wal_page::max_size_of(rest) >= position)
     }
 
     /// Places the reader at `position` if this is where the first record of a segment begins, and returns whether it

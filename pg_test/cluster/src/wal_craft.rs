@@ -33,11 +33,20 @@ pub fn end_of_wal(session: &Session) -> Result<u64> {
 
 /// Commits until a commit record ends at a multiple of `unit`, and returns that position. `commit` must run the same transaction
 /// each time, with the [`padding`] of so many bytes.
-pub fn fill_to_boundary(
-    session: &Session,
-    unit: u64,
-    mut commit: impl FnMut(u64) -> Result<()>,
-) -> Result<u64> {
+pub fn fill_to_boundary(session: &Session, unit: u64, commit: impl FnMut(u64) -> Result<()>) -> Result<u64> {
+    fill(session, unit, 0, commit)
+}
+
+/// Like [`fill_to_boundary`], but the commit record begins in one segment and ends in the next.
+pub fn fill_across_segments(session: &Session, commit: impl FnMut(u64) -> Result<()>) -> Result<u64> {
+    // A commit record has at least 34 bytes.
+    fill(session, SEGMENT, 16, commit)
+}
+
+/// Commits until `excess` bytes of a commit record lie after a multiple of `unit`, which must then be a segment.
+fn fill(session: &Session, unit: u64, excess: u64, mut commit: impl FnMut(u64) -> Result<()>) -> Result<u64> {
+    const SEGMENT_HEADER: u64 = 40;
+    let goal = if excess == 0 { 0 } else { SEGMENT_HEADER + excess };
     // What a transaction writes besides its padding is measured, because it depends on the version of PostgreSQL.
     let mut overhead = None;
     let mut start = end_of_wal(session)?;
@@ -46,16 +55,16 @@ pub fn fill_to_boundary(
         let bytes = match overhead {
             // This ends in the middle of the last page.
             _ if left > PAGE => left - left / PAGE * PAGE_HEADER - PAGE / 2,
-            Some(overhead) if left >= overhead + MIN_PADDING => left - overhead,
+            Some(overhead) if left >= overhead + MIN_PADDING => left - overhead + excess,
             _ => MIN_PADDING,
         };
         commit(bytes)?;
         let end = end_of_wal(session)?;
-        if end.is_multiple_of(unit) {
+        if end % unit == goal {
             return Ok(end);
         }
         overhead = (start / PAGE == end / PAGE && !start.is_multiple_of(PAGE)).then(|| end - start - bytes);
         start = end;
     }
-    bail!("none of {MAX_COMMITS} commits has ended at a multiple of {unit}")
+    bail!("none of {MAX_COMMITS} commits has ended {goal} bytes after a multiple of {unit}")
 }

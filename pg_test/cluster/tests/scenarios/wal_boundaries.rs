@@ -46,6 +46,10 @@ selection! {
     switch_one_behind_archive_follow
     switch_two_delayed_follower_promote
     switch_history_current_leader_rewind
+    across_none_current_follower_promote
+    across_one_behind_referee_promote
+    across_two_delayed_archive_follow
+    across_history_paused_leader_rewind
     span2_none_behind_follower_follow
     span2_one_paused_referee_promote
     span2_two_current_archive_follow
@@ -92,6 +96,7 @@ soak! {
     all_cases_of_page: Page,
     all_cases_of_segment: Segment,
     all_cases_of_switch: Switch,
+    all_cases_of_across: AfterRecordOfTwo,
     all_cases_of_span2: InRecordOfTwo,
     all_cases_of_span3: InRecordOfThree,
 }

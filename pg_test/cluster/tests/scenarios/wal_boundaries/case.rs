@@ -27,6 +27,8 @@ dimension! {
         Segment = "segment",
         /// After `pg_switch_wal()`.
         Switch = "switch",
+        /// After a short record that crosses a segment boundary.
+        AfterRecordOfTwo = "across",
         /// Before the last segment of a record that spans two.
         InRecordOfTwo = "span2",
         /// Before the last segment of a record that spans three.

@@ -14,7 +14,9 @@ use biha_cluster_tests::process;
 use biha_cluster_tests::run::give_to_server_user;
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{poll_servers, wait_for, wait_until};
-use biha_cluster_tests::wal_craft::{PAGE, SEGMENT, end_of_wal, fill_to_boundary, padding};
+use biha_cluster_tests::wal_craft::{
+    PAGE, SEGMENT, end_of_wal, fill_across_segments, fill_to_boundary, padding,
+};
 use rustix::process::Signal;
 
 use super::case::{Case, End, Missed, Replay, Source, Step};
@@ -189,6 +191,7 @@ impl<'a> Trial<'a> {
             let end = match self.case.end {
                 End::Page => fill_to_boundary(session, PAGE, |bytes| self.commit(session, bytes))?,
                 End::Segment => fill_to_boundary(session, SEGMENT, |bytes| self.commit(session, bytes))?,
+                End::AfterRecordOfTwo => fill_across_segments(session, |bytes| self.commit(session, bytes))?,
                 End::Switch => number(session, "SELECT pg_switch_wal() - '0/0'")?.next_multiple_of(SEGMENT),
                 _ => number(session, "SELECT pg_current_wal_flush_lsn() - '0/0'")?,
             };
