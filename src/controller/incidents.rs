@@ -32,6 +32,8 @@ struct Version {
     file: StoredIncidents,
     /// How many submitted changes this controller had applied by then.
     changes: usize,
+    /// The record includes the losses that the last repairs have found, so their file can be removed.
+    has_new_losses: bool,
 }
 
 pub(super) struct IncidentKeeper {
@@ -72,7 +74,7 @@ impl IncidentKeeper {
         };
         let is_new_copy = is_joining && stored.is_none();
         let file = stored.unwrap_or(StoredIncidents { owner, ..StoredIncidents::default() });
-        let current = Version { file, changes: 0 };
+        let current = Version { file, changes: 0, has_new_losses: false };
         let durable_changes = Arc::new(AtomicUsize::new(0));
         let mut keeper = IncidentKeeper {
             queued: current.clone(),
@@ -150,8 +152,9 @@ fn start_writer(
     let (writer, versions) = mpsc::sync_channel::<Version>(1);
     let write = move || {
         for version in versions {
+            let remove_losses = |()| if version.has_new_losses { NEW_LOSSES.remove() } else { Ok(()) };
             // The watchdog reports a disk that refuses writes.
-            while RECORD.store(&version.file).and_then(|()| NEW_LOSSES.remove()).is_err() {
+            while RECORD.store(&version.file).and_then(remove_losses).is_err() {
                 std::thread::sleep(RETRY_INTERVAL);
             }
             durable_changes.store(version.changes, SeqCst);
@@ -242,8 +245,9 @@ impl Controller {
 
     /// Takes over the losses that the last repairs have found. To be called before the first [`Controller::update_incidents`].
     pub(super) fn announce_losses(&mut self) {
-        // The node must start even if the file cannot be read. Its losses are then not announced.
+        // The node must start even if the file cannot be read. Its losses are then announced by a later controller.
         let stored = NEW_LOSSES.load_or_set_aside().inspect_err(|error| warning!("{error}"));
+        self.incidents.current.has_new_losses = stored.is_ok();
         let mut losses = stored.unwrap_or_default().unwrap_or_default();
         losses.sort();
         // A repair that is repeated counts the same WAL again, or a part of it.
