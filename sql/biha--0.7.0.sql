@@ -280,6 +280,14 @@ VOLATILE PARALLEL RESTRICTED
 LANGUAGE c
 AS 'MODULE_PATHNAME', 'hot_pages_wrapper';
 
+CREATE FUNCTION "install_restore"(
+    "discarded" INT,
+    "restored" INT
+) RETURNS bool
+VOLATILE PARALLEL UNSAFE
+LANGUAGE c
+AS 'MODULE_PATHNAME', 'install_restore_wrapper';
+
 CREATE FUNCTION "kept_slots"() RETURNS TABLE (
     "name" TEXT,
     "node_id" INT,

@@ -198,6 +198,7 @@ impl Agent {
                 | Order::Follow { .. }
                 | Order::PrepareHandover { .. }
                 | Order::Restart { .. }
+                | Order::InstallRestore
         ) {
             self.files.check();
         }
@@ -228,7 +229,7 @@ impl Agent {
             self.seen = 0;
         }
         // The shutdown waits for this worker, and maintenance may wait for the disk.
-        if matches!((order, &result), (Order::Restart { .. }, OrderResult::Done)) {
+        if matches!((order, &result), (Order::Restart { .. } | Order::InstallRestore, OrderResult::Done)) {
             wait::until(STOP_SIGNAL_TIMEOUT, || wait::stop_requested() || order::is_superseded(id));
         }
     }
@@ -349,6 +350,7 @@ fn carry_out_on_data_node(
             promotion::promote(receiver, id, timeline, first_placeholder, replaces)
         }
         Order::Restart { rewind, drain } => Ok(handover::restart(rewind, drain)?),
+        Order::InstallRestore => Ok(handover::install_restore()?),
         Order::Reclone { leader, end } => Ok(handover::reclone(leader, end)?),
         Order::EndWalsenders => Ok(handover::end_walsenders()),
     }

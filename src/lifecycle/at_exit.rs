@@ -20,7 +20,7 @@ use crate::files::fault;
 use crate::lifecycle::messages::{log, warn_could_not};
 use crate::lifecycle::repair::rewind::{self, HalfRewound};
 use crate::lifecycle::repair::source_server::Failure;
-use crate::lifecycle::repair::{reclone, site_turn, unreplayed_wal};
+use crate::lifecycle::repair::{reclone, restore, site_turn, unreplayed_wal};
 use crate::lifecycle::{POSTMASTER_STATE, PostmasterState, failed_start, server_lock};
 use crate::pg::control::{self, State};
 use crate::pg::{postmaster, recovery, signal};
@@ -133,6 +133,7 @@ fn restart_if_requested(life: &PostmasterState, code: i32) {
                 reclone::run(&source, end);
             }
         }
+        (Act::Restart, Some(Repair::Restore)) => restore::install(),
         (Act::Restart | Act::RestartUnclean, _) => {}
     }
     if !stopping() {

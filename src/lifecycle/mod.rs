@@ -192,6 +192,8 @@ unsafe extern "C-unwind" fn shmem_startup() {
         set_repair_check(RepairCheck::Pending);
     }
     if let Some(first) = start::first_status(status::system_identifier()) {
+        // The controller corrects this as soon as it knows the end of the WAL.
+        board::gate().awaits_rewind.store(first.config.settings.restore.is_some(), Ordering::SeqCst);
         board::publish(&first);
     }
     if life.started.swap(true, Ordering::Relaxed) {

@@ -34,6 +34,7 @@ mod reload;
 mod repair_block;
 mod replay_lag;
 mod restart;
+mod restore;
 mod rotation;
 mod schedule;
 mod service_mode;

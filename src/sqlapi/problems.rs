@@ -103,8 +103,14 @@ fn acknowledge(
 
 /// The problems that last until they are acknowledged.
 fn incidents() -> Vec<Problem> {
-    let codes =
-        [Code::LostCommits, Code::LossUnknown, Code::ArchiveGap, Code::SlotDestroyed, Code::RehearsalFailed];
+    let codes = [
+        Code::LostCommits,
+        Code::LossUnknown,
+        Code::ArchiveGap,
+        Code::SlotDestroyed,
+        Code::BackupNeeded,
+        Code::RehearsalFailed,
+    ];
     let mut problems = board::health::observed().unwrap_or_default();
     problems.retain(|problem| problem.subject.is_some() && codes.iter().any(|code| problem.is(*code)));
     problems

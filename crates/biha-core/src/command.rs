@@ -77,6 +77,8 @@ pub enum Command {
     RecloneFollower,
     /// As [`Command::SetLeader`], with another drain or with a budget.
     SetLeaderWithDrain(NodeId, Drain),
+    /// Replace the database by the copy that bihactl has recovered on this node, which must lead. This is never sent to another node.
+    Restore(crate::InPlaceRestore),
 }
 
 impl Command {

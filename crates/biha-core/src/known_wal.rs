@@ -81,6 +81,8 @@ pub enum MissingCause {
     CopyLost,
     /// The node has led a whole term with the votes of referees alone, and this node has none of that term's WAL.
     MissedTerm,
+    /// The node has led during or after a restore in place, and this node still has the discarded history.
+    Restored,
 }
 
 impl MissingWal {
@@ -97,8 +99,8 @@ impl MissingWal {
 
     /// Does the wait end only when the node is started, or when an operator accepts the loss?
     pub fn needs_operator(&self) -> bool {
-        use MissingCause::{CopyLost, MissedTerm, SiteBehind, Stopped};
-        matches!(self.cause, Stopped | SiteBehind | CopyLost | MissedTerm)
+        use MissingCause::{CopyLost, MissedTerm, Restored, SiteBehind, Stopped};
+        matches!(self.cause, Stopped | SiteBehind | CopyLost | MissedTerm | Restored)
     }
 
     /// Says why no leader is elected yet.
@@ -119,6 +121,11 @@ impl MissingWal {
                 format!(
                     "node {node} has led a whole term without this node, and only it has that term's commits{}",
                     self.size()
+                )
+            }
+            MissingCause::Restored => {
+                format!(
+                    "a restore in place has discarded this node's history, and node {node} has the restored history"
                 )
             }
             MissingCause::NotFetched => format!("the WAL of node {node} is being fetched{}", self.size()),

@@ -213,6 +213,9 @@ pub enum Order {
     /// its end in [`ServerStatus::sealed_at`]. The target then takes over during the shutdown. Otherwise do as [`Order::Restart`] with
     /// `drain`.
     SealAndRestart,
+    /// Shut the leader's server down cleanly, replace its database by the copy of [`crate::InPlaceRestore`], and start it again. If the
+    /// copy cannot be installed, the server starts with its old database.
+    InstallRestore,
     /// Stop the server, replace its data by a new copy of the leader's, and start it again as a standby.
     Reclone {
         /// The leader.

@@ -1,7 +1,7 @@
-//! The record of the archive, of destroyed slots and of the last restore rehearsal. It is a part of the
+//! The record of the archive, of destroyed slots, of the last restore and of the last restore rehearsal. It is a part of the
 //! [incidents](crate::incidents).
 
-use biha_core::{Lsn, Merge, NodeId, WallTime, private_text};
+use biha_core::{Lsn, Merge, NodeId, Timeline, WallTime, private_text};
 use serde::{Deserialize, Serialize};
 
 use crate::{Code, Problem, Severity};
@@ -10,6 +10,7 @@ use crate::{Code, Problem, Severity};
 const MAX_INCIDENTS: usize = 32;
 const MAX_DETAIL: usize = 400;
 const REHEARSAL: &str = "restore rehearsal";
+const RESTORE: &str = "restore";
 
 /// Why a consumer cannot continue with its slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -47,7 +48,7 @@ impl Lost {
 enum Progress {
     Open,
     Acknowledged,
-    /// The files have been found, or a final gap has replaced this incident.
+    /// The files have been found, a final gap has replaced this incident, or a base backup has followed the restore.
     Superseded,
 }
 
@@ -59,6 +60,15 @@ struct Incident {
     node: NodeId,
     lost: Lost,
     progress: Progress,
+}
+
+/// A restore of the cluster, which is open until a base backup is taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+struct Restore {
+    /// The timeline that the restore has opened.
+    timeline: Timeline,
+    progress: Progress,
+    at: WallTime,
 }
 
 /// From the best result to the worst.
@@ -126,6 +136,8 @@ pub enum BackupChange {
     AddUnconfirmed { first: u64, last: u64 },
     ConfirmUpTo(u64),
     Rehearsal(Rehearsal),
+    NoteRestore { timeline: Timeline, at: WallTime },
+    NoteBackup(Timeline),
 }
 
 /// The numbers count the changes of a value, so that the last change prevails in a merge.
@@ -138,12 +150,15 @@ pub struct BackupRecord {
     /// The first and the last segment that may be unconfirmed. The range also includes the segments between two incidents.
     unconfirmed: (u32, Option<(u64, u64)>),
     rehearsal: Option<(u32, Rehearsal, Progress)>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    restore: Option<Restore>,
 }
 
 impl Merge for BackupRecord {
     fn merge(&mut self, other: &BackupRecord) {
         self.unbroken_since = self.unbroken_since.max(other.unbroken_since);
         self.unconfirmed = self.unconfirmed.max(other.unconfirmed);
+        self.restore = self.restore.max(other.restore);
         let mut theirs = other.rehearsal.clone();
         if let Some((_, rehearsal, _)) = &mut theirs {
             rehearsal.remove_private_text();
@@ -166,6 +181,8 @@ impl BackupRecord {
             BackupChange::AddUnconfirmed { first, last } => self.add_unconfirmed(first, last),
             BackupChange::ConfirmUpTo(segment) => self.confirm_up_to(segment),
             BackupChange::Rehearsal(rehearsal) => self.set_rehearsal(rehearsal),
+            BackupChange::NoteRestore { timeline, at } => self.note_restore(timeline, at),
+            BackupChange::NoteBackup(timeline) => self.note_backup(timeline),
         }
     }
 
@@ -246,13 +263,32 @@ impl BackupRecord {
         self.rehearsal = Some((number, rehearsal, Progress::Open));
     }
 
+    /// A restore has opened this timeline. A repeated report changes nothing.
+    fn note_restore(&mut self, timeline: Timeline, at: WallTime) {
+        if self.restore.is_none_or(|known| known.timeline < timeline) {
+            self.restore = Some(Restore { timeline, progress: Progress::Open, at });
+        }
+    }
+
+    /// A base backup was taken on this timeline.
+    fn note_backup(&mut self, timeline: Timeline) {
+        if let Some(restore) = self.restore.as_mut().filter(|restore| restore.timeline <= timeline) {
+            restore.progress = Progress::Superseded;
+        }
+    }
+
+    /// Whether no base backup is known since the last restore.
+    pub fn awaits_backup(&self) -> bool {
+        self.restore.is_some_and(|restore| restore.progress == Progress::Open)
+    }
+
     /// Acknowledges the problems with these subjects.
     pub fn acknowledge(&mut self, subjects: &[String]) {
         let incidents =
             self.incidents.iter_mut().map(|known| (known.lost.subject().as_str(), &mut known.progress));
-        for (subject, progress) in
-            incidents.chain(self.rehearsal.as_mut().map(|(.., progress)| (REHEARSAL, progress)))
-        {
+        let rehearsal = self.rehearsal.as_mut().map(|(.., progress)| (REHEARSAL, progress));
+        let restore = self.restore.as_mut().map(|restore| (RESTORE, &mut restore.progress));
+        for (subject, progress) in incidents.chain(rehearsal).chain(restore) {
             if subjects.iter().any(|named| named == subject) {
                 *progress = Progress::Acknowledged.max(*progress);
             }
@@ -268,9 +304,21 @@ impl BackupRecord {
             let remedy = "Correct the cause or take a new base backup, and repeat \"bihactl restore --verify\". To end this report without a rehearsal";
             (*at, Problem::new(Code::RehearsalFailed, Severity::Warning, detail, remedy).about(REHEARSAL))
         });
-        let all = self.open().map(|incident| (incident.at, incident.problem())).chain(failed);
+        let restore =
+            self.restore.filter(|_| self.awaits_backup()).map(|restore| (restore.at, restore.problem()));
+        let all = self.open().map(|incident| (incident.at, incident.problem())).chain(failed).chain(restore);
         all.map(|(at, problem)| Problem { since: Some(at), ..problem.with_command("bihactl acknowledge") })
             .collect()
+    }
+}
+
+impl Restore {
+    fn problem(self) -> Problem {
+        let detail =
+            format!("no base backup is known since the restore that opened timeline {}", self.timeline);
+        let remedy = "The newest backup may belong to the discarded history, and could then not restore what is written now. Take a full \
+                      base backup. This report ends with a base backup of the leader while it archives WAL. After any other backup";
+        Problem::new(Code::BackupNeeded, Severity::Warning, detail, remedy).about(RESTORE)
     }
 }
 
@@ -383,6 +431,23 @@ mod tests {
         record.confirm_up_to(9);
         record.merge(&old);
         assert_eq!(record.unconfirmed(), None);
+    }
+
+    #[test]
+    fn only_a_later_backup_ends_the_report_of_a_restore() {
+        let mut record = BackupRecord::default();
+        record.note_restore(7, 1);
+        let old = record.clone();
+        record.note_backup(6);
+        assert!(record.problems()[0].is(Code::BackupNeeded));
+        record.note_backup(8);
+        record.note_restore(7, 2);
+        record.merge(&old);
+        assert_eq!(record.problems(), []);
+        record.note_restore(12, 3);
+        assert!(record.awaits_backup());
+        record.acknowledge(&[RESTORE.to_owned()]);
+        assert_eq!(record.problems(), []);
     }
 
     #[test]

@@ -110,6 +110,7 @@ codes! {
     ArchiveFailing "archive_failing" "archiver",
     ArchiveBehind "archive_behind" "archiver",
     ArchiveGap "archive_gap" "archiver",
+    BackupNeeded "backup_needed" "archiver",
     RehearsalFailed "rehearsal_failed" "rehearsal",
     UpgradeTask "upgrade_task" "upgrade_tasks",
     CertificateExpiring "certificate_expiring" "certificate",

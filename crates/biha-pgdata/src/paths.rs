@@ -170,6 +170,18 @@ pub const OFF_SERVICE_MODE: &str = "pg_biha/off-service-mode";
 pub const UPGRADE_JOURNAL: &str = "pg_biha/upgrade.json";
 /// While this file exists, a major upgrade keeps the server from starting.
 pub const UPGRADE_LOCK: &str = "pg_biha/upgrade.lock";
+/// The name of the working directories of a restore in place, in [`DIR`], in `pg_wal` and in each tablespace. Base backups skip it.
+pub const RESTORE_WORK_NAME: &str = "pgsql_tmp.restore";
+/// The working directory of a restore in place.
+pub const RESTORE_WORK: &str = "pg_biha/pgsql_tmp.restore";
+/// The recovered copy, until the postmaster installs it.
+pub const RESTORE_COPY: &str = "pg_biha/pgsql_tmp.restore/data";
+/// This file in [`RESTORE_COPY`] says that bihactl has finished its work on the copy.
+pub const RESTORE_READY_NAME: &str = "biha.restored";
+/// The request and the progress of the last restore in place.
+pub const RESTORE_JOURNAL: &str = "pg_biha/pgsql_tmp.restore/journal.json";
+/// Why the postmaster has not installed the copy.
+pub const RESTORE_FAILURE: &str = "pg_biha/pgsql_tmp.restore/failure";
 /// The logs of the last pg_upgrade that has failed.
 pub const UPGRADE_LOGS: &str = "pg_biha/upgrade_logs";
 /// The working directory of a major upgrade. Base backups and pg_rewind skip names that begin with pgsql_tmp.

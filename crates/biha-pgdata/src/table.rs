@@ -33,6 +33,8 @@ pub enum Procedure {
     Upgrade,
     /// `bihactl remove`, in the directory of the server that leaves.
     Removal,
+    /// `bihactl restore --in-place`, in the leader's directory.
+    RestoreInPlace,
 }
 
 /// What a procedure does with an entry.
@@ -72,8 +74,8 @@ impl Procedure {
     }
 }
 
-/// An action for each [`Procedure`]: rewind, re-clone, add, restore, clone, upgrade and removal.
-type Actions = [Action; 7];
+/// An action for each [`Procedure`]: rewind, re-clone, add, restore, clone, upgrade, removal and restore in place.
+type Actions = [Action; 8];
 
 pub(crate) struct Entry {
     /// A final `*` stands for any text.
@@ -91,19 +93,19 @@ const fn entry(path: &'static str, actions: Actions) -> Entry {
     Entry { path, directory: None, actions }
 }
 
-const OF_THE_DATABASE: Actions = [Replace, Replace, Keep, Keep, Keep, Replace, Keep];
+const OF_THE_DATABASE: Actions = [Replace, Replace, Keep, Keep, Keep, Replace, Keep, Replace];
 /// The next start needs nothing in such a directory, so for a repair it may be a link or a mount point.
-const TRANSIENT: Actions = [Keep, Keep, Keep, Keep, Keep, Replace, Keep];
+const TRANSIENT: Actions = [Keep, Keep, Keep, Keep, Keep, Replace, Keep, Keep];
 /// The control file stays during a repair, and pg_notify is the first to leave and the last to return.
-const NEEDED_TO_START: Actions = [Step, Step, Keep, Keep, Keep, Replace, Keep];
+const NEEDED_TO_START: Actions = [Step, Step, Keep, Keep, Keep, Replace, Keep, Step];
 /// The content may be on other file systems.
-const LINKED: Actions = [Step, Step, Keep, Step, Step, Step, Keep];
-const SUBDIRECTORY: Actions = [Parent; 7];
-const OF_THE_NODE: Actions = [Keep, Keep, Parent, Parent, Parent, Keep, Parent];
-/// The file describes WAL or replication slots, which do not survive an upgrade.
-const OF_THE_WAL: Actions = [Keep, Keep, Parent, Parent, Parent, Remove, Parent];
-const OF_A_REPAIR: Actions = [Step, Step, Parent, Parent, Parent, Keep, Parent];
-const OF_AN_UPGRADE: Actions = [Keep, Keep, Parent, Parent, Parent, Step, Parent];
+const LINKED: Actions = [Step, Step, Keep, Step, Step, Step, Keep, Step];
+const SUBDIRECTORY: Actions = [Parent; 8];
+const OF_THE_NODE: Actions = [Keep, Keep, Parent, Parent, Parent, Keep, Parent, Keep];
+/// The file describes WAL or replication slots, which survive neither an upgrade nor a restore in place.
+const OF_THE_WAL: Actions = [Keep, Keep, Parent, Parent, Parent, Remove, Parent, Remove];
+const OF_A_REPAIR: Actions = [Step, Step, Parent, Parent, Parent, Keep, Parent, Step];
+const OF_AN_UPGRADE: Actions = [Keep, Keep, Parent, Parent, Parent, Step, Parent, Keep];
 
 /// A parent comes before its children. `global` is first, because an upgrade moves the control file out first and in last.
 pub(crate) const TABLE: &[Entry] = &[
@@ -122,24 +124,24 @@ pub(crate) const TABLE: &[Entry] = &[
     directory(
         "pg_replslot",
         OFTEN_EMPTY | NOT_IN_BACKUP,
-        [Replace, Replace, Keep, Step, Empty, Replace, Step],
+        [Replace, Replace, Keep, Step, Empty, Replace, Step, Replace],
     ),
     directory("pg_serial", OFTEN_EMPTY | NOT_IN_BACKUP, TRANSIENT),
     directory("pg_snapshots", OFTEN_EMPTY | NOT_IN_BACKUP, TRANSIENT),
     directory("pg_stat", OFTEN_EMPTY, OF_THE_DATABASE),
     // It is often on a file system in memory.
-    directory("pg_stat_tmp", OFTEN_EMPTY | NOT_IN_BACKUP, [Keep; 7]),
+    directory("pg_stat_tmp", OFTEN_EMPTY | NOT_IN_BACKUP, [Keep; 8]),
     directory("pg_subtrans", NOT_IN_BACKUP, TRANSIENT),
     directory("pg_tblspc", OFTEN_EMPTY, LINKED),
     directory("pg_twophase", OFTEN_EMPTY | TRANSACTION_STATE, OF_THE_DATABASE),
     directory("pg_wal", NOT_IN_BACKUP, LINKED),
     directory("pg_wal/archive_status", OFTEN_EMPTY, SUBDIRECTORY),
     directory("pg_xact", TRANSACTION_STATE, OF_THE_DATABASE),
-    entry("PG_VERSION", [Keep, Keep, Keep, Keep, Keep, Step, Keep]),
-    entry("backup_label", [Replace, Replace, Keep, Keep, Keep, Keep, Keep]),
-    entry("tablespace_map", [Replace, Replace, Keep, Step, Step, Keep, Keep]),
+    entry("PG_VERSION", [Keep, Keep, Keep, Keep, Keep, Step, Keep, Keep]),
+    entry("backup_label", [Replace, Replace, Keep, Keep, Keep, Keep, Keep, Replace]),
+    entry("tablespace_map", [Replace, Replace, Keep, Step, Step, Keep, Keep, Replace]),
     // `add` empties the directory except for its own mark.
-    entry(paths::DIR, [Keep, Keep, Step, Remove, Remove, Keep, Remove]),
+    entry(paths::DIR, [Keep, Keep, Step, Remove, Remove, Keep, Remove, Keep]),
     entry(paths::NEXT_ARCHIVE_CHECK, OF_THE_NODE),
     entry(paths::ARCHIVE_PROGRESS, OF_THE_WAL),
     entry(paths::ARCHIVE_CONFIRMATION, OF_THE_NODE),
@@ -158,7 +160,7 @@ pub(crate) const TABLE: &[Entry] = &[
     entry(paths::SECRETS, OF_THE_NODE),
     entry(paths::STATE, OF_AN_UPGRADE),
     entry(paths::STOP, OF_THE_WAL),
-    entry(paths::UNFINISHED, [Keep, Keep, Step, Parent, Parent, Keep, Parent]),
+    entry(paths::UNFINISHED, [Keep, Keep, Step, Parent, Parent, Keep, Parent, Keep]),
     entry(paths::CA, OF_THE_NODE),
     entry(paths::CA_KEY, OF_THE_NODE),
     // An upgrade keeps the tables' files with their damage, and each reader of the list examines the pages again.
@@ -192,6 +194,7 @@ pub(crate) const TABLE: &[Entry] = &[
     entry(paths::PASSFILE, OF_THE_NODE),
     entry(paths::LOGINS, OF_THE_NODE),
     entry(paths::REPLACED, OF_A_REPAIR),
+    entry(paths::RESTORE_WORK, OF_THE_NODE),
     entry(paths::UPGRADE_WORK, OF_AN_UPGRADE),
     entry(paths::PID_FILE_LINK, OF_THE_NODE),
     entry(paths::PID_FILE_RESTORED, OF_THE_NODE),
@@ -218,10 +221,10 @@ pub(crate) const TABLE: &[Entry] = &[
     // These databases are tried again first.
     entry(paths::UNUSABLE_DATABASES, OF_THE_NODE),
     // It describes the old version's WAL and catalogs. An upgrade requires that the operator accepts the problem repair_unverified.
-    entry(paths::UNVERIFIED, [Keep, Remove, Parent, Parent, Parent, Remove, Parent]),
+    entry(paths::UNVERIFIED, [Keep, Remove, Parent, Parent, Parent, Remove, Parent, Remove]),
     entry(paths::UPGRADE_JOURNAL, OF_AN_UPGRADE),
     entry(paths::UPGRADE_LOCK, OF_AN_UPGRADE),
-    entry(paths::UPGRADE_LOGS, [Keep, Keep, Parent, Parent, Parent, Remove, Parent]),
+    entry(paths::UPGRADE_LOGS, [Keep, Keep, Parent, Parent, Parent, Remove, Parent, Keep]),
     entry(paths::RECEIVED_WAL, OF_THE_WAL),
     entry("pg_biha/server.conf.spare*", OF_THE_NODE),
     // The directory of a trial start, if no temporary directory takes it.
@@ -230,26 +233,26 @@ pub(crate) const TABLE: &[Entry] = &[
     entry("pg_biha/fault.*", OF_THE_NODE),
     entry("pg_biha/pause.*", OF_THE_NODE),
     entry("pg_biha/paused.*", OF_THE_NODE),
-    entry(paths::NODE_CONF, [Keep, Keep, Remove, Remove, Remove, Keep, Remove]),
-    entry(paths::CLUSTER_CONF, [Keep, Keep, Keep, Remove, Remove, Keep, Remove]),
-    entry(paths::HBA_LINES, [Keep, Keep, Remove, Remove, Remove, Keep, Remove]),
-    entry("postmaster.opts", [Keep, Keep, Remove, Keep, Keep, Step, Keep]),
-    entry(paths::STUB, [Keep, Remove, Keep, Keep, Keep, Keep, Keep]),
-    entry(paths::DATABASE_COPIES, [Keep, Remove, Keep, Step, Step, Keep, Keep]),
-    entry(paths::RESTORE_MARK, [Keep, Keep, Step, Step, Keep, Keep, Keep]),
-    entry(paths::RECEIPT, [Keep, Keep, Keep, Step, Step, Keep, Keep]),
-    entry(paths::CONVERSION_MARK, [Keep; 7]),
-    entry(paths::REWIND_SET_SIGNAL, [Keep, Keep, Keep, Step, Keep, Keep, Keep]),
+    entry(paths::NODE_CONF, [Keep, Keep, Remove, Remove, Remove, Keep, Remove, Keep]),
+    entry(paths::CLUSTER_CONF, [Keep, Keep, Keep, Remove, Remove, Keep, Remove, Keep]),
+    entry(paths::HBA_LINES, [Keep, Keep, Remove, Remove, Remove, Keep, Remove, Keep]),
+    entry("postmaster.opts", [Keep, Keep, Remove, Keep, Keep, Step, Keep, Keep]),
+    entry(paths::STUB, [Keep, Remove, Keep, Keep, Keep, Keep, Keep, Remove]),
+    entry(paths::DATABASE_COPIES, [Keep, Remove, Keep, Step, Step, Keep, Keep, Remove]),
+    entry(paths::RESTORE_MARK, [Keep, Keep, Step, Step, Keep, Keep, Keep, Keep]),
+    entry(paths::RECEIPT, [Keep, Keep, Keep, Step, Step, Keep, Keep, Keep]),
+    entry(paths::CONVERSION_MARK, [Keep; 8]),
+    entry(paths::REWIND_SET_SIGNAL, [Keep, Keep, Keep, Step, Keep, Keep, Keep, Keep]),
     // These have the secrets of a former cluster.
-    entry(paths::REMOVED_NODE, [Keep, Keep, Remove, Remove, Remove, Keep, Step]),
-    entry("pg_biha.removed.*", [Keep, Keep, Remove, Remove, Remove, Keep, Step]),
+    entry(paths::REMOVED_NODE, [Keep, Keep, Remove, Remove, Remove, Keep, Step, Keep]),
+    entry("pg_biha.removed.*", [Keep, Keep, Remove, Remove, Remove, Keep, Step, Keep]),
     // Copies that bihactl leaves for the operator, and candidates for pg_hba.conf and pg_ident.conf during a trial.
-    entry("server.biha.*", [Keep; 7]),
-    entry("postgresql.conf.before-biha*", [Keep; 7]),
-    entry("postgresql.auto.conf.before-biha*", [Keep; 7]),
-    entry("pg_hba.conf.before-biha*", [Keep; 7]),
-    entry("pg_hba.conf.biha-trial-*", [Keep; 7]),
-    entry("pg_ident.conf.biha-trial-*", [Keep; 7]),
+    entry("server.biha.*", [Keep; 8]),
+    entry("postgresql.conf.before-biha*", [Keep; 8]),
+    entry("postgresql.auto.conf.before-biha*", [Keep; 8]),
+    entry("pg_hba.conf.before-biha*", [Keep; 8]),
+    entry("pg_hba.conf.biha-trial-*", [Keep; 8]),
+    entry("pg_ident.conf.biha-trial-*", [Keep; 8]),
 ];
 
 /// Whether the table has a row for this path. A file that is being replaced has a sibling with the suffix `.tmp`, and a

@@ -18,6 +18,7 @@ pub mod node_files;
 pub mod ops;
 pub mod outcome;
 pub mod parse;
+mod pause_point;
 pub mod pid_file;
 pub mod plan;
 pub mod progress_bar;

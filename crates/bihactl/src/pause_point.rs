@@ -1,4 +1,4 @@
-//! Lets a test interrupt the upgrade at an exact step.
+//! Lets a test interrupt a command at an exact step.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,8 +12,7 @@ pub fn pause_point(pgdata: &Path, name: &str) {
     if !cfg!(debug_assertions) {
         return;
     }
-    let [armed, reached] =
-        ["pause", "paused"].map(|prefix| pgdata.join(format!("pg_biha/{prefix}.upgrade_{name}")));
+    let [armed, reached] = ["pause", "paused"].map(|prefix| pgdata.join(format!("pg_biha/{prefix}.{name}")));
     let Ok(scope) = fs::read(&armed) else { return };
     if fs::remove_file(armed).is_err() || fs::write(&reached, std::process::id().to_string()).is_err() {
         return;

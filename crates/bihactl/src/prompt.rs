@@ -10,15 +10,25 @@ use crate::{interrupt, ui};
 
 /// Asks whether to continue. `otherwise` is the error message if the operator declines or cannot be asked.
 pub fn confirm(otherwise: impl Into<Diagnostic>) -> Result<()> {
-    if !stdin().is_terminal() {
-        return Err(refused(otherwise).hint("For non-interactive use, add --yes."));
+    let otherwise = otherwise.into();
+    require_terminal(otherwise.clone())?;
+    if ask("continue?")? { Ok(()) } else { Err(refused(otherwise)) }
+}
+
+/// Fails with this error unless the operator can be asked.
+pub fn require_terminal(otherwise: impl Into<Diagnostic>) -> Result<()> {
+    if stdin().is_terminal() {
+        Ok(())
+    } else {
+        Err(refused(otherwise).hint("For non-interactive use, add --yes."))
     }
-    ui::say("continue? (yes/no)");
+}
+
+/// Whether the operator answers yes.
+pub fn ask(question: &str) -> Result<bool> {
+    ui::say(&format!("{question} (yes/no)"));
     let mut answer = String::new();
     stdin().read_line(&mut answer)?;
     interrupt::check()?;
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(refused(otherwise)),
-    }
+    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }

@@ -9,6 +9,7 @@
 //! - A placeholder replaces no archived history file ([`placeholders`]).
 //! - Once the new leader has archived these files, the former one no longer keeps them for its archiver.
 
+mod after_restore;
 mod command;
 mod confirmation;
 mod gaps;
@@ -34,6 +35,7 @@ use biha_core::{Diagnostic, HistoryEntry, Lsn, NodeId, Position, Timeline};
 use biha_health::backups::BackupChange;
 use pgrx::{PgLogLevel, PgSqlErrorCode, log, warning};
 
+use self::after_restore::AfterRestore;
 use self::confirmation::Confirmation;
 use self::gaps::Gaps;
 use self::inheritance::Inheritance;
@@ -74,6 +76,7 @@ pub struct Archive {
     silent: Option<(NodeId, Instant)>,
     left_reported: bool,
     timelines: ArchivedTimelines,
+    after_restore: AfterRestore,
 }
 
 /// The time in which this node leads.
@@ -108,6 +111,7 @@ impl Archive {
             silent: None,
             left_reported: false,
             timelines: ArchivedTimelines::default(),
+            after_restore: AfterRestore::default(),
         }
     }
 
@@ -208,6 +212,9 @@ impl Archive {
     /// segment up to which all is archived.
     pub fn lead(&mut self) -> Option<(Timeline, u64)> {
         let timeline = xlog::timeline_in_production()?;
+        if let Err(error) = self.after_restore.maintain(timeline) {
+            warning!("could not find out whether a base backup has followed the last restore: {error}");
+        }
         if !archive_status::leader_archives() {
             if board::backups::record().unbroken_since().is_some() {
                 board::backups::change(BackupChange::UnbrokenSince(None));

@@ -192,6 +192,15 @@ pub fn reclone(leader: NodeId, end: Position) -> Result<OrderResult, Diagnostic>
     Ok(OrderResult::Done)
 }
 
+/// See [`biha_core::Order::InstallRestore`].
+pub fn install_restore() -> Result<OrderResult, Diagnostic> {
+    walsender::end(&walsenders_of_silent_members());
+    await_answer_to_client();
+    pause_point::reach("restore-shutdown");
+    lifecycle::request_restart(Some(Repair::Restore))?;
+    Ok(OrderResult::Done)
+}
+
 /// If a client has requested this restart through a session of this server, waits until that client has its
 /// answer: the restart ends the session.
 fn await_answer_to_client() {

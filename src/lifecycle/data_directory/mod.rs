@@ -56,7 +56,7 @@ pub enum Stage {
     Rewinding,
     /// A copy of the leader that is not complete.
     Copying,
-    /// A complete copy of the leader, which replaces what is in the data directory.
+    /// A complete copy of the leader, or a restored copy, which replaces what is in the data directory.
     Copied,
     /// Files that are not needed any more.
     Removed,
@@ -214,6 +214,16 @@ impl DataDirectory {
         self.finish_move()
     }
 
+    /// Replaces the database by the copy of a restore in place, which bihactl has made durable. After an error nothing has changed if
+    /// that copy is still in its place. Otherwise the next start continues.
+    pub fn replace_by_restored_copy(&self) -> io::Result<()> {
+        let copy = self.path.join(paths::RESTORE_COPY);
+        fs::rename(&copy, self.at(Stage::Copied)).map_err(|error| with_path(&copy, &error))?;
+        sync_directory(&self.path.join(paths::DIR))?;
+        sync_directory(&self.path.join(paths::RESTORE_WORK))?;
+        self.finish_move()
+    }
+
     /// Finishes a move into the data directory that was begun.
     pub fn finish_move(&self) -> io::Result<()> {
         if self.has(Stage::Copied) {
@@ -253,7 +263,9 @@ impl DataDirectory {
         wal_and_tablespaces::remove_old(&self.path)?;
         wal_and_tablespaces::remove_dropped(&self.path, &self.at(Stage::Copied))?;
         self.discard(Stage::Rewinding)?;
-        Procedure::Reclone.entries(Action::Remove).try_for_each(|name| remove_tree(&self.path.join(name)))
+        let is_restored = entry_exists(&self.at(Stage::Copied).join(paths::RESTORE_READY_NAME));
+        let procedure = if is_restored { Procedure::RestoreInPlace } else { Procedure::Reclone };
+        procedure.entries(Action::Remove).try_for_each(|name| remove_tree(&self.path.join(name)))
     }
 
     /// Moves all that is in [`Stage::Moved`] into its place. Can be repeated from any point.

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use biha_pgdata::tablespaces;
 
 use crate::files::{
-    create_private_directory, entries, entry_exists, move_over, remove_tree, replaced, sync_directory,
+    create_private_directory, entries, entry_exists, move_over, paths, remove_tree, replaced, sync_directory,
     sync_parent, with_path,
 };
 use crate::pg::postmaster::version_directory;
@@ -146,7 +146,9 @@ pub fn move_back(data: &Path, work: &Path) -> io::Result<()> {
         let here = data.join(tablespaces::DIR).join(there.file_name().unwrap_or_default());
         let target = fs::read_link(&there).ok();
         let is_bihas = |target: &PathBuf| {
-            [REWINDING, COPYING].map(OsStr::new).contains(&target.file_name().unwrap_or_default())
+            [REWINDING, COPYING, paths::RESTORE_WORK_NAME]
+                .map(OsStr::new)
+                .contains(&target.file_name().unwrap_or_default())
         };
         match target.filter(is_bihas).as_deref().and_then(Path::parent) {
             Some(location) => {

@@ -5,6 +5,7 @@ use std::io;
 use biha_core::{Position, Timeline};
 use biha_health::losses::{Loss, NEW_LOSSES};
 
+use crate::files::state_files;
 use crate::lifecycle::messages::warn_could_not;
 use crate::pg::{clock, control, overview};
 use crate::settings::guc;
@@ -12,6 +13,11 @@ use crate::wal;
 
 /// Records the commits after `fork`, up to the end of this node's WAL on `timeline`. A failure does not stop the repair.
 pub fn record(timeline: Timeline, fork: Position, is_saved: bool) {
+    // The operator has confirmed what a restore in place discards.
+    let restore = state_files::files().load_config().ok().and_then(|config| config.settings.restore);
+    if restore.is_some_and(|restore| timeline <= restore.discarded) {
+        return;
+    }
     let (node, found_at) = (guc::node_id(), clock::wall());
     let mut loss = Loss {
         timeline,

@@ -25,6 +25,7 @@ const COMPLETE: u32 = 2;
 const NO_REPAIR: u32 = 0;
 const REWIND: u32 = 1;
 const RECLONE: u32 = 2;
+const RESTORE: u32 = 3;
 
 /// Stands for a position that is not known.
 const NO_POSITION: Position = Position { timeline: 0, lsn: Lsn(0) };
@@ -36,7 +37,7 @@ pub struct Request {
     pub repair: Option<Repair>,
 }
 
-/// How to make the data directory one with which this node can follow the leader. The source is a connection string of
+/// How to change the database between the shutdown and the start. The source is a connection string of
 /// keywords and values. It has no password, since it is visible in the process list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Repair {
@@ -54,6 +55,8 @@ pub enum Repair {
         /// Where this node's WAL ends.
         end: Position,
     },
+    /// The installation of the copy that bihactl has recovered on the leader.
+    Restore,
 }
 
 impl Repair {
@@ -61,6 +64,7 @@ impl Repair {
         match self {
             Repair::Rewind { source, fork } => (REWIND, source, fork.unwrap_or(NO_POSITION)),
             Repair::Reclone { source, end } => (RECLONE, source, *end),
+            Repair::Restore => (RESTORE, "", NO_POSITION),
         }
     }
 }
@@ -132,6 +136,7 @@ impl SharedPage {
         let repair = match self.repair.load(Ordering::Relaxed) {
             REWIND => Some(Repair::Rewind { source, fork: (end != NO_POSITION).then_some(end) }),
             RECLONE => Some(Repair::Reclone { source, end }),
+            RESTORE => Some(Repair::Restore),
             _ => None,
         };
         self.withdraw_request();

@@ -72,6 +72,8 @@ const REPLAY_REPORT: u16 = 27;
 const REPLAY_OUTLOOK: u16 = 28;
 /// Field of [`LeaderWal::page`](crate::LeaderWal::page).
 const PAGE: u16 = 29;
+/// Field of [`Settings::restore`].
+const RESTORE: u16 = 30;
 
 /// Encoded values by their numbers. A field that has its default value is left out.
 #[derive(Default, Serialize, Deserialize)]
@@ -100,6 +102,7 @@ impl Fields {
             .with(ENCRYPTION, &settings.encryption)?
             .with(SWITCHOVER_FROM, &settings.switchover_from)?
             .with(MAX_REPLAY_LAG, &settings.max_replay_lag)?
+            .with(RESTORE, &settings.restore)?
             .with(MAX_LOSS, &settings.max_loss)
     }
 
@@ -110,6 +113,7 @@ impl Fields {
         settings.max_loss = self.take(MAX_LOSS)?;
         settings.switchover_from = self.take(SWITCHOVER_FROM)?;
         settings.max_replay_lag = self.take(MAX_REPLAY_LAG)?;
+        settings.restore = self.take(RESTORE)?;
         settings.unknown = self.0;
         Ok(())
     }

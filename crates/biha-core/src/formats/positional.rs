@@ -179,6 +179,7 @@ impl From<&Settings> for SettingsV1 {
             encryption: _,
             max_loss: _,
             max_replay_lag: _,
+            restore: _,
             unknown: _,
         } = *settings;
         let full = sync_standbys_lowered_from.and_then(|full| i32::try_from(full).ok()).unwrap_or(0);
@@ -509,8 +510,8 @@ impl From<Command> for CommandV1 {
             Command::ForceQuorum(remaining, reason) => CommandV1::ForceQuorum(remaining, reason),
             Command::CallOff(request) => CommandV1::CallOff(request),
             Command::AcceptLoss(reason) => CommandV1::AcceptLoss(reason),
-            // It travels as a numbered field. This fills its place.
-            Command::Schedule(..) => CommandV1::Set(Vec::new()),
+            // A schedule travels as a numbered field, and a restore is never sent. This fills their place.
+            Command::Schedule(..) | Command::Restore(_) => CommandV1::Set(Vec::new()),
         }
     }
 }

@@ -106,7 +106,9 @@ impl Node {
                 };
             }
             Order::Fetch { .. } => self.on_fetch_started(),
-            Order::Restart { .. } | Order::SealAndRestart | Order::Reclone { .. } => self.restarting = true,
+            Order::Restart { .. } | Order::SealAndRestart | Order::Reclone { .. } | Order::InstallRestore => {
+                self.restarting = true
+            }
             Order::Promote { timeline, first_placeholder, .. } => {
                 self.hard.promotion =
                     Some(PromotionIntent { timeline: *timeline, first_placeholder: *first_placeholder });
@@ -148,7 +150,7 @@ impl Node {
     }
 
     fn on_order_failed(&mut self, order: &Order, text: &str) {
-        if matches!(order, Order::Restart { .. } | Order::SealAndRestart) {
+        if matches!(order, Order::Restart { .. } | Order::SealAndRestart | Order::InstallRestore) {
             self.restarting = false;
             if matches!(self.role, Role::Leader(_)) {
                 self.cancel_handover(text);

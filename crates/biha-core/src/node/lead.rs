@@ -549,6 +549,9 @@ impl Node {
 
     /// The order that a leader needs now, if any.
     pub(super) fn leader_order(&mut self) -> Option<Order> {
+        if let Some(order) = self.restore_order() {
+            return Some(order);
+        }
         let now = self.now;
         let timeout = self.election_timeout();
         let own_timeline = self.position().map_or(0, |p| p.timeline);

@@ -32,6 +32,7 @@ mod peers;
 mod repair;
 mod replay_lag;
 mod requests;
+mod restore;
 mod revisions;
 mod service_mode;
 mod sites;

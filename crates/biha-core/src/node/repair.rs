@@ -84,13 +84,16 @@ impl Node {
         self.hard.timelines.retain(stays);
     }
 
-    /// This node must be rewound. Is that postponed until service mode or a doubt ends? That is recorded once.
+    /// This node must be rewound. Is that postponed until service mode, a doubt or another node's repair ends? That is recorded once.
     pub(super) fn postpones_rewind(&mut self, leader: NodeId, fork: Lsn, parting: &str) -> bool {
         // WAL that has changed no data file is only cut off, which copies nothing.
         let copies = self.server.replay != Replay::Trimmable && self.server.min_recovery_point > fork;
-        let cause = match self.overwrite_obstacle(leader).filter(|_| copies) {
-            _ if self.in_service_mode() => Some(format!("{parting}; in service mode it is not rewound")),
-            obstacle => obstacle.map(|why| format!("{parting}; it is not rewound, because {why}")),
+        let cause = if self.in_service_mode() {
+            Some(format!("{parting}; in service mode it is not rewound"))
+        } else if let Some(why) = self.overwrite_obstacle(leader).filter(|_| copies) {
+            Some(format!("{parting}; it is not rewound, because {why}"))
+        } else {
+            self.earlier_repair_after_restore().map(|id| format!("{parting}; it is rewound after node {id}"))
         };
         let was_postponed = std::mem::replace(&mut self.rewind_put_off, cause.is_some());
         if let Some(cause) = cause.filter(|_| !was_postponed) {

@@ -120,8 +120,11 @@ impl Node {
     }
 
     /// Has this node of a site rows that the cluster has discarded, and is it about to be rewound? In service mode and in NODE_ERROR it
-    /// is not: somebody may want to read just those.
+    /// is not: somebody may want to read just those. After a restore in place this applies to every follower, and in every state.
     pub fn awaits_rewind(&self) -> bool {
+        if self.has_discarded_history() {
+            return true;
+        }
         let (Wal::Stopped { position }, history @ [_, ..]) = (self.wal, self.leader_history()) else {
             return false;
         };

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 pub use self::chosen_commits::ChosenCommits;
 pub use self::table::*;
 use crate::{
-    Diagnostic, Durability, Level, MaxLoss, Millis, NodeId, Schedule, WallTime, WhenUnavailable, failure,
+    Diagnostic, Durability, Level, MaxLoss, Millis, NodeId, Schedule, Timeline, WallTime, WhenUnavailable,
+    failure,
 };
 
 /// Settings that are the same on all nodes. Times are in ms.
@@ -60,6 +61,8 @@ pub struct Settings {
     pub max_loss: Option<MaxLoss>,
     /// Writers are slowed so that a follower could finish its replay within this time.
     pub max_replay_lag: Option<Millis>,
+    /// The restore in place that has begun, until every member has left the discarded history.
+    pub restore: Option<InPlaceRestore>,
     /// The settings of later releases by their field numbers. This node keeps them and passes them on.
     pub unknown: BTreeMap<u16, Vec<u8>>,
 }
@@ -87,9 +90,19 @@ impl Default for Settings {
             encryption: Encryption::default(),
             max_loss: None,
             max_replay_lag: None,
+            restore: None,
             unknown: BTreeMap::new(),
         }
     }
+}
+
+/// The timelines of a restore in place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct InPlaceRestore {
+    /// The last timeline of the history that the restore discards.
+    pub discarded: Timeline,
+    /// The timeline on which the recovered copy ends.
+    pub restored: Timeline,
 }
 
 /// One change of [`Settings`]. The nodes send each other these as they are. A new one comes last, is skipped by serde, and

@@ -521,6 +521,7 @@ mod tests {
             sync_sites_behind: false,
             schedule: crate::Schedule::default(),
             switchover_from: None,
+            restore: None,
             unknown: std::collections::BTreeMap::new(),
         };
         let mut changes = Vec::new();

@@ -9,6 +9,10 @@ use crate::{Lsn, Position, Timeline};
 /// has number 0, so to PostgreSQL this one is nobody's child, as if the file were empty.
 pub const NOBODY_LED: &str = "0\t0/0\tnobody led in this term\n";
 
+/// The beginning of the reason in the history file of a timeline that is [marked as restored](marked_as_restored). Archives have this text, so
+/// it must not change.
+const RESTORED: &str = "restored by bihactl: ";
+
 /// One entry of a timeline history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct HistoryEntry {
@@ -61,34 +65,115 @@ pub fn ancestry(position: Position, history: &[HistoryEntry]) -> Ancestry {
     }
 }
 
-/// Reads a history file's text. Each line has a parent timeline, a tab, the position where its child begins, a tab and
-/// a reason.
-pub fn parse(timeline: Timeline, text: &str) -> Option<Vec<HistoryEntry>> {
-    let mut entries = Vec::new();
-    let mut fork = Lsn(0);
-    let lines = text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
-    for line in lines {
-        let mut fields = line.split_whitespace();
-        let parent = fields.next()?.parse().ok()?;
-        let left = fields.next()?.parse().ok()?;
-        entries.push(HistoryEntry { timeline: parent, fork });
-        fork = left;
-    }
-    entries.push(HistoryEntry { timeline, fork });
-    Some(entries)
+/// A line of a history file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Line<'a> {
+    parent: Timeline,
+    /// Where the child begins.
+    end: Lsn,
+    reason: &'a str,
 }
 
-/// A history file's text without the timelines that begin at or after the last switch point; `None` if there are none.
+/// Each line has a parent timeline, a tab, the position where its child begins, a tab and a reason.
+fn parse_lines(text: &str) -> Option<Vec<Line<'_>>> {
+    let mut lines = Vec::new();
+    for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (parent, rest) = line.split_once(char::is_whitespace)?;
+        let rest = rest.trim_start();
+        let (end, reason) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+        lines.push(Line {
+            parent: parent.parse().ok()?,
+            end: end.parse().ok()?,
+            reason: reason.trim_start(),
+        });
+    }
+    Some(lines)
+}
+
+fn text_of(lines: &[Line<'_>]) -> String {
+    let lines: Vec<String> =
+        lines.iter().map(|Line { parent, end, reason }| format!("{parent}\t{end}\t{reason}\n")).collect();
+    // PostgreSQL separates the lines in the same way.
+    lines.join("\n")
+}
+
+fn entries_of(timeline: Timeline, lines: &[Line<'_>]) -> Vec<HistoryEntry> {
+    let mut entries = Vec::new();
+    let mut fork = Lsn(0);
+    for line in lines {
+        entries.push(HistoryEntry { timeline: line.parent, fork });
+        fork = line.end;
+    }
+    entries.push(HistoryEntry { timeline, fork });
+    entries
+}
+
+/// Appends a line, and removes the parents that begin at or after its switch point.
+///
+/// A promotion names the recovery target timeline as the parent, even if recovery has ended before that timeline began
+/// (`StartupXLOG` in xlog.c).
+fn push_reached<'a>(lines: &mut Vec<Line<'a>>, mut line: Line<'a>) {
+    while let Some(unreached) = lines.pop_if(|earlier| earlier.end >= line.end) {
+        line.parent = unreached.parent;
+    }
+    lines.push(line);
+}
+
+/// Reads a history file's text as PostgreSQL does.
+pub fn parse(timeline: Timeline, text: &str) -> Option<Vec<HistoryEntry>> {
+    Some(entries_of(timeline, &parse_lines(text)?))
+}
+
+/// As [`parse`], without the timelines of which the history has no WAL.
+pub fn parse_replayed(timeline: Timeline, text: &str) -> Option<Vec<HistoryEntry>> {
+    let mut reached = Vec::new();
+    for line in parse_lines(text)? {
+        push_reached(&mut reached, line);
+    }
+    Some(entries_of(timeline, &reached))
+}
+
+/// A history file's text without the parents that its own promotion has not reached; `None` if there are none.
+///
+/// The earlier lines stay as they are, because pg_rewind takes the first difference between two histories for their fork.
 pub fn without_unreached_parents(text: &str) -> Option<String> {
-    let entries = parse(0, text)?;
-    let (own, parents) = entries.split_last()?;
-    let end = own.fork;
-    let reached = parents.iter().position(|entry| entry.fork >= end)?;
-    let ends = entries.iter().take(reached).skip(1).map(|entry| entry.fork).chain([end]);
-    let line = |(parent, end): (&HistoryEntry, Lsn)| {
-        format!("{}\t{end}\tno recovery target specified\n", parent.timeline)
+    let mut lines = parse_lines(text)?;
+    let count = lines.len();
+    let own = lines.pop()?;
+    push_reached(&mut lines, own);
+    (lines.len() < count).then(|| text_of(&lines))
+}
+
+/// The text of the history file of a timeline that leaves `parent` at `fork`. `parents_text` is the parent's file.
+pub fn text_of_child(parents_text: &str, parent: Timeline, fork: Lsn, reason: &str) -> Option<String> {
+    let mut lines = parse_lines(parents_text)?;
+    lines.push(Line { parent, end: fork, reason });
+    Some(text_of(&lines))
+}
+
+/// The reason for which the timeline of this history file was opened.
+pub fn own_reason(text: &str) -> Option<&str> {
+    parse_lines(text)?.last().map(|line| line.reason)
+}
+
+/// A history file's text with the note that a restore has opened the timeline for a cluster. No client writes on such a timeline,
+/// because the first election opens the next timeline.
+pub fn marked_as_restored(text: &str) -> Option<String> {
+    let mut lines = parse_lines(text)?;
+    let own = lines.pop()?;
+    let reason = match own.reason.starts_with(RESTORED) {
+        true => own.reason.to_owned(),
+        false => format!("{RESTORED}{}", own.reason),
     };
-    Some(entries.iter().zip(ends).map(line).collect())
+    lines.push(Line { reason: &reason, ..own });
+    Some(text_of(&lines))
+}
+
+/// The newest timeline in the history file of `timeline` that is [marked as restored](marked_as_restored).
+pub fn last_restored(timeline: Timeline, text: &str) -> Option<Timeline> {
+    let lines = parse_lines(text)?;
+    let index = lines.iter().rposition(|line| line.reason.starts_with(RESTORED))?;
+    Some(lines.get(index + 1).map_or(timeline, |next| next.parent))
 }
 
 /// The text of an ancestor's history file, taken from the `text` of a descendant's file; `None` if `timeline` is no ancestor, or if its own
@@ -260,6 +345,30 @@ mod tests {
         assert_eq!(parse(37, &corrected).unwrap(), entries(&[(1, 0), (3, 0x100), (37, 0x600)]));
         let empty_parent = without_unreached_parents("1\t0/100\ta\n3\t0/600\tb\n4\t0/600\tc\n");
         assert_eq!(empty_parent, Some(corrected));
+    }
+
+    /// A restore has opened timeline 3 at 0/600, before timeline 2 began. Timeline 4 begins before or after that unreached fork.
+    #[test]
+    fn an_unreached_parent_of_an_earlier_promotion_removes_no_later_timeline() {
+        for fork in [0x650, 0x750] {
+            let text = text_of_child("1\t0/700\ta\n\n2\t0/600\tb\n", 3, Lsn(fork), "c").unwrap();
+            assert_eq!(without_unreached_parents(&text), None);
+            assert_eq!(parse_replayed(4, &text).unwrap(), entries(&[(1, 0), (3, 0x600), (4, fork)]));
+        }
+    }
+
+    #[test]
+    fn the_mark_of_a_restore_passes_to_the_descendants() {
+        assert_eq!(last_restored(7, TEXT), None);
+        let marked = marked_as_restored(TEXT).unwrap();
+        assert_eq!(
+            marked,
+            "1\t0/3000000\tno recovery target specified\n\n2\t1/A0\trestored by bihactl: no reason\n"
+        );
+        assert_eq!(marked_as_restored(&marked).as_ref(), Some(&marked));
+        assert_eq!(last_restored(7, &marked), Some(7));
+        let child = text_of_child(&marked, 7, Lsn(2 << 32), "x").unwrap();
+        assert_eq!((last_restored(9, &child), text_of_ancestor(&child, 7)), (Some(7), Some(marked.as_str())));
     }
 
     #[test]

@@ -7,7 +7,7 @@ pub mod retention;
 mod segment;
 
 pub use self::page_header::{LONG_PAGE_HEADER, PageHeader, SHORT_PAGE_HEADER, SegmentHeader};
-pub use self::recovery_start::RecoveryStart;
+pub use self::recovery_start::{RecoveryStart, backup_end, backup_history_file};
 pub use self::segment::{PARTIAL, SegmentName, SegmentSize, timeline_of_file};
 use crate::{Lsn, Position, Timeline};
 

@@ -98,6 +98,7 @@ impl Turn<'_> {
             Order::PrepareHandover { .. }
             | Order::Restart { .. }
             | Order::SealAndRestart
+            | Order::InstallRestore
             | Order::Reclone { .. } => OrderResult::Done,
         };
         self.step(id, Input::Done(number, result));

@@ -202,6 +202,9 @@ pub fn user(args: &mut Args) -> Parsed<biha_core::Command> {
         "reset_node_error" => ResetNodeError,
         "reclone" => Reclone,
         "reclone_follower" => RecloneFollower,
+        "restore" => {
+            Restore(biha_core::InPlaceRestore { discarded: args.number()?, restored: args.number()? })
+        }
         "accept_loss" => AcceptLoss("it will not return".to_owned()),
         "force_quorum" => {
             let ids = args.word()?;

@@ -161,6 +161,7 @@ pub fn name(order: &Order) -> &'static str {
         Order::Promote { .. } => "Promote",
         Order::Restart { .. } | Order::SealAndRestart => "Restart",
         Order::Reclone { .. } => "Reclone",
+        Order::InstallRestore => "InstallRestore",
         Order::EndWalsenders => "EndWalsenders",
     }
 }
@@ -173,7 +174,11 @@ impl Cluster {
             Order::StopReceiving | Order::Follow { .. } => 25,
             Order::Promote { .. } => PROMOTE,
             Order::PrepareHandover { .. } => 20,
-            Order::Restart { .. } | Order::SealAndRestart | Order::Reclone { .. } | Order::EndWalsenders => 5,
+            Order::Restart { .. }
+            | Order::SealAndRestart
+            | Order::Reclone { .. }
+            | Order::InstallRestore
+            | Order::EndWalsenders => 5,
             Order::AwaitEnd | Order::AwaitSealedEnd(_) => 0,
             Order::Fetch { timeout, .. } => timeout,
         };
@@ -270,6 +275,11 @@ impl Cluster {
                 host.told.sealed_at = Some(host.server.log.end().lsn);
                 let sealed = host.told;
                 self.step(id, Input::Server(sealed));
+                self.begin_exit(id, true, After::Start(None));
+                return;
+            }
+            // The simulated server has no copy, so it starts with its old database.
+            Order::InstallRestore => {
                 self.begin_exit(id, true, After::Start(None));
                 return;
             }

@@ -105,6 +105,7 @@ fn no_row_contradicts_another() {
 /// A re-clone takes over from an interrupted rewind, and both move the files back with the same code.
 #[test]
 fn both_repairs_replace_the_same_entries() {
+    assert_eq!(list(Procedure::RestoreInPlace, Replace), list(Procedure::Reclone, Replace));
     assert_eq!(list(Procedure::Rewind, Replace), list(Procedure::Reclone, Replace));
 }
 
@@ -116,7 +117,7 @@ fn an_upgrade_moves_the_control_file_first() {
 /// Changing a cell to an action that its procedure does not read would have no effect.
 #[test]
 fn each_procedure_has_only_the_lists_that_it_reads() {
-    let read: [(Procedure, &[Action]); 7] = [
+    let read: [(Procedure, &[Action]); 8] = [
         (Procedure::Rewind, &[Replace]),
         (Procedure::Reclone, &[Replace, Remove]),
         (Procedure::Add, &[Remove]),
@@ -124,6 +125,7 @@ fn each_procedure_has_only_the_lists_that_it_reads() {
         (Procedure::Clone, &[Remove, Empty]),
         (Procedure::Upgrade, &[Replace, Remove]),
         (Procedure::Removal, &[Remove]),
+        (Procedure::RestoreInPlace, &[Replace, Remove]),
     ];
     for (procedure, actions) in read {
         for action in [Replace, Remove, Empty] {

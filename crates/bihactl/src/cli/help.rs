@@ -66,7 +66,7 @@ fn add_closing_sections(mut command: Command, parent: &str) -> Command {
         let header = command.get_styles().get_header();
         let mut text = command.get_after_help().map(|own| format!("{}\n\n", own.ansi())).unwrap_or_default();
         text += &format!("{header}Examples:{header:#}");
-        for (purpose, line) in examples {
+        for (purpose, line) in *examples {
             text += &format!("\n  {purpose}:\n    {}", line.replace('\n', " \\\n      "));
         }
         text += &format!("\n\n{header}Manual:{header:#}");
@@ -133,7 +133,7 @@ mod tests {
             let examples = text.split_once("\nExamples:\n").map_or("", |(_, rest)| rest);
             let examples = examples.replace("\\\n", "");
             let lines: Vec<&str> = examples.lines().filter_map(|line| line.strip_prefix("    ")).collect();
-            assert_eq!(lines.len(), 2, "{path} needs two examples: {lines:?}");
+            assert!(lines.len() >= 2, "{path} needs two examples: {lines:?}");
             for line in lines {
                 assert!(
                     format!("{line} ").starts_with(&format!("{path} ")),

@@ -1,5 +1,6 @@
 //! Everything that bihactl does on a server with SQL.
 
+pub mod archiver;
 mod client;
 mod cluster;
 mod configuration;

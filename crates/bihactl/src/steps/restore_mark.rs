@@ -102,6 +102,12 @@ impl Mark {
         record.store(self).with_context(|| format!("could not write \"{}\"", record.path().display()))
     }
 
+    /// Has the next run replace the copy, which no command matches any more.
+    pub fn discard_copy(&mut self, pgdata: &Path) -> Result<()> {
+        self.command.clear();
+        self.write(pgdata)
+    }
+
     /// Removes it: from now on the server is like any other.
     pub fn remove(pgdata: &Path) -> Result<()> {
         Ok(RECORD.within(pgdata).remove()?)

@@ -1,20 +1,23 @@
 //! Tells an archive that ends within a record, which is normal, from a recovery that has stopped at corrupt or missing WAL.
 
 use anyhow::Result;
-use biha_core::wal::{LONG_PAGE_HEADER, PageHeader, SHORT_PAGE_HEADER, SegmentSize};
-use biha_core::{Lsn, Position};
+use biha_core::wal::{LONG_PAGE_HEADER, PageHeader, SHORT_PAGE_HEADER, SegmentSize, history};
+use biha_core::{HistoryEntry, Lsn};
 
 const PAGE: u64 = 8192;
 
 /// The start of the first missing segment, if the record after `end` continues up to there. Otherwise `end`.
 pub fn end_in_archive(
-    end: Position,
+    history: &[HistoryEntry],
+    end: Lsn,
     size: SegmentSize,
     read: impl Fn(&str) -> Result<Option<Vec<u8>>>,
 ) -> Result<Lsn> {
-    let mut at = end.lsn;
+    let read_at =
+        |at| history::file_of(history, size.containing(at), size).map_or(Ok(None), |name| read(&name));
+    let mut at = end;
     let mut remaining = None;
-    while let Some(segment) = read(&size.file_containing(end.timeline, at))? {
+    while let Some(segment) = read_at(at)? {
         let from = |offset: u64| segment.get(offset as usize..).unwrap_or_default();
         let first = size.offset(at);
         for page in (first - first % PAGE..size.bytes()).step_by(PAGE as usize) {
@@ -29,7 +32,7 @@ pub fn end_in_archive(
             };
             remaining = length.map(|length| length.saturating_sub(page + PAGE - data));
             if remaining.is_none_or(|bytes| bytes == 0) {
-                return Ok(end.lsn);
+                return Ok(end);
             }
         }
         at = size.end(size.containing(at));

@@ -1,9 +1,11 @@
 //! WAL files and their archive, for the commands that recover from them or verify them.
 
 pub mod archive;
+pub mod backup;
 pub mod check;
 pub mod dump;
 pub mod last_record;
+pub mod plan;
 pub mod target;
 pub mod timeline;
 pub mod times;

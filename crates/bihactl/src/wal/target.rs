@@ -40,6 +40,11 @@ impl Point {
         }
     }
 
+    /// The point as the operator has named it.
+    pub fn text(&self) -> String {
+        self.setting().1
+    }
+
     /// The kind of the point, for messages.
     pub fn noun(&self) -> &'static str {
         match self {
@@ -72,6 +77,19 @@ impl Target {
             _ => refused(format!("PostgreSQL does not accept this {}: {error:#}", self.point.noun())),
         })
     }
+}
+
+/// The time or the LSN at which the configuration stops a recovery.
+pub fn configured(server: &LocalServer) -> Result<Option<Target>> {
+    let value = |name| anyhow::Ok(Some(server.setting(name)?).filter(|value| !value.is_empty()));
+    let point = if let Some(time) = value("recovery_target_time")? {
+        Point::Time(time)
+    } else if let Some(lsn) = value("recovery_target_lsn")?.and_then(|text| text.parse().ok()) {
+        Point::Lsn(lsn)
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(Target { point, is_exclusive: server.setting("recovery_target_inclusive")? == "off" }))
 }
 
 /// Whether the configuration says where to stop. The backup's command may have written that.

@@ -1,11 +1,11 @@
 //! The times in archived WAL, and a recovery target's time in the same form.
 
 use std::collections::VecDeque;
-use std::fs;
+use std::{fmt, fs};
 
 use anyhow::{Context, Result};
-use biha_core::Position;
 use biha_core::wal::SegmentSize;
+use biha_core::{Position, Timeline};
 
 use super::archive::Archive;
 use super::dump::WalDump;
@@ -24,7 +24,22 @@ const TIME_SETTINGS: [&str; 3] = ["TimeZone", "DateStyle", "timezone_abbreviatio
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UtcTime(String);
 
+impl fmt::Display for UtcTime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}+00", self.0)
+    }
+}
+
 impl UtcTime {
+    /// The last microsecond of a time that the locale C shows as "Fri Jan  1 10:20:30 2027".
+    pub fn end_of_second(text: &str) -> Option<UtcTime> {
+        const MONTHS: [&str; 12] =
+            ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+        let [_, month, day, time, year] = Vec::from_iter(text.split_whitespace())[..] else { return None };
+        let month = MONTHS.iter().position(|name| *name == month)? + 1;
+        UtcTime::find(&format!("{year}-{month:02}-{day:0>2} {time}.999999"))
+    }
+
     /// The first time in a text.
     pub fn find(text: &str) -> Option<UtcTime> {
         let fits = |(byte, wanted): (&u8, &u8)| byte == wanted || *wanted == b'0' && byte.is_ascii_digit();
@@ -83,7 +98,34 @@ pub fn first_time(
     Ok(None)
 }
 
-fn time_of_record(line: &str) -> Option<UtcTime> {
+/// The timeline that the first checkpoint or promotion from this position on names as the previous timeline.
+pub fn previous_timeline(
+    tools: &Tools,
+    archive: &Archive,
+    size: SegmentSize,
+    start: Position,
+) -> Result<Option<Timeline>> {
+    let directory = tempfile::tempdir()?;
+    let first = size.containing(start.lsn);
+    // The record can continue in the next file.
+    for number in first..=first + 1 {
+        let name = size.file_name(start.timeline, number);
+        if !archive.fetch_to(&name, &directory.path().join(&name))? && number == first {
+            return Ok(None);
+        }
+    }
+    let dump = WalDump::new(tools, directory.path(), start.lsn)
+        .on_timeline(start.timeline)
+        .until(size.end(first + 1))
+        .of_resource_manager("XLOG");
+    let named = |line: &str| line.split_once("; prev tli ")?.1.split(';').next()?.parse().ok();
+    let mut previous = None;
+    dump.list(|line| previous = previous.or_else(|| named(line)))?;
+    Ok(previous)
+}
+
+/// The time in a line of pg_waldump, if that record ends a transaction or a recovery.
+pub fn time_of_record(line: &str) -> Option<UtcTime> {
     let (_, description) = line.split_once(", desc: ")?;
     UtcTime::find(description).filter(|_| RECORDS.iter().any(|name| description.starts_with(name)))
 }
@@ -91,6 +133,13 @@ fn time_of_record(line: &str) -> Option<UtcTime> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_of_pg_controldata_is_rounded_up() {
+        let time = UtcTime::end_of_second("Fri Jan  1 10:20:30 2027");
+        assert_eq!(time, Some(UtcTime("2027-01-01 10:20:30.999999".to_owned())));
+        assert_eq!(UtcTime::end_of_second("???"), None);
+    }
 
     #[test]
     fn only_ends_of_transactions_and_promotions_have_a_time() {

@@ -95,6 +95,7 @@ impl RefereeWal {
             Order::Fetch { .. }
             | Order::PrepareHandover { .. }
             | Order::SealAndRestart
+            | Order::InstallRestore
             | Order::Promote { .. }
             | Order::EndWalsenders => Err("this node is a referee, and never leads".into()),
         }

@@ -210,6 +210,7 @@ impl Node {
     /// Ends the waits for missing WAL, at this node's command or at a candidate's request.
     pub(in crate::node) fn stop_waiting(&mut self) {
         self.loss_accepted_until = self.now + ACCEPTANCE_VALIDITY;
+        self.reserve_restored_timeline();
         match &mut self.role {
             Role::Follower(_) => self.schedule_candidacy(),
             Role::Candidate(candidate) => candidate.retry_at = candidate.retry_at.min(self.now + 1),

@@ -158,6 +158,9 @@ impl Node {
             let is_settled = report.is_some_and(|report| has_no_more(report) || has_failed);
             *leader != me && self.config.members.contains_key(leader) && !is_settled
         };
+        if let Some(restored) = self.awaited_restored_wal() {
+            return Some(restored);
+        }
         if self.accepts_loss() || self.config.version.is_forced() || self.has_final_wal() {
             return None;
         }

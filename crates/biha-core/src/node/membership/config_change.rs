@@ -140,6 +140,7 @@ impl Node {
         let Role::Leader(leader) = &self.role else { return };
         let Some(change) = &leader.change else {
             self.clear_stale_quorums();
+            self.finish_restore();
             return;
         };
         let has = |id: &NodeId| self.has_version(*id, change.version);

@@ -43,6 +43,7 @@ impl Node {
             config.given_up.extend(given_up);
             self.leave_terms_out();
         }
+        self.reserve_restored_timeline();
         self.config.version.begin_epoch();
         if matches!(self.role, Role::Leader(_)) {
             self.start_change(None, config);

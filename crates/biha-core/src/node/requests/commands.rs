@@ -35,6 +35,10 @@ impl Node {
             Command::RecloneFollower => Some(self.reclone_follower()),
             Command::ForceQuorum(ref remaining, ref reason) => Some(self.force_quorum(remaining, reason)),
             Command::AcceptLoss(ref reason) => Some(self.accept_loss(reason)),
+            Command::Restore(_) if !matches!(self.role, Role::Leader(_)) => Some(Err(invalid(
+                "only the leader can install a restored copy",
+                "Repeat the restore on the leader's host.",
+            ))),
             _ => None,
         };
         if let Some(result) = done_here {
@@ -131,6 +135,7 @@ impl Node {
                 self.config_with_address(id, &member)
             }
             Command::AddNode(id, member) => self.config_with_node(id, member),
+            Command::Restore(restore) => self.config_with_restore(restore),
             Command::RemoveNode(id) => self.config_without_node(id),
             Command::Set(settings) => self.config_with_settings(&settings),
             Command::SetMember(id, setting) => self

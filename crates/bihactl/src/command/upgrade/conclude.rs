@@ -6,13 +6,13 @@ use anyhow::{Context, Result, ensure};
 use biha_core::Mode;
 use biha_health::upgrade_tasks::Evidence;
 
-use super::pause_point::pause_point;
 use super::session::{Session, named};
 use super::tasks::Task;
 use super::{archive, debian, install, pg_upgrade, task_list};
 use crate::directory_state::upgrade::Stage;
 use crate::hint::{self, bihactl};
 use crate::outcome::{Advice, refused};
+use crate::pause_point::pause_point;
 use crate::sql::{NoAnswer, Refusal, find_leader, server_error};
 use crate::tools::{Show, Tools, run_supervised};
 use crate::{interrupt, report, ui};
@@ -140,7 +140,7 @@ impl Session<'_> {
     pub fn complete(&mut self) -> Result<Stage> {
         let host = self.host().clone();
         self.start(&host.new)?;
-        pause_point(&host.pgdata, "started");
+        pause_point(&host.pgdata, "upgrade_started");
         self.await_writes()?;
         self.peers.stop_watching();
         if let Some(pause) = self.paused_at.map(|at| at.elapsed().as_secs_f64()) {

@@ -9,12 +9,12 @@ use biha_pgdata::mounts::is_mount_point;
 
 use super::host::{Host, entries};
 use super::journal::Journal;
-use super::pause_point::pause_point;
 use super::relocation::Relocation;
 use crate::checks::Findings;
 use crate::files;
 use crate::hint;
 use crate::local_server::debian::DebianCluster;
+use crate::pause_point::pause_point;
 
 const DATA: &str = "/var/lib/postgresql";
 
@@ -87,7 +87,7 @@ pub fn relocate(relocation: &Relocation, host: &mut Host) -> Result<()> {
         fs::create_dir_all(holder)?;
         fs::rename(old, new).with_context(|| format!("could not rename \"{old}\" to \"{new}\""))?;
         holder.ancestors().take(2).try_for_each(files::sync_directory)?;
-        pause_point(new.as_ref(), "relocating");
+        pause_point(new.as_ref(), "upgrade_relocating");
     }
     host.pgdata = relocation.data.as_ref().map_or(host.pgdata.clone(), |[_, new]| new.into());
     host.config_file = Path::new(&relocation.configuration[1]).join("postgresql.conf");

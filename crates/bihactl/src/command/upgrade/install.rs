@@ -15,9 +15,9 @@ use biha_pgdata::paths;
 
 use super::control_file::ControlFile;
 use super::host::{Host, entries};
-use super::pause_point::pause_point;
 use crate::checks::Findings;
 use crate::files;
+use crate::pause_point::pause_point;
 
 /// The old WAL waits here, because its removal would prolong the pause.
 const OLD_WAL: &str = "pg_wal/pgsql_tmp.upgrade";
@@ -69,7 +69,7 @@ pub fn clear(host: &Host) -> Result<()> {
     host.create_directory(&wal_aside)?;
     for name in Upgrade.entries(Replace).chain(Upgrade.entries(Remove)) {
         move_into(&host.pgdata.join(name), &aside)?;
-        pause_point(&host.pgdata, "clearing");
+        pause_point(&host.pgdata, "upgrade_clearing");
     }
     for path in entries(&host.pgdata.join("pg_wal"))?.iter().filter(|path| is_wal(path)) {
         move_into(path, &wal_aside)?;
@@ -99,7 +99,7 @@ pub fn fill(host: &Host, start: Position) -> Result<()> {
     // The control file comes last, so that no server starts with a part of the files.
     for name in Upgrade.entries(Replace).chain(["PG_VERSION"]).rev() {
         move_into(&staged.join(name), &host.pgdata)?;
-        pause_point(&host.pgdata, "filling");
+        pause_point(&host.pgdata, "upgrade_filling");
     }
     if host.mode == Mode::RefereeWithWal {
         let directory = host.pgdata.join("pg_biha/wal");

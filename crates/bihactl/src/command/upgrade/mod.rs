@@ -16,7 +16,6 @@ mod inventory;
 mod journal;
 mod losses;
 mod options;
-mod pause_point;
 mod peers;
 mod pg_upgrade;
 mod preflight;

@@ -12,11 +12,11 @@ use super::control_file::{Checkpoint, ControlFile};
 use super::decision::may_accept;
 use super::inventory::Inventory;
 use super::journal::{Attempt, Journal, Plan};
-use super::pause_point::pause_point;
 use super::session::{Session, named};
 use super::{archive, archive_trial, bundle, losses, pg_upgrade, preflight, proof, slots, tasks};
 use crate::checks::Findings;
 use crate::directory_state::upgrade::Stage;
+use crate::pause_point::pause_point;
 use crate::sql::server_error;
 use crate::{hint, random, report, ui};
 
@@ -150,11 +150,11 @@ impl Session<'_> {
             "this node is no longer the leader"
         );
         client.batch_execute("SELECT biha.service_mode(true)").map_err(|error| server_error(&error))?;
-        pause_point(&host.pgdata, "frozen");
+        pause_point(&host.pgdata, "upgrade_frozen");
         host.checkpoint()?;
         host.sync()?;
         self.take_last_inventory()?;
-        pause_point(&host.pgdata, "surveyed");
+        pause_point(&host.pgdata, "upgrade_surveyed");
         self.poll()
     }
 
@@ -189,7 +189,7 @@ impl Session<'_> {
         self.peers.serve()?;
         let host = self.host();
         host.lock_and_stop()?;
-        pause_point(&host.pgdata, "locked");
+        pause_point(&host.pgdata, "upgrade_locked");
         // pg_upgrade starts the old server, and thereby advances the checkpoint.
         let checkpoint = ControlFile::read(&host.old, &host.pgdata)?.shutdown_checkpoint()?;
         ensure!(
@@ -219,7 +219,7 @@ impl Session<'_> {
         if let Some(defaults) = &self.journal.global_defaults {
             pg_upgrade::restore_global_defaults(host, defaults)?;
         }
-        pause_point(&host.pgdata, "linked");
+        pause_point(&host.pgdata, "upgrade_linked");
         let bundle = bundle::pack(host)?;
         host.sync()?;
         report::set("bundle_bytes", bundle.bytes);
@@ -290,7 +290,7 @@ impl Session<'_> {
         self.peers.serve()?;
         let (host, leader) = (self.host(), self.journal.plan()?.leader);
         host.lock_and_stop()?;
-        pause_point(&host.pgdata, "locked");
+        pause_point(&host.pgdata, "upgrade_locked");
         let copies = self.journal.inventory.as_ref().map(Inventory::slot_copies).unwrap_or_default();
         if has_data {
             ui::say("linking this node's files to the new catalogs");
@@ -307,7 +307,7 @@ impl Session<'_> {
             bundle::unpack(host, &bundle)?;
             slots::keep_copies(host, &copies)?;
         }
-        pause_point(&host.pgdata, "linked");
+        pause_point(&host.pgdata, "upgrade_linked");
         self.verify()?;
         if self.journal.plan()?.held_back == Some(host.id) {
             slots::drop_old_copies(&host.pgdata, &copies)?;

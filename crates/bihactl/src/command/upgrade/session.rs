@@ -9,10 +9,10 @@ use super::decision::{Decision, decide, may_accept};
 use super::host::Host;
 use super::journal::Journal;
 use super::options::Upgrade;
-use super::pause_point::pause_point;
 use super::peers::{POLL_INTERVAL, Peer, Peers};
 use crate::directory_state::upgrade::Stage;
 use crate::outcome::{Advice, failed, refused};
+use crate::pause_point::pause_point;
 use crate::{interrupt, report, ui};
 
 pub struct Session<'a> {
@@ -118,7 +118,7 @@ impl<'a> Session<'a> {
             interrupt::ignore();
         }
         self.journal.write()?;
-        pause_point(&self.host().pgdata, &stage.name());
+        pause_point(&self.host().pgdata, &format!("upgrade_{}", stage.name()));
         self.peers.publish(&self.journal)?;
         if self.host().is_locked() {
             report::record_change();

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use biha_core::confinement::RELOCATED;
 use biha_io::replaced;
+use biha_pgdata::paths;
 
 use crate::files::{self, BrokenLinks};
 use crate::local_server::LocalServer;
@@ -108,7 +109,9 @@ impl Links {
             let linked = written_entries(&other).into_iter().chain(entries(&other.join("pg_tblspc")));
             let used: Vec<PathBuf> = linked.flat_map(fs::canonicalize).collect();
             let is_used = |target: PathBuf| {
-                used.iter().any(|path| target.starts_with(path) || path.starts_with(&target))
+                // A restore in place works within the leader's directories, but no server uses that part of them.
+                let is_work = target.iter().any(|name| name == paths::RESTORE_WORK_NAME);
+                !is_work && used.iter().any(|path| target.starts_with(path) || path.starts_with(&target))
             };
             if let Some(link) = self.symbolic.iter().find(|link| fs::canonicalize(link).is_ok_and(is_used)) {
                 return Err(refused(format!(

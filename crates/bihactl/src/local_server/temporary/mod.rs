@@ -27,8 +27,9 @@ use crate::{files, interrupt};
 const RULES_ROOT: &str = "root";
 const OWN_RULES: &str = "rules";
 
-/// Settings of a server that recovers without readers. Its log must say why it ends, in English.
-const RECOVERY: [&str; 3] = ["hot_standby=off", "lc_messages=C", "log_min_messages=warning"];
+/// Settings of a server that recovers without readers. Its log must say why it ends, in English. The copy may be a delayed replica's.
+const RECOVERY: [&str; 4] =
+    ["hot_standby=off", "lc_messages=C", "log_min_messages=warning", "recovery_min_apply_delay=0"];
 
 /// Why a server is started. Each setting has the form `name=value`.
 #[derive(Clone, Copy)]

@@ -10,7 +10,6 @@ pub mod init;
 pub mod options;
 pub mod patroni;
 pub mod receipt;
-mod recovery_timeline;
 pub mod removal;
 pub mod restore;
 pub mod shared;

@@ -177,7 +177,7 @@ impl Recovery {
 /// A backup, whatever tool has made it.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Backup {
-    /// Start from a backup: a shell command that restores it into the directory %d.
+    /// Start from a backup: a shell command that restores it into the directory %d. %t stands for the recovery target.
     #[arg(long, value_name = "COMMAND", value_parser = secret::command, help_heading = "Backup options")]
     pub from_backup: Option<SecretText>,
     /// With --from-backup: command that fetches a WAL file %f from the archive to %p [default: the restored server's

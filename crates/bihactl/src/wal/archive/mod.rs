@@ -11,6 +11,7 @@ pub mod relay;
 mod search;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -39,6 +40,8 @@ pub struct Archive {
     /// The file that the archive has supplied last.
     witness: RefCell<Option<String>>,
     timeout: Duration,
+    /// See [`Archive::substitute`].
+    substitutes: BTreeMap<String, String>,
 }
 
 /// A temporary directory that only this user can read. An archive's command may use `%p` with or without quotes, so the path must need none.
@@ -56,7 +59,13 @@ impl Archive {
     pub fn new(command: &str, pgdata: &Path, oldest: &str) -> Result<Archive> {
         let directory = private_directory()?;
         let command = RestoreCommand::new(command.to_owned().into(), pgdata, oldest, directory.path());
-        Ok(Archive { command, directory, witness: RefCell::default(), timeout: RETRY_TIMEOUT })
+        Ok(Archive {
+            command,
+            directory,
+            witness: RefCell::default(),
+            timeout: RETRY_TIMEOUT,
+            substitutes: BTreeMap::new(),
+        })
     }
 
     /// Has a failing command retried for this time.
@@ -64,6 +73,11 @@ impl Archive {
     pub fn with_timeout(mut self, timeout: Duration) -> Archive {
         self.timeout = timeout;
         self
+    }
+
+    /// Has a recovery get this text instead of the archived file.
+    pub fn substitute(&mut self, name: String, text: String) {
+        self.substitutes.insert(name, text);
     }
 
     /// The setting with which a server recovers from this archive, as long as this value exists.
@@ -74,7 +88,8 @@ impl Archive {
         }
         let (command, witness) = (self.command.text.expose().to_owned(), self.witness.borrow().clone());
         let relay =
-            relay::State { command, witness, timeout: self.timeout }.install(self.directory.path())?;
+            relay::State { command, witness, timeout: self.timeout, substitutes: self.substitutes.clone() }
+                .install(self.directory.path())?;
         Ok(format!("restore_command={relay}"))
     }
 

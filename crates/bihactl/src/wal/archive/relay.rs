@@ -2,6 +2,7 @@
 //!
 //! PostgreSQL takes every exit status up to 125 for the end of the archive, and would open a new timeline that hides the rest of the WAL.
 
+use std::collections::BTreeMap;
 use std::env;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -38,6 +39,8 @@ pub(super) struct State {
     pub command: String,
     pub witness: Option<String>,
     pub timeout: Duration,
+    /// Texts that take the place of archived files, by name.
+    pub substitutes: BTreeMap<String, String>,
 }
 
 impl State {
@@ -72,6 +75,10 @@ impl Relay {
 
     fn fetch(&self) -> Result<bool> {
         let mut state = State::read(&self.directory)?;
+        if let Some(text) = state.substitutes.get(&self.name) {
+            std::fs::write(&self.path, text)?;
+            return Ok(true);
+        }
         let command =
             RestoreCommand::new(state.command.clone().into(), Path::new("."), &self.oldest, &self.directory);
         let path_of = |_: &str| self.path.clone();

@@ -177,7 +177,7 @@ impl<'a> WorkingCopy<'a> {
         let (mut copy, size) = (WorkingCopy::new(node, branch, output, true)?, branch.segment_size);
         let pgdata = copy.server.pgdata.clone();
         ui::say("restoring the backup");
-        run_backup_command(command, &pgdata)?;
+        run_backup_command(command, &pgdata, None)?;
         let start = copy.check_backup(node)?;
         copy.replace_links(node)?;
 

@@ -2,8 +2,9 @@
 //!
 //! [`crate::ops::setup::restore`] explains the stages of the restore itself. This command then isolates the server from the cluster and starts
 //! it. With `--from-replaced` the data comes from what a repair has replaced (`replaced.rs`). With `--verify` the server is compared with the
-//! cluster, and deleted (`rehearsal/`).
+//! cluster, and deleted (`rehearsal/`). With `--in-place` its database replaces that of the cluster (`in_place/`).
 
+mod in_place;
 mod rehearsal;
 mod replaced;
 
@@ -27,18 +28,19 @@ use crate::steps::inherited::Successor;
 use crate::steps::restore_mark::Mark;
 use crate::{datadir, hint, report, ui};
 
-/// Restore a backup into a standalone server, for point-in-time recovery.
+/// Restore a backup to a point in time, in a standalone server or in the whole cluster.
 ///
-/// The server is not a member of the cluster, archives nothing, and accepts only local connections. When you are done,
-/// stop it and delete its directory.
+/// A standalone server is not a member of the cluster, archives nothing, and accepts only local connections. When you are done,
+/// stop it and delete its directory. With --in-place, the restored database replaces that of the running cluster.
 #[derive(Debug, Args)]
 #[command(mut_arg("from_backup", |arg| arg.required_unless_present("from_replaced")))]
 pub struct Restore {
-    /// Data directory of the new server, which must be missing or empty.
+    /// Data directory of the new server, which must be missing, empty, or an unfinished restore that may be deleted. With --in-place: the
+    /// leader's data directory.
     #[arg(short = 'D', long, value_name = "DIR", help_heading = "Server options")]
     pub pgdata: PathBuf,
     /// Port of the new server.
-    #[arg(short = 'p', long, value_parser = clap::value_parser!(u16).range(1..), required_unless_present = "verify", help_heading = "Server options")]
+    #[arg(short = 'p', long, value_parser = clap::value_parser!(u16).range(1..), required_unless_present_any = ["verify", "in_place"], help_heading = "Server options")]
     pub port: Option<u16>,
     /// The backup and the target.
     #[command(flatten)]
@@ -54,10 +56,19 @@ pub struct Restore {
     /// password that the backup names].
     #[arg(long, value_name = "DIR|CONNINFO", requires = "verify", help_heading = "Rehearsal options")]
     pub cluster: Option<ConnectionString>,
+    /// Take the whole cluster back to the target, and discard all later changes. Run this on the leader's host.
+    #[arg(long, conflicts_with_all = ["from_replaced", "verify", "port", "log"], help_heading = "In-place options")]
+    pub in_place: bool,
+    /// With --in-place: accept the loss of this object, as slot:NAME or subscription:NAME. This option can be repeated.
+    #[arg(long, value_name = "KIND:NAME", requires = "in_place", help_heading = "In-place options")]
+    pub accept: Vec<String>,
+    /// With --in-place: check the cluster and show the planned steps, but restore nothing.
+    #[arg(short = 'n', long, requires = "in_place", help_heading = "In-place options")]
+    pub dry_run: bool,
     /// If this restore has already been completed in the data directory, succeed and change nothing.
     #[arg(long)]
     pub if_not_exists: bool,
-    /// Name of a superuser of the backup [default: the operating system user].
+    /// Name of a superuser of the backup [default: the operating system user; with --in-place, the user that initdb has created].
     #[arg(short = 'U', long, value_name = "NAME", help_heading = "Server options")]
     pub username: Option<String>,
     /// Directory of PostgreSQL's programs [default: found through PATH, pg_config or the standard locations].
@@ -66,7 +77,7 @@ pub struct Restore {
     /// Log file of the server [default: DIR.log beside the data directory].
     #[arg(short = 'l', long, value_name = "FILE", help_heading = "Server options")]
     pub log: Option<PathBuf>,
-    /// Seconds to wait for the server to start. Recovery may take as long as it needs.
+    /// Seconds to wait for a server, the archive or a follower without progress. Recovery may take as long as it needs.
     #[arg(short = 't', long, value_name = "SECONDS", default_value_t = 60, help_heading = "Server options")]
     pub timeout: u64,
     /// How to print the result.
@@ -79,6 +90,9 @@ pub fn run(args: &Restore) -> Result<()> {
     let mut findings = Findings::default();
     checks::user(&mut findings, &args.pgdata);
     findings.report()?;
+    if args.in_place {
+        return in_place::run(args);
+    }
     let restoration = Restoration {
         pgdata: &args.pgdata,
         config_file: None,

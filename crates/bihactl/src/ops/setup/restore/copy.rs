@@ -25,6 +25,7 @@ use crate::steps::restore_mark::Mark;
 use crate::tools::{self, Show};
 use crate::undo::Undo;
 use crate::wal::archive::private_directory;
+use crate::wal::target::Target;
 use crate::{files, pid_file, report, ui};
 
 impl Restoration<'_> {
@@ -114,7 +115,7 @@ impl Restoration<'_> {
         DirBuilder::new().recursive(true).mode(0o700).create(path)?;
         let began = ChangeTime::now(path)?;
         ui::say(&format!("restoring the backup into \"{}\"", path.display()));
-        run_backup_command(&self.command(), path)?;
+        run_backup_command(&self.command(), path, self.recovery.target().as_ref())?;
         let dir = DataDir::probe(path)?;
         if !matches!(dir.content, Content::Cluster(_)) {
             bail!(
@@ -137,7 +138,7 @@ impl Restoration<'_> {
         let links = Links::of_copy(path)?;
         links.refuse_shared(None)?;
         for link in links.symbolic.iter().filter(|link| began.finds_older_file(link)) {
-            if self.purpose.never_joins() {
+            if self.purpose.is_beside_members() {
                 ui::say(&format!("replacing the link \"{}\" by a copy", link.display()));
                 links.replace_by_copy(link)?;
             } else if link.is_dir() {
@@ -175,9 +176,13 @@ fn clear_directory(dir: &DataDir, path: &Path, undo: &mut Undo) -> Result<()> {
     Ok(())
 }
 
-/// Runs the command of `--from-backup`, which fills this directory.
-pub fn run_backup_command(command: &SecretText, directory: &Path) -> Result<()> {
-    let text = expand(command.expose(), &[('d', &hint::quoted(directory))]);
+/// Runs the command of `--from-backup`, which fills this directory. With the target, the tool can choose a backup that precedes it.
+pub fn run_backup_command(command: &SecretText, directory: &Path, target: Option<&Target>) -> Result<()> {
+    let directory = hint::quoted(directory);
+    let target = target.map(|target| hint::quoted(target.point.text()));
+    let mut values = vec![('d', directory.as_str())];
+    values.extend(target.as_deref().map(|target| ('t', target)));
+    let text = expand(command.expose(), &values);
     let private = private_directory()?;
     let mut shell = Command::new("sh");
     shell.envs(private_environment(private.path()));

@@ -51,7 +51,7 @@ impl Restoration<'_> {
     fn hba_file_to_edit(&self, dir: &DataDir, server: &LocalServer) -> Result<PathBuf> {
         let configured = dir.file(&server.setting("hba_file")?);
         // A file outside the copy may be that of a member on this host.
-        if self.purpose.never_joins() && !configured.starts_with(&dir.path) {
+        if self.purpose.is_beside_members() && !configured.starts_with(&dir.path) {
             return Ok(dir.file("pg_hba.conf"));
         }
         Ok(configured)
@@ -59,7 +59,7 @@ impl Restoration<'_> {
 
     /// A new member gets a new certificate. A standalone server needs the old certificate for the same rules in pg_hba.conf.
     fn keep_certificate(&self, dir: &DataDir, server: &LocalServer) -> Result<()> {
-        let tls = if self.purpose.never_joins() { Tls::decide(server) } else { Tls::Unchanged };
+        let tls = if self.purpose.is_beside_members() { Tls::decide(server) } else { Tls::Unchanged };
         tls.announce(server);
         let mut undo = Undo::default();
         tls.copy_certificate(&dir.path, &mut undo)?;

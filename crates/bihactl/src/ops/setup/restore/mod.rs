@@ -8,9 +8,10 @@
 //!    symbolic links, and asks about linked directories.
 //! 2. **Remove biha** (`former_member.rs`). The copy has the identity of a member, and must never act as that member. Its configuration
 //!    of the cluster is read first, so that a new cluster can inherit the settings.
-//! 3. **Replay** (`replay.rs`). A server to which only bihactl can connect replays the archive up to the target, or to the end, and is
+//! 3. **Plan** (`planning.rs`). The backup must end before the target, and lie in the history that leads there.
+//! 4. **Replay** (`replay.rs`). A server to which only bihactl can connect replays the archive up to the target, or to the end, and is
 //!    promoted. A future standby is not promoted.
-//! 4. **Judge** (`position.rs`). Without a target, PostgreSQL ends a recovery at the first missing file and reports no error, so the
+//! 5. **Judge** (`position.rs`). Without a target, PostgreSQL ends a recovery at the first missing file and reports no error, so the
 //!    archive is searched for later WAL. If data may be missing, the operator must confirm (`confirm_risk`). A future
 //!    standby gets the rest from the leader.
 //!
@@ -20,6 +21,7 @@
 
 mod copy;
 mod former_member;
+mod planning;
 mod position;
 mod replay;
 mod server_files;
@@ -40,11 +42,10 @@ pub use self::server_files::{
 };
 use crate::conf::RECOVERY_TARGETS;
 use crate::datadir::DataDir;
-use crate::hint::{self};
 use crate::local_server::LocalServer;
 use crate::ops::setup::options::Recovery;
 use crate::ops::setup::shared;
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::steps::restore_mark::Mark;
 use crate::{files, prompt, report, ui};
 
@@ -62,12 +63,33 @@ pub enum Purpose {
     Standalone,
     /// The server is compared with the cluster, and deleted.
     Rehearsal,
+    /// The database replaces that of a running cluster, which has this system identifier.
+    InPlace {
+        system_identifier: u64,
+        /// The copy must end on this timeline or on a higher one.
+        lowest_timeline: Timeline,
+    },
 }
 
 impl Purpose {
-    /// Whether the server never becomes a member.
-    fn never_joins(self) -> bool {
-        matches!(self, Purpose::Standalone | Purpose::Rehearsal)
+    /// Whether the server runs beside the members, so that it must share no file with them.
+    fn is_beside_members(self) -> bool {
+        matches!(self, Purpose::Standalone | Purpose::Rehearsal | Purpose::InPlace { .. })
+    }
+
+    /// Whether the new timeline becomes a part of a cluster's history.
+    fn continues_as_cluster(self) -> bool {
+        matches!(self, Purpose::Cluster { .. } | Purpose::InPlace { .. })
+    }
+
+    /// The settings with which the server keeps the WAL of its new timeline, so that the cluster can archive that WAL.
+    pub fn wal_settings(self) -> Vec<String> {
+        match self {
+            Purpose::InPlace { .. } => {
+                ["archive_mode=on", "archive_command=", "archive_library="].map(str::to_owned).into()
+            }
+            _ => Vec::new(),
+        }
     }
 }
 
@@ -99,8 +121,9 @@ impl Restoration<'_> {
         let dir = std::path::absolute(self.pgdata)?;
         ui::result("would be done:");
         ui::result(&format!("  restoring the backup into \"{}\"", dir.display()));
-        ui::result("  recovering it from the archive, on a timeline that descends from it");
+        ui::result("  recovering it from the archive, if it lies in the history of the target");
         ui::result(match self.purpose {
+            Purpose::InPlace { .. } => "  replacing the leader's database by it, after a confirmation",
             Purpose::Standby => "  adding it to the cluster as a standby",
             _ => "  turning it into the first node of a new cluster",
         });
@@ -123,6 +146,7 @@ impl Restoration<'_> {
         let mark = self.copy()?;
         // The recovery also changes a copy that an earlier run has restored.
         report::record_change();
+        self.check_system()?;
         self.recover(mark).inspect_err(|_| self.note_copy())
     }
 
@@ -132,6 +156,16 @@ impl Restoration<'_> {
         let mut mark = self.copy()?;
         check_copy().inspect_err(|_| self.note_copy())?;
         self.replay_as_standby(&mut mark).inspect_err(|_| self.note_copy())
+    }
+
+    fn check_system(&self) -> Result<()> {
+        let Purpose::InPlace { system_identifier, .. } = self.purpose else { return Ok(()) };
+        let (_, server) = self.probe()?;
+        if server.control_data()?.value::<u64>("Database system identifier")? == system_identifier {
+            return Ok(());
+        }
+        Err(refused("the backup belongs to another cluster, or was taken before a major upgrade")
+            .hint("Name a backup of this cluster. Another backup can only become a new cluster."))
     }
 
     fn recover(&self, mut mark: Mark) -> Result<Mark> {
@@ -163,14 +197,11 @@ impl Restoration<'_> {
     ) -> Result<()> {
         self.clean_up(dir, server, reached.timeline)?;
         if let Some(missing) = reached.missing {
-            // Without the mark a later run refuses the directory, so it cannot resume without this confirmation.
-            Mark::remove(&dir.path)?;
             self.confirm_risk(
                 &missing,
-                failure!("the restored server stays in \"{}\", as plain PostgreSQL", dir.path.display()).hint(format!(
-                    "If more WAL becomes available: delete \"{}\" and repeat the command. To use the data as it is: {}",
-                    dir.path.display(),
-                    hint::first_node("init --convert", &dir.path)
+                failure!("the restored server stays in \"{}\"", dir.path.display()).hint(format!(
+                    "If more WAL becomes available: delete \"{}\" and repeat the command.",
+                    dir.path.display()
                 )),
             )?;
         }
@@ -201,10 +232,14 @@ impl Restoration<'_> {
     }
 
     /// Warns that data may be missing or damaged, and asks whether to continue. `otherwise` is the error if the operator declines. A rehearsal
-    /// never continues.
+    /// never continues. Neither does a restore in place, whose `--yes` confirms only the loss of what follows the target.
     fn confirm_risk(&self, text: &str, otherwise: impl Into<Diagnostic>) -> Result<()> {
-        if self.purpose == Purpose::Rehearsal {
-            return Err(refused(text));
+        match self.purpose {
+            Purpose::Rehearsal => return Err(refused(text)),
+            Purpose::InPlace { .. } => {
+                return Err(refused(Diagnostic { message: text.to_owned(), ..otherwise.into() }));
+            }
+            Purpose::Cluster { .. } | Purpose::Standby | Purpose::Standalone => {}
         }
         ui::warn(text, "");
         if self.recovery.yes { Ok(()) } else { prompt::confirm(otherwise) }
@@ -229,7 +264,9 @@ impl Restoration<'_> {
     /// Removes the backup tool's leftovers, and prepares a future member for archiving.
     fn clean_up(&self, dir: &DataDir, server: &LocalServer, timeline: Timeline) -> Result<()> {
         self.remove_backup_tools_wal(dir, server)?;
-        if self.purpose.never_joins() {
+        // A member with such a target would not follow its leader.
+        remove_settings(dir, &["recovery_target_timeline"])?;
+        if self.purpose.is_beside_members() {
             return Ok(());
         }
         // Nothing was archived during the recovery. Without this file no later restore would find the new timeline. A container

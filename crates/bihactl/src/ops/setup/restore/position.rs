@@ -4,15 +4,16 @@ use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use biha_core::wal::{SegmentSize, history};
-use biha_core::{Lsn, Position, Timeline, history_file_name};
+use biha_core::{HistoryEntry, Lsn, Position, Timeline, history_file_name};
 
 use super::Restoration;
+use super::server_files::OWNER_ONLY;
 use crate::datadir::DataDir;
 use crate::local_server::temporary::PrivateServer;
 use crate::sql::{server_error, superuser_session};
 use crate::wal::archive::Archive;
 use crate::wal::timeline::later_segments;
-use crate::{files, ui};
+use crate::{files, report, ui};
 
 /// Where a recovery has ended.
 pub struct RecoveredPosition {
@@ -52,14 +53,14 @@ impl Restoration<'_> {
         let last: Option<String> = row.get(0);
         let before: Option<f64> = row.get(1);
         let timeline = Timeline::from_str_radix(row.get(2), 16)?;
-        let history =
-            files::read_text(&dir.file("pg_wal").join(history_file_name(timeline)))?.unwrap_or_default();
-        let history = history::parse(timeline, &history).unwrap_or_default();
+        self.correct_history(dir, timeline)?;
+        let history = read_history(dir, timeline)?;
         let fork = history::switch_points(&history)
             .next_back()
             .context("the server has not opened a new timeline")?;
         let last = last.unwrap_or_else(|| unknown_time.to_owned());
         let before = before.map(|seconds| format!("; {} before the time that you named", duration(seconds)));
+        report::set("restored_to", row.get::<_, Option<String>>(0));
         ui::say(&format!("restored to {last} on timeline {}{}", fork.timeline, before.unwrap_or_default()));
         let segment_size =
             SegmentSize::new(row.get::<_, i64>(3).try_into()?).context("invalid wal_segment_size")?;
@@ -72,21 +73,35 @@ impl Restoration<'_> {
             missing: None,
         })
     }
+
+    /// Makes the new timeline's history file lead through the WAL that was replayed. The file is not archived before the server's next start.
+    fn correct_history(&self, dir: &DataDir, timeline: Timeline) -> Result<()> {
+        let file = dir.file("pg_wal").join(history_file_name(timeline));
+        let written = files::read_text(&file)?.context("the server has not opened a new timeline")?;
+        let mut text = history::without_unreached_parents(&written).unwrap_or(written);
+        if self.purpose.continues_as_cluster() {
+            text = history::marked_as_restored(&text)
+                .context("the server has written an invalid history file")?;
+        }
+        files::replace(&file, text.as_bytes(), OWNER_ONLY)
+    }
 }
 
-/// Is there WAL in the archive that should have been applied, and was not?
+/// The history of a timeline in the copy's pg_wal. Like PostgreSQL, this takes a timeline without a file for the first one.
+pub(super) fn read_history(dir: &DataDir, timeline: Timeline) -> Result<Vec<HistoryEntry>> {
+    let text = files::read_text(&dir.file("pg_wal").join(history_file_name(timeline)))?.unwrap_or_default();
+    history::parse_replayed(timeline, &text)
+        .with_context(|| format!("the history file of timeline {timeline} is invalid"))
+}
+
+/// Is there WAL of the `wanted` history in the archive that should have been applied, and was not?
 pub(super) fn find_gap(
     reached: &RecoveredPosition,
-    wanted: Timeline,
+    wanted: &[HistoryEntry],
     archive: &Archive,
 ) -> Result<Option<String>> {
-    let Position { timeline: parent, lsn: at } = reached.fork;
-    if parent != wanted {
-        return Ok(Some(format!(
-            "WAL is missing in the archive: timeline {parent} ends at {at}, before the change to timeline {wanted}"
-        )));
-    }
-    let later = later_segments(parent, reached.read_up_to, reached.segment_size);
+    let at = reached.fork.lsn;
+    let later = later_segments(wanted, reached.read_up_to, reached.segment_size);
     let found = archive.find(&later)?;
     Ok(found.map(|name| {
         format!("WAL is missing in the archive: recovery has ended at {at}, but there is {name}, too")

@@ -1,4 +1,4 @@
-//! The third stage of a restore: a private server replays the WAL of the archive.
+//! The fourth stage of a restore: a private server replays the WAL of the archive.
 
 use anyhow::{Context, Result, bail};
 use biha_core::confinement::NewTablespaces;
@@ -6,7 +6,7 @@ use biha_core::wal::RecoveryStart;
 use biha_core::{Diagnostic, Lsn, Timeline};
 use biha_io::database_copies::DatabaseCopies;
 
-use super::position::{RecoveredPosition, find_gap};
+use super::position::{RecoveredPosition, find_gap, read_history};
 use super::server_files::{remove_settings, set_signal, write_settings};
 use super::{Purpose, Restoration};
 use crate::conf::RECOVERY_TARGETS;
@@ -14,14 +14,13 @@ use crate::datadir::DataDir;
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::{PrivateServer, RecoveryEnd};
 use crate::message_texts::server as logged;
-use crate::ops::setup::recovery_timeline;
 use crate::outcome::{Advice, refused};
 use crate::sql::{Login, LossyText, parameters, superuser_session};
 use crate::steps::restore_mark::{Mark, UncheckedRecovery};
 use crate::wal::archive::Archive;
 use crate::wal::last_record;
 use crate::wal::target::{self, Target};
-use crate::{files, ui};
+use crate::{files, hint, ui};
 
 const NEVER: &str = "9999-12-31 00:00:00+00";
 
@@ -34,8 +33,9 @@ impl Restoration<'_> {
         mark: &mut Mark,
     ) -> Result<RecoveredPosition> {
         let start = recovery_start(dir, server)?;
-        let archive = self.open_archive(dir, server, &start.segment)?;
-        let timeline = recovery_timeline::choose(server, self.recovery, &start, &archive)?;
+        let mut archive = self.open_archive(dir, server, &start.segment)?;
+        let plan = self.plan(server, &start, &mut archive, mark)?;
+        let timeline = plan.timeline;
         set_signal(dir, "recovery.signal")?;
         mark.begun = true;
         mark.timeline = Some(timeline);
@@ -55,15 +55,39 @@ impl Restoration<'_> {
                 RecoveryEnd::Promoted(private) => break private,
                 RecoveryEnd::Exited(log) => log,
             };
+            let missed = explain_missed_target(&log, noun)?;
+            if let Some(restored) = plan.undated_restore {
+                mark.discard_copy(&dir.path)?;
+                return Err(refused(missed)
+                    .detail(format!("A restore has opened timeline {restored}, but the archive has none of the WAL that follows."))
+                    .hint(hint_about_unarchived_wal())
+                    .hint("Otherwise name the timeline with --target-timeline."));
+            }
             // If the WAL ends before the target, the operator may accept the end of the WAL instead.
-            self.confirm_risk(&explain_missed_target(&log, noun)?, "nothing was changed")?;
+            self.confirm_risk(&missed, self.target_not_reached())?;
             target = None;
             remove_settings(dir, &RECOVERY_TARGETS)?;
             // A gap may be the reason why the target was not reached.
             wants_all_wal = true;
         };
         let reached = self.inspect_and_stop(private, dir, server, mark, "the end of the backup")?;
-        search_for_gap(reached, mark, &archive)
+        search_for_gap(reached, dir, mark, &archive)
+    }
+
+    fn target_not_reached(&self) -> Diagnostic {
+        let error = Diagnostic::new("the recovery has not reached its target");
+        match self.purpose {
+            Purpose::InPlace { .. } => {
+                error.hint("Correct the target. If it is right, the archive lacks WAL.")
+            }
+            // No member of that cluster answers.
+            Purpose::Cluster { force: false } => {
+                error.hint("A confirmation accepts the loss of all later commits.")
+            }
+            _ => error
+                .hint(hint_about_unarchived_wal())
+                .hint("A confirmation accepts the loss of all later commits instead."),
+        }
     }
 
     /// Does the rest of [`Restoration::replay_archive`], after an earlier run has failed between the promotion and the checks.
@@ -76,12 +100,17 @@ impl Restoration<'_> {
     ) -> Result<RecoveredPosition> {
         let archive = self.open_archive(dir, server, first_segment)?;
         // Nothing is left to replay, but the server needs the isolation of a recovery: its archive_command is that of a member.
-        let private = match PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &[])? {
+        let private = match PrivateServer::recover(
+            server,
+            self.timeout,
+            self.new_tablespaces(),
+            &self.purpose.wal_settings(),
+        )? {
             RecoveryEnd::Promoted(private) => private,
             RecoveryEnd::Exited(log) => bail!("the server did not start; its log says:\n{log}"),
         };
         let reached = self.inspect_and_stop(private, dir, server, mark, "the end of the earlier recovery")?;
-        search_for_gap(reached, mark, &archive)
+        search_for_gap(reached, dir, mark, &archive)
     }
 
     /// Runs a private server until it is promoted or fails.
@@ -97,6 +126,7 @@ impl Restoration<'_> {
         if let Some(target) = target {
             settings.extend(target.settings());
         }
+        settings.extend(self.purpose.wal_settings());
         settings.push(archive.setting()?);
         let end = PrivateServer::recover(server, self.timeout, self.new_tablespaces(), &settings)?;
         archive.continue_after_recovery()?;
@@ -141,7 +171,7 @@ impl Restoration<'_> {
                 Ok(())
             }
             Purpose::Cluster { .. } => warn_of_logical_replication(&login),
-            Purpose::Standby | Purpose::Rehearsal => Ok(()),
+            Purpose::Standby | Purpose::Rehearsal | Purpose::InPlace { .. } => Ok(()),
         }
     }
 
@@ -149,8 +179,8 @@ impl Restoration<'_> {
     pub(super) fn replay_as_standby(&self, mark: &mut Mark) -> Result<Lsn> {
         let (dir, server) = self.remove_biha(mark)?;
         let start = recovery_start(&dir, &server)?;
-        let archive = self.open_archive(&dir, &server, &start.segment)?;
-        let timeline = recovery_timeline::search(&start, &archive)?.newest();
+        let mut archive = self.open_archive(&dir, &server, &start.segment)?;
+        let timeline = self.newest_descendant(&server, &start, &mut archive)?;
         set_signal(&dir, "recovery.signal")?;
         ui::say(&format!("applying the archive's WAL on timeline {timeline}"));
         remove_settings(&dir, &RECOVERY_TARGETS)?;
@@ -180,7 +210,11 @@ impl Restoration<'_> {
     }
 
     fn new_tablespaces(&self) -> NewTablespaces {
-        if self.purpose.never_joins() { NewTablespaces::Relocated } else { NewTablespaces::IfUnoccupied }
+        if self.purpose.is_beside_members() {
+            NewTablespaces::Relocated
+        } else {
+            NewTablespaces::IfUnoccupied
+        }
     }
 
     /// Opens the archive with the operator's or the copy's `restore_command`. If the archive lacks the backup's first segment, the operator
@@ -215,23 +249,38 @@ impl Restoration<'_> {
         } else {
             "Run the restore_command by hand for that file. --restore-command sets another command."
         };
-        self.confirm_risk(&why, Diagnostic::new("nothing was changed").hint(hint))?;
+        self.confirm_risk(&why, Diagnostic::new("the recovery has not begun").hint(hint))?;
         Ok(archive)
     }
+}
+
+/// PostgreSQL recognizes a target time by the first commit after that time, so an idle cluster needs a transaction too.
+fn hint_about_unarchived_wal() -> String {
+    let statements = hint::program("psql")
+        .option("-c", "SELECT pg_current_xact_id()")
+        .option("-c", "SELECT pg_switch_wal()");
+    format!(
+        "If the cluster still runs, its last WAL is not archived yet. Run this as a superuser on the leader, and repeat the command \
+         when that WAL file is archived: {statements}"
+    )
 }
 
 /// Notes in `reached` whether the archive has WAL beyond that position, unless the recovery has stopped at its target.
 fn search_for_gap(
     mut reached: RecoveredPosition,
+    dir: &DataDir,
     mark: &Mark,
     archive: &Archive,
 ) -> Result<RecoveredPosition> {
     if let (Some(UncheckedRecovery { wants_all_wal: true, .. }), Some(timeline)) =
         (&mark.unchecked, mark.timeline)
     {
+        // PostgreSQL has kept the history file of the timeline that it was to follow.
+        let wanted = read_history(dir, timeline)?;
+        let read = |name: &str| archive.read(name);
         reached.read_up_to =
-            last_record::end_in_archive(reached.fork, reached.segment_size, |name| archive.read(name))?;
-        reached.missing = find_gap(&reached, timeline, archive)?;
+            last_record::end_in_archive(&wanted, reached.fork.lsn, reached.segment_size, read)?;
+        reached.missing = find_gap(&reached, &wanted, archive)?;
     }
     Ok(reached)
 }

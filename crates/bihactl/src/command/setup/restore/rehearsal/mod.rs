@@ -8,7 +8,7 @@ mod rules;
 mod scratch;
 
 use std::path::Path;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, anyhow};
 use biha_core::Lsn;
@@ -29,6 +29,7 @@ use crate::ops::setup::restore::{RecoveredPosition, Restoration, duration};
 use crate::outcome::{Advice, failed, incomplete, refused};
 use crate::render::bytes;
 use crate::secret::ConnectionString;
+use crate::sql::archiver::unarchived_after_failure;
 use crate::sql::{Client, Login, require_leader};
 use crate::tools::Failed;
 use crate::wal::timeline::history_of_primary;
@@ -164,8 +165,29 @@ fn rehearse(restoration: &Restoration<'_>, cluster: &mut Option<Cluster>) -> Res
         Comparison::new(restored, Server::new(leader)?, end.lsn, first_open_transaction(&control)?).run()?;
     tally.print();
     let (result, reason) = tally.conclusion();
+    if result != RehearsalResult::Different
+        && let Some(file) = failing_wal_file(&mut cluster.leader()?)?
+    {
+        let detail = format!("archiving fails with {file}, so a restore would lack all later WAL; {summary}");
+        return Ok(Ending::finding("the check of the archive", detail));
+    }
     let detail = format!("{reason}; {summary}");
     Ok(Ending { result, public_detail: detail.clone(), detail })
+}
+
+/// The file on which the leader's archiver has failed, if that file still waits. The archiver makes three attempts a second apart, so a
+/// failure that the next attempt corrects does not count.
+fn failing_wal_file(leader: &mut Client) -> Result<Option<String>> {
+    const ATTEMPTS: u32 = 3;
+    let mut failing = None;
+    for _ in 0..ATTEMPTS {
+        failing = unarchived_after_failure(leader)?;
+        if failing.is_none() {
+            break;
+        }
+        interrupt::pause(Duration::from_secs(1))?;
+    }
+    Ok(failing)
 }
 
 /// All earlier transactions had ended at the backup's checkpoint. Replay writes the status of the others.

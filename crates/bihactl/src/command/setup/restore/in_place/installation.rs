@@ -1,0 +1,154 @@
+//! Has the leader install the copy, and follows what the servers do then.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use biha_core::wal::history;
+use biha_core::{InPlaceRestore, history_file_name};
+use biha_pgdata::paths;
+
+use super::preflight::Leader;
+use super::work::Work;
+use crate::connect::{self, own_server};
+use crate::hint::bihactl;
+use crate::outcome::{Advice, failed, incomplete, refused};
+use crate::sql::archiver::archive_all_wal;
+use crate::sql::{ClusterView, Login, ask_members, is_loss, read_view, server_error, superuser_session};
+use crate::{datadir, files, interrupt, report, steps, ui};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// A server that restarts in place has no postmaster.pid for a moment.
+const PID_FILE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What has become of an order to install the copy.
+pub enum Installation {
+    Done,
+    /// The cluster has its former data, for this reason.
+    Failed(String),
+}
+
+/// After an error the leader has not accepted the order.
+pub fn order(leader: &mut Leader, restore: InPlaceRestore, timeout: Duration) -> Result<()> {
+    // The shutdown then has little to write and to archive. The leader's own session is within a transaction.
+    let running =
+        datadir::running(&leader.server.pgdata)?.ok_or_else(|| refused("the server has stopped"))?;
+    let login =
+        Login { dbname: "biha_db".to_owned(), ..steps::local_login(&running, Some(&leader.superuser)) };
+    let mut session = superuser_session(&login)?;
+    session.remove_timeouts()?;
+    session.batch_execute("CHECKPOINT").map_err(|error| server_error(&error))?;
+    archive_all_wal(&mut session, timeout)?;
+
+    ui::say("restarting the leader with the restored copy; writes pause from now on");
+    let timelines = [restore.discarded, restore.restored].map(i64::from);
+    match leader.session.execute(
+        "SELECT biha.install_restore($1::bigint::int, $2::bigint::int)",
+        &[&timelines[0], &timelines[1]],
+    ) {
+        Err(error) if !is_loss(&error) => Err(refused(crate::outcome::diagnostic(&server_error(&error)))),
+        // The restart may end the session before its answer.
+        _ => Ok(()),
+    }
+}
+
+/// The local server's view; `None` while that server does not answer.
+fn own_view(work: &Work) -> Option<(ClusterView, Login)> {
+    let login = connect::login(&own_server(&work.pgdata)).ok()?;
+    let mut client = login.connect_within(QUERY_TIMEOUT).ok()?;
+    client.set_timeout(QUERY_TIMEOUT).ok()?;
+    Some((read_view(&mut client).ok()?.0, login))
+}
+
+/// Waits until the term that the order ends is over, unless the leader has never received that order.
+pub fn await_result(work: &Work, restore: InPlaceRestore, timeout: Duration) -> Result<Installation> {
+    let (began, mut running_at) = (Instant::now(), Instant::now());
+    loop {
+        if let Some((view, _)) = own_view(work) {
+            if view.term > i64::from(restore.discarded) {
+                return read_result(work, restore);
+            }
+            if work.node_files()?.config.settings.restore != Some(restore) {
+                return Ok(Installation::Failed("the leader has not received the order".to_owned()));
+            }
+        }
+        if datadir::running(&work.pgdata)?.is_some() {
+            running_at = Instant::now();
+        }
+        if running_at.elapsed() > PID_FILE_TIMEOUT {
+            return Err(failed(
+                "the server has stopped, so it is unknown whether the restored copy is installed",
+            )
+            .hint("Start the server, and repeat the command."));
+        }
+        if began.elapsed() > timeout {
+            return Err(failed(format!("no leader was elected within {} s", timeout.as_secs())).hint(
+                "The servers continue by themselves. Start the nodes that are down, and repeat the command.",
+            ));
+        }
+        interrupt::pause(POLL_INTERVAL / 4)?;
+    }
+}
+
+fn read_result(work: &Work, restore: InPlaceRestore) -> Result<Installation> {
+    let history = files::read_text(&work.pgdata.join("pg_wal").join(history_file_name(restore.restored)))?;
+    if history.is_some_and(|text| history::last_restored(restore.restored, &text) == Some(restore.restored)) {
+        return Ok(Installation::Done);
+    }
+    let reason = files::read_text(&work.pgdata.join(paths::RESTORE_FAILURE))?;
+    Ok(Installation::Failed(reason.unwrap_or_else(|| "the leader's shutdown was not clean".to_owned())))
+}
+
+/// Reports the followers' repairs until the leader has ended the restore. `timeout` limits the time without progress.
+pub fn await_followers(work: &Work, restore: InPlaceRestore, timeout: Duration) -> Result<()> {
+    let (mut progress_at, mut last_progress, mut last_states) =
+        (Instant::now(), String::new(), String::new());
+    let mut is_writable = false;
+    loop {
+        let has_ended = work.node_files()?.config.settings.restore != Some(restore);
+        if let Some((mut view, login)) = own_view(work) {
+            if view.writable() && !is_writable {
+                is_writable = true;
+                ui::say("the cluster accepts writes again");
+            }
+            if has_ended {
+                return Ok(());
+            }
+            ask_members(&mut view, &login, &[]);
+            let states = describe_followers(&view);
+            if states != last_states {
+                ui::say(&states);
+            }
+            let progress =
+                format!("{states} {:?}", Vec::from_iter(view.nodes.iter().map(|node| &node.sends)));
+            if progress != last_progress {
+                progress_at = Instant::now();
+            }
+            (last_states, last_progress) = (states, progress);
+        }
+        if progress_at.elapsed() > timeout {
+            report::set("followers", last_states.as_str());
+            return Err(incomplete("the cluster is restored, but not all followers are repaired yet").hint(
+                format!(
+                    "They continue by themselves. To see what they wait for: {}",
+                    bihactl("status").on(&work.pgdata)
+                ),
+            ));
+        }
+        interrupt::pause(POLL_INTERVAL * 3)?;
+    }
+}
+
+fn describe_followers(view: &ClusterView) -> String {
+    let followers = view.nodes.iter().filter(|node| Some(node.id) != view.leader && node.receives_wal());
+    let states = followers.map(|node| {
+        let state = match node.online {
+            true if node.follows() => "follows",
+            true if node.is_in(biha_core::NodeState::NodeError) => "has an error",
+            true => "waits",
+            false => "is being repaired, or is down",
+        };
+        format!("node {} {state}", node.id)
+    });
+    format!("repairing the followers: {}", Vec::from_iter(states).join("; "))
+}

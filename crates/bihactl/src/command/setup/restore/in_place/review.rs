@@ -1,0 +1,100 @@
+//! Tells the operator what the installation of the copy would discard.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result};
+use biha_core::wal::history;
+use biha_core::{Lsn, Position};
+
+use super::preflight::{Leader, check_subscriptions};
+use crate::checks::Findings;
+use crate::local_server::LocalServer;
+use crate::render::bytes;
+use crate::sql::{Client, Login, LossyText, NodeView, superuser_session};
+use crate::wal::timeline::history_of_primary;
+use crate::{hint, report, ui};
+
+const DATABASES: &str = "SELECT datname::text FROM pg_database";
+/// A rewind reads the follower's WAL from the checkpoint before the fork. biha hides a follower's restore_command while it streams.
+const FOLLOWER: &str = "\
+SELECT min(right(name, 16)), current_setting('biha.autorewind')::bool, current_setting('biha.autoreclone')::bool
+FROM pg_ls_dir('pg_wal', true, false) name WHERE name ~ '^[0-9A-F]{24}$'";
+
+/// Fails if the copy has a subscription that is not accepted. `login` reaches the copy.
+pub fn describe(login: &Login, copy: &LocalServer, leader: &mut Leader, accepted: &[String]) -> Result<()> {
+    let mut restored = superuser_session(login)?;
+    let mut findings = Findings::default();
+    check_subscriptions(&mut findings, &mut restored, accepted)?;
+    findings.report()?;
+
+    let end: Lsn =
+        leader.session.query_one("SELECT pg_current_wal_lsn()::text", &[])?.get::<_, &str>(0).parse()?;
+    let fork =
+        history::fork(&history_of_primary(&mut leader.session)?, end, &history_of_primary(&mut restored)?)
+            .context("the copy has all WAL of the cluster")?;
+    let discarded = end.0 - fork.lsn.0;
+    report::set("discarded_bytes", discarded);
+    ui::result("the installation of the copy discards:");
+    ui::result(&format!(
+        "  all changes after {} on timeline {}: {} of WAL so far, and whatever is written until then",
+        fork.lsn,
+        fork.timeline,
+        bytes(discarded.cast_signed())
+    ));
+    ui::result("  the later changes of roles, passwords and sequences, and the rows of unlogged tables");
+    let kept = names(&mut restored)?;
+    let lost = Vec::from_iter(
+        names(&mut leader.session)?.into_iter().filter(|name| name != "biha_db" && !kept.contains(name)),
+    );
+    if !lost.is_empty() {
+        ui::result(&format!("  these databases: {}", lost.join(", ")));
+    }
+    report::set("discarded_databases", lost);
+
+    let checksums = |server: &LocalServer| {
+        anyhow::Ok(server.control_data()?.value::<u32>("Data page checksum version")? != 0)
+    };
+    if checksums(&leader.server)? && !checksums(copy)? {
+        ui::warn(
+            "the copy has no data checksums, because the backup had none",
+            "Enable them again after the restore.",
+        );
+    }
+    if leader.session.query_one("SELECT current_setting('archive_mode') = 'off'", &[])?.get(0) {
+        ui::warn(
+            "the leader does not archive WAL",
+            "The restore can be undone only if a backup server receives all WAL until the installation.",
+        );
+    }
+    for node in
+        leader.view.nodes.iter().filter(|node| Some(node.id) != leader.view.leader && !node.is_referee())
+    {
+        describe_repair(leader, node, fork)?;
+    }
+    for (directory, port) in &login.hosts {
+        let psql = hint::client("psql", directory, *port).option("-U", &login.user).database("postgres");
+        ui::result(&format!("to query the copy: {psql}"));
+    }
+    Ok(())
+}
+
+fn names(session: &mut Client) -> Result<BTreeSet<String>> {
+    Ok(session.query(DATABASES, &[])?.iter().map(|row| row.get::<_, LossyText>(0).0).collect())
+}
+
+fn describe_repair(leader: &Leader, node: &NodeView, fork: Position) -> Result<()> {
+    let row = leader.member_login.at(&node.host, node.port).connect()?.query_one(FOLLOWER, &[])?;
+    let size = leader.server.control_data()?.segment_size()?;
+    let needed = size.file_containing(fork.timeline, fork.lsn);
+    let has_wal = row.get::<_, Option<&str>>(0).is_some_and(|oldest| oldest <= &needed[8..]);
+    let repair = match (row.get(1), has_wal, row.get(2)) {
+        (false, _, _) => "waits for an operator, because biha.autorewind is off",
+        (true, true, _) => "has the WAL of the target, and is probably rewound",
+        (true, false, true) => "is rewound with WAL from its restore_command, or else re-cloned",
+        (true, false, false) => {
+            "is rewound with WAL from its restore_command, or else waits for an operator, because biha.autoreclone is off"
+        }
+    };
+    ui::result(&format!("node {} {repair}", node.id));
+    Ok(())
+}

@@ -1,0 +1,225 @@
+//! The third stage of a restore: collects the facts for the [plan](crate::wal::plan), and explains a refusal.
+
+use anyhow::{Error, Result};
+use biha_core::wal::{RecoveryStart, history};
+use biha_core::{Position, Timeline, history_file_name};
+
+use super::server_files::OWNER_ONLY;
+use super::{Purpose, Restoration};
+use crate::local_server::LocalServer;
+use crate::outcome::{Advice, refused};
+use crate::steps::restore_mark::Mark;
+use crate::wal::archive::Archive;
+use crate::wal::backup;
+use crate::wal::plan::{self, Backup, Branch, Goal, Plan, Refusal};
+use crate::wal::target::{self, Point, Target};
+use crate::wal::timeline::HistoryFiles;
+use crate::wal::times::{self, UtcTime};
+use crate::{files, ui};
+
+impl Restoration<'_> {
+    /// Chooses the timeline, or refuses a backup that does not lead to the target.
+    pub(super) fn plan(
+        &self,
+        server: &LocalServer,
+        start: &RecoveryStart,
+        archive: &mut Archive,
+        mark: &mut Mark,
+    ) -> Result<Plan> {
+        let target = match &mark.target {
+            Some(target) => Some(target.clone()),
+            None => target::configured(server)?,
+        };
+        let goal = goal(server, target.as_ref())?;
+        let end = backup::end(server, archive, Position { timeline: start.timeline, lsn: start.checkpoint })?;
+        let contents = match mark.begun {
+            true => None,
+            false => Some(backup::contents(server, archive, end, matches!(goal, Goal::Time { .. }))?),
+        };
+        let backup = Backup { end, contents };
+        let (named, histories) = self.read_histories(server, end.timeline, archive)?;
+        let branches = histories.branches();
+
+        let size = server.control_data()?.segment_size()?;
+        let first_time = |from| times::first_time(&server.tools, archive, size, from);
+        let plan = match plan::plan(&backup, &branches, &goal, named, &first_time)? {
+            Ok(plan) => plan,
+            Err(Refusal::OtherHistory { timeline, .. }) if mark.begun => {
+                mark.discard_copy(&server.pgdata)?;
+                return Err(refused(format!(
+                    "an earlier run has recovered the copy beyond the fork of timeline {timeline}"
+                ))
+                .hint("Repeat the command, which then restores the backup again."));
+            }
+            Err(refusal) => return Err(explain(refusal, &backup, &branches, target.as_ref())),
+        };
+        if let Some(newest) = branches.last().map(Branch::number).filter(|newest| *newest != plan.timeline)
+            && named.is_none()
+        {
+            ui::note(&format!(
+                "the newest timeline, {newest}, began after the target time and lacks commits of that time. --target-timeline chooses \
+                 among the timelines {}",
+                list(&usable_timelines(end, &branches))
+            ));
+        }
+        self.reserve_timelines(server, plan.timeline, &histories)?;
+        Ok(plan)
+    }
+
+    /// The newest timeline that descends from a backup. A future standby learns from the leader whether that is the cluster's history.
+    pub(super) fn newest_descendant(
+        &self,
+        server: &LocalServer,
+        start: &RecoveryStart,
+        archive: &mut Archive,
+    ) -> Result<Timeline> {
+        let end = backup::end(server, archive, Position { timeline: start.timeline, lsn: start.checkpoint })?;
+        let branches = search(server, end.timeline, archive)?.branches();
+        Ok(usable_timelines(end, &branches).pop().unwrap_or(end.timeline))
+    }
+
+    /// The timeline that an option or the backup's command has named, and the history files that the plan needs.
+    fn read_histories(
+        &self,
+        server: &LocalServer,
+        own: Timeline,
+        archive: &mut Archive,
+    ) -> Result<(Option<Timeline>, HistoryFiles)> {
+        let configured = server.setting("recovery_target_timeline")?.parse().ok();
+        let named = self.recovery.target_timeline.or(configured);
+        let needs_all =
+            self.recovery.target_timeline.is_some() || matches!(self.purpose, Purpose::InPlace { .. });
+        let Some(number) = configured.filter(|_| !needs_all) else {
+            return Ok((named, search(server, own, archive)?));
+        };
+        // A tool that was told the timeline spares the search, which can take a minute.
+        let name = history_file_name(number);
+        let text = match archive.read(&name)? {
+            Some(text) => Some(text),
+            None => files::read(&server.pgdata.join("pg_wal").join(name))?,
+        };
+        let mut histories = HistoryFiles::default();
+        histories.texts.extend(text.map(|text| (number, String::from_utf8_lossy(&text).into_owned())));
+        Ok((named, histories))
+    }
+
+    /// PostgreSQL takes the first number without a history file for the new timeline. That number must exceed those in the archive, or a
+    /// later restore would prefer another timeline.
+    fn reserve_timelines(
+        &self,
+        server: &LocalServer,
+        chosen: Timeline,
+        histories: &HistoryFiles,
+    ) -> Result<()> {
+        let mut last = histories.highest().unwrap_or(chosen);
+        if let Purpose::InPlace { lowest_timeline, .. } = self.purpose {
+            last = last.max(lowest_timeline - 1);
+        }
+        for number in chosen + 1..=last {
+            let file = server.pgdata.join("pg_wal").join(history_file_name(number));
+            if !file.exists() {
+                let text = histories.texts.get(&number).map_or(history::NOBODY_LED, String::as_str);
+                files::replace(&file, text.as_bytes(), OWNER_ONLY)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads all history files after the timeline `own`. The recovery gets the corrected text of a wrong file.
+fn search(server: &LocalServer, own: Timeline, archive: &mut Archive) -> Result<HistoryFiles> {
+    // The search takes a minute with a command that needs a second for each answer.
+    ui::say("searching the archive for the newest timeline");
+    let mut histories = HistoryFiles::search(own, |names| archive.read_first(names))?;
+    let size = server.control_data()?.segment_size()?;
+    let corrected =
+        histories.correct(|start| times::previous_timeline(&server.tools, archive, size, start))?;
+    for number in &corrected {
+        archive.substitute(history_file_name(*number), histories.texts[number].clone());
+    }
+    if !corrected.is_empty() {
+        ui::warn(
+            &format!(
+                "the archived history files of these timelines omit a timeline that an earlier version of biha has restored: {}",
+                list(&corrected)
+            ),
+            "This recovery uses corrected files. A recovery without bihactl needs a base backup from after that restore.",
+        );
+    }
+    Ok(histories)
+}
+
+fn goal(server: &LocalServer, target: Option<&Target>) -> Result<Goal<UtcTime>> {
+    let Some(Target { point, is_exclusive }) = target else { return Ok(Goal::End) };
+    Ok(match point {
+        Point::Time(text) => Goal::Time { time: UtcTime::parse(server, text)?, is_exclusive: *is_exclusive },
+        Point::Lsn(lsn) => Goal::Lsn(*lsn),
+        // PostgreSQL ignores the epoch too.
+        Point::Xid(xid) => Goal::Xid(u32::try_from(xid & u64::from(u32::MAX))?),
+        Point::Name(_) => Goal::Name,
+    })
+}
+
+/// The timelines on which a backup with this end can be recovered, in ascending order.
+fn usable_timelines(end: Position, branches: &[Branch]) -> Vec<Timeline> {
+    let descendants = branches.iter().filter(|branch| branch.contains(end)).map(Branch::number);
+    [end.timeline].into_iter().chain(descendants).collect()
+}
+
+fn explain(
+    refusal: Refusal,
+    backup: &Backup<UtcTime>,
+    branches: &[Branch],
+    target: Option<&Target>,
+) -> Error {
+    let noun = target.map_or("target", |target| target.point.noun());
+    let usable = usable_timelines(backup.end, branches);
+    let end = format!("{} on timeline {}", backup.end.lsn, backup.end.timeline);
+    match refusal {
+        Refusal::TooLate => {
+            let last = backup.contents.as_ref().and_then(|contents| contents.last_end.as_ref());
+            let last = last.map(|time| format!(", and may have the transactions up to {time}")).unwrap_or_default();
+            refused(format!("the backup was not complete yet at the {noun} that you named"))
+                .detail(format!("The backup ends at {end}{last}."))
+                .hint(
+                    "Name an older backup in --from-backup. A backup tool can choose that backup if its command has %t for the \
+                     target; pgBackRest takes --type=time --target=%t.",
+                )
+        }
+        Refusal::OtherHistory { timeline, fork } => {
+            let (detail, needed) = match fork {
+                Some(fork) => (
+                    format!("has left timeline {} at {fork}", backup.end.timeline),
+                    format!("that has ended before {fork}, or that was taken on timeline {timeline}"),
+                ),
+                None => (
+                    format!("does not include timeline {}", backup.end.timeline),
+                    format!("that was taken on timeline {timeline}, or before the point to which the cluster has returned"),
+                ),
+            };
+            refused(format!("the backup does not lie in the history of timeline {timeline}"))
+                .detail(format!(
+                    "The backup ends at {end}. The history of timeline {timeline} {detail}, because of an earlier restore or a failover."
+                ))
+                .hint(format!("Name a backup {needed}."))
+                .hint(format!(
+                    "To restore the backup's own history instead, name one of these with --target-timeline: {}.",
+                    list(&usable)
+                ))
+        }
+        Refusal::UnknownTimeline(number) => {
+            refused(format!("the archive has no timeline {number} that descends from the backup"))
+                .hint(format!("Name one of these with --target-timeline: {}.", list(&usable)))
+        }
+        Refusal::Ambiguous { newest, others } => refused(format!("this {noun} can belong to several timelines"))
+            .detail(format!(
+                "Timeline {newest} is the newest. It lacks commits of these timelines, because of a failover or an earlier restore: {}.",
+                list(&others)
+            ))
+            .hint("Repeat the command with --target-timeline."),
+    }
+}
+
+fn list(timelines: &[Timeline]) -> String {
+    timelines.iter().map(Timeline::to_string).collect::<Vec<_>>().join(", ")
+}
