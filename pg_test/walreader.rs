@@ -125,7 +125,8 @@ mod tests {
                 lsn(&format!("pg_logical_emit_message(false, 'biha', repeat('x', {length}))"))
             });
             let end = ends.into_iter().find(|end| end.0 % SEGMENT < 4096).unwrap();
-            Spi::run("CHECKPOINT").unwrap();
+            // This flushes the record. A checkpoint would remove its beginning.
+            Spi::run("SELECT pg_switch_wal()").unwrap();
             assert_eq!(reader(1).seek(end).map(|record| record.end), Some(end));
         }
     }

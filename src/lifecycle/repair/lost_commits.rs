@@ -1,11 +1,12 @@
 //! Counts the commits in the WAL that a repair is about to discard. The next controller reports them to the cluster.
 
 use std::io;
+use std::path::Path;
 
 use biha_core::{Position, Timeline};
 use biha_health::losses::{Loss, NEW_LOSSES};
 
-use crate::files::state_files;
+use crate::files::{entry_exists, paths, state_files};
 use crate::lifecycle::messages::warn_could_not;
 use crate::pg::{clock, control, overview};
 use crate::settings::guc;
@@ -13,9 +14,10 @@ use crate::wal;
 
 /// Records the commits after `fork`, up to the end of this node's WAL on `timeline`. A failure does not stop the repair.
 pub fn record(timeline: Timeline, fork: Position, is_saved: bool) {
-    // The operator has confirmed what a restore in place discards.
+    // The operator has confirmed what a restore in place discards. A node that still has the copy has not installed it.
     let restore = state_files::files().load_config().ok().and_then(|config| config.settings.restore);
-    if restore.is_some_and(|restore| timeline <= restore.discarded) {
+    let has_copy = entry_exists(&Path::new(paths::RESTORE_COPY).join(paths::RESTORE_READY_NAME));
+    if restore.is_some_and(|restore| timeline <= restore.discarded) && !has_copy {
         return;
     }
     let (node, found_at) = (guc::node_id(), clock::wall());

@@ -33,9 +33,13 @@ impl Branch {
         history::contains(&self.history, position)
     }
 
-    /// Where this timeline's history leaves an ancestor.
+    /// Where this timeline's history leaves each of its ancestors.
+    pub fn forks(&self) -> impl Iterator<Item = Position> {
+        history::switch_points(&self.history)
+    }
+
     fn leaves(&self, ancestor: Timeline) -> Option<Position> {
-        history::switch_points(&self.history).find(|end| end.timeline == ancestor)
+        self.forks().find(|end| end.timeline == ancestor)
     }
 }
 

@@ -287,7 +287,8 @@ fn bring_back_with_pgbackrest(name: &str, option: &str) {
         let type_on = |cluster: &Cluster, node: &Node, command: &str| {
             let own = format!("{tool} --pg1-path=/data/pg --pg1-port=$PGPORT --pg1-socket-path=$PGHOST");
             let command = command
-                .replace("pgbackrest --stanza=main archive", &format!("{tool} --pg1-path=\\$PWD archive"));
+                .replace("pgbackrest --stanza=main archive", &format!("{tool} --pg1-path=$PWD archive"))
+                .replace("pgbackrest --stanza=main --pg1-path", &format!("{tool} --pg1-path"));
             let script = format!(
                 "PATH=$PATH:{}; {}",
                 std::env::var("PATH")?,
@@ -298,10 +299,11 @@ fn bring_back_with_pgbackrest(name: &str, option: &str) {
         let on = |cluster: &Cluster, node: &Node, command: &str| {
             type_on(cluster, node, &format!("pgbackrest --stanza=main {command}"))
         };
-        let (first, setup) = (cluster.leader()?, recipe("pgbackrest-setup").commands());
         let load = Oracle::start(cluster, Load { workers: 1, rate: Some(20), ..Load::default() })?;
-        type_on(cluster, first, &setup[0].1)?;
-        cluster.nodes().iter().try_for_each(|node| type_on(cluster, node, &setup[1].1).map(drop))?;
+        for (_, command) in recipe("pgbackrest-setup").commands() {
+            type_on(cluster, cluster.settle()?, &command)?;
+        }
+        let first = cluster.settle()?;
         on(cluster, first, "check")?;
         first.query("CREATE TABLE t AS SELECT 1 AS id")?;
         let job = recipe("pgbackrest-cron").text.splitn(6, ' ').last().context("no command")?;

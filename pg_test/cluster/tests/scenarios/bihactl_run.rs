@@ -22,8 +22,10 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::{wait_for, wait_until};
 
+use crate::archive::Archive;
 use crate::common::{LONG_ENOUGH, expect_little_lost, failover_lines};
 use crate::in_place_upgrade::commands::{Commands, allow_earlier_release, expect_version};
+use crate::restore_in_place::{Mistake, RESTORED, expect_rows};
 use crate::under_lag;
 use biha_cluster_tests::scenario::judge;
 
@@ -408,4 +410,34 @@ fn containers_outlast_a_major_upgrade() {
             expect_version(cluster, true).map(drop)
         },
     );
+}
+
+#[test]
+fn containers_outlast_a_restore_in_place() {
+    let archive = Archive::make().expect("the archive's directory");
+    let builder = Cluster::builder().nodes(0).network(Network::Loopback);
+    run(test_name!(), builder, &crate::common::fault_lines(), |cluster, _| {
+        let cluster = prepare(cluster)?;
+        let archive_command = format!("archive_command=cp %p {}/%f", archive.path().display());
+        let restore_command = format!("restore_command={}", archive.restore_command());
+        let start = |node: &Node| {
+            let options = ["-c", "archive_mode=on", "-c", &archive_command, "-c", &restore_command];
+            Running::start(container(cluster, node).args(options), &node.log)
+        };
+        let mut running = cluster.nodes().iter().map(start).collect::<Result<Vec<_>>>()?;
+        let leader = cluster.settle()?;
+        leader.prepend("pg_hba.conf", "host replication postgres 127.0.0.1/32 trust\n")?;
+        leader.query("SELECT pg_reload_conf()")?;
+        let mistake = Mistake::make(cluster)?;
+        mistake.restore(cluster, cluster.settle()?, &["--yes"], 0)?;
+        let leader = expect_rows(cluster, RESTORED)?;
+        for container in &mut running {
+            ensure!(container.0.try_wait()?.is_none(), "a container has ended");
+        }
+        let index = usize::try_from(leader.id)? - 1;
+        running[index].end()?;
+        running[index] = start(leader)?;
+        expect_rows(cluster, RESTORED)?;
+        running.iter_mut().try_for_each(Running::end)
+    });
 }

@@ -10,6 +10,7 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::logs::expect;
 use biha_cluster_tests::lost_writes::damage;
 use biha_cluster_tests::node::{Node, StopMode};
+use biha_cluster_tests::run::make_directory;
 use biha_cluster_tests::scenario::run;
 use biha_health::Code;
 use biha_pgdata::paths;
@@ -32,12 +33,13 @@ const EVIDENCE_IN_USE: [&str; 10] = [
 ];
 
 /// The evidence that only certain features read.
-const OTHER_EVIDENCE: [&str; 5] = [
+const OTHER_EVIDENCE: [&str; 6] = [
     paths::LOGICAL_SLOTS,
     paths::REFUSED_PARAMETERS,
     paths::REMOVED_WAL,
     paths::UPGRADE_JOURNAL,
     paths::RESTORE_MARK,
+    paths::RESTORE_JOURNAL,
 ];
 
 const CACHES: [&str; 9] = [
@@ -81,6 +83,7 @@ fn damage_record(node: &Node, record: &str, damage: Damage) -> Result<Vec<u8>> {
     let content = damage(&intact_content(node, record));
     let path = node.data.join(record);
     let directory = fs::metadata(&node.data)?;
+    path.parent().filter(|parent| !parent.exists()).map_or(Ok(()), make_directory)?;
     fs::write(&path, &content)?;
     chown(&path, Some(directory.uid()), Some(directory.gid()))?;
     Ok(content)

@@ -97,6 +97,7 @@ const FUNCTIONS: &[(&str, &[Argument])] = &[
     ),
     ("acknowledge", &[("'shop'", &[])]),
     ("declare_intact", &[("2", NO_NODE)]),
+    ("install_restore", &[("2", &["-1"]), ("9", &["-1"])]),
     ("set_ssn", &[("2", NO_NODE)]),
     ("add_to_ssn", &[("2", NO_NODE)]),
     ("remove_from_ssn", &[("2", NO_NODE)]),
@@ -324,10 +325,12 @@ fn wrong_arguments(node: &Node) -> Result<usize> {
     refused(node, "postgres", "add_node(4, 'db4', 1, 2, 'witness')", "22023")?;
     refused(node, "postgres", "switchover(2, '0 s', 'cancel')", "22023")?;
     refused(node, "postgres", "conninfo(readers => NULL)", "22004")?;
+    refused(node, "postgres", "install_restore(2, 9)", "55000")?;
+    refused(node, "\"BIHA_CLUSTER_MANAGEMENT_ROLE\"", "install_restore(2, 9)", "42501")?;
     for call in AS_IT_IS {
         ensure!(node.biha_value(&format!("SELECT biha.{call}"))? == "t", "{call} on node {}", node.id);
     }
-    Ok(calls + 3 + AS_IT_IS.len())
+    Ok(calls + 5 + AS_IT_IS.len())
 }
 
 /// The roles `nobody` and the one for replication may call no function, and `watcher` only those that read. Gives the

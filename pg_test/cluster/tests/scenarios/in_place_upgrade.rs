@@ -52,7 +52,7 @@ fn typed(cluster: &Cluster, node: &Node, command: &str) -> Result<String> {
 }
 
 /// Gives each node a tablespace volume and a separate WAL directory, and restarts it with an option on its command line.
-fn spread_files(cluster: &mut Cluster) -> Result<()> {
+pub fn spread_files(cluster: &mut Cluster) -> Result<()> {
     let place = cluster.directory.join("space");
     make_directory(&place)?;
     change_nodes(cluster, |node| {

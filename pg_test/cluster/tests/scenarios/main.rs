@@ -14,6 +14,7 @@ macro_rules! test_name {
 
 mod adding_nodes;
 mod addresses;
+mod aging;
 mod ansible;
 mod applications;
 mod archive;
@@ -119,6 +120,7 @@ mod other_libraries;
 mod owed_wal;
 mod partition_of_leader;
 mod patroni;
+mod point_in_time;
 mod pooler;
 mod poolers;
 mod postgres_suites;
@@ -145,6 +147,7 @@ mod replaced_space;
 mod replication_clients;
 mod restart_in_place;
 mod restore;
+mod restore_in_place;
 mod rewind_interrupted;
 mod rotation;
 mod scan_progress;

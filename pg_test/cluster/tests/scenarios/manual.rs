@@ -50,13 +50,18 @@ impl Recipe {
             let (host, command) = line.trim().split_once("$ ").unwrap_or_else(|| panic!("no prompt: {line}"));
             (host.strip_prefix("db").and_then(|id| id.parse().ok()).unwrap_or(0), command.to_owned())
         };
-        text.lines().map(parse).collect()
+        // The other lines are the output of a command.
+        text.lines().filter(|line| has_prompt(line)).map(parse).collect()
     }
 
     /// All commands, for a single host.
     pub fn script(&self) -> String {
         self.commands().into_iter().fold("set -e".to_owned(), |script, (_, command)| script + "\n" + &command)
     }
+}
+
+fn has_prompt(line: &str) -> bool {
+    line.trim().split_once("$ ").is_some_and(|(host, _)| host.chars().all(|c| c.is_ascii_alphanumeric()))
 }
 
 pub fn recipe(name: &str) -> Recipe {
@@ -67,7 +72,9 @@ pub fn recipe(name: &str) -> Recipe {
 
 #[test]
 fn every_recipe_is_run_or_says_why_not() -> std::io::Result<()> {
-    let files = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios"))?;
+    let scenarios = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios");
+    let folders = ["", "aging", "restore_in_place"].map(|folder| std::fs::read_dir(scenarios.join(folder)));
+    let files = folders.into_iter().collect::<std::io::Result<Vec<_>>>()?.into_iter().flatten();
     let sources: String = files.flatten().flat_map(|file| std::fs::read_to_string(file.path())).collect();
     for block in Recipe::all().filter(|block| !block.mark.starts_with("<!-- not run: ")) {
         let is_run =
@@ -75,6 +82,36 @@ fn every_recipe_is_run_or_says_why_not() -> std::io::Result<()> {
         assert!(block.name().is_some_and(is_run), "no scenario runs this block:\n{}", block.text);
     }
     Ok(())
+}
+
+#[test]
+fn the_pgbackrest_recipe_has_the_settings_of_the_helm_chart() {
+    let chart = [
+        include_str!("../../../../packaging/helm/templates/_helpers.tpl"),
+        include_str!("../../../../packaging/helm/templates/cluster.yaml"),
+    ];
+    // The chart names the stanza in a variable, and has its own places.
+    let chart =
+        chart.concat().replace("\\\"", "'").replace(" true", " \"y\"").replace("full\" 2", "full\" \"2\"");
+    let options = recipe("pgbackrest-configuration").text.lines().filter_map(|line| line.split_once('='));
+    let setup = recipe("pgbackrest-setup").text.replace(" --stanza=main", "");
+    let commands = setup.lines().filter_map(|line| line.trim().split_once("='"));
+    let commands = commands.map(|(name, rest)| (name, rest.split('\'').next().unwrap_or_default()));
+    let parameters =
+        setup.split_whitespace().filter(|word| word.starts_with("archive_") && !word.contains('\''));
+    let settings = Vec::from_iter(
+        options
+            .filter(|(name, _)| !name.ends_with("-path"))
+            .chain(commands)
+            .chain(parameters.filter_map(|word| word.split_once('='))),
+    );
+    assert_eq!(settings.len(), 8, "{settings:?}");
+    for (name, value) in settings {
+        let entry = format!("\"{name}\" \"{}\"", value.replace('"', "'"));
+        assert!(chart.contains(&entry), "the chart lacks {entry}");
+    }
+    assert!(include_str!("../../../../packaging/helm/backup.sh").contains("--type=full backup"));
+    assert!(recipe("pgbackrest-cron").text.contains("--type=full backup"));
 }
 
 /// The lines `dbN$ COMMAND` of a section, as node and command.

@@ -18,6 +18,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use biha_core::Position;
+use biha_core::wal::SegmentSize;
 use biha_io::archive_inquiry::Reply;
 use biha_io::quote::shell_word;
 use tempfile::TempDir;
@@ -42,6 +44,7 @@ pub struct Archive {
     timeout: Duration,
     /// See [`Archive::substitute`].
     substitutes: BTreeMap<String, String>,
+    route: relay::Route,
 }
 
 /// A temporary directory that only this user can read. An archive's command may use `%p` with or without quotes, so the path must need none.
@@ -65,6 +68,7 @@ impl Archive {
             witness: RefCell::default(),
             timeout: RETRY_TIMEOUT,
             substitutes: BTreeMap::new(),
+            route: relay::Route::default(),
         })
     }
 
@@ -80,6 +84,11 @@ impl Archive {
         self.substitutes.insert(name, text);
     }
 
+    /// Has a recovery get no WAL of these timelines after these positions.
+    pub fn end_timelines_at(&mut self, forks: Vec<Position>, size: SegmentSize) {
+        self.route = relay::Route { forks, segment_bytes: size.bytes() };
+    }
+
     /// The setting with which a server recovers from this archive, as long as this value exists.
     pub fn setting(&self) -> Result<String> {
         if self.is_absent() {
@@ -87,9 +96,14 @@ impl Archive {
             return Ok("restore_command=false".to_owned());
         }
         let (command, witness) = (self.command.text.expose().to_owned(), self.witness.borrow().clone());
-        let relay =
-            relay::State { command, witness, timeout: self.timeout, substitutes: self.substitutes.clone() }
-                .install(self.directory.path())?;
+        let relay = relay::State {
+            command,
+            witness,
+            timeout: self.timeout,
+            substitutes: self.substitutes.clone(),
+            route: self.route.clone(),
+        }
+        .install(self.directory.path())?;
         Ok(format!("restore_command={relay}"))
     }
 

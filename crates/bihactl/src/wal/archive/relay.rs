@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use biha_core::Position;
+use biha_core::wal::{SegmentSize, timeline_of_file};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +43,28 @@ pub(super) struct State {
     pub timeout: Duration,
     /// Texts that take the place of archived files, by name.
     pub substitutes: BTreeMap<String, String>,
+    pub route: Route,
+}
+
+/// The history that a recovery is to follow.
+///
+/// If the archive lacks a timeline's file, PostgreSQL takes the parent's file instead, even beyond the fork (`XLogFileReadAnyTLI` in
+/// xlogrecovery.c). It would then replay the abandoned history, and record that WAL as a part of the newer timeline.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Route {
+    /// Where the history leaves each of its ancestors.
+    pub forks: Vec<Position>,
+    pub segment_bytes: u64,
+}
+
+impl Route {
+    /// How many bytes of a file precede the fork of its timeline; `None` if the history has the whole file.
+    fn usable_bytes(&self, name: &str) -> Option<u64> {
+        let size = SegmentSize::new(self.segment_bytes)?;
+        let start = size.start(size.number_of(name)?);
+        let fork = self.forks.iter().find(|fork| Some(fork.timeline) == timeline_of_file(name))?;
+        Some(fork.lsn.0.saturating_sub(start.0)).filter(|usable| *usable < size.bytes())
+    }
 }
 
 impl State {
@@ -79,6 +103,10 @@ impl Relay {
             std::fs::write(&self.path, text)?;
             return Ok(true);
         }
+        let usable = state.route.usable_bytes(&self.name);
+        if usable == Some(0) {
+            return Ok(false);
+        }
         let command =
             RestoreCommand::new(state.command.clone().into(), Path::new("."), &self.oldest, &self.directory);
         let path_of = |_: &str| self.path.clone();
@@ -90,6 +118,13 @@ impl Relay {
         };
         if search.first_of(std::slice::from_ref(&self.name))?.is_none() {
             return Ok(false);
+        }
+        if let Some(usable) = usable {
+            let mut content = std::fs::read(&self.path)?;
+            content.get_mut(usize::try_from(usable)?..).unwrap_or_default().fill(0);
+            // The command may have made a link to the archive's own file.
+            std::fs::remove_file(&self.path)?;
+            std::fs::write(&self.path, content)?;
         }
         // The newest file is the best witness, because the command may remove the files before `%r`.
         state.witness = Some(self.name.clone());

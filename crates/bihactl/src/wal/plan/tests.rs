@@ -116,7 +116,9 @@ impl Past {
             let records = &self.timelines[from.timeline as usize - 1].0.records;
             Ok(records.iter().find(|record| record.at >= from).map(|record| record.time))
         };
-        let contents = Contents { last_end: backup.commits().last().copied(), oldest_running: None };
+        // A backup begins with a checkpoint, whose time is the bound if no commit follows.
+        let last_end = backup.records.last().map(|record| record.time);
+        let contents = Contents { last_end, oldest_running: None };
         plan(&Backup { end, contents: Some(contents) }, &branches, goal, None, &first_time)
             .expect("no failure")
     }

@@ -100,6 +100,7 @@ pub fn run(args: &Restore) -> Result<()> {
         user: args.username.clone().unwrap_or_else(os_user),
         timeout: Duration::from_secs(args.timeout.max(1)),
         recovery: &args.recovery,
+        fallback_restore_command: None,
         purpose: Purpose::Standalone,
     };
     match args.port {

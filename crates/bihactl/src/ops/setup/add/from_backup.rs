@@ -25,6 +25,7 @@ pub fn run(args: &AddOptions) -> Result<()> {
         user: os_user(),
         timeout: shared::timeout(&args.node),
         recovery: &recovery,
+        fallback_restore_command: None,
         purpose: Purpose::Standby,
     };
     restoration.check_directory()?;

@@ -22,6 +22,7 @@ pub(super) fn run(args: &InitOptions) -> Result<()> {
         user: args.username.clone().unwrap_or_else(os_user),
         timeout: shared::timeout(node),
         recovery: &args.recovery,
+        fallback_restore_command: None,
         purpose: Purpose::Cluster { force: args.force },
     };
     restoration.check_directory()?;

@@ -60,7 +60,10 @@ impl Restoration<'_> {
     /// A new member gets a new certificate. A standalone server needs the old certificate for the same rules in pg_hba.conf.
     fn keep_certificate(&self, dir: &DataDir, server: &LocalServer) -> Result<()> {
         let tls = if self.purpose.is_beside_members() { Tls::decide(server) } else { Tls::Unchanged };
-        tls.announce(server);
+        // A restore in place installs none of these files.
+        if !matches!(self.purpose, Purpose::InPlace { .. }) {
+            tls.announce(server);
+        }
         let mut undo = Undo::default();
         tls.copy_certificate(&dir.path, &mut undo)?;
         if tls == Tls::Kept {

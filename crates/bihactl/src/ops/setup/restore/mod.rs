@@ -68,6 +68,8 @@ pub enum Purpose {
         system_identifier: u64,
         /// The copy must end on this timeline or on a higher one.
         lowest_timeline: Timeline,
+        /// The cluster's `track_commit_timestamp`. A start without that setting erases the timestamps.
+        tracks_commit_timestamps: bool,
     },
 }
 
@@ -82,11 +84,14 @@ impl Purpose {
         matches!(self, Purpose::Cluster { .. } | Purpose::InPlace { .. })
     }
 
-    /// The settings with which the server keeps the WAL of its new timeline, so that the cluster can archive that WAL.
+    /// The settings with which the server keeps what the cluster needs: its commit timestamps, and the WAL of its new timeline for the archive.
     pub fn wal_settings(self) -> Vec<String> {
         match self {
-            Purpose::InPlace { .. } => {
-                ["archive_mode=on", "archive_command=", "archive_library="].map(str::to_owned).into()
+            Purpose::InPlace { tracks_commit_timestamps, .. } => {
+                let timestamps = format!("track_commit_timestamp={tracks_commit_timestamps}");
+                ["archive_mode=on", "archive_command=", "archive_library=", &timestamps]
+                    .map(str::to_owned)
+                    .into()
             }
             _ => Vec::new(),
         }
@@ -102,6 +107,8 @@ pub struct Restoration<'a> {
     pub user: String,
     pub timeout: Duration,
     pub recovery: &'a Recovery,
+    /// The restore_command for a copy that has none.
+    pub fallback_restore_command: Option<SecretText>,
     pub purpose: Purpose,
 }
 

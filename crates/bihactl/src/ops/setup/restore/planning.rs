@@ -62,6 +62,7 @@ impl Restoration<'_> {
                 list(&usable_timelines(end, &branches))
             ));
         }
+        confine_to(plan.timeline, &branches, server, archive)?;
         self.reserve_timelines(server, plan.timeline, &histories)?;
         Ok(plan)
     }
@@ -75,7 +76,9 @@ impl Restoration<'_> {
     ) -> Result<Timeline> {
         let end = backup::end(server, archive, Position { timeline: start.timeline, lsn: start.checkpoint })?;
         let branches = search(server, end.timeline, archive)?.branches();
-        Ok(usable_timelines(end, &branches).pop().unwrap_or(end.timeline))
+        let newest = usable_timelines(end, &branches).pop().unwrap_or(end.timeline);
+        confine_to(newest, &branches, server, archive)?;
+        Ok(newest)
     }
 
     /// The timeline that an option or the backup's command has named, and the history files that the plan needs.
@@ -85,7 +88,11 @@ impl Restoration<'_> {
         own: Timeline,
         archive: &mut Archive,
     ) -> Result<(Option<Timeline>, HistoryFiles)> {
-        let configured = server.setting("recovery_target_timeline")?.parse().ok();
+        let mut configured = server.setting("recovery_target_timeline")?.parse().ok();
+        // A recovery that stops at the end of the backup needs no later timeline.
+        if self.recovery.target().is_none() && !server.setting("recovery_target")?.is_empty() {
+            configured = configured.or(Some(own));
+        }
         let named = self.recovery.target_timeline.or(configured);
         let needs_all =
             self.recovery.target_timeline.is_some() || matches!(self.purpose, Purpose::InPlace { .. });
@@ -124,6 +131,18 @@ impl Restoration<'_> {
         }
         Ok(())
     }
+}
+
+/// Keeps the recovery from replaying WAL that the history of this timeline has left.
+fn confine_to(
+    timeline: Timeline,
+    branches: &[Branch],
+    server: &LocalServer,
+    archive: &mut Archive,
+) -> Result<()> {
+    let forks = branches.iter().filter(|branch| branch.number() == timeline).flat_map(Branch::forks);
+    archive.end_timelines_at(forks.collect(), server.control_data()?.segment_size()?);
+    Ok(())
 }
 
 /// Reads all history files after the timeline `own`. The recovery gets the corrected text of a wrong file.

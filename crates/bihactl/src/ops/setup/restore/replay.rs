@@ -220,7 +220,11 @@ impl Restoration<'_> {
     /// Opens the archive with the operator's or the copy's `restore_command`. If the archive lacks the backup's first segment, the operator
     /// must confirm.
     fn open_archive(&self, dir: &DataDir, server: &LocalServer, first_segment: &str) -> Result<Archive> {
-        if let Some(command) = &self.recovery.backup.restore_command {
+        let mut given = self.recovery.backup.restore_command.as_ref();
+        if given.is_none() && server.setting("restore_command")?.is_empty() {
+            given = self.fallback_restore_command.as_ref();
+        }
+        if let Some(command) = given {
             write_settings(dir, &[("restore_command", command.expose().to_owned())])?;
         }
         let command = server.setting("restore_command")?;

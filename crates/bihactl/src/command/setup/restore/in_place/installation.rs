@@ -130,7 +130,7 @@ pub fn await_followers(work: &Work, restore: InPlaceRestore, timeout: Duration) 
             report::set("followers", last_states.as_str());
             return Err(incomplete("the cluster is restored, but not all followers are repaired yet").hint(
                 format!(
-                    "They continue by themselves. To see what they wait for: {}",
+                    "They continue by themselves, one at a time, so start or remove a member that is down. To see what they wait for: {}",
                     bihactl("status").on(&work.pgdata)
                 ),
             ));

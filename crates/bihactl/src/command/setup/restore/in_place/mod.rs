@@ -63,6 +63,8 @@ pub fn run(args: &Restore) -> Result<()> {
     let mut leader = preflight::check(args, &work)?;
     let copy_path = work.copy();
     let lowest_timeline = leader.term + SPARE_TERMS;
+    let tracks_commit_timestamps =
+        leader.session.query_one("SELECT current_setting('track_commit_timestamp')::bool", &[])?.get(0);
     let restoration = Restoration {
         pgdata: &copy_path,
         config_file: None,
@@ -70,7 +72,12 @@ pub fn run(args: &Restore) -> Result<()> {
         user: leader.superuser.clone(),
         timeout,
         recovery: &args.recovery,
-        purpose: Purpose::InPlace { system_identifier: leader.system_identifier, lowest_timeline },
+        fallback_restore_command: Some(leader.restore_command.clone()),
+        purpose: Purpose::InPlace {
+            system_identifier: leader.system_identifier,
+            lowest_timeline,
+            tracks_commit_timestamps,
+        },
     };
     let can_resume = work.has_usable_copy(&args.recovery, &leader)?;
     if !can_resume && !args.dry_run {
@@ -212,6 +219,7 @@ fn finish(work: &Work, mut journal: Journal, restore: InPlaceRestore, timeout: D
         .option("--target-timeline", restore.discarded);
     ui::result(&format!("the cluster has the restored data. To undo the restore: {undo}"));
     ui::result("take a full base backup now, because the later backups belong to the discarded history");
+    ui::result("the undo needs a backup from before this restore, so do not let that backup expire");
     installation::await_followers(work, restore, timeout)?;
     journal.is_finished = true;
     work.write_journal(&journal)?;

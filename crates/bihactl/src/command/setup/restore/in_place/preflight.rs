@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use biha_core::{ClusterConfig, Standing, Timeline};
+use biha_io::secret_text::SecretText;
 
 use super::Restore;
 use super::work::Work;
@@ -39,6 +40,7 @@ pub struct Leader {
     pub member_login: Login,
     /// The members' password.
     pub password: String,
+    pub restore_command: SecretText,
     pub view: ClusterView,
     pub term: Timeline,
     pub system_identifier: u64,
@@ -83,7 +85,8 @@ pub fn check(args: &Restore, work: &Work) -> Result<Leader> {
     for row in session.query(SLOTS, &[])? {
         let name: String = row.get(0);
         let text = format!("replication slot \"{name}\" would be lost");
-        let advice = "Its consumer has changes that the restore discards, and needs a new slot and a new copy of the data.";
+        let advice = "Its consumer has changes that the restore discards, and needs a new slot and a new copy of the data. A backup \
+                      server receives no WAL until you reset it.";
         require_accepted(&mut findings, &args.accept, &format!("slot:{name}"), text, advice);
     }
     check_subscriptions(&mut findings, &mut session, &args.accept)?;
@@ -94,6 +97,7 @@ pub fn check(args: &Restore, work: &Work) -> Result<Leader> {
         system_identifier: server.control_data()?.value("Database system identifier")?,
         term: Timeline::try_from(view.term).context("invalid term")?,
         password: work.node_files()?.password,
+        restore_command: session.query_one("SHOW restore_command", &[])?.get::<_, String>(0).into(),
         server,
         superuser,
         session,

@@ -17,7 +17,8 @@ use crate::{hint, report, ui};
 const DATABASES: &str = "SELECT datname::text FROM pg_database";
 /// A rewind reads the follower's WAL from the checkpoint before the fork. biha hides a follower's restore_command while it streams.
 const FOLLOWER: &str = "\
-SELECT min(right(name, 16)), current_setting('biha.autorewind')::bool, current_setting('biha.autoreclone')::bool
+SELECT min(right(name, 16)), current_setting('biha.autorewind')::bool, current_setting('biha.autoreclone')::bool,
+       current_setting('data_checksums')::bool
 FROM pg_ls_dir('pg_wal', true, false) name WHERE name ~ '^[0-9A-F]{24}$'";
 
 /// Fails if the copy has a subscription that is not accepted. `login` reaches the copy.
@@ -51,10 +52,12 @@ pub fn describe(login: &Login, copy: &LocalServer, leader: &mut Leader, accepted
     }
     report::set("discarded_databases", lost);
 
+    warn_of_prepared_transactions(&mut restored)?;
     let checksums = |server: &LocalServer| {
         anyhow::Ok(server.control_data()?.value::<u32>("Data page checksum version")? != 0)
     };
-    if checksums(&leader.server)? && !checksums(copy)? {
+    let has_checksums = checksums(copy)?;
+    if checksums(&leader.server)? && !has_checksums {
         ui::warn(
             "the copy has no data checksums, because the backup had none",
             "Enable them again after the restore.",
@@ -69,7 +72,7 @@ pub fn describe(login: &Login, copy: &LocalServer, leader: &mut Leader, accepted
     for node in
         leader.view.nodes.iter().filter(|node| Some(node.id) != leader.view.leader && !node.is_referee())
     {
-        describe_repair(leader, node, fork)?;
+        describe_repair(leader, node, fork, has_checksums)?;
     }
     for (directory, port) in &login.hosts {
         let psql = hint::client("psql", directory, *port).option("-U", &login.user).database("postgres");
@@ -78,17 +81,40 @@ pub fn describe(login: &Login, copy: &LocalServer, leader: &mut Leader, accepted
     Ok(())
 }
 
+/// The coordinator of such a transaction has finished it since, and does not expect it to return.
+fn warn_of_prepared_transactions(restored: &mut Client) -> Result<()> {
+    for row in
+        restored.query("SELECT quote_literal(gid), database::text FROM pg_prepared_xacts ORDER BY 1", &[])?
+    {
+        let [name, database] = [0, 1].map(|column| row.get::<_, LossyText>(column).0);
+        ui::warn(
+            &format!(
+                "transaction {name} in database \"{database}\" was prepared at the target, and returns with its locks"
+            ),
+            "End it with COMMIT PREPARED or ROLLBACK PREPARED directly after the restore.",
+        );
+    }
+    Ok(())
+}
+
 fn names(session: &mut Client) -> Result<BTreeSet<String>> {
     Ok(session.query(DATABASES, &[])?.iter().map(|row| row.get::<_, LossyText>(0).0).collect())
 }
 
-fn describe_repair(leader: &Leader, node: &NodeView, fork: Position) -> Result<()> {
+fn describe_repair(leader: &Leader, node: &NodeView, fork: Position, has_checksums: bool) -> Result<()> {
     let row = leader.member_login.at(&node.host, node.port).connect()?.query_one(FOLLOWER, &[])?;
     let size = leader.server.control_data()?.segment_size()?;
     let needed = size.file_containing(fork.timeline, fork.lsn);
     let has_wal = row.get::<_, Option<&str>>(0).is_some_and(|oldest| oldest <= &needed[8..]);
+    let is_unlike = row.get::<_, bool>(3) != has_checksums;
     let repair = match (row.get(1), has_wal, row.get(2)) {
         (false, _, _) => "waits for an operator, because biha.autorewind is off",
+        (true, _, true) if is_unlike => {
+            "is re-cloned, because its data_checksums differs from that of the copy"
+        }
+        (true, _, false) if is_unlike => {
+            "waits for an operator, because its data_checksums differs from that of the copy, and biha.autoreclone is off"
+        }
         (true, true, _) => "has the WAL of the target, and is probably rewound",
         (true, false, true) => "is rewound with WAL from its restore_command, or else re-cloned",
         (true, false, false) => {

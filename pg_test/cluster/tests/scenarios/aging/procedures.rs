@@ -1,0 +1,175 @@
+//! What an operator does to a cluster over the years.
+
+use std::fs;
+
+use anyhow::Result;
+use biha_cluster_tests::node::Node;
+use biha_cluster_tests::provision;
+use biha_cluster_tests::run::run;
+
+use super::life::Life;
+use super::repository::{set_available, typed};
+use crate::common::{LONG_ENOUGH, expect_exit};
+use crate::in_place_upgrade::commands::{Commands, allow_earlier_release, change_nodes, new_bindir};
+use crate::manual::recipe;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Procedure {
+    Backup,
+    Failover,
+    Switchover,
+    ReplaceNode,
+    Rotate,
+    ChangeSetting,
+    SaveSettings,
+    ApplySettings,
+    /// The archive is unavailable across a failover.
+    ArchiveOutage,
+    RestoreInPlace,
+    /// All nodes are lost, and a new cluster begins at an earlier point.
+    RestoreLostCluster,
+    OffAndOn,
+    MajorUpgrade,
+}
+
+impl Procedure {
+    /// Whether the repository may fail at a random moment of the procedure.
+    pub fn meets_outages(self) -> bool {
+        !matches!(self, Procedure::ArchiveOutage | Procedure::MajorUpgrade)
+    }
+}
+
+impl Life<'_> {
+    pub fn perform(&mut self, procedure: Procedure) -> Result<()> {
+        let leader = self.cluster.settle()?.clone();
+        let follower = self.cluster.others(leader.id)[self.random.index(2)].clone();
+        match procedure {
+            Procedure::Backup => self.back_up(),
+            Procedure::Failover => self.fail_over(&leader),
+            Procedure::Switchover => self.type_on(&leader, "bihactl switchover -D /data/pg"),
+            Procedure::ReplaceNode => {
+                self.type_on(&leader, &format!("bihactl remove -D /data/pg --id {}", follower.id))?;
+                destroy(&follower)?;
+                self.add(&follower)
+            }
+            Procedure::Rotate => {
+                let secret = ["password", "certificates"][self.random.index(2)];
+                self.type_on(&leader, &format!("bihactl rotate {secret} -D /data/pg"))
+            }
+            Procedure::ChangeSetting => {
+                self.work_mem = format!("{}MB", self.random.between(5, 99));
+                self.type_on(&leader, &format!("bihactl settings set -D /data/pg work_mem={}", self.work_mem))
+            }
+            Procedure::SaveSettings => {
+                self.saved_work_mem = Some(self.work_mem.clone());
+                self.type_on(&leader, "bihactl settings show -D /data/pg --all >cluster.conf")
+            }
+            Procedure::ApplySettings => {
+                let Some(saved) = self.saved_work_mem.clone() else {
+                    return self.perform(Procedure::SaveSettings);
+                };
+                self.work_mem = saved;
+                self.type_on(&leader, "bihactl settings apply -D /data/pg -f cluster.conf")
+            }
+            Procedure::ArchiveOutage => self.fail_over_without_archive(&leader),
+            Procedure::RestoreInPlace => self.restore_in_place(&leader),
+            Procedure::RestoreLostCluster => self.restore_lost_cluster(&leader),
+            Procedure::OffAndOn => {
+                self.type_on(&leader, &(recipe("off").script() + " -D /data/pg --yes"))?;
+                self.ledger.wait_write()?;
+                self.type_on(&leader, "bihactl on -D /data/pg --yes")
+            }
+            Procedure::MajorUpgrade => self.upgrade(&leader),
+        }
+    }
+
+    fn type_on(&self, node: &Node, command: &str) -> Result<()> {
+        run(&mut typed(self.cluster, node, command)).map(drop)
+    }
+
+    fn add(&self, node: &Node) -> Result<()> {
+        provision::write_magic(self.cluster)?;
+        provision::add(self.cluster, node)
+    }
+
+    fn fail_over(&mut self, leader: &Node) -> Result<()> {
+        let timeline = leader.timeline()?;
+        self.ledger.wait_write()?;
+        leader.kill_all()?;
+        self.cluster.wait_leader_other_than(leader.id, LONG_ENOUGH)?;
+        if !self.is_synchronous {
+            self.ledger.pause().note_possible_loss(timeline);
+        }
+        self.ledger.wait_write()?;
+        leader.start()
+    }
+
+    fn fail_over_without_archive(&mut self, leader: &Node) -> Result<()> {
+        set_available(&self.repository.directory, false)?;
+        for _ in 0..2 {
+            self.ledger.wait_write()?;
+            leader.query("SELECT pg_switch_wal()")?;
+        }
+        let failed_over = self.fail_over(leader);
+        set_available(&self.repository.directory, true)?;
+        failed_over
+    }
+
+    fn restore_in_place(&mut self, leader: &Node) -> Result<()> {
+        let Some((point, usable)) = self.random_point() else { return self.back_up() };
+        // An attempt that an outage has stopped may have ended a term too.
+        self.restore(leader, "bihactl restore --in-place -D /data/pg --yes", &point, &usable)?;
+        let history =
+            fs::read_to_string(leader.data.join(format!("pg_wal/{:08X}.history", leader.timeline()?)))?;
+        let restored = biha_core::wal::history::last_restored(leader.timeline()?, &history).unwrap_or(0);
+        self.ledger.pause().note_restore(restored, &point.rows);
+        self.backups = point.backups;
+        Ok(())
+    }
+
+    fn restore_lost_cluster(&mut self, leader: &Node) -> Result<()> {
+        let Some((point, usable)) = self.random_point() else { return self.back_up() };
+        self.despite_outage(|life| life.archive_all())?;
+        let (timeline, nodes) = (leader.timeline()?, self.cluster.nodes().to_vec());
+        // No follower may be left to take over.
+        self.cluster.others(leader.id).into_iter().chain([leader]).try_for_each(destroy)?;
+        let first = self.cluster.node(1).clone();
+        let init = provision::bihactl(self.cluster, "init", &first);
+        let options = init.get_args().map(|word| word.to_string_lossy()).skip_while(|word| word != "init");
+        let command = format!(
+            "bihactl {} -U postgres --start --log {}",
+            Vec::from_iter(options).join(" "),
+            first.log.display()
+        );
+        self.restore(&first, &command, &point, &usable)?;
+        self.ledger.pause().note_restore(timeline, &point.rows);
+        (self.backups, self.work_mem) = (point.backups, point.work_mem);
+        nodes.iter().filter(|node| node.id != first.id).try_for_each(|node| self.add(node))
+    }
+
+    /// No backup of the old version can be restored afterwards, and the saved settings name the old archive.
+    fn upgrade(&mut self, leader: &Node) -> Result<()> {
+        allow_earlier_release(leader)?;
+        self.archive_all()?;
+        let [archive, restore] = self.repository.begin_generation()?;
+        let mut commands = Commands::default();
+        for node in self.cluster.nodes() {
+            let options = ["--archive-command", &archive, "--restore-command", &restore];
+            commands.start(self.cluster, node, if node.id == leader.id { &options } else { &[] })?;
+        }
+        commands.expect(0, "runs PostgreSQL")?;
+        change_nodes(self.cluster, |node| {
+            node.bindir = new_bindir();
+            Ok(())
+        })?;
+        self.look.bindir = new_bindir();
+        self.saved_work_mem = None;
+        expect_exit(self.cluster, self.cluster.settle()?, &["status", "--wait"], 0)?;
+        self.back_up()
+    }
+}
+
+fn destroy(node: &Node) -> Result<()> {
+    node.kill_all()?;
+    Ok(fs::remove_dir_all(&node.data)?)
+}

@@ -1,0 +1,195 @@
+//! A restore in place works with tablespaces, referees, sites and delayed replicas, and fills no disk.
+
+use std::time::Instant;
+
+use anyhow::ensure;
+use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::need::{Need, require};
+use biha_cluster_tests::node::StopMode;
+use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::provision;
+use biha_cluster_tests::run::{make_directory, run as run_program};
+use biha_cluster_tests::scenario::run;
+
+use super::{DISCARDED, Mistake, RESTORED, ROWS, expect_failover, expect_rows};
+use crate::archive::Archive;
+use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader, wait_received};
+use crate::in_place_upgrade::spread_files;
+use crate::manual::{self, recipe};
+use crate::point_in_time::{archiving, back_up};
+use crate::sites::place;
+
+/// Each node has its own volume at the tablespace's path, and its WAL in another directory.
+#[test]
+fn tablespaces_and_a_separate_wal_directory_stay_in_their_places() {
+    require(Need::Mounts);
+    let archive = Archive::make().expect("the archive's directory");
+    run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
+        spread_files(cluster)?;
+        let (leader, directory) = (cluster.settle()?, cluster.directory.display());
+        leader.query("CREATE TABLE t TABLESPACE space AS SELECT 1 AS n")?;
+        run_program(&mut manual::shell(
+            cluster,
+            leader,
+            "pg_basebackup -U postgres -N -c fast -D backup -T $PWD/space=$PWD/backup.space",
+        ))?;
+        let from_backup = format!(
+            "cp -a {directory}/backup/. %d && cp -a {directory}/backup.space %d.space && ln -sfn %d.space %d/pg_tblspc/*"
+        );
+        let mistake = Mistake::after_backup(leader, from_backup)?;
+        mistake.restore(cluster, leader, &["--yes"], 0)?;
+        let places = "readlink /data/pg/pg_wal /data/pg/pg_tblspc/*; ls -d space/*restore /data/pg/pg_wal/*restore 2>/dev/null; true";
+        let found = run_program(&mut manual::shell(cluster, leader, places))?;
+        ensure!(found.trim() == format!("{}.wal\n{directory}/space", leader.data.display()), "{found}");
+        expect_failover(cluster, RESTORED)
+    });
+}
+
+#[test]
+fn a_referee_with_wal_follows_the_restored_history() {
+    let archive = Archive::make().expect("the archive's directory");
+    let builder = archiving(&archive, Cluster::builder().nodes(2).referee_with_wal());
+    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+        cluster.settle()?.biha("SELECT biha.set_durability('node')")?;
+        let mistake = Mistake::make(cluster)?;
+        mistake.restore(cluster, cluster.settle()?, &["--yes"], 0)?;
+        expect_failover(cluster, RESTORED)
+    });
+}
+
+#[test]
+fn two_sites_and_a_referee_go_back_together() {
+    let archive = Archive::make().expect("the archive's directory");
+    run(
+        test_name!(),
+        archiving(&archive, Cluster::builder().nodes(4).referee()),
+        &fault_lines(),
+        |cluster, _| {
+            let leader = make_leader(cluster, 1)?;
+            place(cluster, &["north", "north", "south", "south", "west"])?;
+            leader.biha("SELECT biha.set_sync_sites(1)")?;
+            let mistake = Mistake::make(cluster)?;
+            mistake.restore(cluster, leader, &["--yes"], 0)?;
+            expect_failover(cluster, RESTORED)
+        },
+    );
+}
+
+/// The cluster has neither a backup nor an archive.
+#[test]
+fn a_delayed_replica_takes_the_place_of_the_backup() {
+    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+        let [leader, delayed] = [1, 3].map(|id| cluster.node(id));
+        leader.query("CREATE TABLE t AS SELECT 1 AS n")?;
+        for statement in recipe("delayed-replica").text.lines() {
+            cluster.settle()?.biha(statement)?;
+        }
+        cluster.settle()?;
+        delayed.set("recovery_min_apply_delay", "1h")?;
+        delayed.wait_value("the delay", "SHOW recovery_min_apply_delay", "1h", LONG_ENOUGH)?;
+        let mistake = Mistake::after_backup(leader, String::new())?;
+        wait_received(delayed, leader)?;
+        let script = recipe("in-place-from-replica")
+            .script()
+            .replace(
+                "-h db3",
+                &format!("-U postgres -h {} -p {}", delayed.address.host, delayed.address.port),
+            )
+            .replace("2026-12-23 23:06:14+00", &mistake.time);
+        run_program(&mut manual::shell(cluster, leader, &format!("{script} --yes")))?;
+        for node in [leader, cluster.node(2)] {
+            node.wait_value("the restored rows", ROWS, RESTORED, LONG_ENOUGH)?;
+        }
+        ensure!(delayed.value(ROWS)? == "1", "the replica has lost its delay");
+        delayed.set("recovery_min_apply_delay", "0")?;
+        expect_rows(cluster, RESTORED).map(drop)
+    });
+}
+
+/// The backup's command writes more than the present database has.
+#[test]
+fn a_copy_that_would_fill_the_leaders_disk_is_deleted() {
+    require(Need::Disk);
+    let archive = Archive::make().expect("the archive's directory");
+    run(
+        test_name!(),
+        archiving(&archive, Cluster::builder().nodes(1).disks()),
+        &fault_lines(),
+        |cluster, _| {
+            let mistake = Mistake::make(cluster)?;
+            let leader = cluster.settle()?;
+            let endless = "i=0; while fallocate -l 16M %d/$i; do i=$((i + 1)); sleep 0.02; done".to_owned();
+            let said = Mistake { from_backup: endless, time: mistake.time.clone() }.restore(
+                cluster,
+                leader,
+                &["--yes"],
+                1,
+            )?;
+            ensure!(said.contains("would fill the file system"), "{said}");
+            ensure!(!leader.data.join("pg_biha/pgsql_tmp.restore").exists(), "the copy stays");
+
+            let fill =
+                "fallocate -l $(($(df --output=avail -B1 /data/pg | tail -1) - 40000000)) /data/pg/filler";
+            run_program(&mut manual::shell(cluster, leader, fill))?;
+            let said = mistake.restore(cluster, leader, &["--yes"], 1)?;
+            ensure!(said.contains("for a second copy"), "{said}");
+            expect_rows(cluster, DISCARDED).map(drop)
+        },
+    );
+}
+
+/// The backup has no biha_db, no roles of biha, and another timeline.
+#[test]
+fn a_cluster_goes_back_to_before_its_conversion() {
+    let archive = Archive::make().expect("the archive's directory");
+    run(test_name!(), archiving(&archive, Cluster::builder().nodes(0)), &fault_lines(), |cluster, _| {
+        let node = cluster.next_node()?;
+        provision::plain_primary(cluster, &node)?;
+        node.query("CREATE TABLE t AS SELECT 1 AS n")?;
+        let backup = back_up(cluster, &node, "backup")?;
+        let mistake = Mistake::after_backup(&node, format!("cp -a {}/. %d", backup.display()))?;
+        node.stop(StopMode::Fast)?;
+        let mut convert = provision::bihactl(cluster, "init", &node);
+        run_program(convert.args(["--convert", "-U", "postgres", "--start", "--log"]).arg(&node.log))?;
+        cluster.adopt(node.clone())?;
+        mistake.restore(cluster, &node, &["--yes"], 0)?;
+        ensure!(node.value(ROWS)? == RESTORED, "the rows are {}", node.value(ROWS)?);
+        expect_exit(cluster, &node, &["status", "--wait"], 0).map(drop)
+    });
+}
+
+/// `GIGABYTES` is the size of the database, and `DURABILITY` its level. `BIHA_TEST_DIR` must have room for six copies.
+#[test]
+#[ignore = "measures the pause; see docs/reference/benchmarks.md"]
+fn writes_pause_for_at_most_five_seconds_whatever_the_size() {
+    let variable = |name, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());
+    let (gigabytes, level) = (variable("GIGABYTES", "1"), variable("DURABILITY", "async"));
+    let archive = Archive::make().expect("the archive's directory");
+    let builder = Cluster::builder().encrypted().setting("restore_command", &archive.restore_command());
+    let builder = archive.that_takes_all(builder).not_compared("each follower has verified its repair");
+    run(test_name!(), builder, &fault_lines(), |cluster, figures| {
+        let leader = cluster.settle()?;
+        for part in 0..gigabytes.parse::<u32>()? * 8 {
+            leader.query(&format!(
+                "CREATE TABLE filler{part} WITH (fillfactor = 10) AS SELECT n, repeat('x', 700) FROM generate_series(1, 16384) n"
+            ))?;
+        }
+        cluster.settle()?.biha(&format!("SELECT biha.set_durability('{level}')"))?;
+        let table = Oracle::start(cluster, Load::default())?;
+        table.stop()?;
+        make_directory(&cluster.directory.join("backup"))?;
+        let mut mistake = Mistake::make(cluster)?;
+        for _ in 0..variable("ROUNDS", "3").parse()? {
+            cluster.settle()?.query("TRUNCATE oracle")?;
+            let (application, began) = (Oracle::start(cluster, Load::default())?, Instant::now());
+            mistake.restore(cluster, leader, &["--yes"], 0)?;
+            application.wait_acks(3, LONG_ENOUGH)?;
+            let pause = application.stop()?.outage(began);
+            figures.time("pause", pause);
+            ensure!(level != "async" || pause.as_secs() < 5, "writes have paused for {pause:?}");
+            expect_rows(cluster, RESTORED)?.query("DELETE FROM t WHERE n = 2")?;
+            mistake = Mistake::after_backup(leader, mistake.from_backup)?;
+        }
+        Ok(())
+    });
+}
