@@ -150,7 +150,6 @@ pub struct BackupRecord {
     /// The first and the last segment that may be unconfirmed. The range also includes the segments between two incidents.
     unconfirmed: (u32, Option<(u64, u64)>),
     rehearsal: Option<(u32, Rehearsal, Progress)>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     restore: Option<Restore>,
 }
 

@@ -1,4 +1,4 @@
-use biha_core::{Doubt, Findings, Lsn, Position, Standing, Term};
+use biha_core::{Doubt, Findings, Lsn, Position, Standing, Term, wire};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed};
 
@@ -8,14 +8,15 @@ use crate::losses::{Loss, Succession};
 use crate::{Code, Severity};
 
 const NODES: usize = 3;
-const KINDS_OF_CHANGES: u8 = 13;
+const KINDS_OF_CHANGES: u8 = 15;
 /// The times have as many digits as real times.
 const EPOCH: WallTime = 1_800_000_000_000_000;
 
 #[test]
 fn the_record_has_its_released_format() {
     let content = include_str!("../../../../pg_test/golden/records/incidents.json");
-    assert_eq!(RECORD.rewritten(content).unwrap(), content);
+    let with_later_fields = content.replace(r#"},"choices""#, r#","restore":null},"choices""#);
+    assert_eq!(RECORD.rewritten(content).unwrap(), with_later_fields);
 }
 
 /// Makes one kind of change on a node. `number` selects the subject and the values, and `suspects` is the size of the cluster.
@@ -66,6 +67,8 @@ fn change(record: &mut Incidents, node: NodeId, kind: u8, number: u32, suspects:
                 at,
             );
         }
+        12 => record.backups.apply(BackupChange::NoteRestore { timeline: number, at }),
+        13 => record.backups.apply(BackupChange::NoteBackup(number)),
         _ => {
             if let Some(open) = record.problems().first() {
                 record.acknowledge(open, at);
@@ -107,6 +110,17 @@ proptest! {
     }
 }
 
+/// That encoding has no field names, so no field may be skipped.
+#[test]
+fn the_record_survives_the_encoding_of_shared_memory() {
+    let mut record = Incidents::default();
+    for kind in 0..KINDS_OF_CHANGES {
+        let bytes = wire::pack(&record).unwrap();
+        assert_eq!(wire::unpack::<Incidents>(&bytes).unwrap(), record);
+        change(&mut record, NodeId(1), kind, 2, 3);
+    }
+}
+
 #[test]
 fn a_full_record_fits_into_one_message() {
     const NODES_IN_DOUBT: u32 = 32;
@@ -117,5 +131,5 @@ fn a_full_record_fits_into_one_message() {
         }
     }
     let size = serde_json::to_vec(&record).unwrap().len();
-    assert!((48 << 10..biha_core::wire::MAX_BODY - 1024).contains(&size), "{size} bytes");
+    assert!((48 << 10..wire::MAX_BODY - 1024).contains(&size), "{size} bytes");
 }

@@ -7,9 +7,11 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::{Builder, Cluster};
 use biha_cluster_tests::oracle::{Load, Oracle};
+use biha_cluster_tests::process;
 use biha_cluster_tests::run::{both_streams, output};
 use biha_cluster_tests::scenario::run;
 use biha_health::Code;
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::archive::{Archive, REFUSED, base_backup};
@@ -63,7 +65,9 @@ fn a_good_backup_is_equal_whatever_the_cluster_has_changed_since() {
         // The archive ends within a record of several segments.
         leader.query("SELECT pg_logical_emit_message(true, 'test', repeat('x', 2500000))")?;
         archive.wait_for(&leader.value("SELECT pg_walfile_name(pg_current_wal_lsn() - 1048576)")?)?;
-        archive.take_down()?;
+        // The archiver is slow. A failure would fail the rehearsal.
+        let archiver = leader.processes_titled("archiver").pop().context("no archiver")?.pid;
+        process::signal(archiver, Signal::STOP)?;
         open.query("COMMIT")?;
         for statement in [
             "COMMIT PREPARED 'p'",
@@ -79,7 +83,7 @@ fn a_good_backup_is_equal_whatever_the_cluster_has_changed_since() {
         ensure!(counts.iter().all(|name| report[name].as_f64() > Some(0.0)), "{report}");
         ensure!(fs::read_dir(archive.path())?.count() == archived, "the rehearsal has changed the archive");
         load.stop()?;
-        archive.bring_up()?;
+        process::signal(archiver, Signal::CONT)?;
         let said = both_streams(&output(&mut bihactl_for(
             cluster,
             make_leader(cluster, 1)?,
