@@ -109,7 +109,7 @@ pub fn new_directory(findings: &mut Findings, dir: &DataDir) {
         Content::Cluster(version) => findings.error(
             format!("\"{path}\" holds a server of PostgreSQL {version} already, with databases of its own"),
             format!(
-                "To make it the first node of a new cluster: {}. If it is not needed{}",
+                "Specify another directory, or make this server the first node of a new cluster: {}. If it is not needed{}",
                 hint::first_node("init --convert", &dir.path),
                 service::if_not_needed(dir)
             ),

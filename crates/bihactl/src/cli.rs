@@ -35,7 +35,7 @@ use crate::wal::archive::relay::Relay;
 /// command that fails rolls back its changes and can be repeated.
 ///
 /// Exit status: 0 success; 1 a condition was not met; 2 usage error or failure; 3 (switchover only) a leader was
-/// elected without WAL that is known to exist; 4 (verify and lost only) some data was not compared.
+/// elected without WAL that is known to exist; 4 some data was not compared, or the work is incomplete.
 #[derive(Debug, Parser)]
 #[command(name = "bihactl", version, max_term_width = 100)]
 #[command(after_help = "\"bihactl COMMAND --help\" describes a command, with its options and examples.")]
@@ -56,7 +56,7 @@ pub enum Command {
     Init(Box<init::Init>),
     #[command(about = "Add a follower or a referee to a cluster", override_usage = add::USAGE)]
     Add(add::Add),
-    #[command(about = "Restore a backup into a standalone server, to a point in time")]
+    #[command(about = "Restore a backup to a point in time, in a standalone server or in the cluster")]
     Restore(restore::Restore),
     #[command(about = "Turn a copy of a node's data directory into a new cluster")]
     Clone(clone::CloneCopy),

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use biha_core::Lsn;
 use serde::{Deserialize, Serialize};
 
@@ -79,6 +79,17 @@ impl Target {
     }
 }
 
+/// Reads the value of `--target-time`. PostgreSQL takes an empty value for no target, and does not know the zone `Z` of ISO 8601 at its start.
+pub fn parse_time(text: &str) -> Result<String> {
+    ensure!(!text.trim().is_empty(), "the time is empty");
+    Ok(match text.strip_suffix('Z') {
+        Some(time) if time.ends_with(|last: char| last.is_ascii_digit()) => {
+            format!("{}+00", time.replacen('T', " ", 1))
+        }
+        _ => text.to_owned(),
+    })
+}
+
 /// The time or the LSN at which the configuration stops a recovery.
 pub fn configured(server: &LocalServer) -> Result<Option<Target>> {
     let value = |name| anyhow::Ok(Some(server.setting(name)?).filter(|value| !value.is_empty()));
@@ -100,4 +111,18 @@ pub fn is_configured(server: &LocalServer) -> Result<bool> {
         }
     }
     Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_not_empty_and_may_have_the_form_of_iso_8601() {
+        assert!(parse_time("").is_err() && parse_time(" ").is_err());
+        assert_eq!(parse_time("2026-12-23T23:06:14.5Z").unwrap(), "2026-12-23 23:06:14.5+00");
+        for unchanged in ["2026-12-23 23:06:14+00", "2026-12-23 23:06:14 NZ"] {
+            assert_eq!(parse_time(unchanged).unwrap(), unchanged);
+        }
+    }
 }

@@ -202,7 +202,7 @@ fn nobody_takes_a_restore_with_missing_wal_for_a_whole_one() {
     assert_eq!(output.status.code(), Some(1));
     assert!(
         text(&output).contains("the WAL ends at")
-            && text(&output).contains("the same command resumes from it")
+            && text(&output).contains("the same backup and target resumes from it")
     );
     let output = lost.init("n2", &ports(), &["--restore-command", &command]);
     assert_eq!(output.status.code(), Some(1));

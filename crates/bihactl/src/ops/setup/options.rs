@@ -12,7 +12,7 @@ use super::without_effect::WithoutEffect;
 use crate::local_server::debian;
 use crate::secret;
 use crate::steps::inherited::Successor;
-use crate::wal::target::{Point, Target};
+use crate::wal::target::{self, Point, Target};
 use crate::{parse, report};
 
 /// Where this node is and how it is reached.
@@ -134,6 +134,7 @@ pub struct Recovery {
         value_name = "TIME",
         requires = "from_backup",
         group = "target",
+        value_parser = target::parse_time,
         help_heading = "Backup options"
     )]
     pub target_time: Option<String>,

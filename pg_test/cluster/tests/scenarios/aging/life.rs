@@ -198,6 +198,10 @@ impl<'a> Life<'a> {
             {
                 run(&mut typed(self.cluster, self.cluster.leader()?, statement))?;
                 self.archive_all()?;
+            } else if let Some((_, removal)) =
+                said.lines().find_map(|line| line.split_once("run this and repeat the command: "))
+            {
+                run(&mut typed(self.cluster, node, removal))?;
             } else if named.is_none() && is_wrong_backup(&said) {
                 self.refused_backups += 1;
                 named = Some(usable);

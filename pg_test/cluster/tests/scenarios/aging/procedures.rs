@@ -169,7 +169,9 @@ impl Life<'_> {
     }
 }
 
+/// The socket's lock file is lost with the host. Otherwise it could name a process that has got the same ID.
 fn destroy(node: &Node) -> Result<()> {
     node.kill_all()?;
+    fs::remove_file(node.data.with_file_name(format!("sockets/.s.PGSQL.{}.lock", node.address.port)))?;
     Ok(fs::remove_dir_all(&node.data)?)
 }

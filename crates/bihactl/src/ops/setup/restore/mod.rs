@@ -141,7 +141,7 @@ impl Restoration<'_> {
     pub fn note_copy(&self) {
         if Mark::read(self.pgdata).is_ok_and(|mark| mark.is_some()) {
             ui::note(&format!(
-                "the restored copy stays in \"{}\": the same command resumes from it",
+                "the restored copy stays in \"{}\": a command with the same backup and target resumes from it",
                 self.pgdata.display()
             ));
         }

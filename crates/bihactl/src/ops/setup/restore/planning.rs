@@ -31,6 +31,10 @@ impl Restoration<'_> {
             None => target::configured(server)?,
         };
         let goal = goal(server, target.as_ref())?;
+        if let Goal::Time { time, .. } = &goal {
+            // A time without a zone depends on the backup's settings.
+            ui::say(&format!("the target is {time}"));
+        }
         let end = backup::end(server, archive, Position { timeline: start.timeline, lsn: start.checkpoint })?;
         let contents = match mark.begun {
             true => None,
@@ -198,12 +202,14 @@ fn explain(
         Refusal::TooLate => {
             let last = backup.contents.as_ref().and_then(|contents| contents.last_end.as_ref());
             let last = last.map(|time| format!(", and may have the transactions up to {time}")).unwrap_or_default();
+            let choice = match target.map(|target| &target.point) {
+                Some(Point::Time(_)) => " pgBackRest chooses that backup with: --type=time --target=%t --target-timeline=current",
+                Some(Point::Lsn(_)) => " pgBackRest chooses that backup with: --type=lsn --target=%t --target-timeline=current",
+                _ => "",
+            };
             refused(format!("the backup was not complete yet at the {noun} that you named"))
                 .detail(format!("The backup ends at {end}{last}."))
-                .hint(
-                    "Name an older backup in --from-backup. A backup tool can choose that backup if its command has %t for the \
-                     target; pgBackRest takes --type=time --target=%t.",
-                )
+                .hint(format!("Name an older backup in --from-backup.{choice}"))
         }
         Refusal::OtherHistory { timeline, fork } => {
             let (detail, needed) = match fork {
