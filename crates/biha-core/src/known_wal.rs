@@ -125,7 +125,7 @@ impl MissingWal {
             }
             MissingCause::Restored => {
                 format!(
-                    "a restore in place has discarded this node's history, and node {node} has the restored history"
+                    "node {node} has begun a restore in place, which may have discarded this node's history"
                 )
             }
             MissingCause::NotFetched => format!("the WAL of node {node} is being fetched{}", self.size()),

@@ -95,7 +95,11 @@ impl Leaving {
             text = keep_setting(&text, &kept.name, &kept.value);
         }
         files::edit(file, &text, 0o600, undo)?;
-        for Kept { name, value, .. } in missing.into_iter().filter(differs) {
+        // A backup tool writes its own restore_command into the copy that it restores.
+        let is_backup = self.dir.file("backup_label").exists();
+        let is_expected = |kept: &&Kept| is_backup && kept.name == "restore_command";
+        for Kept { name, value, .. } in missing.into_iter().filter(|kept| differs(kept) && !is_expected(kept))
+        {
             let now = self.setting(name).unwrap_or_default();
             ui::warn(
                 &format!("{name} was \"{value}\" with biha, and is \"{now}\" now, as set in another file"),

@@ -1,5 +1,6 @@
 //! A restore in place works with tablespaces, referees, sites and delayed replicas, and fills no disk.
 
+use std::fs;
 use std::time::Instant;
 
 use anyhow::ensure;
@@ -8,8 +9,10 @@ use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::StopMode;
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::provision;
-use biha_cluster_tests::run::{make_directory, run as run_program};
+use biha_cluster_tests::run::{both_streams, make_directory, output, run as run_program};
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::tools::Running;
+use biha_cluster_tests::wait::wait_for;
 
 use super::{DISCARDED, Mistake, RESTORED, ROWS, expect_failover, expect_rows};
 use crate::archive::Archive;
@@ -96,7 +99,19 @@ fn a_delayed_replica_takes_the_place_of_the_backup() {
                 &format!("-U postgres -h {} -p {}", delayed.address.host, delayed.address.port),
             )
             .replace("2026-12-23 23:06:14+00", &mistake.time);
-        run_program(&mut manual::shell(cluster, leader, &format!("{script} --yes")))?;
+        let with_mistake = script.replace(&mistake.time, "yesterday noonish");
+        let dry_run = output(&mut manual::shell(cluster, leader, &format!("{with_mistake} --dry-run")))?;
+        ensure!(dry_run.status.code() == Some(1), "{}", both_streams(&dry_run));
+
+        delayed.query("SELECT pg_wal_replay_pause()")?;
+        let log = cluster.directory.join("restore.out");
+        let mut restore =
+            Running::start(&mut manual::shell(cluster, leader, &format!("{script} --yes")), &log)?;
+        wait_for("the report of the pause", LONG_ENOUGH, || {
+            fs::read_to_string(&log).is_ok_and(|said| said.contains("node 3 is paused"))
+        })?;
+        delayed.query("SELECT pg_wal_replay_resume()")?;
+        ensure!(restore.0.wait()?.success(), "{}", fs::read_to_string(&log)?);
         for node in [leader, cluster.node(2)] {
             node.wait_value("the restored rows", ROWS, RESTORED, LONG_ENOUGH)?;
         }

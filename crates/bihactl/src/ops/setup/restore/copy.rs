@@ -22,7 +22,7 @@ use crate::ops::setup::shared;
 use crate::outcome::{Advice, refused};
 use crate::steps;
 use crate::steps::restore_mark::Mark;
-use crate::tools::{self, Show};
+use crate::tools::{self, Show, Tools};
 use crate::undo::Undo;
 use crate::wal::archive::private_directory;
 use crate::wal::target::Target;
@@ -76,6 +76,16 @@ impl Restoration<'_> {
         mark.command == self.command().expose() && mark.target == self.recovery.target() && is_same_timeline
     }
 
+    pub(super) fn check_options(&self, tools: &Tools) -> Result<()> {
+        if !self.command().expose().contains("%d") {
+            return Err(refused("the backup's command does not specify where to restore").hint(
+                "Write %d in place of the data directory: --from-backup 'barman restore \
+                 --get-wal pg latest %d'",
+            ));
+        }
+        self.recovery.target().map_or(Ok(()), |target| target.check(tools))
+    }
+
     /// Runs the backup's command, unless an earlier run has already filled the directory.
     pub fn copy(&self) -> Result<Mark> {
         let path = std::path::absolute(self.pgdata)?;
@@ -87,16 +97,8 @@ impl Restoration<'_> {
             return Ok(mark);
         }
         let (dir, server) = self.probe()?;
-        if !self.command().expose().contains("%d") {
-            return Err(refused("the backup's command does not specify where to restore").hint(
-                "Write %d in place of the data directory: --from-backup 'barman restore \
-                 --get-wal pg latest %d'",
-            ));
-        }
+        self.check_options(&server.tools)?;
         let target = self.recovery.target();
-        if let Some(target) = &target {
-            target.check(&server.tools)?;
-        }
         let mut undo = Undo::default();
         clear_directory(&dir, &path, &mut undo)?;
         self.fill(&path, undo)?;

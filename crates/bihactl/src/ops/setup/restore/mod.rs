@@ -125,6 +125,7 @@ impl Restoration<'_> {
 
     /// Shows what [`Restoration::restore_and_recover`] would do.
     pub fn show(&self) -> Result<()> {
+        self.check_options(&self.probe()?.1.tools)?;
         let dir = std::path::absolute(self.pgdata)?;
         ui::result("would be done:");
         ui::result(&format!("  restoring the backup into \"{}\"", dir.display()));
@@ -141,7 +142,7 @@ impl Restoration<'_> {
     pub fn note_copy(&self) {
         if Mark::read(self.pgdata).is_ok_and(|mark| mark.is_some()) {
             ui::note(&format!(
-                "the restored copy stays in \"{}\": a command with the same backup and target resumes from it",
+                "the restored copy stays in \"{}\": a command with the same backup and target resumes from it, and another command replaces it",
                 self.pgdata.display()
             ));
         }

@@ -232,6 +232,11 @@ fn explain(
                     list(&usable)
                 ))
         }
+        Refusal::UnknownTimeline(number) if number < backup.end.timeline => {
+            refused(format!("the backup is later than timeline {number}"))
+                .detail(format!("The backup ends at {end}."))
+                .hint(format!("Name a backup that was taken on timeline {number} or before."))
+        }
         Refusal::UnknownTimeline(number) => {
             refused(format!("the archive has no timeline {number} that descends from the backup"))
                 .hint(format!("Name one of these with --target-timeline: {}.", list(&usable)))

@@ -13,7 +13,9 @@ use crate::connect::{self, own_server};
 use crate::hint::bihactl;
 use crate::outcome::{Advice, failed, incomplete, refused};
 use crate::sql::archiver::archive_all_wal;
-use crate::sql::{ClusterView, Login, ask_members, is_loss, read_view, server_error, superuser_session};
+use crate::sql::{
+    ClusterView, Login, NodeView, ask_members, is_loss, read_view, server_error, superuser_session,
+};
 use crate::{datadir, files, interrupt, report, steps, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -115,7 +117,7 @@ pub fn await_followers(work: &Work, restore: InPlaceRestore, timeout: Duration) 
                 return Ok(());
             }
             ask_members(&mut view, &login, &[]);
-            let states = describe_followers(&view);
+            let states = describe_followers(&view, &login);
             if states != last_states {
                 ui::say(&states);
             }
@@ -130,7 +132,7 @@ pub fn await_followers(work: &Work, restore: InPlaceRestore, timeout: Duration) 
             report::set("followers", last_states.as_str());
             return Err(incomplete("the cluster is restored, but not all followers are repaired yet").hint(
                 format!(
-                    "They continue by themselves, one at a time, so start or remove a member that is down. To see what they wait for: {}",
+                    "They continue by themselves, one at a time, so start or remove a member that is down, and resume a paused replay. To see what they wait for: {}",
                     bihactl("status").on(&work.pgdata)
                 ),
             ));
@@ -139,12 +141,22 @@ pub fn await_followers(work: &Work, restore: InPlaceRestore, timeout: Duration) 
     }
 }
 
-fn describe_followers(view: &ClusterView) -> String {
+/// biha never ends an operator's pause, which may preserve the only copy of some rows.
+fn is_paused(node: &NodeView, login: &Login) -> Result<bool> {
+    let mut client = login.at(&node.host, node.port).connect_within(QUERY_TIMEOUT)?;
+    client.set_timeout(QUERY_TIMEOUT)?;
+    Ok(client.query_one("SELECT pg_is_wal_replay_paused()", &[])?.get(0))
+}
+
+fn describe_followers(view: &ClusterView, login: &Login) -> String {
     let followers = view.nodes.iter().filter(|node| Some(node.id) != view.leader && node.receives_wal());
     let states = followers.map(|node| {
         let state = match node.online {
             true if node.follows() => "follows",
             true if node.is_in(biha_core::NodeState::NodeError) => "has an error",
+            true if !node.is_referee() && is_paused(node, login).unwrap_or(false) => {
+                "is paused until you run SELECT pg_wal_replay_resume() there"
+            }
             true => "waits",
             false => "is being repaired, or is down",
         };
