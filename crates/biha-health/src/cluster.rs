@@ -336,11 +336,15 @@ impl Cluster {
             by_reason.iter().map(|(reason, ids)| format!("without {} {reason}", numbers(ids, "or")));
         let detail = details.reduce(|first, next| format!("{first}; {next}"))?;
         let problem = |severity, remedy: &str| Problem::new(Code::NoRedundancy, severity, &detail, remedy);
+        let severity_of_one_copy = if self.members.len() == 2 { Notice } else { Error };
         Some(match (self.offline().as_slice(), self.members.len()) {
             ([], _) if self.service_mode => {
                 problem(Notice, "This is expected while service mode is on. To end it").with_command("bihactl service-mode off")
             }
             ([], 1) => problem(Notice, "A single node survives no failure: add two more with \"bihactl add\"."),
+            ([], 2..) if self.members.iter().filter(|member| member.has_data).count() == 1 => {
+                problem(severity_of_one_copy, "Only one node has the data, and a referee cannot lead: add a data node with \"bihactl add\".")
+            }
             ([], 2) => problem(
                 Notice,
                 "With two nodes, writes stop if either fails. Add a referee, which votes but holds no data, on another machine: \
@@ -351,7 +355,7 @@ impl Cluster {
                 "Solve the other problems first. Then check which of nquorum, minnodes, sync_standbys, sync_sites, voting_site and \
                  can_be_leader is too strict",
             )
-            .with_command("bihactl cluster show-config"),
+            .with_command("bihactl settings show --all"),
             (offline, _) => problem(Error, &format!("Bring {} back before another node fails.", numbers(offline, "and"))),
         })
     }
@@ -421,6 +425,7 @@ pub(crate) mod tests {
             state: state.name().to_owned(),
             is_online: true,
             can_vote: true,
+            has_data: true,
             receives_wal: true,
             ..Member::default()
         };
@@ -439,6 +444,10 @@ pub(crate) mod tests {
         assert_eq!(found(&cluster), Some((Error, "without node 1 or 2 writes stop".to_owned())));
         cluster.members.pop();
         assert!(matches!(found(&cluster), Some((Notice, _))));
+        let remedy = |cluster: &Cluster| cluster.redundancy().expect("a problem").remedy;
+        assert!(remedy(&cluster).ends_with("--mode referee"));
+        cluster.members[1].has_data = false;
+        assert!(remedy(&cluster).contains("add a data node"));
     }
 
     #[test]

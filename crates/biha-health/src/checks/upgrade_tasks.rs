@@ -1,5 +1,6 @@
 //! The tasks that a major upgrade has left. Each is a problem until the leader has seen its evidence, or the operator has ended it.
 
+use biha_io::quote::shell_word;
 use serde::Deserialize;
 
 use super::MAX_PROBLEMS;
@@ -9,15 +10,13 @@ use crate::{Code, Problem, Severity};
 
 /// Invalid indexes come first, because only so many problems are reported.
 const OPEN_TASKS: &str = "\
-SELECT major_version, name, quote_literal(name) AS quoted, task, evidence FROM biha.upgrade_tasks WHERE done_at IS NULL
+SELECT major_version, name, task, evidence FROM biha.upgrade_tasks WHERE done_at IS NULL
 ORDER BY NOT evidence ? 'indexes', evidence ? 'extension', major_version, name";
 
 #[derive(Deserialize)]
 struct Task {
     major_version: i32,
     name: String,
-    /// The name as an SQL literal.
-    quoted: String,
     task: String,
     evidence: serde_json::Value,
 }
@@ -45,7 +44,7 @@ pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
         let evidence = Evidence::deserialize(&task.evidence).unwrap_or(Evidence::Operator);
         match if may_query { progress(subject, &evidence)? } else { Progress::Open } {
             // The record keeps the task from returning when its evidence disappears. After a failure, the next run tries again.
-            Progress::Done => drop(subject.server.write(&task.completion(&literal(&task.name)))),
+            Progress::Done => drop(subject.server.write(&task.completion())),
             Progress::Open => subject.problems.push(task.problem(&evidence, "")),
             Progress::Left(names) => {
                 subject.problems.push(task.problem(&evidence, &format!(" (left: {names})")))
@@ -60,10 +59,11 @@ pub fn check(subject: &mut Subject<'_>) -> Answer<String> {
 }
 
 impl Task {
-    fn completion(&self, name: &str) -> String {
+    fn completion(&self) -> String {
         format!(
-            "UPDATE biha.upgrade_tasks SET done_at = now() WHERE major_version = {} AND name = {name}",
-            self.major_version
+            "UPDATE biha.upgrade_tasks SET done_at = now() WHERE major_version = {} AND name = {}",
+            self.major_version,
+            literal(&self.name)
         )
     }
 
@@ -86,9 +86,10 @@ impl Task {
         };
         let detail =
             format!("the upgrade to PostgreSQL {} has left a task{left}: {}", self.major_version, self.task);
-        let remedy = format!("{end}, run in biha_db on the leader: {}", self.completion(&self.quoted));
-        Problem::new(Code::UpgradeTask, severity, detail, remedy)
-            .about(format!("{}/{}", self.major_version, self.name))
+        let subject = format!("{}/{}", self.major_version, self.name);
+        Problem::new(Code::UpgradeTask, severity, detail, format!("{end}, run"))
+            .with_command(format!("bihactl acknowledge --subject {}", shell_word(&subject)))
+            .about(subject)
     }
 }
 

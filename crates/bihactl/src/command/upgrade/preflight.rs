@@ -328,7 +328,12 @@ pub fn check_cluster(
         } else if FORGOTTEN.iter().any(|code| code.name() == problem.code) {
             losses.push(forgotten(problem));
         } else if problem.severity == Severity::Critical {
-            findings.warn(problem.detail, hint::with_route(&problem.remedy));
+            // The problem's own remedy would be wrong for an operator who has locked the clients out for the upgrade.
+            let hint = format!(
+                "This does not prevent the upgrade. If it is not intended, see: {}",
+                bihactl("status")
+            );
+            findings.warn(problem.detail, hint);
         }
     }
     // A comparison by an earlier release is in no node's standing.

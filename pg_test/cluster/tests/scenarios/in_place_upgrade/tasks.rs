@@ -113,7 +113,10 @@ fn the_remaining_tasks_are_problems_until_they_are_done() {
         // Only the operator can judge the partition bounds.
         leader.query("SELECT pg_drop_replication_slot('local')")?;
         let remedy = leader.biha_value("SELECT remedy FROM biha.problems() WHERE code = 'upgrade_task'")?;
-        leader.biha(remedy.split_once("on the leader: ").context("the remedy has no statement")?.1)?;
+        expect_exit(cluster, leader, &["acknowledge"], 0)?;
+        expect_open(leader, "collation")?;
+        let (_, command) = remedy.split_once(", run: ").context("the remedy has no command")?;
+        typed(cluster, cluster.node(1), &format!("{command} -D /data/pg"))?;
         expect_open(leader, "")?;
         wait_subjects(cluster.node(1), Code::UpgradeTask, "")
     });
