@@ -116,6 +116,7 @@ fn from_data_directory(args: &Connect, login: &mut Login) -> Result<()> {
     }
     if let Some(server) = datadir::running(pgdata)? {
         login.hosts = vec![server.address()];
+        login.options.local_host = NodeFiles::read(pgdata).and_then(|node| node.host());
     } else if let Owner::Original(original) = PidFile::read(pgdata)?.owner() {
         // The copy's port and password would lead to the original.
         return Err(failed(format!(

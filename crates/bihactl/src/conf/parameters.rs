@@ -155,7 +155,9 @@ impl Parameters {
             match (line.strip_prefix('['), section) {
                 (Some(rest), _) => {
                     let name = rest.split_once(']').filter(|(_, rest)| is_blank(rest)).map(|(name, _)| name);
-                    node = name.and_then(|name| name.strip_prefix("node ")?.trim().parse().ok()).map(NodeId);
+                    let name = name.map(|name| name.trim().to_ascii_lowercase());
+                    let name = name.as_deref();
+                    node = name.and_then(|name| name.strip_prefix("node")?.trim().parse().ok()).map(NodeId);
                     section = (node.map(|_| Section::Values(Role::All)).or(name.and_then(Section::named)))
                         .context(
                             "a section is [all], [leader], [follower], [pg_hba], [pg_ident] or [node ID]",
@@ -323,6 +325,14 @@ mod tests {
         assert_eq!(parameters, parse("x = 1\n[pg_hba]\nhost a").expect("valid"));
         assert_eq!(of_nodes, [(NodeId(2), "biha.site".to_owned(), "north".to_owned())]);
         assert!(parse("[node two]").is_err());
+    }
+
+    #[test]
+    fn the_case_of_a_section_is_ignored() {
+        let text = "[Leader]\nx = 1\n[ PG_HBA ]\nhost A\n[Node\t2]\nbiha.site = North";
+        let expected = "[leader]\nx = 1\n[pg_hba]\nhost A\n[node 2]\nbiha.site = North";
+        let [read, expected] = [text, expected].map(|text| Parameters::parse_with_nodes(text).expect(text));
+        assert_eq!(read, expected);
     }
 
     #[test]

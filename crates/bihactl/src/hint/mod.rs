@@ -2,6 +2,7 @@
 //!
 //! A command line ends its line of the message, because punctuation after a value would be copied along.
 
+mod same_command;
 mod target;
 mod word;
 
@@ -9,6 +10,7 @@ use std::fmt;
 
 use serde::{Serialize, Serializer};
 
+pub use self::same_command::same_command;
 pub use self::target::{Connection, Target, begin, takes_connection, with_options, with_route};
 pub use self::word::{
     Placeholder, Word, escaped_for_double_quotes, is_literal_in_double_quotes, join, quoted,

@@ -81,7 +81,7 @@ macro_rules! words_from {
     };
 }
 
-words_from!(OsStr::new => &str, String, &String, &Path, PathBuf, &PathBuf, OsString);
+words_from!(OsStr::new => &str, String, &String, &Path, PathBuf, &PathBuf, OsString, &OsStr);
 words_from!(ToString::to_string => u16, u32, i32, NodeId);
 
 impl From<Placeholder> for Word {

@@ -1,6 +1,6 @@
 //! Hosts, user and password of connections.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, UdpSocket};
 use std::path::PathBuf;
 use std::time::Duration;
 use std::{fmt, io};
@@ -137,6 +137,8 @@ pub struct Options {
     passfile: Option<PathBuf>,
     /// A member's data directory. The members' password is read there for each connection, because it may have been rotated.
     pub member_directory: Option<PathBuf>,
+    /// The host of the member that `-D` names. It is tried if pg_hba.conf refuses the login on that member's socket.
+    pub local_host: Option<String>,
     /// The hosts and ports for which `hostaddr` replaces the lookup of the name.
     addresses: Vec<((String, u16), IpAddr)>,
 }
@@ -194,6 +196,7 @@ impl Login {
                     .member_directory
                     .clone()
                     .filter(|_| parameters.get("password").is_none()),
+                local_host: defaults.options.local_host.clone().filter(|_| hosts == defaults.hosts),
                 addresses: addresses(&parameters, &hosts)?,
             },
             dbname: parameters.get("dbname").unwrap_or(&defaults.dbname).to_owned(),
@@ -235,13 +238,32 @@ impl Login {
                 Ok(Err(errors)) if matches!(errors.last(), Some(SqlError::Interrupted)) => {
                     bail!("interrupted")
                 }
-                Ok(Err(errors)) => failures
-                    .extend(errors.iter().map(|e| failure(&with_causes(e), e.as_db_error(), Refusal::of(e)))),
+                Ok(Err(errors)) => {
+                    failures.extend(
+                        errors.iter().map(|e| failure(&with_causes(e), e.as_db_error(), Refusal::of(e))),
+                    );
+                    if let Some(over_network) = self.in_place_of_socket(host, *port, &errors) {
+                        match over_network.connect_within(timeout) {
+                            Ok(client) => return Ok(client),
+                            Err(error) => failures.push(error),
+                        }
+                    }
+                }
                 Err(error) => failures.push(failure(&format!("{error:#}"), None, Some(Refusal::NotAllowed))),
             }
         }
         failures.dedup_by_key(|failure| failure.to_string());
         Err(NoAnswer::join(&failures).into())
+    }
+
+    /// The login at the local member's address, if its socket has no rule for this login.
+    fn in_place_of_socket(&self, host: &str, port: u16, errors: &[SqlError]) -> Option<Login> {
+        let is_socket = host.starts_with(['/', '@']);
+        let lacks_rule = errors.last()?.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION);
+        let address = self.options.local_host.as_deref().filter(|_| is_socket && lacks_rule)?;
+        // In a copy of a data directory, the address is that of the original.
+        let is_this_machine = UdpSocket::bind((address, 0)).is_ok();
+        is_this_machine.then(|| self.at(address, port))
     }
 
     /// Makes the attempts at one server until one succeeds or the next would be pointless.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Error, Result};
 use tokio_postgres::Row;
+use tokio_postgres::error::SqlState;
 
 use super::{Client, SqlError, describe, is_loss};
 use crate::conf::Parameters;
@@ -55,6 +56,23 @@ pub fn numbered(client: &mut Client, number: i32) -> Result<Version> {
 /// All versions, the oldest first.
 pub fn history(client: &mut Client) -> Result<Vec<Version>> {
     client.query(&format!("{VERSIONS} ORDER BY version"), &[]).map_err(explain)?.iter().map(version).collect()
+}
+
+/// The names that PostgreSQL would refuse in a configuration file. It accepts any name with a dot, unless a library has reserved the prefix.
+pub fn unknown_names(client: &mut Client, names: &[&str]) -> Result<Vec<String>> {
+    let not_listed = "SELECT unnest($1::text[]) EXCEPT SELECT lower(name) FROM pg_settings ORDER BY 1";
+    let mut unknown = Vec::new();
+    for row in client.query(not_listed, &[&names]).map_err(explain)? {
+        let name: String = row.get(0);
+        // pg_settings omits former names, and the parameters that this role may not read. The statement resets the value until it ends.
+        let Err(error) = client.query("SELECT set_config($1, NULL, true)", &[&name]) else { continue };
+        match error.code() {
+            Some(&SqlState::UNDEFINED_OBJECT | &SqlState::INVALID_NAME) => unknown.push(name),
+            Some(&SqlState::INSUFFICIENT_PRIVILEGE | &SqlState::CANT_CHANGE_RUNTIME_PARAM) => {}
+            _ => return Err(explain(error)),
+        }
+    }
+    Ok(unknown)
 }
 
 /// Begins a transaction that excludes other changes, and returns the current version.

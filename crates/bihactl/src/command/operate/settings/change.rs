@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Error, Result};
 use serde_json::Value;
 
-use super::cluster_settings::{Difference, Setters, Wanted};
+use super::cluster_settings::{Difference, Setters, Shown, Wanted, read_config};
 use super::nodes::{self, NodeSettings};
 use super::{Changing, Cluster, input, logins, show, superuser};
 use crate::conf::{Change, LOWERED_LIMITS, Parameters};
@@ -125,16 +125,25 @@ fn store(
 
 /// No session stays open while the operator edits. The file is kept if its content cannot be applied.
 pub fn edit(args: &Changing) -> Result<()> {
-    let edited = parameters::current(&mut reach_as_superuser(args)?.0.leader)?;
+    let (edited, shown) = read_all(args)?;
     let mut file = tempfile::Builder::new().prefix("biha-settings-").suffix(".conf").tempfile()?;
+    // The parameters come last, so that a line at the end of the file is not in a node's section.
     write!(
         file,
-        "# The syntax is that of postgresql.conf. A line [leader] or [follower] begins the values for that role,\n\
-         # and [pg_hba] or [pg_ident] the lines for that file.\n{}",
+        "# The syntax is that of postgresql.conf. A line [all], [leader] or [follower] begins the values for that role,\n\
+         # and [pg_hba] or [pg_ident] the lines for that file. A cluster setting keeps its value if you delete its line.\n{}{}\n[all]\n{}",
+        shown.text(None),
+        shown.text_of_nodes(),
         edited.parameters.text()
     )?;
     input::run_editor(file.path())?;
     let result = input::read(file.path()).and_then(|(wanted, settings)| {
+        input::confirm_if_empty(&wanted, &settings, args.dry_run)?;
+        // The file's unchanged lines would undo another operator's change.
+        if read_all(args)?.1 != shown {
+            return Err(refused("the cluster settings or the members have changed meanwhile")
+                .hint(format!("To show the present values: {}", bihactl("settings show --all"))));
+        }
         let make = |_: &mut Client, current: Version| match current == edited {
             true => Ok(wanted),
             false => Err(refused(format!("{} has changed the cluster parameters meanwhile", current.author))
@@ -148,9 +157,15 @@ pub fn edit(args: &Changing) -> Result<()> {
     result
 }
 
+fn read_all(args: &Changing) -> Result<(Version, Shown)> {
+    let (mut cluster, _) = reach_as_superuser(args)?;
+    let settings = Shown::of(&read_config(&mut cluster.leader)?);
+    Ok((parameters::current(&mut cluster.leader)?, settings))
+}
+
 /// The cluster with a superuser's session on its leader, and the login of that session.
 fn reach_as_superuser(args: &Changing) -> Result<(Cluster, Login)> {
-    let cluster = Cluster::reach(&args.connect)?;
-    let (leader, login) = superuser::on_leader(&args.connect, &cluster.login)?;
+    let mut cluster = Cluster::reach(&args.connect)?;
+    let (leader, login) = superuser::on_leader(&args.connect, &mut cluster)?;
     Ok((Cluster { leader, ..cluster }, login))
 }

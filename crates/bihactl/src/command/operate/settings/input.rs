@@ -2,7 +2,7 @@
 
 use std::env;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, IsTerminal, Read};
 use std::path::Path;
 use std::process::Command;
 
@@ -11,7 +11,9 @@ use biha_core::Diagnostic;
 
 use super::cluster_settings::{Wanted, is_cluster_setting};
 use crate::conf::{NodeValue, Parameters, Role};
+use crate::hint::{Placeholder, bihactl};
 use crate::outcome::refused;
+use crate::{prompt, ui};
 
 /// Twice the limit of the parameters as JSON, because a file may have comments.
 const MAX_MEGABYTES: u64 = 2 * (biha_core::parameters::MAX_SIZE as u64 >> 20);
@@ -34,7 +36,7 @@ pub fn read(file: &Path) -> Result<(Parameters, Wanted)> {
     };
     let (mut parameters, of_nodes) =
         parse().with_context(|| format!("could not read \"{}\"", file.display()))?;
-    let mut settings = Wanted::default();
+    let mut settings = Wanted::of_file();
     for role in Role::EACH {
         for (name, value) in parameters.of(role).filter(|(name, _)| is_cluster_setting(name)) {
             settings.set(role, None, name, Some(value))?;
@@ -45,6 +47,21 @@ pub fn read(file: &Path) -> Result<(Parameters, Wanted)> {
     }
     parameters.retain(|name, _| !is_cluster_setting(name));
     Ok((parameters, settings))
+}
+
+/// Warns of a file without any line, which a failed export leaves behind. An operator at a terminal must confirm such a file.
+pub fn confirm_if_empty(parameters: &Parameters, settings: &Wanted, is_dry_run: bool) -> Result<()> {
+    if *parameters != Parameters::default() || !settings.is_empty() {
+        return Ok(());
+    }
+    ui::warn(
+        "the file is empty, so all cluster parameters and client rules are removed",
+        &format!("To restore them: {}", bihactl("settings rollback").arg(Placeholder::Version)),
+    );
+    if is_dry_run || !io::stdin().is_terminal() {
+        return Ok(());
+    }
+    prompt::confirm("the empty file was not applied")
 }
 
 /// Lets the operator edit a file. The variable may contain options, so a shell runs it.

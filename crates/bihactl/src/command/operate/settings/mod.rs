@@ -17,13 +17,11 @@ use biha_core::NodeId;
 use clap::{Args, Subcommand};
 
 use self::cluster_settings::{Wanted, is_cluster_setting};
-use crate::conf::{Parameters, Role};
+use crate::conf::Role;
 use crate::connect::{self, Connect};
-use crate::hint::{Placeholder, bihactl};
 use crate::report::Format;
 use crate::sql::parameters::{self, Version};
 use crate::sql::{Client, ClusterView, Login, NodeView};
-use crate::ui;
 
 /// `bihactl settings ...`.
 #[derive(Debug, Subcommand)]
@@ -87,7 +85,7 @@ pub enum Settings {
         #[command(flatten)]
         options: Changing,
     },
-    /// Edit the cluster parameters and client rules with $VISUAL or $EDITOR.
+    /// Edit the cluster parameters, client rules and cluster settings with $VISUAL or $EDITOR.
     Edit(Changing),
     /// List the versions of the cluster parameters, with author, time and changes.
     History(Reading),
@@ -198,12 +196,7 @@ pub fn run(command: &Settings) -> Result<()> {
         }
         Settings::Apply { file, options } => {
             let (wanted, settings) = input::read(file)?;
-            if wanted == Parameters::default() && settings.is_empty() {
-                ui::warn(
-                    "the file is empty, so all cluster parameters and client rules are removed",
-                    &format!("To restore them: {}", bihactl("settings rollback").arg(Placeholder::Version)),
-                );
-            }
+            input::confirm_if_empty(&wanted, &settings, options.dry_run)?;
             change::with_settings(options, &settings, Some(|_: &mut Client, _: Version| Ok(wanted)))
         }
         Settings::Rollback { version, options } => rollback::run(options, *version),

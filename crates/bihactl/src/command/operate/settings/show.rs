@@ -10,7 +10,8 @@ use super::cluster_settings::{Difference, Plan, Shown, Wanted, read_config};
 use super::nodes::{self, NodeSettings};
 use super::{Cluster, Reading, input};
 use crate::conf::{Change, Parameters};
-use crate::sql::parameters;
+use crate::outcome::{Advice, refused};
+use crate::sql::{Client, parameters};
 use crate::ui;
 
 /// Prints a text that `apply` accepts. `all` adds the cluster settings.
@@ -41,9 +42,7 @@ pub fn current(args: &Reading, all: bool) -> Result<()> {
             text += if config.settings.service_mode { "# service mode is on\n" } else { "" };
             text += format!("{}\n{}", settings.text(None), current.parameters.text()).trim_end();
             text.push('\n');
-            text.extend(
-                config.members.keys().map(|id| format!("\n[node {id}]\n{}", settings.text(Some(*id)))),
-            );
+            text += &settings.text_of_nodes();
         }
     }
     ui::result(text.trim_end());
@@ -99,7 +98,23 @@ pub fn diff(args: &Reading, file: Option<&Path>, version: Option<i32>) -> Result
         print_changes(&changes);
         differences.iter().for_each(|difference| ui::result(&difference.to_string()));
     }
-    Ok(())
+    require_known_names(&mut cluster.leader, &changes)
+}
+
+/// Fails if a change sets a parameter that the leader does not know, because `apply` would refuse that change.
+fn require_known_names(leader: &mut Client, changes: &[Change]) -> Result<()> {
+    let mut names = Vec::new();
+    for change in changes {
+        if let Change::Value { name, new: Some(_), .. } = change {
+            names.push(name.as_str());
+        }
+    }
+    let unknown = parameters::unknown_names(leader, &names)?;
+    if unknown.is_empty() {
+        return Ok(());
+    }
+    Err(refused(format!("the leader does not know these parameters: {}", unknown.join(", ")))
+        .hint("Correct their spelling, or delete their lines."))
 }
 
 pub fn all_changes_json(parameters: &[Change], settings: &[Difference]) -> Value {

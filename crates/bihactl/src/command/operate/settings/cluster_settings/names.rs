@@ -1,6 +1,6 @@
 //! The names and values of the cluster settings, as the operator reads and writes them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use anyhow::Result;
@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::conf::{Role, setting_line};
 use crate::hint::bihactl;
 use crate::outcome::{Advice, refused};
+use crate::ui;
 
 pub const DURABILITY: &str = "biha.durability";
 pub const LOSSLESS: &str = "biha.lossless";
@@ -82,6 +83,12 @@ impl Shown {
         self.section(node).map(|(name, value)| setting_line(name, value)).collect()
     }
 
+    /// The sections of all nodes, each after an empty line.
+    pub fn text_of_nodes(&self) -> String {
+        let nodes: BTreeSet<NodeId> = self.0.keys().filter_map(|(node, _)| *node).collect();
+        nodes.into_iter().map(|id| format!("\n[node {id}]\n{}", self.text(Some(id)))).collect()
+    }
+
     pub fn json(&self, node: Option<NodeId>) -> Value {
         json!(self.section(node).collect::<BTreeMap<_, _>>())
     }
@@ -133,9 +140,34 @@ pub struct Wanted {
     /// By name. `None` is a number of standbys or sites that shall follow from the durability.
     pub of_cluster: BTreeMap<String, Option<Setting>>,
     pub of_nodes: BTreeMap<(NodeId, String), MemberSetting>,
+    /// The settings come from a file, which may have been saved when the cluster had other members.
+    is_file: bool,
 }
 
 impl Wanted {
+    pub fn of_file() -> Wanted {
+        Wanted { is_file: true, ..Wanted::default() }
+    }
+
+    /// These settings without a file's sections for nodes that are no members. It warns of each such section.
+    pub fn for_members(&self, config: &ClusterConfig) -> Wanted {
+        let mut wanted = self.clone();
+        if !self.is_file {
+            return wanted;
+        }
+        let absent = wanted.of_nodes.extract_if(.., |(id, _), _| !config.members.contains_key(id));
+        let absent: BTreeSet<NodeId> = absent.map(|((id, _), _)| id).collect();
+        for id in absent {
+            ui::warn(
+                &format!(
+                    "the section [node {id}] is ignored, because that node is not a member of the cluster"
+                ),
+                "Delete the section, or apply the file again after you have added the node.",
+            );
+        }
+        wanted
+    }
+
     pub fn is_empty(&self) -> bool {
         self.of_cluster.is_empty() && self.of_nodes.is_empty()
     }
@@ -153,10 +185,7 @@ impl Wanted {
                     .hint(format!("To end it: {}", bihactl("service-mode off"))),
                 None => failure!("each node has its own value of {name}")
                     .hint("Name the node with --node ID, or in a file with a line [node ID]."),
-                Some(_) => failure!("{name} cannot be set for one node").hint(
-                    "A node has biha.can_be_leader, biha.can_vote, biha.node_priority and \
-                     biha.site. To give a node its own value of a parameter, use ALTER SYSTEM there.",
-                ),
+                Some(id) => self.not_of_one_node(id, &name),
             }));
         };
         let value = value.unwrap_or(&default);
@@ -170,6 +199,22 @@ impl Wanted {
             None => drop(self.of_cluster.insert(name.clone(), parse_common(&name, value).map_err(invalid)?)),
         }
         Ok(())
+    }
+
+    fn not_of_one_node(&self, id: NodeId, name: &str) -> Diagnostic {
+        let for_all = match self.is_file {
+            true => format!(
+                "Its line is in the section [node {id}]. To set it for all nodes, put a line [all] before it."
+            ),
+            false => "To set it for all nodes, omit --node.".to_owned(),
+        };
+        let error = failure!("{name} cannot be set for one node")
+            .detail("A node has biha.can_be_leader, biha.can_vote, biha.node_priority and biha.site.")
+            .hint(for_all);
+        if is_cluster_setting(name) {
+            return error;
+        }
+        error.hint("To give one node its own value of a parameter, use ALTER SYSTEM on that node.")
     }
 }
 

@@ -35,6 +35,7 @@ pub struct Plan {
 impl Plan {
     pub fn new(before: ClusterConfig, leader: Option<NodeId>, wanted: &Wanted) -> Result<Plan> {
         let refuse = |why: Diagnostic| refused(why).hint("Nothing was changed.");
+        let wanted = &wanted.for_members(&before);
         let mut queues = queues(&before, wanted).map_err(refuse)?;
         let mut plan = Plan { before, steps: Vec::new() };
         loop {
