@@ -155,7 +155,10 @@ pub fn existing_directory(findings: &mut Findings, dir: &DataDir, tools: &Tools)
         );
     }
     if dir.recovery {
-        findings.error(format!("\"{path}\" has recovery.signal"), "Finish the recovery first.");
+        findings.error(
+            format!("\"{path}\" has recovery.signal"),
+            "Finish the recovery first. If the server already accepts writes, the file is left over: delete it.",
+        );
     }
     if !matches!(dir.mode, 0 | 0o700 | 0o750) {
         findings.error(format!("\"{path}\" has mode {:04o}", dir.mode), "It must be 0700 or 0750.");
@@ -287,9 +290,13 @@ pub fn host(findings: &mut Findings, host: &str) {
             format!("\"{host}\" is not a host name or address"),
             format!("Give one name or address of at most {MAX_HOST_LENGTH} characters with --host."),
         );
-    } else if host == "localhost" || host.starts_with("127.") || host == "::1" {
+    } else if is_loopback(host) {
         findings.warn(format!("nodes on other machines cannot reach \"{host}\""), "");
     }
+}
+
+pub fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.starts_with("127.") || host == "::1"
 }
 
 /// Checks the settings of the server that becomes the first node.

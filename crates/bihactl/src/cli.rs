@@ -56,7 +56,7 @@ pub enum Command {
     Init(Box<init::Init>),
     #[command(about = "Add a follower or a referee to a cluster", override_usage = add::USAGE)]
     Add(add::Add),
-    #[command(about = "Restore a backup to a point in time, in a standalone server or in the cluster")]
+    #[command(about = "Restore a backup into a standalone server, or into the cluster")]
     Restore(restore::Restore),
     #[command(about = "Turn a copy of a node's data directory into a new cluster")]
     Clone(clone::CloneCopy),
@@ -426,13 +426,13 @@ mod tests {
     }
 
     #[test]
-    fn add_wants_exactly_one_source() {
+    fn add_takes_at_most_one_source() {
         let add = |more: &[&str]| {
             let mut args = vec!["bihactl", "add", "-I", "2", "-D", "/d", "--host", "h"];
             args.extend(more);
             Cli::try_parse_from(args).is_ok()
         };
-        assert!(!add(&[]));
+        assert!(add(&["--convert-standby", "--dry-run"]));
         assert!(add(&["--magic-string", "x"]));
         assert!(add(&["--use-leader=host=a", "--mode", "referee_with_wal"]));
         assert!(!add(&["-s", "x", "-f", "y"]));

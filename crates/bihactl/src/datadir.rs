@@ -79,7 +79,7 @@ pub struct DataDir {
     pub running: Option<Running>,
     /// It has standby.signal.
     pub standby: bool,
-    /// It has recovery.signal.
+    /// It has recovery.signal, and no standby.signal, which would take precedence (`readRecoverySignalFile` in xlogrecovery.c).
     pub recovery: bool,
     /// It has pg_biha/biha.conf: it is a biha node.
     pub biha: bool,
@@ -106,7 +106,7 @@ impl DataDir {
             mode: fs::metadata(&path).map_or(0, |metadata| metadata.mode() & 0o7777),
             running: running(&path)?,
             standby: there("standby.signal"),
-            recovery: there("recovery.signal"),
+            recovery: there("recovery.signal") && !there("standby.signal"),
             biha: there(paths::CONF) && matches!(content, Content::Cluster(_)),
             tablespaces: entries(tablespaces::DIR),
             path,

@@ -29,6 +29,11 @@ impl NodeFiles {
         Some(NodeFiles { id: NodeId(conf.get("biha.id")?.parse().ok()?), config, password })
     }
 
+    /// The host by which the other members reach this node.
+    pub fn host(&self) -> Option<String> {
+        self.config.members.get(&self.id).map(|member| member.host.clone())
+    }
+
     /// The login at the other members, whichever answers; `None` if there are none.
     pub fn others(&self) -> Option<Login> {
         let others = self.config.members.iter().filter(|(id, _)| **id != self.id);

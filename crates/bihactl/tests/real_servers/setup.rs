@@ -334,10 +334,46 @@ fn a_standby_of_the_leader_becomes_a_follower() {
     args.extend(world.node(&standby, &two));
     let added = world.bihactl(&args);
     assert!(added.status.success());
-    assert!(text(&added).contains("slot \"old\""), "the old slot is spoken of");
+    let slot = format!("slot \"old\", which this standby used, stays on the server at 127.0.0.1:{}", one.0);
+    assert!(text(&added).contains(&slot), "{}", text(&added));
     check_node(&world, "n2", 2);
     let auto = fs::read_to_string(world.path("n2/postgresql.auto.conf")).expect("read");
     assert!(!auto.contains("primary_conninfo"));
+}
+
+/// Patroni adds standby.signal to a directory that pgBackRest has restored, and leaves recovery.signal there.
+#[test]
+fn a_standby_is_checked_without_a_cluster_and_may_have_both_signal_files() {
+    let world = World::new();
+    let (one, two) = (ports(), ports());
+    leader_and_standby(&world, &one, &two);
+    let standby = world.path("n2").display().to_string();
+    let signal = world.path("n2/recovery.signal");
+    world.run("touch", &[&signal.display().to_string()]);
+    let convert = |more: &[&str], code: i32| {
+        let mut args = vec!["add", "--no-network-check", "--convert-standby", "-I", "2"];
+        args.extend(world.node(&standby, &two));
+        args.extend(more);
+        let output = world.bihactl(&args);
+        assert_eq!(output.status.code(), Some(code), "{}", text(&output));
+        text(&output)
+    };
+
+    assert!(convert(&[], 2).contains("--magic-file"));
+    assert!(convert(&["--dry-run"], 0).contains("nothing on this host prevents"));
+    let control_port = std::net::TcpListener::bind(format!("0.0.0.0:{}", two.1)).expect("a free port");
+    assert!(convert(&["--dry-run"], 1).contains("is in use"));
+    drop(control_port);
+    let conf = world.path("n2/postgresql.conf");
+    let original = fs::read_to_string(&conf).expect("read");
+    fs::write(&conf, format!("{original}shared_preload_libraries = 'gone'\n")).expect("written");
+    assert!(convert(&["--dry-run"], 1).contains("gone"));
+    fs::write(&conf, original).expect("written");
+    assert!(signal.exists() && !world.path("n2/pg_biha").exists());
+
+    convert(&["--magic-file", "magic", "--start", "-t", "30"], 0);
+    check_node(&world, "n2", 2);
+    assert!(!signal.exists());
 }
 
 #[test]

@@ -63,6 +63,9 @@ fn consume_slots(cluster: &Cluster) -> Result<()> {
     })
 }
 
+/// In [`conversion`], the position of the command that pauses Patroni. The three dry runs precede it, and the conversions follow.
+const PAUSE: usize = 3;
+
 /// The commands of the conversion, with further options for bihactl's `init` and `add`.
 fn conversion(options: &str) -> Vec<(u32, String)> {
     let mut commands = manual::commands(PAGE, "## Converting the cluster");
@@ -224,12 +227,35 @@ fn expect_own_rules_refused(cluster: &Cluster, patroni: &Deployment, conversion:
     node.edit("pg_hba.conf", |rules| rules.replace(RULE, ""))
 }
 
+/// `dry_run` is the command for the second node, whose primary is not converted yet.
+fn expect_dry_run_to_find_obstacles(cluster: &Cluster, patroni: &Deployment, dry_run: &str) -> Result<()> {
+    let (node, file) = (cluster.node(2), file_of(cluster.node(2)));
+    let original = fs::read_to_string(&file)?;
+    let address = format!("connect_address: {}:{}\n", node.address.host, node.address.port);
+    let translated = original.replace(&address, &format!("connect_address: {}:15432\n", node.address.host));
+    let own_rules =
+        original.replace("\npostgresql:\n", "\npostgresql:\n  pg_hba: [host all app all reject]\n");
+    node.append("pg_hba.conf", "host all app all reject\n")?;
+    for (text, host, code, expected) in [
+        (&translated, "--host db2", 0, "connect_address has port 15432"),
+        (&translated, "--host 127.0.0.9", 1, "which \"127.0.0.9\" does not offer"),
+        (&own_rules, "--host db2", 0, "has its own postgresql.pg_hba"),
+    ] {
+        fs::write(&file, text)?;
+        let result = output(&mut patroni.shell(cluster, 2, &dry_run.replace("--host db2", host)))?;
+        let said = both_streams(&result);
+        ensure!(result.status.code() == Some(code) && said.contains(expected), "{}: {said}", result.status);
+    }
+    fs::write(file, original)?;
+    node.edit("pg_hba.conf", |rules| rules.replace("host all app all reject\n", ""))
+}
+
 #[test]
 fn a_refused_conversion_changes_nothing_and_a_killed_conversion_is_finished() {
     run(test_name!(), hosts(), &fault_lines(), |cluster, _| {
         let mut patroni = Deployment::start(cluster, "synchronous_mode: quorum, synchronous_node_count: 2")?;
         let commands = conversion(ACCEPT);
-        let (pause, conversions) = (&commands[1].1, &commands[2..5]);
+        let (pause, conversions) = (&commands[PAUSE].1, &commands[PAUSE + 1..PAUSE + 4]);
         let (own, copy) = (file_of(cluster.node(1)), cluster.directory.join("copy.yml"));
         fs::copy(&own, &copy)?;
         for (file, reason) in
@@ -247,6 +273,7 @@ fn a_refused_conversion_changes_nothing_and_a_killed_conversion_is_finished() {
             );
         }
         ensure!(fs::read(&own)? == fs::read(&copy)? && http::status(cluster.node(1), "/primary")? == 200);
+        expect_dry_run_to_find_obstacles(cluster, &patroni, &commands[1].1)?;
         for (limit, is_refused) in [(130, true), (120, false)] {
             patroni.type_command(
                 cluster,

@@ -86,7 +86,7 @@ pub fn tell(former: &ClusterConfig, now: &Settings, first: NodeId, pgdata: &Path
         now.durability.level.name(),
         now.encryption.name(),
         now.election_timeout(),
-        bihactl("cluster show-config").on(pgdata)
+        bihactl("settings show --all").on(pgdata)
     ));
     let settings = &former.settings;
     for (was_set, what) in [

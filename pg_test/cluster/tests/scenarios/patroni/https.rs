@@ -12,7 +12,7 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{LONG_ENOUGH, wait_until};
 
 use super::deployment::{Deployment, Member, file_of};
-use super::{PAGE, hosts};
+use super::{PAGE, PAUSE, hosts};
 use crate::common::fault_lines;
 use crate::manual;
 
@@ -112,7 +112,7 @@ fn the_certificates_are_kept_and_differences_are_refused() {
             (members(cluster)?, ["root.crt", "db2.pem"].map(|name| cluster.directory.join(name)));
         let mut patroni = Deployment::start_members(cluster, "", &members, Some((root, client)))?;
         let commands = manual::commands(PAGE, "## Converting the cluster");
-        let (dry_run, pause, conversion) = (&commands[0].1, &commands[1].1, &commands[2].1);
+        let (dry_run, pause, conversion) = (&commands[0].1, &commands[PAUSE].1, &commands[PAUSE + 1].1);
         patroni.type_command(
             cluster,
             1,

@@ -12,7 +12,7 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{LONG_ENOUGH, judges_times};
 
 use super::deployment::{Deployment, HAPROXY_WITH_FASTINTER, Member};
-use super::{PAGE, hosts};
+use super::{PAGE, PAUSE, hosts};
 use crate::common::fault_lines;
 use crate::manual;
 
@@ -46,7 +46,7 @@ fn convert_with_slow_archive(name: &str, seconds: u64) {
         let mut patroni =
             Deployment::start_members(cluster, "", &[Member { own, ..Member::default() }], None)?;
         let (commands, node) = (manual::commands(PAGE, "## Converting the cluster"), cluster.node(1));
-        patroni.type_command(cluster, 1, &commands[1].1)?;
+        patroni.type_command(cluster, 1, &commands[PAUSE].1)?;
         for _ in 0..2 {
             node.query("CREATE TABLE IF NOT EXISTS writes (); INSERT INTO writes DEFAULT VALUES; SELECT pg_switch_wal()")?;
         }
@@ -54,7 +54,7 @@ fn convert_with_slow_archive(name: &str, seconds: u64) {
         thread::scope(|scope| {
             let writers = [HAPROXY, HAPROXY_WITH_FASTINTER]
                 .map(|port| scope.spawn(move || longest_pause(port, is_converted)));
-            let conversion = patroni.type_command(cluster, 1, &commands[2].1);
+            let conversion = patroni.type_command(cluster, 1, &commands[PAUSE + 1].1);
             is_converted.store(true, Relaxed);
             conversion?;
             for (writer, name) in writers.into_iter().zip(["pause with rise 2", "with fastinter and rise 4"])

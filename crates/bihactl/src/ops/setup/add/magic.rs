@@ -3,22 +3,23 @@
 use std::fs::File;
 use std::path::PathBuf;
 
-use anyhow::{Context, Error, Result, bail};
+use anyhow::{Context, Error, Result};
 use biha_core::{Diagnostic, failure};
 use biha_io::Magic;
 use biha_io::secret_text::SecretText;
 use clap::Args;
 
+use crate::checks::is_loopback;
 use crate::hint::{self, Placeholder};
 use crate::local_server::LocalServer;
-use crate::outcome::{Advice, is_refusal, refused};
+use crate::outcome::{Advice, failed, is_refusal, refused};
 use crate::secret::{self, ConnectionString};
 use crate::sql::{Client, Login, Parameters, SqlError, Variables, os_user, server_error};
 use crate::{certs, files};
 
 /// How a new node finds the cluster.
 #[derive(Clone, Debug, Args)]
-#[group(required = true, multiple = false)]
+#[group(multiple = false)]
 pub struct Source {
     /// Magic string printed by "bihactl init" or biha.get_magic_string(); "-" reads it from standard input.
     #[arg(short = 's', long, value_name = "STRING", value_parser = magic_string, help_heading = "Connection options")]
@@ -29,6 +30,12 @@ pub struct Source {
     /// Connection string of any member, for a user that may call biha.get_magic_string().
     #[arg(long, value_name = "CONNINFO", help_heading = "Connection options")]
     pub use_leader: Option<ConnectionString>,
+}
+
+impl Source {
+    pub fn is_given(&self) -> bool {
+        self.magic_string.is_some() || self.magic_file.is_some() || self.use_leader.is_some()
+    }
 }
 
 /// The magic string as typed, or that on standard input. The list of processes shows what is typed to everybody, and a file
@@ -68,22 +75,28 @@ pub fn read(source: &Source) -> Result<Magic> {
                     .query_one("SELECT biha.get_magic_string()", &[]);
             Ok(Magic::decode(row.map_err(|e: SqlError| server_error(&e))?.get(0))?)
         }
-        _ => bail!("one of --magic-string, --magic-file and --use-leader is needed"),
+        _ => Err(missing()),
     }
+}
+
+pub fn missing() -> Error {
+    failed("one of --magic-string, --magic-file and --use-leader is needed")
+        .hint("Only --convert-standby with --dry-run needs none of them.")
 }
 
 /// The members' login at the node that the magic string names. For a standby the server that it follows now is added,
 /// because the string may be older than the last failover.
 pub fn login(magic: &Magic, standby: Option<&LocalServer>) -> Login {
     let mut login = Login::of_member(vec![(magic.host.clone(), magic.port)], magic.password.clone());
-    let followed = standby.and_then(|server| server.setting("primary_conninfo").ok());
-    // Only its host is used: its user and password may be for replication alone.
-    if let Some(primary) = followed.and_then(|conninfo| Login::parse(&conninfo, &login).ok()) {
-        login
-            .hosts
-            .extend(primary.hosts.into_iter().filter(|host| *host != (magic.host.clone(), magic.port)));
-    }
+    let followed = standby.map(followed_servers).unwrap_or_default();
+    login.hosts.extend(followed.into_iter().filter(|host| *host != (magic.host.clone(), magic.port)));
     if magic.requires_encryption { login.requiring_encryption() } else { login }
+}
+
+/// The hosts and ports in a standby's `primary_conninfo`. Its user and password may be for replication alone.
+pub fn followed_servers(standby: &LocalServer) -> Vec<(String, u16)> {
+    let conninfo = standby.setting("primary_conninfo").unwrap_or_default();
+    Login::parse(&conninfo, &Login::default()).map(|login| login.hosts).unwrap_or_default()
 }
 
 fn query_command() -> hint::CommandLine {
@@ -110,6 +123,16 @@ pub fn check_authority(leader: &mut Client, magic: &Magic) -> Result<()> {
 pub fn explain(error: Error, magic: &Magic) -> Error {
     if is_refusal(&error) || crate::interrupt::requested() {
         return error;
+    }
+    if is_loopback(&magic.host) {
+        return refused(format!("{error:#}")).hint(format!(
+            "The magic string points to \"{}\", port {}, which only that node's own machine reaches. To add a node on another machine, \
+             set biha.host in that node's postgresql.biha.conf to an address of its machine, restart that node, and get a new string. \
+             On the same machine, check that the node runs, or get a new string from any running member: {}",
+            magic.host,
+            magic.port,
+            query_command()
+        ));
     }
     let encryption = if magic.requires_encryption { ", or encryption was turned off" } else { "" };
     refused(format!("{error:#}")).hint(format!(

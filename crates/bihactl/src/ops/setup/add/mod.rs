@@ -1,5 +1,6 @@
 //! Adds a node to a cluster, for `bihactl add` and `run`.
 
+mod before_primary;
 mod from_backup;
 mod magic;
 mod member;
@@ -35,8 +36,8 @@ use crate::reachability::NewNode;
 use crate::settings::{Wanted, further_node, referee_node};
 use crate::sql::{Client, ClusterView, Login, ServerFiles, mode_name};
 use crate::steps::{Addition, CommandLine, Leader, Secrets, Work, next_settings, try_start};
-use crate::ui;
 use crate::undo::Undo;
+use crate::{files, ui};
 
 /// How a further node is created. The doc comments of the fields are help texts.
 #[derive(Clone, Debug, Args)]
@@ -53,7 +54,7 @@ pub struct AddOptions {
     /// Type of the node.
     #[arg(short = 'r', long, value_parser = mode::parser(), default_value = mode_name(Mode::Regular), help_heading = "Node options")]
     pub mode: Mode,
-    /// Use the existing standby in the data directory.
+    /// Use the existing standby in the data directory. With --dry-run and no magic string, check it before its primary is converted.
     #[arg(short = 'c', long, conflicts_with = "from_backup", help_heading = "Conversion options")]
     pub convert_standby: bool,
     /// With --convert-standby: take the running standby over from a paused Patroni that runs with this file or directory.
@@ -105,6 +106,10 @@ pub struct AddOptions {
 }
 
 pub fn run(args: &AddOptions) -> Result<()> {
+    let is_trial_of_standby = args.convert_standby && args.node.dry_run;
+    if !args.source.is_given() && !is_trial_of_standby {
+        return Err(magic::missing());
+    }
     args.node
         .without_effect
         .notes()
@@ -178,6 +183,9 @@ fn add(args: &AddOptions) -> Result<()> {
     checks::ports(&mut findings, port, biha_port, keeps_port);
     checks::http_listen(&mut findings, args.node.new_http_listen(), &node);
     findings.report()?;
+    if !args.source.is_given() {
+        return before_primary::check(args, &LocalNode { dir, server, node, keeps_port, patroni });
+    }
     let magic = magic::read(&args.source)?;
     let login = magic::login(&magic, args.convert_standby.then_some(&server));
     let (mut client, view) = turn::wait_for_turn(args, &login).map_err(|e| magic::explain(e, &magic))?;
@@ -256,16 +264,7 @@ fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluste
     }
     let LocalNode { dir, server, node, keeps_port, patroni } = local;
     let authority = Certificate { certificate: magic.ca_certificate, key: magic.ca_key };
-    let wanted = Wanted {
-        id: node.id,
-        host: &node.host,
-        port: node.port,
-        biha_port: node.biha_port,
-        listen_addresses: &args.node.listen_addresses,
-        http_listen: args.node.http_listen.as_ref(),
-        nquorum: None,
-        site: args.node.site.as_deref(),
-    };
+    let wanted = wanted_settings(args, &node);
     let origin = files_origin(args, &server, &mut cluster.leader.client.borrow_mut())?;
     let libraries = match args.convert_standby && origin != FilesOrigin::Leader {
         true => Some(server.setting("shared_preload_libraries")?),
@@ -278,7 +277,7 @@ fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluste
         Mode::Regular => further_node(&leader_conf, libraries.as_deref(), &wanted),
     };
     let (mut steps, by_hand) = steps(args, &dir, &cluster, node.id)?;
-    let (command_line, additions) = match &patroni {
+    let (command_line, mut additions) = match &patroni {
         Some(patroni) => {
             try_start(&server, &next_settings(&server)?, &conf)?;
             (
@@ -291,6 +290,9 @@ fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluste
             (standby_command_line(args, &dir, &server, &conf)?, Vec::new())
         }
     };
+    if args.convert_standby {
+        additions.extend(remove_recovery_signal(&dir));
+    }
     let copies_follower = |step: &Step| matches!(step, Step::BaseBackup(copy) if copy.follower.is_some());
     if (args.is_restored || steps.iter().any(copies_follower))
         && origin != FilesOrigin::Own
@@ -317,6 +319,34 @@ fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluste
         &steps,
         by_hand,
     )
+}
+
+fn wanted_settings<'a>(args: &'a AddOptions, node: &'a NodeSpec) -> Wanted<'a> {
+    Wanted {
+        id: node.id,
+        host: &node.host,
+        port: node.port,
+        biha_port: node.biha_port,
+        listen_addresses: &args.node.listen_addresses,
+        http_listen: args.node.http_listen.as_ref(),
+        nquorum: None,
+        site: args.node.site.as_deref(),
+    }
+}
+
+/// Removes a standby's recovery.signal, which pgBackRest's restore writes. PostgreSQL ignores that file beside standby.signal, but
+/// would begin a recovery once the server is no member any more.
+fn remove_recovery_signal(dir: &DataDir) -> Option<Addition> {
+    let path = dir.file("recovery.signal");
+    path.exists().then(|| {
+        Addition::new(Some(Step::WriteIdentity), format!("removing \"{}\"", path.display()), move |work| {
+            let removed = path.clone();
+            work.undo.push(format!("restore \"{}\"", path.display()), move || {
+                files::replace(&removed, b"", 0o600)
+            });
+            files::remove_file(&path)
+        })
+    })
 }
 
 /// Options that would override biha's settings are omitted if bihactl restarts the standby, and cause a warning otherwise.
@@ -490,6 +520,8 @@ fn carry_out(args: &AddOptions, prepared: Prepared, steps: &[Step], by_hand: Opt
         true => server.setting("primary_slot_name")?,
         false => String::new(),
     };
+    // A cascading standby has its slot on another standby.
+    let followed = if old_slot.is_empty() { Vec::new() } else { magic::followed_servers(&server) };
     let log = shared::log_file(&args.node, &server.pgdata);
     let start_command = server.start_command(&log).to_string();
     let id = node.id;
@@ -533,8 +565,12 @@ fn carry_out(args: &AddOptions, prepared: Prepared, steps: &[Step], by_hand: Opt
         ));
     }
     if !old_slot.is_empty() && old_slot != new_slot {
+        let place = match followed.as_slice() {
+            [(host, port)] => format!("the server at {host}:{port}"),
+            _ => "the server that it followed".to_owned(),
+        };
         ui::say(&format!(
-            "slot \"{old_slot}\", which this standby used, stays on the leader: drop it when the node streams"
+            "slot \"{old_slot}\", which this standby used, stays on {place}: drop it there when the node streams"
         ));
     }
     late.map_or(Ok(()), Err)

@@ -13,7 +13,7 @@ use crate::conf::is_true;
 pub const GUARD: &str = "@biha manages this server, so Patroni must not start. Delete this line only after \"bihactl remove -D\".\n";
 
 /// The environment variables that override the keys which a conversion needs.
-const VARIABLES: [(&str, &[&str]); 11] = [
+const VARIABLES: [(&str, &[&str]); 12] = [
     ("PATRONI_NAME", &["name"]),
     ("PATRONI_SCOPE", &["scope"]),
     ("PATRONI_RESTAPI_LISTEN", &["restapi", "listen"]),
@@ -23,6 +23,7 @@ const VARIABLES: [(&str, &[&str]); 11] = [
     ("PATRONI_CTL_CERTFILE", &["ctl", "certfile"]),
     ("PATRONI_CTL_KEYFILE", &["ctl", "keyfile"]),
     ("PATRONI_POSTGRESQL_DATA_DIR", &["postgresql", "data_dir"]),
+    ("PATRONI_POSTGRESQL_CONNECT_ADDRESS", &["postgresql", "connect_address"]),
     ("PATRONI_SUPERUSER_USERNAME", &["postgresql", "authentication", "superuser", "username"]),
     ("PATRONI_SUPERUSER_PASSWORD", &["postgresql", "authentication", "superuser", "password"]),
 ];

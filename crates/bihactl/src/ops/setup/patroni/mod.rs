@@ -38,6 +38,7 @@ use crate::conf::{BihaConf, RULE_FILES, remove_hba};
 use crate::datadir::{DataDir, Running};
 use crate::hint;
 use crate::outcome::{Advice, refused};
+use crate::reachability::unreachable;
 use crate::secret::ConnectionString;
 use crate::sql::{Client, Login, RunningServer, hba_mistakes, running_server, superuser_session};
 use crate::{files, report, steps, ui};
@@ -120,6 +121,7 @@ impl Patroni {
             server,
         };
         patroni.check(&mut findings, &mut session, node.dry_run)?;
+        patroni.check_port(&mut findings, &node.host, running.port)?;
         findings.report()?;
         patroni.complete(node);
         Ok(Rc::new(patroni))
@@ -159,6 +161,24 @@ impl Patroni {
         let hba_file = &self.rule_files[0].1;
         configuration::can_be_edited(findings, &[first_file, &self.server.config_file, hba_file]);
         configuration::hba(findings, hba_file, &hba_mistakes(session)?);
+        Ok(())
+    }
+
+    /// Patroni can publish a translated port, but biha's nodes reach each other only at a server's own port.
+    fn check_port(&self, findings: &mut Findings, host: &str, port: u16) -> Result<()> {
+        let Some(published) = self.config.published_port().filter(|published| *published != port) else {
+            return Ok(());
+        };
+        let text = format!(
+            "Patroni's postgresql.connect_address has port {published}, but the other nodes will connect to the server's own port {port}"
+        );
+        let hint = format!(
+            "Make that port reachable for the other nodes at \"{host}\", or give another address with --host."
+        );
+        match unreachable(&[(host.to_owned(), port)].into())?.into_values().next() {
+            Some(why) => findings.error(format!("{text}, which \"{host}\" does not offer: {why}"), hint),
+            None => findings.warn(text, hint),
+        }
         Ok(())
     }
 

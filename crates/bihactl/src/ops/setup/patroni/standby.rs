@@ -81,6 +81,26 @@ impl Patroni {
         Ok(steps)
     }
 
+    /// Makes those checks of [`Patroni::plan_standby`] that need no converted primary.
+    pub fn check_standby_beforehand(&self, node: &NodeOptions, conf: &mut BihaConf) -> Result<()> {
+        let mut findings = Findings::default();
+        for (file, path) in &self.rule_files {
+            let has_both = [&self.config.local, &self.config.dynamic]
+                .iter()
+                .all(|keys| !keys["postgresql"][file].is_null());
+            if has_both && !self.config.has_dynamic_rules(file, &rules_in(path)?) {
+                findings.warn(
+                    format!("this node has its own postgresql.{file}, so its conversion is refused if the primary uses the dynamic {file}"),
+                    format!("Unless the primary's file has its own postgresql.{file} too, remove that key here, and reload Patroni."),
+                );
+            }
+        }
+        self.compare_checks(&mut findings, node, conf, self.role_among(1))?;
+        findings.report()?;
+        self.announce(Vec::new(), node, conf);
+        Ok(())
+    }
+
     /// This node's role in a cluster with so many followers.
     pub(super) fn role_among(&self, followers: i32) -> Role {
         match self.server.standby {

@@ -11,13 +11,30 @@ use crate::conf::{BihaConf, Parameters, Role, rule_lines};
 /// The election delay in ms for `failover_priority: 1`, Patroni's default. Higher priorities get a fraction of it.
 pub const DEFAULT_DELAY: i32 = 1000;
 
-/// The keys that are carried over, or that concern only Patroni itself. A key covers those below it.
-const HANDLED: &str = "name scope namespace bootstrap log ctl etcd etcd3 consul zookeeper exhibitor raft kubernetes thread_pool_size thread_stack_size \
-    pause failsafe_mode max_timelines_history member_slots_ttl slots ignore_slots synchronous_mode synchronous_mode_strict synchronous_node_count \
-    restapi.listen restapi.connect_address restapi.certfile restapi.keyfile postgresql.listen postgresql.connect_address postgresql.data_dir \
-    postgresql.config_dir postgresql.bin_dir postgresql.pgpass postgresql.authentication postgresql.custom_conf postgresql.parameters postgresql.pg_hba postgresql.pg_ident \
-    postgresql.recovery_conf postgresql.use_slots postgresql.use_unix_socket postgresql.use_unix_socket_repl postgresql.use_pg_rewind \
-    postgresql.remove_data_directory_on_rewind_failure postgresql.remove_data_directory_on_diverged_timelines tags.nofailover tags.failover_priority";
+/// The keys that the conversion carries over or checks. A key covers those below it.
+const USED: &str = "name scope pause slots ignore_slots synchronous_mode synchronous_mode_strict synchronous_node_count restapi.listen \
+    restapi.certfile restapi.keyfile postgresql.connect_address postgresql.data_dir postgresql.authentication postgresql.parameters \
+    postgresql.pg_hba postgresql.pg_ident postgresql.use_slots tags.nofailover tags.failover_priority";
+
+/// The keys that the conversion need not read, by reason.
+const IRRELEVANT: [&str; 6] = [
+    // These concern the store of Patroni's state, and what is published there.
+    "namespace etcd etcd3 consul zookeeper exhibitor raft kubernetes failsafe_mode max_timelines_history restapi.connect_address",
+    // These concern Patroni's own programs and their connections.
+    "log ctl thread_pool_size thread_stack_size postgresql.pgpass postgresql.use_unix_socket postgresql.use_unix_socket_repl",
+    // Patroni reads this only when it creates a cluster.
+    "bootstrap",
+    // Their effect is in the running server and in its files, where the conversion reads it.
+    "postgresql.listen postgresql.config_dir postgresql.bin_dir postgresql.custom_conf postgresql.recovery_conf",
+    // biha always keeps a member's slot.
+    "member_slots_ttl",
+    // biha always repairs a diverged node, which is what these keys turn on.
+    "postgresql.use_pg_rewind postgresql.remove_data_directory_on_rewind_failure postgresql.remove_data_directory_on_diverged_timelines",
+];
+
+fn is_handled(key: &str) -> bool {
+    IRRELEVANT.into_iter().chain([USED]).flat_map(str::split_whitespace).any(|handled| handled == key)
+}
 
 /// What to use in place of a key that is not carried over.
 fn advice(key: &str) -> Option<&'static str> {
@@ -69,12 +86,16 @@ impl Config {
         for (name, _) in self.labels() {
             keys.remove(&format!("tags.{name}"));
         }
-        keys.retain(|key, value| {
-            !value.is_null() && **value != false && !HANDLED.split_whitespace().any(|handled| handled == key)
-        });
+        keys.retain(|key, value| !value.is_null() && **value != false && !is_handled(key));
         keys.into_keys()
             .map(|key| advice(&key).map_or_else(|| key.clone(), |advice| format!("{key}: {advice}")))
             .collect()
+    }
+
+    /// The port at which the other members reach this server, if `connect_address` has a port.
+    pub fn published_port(&self) -> Option<u16> {
+        let address = text(&self.local["postgresql"]["connect_address"])?;
+        address.rsplit_once(':')?.1.trim().parse().ok()
     }
 
     /// The tags for `biha.tags`.
@@ -235,6 +256,17 @@ mod tests {
         let keys: Vec<_> = lines.iter().filter_map(|line| line.split(':').next()).collect();
         assert_eq!(keys, ["future", "postgresql.callbacks", "tags.list", "tags.nosync"]);
         assert_eq!(config.labels(), [("zone", "x".to_owned())]);
+    }
+
+    #[test]
+    fn the_published_port_follows_the_last_colon() {
+        for (address, port) in
+            [("db1:15432", Some(15432)), ("[::1]:5432", Some(5432)), ("[::1]", None), ("db1", None)]
+        {
+            let config =
+                Config { local: json!({"postgresql": {"connect_address": address}}), ..Config::default() };
+            assert_eq!(config.published_port(), port, "{address}");
+        }
     }
 
     #[test]
