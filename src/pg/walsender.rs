@@ -38,12 +38,16 @@ pub struct Progress {
     pub pid: i32,
     /// The WAL sender lets the shutdown checkpoint begin.
     pub is_stopping: bool,
+    /// The client has caught up, and gets the WAL as it is written.
+    pub is_streaming: bool,
     /// End of the WAL that was sent or decoded.
     pub sent: u64,
     /// End of the WAL that the client has received.
     pub written: u64,
     /// End of the WAL that the client has confirmed; 0 if it confirms nothing.
     pub flushed: u64,
+    /// End of the WAL that the client has replayed; 0 if it replays nothing.
+    pub replayed: u64,
 }
 
 /// The progress of all WAL senders. Any thread may call this. It takes no lock, so the positions may be of different moments.
@@ -56,9 +60,12 @@ pub fn progress() -> Vec<Progress> {
             pid: (&raw const (*senders.add(i)).pid).read_volatile(),
             is_stopping: (&raw const (*senders.add(i)).state).read_volatile()
                 == pg_sys::WalSndState::WALSNDSTATE_STOPPING,
+            is_streaming: (&raw const (*senders.add(i)).state).read_volatile()
+                == pg_sys::WalSndState::WALSNDSTATE_STREAMING,
             sent: (&raw const (*senders.add(i)).sentPtr).read_volatile(),
             written: (&raw const (*senders.add(i)).write).read_volatile(),
             flushed: (&raw const (*senders.add(i)).flush).read_volatile(),
+            replayed: (&raw const (*senders.add(i)).apply).read_volatile(),
         });
         all.filter(|sender| sender.pid != 0).collect()
     }

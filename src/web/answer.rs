@@ -48,8 +48,10 @@ async fn to(shared: &Arc<Shared>, request: &Request<Incoming>, peer: &Peer) -> R
     let mut response = match route::find(uri.path()) {
         Some(Subject::Check(check)) => checked(shared, check, uri.query().unwrap_or_default()).await,
         Some(Subject::Node) => {
-            let seen = shared.fresh().await;
-            answer(StatusCode::OK, JSON, node(&seen, board::gate().is_open()).to_string())
+            let seen = shared.fresh_details().await;
+            let mut shown = node(&seen, board::gate().is_open());
+            patroni::note_replication(&mut shown, &seen);
+            answer(StatusCode::OK, JSON, shown.to_string())
         }
         Some(Subject::Cluster) => {
             let seen = shared.fresh_details().await;

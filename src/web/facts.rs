@@ -32,6 +32,8 @@ pub struct Facts {
     pub port: u16,
     /// The port of `biha.http_listen`.
     pub http_port: Option<u16>,
+    /// `biha.http_ssl`.
+    pub uses_https: bool,
 }
 
 impl Facts {
@@ -79,6 +81,7 @@ impl Finder {
             listen_addresses: settings::get(c"listen_addresses").unwrap_or_default(),
             port: settings::get(c"port").and_then(|port| port.parse().ok()).unwrap_or(0),
             http_port: guc::http_listen().and_then(|value| Some(value.parse::<ListenAddress>().ok()?.port)),
+            uses_https: guc::HTTP_SSL.get(),
         }
     }
 

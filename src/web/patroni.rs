@@ -3,7 +3,7 @@
 
 use std::io;
 
-use biha_core::{EventKind, HistoryEntry, NodeId, NodeState, Task};
+use biha_core::{EventKind, HistoryEntry, Lsn, NodeId, NodeState, Task};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
@@ -18,7 +18,10 @@ use crate::wal::history;
 /// a follower was "running" also while it was streaming.
 pub const LIKE: &str = "4.1.5";
 
-/// This node: `/patroni`, and the body of every health check. Only a node whose gate is open calls itself a primary.
+/// Patroni's value for a position or a lag that it does not know.
+const UNKNOWN: &str = "unknown";
+
+/// This node, as the body of every health check. Only a node whose gate is open calls itself a primary.
 pub fn node(seen: &Snapshot, is_open: bool) -> Value {
     let server = &seen.server;
     let role = match (is_open, server.in_recovery) {
@@ -76,6 +79,9 @@ pub fn node(seen: &Snapshot, is_open: bool) -> Value {
     }
     if server.in_recovery {
         node["replication_state"] = json!(replication_state(seen));
+        if let Some(end) = server.sender_end.filter(|_| server.streaming) {
+            node["latest_end_lsn"] = json!(end.0);
+        }
         match seen.node().map(|id| seen.standby(id)) {
             Some(Standby::Synchronous) => node["sync_standby"] = json!(true),
             Some(Standby::Quorum) => node["quorum_standby"] = json!(true),
@@ -93,6 +99,34 @@ pub fn node(seen: &Snapshot, is_open: bool) -> Value {
         });
     }
     node
+}
+
+/// Adds the members to which this node sends WAL to [`node`]. The snapshot must have current details.
+pub fn note_replication(shown: &mut Value, seen: &Snapshot) {
+    let mut replication = Vec::new();
+    for (&id, member) in seen.status.iter().flat_map(|status| &status.config.members) {
+        let Some(sender) = seen.sender_of(id) else { continue };
+        let (sync_state, sync_priority) = match seen.standby(id) {
+            Standby::Synchronous | Standby::Quorum if !seen.server.in_recovery => ("quorum", 1),
+            _ => ("async", 0),
+        };
+        let state = match (sender.is_stopping, sender.is_streaming) {
+            (true, _) => "stopping",
+            (false, true) => "streaming",
+            (false, false) => "catchup",
+        };
+        replication.push(json!({
+            "usename": biha_io::passfile::MEMBER_ROLE,
+            "application_name": id.server_name(),
+            "client_addr": member.host,
+            "state": state,
+            "sync_state": sync_state,
+            "sync_priority": sync_priority,
+        }));
+    }
+    if !replication.is_empty() {
+        shown["replication"] = json!(replication);
+    }
 }
 
 /// When this node last had contact with the cluster, in seconds since 1970; 0 if it never had. A leader that may confirm writes has it now.
@@ -187,9 +221,38 @@ fn member(seen: &Snapshot, member: &MemberStatus, is_open: bool) -> Value {
     }
     note_schedule(&mut shown, seen, Some(member.id));
     if !leads {
-        shown["lag"] = seen.lag_of(member).map_or_else(|| json!("unknown"), |lag| json!(lag));
+        let received = member.position.map(|position| position.lsn);
+        let replayed = seen.replayed_by(member.id);
+        let replay_lag =
+            seen.leader_end().zip(replayed).map(|(end, replayed)| end.0.saturating_sub(replayed.0));
+        let positions = [
+            ("", received, seen.lag_of(member)),
+            ("receive_", received, seen.lag_of(member)),
+            ("replay_", replayed, replay_lag),
+        ];
+        for (prefix, lsn, lag) in positions {
+            shown[format!("{prefix}lsn")] =
+                json!(lsn.as_ref().map_or_else(|| UNKNOWN.to_owned(), Lsn::to_string));
+            shown[format!("{prefix}lag")] = lag.map_or_else(|| json!(UNKNOWN), |lag| json!(lag));
+        }
+    }
+    if let Some(url) = api_url(seen, member.id) {
+        shown["api_url"] = json!(url);
     }
     shown
+}
+
+/// A member's `/patroni`, if the member uses this node's HTTP port and protocol. Another member on this node's host cannot do that.
+fn api_url(seen: &Snapshot, id: NodeId) -> Option<String> {
+    let status = seen.status.as_ref()?;
+    let host = &status.config.members.get(&id)?.host;
+    let mut others = status.config.members.iter().filter(|(other, _)| **other != id);
+    if id != status.node && others.any(|(_, other)| other.host == *host) {
+        return None;
+    }
+    let scheme = if seen.facts.uses_https { "https" } else { "http" };
+    let host = if host.contains(':') { format!("[{host}]") } else { host.clone() };
+    Some(format!("{scheme}://{host}:{}/patroni", seen.facts.http_port?))
 }
 
 /// The word that Patroni has for a member's state.
@@ -275,6 +338,7 @@ mod tests {
     use super::*;
     use crate::board::Status;
     use crate::pg::slots::SlotState;
+    use crate::pg::walsender::Progress;
     use crate::web::facts::Facts;
     use crate::web::patroni_metrics;
     use crate::web::snapshot::Details;
@@ -329,6 +393,28 @@ mod tests {
         assert_eq!(states(&seen, false), ["running", "running", "streaming"]);
         seen.server.streaming = true;
         assert_eq!(states(&seen, false), ["running", "streaming", "streaming"]);
+    }
+
+    #[test]
+    fn a_position_that_this_node_cannot_know_is_unknown() {
+        let mut seen = seen_by(1);
+        let sender = Progress {
+            pid: 4711,
+            is_stopping: false,
+            is_streaming: true,
+            sent: 1000,
+            written: 1000,
+            flushed: 1000,
+            replayed: 900,
+        };
+        Arc::make_mut(&mut seen.details).senders = vec![sender];
+        let members = &cluster(&seen, true)["members"];
+        assert_eq!((&members[1]["receive_lsn"], &members[1]["receive_lag"]), (&json!("0/3E8"), &json!(0)));
+        assert_eq!((&members[1]["replay_lsn"], &members[1]["replay_lag"]), (&json!("0/384"), &json!(100)));
+        assert_eq!(
+            (&members[2]["replay_lsn"], &members[2]["replay_lag"]),
+            (&json!(UNKNOWN), &json!(UNKNOWN))
+        );
     }
 
     #[test]

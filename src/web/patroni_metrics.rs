@@ -68,6 +68,12 @@ pub fn text(seen: &Snapshot, node: &Value) -> String {
             number(&node["dcs_last_seen"]),
         ),
         ("pending_restart", "1 if changed settings need a restart.", flag(node["pending_restart"] == true)),
+        ("failsafe_mode_is_active", "0: biha has no external store that could fail.", 0),
+        (
+            "postgres_state",
+            "5 if the server accepts connections, and 6 while it starts.",
+            if node["state"] == "running" { 5 } else { 6 },
+        ),
         ("is_paused", "1 while service mode is on.", flag(node["pause"] == true)),
     ];
     let label = |name: &str| biha_io::quote::label_value(node["patroni"][name].as_str().unwrap_or_default());

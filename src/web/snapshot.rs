@@ -16,7 +16,7 @@ use crate::health;
 use crate::pg::archiver;
 use crate::pg::overview::{self, Overview};
 use crate::pg::slots::{self, SlotState};
-use crate::pg::{clock, status};
+use crate::pg::{clock, status, walsender};
 use crate::settings::guc;
 use crate::wal::archive_status;
 use crate::wal::kept_slots;
@@ -55,7 +55,9 @@ pub struct Snapshot {
 pub struct Details {
     /// The server's replication slots.
     pub slots: Vec<SlotState>,
-    /// Those of backup servers and other consumers that are no members.
+    /// The server's WAL senders.
+    pub senders: Vec<walsender::Progress>,
+    /// The slots of backup servers and other consumers that are no members.
     pub kept_slots: Vec<Kept>,
     /// Bytes of WAL a second, lately.
     pub wal_rate: u64,
@@ -103,6 +105,7 @@ impl Details {
         let kept_slots = board::status().map(|status| kept_slots::all(&status)).unwrap_or_default();
         Details {
             slots,
+            senders: walsender::progress(),
             kept_slots,
             wal_rate: rate::bytes_a_second(),
             events: counts::events(),
@@ -215,6 +218,24 @@ impl Snapshot {
         self.server.in_recovery
             || self.status.as_ref().is_some_and(|status| status.wal_sources.contains_key(&member.id))
             || self.details.slots.iter().any(|slot| slot.name == name && slot.user.is_some())
+    }
+
+    /// The WAL sender of this server that serves a member.
+    pub fn sender_of(&self, member: NodeId) -> Option<&walsender::Progress> {
+        let name = member.server_name();
+        let user = self.details.slots.iter().find(|slot| slot.name == name)?.user?;
+        self.details.senders.iter().find(|sender| sender.pid == user)
+    }
+
+    /// End of the WAL that a member has replayed. Only that member and the node that sends it WAL know this position.
+    pub fn replayed_by(&self, member: NodeId) -> Option<Lsn> {
+        if self.is_referee(member) {
+            return None;
+        }
+        if Some(member) == self.node() {
+            return self.server.replayed.map(|position| position.lsn);
+        }
+        self.sender_of(member).map(|sender| Lsn(sender.replayed)).filter(|lsn| lsn.0 != 0)
     }
 
     /// End of the leader's WAL, as far as this node knows; `None` if it has heard of none.

@@ -1,6 +1,7 @@
 //! The commands of docs/install/patroni-migration.md, with a real Patroni. `make test EXTRA=patroni` runs these scenarios.
 
 mod deployment;
+mod fields;
 mod https;
 mod slow_restart;
 
@@ -154,7 +155,9 @@ fn expect_standbys(cluster: &Cluster, wanted: &str) -> Result<()> {
 fn an_asynchronous_cluster_is_converted_and_fails_over() {
     run(test_name!(), hosts(), &fault_lines(), |cluster, figures| {
         let mut patroni = Deployment::start(cluster, "")?;
+        let patronis_names = fields::names(cluster)?;
         migrate(cluster, &mut patroni, "", figures)?;
+        fields::expect_all_but_the_listed(cluster, &patronis_names)?;
         expect_standbys(cluster, "0 -1")?;
         let oracle =
             Oracle::start(cluster, Load { hosts: vec![local(HAPROXY)], rate: Some(20), ..Load::default() })?;
