@@ -1,4 +1,4 @@
-# The nodes for cluster.yml. Each host needs biha's package, and a free port and control port (port + 1).
+# One inventory serves all playbooks. roles/biha/defaults/main.yml describes every variable.
 biha:
   hosts:
     db1:
@@ -8,15 +8,12 @@ biha:
     db3:
       biha_node_id: 3
   vars:
-    # The operating system user that runs the server, and a missing or empty directory that this user can fill.
-    biha_user: postgres
+    biha_postgresql_version: 15
+    biha_packages:
+      - postgresql-15-biha_0.7.0-1_amd64.deb
     biha_pgdata: /var/lib/postgresql/biha
-    # The address at which the other nodes and the clients reach a node.
-    biha_host: "{{ inventory_hostname }}"
-    biha_port: 5432
-    # The durability level of a new cluster: async or node.
+    biha_http_listen: "*:8008"
     biha_durability: async
-    # All cluster parameters and client rules, as "bihactl settings show" prints them. Without this variable they are left alone.
     biha_settings: |
       max_connections = 120
       work_mem = '8MB'

@@ -1,0 +1,26 @@
+- name: Require all hosts of the cluster
+  ansible.builtin.assert:
+    that: ansible_play_hosts | sort == groups['biha'] | sort
+    fail_msg: Do not use --limit, because the other hosts may already be a cluster.
+    quiet: true
+
+- name: Require biha_settings for pgBackRest
+  ansible.builtin.assert:
+    that: biha_settings is defined or biha_pgbackrest | length == 0
+    fail_msg: Set biha_settings, to which the role adds the archive's parameters. "bihactl settings show" prints the present settings.
+    quiet: true
+
+- name: Find the existing nodes
+  ansible.builtin.stat:
+    path: "{{ biha_pgdata }}/pg_biha/biha.state"
+    get_checksum: false
+  become_user: "{{ biha_inspecting_user }}"
+  register: biha_state
+
+- name: Read the major version of the existing data
+  ansible.builtin.command:
+    argv: [sh, -c, '[ ! -e "$0" ] || cat "$0"', "{{ biha_pgdata }}/PG_VERSION"]
+  become_user: "{{ biha_inspecting_user }}"
+  register: biha_data_version
+  changed_when: false
+  check_mode: false

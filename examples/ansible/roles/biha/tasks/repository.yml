@@ -1,0 +1,26 @@
+- name: Configure pgBackRest
+  ansible.builtin.template:
+    src: pgbackrest.conf.j2
+    dest: /etc/pgbackrest.conf
+    group: "{{ biha_user }}"
+    mode: "0640"
+    backup: true
+  # The file can have the keys of an object store.
+  no_log: true
+
+- name: Prepare the stanza
+  when: biha_leads and not ansible_check_mode
+  become: true
+  become_user: "{{ biha_user }}"
+  block:
+    - name: Read the stanza
+      ansible.builtin.command:
+        argv: [pgbackrest, "--stanza={{ biha_stanza }}", --output=json, info]
+      register: biha_stanza_info
+      changed_when: false
+
+    # stanza-create refuses a stanza that belongs to another cluster. Only major_upgrade.yml may run stanza-upgrade, which would adopt it.
+    - name: Create the stanza
+      ansible.builtin.command:
+        argv: [pgbackrest, "--stanza={{ biha_stanza }}", stanza-create]
+      changed_when: (biha_stanza_info.stdout | from_json)[0].db | length == 0

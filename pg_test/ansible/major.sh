@@ -1,0 +1,37 @@
+# A part of scripts/test/ansible: a major upgrade.
+# shellcheck shell=bash
+# shellcheck disable=SC2154 # scripts/test/ansible sets the variables
+
+[ "$major" -lt 18 ] || return 0
+# Debian has one major version in each release, so the hosts get the later version from another installation, with its biha.
+newest=$(realpath "$BIHA_PRIVATE/newest")
+original() { realpath "$newest/$1" | sed "s|^$newest/files||"; }
+later=$(dirname "$(original bin)")
+mkdir -p "$place/later" "$place/biha$(original libraries)" "$place/biha$(original extensions)"
+cp "$newest/libraries/biha.so" "$place/biha$(original libraries)"
+cp "$newest"/extensions/biha* "$place/biha$(original extensions)"
+mount -t overlay -o "ro,lowerdir=$place/biha$later:$later" overlay "$place/later"
+# shellcheck disable=SC2034 # hosts.sh reads it
+further_mounts=("--bind-ro=$place/later:$later")
+
+new_hosts db1 db2 db3
+play cluster.yml
+# PostgreSQL 15.20 stores a column option that the earlier release 18.6 does not know.
+sql "$(leader)" 'CREATE TABLE kept AS SELECT 7 AS n; UPDATE pg_attribute SET attoptions = NULL WHERE attrelid >= 16384'
+sql "$(leader)" 'UPDATE pg_attribute SET attoptions = NULL WHERE attrelid >= 16384' biha_db
+sql "$(leader)" "SELECT pg_create_physical_replication_slot('backup', true)" >/dev/null
+sed -i "s|_version: $major|_version: 18\n    biha_bindir: $later/bin|" "$inventory"
+refused 'slot:backup' major-upgrade.yml
+expect "$major" on db2 "cat $data/PG_VERSION"
+sql "$(leader)" "SELECT pg_drop_replication_slot('backup')"
+ok 'a loss that is not accepted stops the major upgrade'
+
+# With fewer forks than hosts, commands that wait for each other would never all start.
+play major-upgrade.yml --forks 2
+expect_in_units db1 db2 db3
+! control db1 status | grep upgrade_task || fail 'a task of the upgrade remains'
+unchanged major-upgrade.yml
+unchanged cluster.yml
+reboot_all
+expect '18 8' sql "$(leader)" "UPDATE kept SET n = n + 1 RETURNING left(current_setting('server_version'), 2) || ' ' || n"
+ok 'the cluster is upgraded, and returns after a reboot'
