@@ -7,7 +7,7 @@ use anyhow::Result;
 use biha_core::Member;
 use biha_pgdata::Procedure;
 
-use super::server_files::{make_config_files, write_settings};
+use super::server_files::{make_config_files, make_temporary_config_files, write_settings};
 use super::{Purpose, Restoration};
 use crate::datadir::DataDir;
 use crate::hint::{Placeholder, bihactl};
@@ -29,7 +29,13 @@ impl Restoration<'_> {
     /// Turns the copy into a plain PostgreSQL server that can replay the archive. Notes the former cluster's settings in the mark.
     pub(super) fn remove_biha(&self, mark: &mut Mark) -> Result<(DataDir, LocalServer)> {
         let (dir, server) = self.probe()?;
-        make_config_files(&dir, &server, &self.user)?;
+        match self.purpose {
+            Purpose::Cluster { .. } | Purpose::Standalone => make_config_files(&dir, &server, &self.user)?,
+            // A new node gets the leader's files, and a restore in place keeps the node's files.
+            Purpose::Standby | Purpose::Rehearsal | Purpose::InPlace { .. } => {
+                make_temporary_config_files(&dir, &server, &self.user)?;
+            }
+        }
         confinement::require_own_directory(&server)?;
         if dir.biha {
             former_doubt::warn(&dir.path);

@@ -1,4 +1,4 @@
-//! The third stage of a restore: collects the facts for the [plan](crate::wal::plan), and explains a refusal.
+//! The third stage of a restore: collects the facts for the [plan], and explains a refusal.
 
 use anyhow::{Error, Result};
 use biha_core::wal::{RecoveryStart, history};

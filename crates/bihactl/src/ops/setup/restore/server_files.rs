@@ -26,6 +26,18 @@ pub fn make_config_files(dir: &DataDir, server: &LocalServer, superuser: &str) -
         "Set again what the original had in that file, such as memory settings and archiving, and the clients' rules in \
          pg_hba.conf and pg_ident.conf.",
     );
+    make_temporary_config_files(dir, server, superuser)
+}
+
+/// [`make_config_files`] without its warning, for a copy whose configuration nobody keeps.
+pub(super) fn make_temporary_config_files(
+    dir: &DataDir,
+    server: &LocalServer,
+    superuser: &str,
+) -> Result<()> {
+    if server.config_file.exists() {
+        return Ok(());
+    }
     files::replace(&server.config_file, b"", OWNER_ONLY)?;
     write_client_rules(dir, superuser)
 }
