@@ -109,6 +109,7 @@ mod max_loss;
 mod max_replay_lag;
 mod membership_under_load;
 mod minnodes_read_only;
+mod moving;
 mod older_memory;
 mod one_server_per_directory;
 mod one_way_firewall;

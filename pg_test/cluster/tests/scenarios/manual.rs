@@ -11,7 +11,8 @@ fn section<'a>(page: &'a str, heading: &str) -> impl Iterator<Item = &'a str> {
 }
 
 /// The pages on which every code block is either run by a scenario, or marked with the reason why it is not.
-const RECIPE_PAGES: [&str; 6] = [
+const RECIPE_PAGES: [&str; 7] = [
+    include_str!("../../../../docs/install/moving.md"),
     include_str!("../../../../docs/operate/backups.md"),
     include_str!("../../../../docs/recover/disaster-recovery.md"),
     include_str!("../../../../docs/operate/leaving.md"),
