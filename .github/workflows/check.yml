@@ -109,7 +109,7 @@ jobs:
           - name: postgresql-18
             command: scripts/with-pg sid make test SCENARIO=all
           - name: external
-            command: make test EXTRA="ansible backups drivers extensions poolers patroni rpm"
+            command: make test EXTRA="ansible backups drivers extensions guide poolers patroni rpm"
           - name: assertions
             command: make test EXTRA=assert
     steps:

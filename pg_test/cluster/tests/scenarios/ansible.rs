@@ -1,8 +1,9 @@
-//! The playbook in examples/ansible creates and configures a cluster, changes nothing in a second run, and rebuilds a lost first
-//! node as a follower. `make test EXTRA=ansible` runs this.
+//! With the inventory of version 0.6.0, which names no package, the playbook of examples/ansible creates and configures a cluster, changes
+//! nothing in a second run, and rebuilds a lost first node as a follower. `make test EXTRA=ansible` runs this and scripts/test/hosts.
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
@@ -13,8 +14,8 @@ use biha_cluster_tests::run::{make_directory, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools;
 
-const PLAYBOOK: &str = include_str!("../../../../examples/ansible/cluster.yml");
-const INVENTORY: &str = include_str!("../../../../examples/ansible/inventory.yml");
+const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/ansible/.");
+const INVENTORY: &str = include_str!("../../../hosts/inventory-0.6.0.yml");
 
 /// Puts the inventory's three hosts on this machine.
 const LOCAL: &str = r#"
@@ -30,7 +31,8 @@ biha_durability: node
 fn run_playbook(cluster: &Cluster, directory: &Path) -> Result<()> {
     let ansible = tools::external("ansible").join("bin/ansible-playbook").display().to_string();
     make_directory(directory)?;
-    for (name, content) in [("cluster.yml", PLAYBOOK), ("inventory.yml", INVENTORY), ("local.yml", LOCAL)] {
+    run_program(Command::new("cp").args(["-r", EXAMPLE]).arg(directory))?;
+    for (name, content) in [("inventory.yml", INVENTORY), ("local.yml", LOCAL)] {
         fs::write(directory.join(name), content)?;
     }
     let node = cluster.node(1);

@@ -52,7 +52,7 @@
 
     - name: Show the warnings of the dry run
       ansible.builtin.debug:
-        msg: "{{ biha_result.stderr_lines + (biha_result.stdout | from_json).without_equivalent | default([]) }}"
+        msg: "{{ biha_result.stderr_lines }}"
       when: biha_nodes | length == 0
 
     - name: Pause Patroni

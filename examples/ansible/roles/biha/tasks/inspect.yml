@@ -14,12 +14,14 @@
   ansible.builtin.stat:
     path: "{{ biha_pgdata }}/pg_biha/biha.state"
     get_checksum: false
+  become: true
   become_user: "{{ biha_inspecting_user }}"
   register: biha_state
 
 - name: Read the major version of the existing data
   ansible.builtin.command:
     argv: [sh, -c, '[ ! -e "$0" ] || cat "$0"', "{{ biha_pgdata }}/PG_VERSION"]
+  become: true
   become_user: "{{ biha_inspecting_user }}"
   register: biha_data_version
   changed_when: false

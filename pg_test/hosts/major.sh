@@ -1,6 +1,6 @@
-# A part of scripts/test/ansible: a major upgrade.
+# A part of scripts/test/hosts: a major upgrade.
 # shellcheck shell=bash
-# shellcheck disable=SC2154 # scripts/test/ansible sets the variables
+# shellcheck disable=SC2154 # scripts/test/hosts sets the variables
 
 [ "$major" -lt 18 ] || return 0
 # Debian has one major version in each release, so the hosts get the later version from another installation, with its biha.
@@ -11,7 +11,7 @@ mkdir -p "$place/later" "$place/biha$(original libraries)" "$place/biha$(origina
 cp "$newest/libraries/biha.so" "$place/biha$(original libraries)"
 cp "$newest"/extensions/biha* "$place/biha$(original extensions)"
 mount -t overlay -o "ro,lowerdir=$place/biha$later:$later" overlay "$place/later"
-# shellcheck disable=SC2034 # hosts.sh reads it
+# shellcheck disable=SC2034 # containers.sh reads it
 further_mounts=("--bind-ro=$place/later:$later")
 
 new_hosts db1 db2 db3

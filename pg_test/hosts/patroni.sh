@@ -1,6 +1,6 @@
-# A part of scripts/test/ansible: the conversion of a cluster that Debian's Patroni runs, with postgresql.conf in /etc.
+# A part of scripts/test/hosts: the conversion of a cluster that Debian's Patroni runs, with postgresql.conf in /etc.
 # shellcheck shell=bash
-# shellcheck disable=SC2154 # scripts/test/ansible sets the variables
+# shellcheck disable=SC2154 # scripts/test/hosts sets the variables
 
 new_hosts db1 db2 db3 lb1
 data=/var/lib/postgresql/$major/shop

@@ -1,6 +1,6 @@
-# A part of scripts/test/ansible: hosts with systemd, SSH and sudo, which are containers in a network of their own.
+# A part of scripts/test/hosts: hosts with systemd, SSH and sudo, which are containers in a network of their own.
 # shellcheck shell=bash
-# shellcheck disable=SC2154 # scripts/test/ansible sets "place" and "lower"
+# shellcheck disable=SC2154 # scripts/test/hosts sets "place" and "lower"
 
 # The position of a host in this list determines its address. This script has 192.0.2.1.
 all_hosts=(db1 db2 db3 db4 lb1)

@@ -1,6 +1,6 @@
-# A part of scripts/test/ansible: the life of a cluster, from empty hosts to the removal of biha.
+# A part of scripts/test/hosts: the life of a cluster, from empty hosts to the removal of biha.
 # shellcheck shell=bash
-# shellcheck disable=SC2154 # scripts/test/ansible sets the variables
+# shellcheck disable=SC2154 # scripts/test/hosts sets the variables
 
 new_hosts db1 db2 db3 db4 lb1
 play cluster.yml --check

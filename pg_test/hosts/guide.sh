@@ -1,0 +1,51 @@
+# A part of scripts/test/hosts: types the commands of the user guide, and requires those lines of its output that are the same in every run.
+# A comment "<!-- test: COMMAND -->" in the guide does what the text only describes.
+# shellcheck shell=bash
+# shellcheck disable=SC2154 # scripts/test/hosts sets the variables
+
+new_hosts db1 db2 db3
+for host in db1 db2 db3; do
+    cp "$package" "$place/$host/root/home/dba"
+    install -m 600 "$place/key" "$place/$host/root/home/dba/.ssh/id_ed25519"
+    grep -v '^IdentityFile\|^User ' "$place/ssh_config" >"$place/$host/root/home/dba/.ssh/config"
+    on $host 'chown -R dba /home/dba; echo "APT::Get::Assume-Yes true;" >/etc/apt/apt.conf.d/50yes'
+done
+
+exports='' moment='' said='' block=()
+type_command() { # host, command
+    local command=${2//postgresql\/15\//postgresql/$major/} status=0 terminal=-T
+    [[ $command != export* ]] || exports="$command;"
+    command=$(sed -E "s/--target-time '[^']*'/--target-time '$moment'/" <<<"$command")
+    # This command asks for a confirmation, which needs a terminal.
+    [[ $command != *--in-place* ]] || terminal=-tt
+    said=$(ssh $terminal -F "$place/ssh_config" "$1" "$exports $command" <<<yes 2>&1) || status=$?
+    [[ $command != *--in-place* && $command != *--verify* || $said != *'Set again'* ]] || fail "a temporary copy needs no settings: $said"
+    printf '%s$ %s\n%s\n' "$1" "$2" "$said" >>"${TRANSCRIPT:-/dev/null}"
+    [[ $command != *'SELECT now()'* ]] || moment=$(head -n 1 <<<"$said")
+    # A reboot may end the connection before the command has returned.
+    [[ $status = 0 || $command == *reboot ]] || fail "$1\$ $command"$'\n'"$said"
+}
+repeat_block() {
+    local host command
+    for host; do
+        for command in "${block[@]}"; do type_command "$host" "$command"; done
+    done
+}
+
+is_in_block=
+while IFS= read -r -u 3 line; do
+    if [[ $line == '```console' ]]; then
+        is_in_block=yes block=()
+    elif [[ $line == '```' ]]; then
+        is_in_block=
+    elif [[ $line =~ ^'<!-- test: '(.*)' -->'$ ]]; then
+        eval "${BASH_REMATCH[1]}"
+    elif [[ $line =~ ^(db[0-9])\$\ (.*) ]]; then
+        block+=("${BASH_REMATCH[2]}")
+        type_command "${BASH_REMATCH[1]}" "${BASH_REMATCH[2]}"
+    elif [[ $is_in_block && $line != ... && $line != *[0-9]* ]]; then
+        [[ $(tr -s ' ' <<<"$said") == *"$(tr -s ' ' <<<"$line")"* ]] || fail "\"$line\" is not in the output of ${block[-1]}"$'\n'"$said"
+    fi
+done 3< <(sed -z 's/\\\n *//g' docs/start/guide.md)
+expect 1001 sql db3 'SELECT count(*) FROM orders' shop
+ok 'the commands of the user guide work as typed'
