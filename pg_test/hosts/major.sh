@@ -20,7 +20,7 @@ play cluster.yml
 sql "$(leader)" 'CREATE TABLE kept AS SELECT 7 AS n; UPDATE pg_attribute SET attoptions = NULL WHERE attrelid >= 16384'
 sql "$(leader)" 'UPDATE pg_attribute SET attoptions = NULL WHERE attrelid >= 16384' biha_db
 sql "$(leader)" "SELECT pg_create_physical_replication_slot('backup', true)" >/dev/null
-sed -i "s|_version: $major|_version: 18\n    biha_bindir: $later/bin|" "$inventory"
+sed -i "s|_version: $major|_version: 18\n    biha_bindir: $later/bin\n    biha_socket_directory: /tmp|" "$inventory"
 refused 'slot:backup' major-upgrade.yml
 expect "$major" on db2 "cat $data/PG_VERSION"
 sql "$(leader)" "SELECT pg_drop_replication_slot('backup')"
@@ -29,9 +29,10 @@ ok 'a loss that is not accepted stops the major upgrade'
 # With fewer forks than hosts, commands that wait for each other would never all start.
 play major-upgrade.yml --forks 2
 expect_in_units db1 db2 db3
-! control db1 status | grep upgrade_task || fail 'a task of the upgrade remains'
+! control db1 status | grep /unit: || fail 'a task about a unit remains'
 unchanged major-upgrade.yml
 unchanged cluster.yml
 reboot_all
-expect '18 8' sql "$(leader)" "UPDATE kept SET n = n + 1 RETURNING left(current_setting('server_version'), 2) || ' ' || n"
+update="UPDATE kept SET n = n + 1 RETURNING left(current_setting('server_version'), 2), n"
+expect '18|8' on "$(leader)" "sudo -u postgres psql -XAtq -h /tmp -c \"$update\""
 ok 'the cluster is upgraded, and returns after a reboot'

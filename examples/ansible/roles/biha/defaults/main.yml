@@ -11,6 +11,8 @@ biha_service: "{{ biha_packages | length > 0 }}"
 # The operating system user that runs the server, and a directory that is missing, empty or this node.
 biha_user: postgres
 biha_pgdata: /var/lib/postgresql/biha
+# Where the server has its Unix socket. The role does not set that parameter.
+biha_socket_directory: /var/run/postgresql
 
 # The following variables apply only when a node is created.
 # The address at which the other nodes and the clients reach a node. The control port is the port plus 1.

@@ -30,4 +30,4 @@ biha_all_settings: "{{ (biha_archive_settings if biha_pgbackrest else '') ~ biha
 
 # The server's user does not exist before the installation. Without a service, the role needs no root.
 biha_inspecting_user: "{{ 'root' if biha_service | bool else biha_user }}"
-biha_psql: ["{{ biha_bindir }}/psql", -XAt, --host=/var/run/postgresql, "--port={{ biha_port }}", --dbname=biha_db, --command]
+biha_psql: ["{{ biha_bindir }}/psql", -XAt, "--host={{ biha_socket_directory }}", "--port={{ biha_port }}", --dbname=biha_db, --command]
