@@ -190,19 +190,20 @@ fn writes_pause_for_at_most_five_seconds_whatever_the_size() {
             ))?;
         }
         cluster.settle()?.biha(&format!("SELECT biha.set_durability('{level}')"))?;
-        let table = Oracle::start(cluster, Load::default())?;
-        table.stop()?;
+        // The table must exist at each target, and be empty, because each application begins with the same keys.
+        Oracle::start(cluster, Load::default())?.stop()?;
+        leader.query("TRUNCATE oracle")?;
         make_directory(&cluster.directory.join("backup"))?;
         let mut mistake = Mistake::make(cluster)?;
         for _ in 0..variable("ROUNDS", "3").parse()? {
-            cluster.settle()?.query("TRUNCATE oracle")?;
+            cluster.settle()?;
             let (application, began) = (Oracle::start(cluster, Load::default())?, Instant::now());
             mistake.restore(cluster, leader, &["--yes"], 0)?;
             application.wait_acks(3, LONG_ENOUGH)?;
             let pause = application.stop()?.outage(began);
             figures.time("pause", pause);
             ensure!(level != "async" || pause.as_secs() < 5, "writes have paused for {pause:?}");
-            expect_rows(cluster, RESTORED)?.query("DELETE FROM t WHERE n = 2")?;
+            expect_rows(cluster, RESTORED)?.query("DELETE FROM t WHERE n = 2; TRUNCATE oracle")?;
             mistake = Mistake::after_backup(leader, mistake.from_backup)?;
         }
         Ok(())
