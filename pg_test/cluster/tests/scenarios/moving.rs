@@ -103,6 +103,9 @@ fn a_server_without_biha_moves_to_a_cluster_and_back() {
         );
         hosts.old.query("SELECT pg_wal_replay_resume()")?;
         let (id, promotion) = way_back.commands().pop().unwrap_or_default();
+        let of_standby = format!("pg_controldata {} >other.txt && ", hosts.node(2).data.display());
+        let wrong = of_standby + &promotion.replace("control.txt", "other.txt");
+        ensure!(run_program(&mut hosts.shell(cluster, id, &wrong)).is_err(), "a restartpoint is accepted");
         wait_until("the promotion of the old server", LONG_ENOUGH, || {
             ensure!(run_program(&mut hosts.shell(cluster, id, &promotion))?.trim() == "t", "it lacks WAL");
             Ok(())
