@@ -27,7 +27,7 @@ ok 'a second run changes nothing, and a check reports a change without making it
 
 sed -i 's/^      biha_node_id: 3$/&\n    db4:\n      biha_node_id: 4\n      biha_mode: referee/' "$inventory"
 cat >>"$inventory" <<INVENTORY
-    biha_pgbackrest: {repo1-path: /backup/pgbackrest, repo1-cipher-type: aes-256-cbc, repo1-cipher-pass: secret-of-repository}
+    biha_pgbackrest: {repo1-path: /backup/pgbackrest, repo1-retention-full: 2, repo1-cipher-type: aes-256-cbc, repo1-cipher-pass: secret-of-repository}
 biha_balancers:
   hosts:
     db4:
@@ -83,6 +83,7 @@ unchanged upgrade.yml
 expect_no_secrets secret-of-rule secret-of-repository '"secret-of-app"'
 ok 'a new package is installed and loaded on all nodes, and no secret is logged'
 
+control db1 'switchover --to 2'
 last=$(leader)
 control "$last" 'settings set biha.durability=node'
 refused 'biha_leave=true' leave.yml
@@ -90,12 +91,17 @@ play leave.yml --check -e biha_leave=true
 expect "$last" leader
 play leave.yml -e biha_leave=true
 unchanged leave.yml -e biha_leave=true
+on "$last" 'systemctl stop postgresql-biha'
+play leave.yml -e biha_leave=true
+await 'the former leader after an interrupted run' sql "$last" 'TABLE kept' shop
 reboot_all
 await 'the former leader to accept writes' sql "$last" 'UPDATE kept SET n = n + 1' shop
 expect '' sql "$last" 'SHOW shared_preload_libraries'
 for host in db1 db2 db3; do
     [ $host = "$last" ] || on $host "! systemctl is-active -q postgresql-biha && test -e $data/PG_VERSION"
 done
-! try cluster.yml || fail 'cluster.yml has accepted data directories that are not nodes'
+on db1 "rm -r $data"
+refused 'no host is a data node' cluster.yml
+on db1 "! test -e $data/pg_biha"
 expect 8 sql "$last" 'TABLE kept' shop
 ok 'only the former leader runs after the removal, and no data is deleted'

@@ -31,6 +31,9 @@ play major-upgrade.yml --forks 2
 expect_in_units db1 db2 db3
 ! control db1 status | grep /unit: || fail 'a task about a unit remains'
 unchanged major-upgrade.yml
+on db3 'systemctl stop postgresql-biha'
+play major-upgrade.yml
+expect_in_units db3
 unchanged cluster.yml
 reboot_all
 update="UPDATE kept SET n = n + 1 RETURNING left(current_setting('server_version'), 2), n"

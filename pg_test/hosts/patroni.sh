@@ -62,11 +62,15 @@ play from-patroni.yml
 expect_in_units db1 db2 db3
 unchanged from-patroni.yml
 unchanged cluster.yml
+on db3 'systemctl stop postgresql-biha'
+play from-patroni.yml
+sed -i 's/^      biha_node_id: 3$/&\n    lb1:\n      biha_node_id: 4\n      biha_mode: referee/' "$inventory"
+play cluster.yml
 expect_no_secrets secret-of-patroni
 reboot_all
 sql "$(leader)" 'UPDATE kept SET n = n + 1'
 expect 5MB sql db3 'SHOW work_mem'
 on db2 '! systemctl is-active -q patroni'
-expect_in_units db1 db2 db3
+expect_in_units db1 db2 db3 lb1
 ok "Patroni's cluster is converted, and returns after a reboot"
 data=/var/lib/postgresql/biha

@@ -28,7 +28,8 @@ biha_durability: async
 # biha_settings: all cluster parameters and client rules, as "bihactl settings show" prints them. They replace the present ones.
 # Without this variable they are left alone.
 
-# The section [global] of pgbackrest.conf, such as {repo1-path: /backup/pgbackrest}. All data nodes must reach the same repository.
+# The section [global] of pgbackrest.conf, such as {repo1-path: /backup/pgbackrest, repo1-retention-full: 7}. The role replaces that file,
+# and all data nodes must reach the same repository.
 # If this is not empty, the cluster archives its WAL, and takes and rehearses a full backup each night. That needs biha_settings.
 biha_pgbackrest: {}
 biha_stanza: main

@@ -4,6 +4,8 @@
   ansible.builtin.command:
     argv: "{{ ['bihactl'] + biha_arguments + ['--json', '--pgdata=' ~ biha_pgdata] }}"
     stdin: "{{ biha_input | default('') }}"
+    # A command for the archive can contain variables for the server's shell.
+    expand_argument_vars: false
   become: true
   become_user: "{{ biha_user }}"
   register: biha_result

@@ -9,6 +9,25 @@
       to the leader, and add: -e biha_leave=true
     quiet: true
 
+- name: Find the standbys
+  ansible.builtin.stat:
+    path: "{{ biha_pgdata }}/standby.signal"
+    get_checksum: false
+  register: biha_signal
+
+- name: Ask whether the unit is enabled
+  ansible.builtin.command:
+    argv: [find, /etc/systemd/system/multi-user.target.wants, -name, "{{ biha_unit }}.service"]
+  register: biha_link
+  changed_when: false
+  check_mode: false
+
+- name: Start a former leader that an interrupted run has stopped
+  ansible.builtin.systemd_service:
+    name: "{{ biha_unit }}"
+    state: started
+  when: biha_nodes | length == 0 and not biha_signal.stat.exists and biha_link.stdout != ''
+
 - name: Skip a host that has left
   ansible.builtin.meta: end_host
   when: not biha_state.stat.exists

@@ -8,6 +8,13 @@
     quiet: true
   when: biha_service | bool
 
+# Load balancers would send the writes to a new, empty cluster.
+- name: Require an existing data node, or hosts without any data
+  ansible.builtin.assert:
+    that: biha_first in biha_nodes or biha_data_version.stdout == ''
+    fail_msg: This host has a database, but no host is a data node of biha. Convert the server that has the data, or move its directory away.
+    quiet: true
+
 - name: Install the packages
   ansible.builtin.import_tasks: install.yml
 

@@ -3,7 +3,7 @@
 
 - name: Require a complete cluster in the role's layout
   ansible.builtin.assert:
-    that: biha_state.stat.exists and biha_service | bool and biha_config_file == ''
+    that: biha_state.stat.exists and biha_service | bool and not biha_config_options
     fail_msg: Every host must be a node, with biha_service and without biha_config_file. Run cluster.yml first, or "bihactl upgrade" by hand.
     quiet: true
 
@@ -32,12 +32,13 @@
       ansible.builtin.import_tasks: bihactl.yml
       vars:
         biha_arguments: "{{ biha_upgrade + ['--dry-run'] }}"
-      when: biha_seen_leader is not none
+      when: biha_seen_leader is not none and biha_hosts | selectattr('biha_data_version.stdout', 'eq', biha_postgresql_version | string) | length == 0
 
     # The commands wait for each other, and Ansible runs only five hosts at a time. They also survive a lost connection this way.
     - name: Start the upgrade on every host
       ansible.builtin.command:
         argv: "{{ ['bihactl'] + biha_upgrade + ['--wait=600', '--json', '--pgdata=' ~ biha_pgdata] }}"
+        expand_argument_vars: false
       become: true
       become_user: "{{ biha_user }}"
       async: 86400
@@ -58,6 +59,9 @@
 
     - name: Make the unit start the new programs
       ansible.builtin.import_tasks: unit.yml
+
+    - name: Start a server that an interrupted run has stopped
+      ansible.builtin.import_tasks: start.yml
 
     - name: Wait for the cluster
       ansible.builtin.import_tasks: settle.yml

@@ -12,7 +12,8 @@ biha_first: "{{ (biha_nodes | reject('in', biha_referees) + biha_data_nodes) | f
 biha_leader_id: "{{ (biha_status.stdout | from_json).leader_id }}"
 biha_leads: "{{ biha_node_id | int == biha_leader_id | int }}"
 
-biha_config_options: "{{ ['--config-file=' ~ biha_config_file] if biha_config_file else [] }}"
+# A node that was added after a conversion has its files in the data directory.
+biha_config_options: "{{ ['--config-file=' ~ biha_config_file] if biha_config.stat.exists | default(false) else [] }}"
 biha_node_options: "{{ ['--if-not-exists', '--biha-node-id=' ~ biha_node_id, '--host=' ~ biha_host] + biha_config_options }}"
 biha_creation_options: >-
   {{ biha_node_options + ['--port=' ~ biha_port]
