@@ -10,7 +10,9 @@ use clap::builder::NonEmptyStringValueParser;
 
 use super::without_effect::WithoutEffect;
 use crate::local_server::debian;
+use crate::plan::NodeSpec;
 use crate::secret;
+use crate::settings::Wanted;
 use crate::steps::inherited::Successor;
 use crate::wal::target::{self, Point, Target};
 use crate::{parse, report};
@@ -92,6 +94,20 @@ pub struct NodeOptions {
 }
 
 impl NodeOptions {
+    /// What the options ask of postgresql.biha.conf.
+    pub fn wanted_settings<'a>(&'a self, node: &'a NodeSpec) -> Wanted<'a> {
+        Wanted {
+            id: node.id,
+            host: &node.host,
+            port: node.port,
+            biha_port: node.biha_port,
+            listen_addresses: &self.listen_addresses,
+            http_listen: self.http_listen.as_ref(),
+            nquorum: None,
+            site: self.site.as_deref(),
+        }
+    }
+
     /// The address for HTTP, if it must be free now.
     pub fn new_http_listen(&self) -> Option<&ListenAddress> {
         self.http_listen.as_ref().filter(|address| Some(address.port) != self.inherited_http_port)

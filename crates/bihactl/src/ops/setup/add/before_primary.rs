@@ -5,7 +5,7 @@
 
 use anyhow::Result;
 
-use super::{AddOptions, LocalNode, magic, standby_command_line, wanted_settings};
+use super::{AddOptions, LocalNode, magic, standby_command_line};
 use crate::checks::{Findings, configuration};
 use crate::datadir::control;
 use crate::hint;
@@ -32,7 +32,7 @@ pub fn check(args: &AddOptions, local: &LocalNode) -> Result<()> {
 
     // The standby will get the settings that the conversion derives from the primary's. Its own settings are the best substitute.
     let checksums = control(&server.tools, &dir.path)?.checksums;
-    let mut conf = first_node(&settings, checksums, &wanted_settings(args, node));
+    let mut conf = first_node(&settings, checksums, &args.node.wanted_settings(node));
     try_start(server, &settings, &conf)?;
     match patroni {
         Some(patroni) => patroni.check_standby_beforehand(&args.node, &mut conf)?,

@@ -33,7 +33,7 @@ use crate::hint::bihactl;
 use crate::local_server::{LocalServer, debian};
 use crate::plan::{self, CopyOf, Finish, Follower, NodeSpec, Step};
 use crate::reachability::NewNode;
-use crate::settings::{Wanted, further_node, referee_node};
+use crate::settings::{further_node, referee_node};
 use crate::sql::{Client, ClusterView, Login, ServerFiles, mode_name};
 use crate::steps::{Addition, CommandLine, Leader, Secrets, Work, next_settings, try_start};
 use crate::undo::Undo;
@@ -264,7 +264,7 @@ fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluste
     }
     let LocalNode { dir, server, node, keeps_port, patroni } = local;
     let authority = Certificate { certificate: magic.ca_certificate, key: magic.ca_key };
-    let wanted = wanted_settings(args, &node);
+    let wanted = args.node.wanted_settings(&node);
     let origin = files_origin(args, &server, &mut cluster.leader.client.borrow_mut())?;
     let libraries = match args.convert_standby && origin != FilesOrigin::Leader {
         true => Some(server.setting("shared_preload_libraries")?),
@@ -319,19 +319,6 @@ fn join(args: &AddOptions, local: LocalNode, magic: Magic, cluster: JoinedCluste
         &steps,
         by_hand,
     )
-}
-
-fn wanted_settings<'a>(args: &'a AddOptions, node: &'a NodeSpec) -> Wanted<'a> {
-    Wanted {
-        id: node.id,
-        host: &node.host,
-        port: node.port,
-        biha_port: node.biha_port,
-        listen_addresses: &args.node.listen_addresses,
-        http_listen: args.node.http_listen.as_ref(),
-        nquorum: None,
-        site: args.node.site.as_deref(),
-    }
 }
 
 /// Removes a standby's recovery.signal, which pgBackRest's restore writes. PostgreSQL ignores that file beside standby.signal, but

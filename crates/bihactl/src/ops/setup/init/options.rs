@@ -182,16 +182,7 @@ pub(super) fn check_cluster_options(findings: &mut Findings, args: &InitOptions)
 
 /// What the options ask of postgresql.biha.conf.
 pub(super) fn wanted_settings<'a>(args: &'a InitOptions, node: &'a NodeSpec) -> Wanted<'a> {
-    Wanted {
-        id: node.id,
-        host: &node.host,
-        port: node.port,
-        biha_port: node.biha_port,
-        listen_addresses: &args.node.listen_addresses,
-        http_listen: args.node.http_listen.as_ref(),
-        nquorum: args.nquorum,
-        site: args.node.site.as_deref(),
-    }
+    Wanted { nquorum: args.nquorum, ..args.node.wanted_settings(node) }
 }
 
 pub(super) fn node_spec(args: &InitOptions, port: u16) -> Result<NodeSpec> {

@@ -85,7 +85,7 @@ pub fn await_result(work: &Work, restore: InPlaceRestore, timeout: Duration) -> 
         }
         if began.elapsed() > timeout {
             return Err(failed(format!("no leader was elected within {} s", timeout.as_secs())).hint(
-                "The servers continue by themselves. Start the nodes that are down, and repeat the command.",
+                "The servers continue automatically. Start the nodes that are down, and repeat the command.",
             ));
         }
         interrupt::pause(POLL_INTERVAL / 4)?;
@@ -132,7 +132,7 @@ pub fn await_followers(work: &Work, restore: InPlaceRestore, timeout: Duration) 
             report::set("followers", last_states.as_str());
             return Err(incomplete("the cluster is restored, but not all followers are repaired yet").hint(
                 format!(
-                    "They continue by themselves, one at a time, so start or remove a member that is down, and resume a paused replay. To see what they wait for: {}",
+                    "They continue automatically, one at a time, so start or remove a member that is down, and resume a paused replay. To see what they wait for: {}",
                     bihactl("status").on(&work.pgdata)
                 ),
             ));
