@@ -17,7 +17,12 @@ use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
 const PAGE: &str = include_str!("../../../../docs/recover/runbooks.md");
 
 /// The rows that have nothing to type, or lead to a longer procedure, each with the scenario that shows it.
-const SHOWN_BY: [(&str, &str); 19] = [
+const SHOWN_BY: [(&str, &str); 21] = [
+    ("reboot of a host", "planned_changes_leave_no_commit_in_doubt"),
+    (
+        "a migration has damaged the database",
+        "the_cluster_goes_back_keeps_its_settings_and_can_undo_the_step",
+    ),
     ("PostgreSQL minor upgrade", "planned_changes_leave_no_commit_in_doubt"),
     ("biha upgrade", "one_command_upgrades_a_cluster_of_0_6_0"),
     ("PostgreSQL major upgrade", "pg_upgrade_makes_a_cluster_of_the_new_version"),
@@ -116,6 +121,13 @@ fn the_planned_procedures_lose_nothing() {
         type_row(cluster, third, "restart for a new setting")?;
         ensure!(third.value("SELECT pg_postmaster_start_time()")? != started, "it has not restarted");
         type_row(cluster, third, "network maintenance")?;
+        type_row(cluster, third, "preferring a node as the leader")?;
+        third.wait_biha_value(
+            "the priority",
+            "SELECT priority FROM biha.config() WHERE id = 3",
+            "100",
+            LONG_ENOUGH,
+        )?;
         let printed = type_row(cluster, third, "the HAProxy host is lost")?;
         ensure!(cluster.addresses().iter().all(|node| printed.contains(&node.host)), "{printed}");
 
