@@ -109,9 +109,12 @@ impl Links {
             let linked = written_entries(&other).into_iter().chain(entries(&other.join("pg_tblspc")));
             let used: Vec<PathBuf> = linked.flat_map(fs::canonicalize).collect();
             let is_used = |target: PathBuf| {
-                // A restore in place works within the leader's directories, but no server uses that part of them.
-                let is_work = target.iter().any(|name| name == paths::RESTORE_WORK_NAME);
-                !is_work && used.iter().any(|path| target.starts_with(path) || path.starts_with(&target))
+                // A restore in place works within the leader's directories, and replaced data lies there, but no server uses those parts.
+                let is_apart = target.iter().any(|name| {
+                    name == paths::RESTORE_WORK_NAME
+                        || name.as_bytes().starts_with(replaced::OUTSIDE_PREFIX.as_bytes())
+                });
+                !is_apart && used.iter().any(|path| target.starts_with(path) || path.starts_with(&target))
             };
             if let Some(link) = self.symbolic.iter().find(|link| fs::canonicalize(link).is_ok_and(is_used)) {
                 return Err(refused(format!(

@@ -3,10 +3,10 @@
 use std::fs;
 use std::time::Instant;
 
-use anyhow::ensure;
+use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::need::{Need, require};
-use biha_cluster_tests::node::StopMode;
+use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::provision;
 use biha_cluster_tests::run::{both_streams, make_directory, output, run as run_program};
@@ -21,6 +21,35 @@ use crate::in_place_upgrade::spread_files;
 use crate::manual::{self, recipe};
 use crate::point_in_time::{archiving, back_up};
 use crate::sites::place;
+
+fn undo_as_printed(cluster: &Cluster, leader: &Node, said: &str) -> Result<()> {
+    let (_, rest) = said.split_once("To undo the restore: ").context("no command for the undo")?;
+    let command = format!("{} --yes", rest.lines().next().unwrap_or_default());
+    let ended = output(&mut manual::shell(cluster, leader, &command))?;
+    ensure!(ended.status.success(), "{command}: {}", both_streams(&ended));
+    Ok(())
+}
+
+/// A backup server that streams its WAL deletes the last file of the discarded history at its reset.
+#[test]
+fn the_printed_undo_needs_neither_the_archive_nor_a_backup() {
+    let archive = Archive::make().expect("the archive's directory");
+    run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
+        let mistake = Mistake::make(cluster)?;
+        let leader = cluster.settle()?;
+        let said = mistake.restore(cluster, leader, &["--yes"], 0)?;
+        expect_rows(cluster, RESTORED)?;
+        fs::remove_dir_all(cluster.directory.join("backup"))?;
+        for file in fs::read_dir(archive.path())? {
+            let path = file?.path();
+            if path.extension().is_none() {
+                fs::remove_file(path)?;
+            }
+        }
+        undo_as_printed(cluster, leader, &said)?;
+        expect_failover(cluster, DISCARDED)
+    });
+}
 
 /// Each node has its own volume at the tablespace's path, and its WAL in another directory.
 #[test]
@@ -40,11 +69,13 @@ fn tablespaces_and_a_separate_wal_directory_stay_in_their_places() {
             "cp -a {directory}/backup/. %d && cp -a {directory}/backup.space %d.space && ln -sfn %d.space %d/pg_tblspc/*"
         );
         let mistake = Mistake::after_backup(leader, from_backup)?;
-        mistake.restore(cluster, leader, &["--yes"], 0)?;
+        let said = mistake.restore(cluster, leader, &["--yes"], 0)?;
+        expect_rows(cluster, RESTORED)?;
+        undo_as_printed(cluster, leader, &said)?;
         let places = "readlink /data/pg/pg_wal /data/pg/pg_tblspc/*; ls -d space/*restore /data/pg/pg_wal/*restore 2>/dev/null; true";
         let found = run_program(&mut manual::shell(cluster, leader, places))?;
         ensure!(found.trim() == format!("{}.wal\n{directory}/space", leader.data.display()), "{found}");
-        expect_failover(cluster, RESTORED)
+        expect_failover(cluster, DISCARDED)
     });
 }
 

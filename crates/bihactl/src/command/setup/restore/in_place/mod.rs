@@ -15,6 +15,7 @@ mod present;
 mod review;
 mod space;
 mod staging;
+mod undo;
 mod work;
 
 use std::time::Duration;
@@ -28,14 +29,13 @@ use self::preflight::Leader;
 use self::space::SpaceGuard;
 use self::work::{Journal, Work};
 use super::Restore;
-use crate::hint::{self, Placeholder, bihactl};
 use crate::local_server::LocalServer;
 use crate::local_server::temporary::{self, PrivateServer, confinement};
 use crate::ops::setup::restore::{Purpose, Restoration};
 use crate::outcome::{Advice, refused};
 use crate::pause_point::pause_point;
 use crate::sql::archiver::archive_all_wal;
-use crate::{interrupt, prompt, report, ui};
+use crate::{hint, interrupt, prompt, report, ui};
 
 /// The copy's timeline exceeds the term by this number, so that the copy outlasts some elections.
 const SPARE_TERMS: Timeline = 8;
@@ -56,7 +56,7 @@ pub fn run(args: &Restore) -> Result<()> {
             && let Installation::Done = installation::await_result(&work, restore, timeout)?
         {
             ui::say("an earlier run has installed the restored copy");
-            return if args.dry_run { Ok(()) } else { finish(&work, journal, restore, timeout) };
+            return if args.dry_run { Ok(()) } else { finish(args, &work, journal, restore, timeout) };
         }
     }
 
@@ -101,7 +101,7 @@ pub fn run(args: &Restore) -> Result<()> {
     let restore =
         prepare(args, &restoration, &work, &mut leader, &mut journal).inspect_err(|_| work.note_copy())?;
     match installation::await_result(&work, restore, timeout)? {
-        Installation::Done => finish(&work, journal, restore, timeout),
+        Installation::Done => finish(args, &work, journal, restore, timeout),
         Installation::Failed(why) => {
             work.note_copy();
             Err(refused(format!("the restored copy was not installed: {why}")).hint(
@@ -131,7 +131,7 @@ fn prepare(
     leader: &mut Leader,
     journal: &mut Journal,
 ) -> Result<InPlaceRestore> {
-    ui::say("having the leader archive its last WAL; the cluster still accepts writes");
+    ui::say("having the leader complete its last WAL file; the cluster still accepts writes");
     archive_all_wal(&mut leader.session, restoration.timeout)?;
     let guard = SpaceGuard::start(&leader.server)?;
     let recovered = recover(restoration, leader);
@@ -208,18 +208,19 @@ fn review_and_adapt(
     Ok(Some(leader))
 }
 
-fn finish(work: &Work, mut journal: Journal, restore: InPlaceRestore, timeout: Duration) -> Result<()> {
+fn finish(
+    args: &Restore,
+    work: &Work,
+    mut journal: Journal,
+    restore: InPlaceRestore,
+    timeout: Duration,
+) -> Result<()> {
     report::record_change();
     report::set("discarded_timeline", restore.discarded);
     report::set("restored_timeline", restore.restored);
     pause_point(&work.pgdata, "restore_installed");
-    let undo = bihactl("restore --in-place")
-        .on(&work.pgdata)
-        .option("--from-backup", Placeholder::Command)
-        .option("--target-timeline", restore.discarded);
-    ui::result(&format!("the cluster has the restored data. To undo the restore: {undo}"));
+    undo::describe(&work.pgdata, args.bindir.as_deref(), restore.discarded);
     ui::result("take a full base backup now, because the later backups belong to the discarded history");
-    ui::result("the undo needs a backup from before this restore, so do not let that backup expire");
     installation::await_followers(work, restore, timeout)?;
     journal.is_finished = true;
     work.write_journal(&journal)?;

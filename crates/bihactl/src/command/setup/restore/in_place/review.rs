@@ -66,7 +66,7 @@ pub fn describe(login: &Login, copy: &LocalServer, leader: &mut Leader, accepted
     if leader.session.query_one("SELECT current_setting('archive_mode') = 'off'", &[])?.get(0) {
         ui::warn(
             "the leader does not archive WAL",
-            "The restore can be undone only if a backup server receives all WAL until the installation.",
+            "The restore can be undone for as long as the leader keeps its replaced data. Later that needs a backup server with all WAL until the installation.",
         );
     }
     for node in
