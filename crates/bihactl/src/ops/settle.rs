@@ -7,9 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use biha_core::{Diagnostic, NodeId, failure};
+use biha_health::Code;
 
 use crate::interrupt;
-use crate::sql::{Client, ClusterView, Login, NoAnswer, NodeView, Refusal, read_view};
+use crate::sql::{Client, ClusterView, Login, NoAnswer, NodeView, Refusal, health, read_view};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a member may take to answer.
@@ -164,6 +165,12 @@ impl Poller<'_> {
         };
         let idle = receivers.into_iter().filter(|(id, receives)| !(*receives && senders_serve(*id)));
         unmet.extend(idle.map(|(id, _)| format!("node {id} is not streaming")));
+        if unmet.is_empty() {
+            // A follower that gets no WAL from the leader streams from another follower, and cannot take over.
+            let problems = self.query(Some(leader_node), |client| health::listed(client, view))?;
+            let stalled = problems.into_iter().filter(|problem| problem.is(Code::NotStreaming));
+            unmet.extend(stalled.map(|problem| problem.detail));
+        }
         Ok(unmet)
     }
 

@@ -14,7 +14,9 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::{LONG_ENOUGH, wait_until};
 use rustix::process::Signal;
 
-use crate::common::{failover_lines, freeze_other_walsenders, make_leader, wait_process, wait_received};
+use crate::common::{
+    expect_exit, failover_lines, freeze_other_walsenders, make_leader, wait_process, wait_received,
+};
 
 const FAILURES: &str = "SELECT coalesce(string_agg(probe_failure, ', '), '') FROM biha.status_v";
 
@@ -134,8 +136,16 @@ fn a_follower_that_cannot_reach_the_leaders_server_streams_from_another_follower
         await_failure(leader, follower)?;
         expect_current(leader, follower)?;
         ensure!(http::status(follower, "/replica")? == 200, "a current follower takes no readers");
+        // The follower streams and is current, but a switchover to it would be refused.
+        wait_until("the reason why the cluster has not settled", LONG_ENOUGH, || {
+            let said = expect_exit(cluster, leader, &["status", "--wait=0"], 1)?;
+            ensure!(said.contains(&format!("DETAIL:  node {} receives no WAL", follower.id)), "{said}");
+            Ok(())
+        })?;
 
         cluster.heal()?;
+        let said = expect_exit(cluster, leader, &["status", "--wait=120"], 0)?;
+        ensure!(!said.contains("not_streaming"), "{said}");
         follower.wait_log(0, "FOLLOW: receives WAL from the leader again", LONG_ENOUGH)?;
         cluster.settle()?;
         ensure!(follower.value("SELECT pg_postmaster_start_time()")? == postmaster_start, "it was restarted");

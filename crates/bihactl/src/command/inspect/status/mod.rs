@@ -39,8 +39,8 @@ pub struct Status {
     /// First wait until the cluster has settled, for at most this many seconds [default: 60].
     ///
     /// The cluster has settled when the leader accepts writes, all members have the same term and configuration, the
-    /// followers stream and have replayed the WAL that was written before the wait, their slot copies are ready, and no
-    /// verification of a repair is pending.
+    /// followers stream from their intended sources and have replayed the WAL that was written before the wait, their slot
+    /// copies are ready, and no verification of a repair is pending.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "60", conflicts_with = "watch")]
     pub wait: Option<u32>,
 }
