@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::{Result, bail};
 use biha_core::Timeline;
 use biha_io::replaced::{Kind, Set};
 
@@ -14,7 +14,10 @@ use crate::ui;
 /// A backup server that streams its WAL deletes the end of that history at its reset, so the leader's own former files are preferred.
 pub fn describe(pgdata: &Path, bindir: Option<&Path>, discarded: Timeline) {
     let command = bihactl("restore --in-place").on(pgdata);
-    let Ok((set, last_segment)) = former_database(pgdata, bindir, discarded) else {
+    let former = former_database(pgdata, bindir, discarded).inspect_err(|error| {
+        ui::warn(&format!("the undo cannot use the leader's replaced data: {error:#}"), "");
+    });
+    let Ok((set, last_segment)) = former else {
         let undo =
             command.option("--from-backup", Placeholder::Command).option("--target-timeline", discarded);
         ui::result(&format!("the cluster has the restored data. To undo the restore: {undo}"));
@@ -45,11 +48,11 @@ fn needs(discarded: Timeline) -> String {
 /// The replaced data in which the leader keeps the database that it had on this timeline, and the name of its last WAL segment.
 fn former_database(pgdata: &Path, bindir: Option<&Path>, discarded: Timeline) -> Result<(PathBuf, String)> {
     let tools = LocalServer::probe(&DataDir::probe(pgdata)?, None, bindir)?.tools;
-    let is_former = |set: &Set| {
-        let timeline = tools.control_data(&set.path).ok().and_then(|control| control.timeline().ok());
-        set.kind == Kind::Reclone && timeline == Some(discarded)
-    };
-    let set = Set::all(pgdata)?.into_iter().rfind(is_former).context("the replaced data is gone")?;
-    let last_segment = tools.control_data(&set.path)?.value("Latest checkpoint's REDO WAL file")?;
-    Ok((set.path, last_segment))
+    for set in Set::all(pgdata)?.into_iter().rev().filter(|set| set.kind == Kind::Reclone) {
+        let control = tools.control_data(&set.path)?;
+        if control.timeline()? == discarded {
+            return Ok((set.path, control.value("Latest checkpoint's REDO WAL file")?));
+        }
+    }
+    bail!("it has no database of timeline {discarded}")
 }
