@@ -63,7 +63,10 @@ expect_in_units db1 db2 db3
 unchanged from-patroni.yml
 unchanged cluster.yml
 on db3 'systemctl stop postgresql-biha'
+# The first host of the inventory looks like a standby whose conversion was killed just before its end.
+on db1 "sudo -u postgres touch $data/from-patroni.unfinished"
 play from-patroni.yml
+on db1 "! test -e $data/from-patroni.unfinished"
 sed -i 's/^      biha_node_id: 3$/&\n    lb1:\n      biha_node_id: 4\n      biha_mode: referee/' "$inventory"
 play cluster.yml
 expect_no_secrets secret-of-patroni

@@ -30,10 +30,19 @@
     get_checksum: false
   register: biha_signal
 
+- name: Find an interrupted conversion
+  ansible.builtin.stat:
+    path: "{{ biha_pgdata }}/from-patroni.unfinished"
+    get_checksum: false
+  register: biha_unfinished
+
 - name: Convert the servers
   vars:
-    # Every node of biha has standby.signal, so a repeated run begins with a node that is converted.
-    biha_primaries: "{{ biha_nodes[:1] or biha_hosts | rejectattr('biha_signal.stat.exists') | map(attribute='inventory_hostname') }}"
+    # Every node of biha has standby.signal, so a repeated run begins with a node that is converted. If no conversion is complete,
+    # the only node is the primary.
+    biha_converted: >-
+      {{ biha_hosts | selectattr('biha_state.stat.exists') | rejectattr('biha_unfinished.stat.exists') | map(attribute='inventory_hostname') }}
+    biha_primaries: "{{ (biha_converted + biha_nodes)[:1] or biha_hosts | rejectattr('biha_signal.stat.exists') | map(attribute='inventory_hostname') }}"
     biha_conversion: >-
       {{ (['init', '--convert'] if inventory_hostname == biha_primaries[0] else ['add', '--convert-standby'])
          + ['--from-patroni=' ~ biha_patroni_file, '--bindir=' ~ biha_bindir] + biha_node_options + biha_conversion_options }}
