@@ -25,9 +25,10 @@ pub const SINGLE_DATA_CENTER: (u32, u32) = (50, 10);
 
 /// What happens to the leader, with the target in ms.
 type Fault = (&'static str, f64, fn(&Cluster, Load) -> Result<f64>);
-const FAULTS: [Fault; 4] = [
+const FAULTS: [Fault; 5] = [
     ("switchover", 400.0, faults::switchover),
     ("crash", 400.0, faults::crash),
+    ("all processes killed", 2600.0, faults::kill_all),
     ("silent loss", 2600.0, faults::silent_loss),
     ("partition", 2600.0, faults::partition),
 ];

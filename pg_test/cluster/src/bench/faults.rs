@@ -57,6 +57,11 @@ pub fn crash(cluster: &Cluster, load: Load) -> Result<f64> {
     )
 }
 
+/// kill -9 of all processes of the leader at once, as when its container is killed. No process is left to announce the failure.
+pub fn kill_all(cluster: &Cluster, load: Load) -> Result<f64> {
+    outage(cluster, load, |_, leader| leader.kill_all(), |_, old| old.start())
+}
+
 /// kill -9 of the leader's postmaster when both followers have received 1 GB of WAL and replayed nothing of it, as after a
 /// query that has held up their replay.
 pub fn crash_with_replay(cluster: &Cluster) -> Result<f64> {
