@@ -309,6 +309,8 @@ fn bring_back_with_pgbackrest(name: &str, option: &str) {
         let job = recipe("pgbackrest-cron").text.splitn(6, ' ').last().context("no command")?;
         cluster.nodes().iter().try_for_each(|node| type_on(cluster, node, job).map(drop))?;
         figures.time("backup", begun.elapsed());
+        let said = type_on(cluster, first, &recipe("pgbackrest-check").script())?;
+        ensure!(said.contains("full backup: ") && said.contains("the archive is unbroken from "), "{said}");
 
         first.query("INSERT INTO t VALUES (2)")?;
         cluster.wait_caught_up(LONG_ENOUGH)?;

@@ -46,8 +46,8 @@ fn try_out(cluster: &Cluster, node: &Node, typed: &str) -> Result<bool> {
             if answer.status == 404 { bail!("there is no such path") } else { Ok(()) }
         }
         // A setting is only looked up, because the page's value could depose the leader.
-        _ if word.starts_with("biha.") && typed.contains(" = ") => {
-            node.biha(&format!("SHOW {word}")).map(drop)
+        _ if word.starts_with("biha.") && typed.contains('=') && !typed.contains('(') => {
+            node.biha(&format!("SHOW {}", word.split('=').next().unwrap_or_default())).map(drop)
         }
         _ => return Ok(false),
     }?;

@@ -204,18 +204,22 @@ fn the_survivor_with_all_commits_becomes_the_new_cluster() {
     });
 }
 
+/// Makes node 3 a delayed replica, as the manual says.
+pub fn delay_third_node(cluster: &Cluster) -> Result<()> {
+    for (id, command) in recipe("delayed-replica").commands() {
+        cluster.settle()?;
+        type_on(cluster, cluster.node(id), &command)?;
+    }
+    cluster.node(3).wait_value("the delay", "SHOW recovery_min_apply_delay", "1h", LONG_ENOUGH)
+}
+
 #[test]
 fn a_cluster_with_a_delayed_replica_fails_over() {
     run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
         let [old, next, delayed] = [1, 2, 3].map(|id| cluster.node(id));
         old.query("CREATE TABLE t AS SELECT 1 AS n")?;
         let application = start_application(cluster)?;
-        for statement in recipe("delayed-replica").text.lines() {
-            cluster.settle()?.biha(statement)?;
-        }
-        cluster.settle()?;
-        delayed.set("recovery_min_apply_delay", "1h")?;
-        delayed.wait_value("the delay", "SHOW recovery_min_apply_delay", "1h", LONG_ENOUGH)?;
+        delay_third_node(cluster)?;
         old.query("DELETE FROM t")?;
         [next, delayed].iter().try_for_each(|node| wait_received(node, old))?;
         old.kill_all()?;

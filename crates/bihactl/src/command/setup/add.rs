@@ -7,7 +7,9 @@ use crate::ops::setup::add::{self, AddOptions};
 
 /// clap does not wrap the usage line that it derives.
 pub const USAGE: &str = "bihactl add [OPTIONS] --pgdata <DIR> --host <HOST> --biha-node-id <N>
-           <--magic-string <STRING>|--magic-file <FILE>|--use-leader <CONNINFO>>";
+           <--magic-string <STRING>|--magic-file <FILE>|--use-leader <CONNINFO>>
+       bihactl add [OPTIONS] --pgdata <DIR> --host <HOST> --biha-node-id <N>
+           --convert-standby --dry-run";
 
 /// Add a node to a cluster.
 ///

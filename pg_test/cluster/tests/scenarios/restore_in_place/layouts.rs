@@ -20,6 +20,7 @@ use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader, wait_rec
 use crate::in_place_upgrade::spread_files;
 use crate::manual::{self, recipe};
 use crate::point_in_time::{archiving, back_up};
+use crate::recipes::delay_third_node;
 use crate::sites::place;
 
 fn undo_as_printed(cluster: &Cluster, leader: &Node, said: &str) -> Result<()> {
@@ -115,12 +116,7 @@ fn a_delayed_replica_takes_the_place_of_the_backup() {
     run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
         let [leader, delayed] = [1, 3].map(|id| cluster.node(id));
         leader.query("CREATE TABLE t AS SELECT 1 AS n")?;
-        for statement in recipe("delayed-replica").text.lines() {
-            cluster.settle()?.biha(statement)?;
-        }
-        cluster.settle()?;
-        delayed.set("recovery_min_apply_delay", "1h")?;
-        delayed.wait_value("the delay", "SHOW recovery_min_apply_delay", "1h", LONG_ENOUGH)?;
+        delay_third_node(cluster)?;
         let mistake = Mistake::after_backup(leader, String::new())?;
         wait_received(delayed, leader)?;
         let script = recipe("in-place-from-replica")

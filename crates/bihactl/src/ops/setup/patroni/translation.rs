@@ -40,10 +40,10 @@ fn is_handled(key: &str) -> bool {
 fn advice(key: &str) -> Option<&'static str> {
     Some(match key {
         "ttl" | "loop_wait" | "retry_timeout" => {
-            "the election timeout is 2 s; see biha.set_heartbeat_max_lost()"
+            "the election timeout is 2 s; see the cluster setting biha.heartbeat_max_lost"
         }
         "maximum_lag_on_failover" => {
-            "the most advanced node is elected; biha.set_max_loss() bounds the loss by making commits wait"
+            "the most advanced node is elected; the cluster setting biha.max_loss bounds the loss by making commits wait"
         }
         "postgresql.callbacks" | "postgresql.before_stop" => {
             "THE SCRIPTS NO LONGER RUN; see biha.event_command"
@@ -56,7 +56,7 @@ fn advice(key: &str) -> Option<&'static str> {
         }
         "restapi.verify_client" => "status and metrics are served without a client certificate",
         "tags.nosync" | "tags.sync_priority" => {
-            "any follower with a vote may confirm commits; see biha.set_can_vote()"
+            "any follower with a vote may confirm commits; see the cluster setting biha.can_vote"
         }
         "tags.replicatefrom" | "tags.nostream" => "biha chooses each node's WAL source; see --site",
         "tags.clonefrom" => "biha clones a follower whenever it can",
