@@ -219,12 +219,16 @@ impl Work {
     pub(super) fn wait_for(&mut self, wanted: &str) -> Result<()> {
         let mut progress = ProgressMonitor::new(&self.server.pgdata, self.timeout);
         let mut sessions = NoSessions::default();
+        // A delayed standby has not replayed the creation of the members' role yet, so only the leader can report its state.
+        let is_delayed = self.leader.is_some()
+            && self.server.setting("recovery_min_apply_delay").is_ok_and(|delay| delay != "0");
         let last = loop {
             let last = match self.own_state() {
                 Ok(state) if state == wanted => return Ok(()),
                 Ok(state) => state,
-                Err(_) if sessions.are_all_that_is_missing(|| self.streams_as(wanted)) => {
-                    ui::say(&format!("node {} {ONLY_SESSIONS_ARE_MISSING}", self.node.id));
+                Err(_) if sessions.are_all_that_is_missing(|| self.streams_as(wanted, is_delayed)) => {
+                    let reason = if is_delayed { REPLAY_IS_DELAYED } else { ONLY_SESSIONS_ARE_MISSING };
+                    ui::say(&format!("node {} {reason}", self.node.id));
                     return Ok(());
                 }
                 Err(e) => format!("not reachable: {e:#}"),
@@ -249,13 +253,13 @@ impl Work {
         )))
     }
 
-    /// Does the leader say that the node is in this state, and has replayed what it was sent?
-    fn streams_as(&self, wanted: &str) -> Result<bool> {
+    /// Does the leader say that the node is in this state, and has replayed as much as can be expected?
+    fn streams_as(&self, wanted: &str, is_delayed: bool) -> Result<bool> {
         let leader = self.leader.as_ref().context("no leader is known")?;
         let (_, view) = find_leader(&leader.login)?.context("there is no leader now")?;
         let node = view.member(self.node.id).context("no member")?;
         let has_replayed = node.least_replay_lag().is_some_and(|bytes| bytes < LITTLE_WAL);
-        Ok(node.state.as_deref() == Some(wanted) && has_replayed)
+        Ok(node.state.as_deref() == Some(wanted) && if is_delayed { !node.joining } else { has_replayed })
     }
 
     fn own_state(&self) -> Result<String> {
@@ -277,6 +281,8 @@ impl Work {
 const ONLY_SESSIONS_ARE_MISSING: &str = "streams from the leader, but does not accept connections yet: on the leader a transaction with more \
 than 64 subtransactions is open. PostgreSQL accepts connections on a new standby once all transactions \
 that were open at that time have ended";
+const REPLAY_IS_DELAYED: &str = "streams from the leader. bihactl cannot query that node until its recovery_min_apply_delay has passed, \
+because the node has not replayed the creation of biha's roles and database";
 /// With less WAL to replay, in bytes, that is not what a node waits for.
 const LITTLE_WAL: i64 = 16 << 20;
 

@@ -200,6 +200,57 @@ fn a_node_that_is_not_reached_is_refused_before_the_copy() {
     });
 }
 
+/// The primary has no free slot, and the last standby has not replayed biha's roles.
+#[test]
+fn standbys_that_have_passed_their_dry_runs_are_converted() {
+    let mut expected = failover_lines();
+    expected.push(expect("FATAL:  password authentication failed", "the delayed standby lacks the role"));
+    expected.push(expect("FATAL:  database \"biha_db\" does not exist", "it also lacks the database"));
+    run(test_name!(), Cluster::builder().nodes(0), &expected, |cluster, _| {
+        let [primary, second, delayed] = [cluster.next_node()?, cluster.next_node()?, cluster.next_node()?];
+        provision::plain_primary(cluster, &primary)?;
+        provision::plain_standby(&primary, &second)?;
+        provision::plain_standby(&primary, &delayed)?;
+        delayed.set("recovery_min_apply_delay", "1h")?;
+        delayed.wait_value("the delay", "SHOW recovery_min_apply_delay", "1h", LONG_ENOUGH)?;
+        primary.query(
+            "SELECT pg_create_physical_replication_slot('consumer_' || n) \
+             FROM generate_series(1 + (SELECT count(*) FROM pg_replication_slots), 10) n",
+        )?;
+        primary.query("CREATE TABLE first ()")?;
+        primary.query("CREATE TABLE backlog AS SELECT repeat('x', 1000) FROM generate_series(1, 20000)")?;
+        let nodes = [
+            (primary, "init", "--convert"),
+            (second, "add", "--convert-standby"),
+            (delayed, "add", "--convert-standby"),
+        ];
+        for (node, action, option) in &nodes {
+            let mut dry_run = node.runner.command(&cluster.bihactl);
+            dry_run.args([
+                action,
+                option,
+                "--dry-run",
+                "--host",
+                &node.address.host,
+                "-I",
+                &node.id.to_string(),
+                "-D",
+            ]);
+            run_program(dry_run.arg(&node.data))?;
+        }
+        let mut said = String::new();
+        for (node, action, option) in nodes {
+            let done = output(provision::bihactl(cluster, action, &node).arg(option))?;
+            said = both_streams(&done);
+            ensure!(done.status.success(), "{said}");
+            cluster.adopt(node)?;
+        }
+        ensure!(said.contains("until its recovery_min_apply_delay has passed"), "{said}");
+        cluster.node(3).set("recovery_min_apply_delay", "0")?;
+        cluster.wait_healthy(LONG_ENOUGH).map(drop)
+    });
+}
+
 #[test]
 fn a_converted_standby_loses_the_options_that_override_biha() {
     run(test_name!(), Cluster::builder().nodes(0), &failover_lines(), |cluster, _| {

@@ -178,14 +178,18 @@ fn a_synchronous_cluster_is_converted_and_returns_to_patroni() {
     run(test_name!(), hosts(), &fault_lines(), |cluster, figures| {
         let mut patroni = Deployment::start(cluster, STRICT)?;
         patroni.wait_check(cluster.node(2), "/sync")?;
-        let refusal = output(&mut patroni.shell(cluster, 1, &conversion("")[0].1))?;
-        let said = both_streams(&refusal);
-        ensure!(
-            refusal.status.code() == Some(1)
-                && said.contains("db2 would pass /quorum instead of /sync")
-                && said.contains(ACCEPT),
-            "{said}"
-        );
+        // The primary's Patroni learns of the synchronous standby in its next cycle.
+        wait_until("the refusal", LONG_ENOUGH, || {
+            let refusal = output(&mut patroni.shell(cluster, 1, &conversion("")[0].1))?;
+            let said = both_streams(&refusal);
+            ensure!(
+                refusal.status.code() == Some(1)
+                    && said.contains("db2 would pass /quorum instead of /sync")
+                    && said.contains(ACCEPT),
+                "{said}"
+            );
+            Ok(())
+        })?;
         migrate(cluster, &mut patroni, ACCEPT, figures)?;
         expect_standbys(cluster, "1 -1")?;
         make_leader(cluster, 2)?;
@@ -242,7 +246,9 @@ fn expect_dry_run_to_find_obstacles(cluster: &Cluster, patroni: &Deployment, dry
     for (text, host, code, expected) in [
         (&translated, "--host db2", 0, "connect_address has port 15432"),
         (&translated, "--host 127.0.0.9", 1, "which \"127.0.0.9\" does not offer"),
-        (&own_rules, "--host db2", 0, "has its own postgresql.pg_hba"),
+        (&translated, "--host 127.0.0.9 --accept port", 0, "accepted: Patroni's postgresql.connect_address"),
+        (&own_rules, "--host db2", 1, "--accept client-rules"),
+        (&own_rules, "--host db2 --accept client-rules", 0, "has its own postgresql.pg_hba"),
     ] {
         fs::write(&file, text)?;
         let result = output(&mut patroni.shell(cluster, 2, &dry_run.replace("--host db2", host)))?;
@@ -256,7 +262,8 @@ fn expect_dry_run_to_find_obstacles(cluster: &Cluster, patroni: &Deployment, dry
 #[test]
 fn a_refused_conversion_changes_nothing_and_a_killed_conversion_is_finished() {
     run(test_name!(), hosts(), &fault_lines(), |cluster, _| {
-        let mut patroni = Deployment::start(cluster, "synchronous_mode: quorum, synchronous_node_count: 2")?;
+        let mode = "synchronous_mode: quorum, synchronous_node_count: 2, synchronous_mode_strict: true";
+        let mut patroni = Deployment::start(cluster, mode)?;
         let commands = conversion(ACCEPT);
         let (pause, conversions) = (&commands[PAUSE].1, &commands[PAUSE + 1..PAUSE + 4]);
         let (own, copy) = (file_of(cluster.node(1)), cluster.directory.join("copy.yml"));
@@ -309,6 +316,9 @@ fn a_refused_conversion_changes_nothing_and_a_killed_conversion_is_finished() {
             Ok(())
         })?;
         expect_converted(cluster, &mut patroni)?;
-        expect_standbys(cluster, "2 0")
+        // Patroni's strict mode requires only one standby, so the cluster must survive the loss of a node.
+        expect_standbys(cluster, "2 1")?;
+        cluster.node(3).kill_all()?;
+        cluster.node(1).query("CREATE TABLE without_third_node ()").map(drop)
     });
 }

@@ -66,7 +66,7 @@ pub struct AddOptions {
         help_heading = "Conversion options"
     )]
     pub from_patroni: Option<PathBuf>,
-    /// With --from-patroni: convert despite the difference in health checks that a refusal has named so. Can be repeated.
+    /// With --from-patroni: convert despite the difference that a refusal has named so. Can be repeated.
     #[arg(long, value_name = "NAME", requires = "from_patroni", help_heading = "Conversion options")]
     pub accept: Vec<String>,
     /// ID of the member to clone [default: a follower, otherwise the leader].
@@ -239,7 +239,8 @@ fn check_cluster(
     let facts = source::facts(client, local.node.id)?;
     let is_referee = local.node.mode != Mode::Regular;
     if local.node.mode != Mode::Referee {
-        facts.check(&mut findings, &local.server.tools, local.node.id);
+        let is_standby = args.convert_standby && !args.is_restored;
+        facts.check(&mut findings, &local.server.tools, local.node.id, is_standby);
     }
     if is_referee {
         referee::check_leader(&mut findings, client)?;
@@ -546,7 +547,7 @@ fn carry_out(args: &AddOptions, prepared: Prepared, steps: &[Step], by_hand: Opt
     server.advise();
     if origin == FilesOrigin::Own {
         ui::note(&format!(
-            "\"{}\" and pg_hba.conf were not copied from the leader. Before this node may lead, compare them: {}",
+            "\"{}\" and pg_hba.conf are this node's own files. Before this node may lead, compare them with the leader's: {}",
             server.config_file.display(),
             bihactl("doctor").on(&server.pgdata)
         ));

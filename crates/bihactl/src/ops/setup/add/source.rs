@@ -39,10 +39,11 @@ struct Capacity {
 
 impl Capacity {
     /// The settings that are too low for one more node, and the least that they must be.
-    fn missing(&self) -> Vec<(&'static str, i64)> {
-        // A base backup needs a second connection, for the WAL.
+    fn missing(&self, is_standby: bool) -> Vec<(&'static str, i64)> {
+        // A base backup needs a second connection, for the WAL. An existing standby only exchanges its connection for another.
+        let senders = if is_standby { 0 } else { self.other_slots + 2 };
         let needed = [
-            ("max_wal_senders", self.max_wal_senders, self.other_slots + 2),
+            ("max_wal_senders", self.max_wal_senders, senders),
             ("max_replication_slots", self.max_replication_slots, self.other_slots + 1),
         ];
         needed
@@ -85,7 +86,7 @@ pub fn facts(client: &mut Client, id: NodeId) -> Result<LeaderFacts> {
 
 impl LeaderFacts {
     /// Checks what concerns a copy and an existing standby alike.
-    pub fn check(&self, findings: &mut Findings, tools: &Tools, id: NodeId) {
+    pub fn check(&self, findings: &mut Findings, tools: &Tools, id: NodeId, is_standby: bool) {
         if self.version != tools.version {
             findings.error(
                 format!(
@@ -95,7 +96,7 @@ impl LeaderFacts {
                 "Give the directory of the right programs with --bindir.",
             );
         }
-        for (setting, least) in self.capacity.missing() {
+        for (setting, least) in self.capacity.missing(is_standby) {
             findings.error(
                 format!("{setting} of the leader is too low for one more node: it must be at least {least}"),
                 format!(
@@ -350,11 +351,13 @@ mod tests {
     #[test]
     fn a_node_for_which_the_leader_has_no_capacity_is_refused() {
         let missing = |max_wal_senders, other_slots| {
-            Capacity { max_wal_senders, max_replication_slots: 11, other_slots }.missing()
+            Capacity { max_wal_senders, max_replication_slots: 11, other_slots }.missing(false)
         };
         assert_eq!(missing(10, 8), []);
         assert_eq!(missing(10, 9), [("max_wal_senders", 11)]);
         assert_eq!(missing(20, 11), [("max_replication_slots", 12)]);
+        let busy = Capacity { max_wal_senders: 10, max_replication_slots: 11, other_slots: 9 };
+        assert_eq!(busy.missing(true), [], "an existing standby has a WAL sender already");
     }
 
     #[test]

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail};
 use super::create::{FirstNode, create};
 use super::options::{InitOptions, node_spec, wanted_settings};
 use crate::checks::{self, Findings, configuration};
+use crate::conf::BihaConf;
 use crate::datadir::{Control, DataDir, Running, control};
 use crate::local_server::LocalServer;
 use crate::ops::setup::patroni::Patroni;
@@ -58,6 +59,9 @@ pub(super) fn run(
     if args.former_settings.is_none() {
         workers::add_to_converted(&mut conf, &existing.settings, existing.has_standbys || patroni.is_some());
     }
+    if existing.has_standbys || patroni.is_some() {
+        allow_slots_for_standbys(&mut conf, dir)?;
+    }
     steps::try_start(&existing.server, &existing.settings, &conf)?;
     if args.node.dry_run && dir.running.is_some() {
         steps::warn_of_unlogged_tables(&existing.login)?;
@@ -86,6 +90,15 @@ pub(super) fn run(
         start_hint,
     };
     create(args, first, &plan::convert(dir.running.is_some(), finish))
+}
+
+/// Each standby gets a slot in addition to its former slot. The limit could not be raised later, because two nodes cannot restart in turn.
+fn allow_slots_for_standbys(conf: &mut BihaConf, dir: &DataDir) -> Result<()> {
+    let existing = std::fs::read_dir(dir.file("pg_replslot"))?.count();
+    let standbys: usize = conf.get("max_wal_senders").unwrap_or_default().parse()?;
+    let slots = conf.reconcile("max_replication_slots", &(existing + standbys).to_string());
+    conf.set("max_replication_slots", &slots);
+    Ok(())
 }
 
 /// Checks that the server's settings suit a member, and that its configuration files can be edited.

@@ -36,7 +36,7 @@ pub struct InitOptions {
     /// With --convert: take the running primary over from a paused Patroni that runs with this file or directory.
     #[arg(long, value_name = "FILE", requires = "convert", conflicts_with_all = ["no_restart", "username", "durability", "sync_standbys", "sync_standbys_min"], help_heading = "Conversion options")]
     pub from_patroni: Option<PathBuf>,
-    /// With --from-patroni: convert despite the difference in health checks that a refusal has named so. Can be repeated.
+    /// With --from-patroni: convert despite the difference that a refusal has named so. Can be repeated.
     #[arg(long, value_name = "NAME", requires = "from_patroni", help_heading = "Conversion options")]
     pub accept: Vec<String>,
     /// If the data directory already is this node, succeed and only output the magic string again.

@@ -58,6 +58,22 @@ impl Patroni {
         self.accepted.iter().any(|accepted| accepted == name)
     }
 
+    /// Adds an error, or a warning if the operator has accepted the difference of this name.
+    pub(super) fn refuse_unless_accepted(
+        &self,
+        findings: &mut Findings,
+        name: &str,
+        text: &str,
+        advice: &str,
+    ) {
+        match self.accepts(name) {
+            true => findings.warn(format!("accepted: {text}"), ""),
+            false => {
+                findings.error(text.to_owned(), format!("{advice} To convert anyway, add: --accept {name}"))
+            }
+        }
+    }
+
     /// What a node with these settings must answer. That suffices after an interruption, because the first run has compared it with
     /// Patroni's answers.
     pub(super) fn expectation(&self, node: &NodeOptions, conf: &BihaConf, role: Role) -> Result<Expectation> {
@@ -100,10 +116,7 @@ impl Patroni {
             ));
         }
         for Difference { name, text, advice } in differences {
-            match self.accepts(name) {
-                true => findings.warn(format!("accepted: {text}"), ""),
-                false => findings.error(text, format!("{advice} To convert anyway, add: --accept {name}")),
-            }
+            self.refuse_unless_accepted(findings, name, &text, &advice);
         }
         Ok(Addition::new(None, "sending the health checks again", move |_| expected.verify()))
     }
@@ -240,6 +253,12 @@ fn lost_certificate(files: &Files, served: &Chain) -> Option<Difference> {
 }
 
 impl Expectation {
+    /// Omits the check that a lagging standby fails under Patroni too. After an interruption, Patroni's answer is no longer known.
+    pub fn without_readiness(mut self) -> Expectation {
+        self.checks.retain(|check| check.path != READINESS);
+        self
+    }
+
     /// Waits for the expected answers, because a follower needs a moment to stream and to become synchronous.
     pub fn verify(mut self) -> Result<()> {
         let start = Instant::now();

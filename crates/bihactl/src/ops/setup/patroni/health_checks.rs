@@ -143,7 +143,7 @@ mod tests {
             let members = ["leader"].iter().chain(roles).zip(1..);
             let members: Vec<_> =
                 members.map(|(role, id)| json!({"name": format!("db{id}"), "role": role})).collect();
-            changes_of_standbys(&members, "db1", Synchronous { standbys, is_strict: false })
+            changes_of_standbys(&members, "db1", Synchronous { standbys, minimum: 0 })
         };
         assert!(changes(1, &["sync_standby"]).is_empty());
         assert!(changes(2, &["sync_standby", "sync_standby"]).is_empty());

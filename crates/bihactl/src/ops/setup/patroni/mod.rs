@@ -37,7 +37,7 @@ use crate::checks::{self, Findings, configuration};
 use crate::conf::{BihaConf, RULE_FILES, remove_hba};
 use crate::datadir::{DataDir, Running};
 use crate::hint;
-use crate::outcome::{Advice, refused};
+use crate::outcome::{Advice, failed, refused};
 use crate::reachability::unreachable;
 use crate::secret::ConnectionString;
 use crate::sql::{Client, Login, RunningServer, hba_mistakes, running_server, superuser_session};
@@ -80,10 +80,16 @@ impl Patroni {
         let Some(running) = &dir.running else {
             return Err(refused(format!("no server runs in \"{}\"", dir.path.display())).hint(format!(
                 "Give Patroni's data_dir with -D, and let Patroni start the server. After an interrupted \
-                 conversion, start the server yourself: {}",
+                 conversion, start the server yourself, with Patroni's config_dir in place of this directory if it has one: {}",
                 hint::program("pg_ctl").words("start -D").arg(&dir.path)
             )));
         };
+        if !path.try_exists().unwrap_or(true) {
+            return Err(failed(format!("could not read \"{}\": it does not exist", path.display())).hint(
+                "Give --from-patroni the file or directory on Patroni's command line. If Patroni is configured only by \
+                 environment variables, pause it, and restart it with a file.",
+            ));
+        }
         let daemon = Daemon::find(path);
         let config = Config::read(
             path,
@@ -92,7 +98,13 @@ impl Patroni {
         )?;
         check_directory(&config, daemon.as_ref(), &dir)?;
         let login = superuser(&config, running, conninfo)?;
-        let mut session = superuser_session(&login).context("could not log in as Patroni's superuser")?;
+        let mut session = superuser_session(&login).context("could not log in as Patroni's superuser").map_err(|error| {
+            error.hint(format!(
+                "bihactl uses the superuser's password, but no client certificate. Put the rule \"local all {} scram-sha-256\" \
+                 first in Patroni's pg_hba, and reload Patroni. The method \"peer\" needs no password.",
+                login.user
+            ))
+        })?;
         let server = running_server(&mut session)?;
         if fs::canonicalize(&server.data_directory).ok() != fs::canonicalize(&dir.path).ok() {
             return Err(refused(format!(
@@ -129,21 +141,29 @@ impl Patroni {
 
     fn check(&self, findings: &mut Findings, session: &mut Client, is_dry_run: bool) -> Result<()> {
         let Config { local, dynamic, first_file } = &self.config;
-        if !is_on(&dynamic["pause"]) {
-            let note = if is_dry_run { Findings::warn } else { Findings::error };
-            note(
-                findings,
+        let pause = self.patronictl("pause --wait");
+        match is_on(&dynamic["pause"]) {
+            true => {}
+            false if is_dry_run => {
+                ui::note(&format!("when all dry runs have passed, pause Patroni: {pause}"))
+            }
+            false => findings.error(
                 "Patroni is not paused, and would take the conversion for a failure",
-                format!("Run: {}", self.patronictl("pause --wait")),
+                format!("Run: {pause}"),
+            ),
+        }
+        if self.config.is_standby_cluster() {
+            findings.error(
+                "Patroni's standby_cluster has no equivalent, so this cluster cannot be converted",
+                format!(
+    "Convert the primary cluster, and add these hosts to it as new nodes of another site. To convert this cluster \
+     instead, stop the primary cluster, and promote this cluster: {}",
+    self.patronictl("edit-config --set standby_cluster=null")
+),
             );
         }
-        for (key, value) in [("standby_cluster", &dynamic["standby_cluster"]), ("citus", &local["citus"])] {
-            if config::entries(value).next().is_some() {
-                findings.error(
-                    format!("Patroni's {key} has no equivalent, so this cluster cannot be converted"),
-                    "",
-                );
-            }
+        if config::entries(&local["citus"]).next().is_some() {
+            findings.error("Patroni's citus has no equivalent, so this cluster cannot be converted", "");
         }
         for mistake in self.config.tag_mistakes() {
             findings.error(mistake, "Correct Patroni's file.");
@@ -176,7 +196,11 @@ impl Patroni {
             "Make that port reachable for the other nodes at \"{host}\", or give another address with --host."
         );
         match unreachable(&[(host.to_owned(), port)].into())?.into_values().next() {
-            Some(why) => findings.error(format!("{text}, which \"{host}\" does not offer: {why}"), hint),
+            // Behind a network address translation, a host may be unable to reach its own address.
+            Some(why) => {
+                let text = format!("{text}, which \"{host}\" does not offer: {why}");
+                self.refuse_unless_accepted(findings, "port", &text, &hint);
+            }
             None => findings.warn(text, hint),
         }
         Ok(())

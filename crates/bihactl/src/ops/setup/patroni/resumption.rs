@@ -65,6 +65,6 @@ pub fn resume(path: &Path, node: &NodeOptions, accepted: &[String]) -> Result<bo
     patroni.complete_standby(&members)?;
     let role = patroni.role_among(followers(&require_leader(&members)?.1)?);
     let conf = BihaConf::parse(&files::read_text(&dir.file(BIHA_CONF_FILE))?.unwrap_or_default());
-    patroni.expectation(&node, &conf, role)?.verify()?;
+    patroni.expectation(&node, &conf, role)?.without_readiness().verify()?;
     files::remove_file(&dir.file(UNFINISHED)).map(|()| true)
 }

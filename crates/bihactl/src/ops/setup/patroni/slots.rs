@@ -82,6 +82,16 @@ fn of_member(member: &str) -> String {
     format!("{:.63}", member.to_lowercase().chars().map(spell).collect::<String>())
 }
 
+/// Drops a slot that the leader has dropped. Until the follower has learned of that, it would create its copy again.
+pub fn drop_on_follower(session: &mut Client, name: &str) -> Result<()> {
+    let start = Instant::now();
+    let is_copied = "SELECT FROM biha.kept_slots() WHERE name = $1";
+    while start.elapsed() < RELEASE_TIMEOUT && session.query_opt(is_copied, &[&name])?.is_some() {
+        interrupt::pause(Duration::from_millis(100))?;
+    }
+    drop_slot(session, name)
+}
+
 /// Drops a slot if it exists.
 pub fn drop_slot(session: &mut Client, name: &str) -> Result<()> {
     let start = Instant::now();

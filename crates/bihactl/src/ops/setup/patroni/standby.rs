@@ -5,18 +5,20 @@ use std::rc::Rc;
 use anyhow::{Context, Result};
 
 use super::health_checks::{Role, Standby};
-use super::slots::{MemberSlot, drop_slot};
+use super::slots::{MemberSlot, drop_on_follower, drop_slot};
 use super::translation::{DEFAULT_DELAY, Synchronous, split_rules};
 use super::{Patroni, rules_in};
 use crate::checks::Findings;
 use crate::conf::BihaConf;
 use crate::hint::bihactl;
 use crate::ops::setup::options::NodeOptions;
-use crate::outcome::{Advice, refused};
 use crate::plan::Step;
 use crate::sql::{Client, ClusterView, Login, parameters, require_leader, superuser_session};
 use crate::steps::{Addition, Leader};
 use crate::ui;
+
+/// The value of `--accept` for a standby's own rules.
+const CLIENT_RULES: &str = "client-rules";
 
 impl Patroni {
     /// Announces the conversion of a standby, and returns its further steps.
@@ -27,26 +29,30 @@ impl Patroni {
         conf: &mut BihaConf,
     ) -> Result<Vec<Addition>> {
         let shared = parameters::current(&mut leader.client.borrow_mut())?.parameters;
+        let mut findings = Findings::default();
         for (file, path) in self.rule_files.iter().filter(|(file, _)| !shared.rules(file).is_empty()) {
-            if split_rules(file, &rules_in(path)?).is_none_or(|(rules, _)| rules != shared.rules(file)) {
-                if !self.config.local["postgresql"][file].is_null() {
-                    return Err(refused(format!("this node has its own postgresql.{file}, which the cluster's rules would override")).hint(format!("To accept the cluster's rules, \
-                         remove that key from Patroni's file. To keep different rules, move the cluster's rules into each node's file. To \
-                         compare \"{}\" with them, run on a member's host: {}", path.display(), bihactl("settings show").elsewhere())));
-                }
-                ui::warn(
-                    &format!(
-                        "\"{}\" differs from the cluster's rules, which will precede its lines",
-                        path.display()
-                    ),
-                    &format!(
-                        "To see those rules, run on a member's host: {}",
-                        bihactl("settings show").elsewhere()
-                    ),
+            if split_rules(file, &rules_in(path)?).is_some_and(|(rules, _)| rules == shared.rules(file)) {
+                continue;
+            }
+            let show = format!(
+                "To see those rules, run on a member's host: {}",
+                bihactl("settings show").elsewhere()
+            );
+            if self.config.local["postgresql"][file].is_null() {
+                let text = format!(
+                    "\"{}\" differs from the cluster's rules, which will precede its lines",
+                    path.display()
                 );
+                findings.warn(text, show);
+            } else {
+                let text = format!(
+                    "this node has its own postgresql.{file}, which the cluster's rules would override"
+                );
+                let advice =
+                    format!("{show}. To use them, remove that key from Patroni's file, and reload Patroni.");
+                self.refuse_unless_accepted(&mut findings, CLIENT_RULES, &text, &advice);
             }
         }
-        let mut findings = Findings::default();
         let role = self.role_among(followers(&require_leader(&leader.login)?.1)? + 1);
         let verification = self.compare_checks(&mut findings, node, conf, role)?;
         findings.report()?;
@@ -89,10 +95,13 @@ impl Patroni {
                 .iter()
                 .all(|keys| !keys["postgresql"][file].is_null());
             if has_both && !self.config.has_dynamic_rules(file, &rules_in(path)?) {
-                findings.warn(
-                    format!("this node has its own postgresql.{file}, so its conversion is refused if the primary uses the dynamic {file}"),
-                    format!("Unless the primary's file has its own postgresql.{file} too, remove that key here, and reload Patroni."),
+                let text = format!(
+                    "this node has its own postgresql.{file}. If the primary uses the dynamic {file}, those rules will override it"
                 );
+                let advice = format!(
+                    "Remove that key here, and reload Patroni. Nothing is overridden if the primary's file has its own postgresql.{file} too."
+                );
+                self.refuse_unless_accepted(&mut findings, CLIENT_RULES, &text, &advice);
             }
         }
         self.compare_checks(&mut findings, node, conf, self.role_among(1))?;
@@ -118,9 +127,8 @@ impl Patroni {
         };
         let mode = self.config.synchronous().map(|mode| {
             format!(
-                "; setting {} synchronous replication (standbys: {})",
-                if mode.is_strict { "strict" } else { "relaxed" },
-                mode.standbys
+                "; setting synchronous replication (standbys: {}, at least {})",
+                mode.standbys, mode.minimum
             )
         });
         Addition::new(None, format!("{slot}{}", mode.unwrap_or_default()), move |_| {
@@ -177,9 +185,8 @@ fn drop_everywhere(slot: &str, leader: &mut Client, members: &Login, view: &Clus
     drop_slot(leader, slot).with_context(|| format!("could not drop the slot \"{slot}\" on the leader"))?;
     // A cascading standby has its slot on another standby.
     for node in view.nodes.iter().filter(|node| !node.is_referee() && Some(node.id) != view.leader) {
-        if let Err(error) =
-            members.at(&node.host, node.port).connect().and_then(|mut session| drop_slot(&mut session, slot))
-        {
+        let session = members.at(&node.host, node.port).connect();
+        if let Err(error) = session.and_then(|mut session| drop_on_follower(&mut session, slot)) {
             ui::warn(
                 &format!("node {} may still have the slot \"{slot}\": {error:#}", node.id),
                 "Drop it with pg_drop_replication_slot().",
@@ -192,12 +199,12 @@ fn drop_everywhere(slot: &str, leader: &mut Client, members: &Login, view: &Clus
 impl Synchronous {
     /// Commits must not wait for more followers than have been converted.
     fn statements(self, followers: i32) -> Vec<String> {
-        match (self.standbys.min(followers), self.is_strict) {
-            (1, true) => vec!["SELECT biha.set_durability('node', 'wait')".to_owned()],
-            (1, false) => vec!["SELECT biha.set_durability('node', 'continue')".to_owned()],
-            (count, is_strict) => vec![
+        match (self.standbys.min(followers), self.minimum) {
+            (1, 1..) => vec!["SELECT biha.set_durability('node', 'wait')".to_owned()],
+            (1, _) => vec!["SELECT biha.set_durability('node', 'continue')".to_owned()],
+            (count, minimum) => vec![
                 format!("SELECT biha.set_sync_standbys({count})"),
-                format!("SELECT biha.set_sync_standbys_min({})", if is_strict { -1 } else { 0 }),
+                format!("SELECT biha.set_sync_standbys_min({})", if minimum < count { minimum } else { -1 }),
             ],
         }
     }

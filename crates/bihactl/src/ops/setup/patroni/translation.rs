@@ -14,21 +14,25 @@ pub const DEFAULT_DELAY: i32 = 1000;
 /// The keys that the conversion carries over or checks. A key covers those below it.
 const USED: &str = "name scope pause slots ignore_slots synchronous_mode synchronous_mode_strict synchronous_node_count restapi.listen \
     restapi.certfile restapi.keyfile postgresql.connect_address postgresql.data_dir postgresql.authentication postgresql.parameters \
-    postgresql.pg_hba postgresql.pg_ident postgresql.use_slots tags.nofailover tags.failover_priority";
+    postgresql.pg_hba postgresql.pg_ident postgresql.use_slots postgresql.recovery_conf tags.nofailover tags.failover_priority";
+
+/// The settings of a standby that a member needs in any role. Patroni writes them only on a standby.
+const RECOVERY_SETTINGS: [&str; 3] =
+    ["restore_command", "archive_cleanup_command", "recovery_min_apply_delay"];
 
 /// The keys that the conversion need not read, by reason.
 const IRRELEVANT: [&str; 6] = [
     // These concern the store of Patroni's state, and what is published there.
-    "namespace etcd etcd3 consul zookeeper exhibitor raft kubernetes failsafe_mode max_timelines_history restapi.connect_address",
+    "namespace etcd etcd3 consul zookeeper exhibitor raft failsafe_mode max_timelines_history restapi.connect_address",
     // These concern Patroni's own programs and their connections.
     "log ctl thread_pool_size thread_stack_size postgresql.pgpass postgresql.use_unix_socket postgresql.use_unix_socket_repl",
     // Patroni reads this only when it creates a cluster.
     "bootstrap",
     // Their effect is in the running server and in its files, where the conversion reads it.
-    "postgresql.listen postgresql.config_dir postgresql.bin_dir postgresql.custom_conf postgresql.recovery_conf",
+    "postgresql.listen postgresql.config_dir postgresql.bin_dir postgresql.custom_conf",
     // biha always keeps a member's slot.
     "member_slots_ttl",
-    // biha always repairs a diverged node, which is what these keys turn on.
+    // biha repairs a diverged node, which is what these keys turn on. `other_differences` reports if they are off.
     "postgresql.use_pg_rewind postgresql.remove_data_directory_on_rewind_failure postgresql.remove_data_directory_on_diverged_timelines",
 ];
 
@@ -49,7 +53,14 @@ fn advice(key: &str) -> Option<&'static str> {
             "THE SCRIPTS NO LONGER RUN; see biha.event_command"
         }
         "postgresql.pre_promote" => "THE SCRIPT NO LONGER RUNS; see biha.fence_command",
-        "postgresql.create_replica_methods" => "see \"bihactl add --from-backup\"",
+        "primary_start_timeout" | "master_start_timeout" => "biha does not wait for a crashed leader",
+        "postgresql.create_replica_methods" | "postgresql.create_replica_method" => {
+            "see \"bihactl add --from-backup\""
+        }
+        "postgresql.basebackup" => "see the option --backup-options, and biha.reclone_max_rate",
+        "kubernetes" => {
+            "THE ROLE LABELS AND ENDPOINTS NO LONGER FOLLOW THE LEADER; route clients by biha's health checks"
+        }
         "watchdog" => "biha fences a leader without a device",
         "restapi.authentication" | "restapi.allowlist" => {
             "administrative requests are refused unless you turn biha.http_admin on"
@@ -68,7 +79,8 @@ fn advice(key: &str) -> Option<&'static str> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Synchronous {
     pub standbys: i32,
-    pub is_strict: bool,
+    /// How many standbys a commit still waits for while the others are down.
+    pub minimum: i32,
 }
 
 impl Config {
@@ -89,7 +101,52 @@ impl Config {
         keys.retain(|key, value| !value.is_null() && **value != false && !is_handled(key));
         keys.into_keys()
             .map(|key| advice(&key).map_or_else(|| key.clone(), |advice| format!("{key}: {advice}")))
+            .chain(self.other_differences())
             .collect()
+    }
+
+    /// What is lost within a section that is otherwise handled, or because a key is off.
+    fn other_differences(&self) -> Vec<String> {
+        let recovery = entries(self.postgresql("recovery_conf")).map(|(name, _)| name.as_str());
+        let mut lines: Vec<String> = recovery
+            .filter(|name| !RECOVERY_SETTINGS.contains(name))
+            .map(|name| format!("postgresql.recovery_conf.{name}"))
+            .collect();
+        if is_on(&self.local["consul"]["register_service"]) {
+            lines.push(
+                "consul.register_service: THE SERVICE'S TAGS NO LONGER FOLLOW THE LEADER; register a service for each role, with biha's health checks"
+                    .to_owned(),
+            );
+        }
+        let repairs = ["use_pg_rewind", "remove_data_directory_on_diverged_timelines"];
+        if !repairs.iter().any(|key| is_on(self.postgresql(key))) {
+            lines.push(
+                "postgresql.use_pg_rewind is off: biha rewinds or re-clones a diverged node; see biha.autorewind and biha.autoreclone"
+                    .to_owned(),
+            );
+        }
+        lines
+    }
+
+    /// The values of [`RECOVERY_SETTINGS`]. Patroni also accepts them among the parameters.
+    pub fn recovery_settings(&self) -> Vec<(&'static str, String)> {
+        let value = |name: &str| {
+            let parameter = || {
+                [&self.local, &self.dynamic]
+                    .into_iter()
+                    .find_map(|section| parameters_in(section).remove(name))
+            };
+            text(&self.postgresql("recovery_conf")[name]).or_else(parameter)
+        };
+        RECOVERY_SETTINGS.into_iter().filter_map(|name| Some((name, value(name)?))).collect()
+    }
+
+    /// Patroni ignores a section `standby_cluster` that names no source of WAL.
+    pub fn is_standby_cluster(&self) -> bool {
+        let section = &self.dynamic["standby_cluster"];
+        ["host", "port", "restore_command"]
+            .iter()
+            .any(|key| text(&section[key]).is_some_and(|value| !value.is_empty()))
     }
 
     /// The port at which the other members reach this server, if `connect_address` has a port.
@@ -154,7 +211,7 @@ impl Config {
             let standbys = integer(&self.dynamic["synchronous_node_count"]).unwrap_or(1).max(1);
             return Some(Synchronous {
                 standbys,
-                is_strict: is_on(&self.dynamic["synchronous_mode_strict"]),
+                minimum: i32::from(is_on(&self.dynamic["synchronous_mode_strict"])),
             });
         }
         // Without synchronous mode, Patroni leaves the parameter to the administrator.
@@ -163,7 +220,8 @@ impl Config {
             .find_map(|section| parameters_in(section).remove("synchronous_standby_names"))?;
         let count =
             names.split_once('(').and_then(|(head, _)| head.split_whitespace().next_back()?.parse().ok());
-        (!names.trim().is_empty()).then(|| Synchronous { standbys: count.unwrap_or(1), is_strict: true })
+        let standbys = count.unwrap_or(1);
+        (!names.trim().is_empty()).then_some(Synchronous { standbys, minimum: standbys })
     }
 
     /// The dynamic parameters as cluster parameters. `written` are the values that Patroni has validated and put into postgresql.conf,
@@ -230,17 +288,17 @@ mod tests {
         let names = |names: &str| json!({"postgresql": {"parameters": {"Synchronous_Standby_Names": names}}});
         for (dynamic, expected) in [
             (json!({"synchronous_mode": "off", "synchronous_mode_strict": true}), None),
-            (json!({"synchronous_mode": true}), Some((1, false))),
+            (json!({"synchronous_mode": true}), Some((1, 0))),
             (
                 json!({"synchronous_mode": "quorum", "synchronous_node_count": "2", "synchronous_mode_strict": "on"}),
-                Some((2, true)),
+                Some((2, 1)),
             ),
-            (names("ANY 2 (a, b, c)"), Some((2, true))),
-            (names("*"), Some((1, true))),
+            (names("ANY 2 (a, b, c)"), Some((2, 2))),
+            (names("*"), Some((1, 1))),
             (names(""), None),
         ] {
             let found = Config { dynamic, ..Config::default() }.synchronous();
-            assert_eq!(found.map(|mode| (mode.standbys, mode.is_strict)), expected);
+            assert_eq!(found.map(|mode| (mode.standbys, mode.minimum)), expected);
         }
     }
 
@@ -249,13 +307,59 @@ mod tests {
         let local = json!({"name": "a", "future": 1, "tags": {"zone": "x", "list": "a,b", "nosync": true, "clonefrom": false}});
         let config = Config {
             local,
-            dynamic: json!({"postgresql": {"callbacks": {"on_stop": "secret"}}}),
+            dynamic: json!({"postgresql": {"callbacks": {"on_stop": "secret"}, "use_pg_rewind": true}}),
             ..Config::default()
         };
         let lines = config.without_equivalent();
         let keys: Vec<_> = lines.iter().filter_map(|line| line.split(':').next()).collect();
         assert_eq!(keys, ["future", "postgresql.callbacks", "tags.list", "tags.nosync"]);
         assert_eq!(config.labels(), [("zone", "x".to_owned())]);
+    }
+
+    #[test]
+    fn routing_and_repairs_that_change_are_reported() {
+        let keys = |local: Value| {
+            let lines = Config { local, ..Config::default() }.without_equivalent();
+            Vec::from_iter(lines.iter().filter_map(|line| line.split([':', ' ']).next()).map(str::to_owned))
+        };
+        let recovery = json!({"restore_command": "a", "recovery_end_command": "b"});
+        let changing = json!({"consul": {"register_service": true}, "kubernetes": {"labels": {}},
+            "postgresql": {"use_pg_rewind": false, "recovery_conf": recovery}});
+        assert_eq!(
+            keys(changing),
+            [
+                "kubernetes",
+                "postgresql.recovery_conf.recovery_end_command",
+                "consul.register_service",
+                "postgresql.use_pg_rewind"
+            ]
+        );
+        assert!(keys(json!({"consul": {"host": "a"}, "postgresql": {"use_pg_rewind": true}})).is_empty());
+    }
+
+    #[test]
+    fn a_recovery_setting_may_be_a_parameter() {
+        let parameters = json!({"restore_command": "parameter", "archive_cleanup_command": "cleanup"});
+        let config = Config {
+            local: json!({"postgresql": {"recovery_conf": {"restore_command": "own"}}}),
+            dynamic: json!({"postgresql": {"parameters": parameters}}),
+            ..Config::default()
+        };
+        let expected =
+            [("restore_command", "own".to_owned()), ("archive_cleanup_command", "cleanup".to_owned())];
+        assert_eq!(config.recovery_settings(), expected);
+    }
+
+    #[test]
+    fn a_standby_cluster_has_a_source() {
+        for (section, expected) in [
+            (json!({"create_replica_methods": ["basebackup"], "host": ""}), false),
+            (json!({"port": 5432}), true),
+            (json!({"restore_command": "cp"}), true),
+        ] {
+            let config = Config { dynamic: json!({"standby_cluster": section}), ..Config::default() };
+            assert_eq!(config.is_standby_cluster(), expected, "{section}");
+        }
     }
 
     #[test]
