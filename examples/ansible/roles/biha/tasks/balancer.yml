@@ -13,10 +13,17 @@
 - name: List the installed packages
   ansible.builtin.package_facts:
 
+- name: Look for the proxy's unit in its package
+  ansible.builtin.stat:
+    path: /usr/share/biha/systemd/biha-proxy.service
+    get_checksum: false
+  register: biha_packaged_unit
+
 - name: End the check if the cluster or a package is missing
   ansible.builtin.meta: end_host
   when: >-
     ansible_check_mode and (biha_nodes | length == 0 or biha_copies is changed
+    or biha_balancer == 'proxy' and not biha_packaged_unit.stat.exists
     or biha_balancer == 'haproxy' and 'haproxy' not in ansible_facts.packages
     or biha_pgbouncer_users | length > 0 and 'pgbouncer' not in ansible_facts.packages)
 

@@ -1,3 +1,15 @@
+- name: Look for another configuration of pgBackRest
+  ansible.builtin.stat:
+    path: /etc/pgbackrest/pgbackrest.conf
+    get_checksum: false
+  register: biha_other_pgbackrest
+
+- name: Require that pgBackRest reads the role's file
+  ansible.builtin.assert:
+    that: not biha_other_pgbackrest.stat.exists
+    fail_msg: pgBackRest prefers /etc/pgbackrest/pgbackrest.conf to the role's file. Move its options into biha_pgbackrest, and remove it.
+    quiet: true
+
 - name: Configure pgBackRest
   ansible.builtin.template:
     src: pgbackrest.conf.j2
