@@ -84,22 +84,31 @@ pub fn examine() {
     if let Some(text) = refusal(running) {
         Diagnostic::new(text).report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR);
     }
-    let unusable = if !load_rules() {
-        postmaster::hba_file()
+    let is_silent = rules_have_passwords();
+    let text = if !load_rules(is_silent) {
+        let note = if is_silent {
+            ". The wrong line is not shown, because the file has a password for LDAP or RADIUS"
+        } else {
+            ""
+        };
+        format!("could not load \"{}\"{note}", postmaster::hba_file().display())
     } else if env::var_os(CHECKS_MAPS).is_some() && !client_rules::load_maps() {
-        postmaster::ident_file()
+        format!("could not load \"{}\"", postmaster::ident_file().display())
     } else {
         return;
     };
-    let text = format!("could not load \"{}\"", unusable.display());
     Diagnostic::new(text).report(PgLogLevel::FATAL, PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR);
 }
 
 /// PostgreSQL's messages would quote the rest of a password that contains an unquoted space, so a file with passwords is read silently.
-fn load_rules() -> bool {
+fn rules_have_passwords() -> bool {
     let lines = rule_lines::read(&postmaster::hba_file()).unwrap_or_default();
     let mut texts = lines.iter().map(|line| String::from_utf8_lossy(&line.text).to_lowercase());
-    if texts.any(|text| text.contains("ldapbindpasswd") || text.contains("radiussecret")) {
+    texts.any(|text| text.contains("ldapbindpasswd") || text.contains("radiussecret"))
+}
+
+fn load_rules(is_silent: bool) -> bool {
+    if is_silent {
         settings::set_at_start(LOG_LEVEL, "fatal");
     }
     let is_valid = client_rules::load();
