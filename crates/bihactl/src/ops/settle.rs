@@ -20,7 +20,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// is null for a user without `pg_monitor`.
 const SERVER: &str = "\
 SELECT (SELECT jsonb_agg(to_jsonb(c) - 'lossless' - 'lossless_why' ORDER BY c.id)::text FROM biha.config() c),
-       (CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END - '0/0')::bigint,
+       (CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn()
+             WHEN current_setting('recovery_min_apply_delay') = '0' THEN pg_last_wal_replay_lsn()
+             ELSE greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn()) END - '0/0')::bigint,
        coalesce(current_setting('biha.looks_read_only', true), '') = 'on',
        EXISTS (SELECT FROM pg_stat_wal_receiver),
        ARRAY(SELECT application_name::text FROM pg_stat_replication
@@ -64,7 +66,7 @@ struct Server {
     view: ClusterView,
     /// The rows of `biha.config()` as JSON.
     configuration: String,
-    /// The end of the flushed WAL on the leader, and of the replayed WAL on a follower.
+    /// The end of the flushed WAL on the leader, of the replayed WAL on a follower, and of the received WAL on a delayed follower.
     position: i64,
     /// New sessions are read-only because the server has not reloaded its settings since it was fenced.
     looks_read_only: bool,

@@ -11,7 +11,7 @@ use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
 
 use crate::archive::{Archive, base_backup};
-use crate::common::{LONG_ENOUGH, fault_lines, freeze_other_walsenders, wait_received};
+use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, freeze_other_walsenders, wait_received};
 use crate::manual::{recipe, shell};
 
 fn type_on(cluster: &Cluster, node: &Node, command: &str) -> Result<String> {
@@ -221,6 +221,7 @@ fn a_cluster_with_a_delayed_replica_fails_over() {
         let application = start_application(cluster)?;
         delay_third_node(cluster)?;
         old.query("DELETE FROM t")?;
+        expect_exit(cluster, old, &["status", "--wait"], 0)?;
         [next, delayed].iter().try_for_each(|node| wait_received(node, old))?;
         old.kill_all()?;
         cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;

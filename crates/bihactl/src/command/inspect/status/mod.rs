@@ -40,7 +40,7 @@ pub struct Status {
     ///
     /// The cluster has settled when the leader accepts writes, all members have the same term and configuration, the
     /// followers stream from their intended sources and have replayed the WAL that was written before the wait, their slot
-    /// copies are ready, and no verification of a repair is pending.
+    /// copies are ready, and no verification of a repair is pending. A delayed follower need only have received that WAL.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "60", conflicts_with = "watch")]
     pub wait: Option<u32>,
 }
