@@ -104,7 +104,10 @@ pub fn new_directory(findings: &mut Findings, dir: &DataDir) {
         }
         Content::Cluster(version) if dir.standby => findings.error(
             format!("\"{path}\" holds a standby of PostgreSQL {version}"),
-            convert_primary_first(&dir.path),
+            format!(
+                "To replace it with a new copy, stop its server, move that directory away, and repeat this. {}",
+                convert_primary_first(&dir.path)
+            ),
         ),
         Content::Cluster(version) => findings.error(
             format!("\"{path}\" holds a server of PostgreSQL {version} already, with databases of its own"),
@@ -122,7 +125,7 @@ pub fn new_directory(findings: &mut Findings, dir: &DataDir) {
 
 fn convert_primary_first(standby: impl Into<hint::Word>) -> String {
     format!(
-        "To use it as it is, convert its primary with \"{}\", and then this standby: {}",
+        "To use it as it is, convert its primary with \"{}\" unless that is a member, and then this standby: {}",
         hint::first_node("init --convert", Placeholder::Dir),
         hint::add_node(standby).words("--convert-standby")
     )

@@ -1,6 +1,7 @@
 //! Turns the connection options into a [`Login`].
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -8,14 +9,15 @@ use anyhow::{Context, Error, Result};
 use biha_pgdata::paths;
 use clap::Args;
 use clap::builder::ArgPredicate;
+use rustix::process::geteuid;
 
 use super::node_files::NodeFiles;
 use crate::conf::BihaConf;
 use crate::datadir::{self, is_ready};
-use crate::local_server::debian;
+use crate::local_server::{debian, service};
 use crate::outcome::{Advice, failed, refused};
 use crate::pid_file::{Owner, PidFile};
-use crate::secret::ConnectionString;
+use crate::secret::{ConnectionString, own_words};
 use crate::sql::{
     CLOSED_STANDBY, Client, ClusterView, Login, MEMBER_USER, NoAnswer, Parameters, Refusal, Variables,
     find_leader, no_leader, os_user,
@@ -87,7 +89,7 @@ pub fn login(args: &Connect) -> Result<Login> {
         dbname: name.unwrap_or("biha_db").to_owned(),
         ..Login::default()
     };
-    from_data_directory(args, &mut defaults)?;
+    from_data_directory(args, &mut defaults).map_err(|error| suggest_owner(args, error))?;
     // libpq's variables may have been set for another server, so the data directory that `-D` names counts for more.
     let variables = match (&args.pgdata, parameters.get("user")) {
         (None, _) => Variables::All,
@@ -113,6 +115,10 @@ fn from_data_directory(args: &Connect, login: &mut Login) -> Result<()> {
     }
     if args.host.is_some() {
         return Ok(());
+    }
+    if !pgdata.try_exists()? {
+        return Err(failed(format!("no server runs in \"{}\": that directory does not exist", pgdata.display()))
+            .hint("Give this node's data directory with -D. On Debian and Ubuntu, omit -D, and run the command as the user postgres."));
     }
     if let Some(server) = datadir::running(pgdata)? {
         login.hosts = vec![server.address()];
@@ -157,9 +163,21 @@ pub fn explain(args: &Connect, error: Error) -> Error {
             // Before version 18 PostgreSQL says in the details that the data is not consistent, which is wrong here.
             return failed(NoAnswer::summary(&error)).hint(CLOSED_STANDBY);
         }
+        None if args.username.is_none() => return suggest_owner(args, error),
         _ => return error,
     };
     refused(text).hint(hint)
+}
+
+/// Adds the command for the owner of the local data directory, if another user has failed to log in. Only that owner needs no password.
+pub fn suggest_owner(args: &Connect, error: Error) -> Error {
+    let pgdata = args.pgdata.as_deref().or(debian::usual_pgdata().map(Path::new));
+    let is_foreign =
+        |pgdata: &&Path| fs::metadata(pgdata).is_ok_and(|found| found.uid() != geteuid().as_raw());
+    match pgdata.filter(is_foreign).filter(|_| args.host.is_none()) {
+        Some(pgdata) => error.hint(service::as_owner(pgdata, own_words().into_iter())),
+        None => error,
+    }
 }
 
 /// The options with which hints reach the cluster again.

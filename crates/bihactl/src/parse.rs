@@ -9,6 +9,12 @@ pub fn durability(text: &str) -> Result<(Level, WhenUnavailable), Diagnostic> {
     Ok((level.trim().parse()?, when.trim().parse()?))
 }
 
+/// The ID of a node, for which operators often type its host name.
+pub fn node_id(text: &str) -> Result<u32, Diagnostic> {
+    text.parse()
+        .map_err(|_| "expected the number of a node, as in the column ID of the cluster's status".into())
+}
+
 /// The name of a site.
 pub fn site(text: &str) -> Result<String, Diagnostic> {
     if !text.is_empty() && is_valid_site(text) {

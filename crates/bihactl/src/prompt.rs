@@ -1,6 +1,7 @@
 //! Asks the operator for confirmation.
 
-use std::io::{IsTerminal, stdin};
+use std::fs::File;
+use std::io::{BufRead, BufReader, IsTerminal, stderr, stdin};
 
 use anyhow::Result;
 use biha_core::Diagnostic;
@@ -26,9 +27,20 @@ pub fn require_terminal(otherwise: impl Into<Diagnostic>) -> Result<()> {
 
 /// Whether the operator answers yes.
 pub fn ask(question: &str) -> Result<bool> {
+    ask_at(stdin().lock(), question)
+}
+
+/// The operator's terminal, if the messages go there. Standard input may be a pipe nevertheless.
+pub fn terminal() -> Option<BufReader<File>> {
+    let is_watched = stdin().is_terminal() || stderr().is_terminal();
+    File::open("/dev/tty").ok().filter(|_| is_watched).map(BufReader::new)
+}
+
+/// Whether the answer from this source is yes.
+pub fn ask_at(mut source: impl BufRead, question: &str) -> Result<bool> {
     ui::say(&format!("{question} (yes/no)"));
     let mut answer = String::new();
-    stdin().read_line(&mut answer)?;
+    source.read_line(&mut answer)?;
     interrupt::check()?;
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }

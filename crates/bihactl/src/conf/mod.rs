@@ -36,7 +36,8 @@ pub const RECOVERY_TARGETS: [&str; 5] = [
 
 /// The note for an operator who lowers one of the [`STANDBY_LIMITS`].
 pub const LOWERED_LIMITS: &str = "a rolling restart does not apply a lower max_connections or related limit, because a standby needs its \
-                                  leader's value. Stop all nodes, the leader last, and start them again; see docs/operate/maintenance.md";
+                                  leader's value. Stop all nodes, the leader last, and start them again. Then restart the followers once more; \
+                                  see docs/operate/maintenance.md";
 
 /// The limits that a standby needs at least as high as its primary: each name in pg_waldump and pg_controldata, and the setting.
 pub const STANDBY_LIMITS: [(&str, &str); 5] = [

@@ -93,8 +93,9 @@ impl Parameters {
         of(Role::All).chain(of(Role::Leader)).collect()
     }
 
-    pub fn reset(&mut self, role: Role, name: &str) {
-        self.values.remove(&(role, name.to_ascii_lowercase()));
+    /// Returns whether the parameter was set.
+    pub fn reset(&mut self, role: Role, name: &str) -> bool {
+        self.values.remove(&(role, name.to_ascii_lowercase())).is_some()
     }
 
     /// Removes the values for which `keep` is false, and returns their names.

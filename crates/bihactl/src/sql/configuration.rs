@@ -166,8 +166,8 @@ impl Configuration {
         self.start_settings().still_held_back()
     }
 
-    /// Whether the files lower a limit that a standby needs at least as high as its leader.
-    pub fn has_lowered_limit(&self) -> bool {
+    /// The limits that the files lower, of those that a standby needs at least as high as its leader.
+    pub fn lowered_limits(&self) -> Vec<&'static str> {
         let is_lowered = |name: &str| {
             let running = &self.settings.as_ref().ok()?.get(name)?.value;
             let wanted = self.last_line(name)?.value.parse().ok()?;
@@ -176,7 +176,17 @@ impl Configuration {
                     < running.parse().ok()?,
             )
         };
-        STANDBY_LIMITS.iter().any(|(_, name)| is_lowered(name) == Some(true))
+        STANDBY_LIMITS.iter().map(|(_, name)| *name).filter(|name| is_lowered(name) == Some(true)).collect()
+    }
+
+    /// The settings that change if this server restarts as a follower. A lowered limit changes only after that of the leader.
+    pub fn changed_by_restart(&self, leader: &Configuration) -> Answer<Vec<&str>> {
+        let (mut names, mut lowered) = (self.pending_restart()?, self.lowered_limits());
+        names.retain(|name| !lowered.contains(name));
+        let number = |server: &Configuration, name: &str| server.value(name)?.parse::<u32>().ok();
+        lowered.retain(|name| number(leader, name) < number(self, name));
+        names.extend(lowered);
+        Ok(names)
     }
 
     /// The settings that a restart of this server would change.

@@ -163,8 +163,12 @@ fn a_saved_file_outlasts_a_node_and_its_mistakes_are_named() {
         );
 
         // script(1) provides a terminal.
-        for (answer, code, is_kept) in [("no", 1, true), ("yes", 0, false)] {
-            let apply = "bihactl settings apply -D /data/pg -f /dev/null";
+        for (apply, answer, code, is_kept) in [
+            ("true | bihactl settings apply -D /data/pg -f -", "no", 1, true),
+            ("echo biha.lossless = warn | bihactl settings apply -D /data/pg -f -", "no", 1, true),
+            ("bihactl settings apply -D /data/pg -f /dev/null", "no", 1, true),
+            ("bihactl settings apply -D /data/pg -f /dev/null", "yes", 0, false),
+        ] {
             typed(cluster, leader, &format!("echo {answer} | script -qec '{apply}' /dev/null"), code)?;
             ensure!(
                 settings(cluster, leader, "show", 0)?.contains("work_mem") == is_kept,
@@ -177,6 +181,31 @@ fn a_saved_file_outlasts_a_node_and_its_mistakes_are_named() {
             !settings(cluster, leader, "show", 0)?.contains("work_mem"),
             "a script cannot apply an empty file"
         );
+        Ok(())
+    });
+}
+
+#[test]
+fn everyday_mistakes_get_a_hint() {
+    let mut lines = fault_lines();
+    lines.push(expect("ERROR:  ", "the names are wrong"));
+    run(test_name!(), Cluster::builder().nodes(1), &lines, |cluster, _| {
+        let leader = cluster.node(1);
+        for (line, code, hint) in [
+            ("set biha.durabilty=node", 1, "the cluster setting biha.durability."),
+            ("set heartbeat_send_period=50", 1, "the cluster setting biha.heartbeat_send_period."),
+            ("set --node 1 biha.priority=100", 1, "the cluster setting biha.node_priority."),
+            ("set --node db1 biha.site=north", 2, "the column ID"),
+            ("reset work_mm", 0, "work_mm is not set"),
+            ("set max_connections=30", 0, "Stop all nodes"),
+        ] {
+            let said = settings(cluster, leader, line, code)?;
+            ensure!(said.contains(hint) && !said.contains("--if-pending"), "{line}: {said}");
+        }
+        let said = settings(cluster, leader, "set work_mem=much", 1)?;
+        ensure!(!said.contains("Perhaps"), "{said}");
+        let said = typed(cluster, leader, "bihactl status -D /nonexistent", 2)?;
+        ensure!(said.contains("omit -D"), "{said}");
         Ok(())
     });
 }

@@ -8,7 +8,7 @@ use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 
-use crate::common::{LONG_ENOUGH, failover_lines};
+use crate::common::{LONG_ENOUGH, expect_exit, failover_lines};
 
 /// The value that the server runs with, and what it says of the one that waits for a restart.
 fn expect_settings(node: &Node, connections: &str, waiting: &str) -> Result<()> {
@@ -35,13 +35,17 @@ fn a_lowered_max_connections_waits_and_comes_into_force() {
         follower.restart(StopMode::Fast)?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         expect_settings(follower, "100", "max_connections = 50 (runs with 100)")?;
+        let restart_pending =
+            || expect_exit(cluster, leader, &["restart", "--rolling", "--if-pending", "--allow-pause"], 0);
+        let said = restart_pending()?;
+        ensure!(said.contains("Stop all nodes") && !said.contains("restarting"), "{said}");
 
         // Of two nodes neither can be elected without the other, so this node leads again.
         leader.restart(StopMode::Fast)?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == leader.id, "the other leads");
         expect_settings(leader, "50", "")?;
         cluster.wait_caught_up(LONG_ENOUGH)?;
-        follower.restart(StopMode::Fast)?;
+        restart_pending()?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         expect_settings(follower, "50", "")?;
 

@@ -213,7 +213,9 @@ impl Node {
         }
         if !member.is_electable() {
             let why = match member.mode {
-                Mode::Regular => "It is still joining, or has can_be_leader or can_vote off.",
+                Mode::Regular if member.joining => "It is still joining. Wait until it has caught up.",
+                Mode::Regular if !member.can_be_leader => "Its setting biha.can_be_leader is off.",
+                Mode::Regular => "Its setting biha.can_vote is off.",
                 Mode::Referee | Mode::RefereeWithWal => {
                     "It is a referee: it votes, and has no data to serve."
                 }

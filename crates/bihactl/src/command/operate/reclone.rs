@@ -26,7 +26,7 @@ pub struct Reclone {
     #[command(flatten)]
     pub connect: Connect,
     /// ID of the node.
-    #[arg(short = 'I', long = "id", value_name = "N")]
+    #[arg(short = 'I', long = "id", value_name = "N", value_parser = crate::parse::node_id)]
     pub id: u32,
     /// Do not ask for confirmation.
     #[arg(short = 'y', long)]

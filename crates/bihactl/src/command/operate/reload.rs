@@ -18,7 +18,7 @@ pub struct Reload {
     #[command(flatten)]
     pub connect: Connect,
     /// Reload only the node with this ID.
-    #[arg(short = 'I', long = "id", value_name = "N")]
+    #[arg(short = 'I', long = "id", value_name = "N", value_parser = crate::parse::node_id)]
     pub id: Option<u32>,
     /// How to print the result.
     #[command(flatten)]

@@ -45,7 +45,7 @@ pub struct Restart {
     #[arg(long, required_unless_present_any = ["id", "cancel"], conflicts_with = "id")]
     pub rolling: bool,
     /// Restart only the follower with this ID.
-    #[arg(short = 'I', long = "id", value_name = "N")]
+    #[arg(short = 'I', long = "id", value_name = "N", value_parser = crate::parse::node_id)]
     pub id: Option<u32>,
     /// Restart only the servers on which a setting waits for a restart.
     #[arg(long)]
@@ -75,7 +75,9 @@ pub fn run(args: &Restart) -> Result<()> {
     }
     let login = connect::login(&args.connect)?;
     let (mut client, view) = connect::leader(&args.connect, &login)?;
-    if Configuration::read(&mut client).has_lowered_limit() {
+    let of_leader = Configuration::read(&mut client);
+    let waits_for_stop = !of_leader.lowered_limits().is_empty();
+    if waits_for_stop {
         ui::note(LOWERED_LIMITS);
     }
     refuse_beside_scheduled(client)?;
@@ -83,10 +85,14 @@ pub fn run(args: &Restart) -> Result<()> {
     let rolling = Rolling { login: &login, timeout: Duration::from_secs(args.timeout) };
     let mut switches_over = args.rolling;
     if args.if_pending {
-        followers = rolling.pending(&followers)?;
-        switches_over = args.rolling && !rolling.pending(&[leader(&view)?])?.is_empty();
+        followers = rolling.pending(&followers, &of_leader)?;
+        switches_over = args.rolling && !rolling.pending(&[leader(&view)?], &of_leader)?.is_empty();
         if followers.is_empty() && !switches_over {
-            ui::result("no setting waits for a restart");
+            ui::result(if waits_for_stop {
+                "no other setting waits for a restart"
+            } else {
+                "no setting waits for a restart"
+            });
             return Ok(());
         }
     }
@@ -130,6 +136,10 @@ pub fn run(args: &Restart) -> Result<()> {
     }
     if switches_over {
         rolling.switch_over(None)?;
+    }
+    if let Some(id) = args.id {
+        ui::result(&format!("node {id} was restarted, and follows its leader"));
+        return Ok(());
     }
     let servers = if args.if_pending { "all servers with pending settings" } else { "all servers" };
     ui::result(&format!("{servers} were restarted, and follow their leader"));
@@ -305,12 +315,13 @@ impl Rolling<'_> {
     }
 
     /// Those of these nodes on which a setting waits for a restart.
-    fn pending<'n>(&self, nodes: &[&'n NodeView]) -> Result<Vec<&'n NodeView>> {
+    fn pending<'n>(&self, nodes: &[&'n NodeView], leader: &Configuration) -> Result<Vec<&'n NodeView>> {
         let mut pending = Vec::new();
         for node in nodes {
             let configuration = Configuration::read(&mut self.connect(node)?);
-            let names =
-                configuration.pending_restart().map_err(|why| refused(format!("node {}: {why}", node.id)))?;
+            let names = configuration
+                .changed_by_restart(leader)
+                .map_err(|why| refused(format!("node {}: {why}", node.id)))?;
             if !names.is_empty() {
                 ui::say(&format!("node {}: pending restart: {}", node.id, names.join(", ")));
                 pending.push(*node);

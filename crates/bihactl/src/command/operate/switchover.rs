@@ -25,7 +25,7 @@ pub struct Switchover {
     #[command(flatten)]
     pub connect: Connect,
     /// ID of the new leader [default: the follower that is ready soonest].
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = parse::node_id)]
     pub to: Option<u32>,
     /// Switch over to the node of this site that is ready soonest.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["to", "when"], value_parser = parse::site)]

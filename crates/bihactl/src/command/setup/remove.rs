@@ -40,7 +40,7 @@ pub struct Remove {
     #[command(flatten)]
     pub connect: Connect,
     /// ID of the member to remove.
-    #[arg(short = 'I', long = "id", alias = "biha-node-id", value_name = "N")]
+    #[arg(short = 'I', long = "id", alias = "biha-node-id", value_name = "N", value_parser = crate::parse::node_id)]
     pub id: Option<u32>,
     /// Remove biha from the server although it is still a member.
     #[arg(long, conflicts_with = "id")]

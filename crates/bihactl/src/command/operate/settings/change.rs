@@ -109,10 +109,10 @@ fn store(
     }
     show::print_changes(&changes);
     reports.iter().flat_map(NodeSettings::deviations).for_each(|line| ui::warn(&line, ""));
-    if reports.iter().any(|report| report.has_lowered_limit) {
+    if reports.iter().any(|report| report.waits_for_stop(&cluster.view)) {
         ui::note(LOWERED_LIMITS);
     }
-    if reports.iter().any(|report| !report.pending_restart.is_empty()) {
+    if reports.iter().any(NodeSettings::waits_for_restart) {
         ui::note(&format!("to apply the pending settings: {}", bihactl("restart --rolling --if-pending")));
     }
     ui::result(&match (changed, args.dry_run) {
@@ -138,7 +138,7 @@ pub fn edit(args: &Changing) -> Result<()> {
     )?;
     input::run_editor(file.path())?;
     let result = input::read(file.path()).and_then(|(wanted, settings)| {
-        input::confirm_if_empty(&wanted, &settings, args.dry_run)?;
+        input::confirm_if_empty(&wanted, || Ok(edited.parameters.clone()), args.dry_run)?;
         // The file's unchanged lines would undo another operator's change.
         if read_all(args)?.1 != shown {
             return Err(refused("the cluster settings or the members have changed meanwhile")

@@ -2,7 +2,7 @@
 
 use std::env;
 use std::fs::File;
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, Read};
 use std::path::Path;
 use std::process::Command;
 
@@ -49,19 +49,22 @@ pub fn read(file: &Path) -> Result<(Parameters, Wanted)> {
     Ok((parameters, settings))
 }
 
-/// Warns of a file without any line, which a failed export leaves behind. An operator at a terminal must confirm such a file.
-pub fn confirm_if_empty(parameters: &Parameters, settings: &Wanted, is_dry_run: bool) -> Result<()> {
-    if *parameters != Parameters::default() || !settings.is_empty() {
+/// Warns of a file that removes all `present` parameters and rules, as the output of a failed export does. An operator at a terminal
+/// must confirm such a file.
+pub fn confirm_if_empty(
+    wanted: &Parameters,
+    present: impl FnOnce() -> Result<Parameters>,
+    is_dry_run: bool,
+) -> Result<()> {
+    if *wanted != Parameters::default() || present()? == Parameters::default() {
         return Ok(());
     }
     ui::warn(
-        "the file is empty, so all cluster parameters and client rules are removed",
+        "the file has no parameter and no rule, so all cluster parameters and client rules are removed",
         &format!("To restore them: {}", bihactl("settings rollback").arg(Placeholder::Version)),
     );
-    if is_dry_run || !io::stdin().is_terminal() {
-        return Ok(());
-    }
-    prompt::confirm("the empty file was not applied")
+    let Some(terminal) = prompt::terminal().filter(|_| !is_dry_run) else { return Ok(()) };
+    if prompt::ask_at(terminal, "continue?")? { Ok(()) } else { Err(refused("the file was not applied")) }
 }
 
 /// Lets the operator edit a file. The variable may contain options, so a shell runs it.

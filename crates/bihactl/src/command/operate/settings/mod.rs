@@ -16,12 +16,15 @@ use anyhow::Result;
 use biha_core::NodeId;
 use clap::{Args, Subcommand};
 
-use self::cluster_settings::{Wanted, is_cluster_setting};
+use self::cluster_settings::{Wanted, is_cluster_setting, similar_setting};
 use crate::conf::Role;
 use crate::connect::{self, Connect};
+use crate::hint::bihactl;
+use crate::outcome::Advice;
 use crate::report::Format;
 use crate::sql::parameters::{self, Version};
 use crate::sql::{Client, ClusterView, Login, NodeView};
+use crate::ui;
 
 /// `bihactl settings ...`.
 #[derive(Debug, Subcommand)]
@@ -43,7 +46,7 @@ pub enum Settings {
         #[arg(long, value_enum, default_value = "all")]
         role: Role,
         /// The node whose biha.node_priority, biha.site, biha.can_be_leader or biha.can_vote is meant.
-        #[arg(long, value_name = "ID", conflicts_with = "role")]
+        #[arg(long, value_name = "ID", value_parser = crate::parse::node_id, conflicts_with = "role")]
         node: Option<u32>,
         #[command(flatten)]
         options: Changing,
@@ -59,7 +62,7 @@ pub enum Settings {
         #[arg(long, value_enum, default_value = "all")]
         role: Role,
         /// The node whose biha.node_priority, biha.site, biha.can_be_leader or biha.can_vote is meant.
-        #[arg(long, value_name = "ID", conflicts_with = "role")]
+        #[arg(long, value_name = "ID", value_parser = crate::parse::node_id, conflicts_with = "role")]
         node: Option<u32>,
         #[command(flatten)]
         options: Changing,
@@ -189,14 +192,21 @@ pub fn run(command: &Settings) -> Result<()> {
         Settings::Diff { file, version, options } => show::diff(options, file.as_deref(), *version),
         Settings::Set { assignments, role, node, options } => {
             let values = assignments.iter().map(|(name, value)| (name.as_str(), Some(value.as_str())));
-            set(options, *role, *node, values)
+            set(options, *role, *node, values).map_err(|error| {
+                let similar = assignments.iter().filter_map(|(name, _)| similar_setting(name));
+                similar.fold(error, |error, name| {
+                    error.hint(format!("Perhaps you meant the cluster setting {name}."))
+                })
+            })
         }
         Settings::Reset { names, role, node, options } => {
             set(options, *role, *node, names.iter().map(|name| (name.as_str(), None)))
         }
         Settings::Apply { file, options } => {
             let (wanted, settings) = input::read(file)?;
-            input::confirm_if_empty(&wanted, &settings, options.dry_run)?;
+            let present =
+                || Ok(parameters::current(&mut Cluster::reach(&options.connect)?.leader)?.parameters);
+            input::confirm_if_empty(&wanted, present, options.dry_run)?;
             change::with_settings(options, &settings, Some(|_: &mut Client, _: Version| Ok(wanted)))
         }
         Settings::Rollback { version, options } => rollback::run(options, *version),
@@ -222,7 +232,11 @@ fn set<'a>(
         for (name, value) in &parameters {
             match value {
                 Some(value) => current.parameters.set(role, name, value),
-                None => current.parameters.reset(role, name),
+                None if current.parameters.reset(role, name) => {}
+                None => ui::warn(
+                    &format!("{name} is not set as a cluster parameter, or only for another role"),
+                    &format!("To see what is set: {}", bihactl("settings show --all")),
+                ),
             }
         }
         Ok(current.parameters)

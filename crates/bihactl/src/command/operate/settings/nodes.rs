@@ -23,11 +23,21 @@ pub struct NodeSettings {
     error: Option<String>,
     /// The parameters that it overrides, each with the place of its own value.
     overrides: Vec<(String, String)>,
-    pub pending_restart: Vec<String>,
-    pub has_lowered_limit: bool,
+    pending_restart: Vec<String>,
+    lowered_limits: Vec<&'static str>,
 }
 
 impl NodeSettings {
+    /// Whether this node is the leader, and only a stop of all nodes would apply one of its settings.
+    pub fn waits_for_stop(&self, view: &ClusterView) -> bool {
+        view.leader == Some(self.id) && !self.lowered_limits.is_empty()
+    }
+
+    /// Whether a rolling restart would apply a setting.
+    pub fn waits_for_restart(&self) -> bool {
+        self.pending_restart.iter().any(|name| !self.lowered_limits.contains(&name.as_str()))
+    }
+
     pub fn json(&self) -> Value {
         let overrides = self.overrides.iter().map(|(name, place)| json!({"name": name, "source": place}));
         json!({
@@ -78,7 +88,7 @@ fn ask_node(login: &Login, node: &NodeView, version: i32, timeout: Duration) -> 
     Ok(NodeSettings {
         id: node.id,
         version: Some(loaded),
-        has_lowered_limit: configuration.has_lowered_limit(),
+        lowered_limits: configuration.lowered_limits(),
         error,
         overrides: overrides.collect(),
         pending_restart: pending.into_iter().map(str::to_owned).collect(),

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 
 use super::Cluster;
-use crate::connect::Connect;
+use crate::connect::{Connect, suggest_owner};
 use crate::hint;
 use crate::node_files::NodeFiles;
 use crate::outcome::{Advice, refused};
@@ -38,7 +38,7 @@ pub fn open(
         Some(user) => as_user(user).or_else(|first| as_user(os_user()).map_err(|_| first)),
         None => as_user(os_user()),
     };
-    opened.map_err(|error| refused(format!("{error:#}")).hint(hint.to_string()))
+    opened.map_err(|error| suggest_owner(args, refused(format!("{error:#}")).hint(hint.to_string())))
 }
 
 pub fn on_leader(args: &Connect, cluster: &mut Cluster) -> Result<(Client, Login)> {

@@ -218,9 +218,9 @@ fn judge_waiting(settings: &Settings) -> Judged {
         judged.warn(
             Code::SettingPending,
             format!("lower values are not applied yet: {held}"),
-            "A standby needs at least the value that the last leader had. Set the higher value on this \
-             node, too. To use the lower value, stop all nodes, the leader last, and start them again; \
-             then restart the followers once more.",
+            "A standby needs at least the value that the last leader had. If the leader has the lower value now, restart this \
+             node. Otherwise stop all nodes, the leader last, and start them again; then restart the followers once more. \
+             To keep the higher value instead, set it on this node.",
         );
     }
     judged

@@ -7,7 +7,7 @@ mod plan;
 mod setters;
 mod stored;
 
-pub use names::{Difference, Shown, Wanted, is_cluster_setting};
+pub use names::{Difference, Shown, Wanted, is_cluster_setting, similar_setting};
 pub use plan::Plan;
 pub use setters::Setters;
 pub use stored::read_config;

@@ -54,6 +54,22 @@ fn default_value(name: &str, is_of_node: bool) -> Option<String> {
     defaults.into_iter().find_map(|(own, value)| own.eq_ignore_ascii_case(name).then_some(value))
 }
 
+/// The cluster setting that was probably meant by this other name, which lacks the prefix or has a typing error.
+pub fn similar_setting(name: &str) -> Option<&'static str> {
+    let name = name.to_ascii_lowercase();
+    let stem = name.strip_prefix("biha.").unwrap_or(&name);
+    let settings = of_cluster(&Settings::default())
+        .into_iter()
+        .chain(of_node(&Member::new("", 0, 0, Mode::Regular), true));
+    let distance = |setting: &str| {
+        let own = setting.trim_start_matches("biha.");
+        strsim::damerau_levenshtein(stem, own)
+            .min(strsim::damerau_levenshtein(stem, own.trim_start_matches("node_")))
+    };
+    let nearest = settings.map(|(setting, _)| setting).min_by_key(|setting| distance(setting))?;
+    (distance(nearest) <= 2 && nearest != name).then_some(nearest)
+}
+
 /// Does the cluster's configuration hold this setting, which therefore is no cluster parameter?
 pub fn is_cluster_setting(name: &str) -> bool {
     name.eq_ignore_ascii_case(SERVICE_MODE)
