@@ -1,4 +1,4 @@
-# A part of scripts/test/hosts: types the commands of the user guide, and requires those lines of its output that are the same in every run.
+# A part of scripts/test/hosts: types the commands of the user guide and of everyday tasks, and requires those lines of its output that are the same in every run.
 # A comment "<!-- test: COMMAND -->" in the guide does what the text only describes.
 # shellcheck shell=bash
 # shellcheck disable=SC2154 # scripts/test/hosts sets the variables
@@ -16,8 +16,8 @@ type_command() { # host, command
     local command=${2//postgresql\/15\//postgresql/$major/} status=0 terminal=-T
     [[ $command != export* ]] || exports="$command;"
     command=$(sed -E "s/--target-time '[^']*'/--target-time '$moment'/" <<<"$command")
-    # This command asks for a confirmation, which needs a terminal.
-    [[ $command != *--in-place* ]] || terminal=-tt
+    # These commands ask for a confirmation, which needs a terminal.
+    [[ $command != *--in-place* && $command != *drill ]] || terminal=-tt
     said=$(ssh $terminal -F "$place/ssh_config" "$1" "$exports $command" <<<yes 2>&1) || status=$?
     [[ $command != *--in-place* && $command != *--verify* || $said != *'Set again'* ]] || fail "a temporary copy needs no settings: $said"
     printf '%s$ %s\n%s\n' "$1" "$2" "$said" >>"${TRANSCRIPT:-/dev/null}"
@@ -32,20 +32,52 @@ repeat_block() {
     done
 }
 
-is_in_block=
-while IFS= read -r -u 3 line; do
-    if [[ $line == '```console' ]]; then
-        is_in_block=yes block=()
-    elif [[ $line == '```' ]]; then
-        is_in_block=
-    elif [[ $line =~ ^'<!-- test: '(.*)' -->'$ ]]; then
-        eval "${BASH_REMATCH[1]}"
-    elif [[ $line =~ ^(db[0-9])\$\ (.*) ]]; then
-        block+=("${BASH_REMATCH[2]}")
-        type_command "${BASH_REMATCH[1]}" "${BASH_REMATCH[2]}"
-    elif [[ $is_in_block && $line != ... && $line != *[0-9]* ]]; then
-        [[ $(tr -s ' ' <<<"$said") == *"$(tr -s ' ' <<<"$line")"* ]] || fail "\"$line\" is not in the output of ${block[-1]}"$'\n'"$said"
-    fi
-done 3< <(sed -z 's/\\\n *//g' docs/start/guide.md)
+type_text() { # the text is standard input
+    local line is_in_block=
+    while IFS= read -r -u 3 line; do
+        if [[ $line == '```console' ]]; then
+            is_in_block=yes block=()
+        elif [[ $line == '```' ]]; then
+            is_in_block=
+        elif [[ $line =~ ^'<!-- test: '(.*)' -->'$ ]]; then
+            eval "${BASH_REMATCH[1]}"
+        elif [[ $line =~ ^(db[0-9])\$\ (.*) ]]; then
+            block+=("${BASH_REMATCH[2]}")
+            type_command "${BASH_REMATCH[1]}" "${BASH_REMATCH[2]}"
+        elif [[ $is_in_block && $line != ... && $line != *[0-9]* ]]; then
+            [[ $(tr -s ' ' <<<"$said") == *"$(tr -s ' ' <<<"$line")"* ]] || fail "\"$line\" is not in the output of ${block[-1]}"$'\n'"$said"
+        fi
+    done 3< <(sed -z 's/\\\n *//g')
+}
+type_section() { # page, heading
+    local text
+    text=$(awk -v heading="$2" '/^#+ / { inside = substr($0, index($0, " ") + 1) == heading } inside' "docs/$1.md")
+    [[ $text == *'$ '* ]] || fail "$1 has no commands under \"$2\""
+    type_text <<<"$text"
+}
+
+type_text <docs/start/guide.md
 expect 1001 sql db3 'SELECT count(*) FROM orders' shop
 ok 'the commands of the user guide work as typed'
+
+type_section configure/parameters 'Changing a parameter'
+type_section configure/parameters 'Version control and drift'
+type_section configure/connect 'Finding the leader in a script'
+type_section configure/hooks 'Event command'
+type_section operate/maintenance 'Testing that every node can lead'
+await 'the event command' on db2 'journalctl -t biha | grep "db2 is the leader"'
+type_section operate/maintenance 'Rolling restart'
+on db1 'sudo -u postgres bihactl switchover --to 1'
+type_section recover/troubleshooting 'Reporting a bug'
+type_section operate/maintenance 'Choosing which nodes may lead'
+type_section operate/maintenance 'Taking a host down'
+type_section operate/verification 'Comparing all nodes'
+type_section operate/verification 'Periodic verification'
+type_section configure/security 'Rotating secrets'
+type_section operate/nodes 'Removing a node'
+type_section operate/maintenance 'Changing max_connections and related limits'
+for host in db1 db2 db3; do expect 80 sql $host 'SHOW max_connections'; done
+type_section reference/configuration 'Election timeout'
+said=$(ssh -F "$place/ssh_config" db1 bihactl status 2>&1) && fail 'a user without a role has logged in'
+[[ $said == *'sudo -u postgres bihactl status'* ]] || fail "$said"
+ok 'the everyday tasks of the other pages work as typed'

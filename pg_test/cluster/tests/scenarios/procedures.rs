@@ -17,12 +17,13 @@ use crate::common::{LONG_ENOUGH, failover_lines, make_leader};
 const PAGE: &str = include_str!("../../../../docs/recover/runbooks.md");
 
 /// The rows that have nothing to type, or lead to a longer procedure, each with the scenario that shows it.
-const SHOWN_BY: [(&str, &str); 21] = [
+const SHOWN_BY: [(&str, &str); 22] = [
     ("reboot of a host", "planned_changes_leave_no_commit_in_doubt"),
     (
         "a migration has damaged the database",
         "the_cluster_goes_back_keeps_its_settings_and_can_undo_the_step",
     ),
+    ("repair of a host for some hours", "follower_restart_disturbs_nobody"),
     ("PostgreSQL minor upgrade", "planned_changes_leave_no_commit_in_doubt"),
     ("biha upgrade", "one_command_upgrades_a_cluster_of_0_6_0"),
     ("PostgreSQL major upgrade", "pg_upgrade_makes_a_cluster_of_the_new_version"),
@@ -128,11 +129,18 @@ fn the_planned_procedures_lose_nothing() {
             "100",
             LONG_ENOUGH,
         )?;
+        make_leader(cluster, 1)?;
+        all_know_it(cluster)?;
+        type_row(cluster, third, "keeping a node from leading")?;
+        third.wait_biha_value(
+            "the exclusion",
+            "SELECT can_be_leader FROM biha.config() WHERE id = 3",
+            "f",
+            LONG_ENOUGH,
+        )?;
         let printed = type_row(cluster, third, "the HAProxy host is lost")?;
         ensure!(cluster.addresses().iter().all(|node| printed.contains(&node.host)), "{printed}");
 
-        make_leader(cluster, 1)?;
-        all_know_it(cluster)?;
         type_row(cluster, third, "host replacement")?;
         third.wait_biha_value("two members", "SELECT count(*) FROM biha.config()", "2", LONG_ENOUGH)?;
         cluster.forget(1)?.kill_all()?;
