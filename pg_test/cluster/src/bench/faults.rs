@@ -57,9 +57,10 @@ pub fn crash(cluster: &Cluster, load: Load) -> Result<f64> {
     )
 }
 
-/// kill -9 of all processes of the leader at once, as when its container is killed. No process is left to announce the failure.
+/// kill -9 of all processes of the leader at once, as when its container is killed. They are stopped first, because the controller
+/// could otherwise announce the postmaster's death.
 pub fn kill_all(cluster: &Cluster, load: Load) -> Result<f64> {
-    outage(cluster, load, |_, leader| leader.kill_all(), |_, old| old.start())
+    outage(cluster, load, |_, leader| leader.freeze().and_then(|()| leader.kill_all()), |_, old| old.start())
 }
 
 /// kill -9 of the leader's postmaster when both followers have received 1 GB of WAL and replayed nothing of it, as after a
