@@ -156,10 +156,10 @@ impl Patroni {
             findings.error(
                 "Patroni's standby_cluster has no equivalent, so this cluster cannot be converted",
                 format!(
-    "Convert the primary cluster, and add these hosts to it as new nodes of another site. To convert this cluster \
-     instead, stop the primary cluster, and promote this cluster: {}",
-    self.patronictl("edit-config --set standby_cluster=null")
-),
+                    "Convert the primary cluster, and add these hosts to it as new nodes of another site. To convert \
+                     this cluster instead, stop the primary cluster, and promote this cluster: {}",
+                    self.patronictl("edit-config --set standby_cluster=null")
+                ),
             );
         }
         if config::entries(&local["citus"]).next().is_some() {
