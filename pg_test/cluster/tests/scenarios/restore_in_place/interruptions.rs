@@ -127,6 +127,32 @@ fn the_followers_are_killed_at_each_step() {
     kill_at_each_step(test_name!(), Victim::Followers, &Vec::from_iter(0..STEPS.len()));
 }
 
+/// The command sees the former term, and continues only when the cluster has finished the restore.
+#[test]
+fn a_slow_command_reports_the_installation() {
+    let archive = Archive::make().expect("the archive's directory");
+    run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
+        let mistake = Mistake::make(cluster)?;
+        let leader = cluster.settle()?;
+        let followers = cluster.others(leader.id);
+        let installed = PausePoint::arm(leader, "restore-installed")?;
+        let awaited = PausePoint::arm(leader, "restore_awaited")?;
+        let command = mistake.start(cluster, leader)?;
+        let postmaster = installed.reached()?;
+        // Without the followers the term cannot end.
+        followers.iter().try_for_each(|node| node.freeze())?;
+        process::signal(postmaster, Signal::CONT)?;
+        let bihactl = awaited.reached()?;
+        followers.iter().try_for_each(|node| node.thaw())?;
+        let is_complete =
+            "SELECT count(*) FROM biha.history() WHERE cause LIKE 'the restore in place is complete%'";
+        leader.wait_biha_value("the end of the restore", is_complete, "1", LONG_ENOUGH)?;
+        expect_rows(cluster, RESTORED)?;
+        process::signal(bihactl, Signal::CONT)?;
+        expect_status(cluster, command, 0).map(drop)
+    });
+}
+
 #[test]
 fn the_discarded_history_is_elected_only_if_an_operator_accepts_the_loss() {
     let archive = Archive::make().expect("the archive's directory");

@@ -12,6 +12,7 @@ use super::work::Work;
 use crate::connect::{self, own_server};
 use crate::hint::bihactl;
 use crate::outcome::{Advice, failed, incomplete, refused};
+use crate::pause_point::pause_point;
 use crate::sql::archiver::archive_all_wal;
 use crate::sql::{
     ClusterView, Login, NodeView, ask_members, is_loss, read_view, server_error, superuser_session,
@@ -66,11 +67,14 @@ fn own_view(work: &Work) -> Option<(ClusterView, Login)> {
 pub fn await_result(work: &Work, restore: InPlaceRestore, timeout: Duration) -> Result<Installation> {
     let (began, mut running_at) = (Instant::now(), Instant::now());
     loop {
+        // A finished restore leaves the configuration too, but only in a later term. So the term must be read after the configuration.
+        let is_ordered = work.node_files()?.config.settings.restore == Some(restore);
         if let Some((view, _)) = own_view(work) {
             if view.term > i64::from(restore.discarded) {
                 return read_result(work, restore);
             }
-            if work.node_files()?.config.settings.restore != Some(restore) {
+            pause_point(&work.pgdata, "restore_awaited");
+            if !is_ordered {
                 return Ok(Installation::Failed("the leader has not received the order".to_owned()));
             }
         }
