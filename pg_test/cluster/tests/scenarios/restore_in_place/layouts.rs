@@ -8,13 +8,16 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
-use biha_cluster_tests::provision;
+use biha_cluster_tests::pause_point::PausePoint;
 use biha_cluster_tests::run::{both_streams, make_directory, output, run as run_program};
 use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::tools::Running;
 use biha_cluster_tests::wait::wait_for;
+use biha_cluster_tests::{process, provision};
+use biha_io::replaced;
+use rustix::process::Signal;
 
-use super::{DISCARDED, Mistake, RESTORED, ROWS, expect_failover, expect_rows};
+use super::{DISCARDED, Mistake, RESTORED, ROWS, expect_failover, expect_rows, expect_status};
 use crate::archive::Archive;
 use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader, wait_received};
 use crate::in_place_upgrade::spread_files;
@@ -38,7 +41,15 @@ fn the_printed_undo_needs_neither_the_archive_nor_a_backup() {
     run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
         let mistake = Mistake::make(cluster)?;
         let leader = cluster.settle()?;
-        let said = mistake.restore(cluster, leader, &["--yes"], 0)?;
+        let point = PausePoint::arm(leader, "restore_installed")?;
+        let command = mistake.start(cluster, leader)?;
+        let bihactl = point.reached()?;
+        // Damaged data of a later repair must not hide the data that the restore has replaced.
+        let damaged = leader.data.join(replaced::DIRECTORY).join("0002-reclone");
+        make_directory(&damaged)?;
+        process::signal(bihactl, Signal::CONT)?;
+        let said = expect_status(cluster, command, 0)?;
+        fs::remove_dir(damaged)?;
         expect_rows(cluster, RESTORED)?;
         fs::remove_dir_all(cluster.directory.join("backup"))?;
         for file in fs::read_dir(archive.path())? {

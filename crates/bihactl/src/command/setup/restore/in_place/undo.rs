@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, anyhow};
 use biha_core::Timeline;
 use biha_io::replaced::{Kind, Set};
 
@@ -48,11 +48,15 @@ fn needs(discarded: Timeline) -> String {
 /// The replaced data in which the leader keeps the database that it had on this timeline, and the name of its last WAL segment.
 fn former_database(pgdata: &Path, bindir: Option<&Path>, discarded: Timeline) -> Result<(PathBuf, String)> {
     let tools = LocalServer::probe(&DataDir::probe(pgdata)?, None, bindir)?.tools;
+    let mut unreadable = None;
     for set in Set::all(pgdata)?.into_iter().rev().filter(|set| set.kind == Kind::Reclone) {
-        let control = tools.control_data(&set.path)?;
-        if control.timeline()? == discarded {
-            return Ok((set.path, control.value("Latest checkpoint's REDO WAL file")?));
+        match tools.control_data(&set.path) {
+            Ok(control) if control.timeline()? == discarded => {
+                return Ok((set.path, control.value("Latest checkpoint's REDO WAL file")?));
+            }
+            Ok(_) => {}
+            Err(error) => unreadable = Some(error),
         }
     }
-    bail!("it has no database of timeline {discarded}")
+    Err(unreadable.unwrap_or_else(|| anyhow!("it has no database of timeline {discarded}")))
 }
