@@ -1,6 +1,6 @@
 //! Steps that start and stop the server.
 
-use std::cell::RefCell;
+use std::cell::{LazyCell, RefCell};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -220,14 +220,16 @@ impl Work {
         let mut progress = ProgressMonitor::new(&self.server.pgdata, self.timeout);
         let mut sessions = NoSessions::default();
         // A delayed standby has not replayed the creation of the members' role yet, so only the leader can report its state.
-        let is_delayed = self.leader.is_some()
-            && self.server.setting("recovery_min_apply_delay").is_ok_and(|delay| delay != "0");
+        let is_delayed = LazyCell::new(|| {
+            self.leader.is_some()
+                && self.server.setting("recovery_min_apply_delay").is_ok_and(|delay| delay != "0")
+        });
         let last = loop {
             let last = match self.own_state() {
                 Ok(state) if state == wanted => return Ok(()),
                 Ok(state) => state,
-                Err(_) if sessions.are_all_that_is_missing(|| self.streams_as(wanted, is_delayed)) => {
-                    let reason = if is_delayed { REPLAY_IS_DELAYED } else { ONLY_SESSIONS_ARE_MISSING };
+                Err(_) if sessions.are_all_that_is_missing(|| self.streams_as(wanted, *is_delayed)) => {
+                    let reason = if *is_delayed { REPLAY_IS_DELAYED } else { ONLY_SESSIONS_ARE_MISSING };
                     ui::say(&format!("node {} {reason}", self.node.id));
                     return Ok(());
                 }
