@@ -81,4 +81,6 @@ for host in db1 db2 db3; do expect 80 sql $host 'SHOW max_connections'; done
 type_section reference/configuration 'Election timeout'
 said=$(ssh -F "$place/ssh_config" db1 bihactl status 2>&1) && fail 'a user without a role has logged in'
 [[ $said == *'sudo -u postgres bihactl status'* ]] || fail "$said"
+said=$(ssh -F "$place/ssh_config" db1 PGHOST=db2 bihactl status 2>&1) && fail 'a user without a role has logged in'
+[[ $said != *'sudo -u postgres'* ]] || fail "the hint leads to another server: $said"
 ok 'the everyday tasks of the other pages work as typed'

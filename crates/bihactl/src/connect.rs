@@ -171,7 +171,10 @@ pub fn explain(args: &Connect, error: Error) -> Error {
 
 /// Adds the command for the owner of the local data directory, if another user has failed to log in. Only that owner needs no password.
 pub fn suggest_owner(args: &Connect, error: Error) -> Error {
-    let pgdata = args.pgdata.as_deref().or(debian::usual_pgdata().map(Path::new));
+    // sudo drops libpq's variables, so the suggested command would act on the local cluster instead of the cluster that they name.
+    let names_server = args.dbname.as_name().is_none() || debian::variables_name_server();
+    let usual = debian::usual_pgdata().filter(|_| !names_server);
+    let pgdata = args.pgdata.as_deref().or(usual.map(Path::new));
     let is_foreign =
         |pgdata: &&Path| fs::metadata(pgdata).is_ok_and(|found| found.uid() != geteuid().as_raw());
     match pgdata.filter(is_foreign).filter(|_| args.host.is_none()) {

@@ -98,12 +98,15 @@ fn usual(configurations: &Path) -> Option<String> {
     value(&found.config_file(), "data_directory")
 }
 
+/// Whether a variable of libpq selects the server.
+pub fn variables_name_server() -> bool {
+    ["PGHOST", "PGHOSTADDR", "PGPORT", "PGSERVICE"].into_iter().any(|name| std::env::var_os(name).is_some())
+}
+
 /// $PGDATA or [`usual_pgdata`], if it is a member's, this user may read its password, and no variable of libpq names another server.
 pub fn member_here() -> Option<&'static str> {
     static NAMED: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("PGDATA").ok());
-    let told = ["PGHOST", "PGHOSTADDR", "PGPORT", "PGSERVICE", "PGUSER"]
-        .into_iter()
-        .any(|name| std::env::var_os(name).is_some());
+    let told = variables_name_server() || std::env::var_os("PGUSER").is_some();
     let is_member = |pgdata: &&str| fs::File::open(Path::new(pgdata).join(paths::PASSFILE)).is_ok();
     [NAMED.as_deref(), usual_pgdata()].into_iter().flatten().find(is_member).filter(|_| !told)
 }
