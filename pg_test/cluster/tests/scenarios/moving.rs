@@ -36,6 +36,7 @@ impl Hosts {
         let hosts: Vec<_> = self.new.iter().map(|node| node.address.host.clone()).collect();
         let ports: Vec<_> = self.new.iter().map(|node| node.address.port.to_string()).collect();
         let command = command
+            .replace("scp 'db1:/data/pg/pg_wal/0*'", &format!("cp {}/pg_wal/0*", self.node(1).data.display()))
             .replace("-h old", &options(&self.old))
             .replace("-h db1", &options(self.node(1)))
             .replace("host=db1,db2,db3", &format!("host={} port={}", hosts.join(","), ports.join(",")));
@@ -59,6 +60,27 @@ impl Hosts {
     }
 }
 
+/// The old server has an unlogged table, and the settings of an earlier restore.
+fn prepare_old_server(cluster: &Cluster, hosts: &Hosts) -> Result<()> {
+    let listed = || {
+        let commands = recipe("move-check").commands().into_iter();
+        commands
+            .map(|(id, command)| run_program(&mut hosts.shell(cluster, id, &command)))
+            .collect::<Result<String>>()
+    };
+    hosts.old.query("CREATE UNLOGGED TABLE unlogged AS SELECT 7 AS n")?;
+    hosts.old.query("ALTER SYSTEM SET recovery_target_time = '2020-01-01 00:00+00'")?;
+    let found = listed()?;
+    for expected in ["TABLE public.unlogged", "\\connect postgres", "|recovery_target_time"] {
+        ensure!(found.contains(expected), "{expected} is not in: {found}");
+    }
+    hosts.old.query("ALTER TABLE unlogged SET LOGGED")?;
+    hosts.old.query("ALTER SYSTEM RESET recovery_target_time")?;
+    let found = listed()?;
+    ensure!(found.trim().is_empty(), "{found}");
+    Ok(())
+}
+
 #[test]
 fn a_server_without_biha_moves_to_a_cluster_and_back() {
     let builder = Cluster::builder().network(Network::Namespaces).nodes(0);
@@ -67,6 +89,7 @@ fn a_server_without_biha_moves_to_a_cluster_and_back() {
         let hosts = Hosts { new, old: cluster.next_node()? };
         provision::plain_primary(cluster, &hosts.old)?;
         hosts.old.query("CREATE TABLE t AS SELECT generate_series(1, 100) n")?;
+        prepare_old_server(cluster, &hosts)?;
         hosts.type_recipe(cluster, &recipe("move-follow"))?;
 
         let (first, promotion) = (hosts.node(1), recipe("move-promote"));
@@ -93,15 +116,20 @@ fn a_server_without_biha_moves_to_a_cluster_and_back() {
         make_leader(cluster, 1)?.query(INSERT)?;
         hosts.old.wait_value("the rows of db1", ROWS, "400", LONG_ENOUGH)?;
 
-        hosts.old.query("SELECT pg_wal_replay_pause()")?;
-        hosts.old.wait_value("the pause", "SELECT pg_get_wal_replay_pause_state()", "paused", LONG_ENOUGH)?;
+        hosts.old.set("primary_conninfo", "")?;
+        hosts.old.wait_value(
+            "the end of the stream",
+            "SELECT count(*) FROM pg_stat_wal_receiver",
+            "0",
+            LONG_ENOUGH,
+        )?;
         first.query(INSERT)?;
         let way_back = recipe("move-back");
         ensure!(
             hosts.type_recipe(cluster, &way_back)?.is_empty(),
-            "the old server is promoted before its replay"
+            "the old server is promoted without the last WAL"
         );
-        hosts.old.query("SELECT pg_wal_replay_resume()")?;
+        hosts.type_recipe(cluster, &recipe("move-copy-wal"))?;
         let (id, promotion) = way_back.commands().pop().unwrap_or_default();
         let of_standby = format!("pg_controldata {} >other.txt && ", hosts.node(2).data.display());
         let wrong = of_standby + &promotion.replace("control.txt", "other.txt");
@@ -112,6 +140,7 @@ fn a_server_without_biha_moves_to_a_cluster_and_back() {
         })?;
         hosts.old.query(INSERT)?;
         ensure!(hosts.old.value(ROWS)? == "600", "the old server has {} rows", hosts.old.value(ROWS)?);
+        ensure!(hosts.old.value("TABLE unlogged")? == "7", "the formerly unlogged table has lost its row");
         first.start()?;
         ensure!(first.in_recovery()?, "db1 starts as a second primary");
         cluster.builder.replication = Replication::Plain;
