@@ -96,7 +96,18 @@ pub fn login(magic: &Magic, standby: Option<&LocalServer>) -> Login {
 /// The hosts and ports in a standby's `primary_conninfo`. Its user and password may be for replication alone.
 pub fn followed_servers(standby: &LocalServer) -> Vec<(String, u16)> {
     let conninfo = standby.setting("primary_conninfo").unwrap_or_default();
-    Login::parse(&conninfo, &Login::default()).map(|login| login.hosts).unwrap_or_default()
+    servers_in(&conninfo).unwrap_or_default()
+}
+
+/// The other parameters are ignored, because a WAL receiver supports some that bihactl refuses.
+fn servers_in(conninfo: &str) -> Result<Vec<(String, u16)>> {
+    let (all, mut addresses) = (Parameters::parse(conninfo)?, Parameters::default());
+    for keyword in ["host", "hostaddr", "port", "service"] {
+        if let Some(value) = all.get(keyword) {
+            addresses.set_default(keyword, value);
+        }
+    }
+    Ok(Login::resolve(addresses, Variables::Ignored, &Login::default())?.hosts)
 }
 
 fn query_command() -> hint::CommandLine {
@@ -142,4 +153,14 @@ pub fn explain(error: Error, magic: &Magic) -> Error {
         magic.port,
         query_command()
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_followed_servers_do_not_depend_on_the_protection() {
+        let servers =
+            super::servers_in("host=db1,db2 port=5439 gssencmode=require require_auth=gss").unwrap();
+        assert_eq!(servers, [("db1".to_owned(), 5439), ("db2".to_owned(), 5439)]);
+    }
 }
