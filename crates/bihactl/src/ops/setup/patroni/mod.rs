@@ -80,7 +80,8 @@ impl Patroni {
         let Some(running) = &dir.running else {
             return Err(refused(format!("no server runs in \"{}\"", dir.path.display())).hint(format!(
                 "Give Patroni's data_dir with -D, and let Patroni start the server. After an interrupted \
-                 conversion, start the server yourself, with Patroni's config_dir in place of this directory if it has one: {}",
+                 conversion, start the server yourself. If Patroni has a config_dir, add \
+                 -o --config-file=CONFIG_DIR/postgresql.conf to this command: {}",
                 hint::program("pg_ctl").words("start -D").arg(&dir.path)
             )));
         };

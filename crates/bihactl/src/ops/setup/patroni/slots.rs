@@ -25,9 +25,9 @@ pub fn managed(session: &mut Client, config: &Config) -> Result<Vec<PatroniSlot>
     if config.dynamic["postgresql"].get("use_slots").is_some_and(|value| !is_on(value)) {
         return Ok(Vec::new());
     }
-    // PostgreSQL 17 manages synchronized slots itself.
+    // From version 17 on, a standby manages its synchronized slots itself. They keep that mark after a promotion.
     let query = "SELECT slot_name::text AS name, slot_type AS type, database::text, plugin::text, active FROM pg_replication_slots s \
-                 WHERE NOT temporary AND to_jsonb(s) ->> 'synced' IS DISTINCT FROM 'true' ORDER BY 1";
+                 WHERE NOT temporary AND NOT (pg_is_in_recovery() AND to_jsonb(s) @> '{\"synced\": true}') ORDER BY 1";
     let mut slots = Vec::new();
     for row in session.query(query, &[])? {
         let matches = |pattern: &Value| {
