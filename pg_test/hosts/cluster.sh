@@ -35,10 +35,16 @@ biha_balancers:
       biha_balancer: haproxy
       biha_pgbouncer_users: {app: secret-of-app}
 INVENTORY
+play cluster.yml --check
+changes || fail 'the check reports no new host'
+on db4 '! getent passwd postgres'
 on db4 "mkdir -p $data && echo precious >$data/file && chmod -R a+rwX $data"
 refused 'not empty' cluster.yml
 expect precious on db4 "cat $data/file"
 on db4 "rm -r $data"
+on db2 'mkdir -p /etc/pgbackrest && touch /etc/pgbackrest/pgbackrest.conf'
+refused 'pgBackRest prefers' cluster.yml
+on db2 'rm /etc/pgbackrest/pgbackrest.conf'
 play cluster.yml
 expect_in_units db4
 expect 9MB sql db2 'SHOW work_mem'

@@ -54,9 +54,12 @@ INVENTORY
 on db3 'systemd-run -q -u obstacle python3 -m http.server 5433'
 await 'the obstacle' on db3 'ss -Hltn sport 5433 | grep .'
 refused 'is in use' from-patroni.yml
-on db2 "! test -e $data/pg_biha && ! patronictl -c /etc/patroni/config.yml show-config | grep pause"
 on db3 'systemctl stop obstacle'
-ok "an obstacle on the last standby stops the conversion before Patroni is paused"
+sql db3 "ALTER SYSTEM SET recovery_min_apply_delay = '1h'"
+refused 'Remove the delay, and set it again' from-patroni.yml
+sql db3 'ALTER SYSTEM RESET recovery_min_apply_delay'
+on db2 "! test -e $data/pg_biha && ! patronictl -c /etc/patroni/config.yml show-config | grep pause"
+ok "an obstacle or a delay on the last standby stops the conversion before Patroni is paused"
 
 play from-patroni.yml
 expect_in_units db1 db2 db3

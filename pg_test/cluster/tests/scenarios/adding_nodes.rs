@@ -200,15 +200,22 @@ fn a_node_that_is_not_reached_is_refused_before_the_copy() {
     });
 }
 
-/// The primary has no free slot, and the last standby has not replayed biha's roles.
+/// The primary has no free slot and too few WAL senders, and the last standby has not replayed biha's roles.
 #[test]
 fn standbys_that_have_passed_their_dry_runs_are_converted() {
     let mut expected = failover_lines();
     expected.push(expect("FATAL:  password authentication failed", "the delayed standby lacks the role"));
     expected.push(expect("FATAL:  database \"biha_db\" does not exist", "it also lacks the database"));
+    expected.push(expect(
+        "WARNING:  hot standby is not possible",
+        "a limit rises before the standby's conversion",
+    ));
     run(test_name!(), Cluster::builder().nodes(0), &expected, |cluster, _| {
         let [primary, second, delayed] = [cluster.next_node()?, cluster.next_node()?, cluster.next_node()?];
         provision::plain_primary(cluster, &primary)?;
+        primary.stop(StopMode::Fast)?;
+        primary.append("postgresql.conf", "max_wal_senders = 5\n")?;
+        primary.start()?;
         provision::plain_standby(&primary, &second)?;
         provision::plain_standby(&primary, &delayed)?;
         delayed.set("recovery_min_apply_delay", "1h")?;
@@ -236,7 +243,11 @@ fn standbys_that_have_passed_their_dry_runs_are_converted() {
                 &node.id.to_string(),
                 "-D",
             ]);
-            run_program(dry_run.arg(&node.data))?;
+            let done = output(dry_run.arg(&node.data))?;
+            let said = both_streams(&done);
+            ensure!(done.status.success(), "{said}");
+            ensure!(said.contains("max_wal_senders rises to 10") == (node.id == 1), "{said}");
+            ensure!(said.contains("this standby is delayed") == (node.id == 3), "{said}");
         }
         let mut said = String::new();
         for (node, action, option) in nodes {

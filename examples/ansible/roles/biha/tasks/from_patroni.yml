@@ -64,6 +64,15 @@
         msg: "{{ biha_result.stderr_lines }}"
       when: biha_nodes | length == 0
 
+    - name: Require that no standby is delayed
+      ansible.builtin.assert:
+        that: not (biha_result.stdout | from_json).delayed | default(false)
+        fail_msg: >-
+          The playbook must query this standby, which replays the creation of biha's roles only after its recovery_min_apply_delay.
+          Remove the delay, and set it again after the conversion.
+        quiet: true
+      when: biha_nodes | length == 0
+
     - name: Pause Patroni
       ansible.builtin.import_tasks: pause_patroni.yml
       when: biha_nodes | length == 0 and inventory_hostname == biha_primaries[0]

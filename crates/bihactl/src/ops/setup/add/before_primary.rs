@@ -28,6 +28,14 @@ pub fn check(args: &AddOptions, local: &LocalNode) -> Result<()> {
     let (hba_file, auto_conf) = (dir.file(settings.get("hba_file")), dir.file("postgresql.auto.conf"));
     configuration::can_be_edited(&mut findings, &[&server.config_file, &hba_file, &auto_conf]);
     check_primary_reachable(&mut findings, local)?;
+    let is_delayed = server.setting("recovery_min_apply_delay")? != "0";
+    report::set("delayed", is_delayed);
+    if is_delayed {
+        findings.warn(
+            "this standby is delayed, so bihactl cannot query it after the conversion until its recovery_min_apply_delay has passed",
+            "Until then the node streams and votes, but waiting for a settled cluster fails. To avoid that, remove the delay for the conversion.",
+        );
+    }
     findings.report()?;
 
     // The standby will get the settings that the conversion derives from the primary's. Its own settings are the best substitute.

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, bail};
 use super::create::{FirstNode, create};
 use super::options::{InitOptions, node_spec, wanted_settings};
 use crate::checks::{self, Findings, configuration};
-use crate::conf::BihaConf;
+use crate::conf::{BihaConf, STANDBY_LIMITS};
 use crate::datadir::{Control, DataDir, Running, control};
 use crate::local_server::LocalServer;
 use crate::ops::setup::patroni::Patroni;
@@ -18,6 +18,7 @@ use crate::plan::{self, Finish, NodeSpec};
 use crate::settings::{ServerSettings, first_node};
 use crate::sql::{Login, hba_mistakes, os_user, running_server, superuser_session};
 use crate::steps::{self, CommandLine};
+use crate::ui;
 
 /// `patroni` is the paused Patroni that has managed the server so far.
 pub(super) fn run(
@@ -72,6 +73,9 @@ pub(super) fn run(
             patroni.plan_primary(&args.node, args.magic_file.as_deref(), version, &mut conf)?
         }
         None => {
+            if existing.has_standbys {
+                warn_of_higher_limits(&conf, &existing.settings);
+            }
             let mut additions = upgraded::additions(&args.node, args.chooses_durability());
             additions.push(crate::ops::setup::former_rules::adoption());
             additions
@@ -99,6 +103,19 @@ fn allow_slots_for_standbys(conf: &mut BihaConf, dir: &DataDir) -> Result<()> {
     let slots = conf.reconcile("max_replication_slots", &(existing + standbys).to_string());
     conf.set("max_replication_slots", &slots);
     Ok(())
+}
+
+/// A standby with a lower limit still streams, so its pause is easily overlooked (`RecoveryRequiresIntParameter`).
+fn warn_of_higher_limits(conf: &BihaConf, now: &ServerSettings) {
+    for (_, name) in STANDBY_LIMITS {
+        let next = conf.get(name).and_then(|value| value.parse::<u32>().ok());
+        if let Some(next) = next.filter(|next| *next > now.number(name) && !now.overrides_biha(name)) {
+            ui::warn(
+                &format!("{name} rises to {next}, so a standby with a lower value pauses its replay"),
+                "The conversion of a standby raises its value. On a standby that is not to be converted, set that value, and restart.",
+            );
+        }
+    }
 }
 
 /// Checks that the server's settings suit a member, and that its configuration files can be edited.
