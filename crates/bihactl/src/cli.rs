@@ -189,9 +189,8 @@ pub fn definition() -> clap::Command {
 pub fn parse(words: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Cli, clap::Error> {
     let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
     let mut program = definition();
-    let matches = program
-        .try_get_matches_from_mut(&words)
-        .map_err(|error| suggestions::improve(error, words.get(1)))?;
+    let matches =
+        program.try_get_matches_from_mut(&words).map_err(|error| suggestions::improve(error, &words))?;
     let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut program))?;
     let target = match cli.command {
         Command::Add(_) | Command::Node(_) | Command::Restore(_) => hint::Target::Elsewhere,

@@ -1,4 +1,4 @@
-//! Points from names that are no commands to the command that the operator wants.
+//! Points from the habits of other programs to the command or option that the operator wants.
 
 use std::ffi::OsString;
 
@@ -14,8 +14,30 @@ const SUGGESTIONS: [(&str, &str); 5] = [
     ("show-config", "\"bihactl settings show --all\" shows the parameters and the cluster settings"),
 ];
 
+/// Replaces clap's answer to these words if they follow another program's habits.
+pub(super) fn improve(error: Error, words: &[OsString]) -> Error {
+    if error.kind() == ErrorKind::DisplayHelp && names_host_as_for_psql(words) {
+        // The help has exit status 0, which a script would take for the command's success.
+        return Error::raw(
+            ErrorKind::UnknownArgument,
+            "-h asks for help, and takes no host\n\n  tip: write --host in place of -h\n",
+        );
+    }
+    suggest_command(error, words.get(1))
+}
+
+/// Whether the command line would be valid with `--host` in place of `-h`.
+fn names_host_as_for_psql(words: &[OsString]) -> bool {
+    let corrected = words.iter().map(|word| match word.to_str().and_then(|word| word.strip_prefix("-h")) {
+        Some("") => "--host".into(),
+        Some(host) => format!("--host={host}").into(),
+        None => word.clone(),
+    });
+    super::definition().try_get_matches_from(corrected).is_ok()
+}
+
 /// Replaces clap's suggestion if the error is about one of those names, as the first argument.
-pub(super) fn improve(mut error: Error, first: Option<&OsString>) -> Error {
+fn suggest_command(mut error: Error, first: Option<&OsString>) -> Error {
     let (ErrorKind::InvalidSubcommand, Some(ContextValue::String(typed))) =
         (error.kind(), error.get(ContextKind::InvalidSubcommand))
     else {
@@ -51,6 +73,20 @@ mod tests {
         ] {
             let text = refusal(line);
             assert!(text.contains(wanted) && !text.contains("similar"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_host_after_the_option_for_help_is_no_success() {
+        for line in
+            ["bihactl status -h db1 -U mon", "bihactl doctor -hdb1", "bihactl switchover --to 2 -h db1"]
+        {
+            assert!(refusal(line).contains("--host"), "{line}");
+        }
+        for line in
+            ["bihactl status -h", "bihactl -h status", "bihactl settings -h set", "bihactl status -h --json"]
+        {
+            assert_eq!(parse(line.split(' ')).expect_err("the help").exit_code(), 0, "{line}");
         }
     }
 
