@@ -103,6 +103,14 @@ impl Parameters {
         self.values.extract_if(.., |(_, name), value| !keep(name, value)).map(|((_, name), _)| name).collect()
     }
 
+    pub fn has_values(&self) -> bool {
+        !self.values.is_empty()
+    }
+
+    pub fn has_rules(&self) -> bool {
+        !self.rules.is_empty()
+    }
+
     /// The names and values of one section.
     pub fn of(&self, role: Role) -> impl Iterator<Item = (&String, &String)> {
         self.values.iter().filter(move |((own, _), _)| *own == role).map(|((_, name), value)| (name, value))
@@ -172,6 +180,9 @@ impl Parameters {
                     )
                 }
                 (None, Section::Rules(file)) => parameters.add_rule(file, line.to_owned()),
+                (None, Section::Values(_)) if is_client_rule(line) => {
+                    bail!("line {number} is a client rule: put a line [pg_hba] before it")
+                }
                 (None, Section::Values(role)) => {
                     let (name, value) = assignment(line).with_context(place)?;
                     match node {
@@ -249,6 +260,11 @@ impl fmt::Display for Change {
             signed.map(|(sign, line)| format!("{sign} {section}{}", line.trim_end())).collect();
         f.write_str(&lines.join("\n"))
     }
+}
+
+fn is_client_rule(line: &str) -> bool {
+    const TYPES: [&str; 6] = ["local", "host", "hostssl", "hostnossl", "hostgssenc", "hostnogssenc"];
+    line.split_whitespace().next().is_some_and(|word| TYPES.contains(&word))
 }
 
 fn is_blank(text: &str) -> bool {

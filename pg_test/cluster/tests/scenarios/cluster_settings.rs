@@ -140,6 +140,15 @@ fn a_saved_file_outlasts_a_node_and_its_mistakes_are_named() {
 
         let said = with_file("apply", &format!("{saved}work_mem = 6MB"), 1)?;
         ensure!(said.contains("put a line [all] before it"), "{said}");
+        let rule = "host all app 192.0.2.0/24 scram-sha-256\n";
+        let said = with_file("diff", &format!("{saved}{rule}"), 2)?;
+        ensure!(said.contains("put a line [pg_hba] before it"), "{said}");
+        let said = with_file("apply --dry-run", &format!("[pg_hba]\n{rule}"), 0)?;
+        ensure!(said.contains("has no cluster parameters, so all"), "{said}");
+        let said = with_file("apply --dry-run", "work_mem = 6MB", 0)?;
+        ensure!(!said.contains("are removed"), "{said}");
+        let said = settings(cluster, leader, "reset --role follower work_mem", 0)?;
+        ensure!(said.contains("settings reset --role all work_mem"), "{said}");
         // A former name, an application's name and a parameter that only superusers may read are no mistakes.
         let known = "sort_mem = 1MB\napp.note = a\nssl_ciphers = HIGH\nshared_preload_libraries = biha\n";
         with_file("diff", known, 0)?;

@@ -12,7 +12,7 @@ use biha_core::Diagnostic;
 use super::cluster_settings::{Wanted, is_cluster_setting};
 use crate::conf::{NodeValue, Parameters, Role};
 use crate::hint::{Placeholder, bihactl};
-use crate::outcome::refused;
+use crate::outcome::{Advice, refused};
 use crate::{prompt, ui};
 
 /// Twice the limit of the parameters as JSON, because a file may have comments.
@@ -49,21 +49,30 @@ pub fn read(file: &Path) -> Result<(Parameters, Wanted)> {
     Ok((parameters, settings))
 }
 
-/// Warns of a file that removes all `present` parameters and rules, as the output of a failed export does. An operator at a terminal
-/// must confirm such a file.
+/// Warns of a file that removes all `present` parameters or all rules, as a mere excerpt does. An operator at a terminal must confirm
+/// a file that has neither, such as the output of a failed export.
 pub fn confirm_if_empty(
     wanted: &Parameters,
     present: impl FnOnce() -> Result<Parameters>,
     is_dry_run: bool,
 ) -> Result<()> {
-    if *wanted != Parameters::default() || present()? == Parameters::default() {
+    if wanted.has_values() && wanted.has_rules() {
         return Ok(());
     }
+    let present = present()?;
+    let removed =
+        match (present.has_values() && !wanted.has_values(), present.has_rules() && !wanted.has_rules()) {
+            (false, false) => return Ok(()),
+            (true, false) => "cluster parameters",
+            (false, true) => "client rules",
+            (true, true) => "cluster parameters and client rules",
+        };
     ui::warn(
-        "the file has no parameter and no rule, so all cluster parameters and client rules are removed",
+        &format!("the file has no {removed}, so all of them are removed"),
         &format!("To restore them: {}", bihactl("settings rollback").arg(Placeholder::Version)),
     );
-    let Some(terminal) = prompt::terminal().filter(|_| !is_dry_run) else { return Ok(()) };
+    let is_empty = *wanted == Parameters::default();
+    let Some(terminal) = prompt::terminal().filter(|_| is_empty && !is_dry_run) else { return Ok(()) };
     if prompt::ask_at(terminal, "continue?")? { Ok(()) } else { Err(refused("the file was not applied")) }
 }
 
@@ -77,7 +86,8 @@ pub fn run_editor(file: &Path) -> Result<()> {
     match status.success() {
         true => Ok(()),
         false => {
-            Err(refused(format!("the editor \"{editor}\" has failed ({status}), so nothing was changed")))
+            Err(refused(format!("the editor \"{editor}\" has failed ({status}), so nothing was changed"))
+                .hint("Name an editor in the variable EDITOR. sudo drops that variable, unless it stands after sudo's options."))
         }
     }
 }

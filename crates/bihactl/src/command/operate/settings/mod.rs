@@ -17,7 +17,7 @@ use biha_core::NodeId;
 use clap::{Args, Subcommand};
 
 use self::cluster_settings::{Wanted, is_cluster_setting, similar_setting};
-use crate::conf::Role;
+use crate::conf::{Parameters, Role};
 use crate::connect::{self, Connect};
 use crate::hint::bihactl;
 use crate::outcome::Advice;
@@ -217,6 +217,23 @@ pub fn run(command: &Settings) -> Result<()> {
     }
 }
 
+fn warn_of_unset(parameters: &Parameters, name: &str) {
+    let is_set = |role: &Role| parameters.of(*role).any(|(other, _)| other.eq_ignore_ascii_case(name));
+    match Role::EACH.into_iter().find(is_set) {
+        Some(role) => ui::warn(
+            &format!("{name} is set only for another role, and keeps that value"),
+            &format!(
+                "To remove that value: {}",
+                bihactl("settings reset").option("--role", role.name()).arg(name)
+            ),
+        ),
+        None => ui::warn(
+            &format!("{name} is not set as a cluster parameter"),
+            &format!("To see what is set: {}", bihactl("settings show --all")),
+        ),
+    }
+}
+
 /// Sets the names that have a value, and resets the others.
 fn set<'a>(
     args: &Changing,
@@ -233,10 +250,7 @@ fn set<'a>(
             match value {
                 Some(value) => current.parameters.set(role, name, value),
                 None if current.parameters.reset(role, name) => {}
-                None => ui::warn(
-                    &format!("{name} is not set as a cluster parameter, or only for another role"),
-                    &format!("To see what is set: {}", bihactl("settings show --all")),
-                ),
+                None => warn_of_unset(&current.parameters, name),
             }
         }
         Ok(current.parameters)
