@@ -11,11 +11,12 @@ for host in db1 db2 db3; do
     on $host 'chown -R dba /home/dba; echo "APT::Get::Assume-Yes true;" >/etc/apt/apt.conf.d/50yes'
 done
 
-exports='' moment='' said='' block=()
+exports='' moment='' previous='' said='' block=()
 type_command() { # host, command
     local command=${2//postgresql\/15\//postgresql/$major/} status=0 terminal=-T
     [[ $command != export* ]] || exports="$command;"
     command=$(sed -E "s/--target-time '[^']*'/--target-time '$moment'/" <<<"$command")
+    command=$(sed -E "s/(settings (diff|rollback)) [0-9]+$/\1 $previous/" <<<"$command")
     # These commands ask for a confirmation, which needs a terminal.
     [[ $command != *--in-place* && $command != *drill ]] || terminal=-tt
     said=$(ssh $terminal -F "$place/ssh_config" "$1" "$exports $command" <<<yes 2>&1) || status=$?
@@ -61,7 +62,52 @@ expect 1001 sql db3 'SELECT count(*) FROM orders' shop
 ok 'the commands of the user guide work as typed'
 
 type_section configure/parameters 'Changing a parameter'
+previous=$(sql db1 'SELECT max(version) FROM biha.parameter_versions' biha_db)
+type_section configure/parameters 'Undoing a change'
+expect 0 sql db1 'SHOW statement_timeout'
+type_section configure/parameters 'Values for a role or a node'
+type_section configure/parameters 'Client rules'
 type_section configure/parameters 'Version control and drift'
+type_section configure/read-replicas 'Replication lag'
+type_section operate/upgrades 'Installed versions'
+type_section operate/monitoring 'Server log'
+type_section recover/troubleshooting 'A disk fills up'
+type_section operate/nodes 'A copy for tests'
+type_section operate/monitoring 'A user for monitoring'
+type_section operate/monitoring 'Nagios and Icinga'
+type_section configure/proxy Setup
+type_section configure/connect HAProxy
+await HAProxy ssh -F "$place/ssh_config" db3 'psql -h db2 -p 5000 -U app -d shop -c "UPDATE orders SET id = id WHERE id = 1"'
+
+type_section operate/automation 'Jobs on the leader'
+on db1 'cut -d" " -f7- /etc/cron.d/nightly >/backup/job && chmod a+r /backup/job'
+for host in db2 db1; do on $host 'sudo -u postgres sh /backup/job'; done
+expect 1 sql db1 "SELECT analyze_count FROM pg_stat_user_tables WHERE relname = 'orders'" shop
+! on db1 'sh /backup/job' 2>/dev/null || fail 'the job succeeds without a login'
+
+sql db1 'CREATE DATABASE old_shop'
+sql db1 'ALTER DATABASE old_shop SET default_transaction_read_only = on'
+severity() { sql db1 "SELECT severity FROM biha.problems() WHERE subject = 'old_shop'" biha_db | grep -x "$1"; }
+await 'the warning' severity warning
+type_section recover/problems 'Accepting a warning'
+await 'the notice' severity notice
+sql db1 'DROP DATABASE old_shop WITH (FORCE)'
+
+on db1 'cd /backup && openssl req -x509 -nodes -subj /CN=shop -addext subjectAltName=DNS:db1,DNS:db2,DNS:db3 -keyout server.key -out server.crt 2>/dev/null'
+for host in db1 db2 db3; do on $host 'install -o dba /backup/server.crt /backup/server.key /home/dba'; done
+type_section configure/security 'A certificate for clients'
+ssh -F "$place/ssh_config" db3 'psql "host=db2 dbname=shop user=app sslmode=verify-full sslrootcert=server.crt" -c ""'
+
+for host in db1 db2 db3; do sql $host "ALTER SYSTEM SET biha.http_listen = ''"; done
+on db1 'sudo -u postgres bihactl restart --rolling'
+! on db2 'bihactl leads' || fail 'HTTP is not off'
+type_section reference/http 'Enabling HTTP'
+on db1 'sudo -u postgres bihactl switchover --to 1 && bihactl leads'
+type_section operate/maintenance 'Stopping and starting'
+type_section operate/nodes 'Rebuilding a node'
+type_section configure/read-replicas 'Long queries'
+sql db3 'ALTER SYSTEM RESET max_standby_streaming_delay'
+on db1 'sudo -u postgres bihactl settings set --node 3 biha.can_be_leader=on'
 type_section configure/connect 'Finding the leader in a script'
 type_section configure/hooks 'Event command'
 type_section operate/maintenance 'Testing that every node can lead'
@@ -79,6 +125,8 @@ type_section operate/nodes 'Removing a node'
 type_section operate/maintenance 'Changing max_connections and related limits'
 for host in db1 db2 db3; do expect 80 sql $host 'SHOW max_connections'; done
 type_section reference/configuration 'Election timeout'
+type_section operate/nodes 'Changing an address'
+on db1 'sudo -u postgres bihactl status | grep "FOLLOWER  *192.0.2.13:5432"'
 said=$(ssh -F "$place/ssh_config" db1 bihactl status 2>&1) && fail 'a user without a role has logged in'
 [[ $said == *'sudo -u postgres bihactl status'* ]] || fail "$said"
 said=$(ssh -F "$place/ssh_config" db1 PGHOST=db2 bihactl status 2>&1) && fail 'a user without a role has logged in'

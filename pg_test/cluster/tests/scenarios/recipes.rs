@@ -1,5 +1,6 @@
-//! The manual's recipes for emergencies achieve their purpose when they are typed as the pages show them.
+//! The manual's recipes achieve their purpose when they are typed as the pages show them.
 
+use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -7,8 +8,9 @@ use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle, rows_of};
 use biha_cluster_tests::provision::{self, write_magic};
-use biha_cluster_tests::run::run as run_program;
+use biha_cluster_tests::run::{output, run as run_program};
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::wait_until;
 
 use crate::archive::{Archive, base_backup};
 use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, freeze_other_walsenders, wait_received};
@@ -211,6 +213,58 @@ pub fn delay_third_node(cluster: &Cluster) -> Result<()> {
         type_on(cluster, cluster.node(id), &command)?;
     }
     cluster.node(3).wait_value("the delay", "SHOW recovery_min_apply_delay", "1h", LONG_ENOUGH)
+}
+
+#[test]
+fn doctor_accepts_a_replicas_own_settings_while_it_cannot_lead() {
+    run(test_name!(), Cluster::builder(), &[], |cluster, _| {
+        for (id, command) in recipe("reporting-replica").commands() {
+            type_on(cluster, cluster.node(id), &command)?;
+        }
+        cluster.node(3).wait_value("the reload", "SHOW max_standby_streaming_delay", "-1", LONG_ENOUGH)?;
+        for (can_lead, is_reported) in [("off", false), ("on", true)] {
+            let setting = format!("biha.can_be_leader={can_lead}");
+            expect_exit(cluster, cluster.settle()?, &["settings", "set", "--node", "3", &setting], 0)?;
+            let said = expect_exit(cluster, cluster.settle()?, &["doctor"], 0)?;
+            ensure!(said.contains("max_standby_streaming_delay is") == is_reported, "{setting}: {said}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn the_plugin_for_nagios_tells_a_degraded_cluster_from_an_outage() {
+    run(test_name!(), Cluster::builder(), &fault_lines(), |cluster, _| {
+        let leader = cluster.settle()?;
+        fs::write(cluster.directory.join("check_biha"), include_str!("../../../../examples/check_biha"))?;
+        let await_result = |ignored: &str, code, beginning: &str| {
+            let command = format!("BIHA_IGNORE='{ignored}' sh check_biha -D /data/pg");
+            wait_until(beginning, LONG_ENOUGH, || {
+                let ended = output(&mut shell(cluster, leader, &command))?;
+                let said = String::from_utf8_lossy(&ended.stdout);
+                ensure!(
+                    ended.status.code() == Some(code) && said.starts_with(beginning),
+                    "{}: {said}",
+                    ended.status
+                );
+                Ok(())
+            })
+        };
+        await_result("", 0, "BIHA OK")?;
+        let followers = cluster.others(leader.id);
+        followers[0].stop(StopMode::Fast)?;
+        await_result("", 1, "BIHA WARNING: member_offline no_redundancy")?;
+        await_result("member_offline", 1, "BIHA WARNING: no_redundancy")?;
+        await_result("member_offline no_redundancy", 0, "BIHA OK")?;
+        let said = expect_exit(cluster, leader, &["acknowledge", "--subject", "member_offline"], 0)?;
+        ensure!(said.contains("any other problem ends with its cause"), "{said}");
+        followers[1].stop(StopMode::Fast)?;
+        await_result("member_offline no_redundancy no_leader", 2, "BIHA CRITICAL: ")?;
+        leader.stop(StopMode::Fast)?;
+        await_result("", 2, "BIHA CRITICAL: bihactl: ")?;
+        cluster.nodes().iter().try_for_each(Node::start_unawaited)?;
+        cluster.settle().map(drop)
+    });
 }
 
 #[test]

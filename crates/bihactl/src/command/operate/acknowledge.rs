@@ -69,7 +69,8 @@ pub fn run(args: &Acknowledge) -> Result<()> {
         ui::result("there is nothing to acknowledge");
         if args.subject.is_some() {
             ui::note(&format!(
-                "no incident or warning has that subject, and errors cannot be acknowledged. To list the subjects: {}",
+                "no problem that can be acknowledged has that subject. Only incidents, warnings about refused clients and no_backup \
+                 can be acknowledged; any other problem ends with its cause. To list the subjects: {}",
                 bihactl("status --json")
             ));
         }

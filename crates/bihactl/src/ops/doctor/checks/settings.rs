@@ -83,6 +83,13 @@ pub(super) fn same(subject: &Subject<'_>) -> Answer<Judged> {
         .map(|(name, problem)| (name.to_ascii_lowercase(), problem))
         .filter(|(name, _)| !own.is_of_cluster(name) && !leaders.is_of_cluster(name))
         .unzip();
+    // Any other value matters only after a failover to this node, so a replica for reports may have its own.
+    if !subject.node.can_be_leader {
+        return Ok(Judged {
+            problems,
+            ..Judged::seen("the node cannot lead, and its essential settings match the leader's")
+        });
+    }
     problems.extend(differences::settings(own, leaders, leader.id, &reported)?);
     Ok(Judged { problems, ..Judged::seen("the settings match the leader's") })
 }
