@@ -288,6 +288,7 @@ fn bring_back_with_pgbackrest(name: &str, option: &str) {
             let own = format!("{tool} --pg1-path=/data/pg --pg1-port=$PGPORT --pg1-socket-path=$PGHOST");
             let command = command
                 .replace("pgbackrest --stanza=main archive", &format!("{tool} --pg1-path=$PWD archive"))
+                .replace("pgbackrest --stanza=main info", &format!("{tool} info"))
                 .replace("pgbackrest --stanza=main --pg1-path", &format!("{tool} --pg1-path"));
             let script = format!(
                 "PATH=$PATH:{}; {}",
