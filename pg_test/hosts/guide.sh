@@ -105,6 +105,8 @@ type_section reference/http 'Enabling HTTP'
 on db1 'sudo -u postgres bihactl switchover --to 1 && bihactl leads'
 type_section operate/maintenance 'Stopping and starting'
 type_section operate/nodes 'Rebuilding a node'
+type_section configure/logical-replication 'Setting up slot failover'
+sql db1 "SELECT pg_drop_replication_slot('cdc')" shop
 type_section configure/read-replicas 'Long queries'
 sql db3 'ALTER SYSTEM RESET max_standby_streaming_delay'
 on db1 'sudo -u postgres bihactl settings set --node 3 biha.can_be_leader=on'
