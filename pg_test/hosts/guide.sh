@@ -14,6 +14,7 @@ done
 exports='' moment='' previous='' said='' block=()
 type_command() { # host, command
     local command=${2//postgresql\/15\//postgresql/$major/} status=0 terminal=-T
+    command=${command//postgresql@15-/postgresql@$major-}
     [[ $command != export* ]] || exports="$command;"
     command=$(sed -E "s/--target-time '[^']*'/--target-time '$moment'/" <<<"$command")
     command=$(sed -E "s/(settings (diff|rollback)) [0-9]+$/\1 $previous/" <<<"$command")
@@ -114,6 +115,7 @@ type_section configure/connect 'Finding the leader in a script'
 type_section configure/hooks 'Event command'
 type_section operate/maintenance 'Testing that every node can lead'
 await 'the event command' on db2 'journalctl -t biha | grep "db2 is the leader"'
+type_section operate/maintenance 'Rehearsing a failover'
 type_section operate/maintenance 'Restarting one follower'
 type_section operate/maintenance 'Rolling restart'
 on db1 'sudo -u postgres bihactl switchover --to 1'

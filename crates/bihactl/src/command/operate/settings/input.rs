@@ -87,7 +87,7 @@ pub fn run_editor(file: &Path) -> Result<()> {
         true => Ok(()),
         false => {
             Err(refused(format!("the editor \"{editor}\" has failed ({status}), so nothing was changed"))
-                .hint("Name an editor in the variable EDITOR. sudo drops that variable, unless it stands after sudo's options."))
+                .hint("Name an editor in the variable EDITOR. A change of the user, as with sudo, may drop that variable."))
         }
     }
 }
