@@ -68,13 +68,13 @@ pub fn await_result(work: &Work, restore: InPlaceRestore, timeout: Duration) -> 
     let (began, mut running_at) = (Instant::now(), Instant::now());
     loop {
         // A finished restore leaves the configuration too, but only in a later term. So the term must be read after the configuration.
-        let is_ordered = work.node_files()?.config.settings.restore == Some(restore);
+        let lacks_order = work.node_files().is_ok_and(|files| files.config.settings.restore != Some(restore));
         if let Some((view, _)) = own_view(work) {
             if view.term > i64::from(restore.discarded) {
                 return read_result(work, restore);
             }
             pause_point(&work.pgdata, "restore_awaited");
-            if !is_ordered {
+            if lacks_order {
                 return Ok(Installation::Failed("the leader has not received the order".to_owned()));
             }
         }
