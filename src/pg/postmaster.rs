@@ -5,6 +5,7 @@ use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use once_cell::sync::OnceCell;
 use pgrx::pg_sys;
@@ -34,11 +35,27 @@ pub fn is_biha(library: &str) -> bool {
     path.rsplit('/').next().is_some_and(|file| file == "biha" || file == "biha.so")
 }
 
+static HURRIES_LOGINS: AtomicBool = AtomicBool::new(false);
+
 /// Limits to a second how long a client that connects from now on may take to say who it is. Async-signal-safe; only for the postmaster.
 pub fn hurry_logins() {
-    // SAFETY: a plain variable of this process, which its later children inherit. Neither they nor a reload change it before the
-    // postmaster ends.
-    unsafe { (&raw mut pg_sys::AuthenticationTimeout).write_volatile(1) };
+    HURRIES_LOGINS.store(true, Ordering::Relaxed);
+}
+
+/// Makes [`hurry_logins`] effective. Each child sets the limit for itself, because a reload that is under way in the postmaster would
+/// overwrite it there.
+pub fn prepare_hurried_logins() -> io::Result<()> {
+    extern "C" fn in_child() {
+        if HURRIES_LOGINS.load(Ordering::Relaxed) {
+            // SAFETY: this is a plain variable of a new process, which has a single thread.
+            unsafe { (&raw mut pg_sys::AuthenticationTimeout).write_volatile(1) };
+        }
+    }
+    // SAFETY: the handler is async-signal-safe, and the library is never unloaded.
+    match unsafe { libc::pthread_atfork(None, None, Some(in_child)) } {
+        0 => Ok(()),
+        code => Err(io::Error::from_raw_os_error(code)),
+    }
 }
 
 /// Process ID of the postmaster.

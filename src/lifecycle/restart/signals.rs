@@ -69,6 +69,7 @@ pub fn install_handlers(page: &'static SharedPage) -> io::Result<()> {
         check_archiver: Previous::of(CHECK_ARCHIVER).unwrap_or_else(|_| Previous::none()),
         notify_socket: AtomicPtr::new(find_notify_socket()),
     });
+    postmaster::prepare_hurried_logins()?;
     for (signo, previous) in STOPS.iter().zip(&handlers.stops) {
         previous.replace(*signo, on_stop)?;
     }

@@ -291,6 +291,29 @@ fn with_own_programs(cluster: &Cluster, node: &Node) -> Result<Node> {
     Ok(Node { bindir, ..node.clone() })
 }
 
+/// From PostgreSQL 16 on, a signal can interrupt a reload, which then sets `authentication_timeout` again. Version 18 ends most of
+/// these clients itself.
+#[test]
+fn a_silent_client_does_not_hold_up_a_stop_that_interrupts_a_reload() {
+    let builder = Cluster::builder().nodes(1).setting("authentication_timeout", "600");
+    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+        let node = cluster.settle()?;
+        let postmaster = node.postmaster().context("no postmaster")?;
+        let pipe = cluster.directory.join("slow.conf");
+        run_program(node.runner.command("mkfifo").arg(&pipe))?;
+        node.append("postgresql.conf", &format!("include_if_exists '{}'\n", pipe.display()))?;
+        process::signal(postmaster, Signal::HUP)?;
+        // The pipe opens when the reload has reached it, and holds that reload until it is closed.
+        let writer = fs::OpenOptions::new().write(true).open(&pipe)?;
+        fs::remove_file(&pipe)?;
+        process::signal(postmaster, Signal::INT)?;
+        let _silent = TcpStream::connect((node.address.host.as_str(), node.address.port))?;
+        drop(writer);
+        wait_for("the end of the postmaster", LONG_ENOUGH, || node.postmaster().is_none())?;
+        node.start()
+    });
+}
+
 #[test]
 fn clients_that_say_nothing_do_not_hold_up_a_restart() {
     // Of two nodes none can lead alone. So the cluster takes writes only after the old leader's restart.
