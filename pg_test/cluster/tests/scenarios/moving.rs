@@ -81,10 +81,26 @@ fn prepare_old_server(cluster: &Cluster, hosts: &Hosts) -> Result<()> {
     Ok(())
 }
 
+/// Why the old server cannot be promoted at once on the way back.
+#[derive(Clone, Copy)]
+enum Obstacle {
+    PausedReplay,
+    MissingWal,
+}
+
 #[test]
 fn a_server_without_biha_moves_to_a_cluster_and_back() {
+    move_and_return(test_name!(), Obstacle::PausedReplay);
+}
+
+#[test]
+fn the_way_back_copies_the_wal_that_the_old_server_lacks() {
+    move_and_return(test_name!(), Obstacle::MissingWal);
+}
+
+fn move_and_return(name: &str, obstacle: Obstacle) {
     let builder = Cluster::builder().network(Network::Namespaces).nodes(0);
-    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+    run(name, builder, &fault_lines(), |cluster, _| {
         let new = vec![cluster.next_node()?, cluster.next_node()?, cluster.next_node()?];
         let hosts = Hosts { new, old: cluster.next_node()? };
         provision::plain_primary(cluster, &hosts.old)?;
@@ -116,20 +132,32 @@ fn a_server_without_biha_moves_to_a_cluster_and_back() {
         make_leader(cluster, 1)?.query(INSERT)?;
         hosts.old.wait_value("the rows of db1", ROWS, "400", LONG_ENOUGH)?;
 
-        hosts.old.set("primary_conninfo", "")?;
-        hosts.old.wait_value(
-            "the end of the stream",
-            "SELECT count(*) FROM pg_stat_wal_receiver",
-            "0",
-            LONG_ENOUGH,
-        )?;
+        match obstacle {
+            Obstacle::PausedReplay => {
+                hosts.old.query("SELECT pg_wal_replay_pause()")?;
+                hosts.old.wait_value(
+                    "the pause",
+                    "SELECT pg_get_wal_replay_pause_state()",
+                    "paused",
+                    LONG_ENOUGH,
+                )?;
+            }
+            Obstacle::MissingWal => {
+                hosts.old.set("primary_conninfo", "")?;
+                let receivers = "SELECT count(*) FROM pg_stat_wal_receiver";
+                hosts.old.wait_value("the end of the stream", receivers, "0", LONG_ENOUGH)?;
+            }
+        }
         first.query(INSERT)?;
         let way_back = recipe("move-back");
         ensure!(
             hosts.type_recipe(cluster, &way_back)?.is_empty(),
-            "the old server is promoted without the last WAL"
+            "the old server is promoted before its replay"
         );
-        hosts.type_recipe(cluster, &recipe("move-copy-wal"))?;
+        match obstacle {
+            Obstacle::PausedReplay => drop(hosts.old.query("SELECT pg_wal_replay_resume()")?),
+            Obstacle::MissingWal => drop(hosts.type_recipe(cluster, &recipe("move-copy-wal"))?),
+        }
         let (id, promotion) = way_back.commands().pop().unwrap_or_default();
         let of_standby = format!("pg_controldata {} >other.txt && ", hosts.node(2).data.display());
         let wrong = of_standby + &promotion.replace("control.txt", "other.txt");
