@@ -1,16 +1,17 @@
 //! Starts and stops a server, and waits for the result.
 
 use std::path::Path;
+use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use biha_core::confinement::{NewTablespaces, VARIABLE};
 
 use super::debian::DebianCluster;
 use super::progress::await_end;
 use super::{LocalServer, service};
 use crate::tools::{Failed, run_through};
-use crate::{datadir, hint, interrupt, pid_file, ui};
+use crate::{datadir, hint, pid_file, ui};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a server that restarts in place may be without its postmaster.pid.
@@ -55,35 +56,37 @@ pub(super) fn pg_ctl_start(
     result.with_context(|| format!("the server did not start; its log says:\n{}", tail(log)))
 }
 
-/// Stops a server and waits for its exit, as long as it makes progress.
+/// Stops the server, if it runs, and waits for its exit as long as it makes progress.
 pub fn stop(server: &LocalServer, mode: &str) -> Result<()> {
-    let pgdata = &server.pgdata;
-    let before = datadir::running(pgdata)?;
-    pid_file::check_before_signal(pgdata)?;
-    let mut command = server.tools.command("pg_ctl");
-    let result = run_through(command.args(["stop", "-w", "-m", mode, "-D"]).arg(pgdata)).map(drop);
-    match before.filter(|_| is_slow(&result)) {
-        Some(server) => await_end(pgdata, server.pid, IDLE_TIMEOUT),
-        None => result,
-    }
+    let Some(before) = datadir::running(&server.pgdata)? else { return Ok(()) };
+    let result = pg_ctl_stop(server, &["-m", mode]);
+    if is_slow(&result) { await_end(&server.pgdata, before.pid, IDLE_TIMEOUT) } else { result }
 }
 
-/// Makes sure that no server runs in the directory. It also waits for one that is ending already.
+/// Stops a server that bihactl has started for its own work. If that server has exited by itself, the work may be incomplete.
+pub fn finish(server: &LocalServer) -> Result<()> {
+    expect_running(&server.pgdata)?;
+    stop(server, "fast")
+}
+
+/// Like [`stop`], but with a fixed timeout, and a signal to bihactl does not end the wait.
 pub fn ensure_stopped(server: &LocalServer, timeout: Duration) -> Result<()> {
-    let pgdata = &server.pgdata;
-    if datadir::running(pgdata)?.is_none() {
+    if datadir::running(&server.pgdata)?.is_none() {
         return Ok(());
     }
-    pid_file::check_before_signal(pgdata)?;
     let limit = timeout.as_secs().to_string();
     ui::say(&format!("stopping the server; waiting up to {limit} s for it to exit"));
+    pg_ctl_stop(server, &["-m", "fast", "-t", &limit])
+}
+
+fn pg_ctl_stop(server: &LocalServer, options: &[&str]) -> Result<()> {
+    let pgdata = &server.pgdata;
+    pid_file::check_before_signal(pgdata)?;
     let mut command = server.tools.command("pg_ctl");
-    match run_through(command.args(["stop", "-w", "-m", "fast", "-t", &limit, "-D"]).arg(pgdata)) {
-        Err(error) if datadir::running(pgdata)?.is_some() => {
-            bail!("{error:#}")
-        }
-        // pg_ctl fails if the server has already exited, which is no error here.
-        _ => Ok(()),
+    match run_through(command.args(["stop", "-w"]).args(options).arg("-D").arg(pgdata)) {
+        // pg_ctl fails if the server has just exited, for example because an interrupted command had already signaled it.
+        Err(_) if !runs_or_restarts(pgdata)? => Ok(()),
+        result => result.map(drop),
     }
 }
 
@@ -102,15 +105,20 @@ pub fn check_start_result(result: Result<()>, pgdata: &Path) -> Result<()> {
 /// After a program that starts servers: pg_ctl of PostgreSQL 18 reports success when a server that last stopped as a standby
 /// does not start.
 pub fn expect_running(pgdata: &Path) -> Result<()> {
+    ensure!(runs_or_restarts(pgdata)?, "no server runs in {}", pgdata.display());
+    Ok(())
+}
+
+/// A restart in place has no postmaster.pid for a moment. This wait ignores signals, because undoing an interrupted command needs it too.
+fn runs_or_restarts(pgdata: &Path) -> Result<bool> {
     let start = Instant::now();
-    // A restart in place has no postmaster.pid for a moment.
     while datadir::running(pgdata)?.is_none() {
         if start.elapsed() > PID_FILE_TIMEOUT {
-            bail!("no server runs in {}", pgdata.display());
+            return Ok(false);
         }
-        interrupt::pause(POLL_INTERVAL)?;
+        thread::sleep(POLL_INTERVAL);
     }
-    Ok(())
+    Ok(true)
 }
 
 /// The last lines of a log.
@@ -155,6 +163,16 @@ mod tests {
         assert!(error.contains("not yet"), "{error}");
         ensure_stopped(&server(dir.path(), "rm \"$8\"/postmaster.pid; exit 1"), wait)
             .expect("the server has already stopped");
+    }
+
+    #[test]
+    fn a_server_that_exits_before_the_signal_is_stopped() {
+        let dir = tempfile::tempdir().expect("directory");
+        let _server = Occupant::start(dir.path(), "postgres");
+        stop(&server(dir.path(), "exit 1"), "fast").expect_err("the server still runs");
+        let exits = server(dir.path(), "rm \"$6\"/postmaster.pid; exit 1");
+        stop(&exits, "fast").expect("the server has exited");
+        finish(&exits).expect_err("the server should still run");
     }
 
     #[test]

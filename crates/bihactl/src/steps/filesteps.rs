@@ -42,9 +42,7 @@ const ONLY_BEFORE_BIHA: [&str; 10] = [
 
 impl Work {
     pub(super) fn clear_unfinished(&mut self) -> Result<()> {
-        if datadir::running(&self.server.pgdata)?.is_some() {
-            crate::local_server::control::stop(&self.server, "immediate")?;
-        }
+        crate::local_server::control::stop(&self.server, "immediate")?;
         wipe(&self.server.pgdata, false)
     }
 

@@ -1,6 +1,7 @@
 //! biha is taken out of a cluster, and put back, with one command each.
 
 use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::process::{Output, Stdio};
 
 use anyhow::{Result, bail, ensure};
@@ -126,6 +127,38 @@ fn what_was_written_without_biha_comes_back() {
         done(cluster, leader, &["on", "--yes", "--discard"])?;
         ensure!(cluster.wait_healthy(LONG_ENOUGH)?.id == second.id, "another node leads");
         expect_rows(cluster, "1 2 3 4 5 7")
+    });
+}
+
+/// A killed command leaves its pg_ctl running. Here that pg_ctl always gets ahead of the pg_ctl of the repeated command.
+#[test]
+fn a_repeated_command_accepts_the_work_of_an_earlier_pg_ctl() {
+    let mut expected = lines();
+    expected.push(expect("FATAL:  lock file \"postmaster.pid\" already exists", "the second start"));
+    run(test_name!(), Cluster::builder().nodes(1), &expected, |cluster, _| {
+        let (node, bindir) = (cluster.settle()?, cluster.directory.join("twice"));
+        fs::create_dir(&bindir)?;
+        for program in fs::read_dir(&node.bindir)? {
+            let program = program?;
+            if program.file_name() != "pg_ctl" {
+                symlink(program.path(), bindir.join(program.file_name()))?;
+            }
+        }
+        let real = node.bindir.join("pg_ctl").display().to_string();
+        let script =
+            format!("#!/bin/sh\ncase $1 in start | stop) '{real}' \"$@\" ;; esac\nexec '{real}' \"$@\"\n");
+        fs::write(bindir.join("pg_ctl"), script)?;
+        fs::set_permissions(bindir.join("pg_ctl"), fs::Permissions::from_mode(0o755))?;
+        let bindir = format!("--bindir={}", bindir.display());
+
+        node.query("CREATE TABLE kept (n int)")?;
+        done(cluster, node, &["off", "--yes", &bindir])?;
+        expect_plain(node)?;
+        write(node, 1)?;
+        done(cluster, node, &["on", "--yes", &bindir])?;
+        cluster.settle()?;
+        write(node, 2)?;
+        expect_rows(cluster, "1 2")
     });
 }
 

@@ -19,6 +19,7 @@ use crate::datadir::{self, Content, DataDir, control};
 use crate::directory_state::{DirectoryState, KEEP_DOWN, OFF_MARK, stopped_by_upgrade};
 use crate::hint::{self, bihactl};
 use crate::local_server::control;
+use crate::local_server::progress::await_ready;
 use crate::local_server::{LocalServer, debian, service};
 use crate::node_files::NodeFiles;
 use crate::ops::plain_member::{QUERY_TIMEOUT, Seen, ask};
@@ -124,8 +125,11 @@ impl<'a> Place<'a> {
     /// Has the server biha loaded?
     fn runs_biha(&self) -> Result<bool> {
         let Some(server) = datadir::running(&self.dir.path)? else { return Ok(false) };
-        let maps = fs::read_to_string(format!("/proc/{}/maps", server.pid));
-        Ok(maps.with_context(|| format!("could not inspect process {}", server.pid))?.contains("/biha.so"))
+        match fs::read_to_string(format!("/proc/{}/maps", server.pid)) {
+            Ok(maps) => Ok(maps.contains("/biha.so")),
+            Err(_) if !self.runs()? => Ok(false),
+            Err(error) => Err(error).with_context(|| format!("could not inspect process {}", server.pid)),
+        }
     }
 
     fn runs(&self) -> Result<bool> {
@@ -229,8 +233,12 @@ impl<'a> Place<'a> {
         }
         let mut command = self.server.pg_ctl_starting("start", &self.log(), limit)?;
         command.arg("-o").arg(options.join(" "));
-        let started = run_through(&mut command);
+        let started = run_through(&mut command).map(drop);
         if started.is_err() && self.runs()? {
+            if !control::is_slow(&started) {
+                // The pg_ctl of an interrupted command has started the server first.
+                return Ok(());
+            }
             return Err(failed(format!("the server is still starting after {} s", limit.as_secs())).hint(
                 format!(
                     "Repeat this command when the log \"{}\" shows that it is ready.",
@@ -238,7 +246,7 @@ impl<'a> Place<'a> {
                 ),
             ));
         }
-        started.map(drop).with_context(|| {
+        started.with_context(|| {
             format!("the server did not start; its log \"{}\" shows why", self.log().display())
         })
     }
@@ -347,6 +355,8 @@ pub fn off(args: &OffOn) -> Result<()> {
         }
     }
     place.start()?;
+    // An interrupted command may have left the server in the middle of its start.
+    await_ready(&place.dir.path, Duration::from_secs(args.timeout.max(1)))?;
     check_result(&place)
 }
 

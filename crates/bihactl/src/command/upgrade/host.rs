@@ -131,7 +131,7 @@ impl Host {
     /// Stops the server, and keeps a service manager or an operator from starting it.
     pub fn lock_and_stop(&self) -> Result<()> {
         biha_io::durable_write(&self.pgdata.join(UPGRADE_LOCK), b"")?;
-        stop(&self.server(&self.old), "fast")
+        control::stop(&self.server(&self.old), "fast")
     }
 
     pub fn unlock_and_start(&self, tools: &Tools) -> Result<()> {
@@ -211,7 +211,7 @@ impl Host {
     /// Starts the new database as a standby, which writes no WAL, so that the old version can still use the linked files.
     pub fn start_staged(&self) -> Result<Temporary> {
         let staged = self.staged();
-        stop(&staged, "fast")?;
+        control::stop(&staged, "fast")?;
         fs::write(staged.pgdata.join("standby.signal"), b"")?;
         Temporary::start(&staged, &[])
     }
@@ -236,8 +236,8 @@ impl Host {
 
     /// Removes the working directory, and first stops the servers that a killed command has left there.
     pub fn remove_work(&self) -> Result<()> {
-        stop(&self.staged(), "immediate")?;
-        stop(&self.rehearsal(), "immediate")?;
+        control::stop(&self.staged(), "immediate")?;
+        control::stop(&self.rehearsal(), "immediate")?;
         files::empty(&self.pgdata.join(WORK), true)
     }
 
@@ -273,25 +273,14 @@ impl Temporary {
     }
 
     pub fn stop(self) -> Result<()> {
-        control::stop(&self.server, "fast")
+        control::finish(&self.server)
     }
 }
 
 impl Drop for Temporary {
     fn drop(&mut self) {
         // `remove_work` tries again, and reports a failure.
-        let _ = stop(&self.server, "immediate");
-    }
-}
-
-fn stop(server: &LocalServer, mode: &str) -> Result<()> {
-    if datadir::running(&server.pgdata)?.is_none() {
-        return Ok(());
-    }
-    match control::stop(server, mode) {
-        // pg_ctl fails if the server has just exited.
-        Err(_) if datadir::running(&server.pgdata)?.is_none() => Ok(()),
-        result => result,
+        let _ = control::stop(&self.server, "immediate");
     }
 }
 

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use self::confinement::Links;
 use super::LocalServer;
-use super::control::{STOP_TIMEOUT, ensure_stopped, pg_ctl_start, stop, tail};
+use super::control::{STOP_TIMEOUT, ensure_stopped, finish, pg_ctl_start, tail};
 use super::progress::{ProgressMonitor, await_ready};
 use crate::conf::without_biha;
 use crate::datadir::{self, PRIVATE_PREFIX};
@@ -208,6 +208,6 @@ impl PrivateServer {
     }
 
     pub fn stop(self) -> Result<()> {
-        stop(&self.server, "fast")
+        finish(&self.server)
     }
 }

@@ -70,7 +70,6 @@ impl Drop for WorkingCopy<'_> {
     fn drop(&mut self) {
         // Before its own configuration exists, a PID file can only be that of the original server.
         if self.server.config_file.exists()
-            && matches!(datadir::running(&self.server.pgdata), Ok(Some(_)))
             && let Err(error) = control::stop(&self.server, "immediate")
         {
             ui::warn(&format!("could not stop the temporary server: {error:#}"), "");
