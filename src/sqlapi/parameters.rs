@@ -373,7 +373,8 @@ fn raise_refusals(verdicts: impl IntoIterator<Item = (NodeId, ProposalAnswer)>) 
                 PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR,
                 format!("node {id} cannot use these parameters"),
                 &format!("Its trial start shows that {reason}."),
-                "Correct the change or that node's files. ALTER SYSTEM gives a node its own value of a parameter.",
+                "Correct the parameter or client rule, or that node's files. If a value suits all other nodes, override it \
+                 on that node with ALTER SYSTEM.",
             ),
             ProposalAnswer::IsHarmed(reason) => error_with_detail(
                 PgSqlErrorCode::ERRCODE_CONFIG_FILE_ERROR,
