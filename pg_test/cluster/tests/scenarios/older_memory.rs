@@ -34,6 +34,12 @@ fn a_node_that_was_put_back_is_refused() {
         node.wait_state(&["NODE_ERROR"], LONG_ENOUGH)?;
         let kind = node.biha_value("SELECT type FROM biha.error_details()")?;
         ensure!(kind == "MEMORY_OLDER", "the error is {kind}");
+        // The leader still shows the node as online, although the server that it has heard is down.
+        let rejoin = |options: &[&str]| {
+            let mut command = node.runner.command(&cluster.bihactl);
+            run_program(command.arg("rejoin").args(options).args(["-U", "postgres", "-D"]).arg(&node.data))
+        };
+        rejoin(&["--dry-run"])?;
         // Restarts do not help.
         for _ in 0..3 {
             node.restart(StopMode::Fast)?;
@@ -43,9 +49,7 @@ fn a_node_that_was_put_back_is_refused() {
         ensure!(cluster.leader_among(&cluster.others(node.id))?.id == leader.id, "the leader changed");
 
         ensure!(node.biha("SELECT biha.reset_node_error()").is_err(), "the error of a voter was reset");
-        run_program(
-            node.runner.command(&cluster.bihactl).args(["rejoin", "-U", "postgres", "-D"]).arg(&node.data),
-        )?;
+        rejoin(&[])?;
         cluster.wait_healthy(LONG_ENOUGH)?;
         judge(cluster, &oracle.stop()?)?.expect_nothing_lost()
     });

@@ -93,7 +93,7 @@ pub fn run(args: &Rejoin) -> Result<()> {
     check_certificate(&mut own, &mut leader, id)?;
     let must_remove = is_refused && view.node(id).is_some_and(|member| !member.joining);
     if must_remove {
-        check_replacement(&view, &node)?;
+        check_replacement(&mut leader, id)?;
     }
     let entered = !must_remove && is_entered(&view, &node)?;
     if args.dry_run {
@@ -181,10 +181,25 @@ fn is_entered(view: &ClusterView, node: &Removed) -> Result<bool> {
     ))
 }
 
+/// The leader's view, once it shows whether the member runs. A member that has just stopped is still online for an election timeout, so
+/// this waits until the member is offline or is heard again.
+fn view_after_next_heartbeat(leader: &mut Client, id: i32) -> Result<ClusterView> {
+    let start = Instant::now();
+    loop {
+        let waited_ms = start.elapsed().as_secs_f64() * 1000.0;
+        let (view, _) = read_view(leader)?;
+        let silent_ms = view.node(id).filter(|member| member.online).and_then(|member| member.since_last_hb);
+        if silent_ms.is_none_or(|silent_ms| silent_ms < waited_ms) {
+            return Ok(view);
+        }
+        interrupt::pause(POLL_INTERVAL)?;
+    }
+}
+
 /// Fails unless this server can take the place of the member with its number. Every other member must see the removal, or it would
 /// refuse the node again.
-fn check_replacement(view: &ClusterView, node: &Removed) -> Result<()> {
-    let id = node.id;
+fn check_replacement(leader: &mut Client, id: i32) -> Result<()> {
+    let view = view_after_next_heartbeat(leader, id)?;
     let is_running = |member: &&NodeView| member.online && !member.is_in(NodeState::NodeError);
     if let Some(member) = view.node(id).filter(is_running) {
         return Err(refused(format!(
