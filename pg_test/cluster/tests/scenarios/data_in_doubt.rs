@@ -86,11 +86,16 @@ fn an_absent_node_learns_of_a_dispute_and_a_third_copy_decides_it() {
         cluster.settle()?;
         make_leader(cluster, third.id)?;
         wait_standings(&[first, damaged, third], r#"{"1":"disputed","2":"disputed"}"#)?;
-        let said = expect_exit(cluster, third, &["status"], 1)?;
-        ensure!(
-            said.contains("CRITICAL data_differs") && said.contains("To compare the nodes: bihactl verify"),
-            "{said}"
-        );
+        // Each node reports its own problem, and first has to hear that the others follow the new leader.
+        wait_until("the remedy", LONG_ENOUGH, || {
+            let said = expect_exit(cluster, third, &["status"], 1)?;
+            ensure!(
+                said.contains("CRITICAL data_differs")
+                    && said.contains("To compare the nodes: bihactl verify"),
+                "{said}"
+            );
+            Ok(())
+        })?;
 
         // A partial comparison ends no doubt. A new node with the same ID starts without the doubt.
         cluster.settle()?;
