@@ -63,7 +63,7 @@ pub fn stop(server: &LocalServer, mode: &str) -> Result<()> {
     if is_slow(&result) { await_end(&server.pgdata, before.pid, IDLE_TIMEOUT) } else { result }
 }
 
-/// Stops a server that bihactl has started for its own work. If that server has exited by itself, the work may be incomplete.
+/// Stops a server that bihactl has started for its own work. If that server has already exited, the work may be incomplete.
 pub fn finish(server: &LocalServer) -> Result<()> {
     expect_running(&server.pgdata)?;
     stop(server, "fast")
