@@ -15,7 +15,7 @@ use biha_cluster_tests::node::Node;
 use biha_cluster_tests::process::signal;
 use biha_cluster_tests::run::run as run_program;
 use biha_cluster_tests::scenario::run;
-use biha_cluster_tests::wait::poll_servers;
+use biha_cluster_tests::wait::{poll_servers, wait_until};
 use rustix::process::Signal;
 
 use crate::common::{LONG_ENOUGH, diverge, failover_lines, keeps_little_wal, left_behind, left_behind_lines};
@@ -108,12 +108,18 @@ fn a_leader_that_dies_after_a_long_record_is_succeeded() {
         for writer in old.processes_titled("background writer") {
             signal(writer.pid, Signal::STOP)?;
         }
-        let end =
-            old.value(&format!("SELECT pg_logical_emit_message(false, 'x', repeat('x', {LONG_RECORD}))"))?;
-        for node in cluster.others(old.id) {
-            let replayed = format!("SELECT pg_last_wal_replay_lsn() = '{end}'");
-            node.wait_value("the record to be replayed", &replayed, "t", LONG_ENOUGH)?;
-        }
+        // Any session that reads a catalog can still write WAL, for hint bits or for pruning. The record is then written again.
+        wait_until("the long record to be the last record", LONG_ENOUGH, || {
+            let end = old
+                .value(&format!("SELECT pg_logical_emit_message(false, 'x', repeat('x', {LONG_RECORD}))"))?;
+            for node in cluster.others(old.id) {
+                let replayed = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
+                node.wait_value("the record to be replayed", &replayed, "t", LONG_ENOUGH)?;
+                let last = node.value("SELECT pg_last_wal_replay_lsn()")?;
+                ensure!(last == end, "node {} has replayed {last}, and the record ends at {end}", node.id);
+            }
+            Ok(())
+        })?;
         old.kill_all()?;
         let start = Instant::now();
         cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
