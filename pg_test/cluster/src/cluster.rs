@@ -529,7 +529,7 @@ impl Cluster {
         poll_servers("another leader that takes writes", timeout, || self.leader_among(&others))
     }
 
-    /// Waits until one leader takes writes and all others stream from it and know it.
+    /// Waits until one leader takes writes and all others stream from it, and both sides know that.
     pub fn wait_healthy(&self, timeout: Duration) -> Result<&Node> {
         poll_servers("one leader and all others streaming", timeout, || self.expect_healthy())
     }
@@ -567,6 +567,10 @@ impl Cluster {
                 status.state == "FOLLOWER" && status.leader == Some(leader.id) && status.term == own.term,
                 "{status:?}, leader {own:?}"
             );
+            // The leader learns of the node's state up to a heartbeat later, and bihactl decides by the leader's view.
+            let seen =
+                leader.biha_value(&format!("SELECT state FROM biha.status_v WHERE id = {}", node.id))?;
+            ensure!(seen == "FOLLOWER", "the leader sees node {} in the state {seen}", node.id);
         }
         Ok(leader)
     }
