@@ -41,7 +41,7 @@ use self::receive::receiver::Receiver;
 use self::receive::referee_wal::RefereeWal;
 use crate::board::health::Reporter;
 use crate::board::{self, Status};
-use crate::files::{referee, standby_signal};
+use crate::files::{pause_point, referee, standby_signal};
 use crate::health;
 use crate::hooks::callbacks::Callbacks;
 use crate::hooks::event_command;
@@ -341,7 +341,10 @@ fn carry_out_on_data_node(
             receiver.fetch(id, from, until, timeout, is_promoted)
         }
         Order::Follow { leader } => receiver.follow(id, leader),
-        Order::AwaitEnd => receiver.await_end(id),
+        Order::AwaitEnd => {
+            pause_point::reach("await-end");
+            receiver.await_end(id)
+        }
         Order::AwaitSealedEnd(end) => receiver.await_sealed_end(id, end),
         Order::SealAndRestart => Ok(handover::seal::seal_and_restart()?),
         Order::PrepareHandover { target, drain } => handover::prepare(id, target, drain),

@@ -25,13 +25,12 @@ impl Node {
     /// leader hands over only if an operator has said so.
     pub(super) fn may_stand(&self) -> bool {
         let me = self.hard.node;
-        let target_of_handover = self.last_leader.is_some_and(|(_, target)| target == Some(me));
         let is_released = !self.in_service_mode() && (self.accepts_loss() || self.has_final_wal());
         if self.awaited_restored_wal().is_some() {
             return false;
         }
         self.stands_by_itself(me)
-            || (target_of_handover || is_released || self.election_order.is_some())
+            || (self.is_handover_target() || is_released || self.election_order.is_some())
                 && self.own_member().is_some_and(Member::is_electable)
     }
 

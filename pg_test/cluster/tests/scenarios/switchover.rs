@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use biha_cluster_tests::client::{Session, single, sqlstate};
@@ -224,6 +224,29 @@ fn a_switchover_does_not_rely_on_a_checkpoint_in_progress() {
             single(is_covered?)
         })?;
         ensure!(is_covered == "t", "the pause began before the changed pages were written");
+        Ok(())
+    });
+}
+
+/// An idle leader restarts within a tenth of a second, and has then forgotten the switchover.
+#[test]
+fn the_old_leader_does_not_overtake_a_slow_target() {
+    /// The old leader repeats its pre-vote several times within this period.
+    const DELAY: Duration = Duration::from_secs(1);
+    // The target keeps its precedence for one election timeout, which must outlast the restart on a busy machine.
+    let builder = Cluster::builder().heartbeat(200, 50).setting("biha.switchover_shutdown", "fast");
+    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+        let old = cluster.settle()?;
+        let target = cluster.others(old.id)[0];
+        let (mark, point) = (old.log_mark(), PausePoint::arm(target, "await-end")?);
+        cluster.set_leader(old, target.id)?;
+        let agent = point.reached()?;
+        old.wait_log(mark, "STARTED: the controller started", LONG_ENOUGH)?;
+        old.wait_state(&["CANDIDATE", "LEADER_RW"], LONG_ENOUGH)?;
+        thread::sleep(DELAY);
+        process::signal(agent, Signal::CONT)?;
+        let new = cluster.wait_healthy(LONG_ENOUGH)?;
+        ensure!(new.id == target.id, "node {} leads instead of node {}", new.id, target.id);
         Ok(())
     });
 }

@@ -29,7 +29,7 @@ impl Node {
     /// Is this node unverified or slow, and chosen neither by an operator nor by the last leader?
     pub(super) fn is_last_resort(&self) -> bool {
         let me = self.hard.node;
-        let is_target = self.last_leader.is_some_and(|(_, target)| target == Some(me));
+        let is_target = self.is_handover_target();
         self.is_disfavored(me) && !is_target && self.election_order.is_none()
     }
 

@@ -144,30 +144,48 @@ impl Node {
     /// Does this candidate come before the other one in the ranking, so that it refuses the pre-vote? It does
     /// so for a limited time only, because a candidate that cannot win must not keep others from winning: for
     /// one election timeout after all voters may vote, and for less while it waits for nodes that may never
-    /// come. The target of a hand-over may need the vote of the old leader, and refuses others until that has
-    /// restarted and may vote.
+    /// come. The target of a hand-over has its own rule: see [`Node::precedes_as_target`].
     pub(in crate::node) fn outranks(&self, asker: NodeId, request: &VoteRequest) -> bool {
         let Role::Candidate(candidate) = &self.role else { return false };
+        if self.is_handover_target() {
+            return false;
+        }
         let answered = self.count_answers().answered;
         let waits = candidate.cause == Cause::Startup && answered < self.config.voters().count();
-        // The target stays the chosen node after a first vote that a slow voter has not answered in time.
-        let chosen = self.last_leader.is_some_and(|(_, target)| target == Some(self.hard.node));
         // The old leader does not remember its hand-over after the restart, but the target has told it to give way.
         let gives_way = candidate.cause == Cause::Startup && candidate.outranked;
-        let limit = match (waits, chosen) {
-            (true, _) => self.voting_round_timeout(),
-            (false, true) => 2 * self.election_timeout() + self.hard.longest_promise,
-            (false, false) => self.election_timeout(),
-        };
-        let first = match chosen {
-            true => self.position() >= Some(request.position),
-            false if self.is_last_resort() && !request.is_last_resort => false,
-            false if self.is_last_resort() && self.has_better_data(asker, self.hard.node) => false,
-            false => {
-                self.config.rank(self.hard.node, self.position())
-                    < self.config.rank(asker, Some(request.position))
-            }
-        };
+        let limit = if waits { self.voting_round_timeout() } else { self.election_timeout() };
+        let has_worse_data =
+            self.is_last_resort() && (!request.is_last_resort || self.has_better_data(asker, self.hard.node));
+        let first = !has_worse_data
+            && self.config.rank(self.hard.node, self.position())
+                < self.config.rank(asker, Some(request.position));
         self.now < candidate.voters_silent_until + limit && request.handover.is_none() && first && !gives_way
+    }
+
+    /// Has the last leader chosen this node as its successor? That remains true after a vote that a slow voter has not answered in time.
+    pub(in crate::node) fn is_handover_target(&self) -> bool {
+        self.last_leader.is_some_and(|(_, target)| target == Some(self.hard.node))
+    }
+
+    /// Does this node refuse the pre-vote because it is the target of a hand-over, and has as much WAL as the candidate?
+    ///
+    /// The old leader can restart within a tenth of a second. It has then forgotten the hand-over, and stands for election, so only the target's
+    /// answer keeps it from taking the leadership back. The refusal is limited in time, because the target may be unable to win.
+    pub(in crate::node) fn precedes_as_target(&self, request: &VoteRequest) -> bool {
+        if !self.is_handover_target() || request.handover.is_some() {
+            return false;
+        }
+        let is_in_time = match &self.role {
+            // The agent has not reported the end of the stream yet. This node stands as soon as it does.
+            Role::Follower(_) => self.draining_until().is_some(),
+            // This node may need the vote of the old leader, which must restart and outlast its promise first.
+            Role::Candidate(candidate) => {
+                let limit = 2 * self.election_timeout() + self.hard.longest_promise;
+                self.now < candidate.voters_silent_until + limit
+            }
+            Role::Leader(_) => false,
+        };
+        is_in_time && self.position() >= Some(request.position)
     }
 }

@@ -153,10 +153,16 @@ impl Node {
         }
     }
 
-    /// A pre-vote is refused for two more reasons than a vote. Neither is needed for safety.
+    /// A pre-vote is refused for more reasons than a vote. None of these is needed for safety.
     fn pre_vote_refusal(&self, candidate: NodeId, request: &VoteRequest) -> Option<Refusal> {
-        if let Some(refusal) = self.refusal(candidate, request) {
-            return Some(refusal);
+        let refusal = self.refusal(candidate, request);
+        // A refusal of the term alone would not stop a candidate that has a quorum without this node. It would take the next term.
+        let is_eligible = matches!(refusal, None | Some(Refusal::AlreadyVoted | Refusal::TermTooLow));
+        if is_eligible && self.precedes_as_target(request) {
+            return Some(Refusal::Outranked);
+        }
+        if refusal.is_some() {
+            return refusal;
         }
         if self.would_vote_late() {
             return Some(Refusal::NotReady);
