@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::{self, Address};
 use biha_cluster_tests::cluster::Cluster;
-use biha_cluster_tests::logs::expect;
+use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::need::{Need, require};
 use biha_cluster_tests::network::Network;
 use biha_cluster_tests::node::Node;
@@ -28,6 +28,15 @@ use crate::in_place_upgrade::commands::{Commands, allow_earlier_release, expect_
 use crate::restore_in_place::{Mistake, RESTORED, expect_rows};
 use crate::under_lag;
 use biha_cluster_tests::scenario::judge;
+
+/// Log lines of a scenario that ends by stopping all containers in turn.
+fn stopping_lines() -> Vec<Expected> {
+    let aborted = expect(
+        "ERROR:  the switchover was aborted: the target",
+        "a new leader is stopped before its last follower streams",
+    );
+    [failover_lines(), vec![aborted]].concat()
+}
 
 /// The first script records the process ID of each run, and waits for as long as there is a file "hold". It changes the configuration, as scripts
 /// for the official image do.
@@ -107,7 +116,7 @@ fn interrupted_start(cluster: &Cluster, node: &Node) -> Result<()> {
 #[test]
 fn nodes_look_after_themselves() {
     let builder = Cluster::builder().nodes(0).network(Network::Loopback);
-    run(test_name!(), builder, &failover_lines(), |cluster, figures| {
+    run(test_name!(), builder, &stopping_lines(), |cluster, figures| {
         let cluster = prepare(cluster)?;
         // Only together can they begin.
         let mut running = Vec::new();
@@ -363,7 +372,7 @@ docker_process_sql -c "CREATE EXTENSION pg_stat_statements" -c "SELECT pg_stat_s
 #[test]
 fn containers_get_a_durability_level_and_lose_nothing_at_sigterm_under_lag() {
     let builder = Cluster::builder().nodes(0).network(Network::Namespaces);
-    run(test_name!(), builder, &failover_lines(), |cluster, _| {
+    run(test_name!(), builder, &stopping_lines(), |cluster, _| {
         let cluster = prepare(cluster)?;
         let start = |(node, site)| start(cluster, node, &[("BIHA_DURABILITY", "site"), ("BIHA_SITE", site)]);
         let nodes = cluster.nodes().iter().zip(["north", "north", "south"]);

@@ -29,7 +29,7 @@ fn documented(cluster: &Cluster) -> Result<Vec<String>> {
         line if line.starts_with("host=") => line
             .replace("db1,db2,db3", &hosts)
             .replace("port=5432", &format!("port={ports}"))
-            .replace("dbname=shop", "dbname=postgres user=postgres"),
+            .replace("dbname=shop user=app", "dbname=postgres user=postgres"),
         line => line.replace("app@db1,db2,db3/shop", &format!("postgres@{pairs}/postgres")),
     };
     let strings: Vec<_> = page
