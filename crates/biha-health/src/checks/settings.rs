@@ -39,7 +39,7 @@ pub fn certificate(subject: &mut Subject<'_>) -> Answer<String> {
             remedy,
         );
     }
-    Ok(format!("it is valid for {days} days"))
+    Ok(format!("the certificate for the control channel is valid for {days} days"))
 }
 
 pub fn files(subject: &mut Subject<'_>) -> Answer<String> {
