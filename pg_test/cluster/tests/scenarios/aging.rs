@@ -20,7 +20,7 @@ use biha_cluster_tests::tools;
 use self::life::Life;
 use self::procedures::Procedure::{self, *};
 use self::repository::Tool;
-use crate::common::fault_lines;
+use crate::restore_in_place::restore_lines;
 
 /// A procedure occurs as often as it is listed.
 const RANDOM_PROCEDURES: [Procedure; 16] = [
@@ -45,7 +45,7 @@ const RANDOM_PROCEDURES: [Procedure; 16] = [
 fn grow_old(name: &str, tool: Tool, seed: u64, procedures: &[Procedure]) {
     let builder =
         Cluster::builder().small_segments().not_compared("the nodes are compared before they leave");
-    run(name, builder, &fault_lines(), |cluster, figures| {
+    run(name, builder, &restore_lines(), |cluster, figures| {
         let mut life = Life::begin(cluster, tool, seed)?;
         for (index, procedure) in procedures.iter().enumerate() {
             eprintln!("step {}: {procedure:?}", index + 1);

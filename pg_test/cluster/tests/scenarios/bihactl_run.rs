@@ -25,7 +25,7 @@ use biha_cluster_tests::wait::{wait_for, wait_until};
 use crate::archive::Archive;
 use crate::common::{LONG_ENOUGH, expect_little_lost, failover_lines};
 use crate::in_place_upgrade::commands::{Commands, allow_earlier_release, expect_version};
-use crate::restore_in_place::{Mistake, RESTORED, expect_rows};
+use crate::restore_in_place::{Mistake, RESTORED, expect_rows, restore_lines};
 use crate::under_lag;
 use biha_cluster_tests::scenario::judge;
 
@@ -425,7 +425,7 @@ fn containers_outlast_a_major_upgrade() {
 fn containers_outlast_a_restore_in_place() {
     let archive = Archive::make().expect("the archive's directory");
     let builder = Cluster::builder().nodes(0).network(Network::Loopback);
-    run(test_name!(), builder, &crate::common::fault_lines(), |cluster, _| {
+    run(test_name!(), builder, &restore_lines(), |cluster, _| {
         let cluster = prepare(cluster)?;
         let archive_command = format!("archive_command=cp %p {}/%f", archive.path().display());
         let restore_command = format!("restore_command={}", archive.restore_command());

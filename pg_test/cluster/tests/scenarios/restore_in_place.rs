@@ -10,6 +10,7 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::client::{self, Session};
 use biha_cluster_tests::cluster::Cluster;
+use biha_cluster_tests::logs::{Expected, expect};
 use biha_cluster_tests::node::{Node, StopMode};
 use biha_cluster_tests::oracle::{Load, Oracle};
 use biha_cluster_tests::pause_point::PausePoint;
@@ -30,6 +31,16 @@ const ROWS: &str = "SELECT string_agg(n::text, ',' ORDER BY n) FROM t";
 /// The rows at the target, and those of the history that the restore discards.
 pub const RESTORED: &str = "1,2";
 const DISCARDED: &str = "2,3";
+
+/// Log lines of scenarios with a restore in place.
+pub fn restore_lines() -> Vec<Expected> {
+    // PostgreSQL gives this message no SQLSTATE of its own, so it looks like an internal error.
+    let refused = expect(
+        " XX000 ERROR:  requested starting point * is not in this server's history",
+        "the restored leader can be back before a follower has stopped its WAL receiver",
+    );
+    [fault_lines(), vec![refused]].concat()
+}
 
 /// A backup, and the time before a mistake.
 pub struct Mistake {
@@ -106,7 +117,7 @@ fn the_cluster_goes_back_keeps_its_settings_and_can_undo_the_step() {
     run(
         test_name!(),
         archiving(&archive, Cluster::builder().encrypted()),
-        &fault_lines(),
+        &restore_lines(),
         |cluster, figures| {
             let application = Oracle::start(cluster, Load { workers: 1, rate: Some(20), ..Load::default() })?;
             let mistake = Mistake::make(cluster)?;
@@ -182,7 +193,7 @@ fn the_cluster_goes_back_keeps_its_settings_and_can_undo_the_step() {
 #[test]
 fn a_synchronous_cluster_goes_back_to_before_a_rotation() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, figures| {
+    run(test_name!(), archiving(&archive, Cluster::builder()), &restore_lines(), |cluster, figures| {
         cluster.settle()?.biha("SELECT biha.set_durability('node')")?;
         let application = Oracle::start(cluster, Load { workers: 1, rate: Some(20), ..Load::default() })?;
         let mistake = Mistake::make(cluster)?;
@@ -201,7 +212,7 @@ fn a_synchronous_cluster_goes_back_to_before_a_rotation() {
 #[test]
 fn a_refused_restore_changes_nothing() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
+    run(test_name!(), archiving(&archive, Cluster::builder()), &restore_lines(), |cluster, _| {
         let mistake = Mistake::make(cluster)?;
         let (leader, term) = (cluster.settle()?, cluster.leader()?.timeline()?);
         let follower = cluster.others(leader.id)[0];
@@ -256,7 +267,7 @@ fn a_refused_restore_changes_nothing() {
 #[test]
 fn the_operator_queries_the_copy_and_declines() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archiving(&archive, Cluster::builder().nodes(1)), &fault_lines(), |cluster, _| {
+    run(test_name!(), archiving(&archive, Cluster::builder().nodes(1)), &restore_lines(), |cluster, _| {
         let mistake = Mistake::make(cluster)?;
         let leader = cluster.leader()?;
         for (answer, code, rows) in [("no", 1, DISCARDED), ("yes", 0, RESTORED)] {
@@ -283,7 +294,7 @@ fn the_operator_queries_the_copy_and_declines() {
 #[test]
 fn the_followers_take_turns_and_serve_no_discarded_rows() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
+    run(test_name!(), archiving(&archive, Cluster::builder()), &restore_lines(), |cluster, _| {
         let [leader, first, second] = [1, 2, 3].map(|id| cluster.node(id));
         leader.query("CREATE ROLE app LOGIN; ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO app")?;
         let mistake = Mistake::make(cluster)?;
@@ -323,7 +334,7 @@ fn the_followers_take_turns_and_serve_no_discarded_rows() {
 fn the_copy_keeps_commit_timestamps_and_announces_prepared_transactions() {
     let archive = Archive::make().expect("the archive's directory");
     let builder = Cluster::builder().nodes(1).setting("max_prepared_transactions", "1");
-    run(test_name!(), archiving(&archive, builder), &fault_lines(), |cluster, _| {
+    run(test_name!(), archiving(&archive, builder), &restore_lines(), |cluster, _| {
         const TIMESTAMP: &str = "SELECT coalesce(pg_xact_commit_timestamp(xmin)::text, 'none') FROM tracked";
         let leader = cluster.settle()?;
         leader.query("CREATE TABLE t AS SELECT 1 AS n")?;

@@ -9,9 +9,9 @@ use biha_cluster_tests::scenario::run;
 use biha_cluster_tests::wait::wait_until;
 use rustix::process::Signal;
 
-use super::{DISCARDED, Mistake, RESTORED, ROWS, expect_rows, expect_status};
+use super::{DISCARDED, Mistake, RESTORED, ROWS, expect_rows, expect_status, restore_lines};
 use crate::archive::Archive;
-use crate::common::{LONG_ENOUGH, fault_lines};
+use crate::common::LONG_ENOUGH;
 use crate::point_in_time::{archive_all, archiving};
 
 /// The pause points of bihactl and of the leader's server, in their order.
@@ -43,7 +43,7 @@ enum Victim {
 /// Each round goes back over a new mistake, on the same cluster.
 fn kill_at_each_step(name: &str, victim: Victim, steps: &[usize]) {
     let archive = Archive::make().expect("the archive's directory");
-    run(name, archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
+    run(name, archiving(&archive, Cluster::builder()), &restore_lines(), |cluster, _| {
         let mut mistake = Mistake::make(cluster)?;
         for index in steps {
             kill_at(cluster, &mistake, victim, *index).map_err(|error| error.context(STEPS[*index]))?;
@@ -131,7 +131,7 @@ fn the_followers_are_killed_at_each_step() {
 #[test]
 fn a_slow_command_reports_the_installation() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
+    run(test_name!(), archiving(&archive, Cluster::builder()), &restore_lines(), |cluster, _| {
         let mistake = Mistake::make(cluster)?;
         let leader = cluster.settle()?;
         let followers = cluster.others(leader.id);
@@ -156,7 +156,7 @@ fn a_slow_command_reports_the_installation() {
 #[test]
 fn the_discarded_history_is_elected_only_if_an_operator_accepts_the_loss() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
+    run(test_name!(), archiving(&archive, Cluster::builder()), &restore_lines(), |cluster, _| {
         let mistake = Mistake::make(cluster)?;
         let leader = cluster.settle()?;
         let point = PausePoint::arm(leader, "restore-installed")?;
@@ -192,7 +192,7 @@ fn the_discarded_history_is_elected_only_if_an_operator_accepts_the_loss() {
 #[test]
 fn commits_that_are_lost_before_the_installation_are_reported() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
+    run(test_name!(), archiving(&archive, Cluster::builder()), &restore_lines(), |cluster, _| {
         let mistake = Mistake::make(cluster)?;
         let leader = cluster.settle()?;
         let point = PausePoint::arm(leader, "restore-shutdown")?;
@@ -217,7 +217,7 @@ fn commits_that_are_lost_before_the_installation_are_reported() {
 #[test]
 fn the_copy_is_not_installed_unless_the_last_wal_is_archived() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
+    run(test_name!(), archiving(&archive, Cluster::builder()), &restore_lines(), |cluster, _| {
         let mistake = Mistake::make(cluster)?;
         let leader = cluster.settle()?;
         let point = PausePoint::arm(leader, "restore-shutdown")?;

@@ -17,9 +17,9 @@ use biha_cluster_tests::{process, provision};
 use biha_io::replaced;
 use rustix::process::Signal;
 
-use super::{DISCARDED, Mistake, RESTORED, ROWS, expect_failover, expect_rows, expect_status};
+use super::{DISCARDED, Mistake, RESTORED, ROWS, expect_failover, expect_rows, expect_status, restore_lines};
 use crate::archive::Archive;
-use crate::common::{LONG_ENOUGH, expect_exit, fault_lines, make_leader, wait_received};
+use crate::common::{LONG_ENOUGH, expect_exit, make_leader, wait_received};
 use crate::in_place_upgrade::spread_files;
 use crate::manual::{self, recipe};
 use crate::point_in_time::{archiving, back_up};
@@ -38,7 +38,7 @@ fn undo_as_printed(cluster: &Cluster, leader: &Node, said: &str) -> Result<()> {
 #[test]
 fn the_printed_undo_needs_neither_the_archive_nor_a_backup() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
+    run(test_name!(), archiving(&archive, Cluster::builder()), &restore_lines(), |cluster, _| {
         let mistake = Mistake::make(cluster)?;
         let leader = cluster.settle()?;
         let point = PausePoint::arm(leader, "restore_installed")?;
@@ -68,7 +68,7 @@ fn the_printed_undo_needs_neither_the_archive_nor_a_backup() {
 fn tablespaces_and_a_separate_wal_directory_stay_in_their_places() {
     require(Need::Mounts);
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archiving(&archive, Cluster::builder()), &fault_lines(), |cluster, _| {
+    run(test_name!(), archiving(&archive, Cluster::builder()), &restore_lines(), |cluster, _| {
         spread_files(cluster)?;
         let (leader, directory) = (cluster.settle()?, cluster.directory.display());
         leader.query("CREATE TABLE t TABLESPACE space AS SELECT 1 AS n")?;
@@ -95,7 +95,7 @@ fn tablespaces_and_a_separate_wal_directory_stay_in_their_places() {
 fn a_referee_with_wal_follows_the_restored_history() {
     let archive = Archive::make().expect("the archive's directory");
     let builder = archiving(&archive, Cluster::builder().nodes(2).referee_with_wal());
-    run(test_name!(), builder, &fault_lines(), |cluster, _| {
+    run(test_name!(), builder, &restore_lines(), |cluster, _| {
         cluster.settle()?.biha("SELECT biha.set_durability('node')")?;
         let mistake = Mistake::make(cluster)?;
         mistake.restore(cluster, cluster.settle()?, &["--yes"], 0)?;
@@ -109,7 +109,7 @@ fn two_sites_and_a_referee_go_back_together() {
     run(
         test_name!(),
         archiving(&archive, Cluster::builder().nodes(4).referee()),
-        &fault_lines(),
+        &restore_lines(),
         |cluster, _| {
             let leader = make_leader(cluster, 1)?;
             place(cluster, &["north", "north", "south", "south", "west"])?;
@@ -124,7 +124,7 @@ fn two_sites_and_a_referee_go_back_together() {
 /// The cluster has neither a backup nor an archive.
 #[test]
 fn a_delayed_replica_takes_the_place_of_the_backup() {
-    run(test_name!(), Cluster::builder().small_segments(), &fault_lines(), |cluster, _| {
+    run(test_name!(), Cluster::builder().small_segments(), &restore_lines(), |cluster, _| {
         let [leader, delayed] = [1, 3].map(|id| cluster.node(id));
         leader.query("CREATE TABLE t AS SELECT 1 AS n")?;
         delay_third_node(cluster)?;
@@ -167,7 +167,7 @@ fn a_copy_that_would_fill_the_leaders_disk_is_deleted() {
     run(
         test_name!(),
         archiving(&archive, Cluster::builder().nodes(1).disks()),
-        &fault_lines(),
+        &restore_lines(),
         |cluster, _| {
             let mistake = Mistake::make(cluster)?;
             let leader = cluster.settle()?;
@@ -195,7 +195,7 @@ fn a_copy_that_would_fill_the_leaders_disk_is_deleted() {
 #[test]
 fn a_cluster_goes_back_to_before_its_conversion() {
     let archive = Archive::make().expect("the archive's directory");
-    run(test_name!(), archiving(&archive, Cluster::builder().nodes(0)), &fault_lines(), |cluster, _| {
+    run(test_name!(), archiving(&archive, Cluster::builder().nodes(0)), &restore_lines(), |cluster, _| {
         let node = cluster.next_node()?;
         provision::plain_primary(cluster, &node)?;
         node.query("CREATE TABLE t AS SELECT 1 AS n")?;
@@ -220,7 +220,7 @@ fn writes_pause_for_at_most_five_seconds_whatever_the_size() {
     let archive = Archive::make().expect("the archive's directory");
     let builder = Cluster::builder().encrypted().setting("restore_command", &archive.restore_command());
     let builder = archive.that_takes_all(builder).not_compared("each follower has verified its repair");
-    run(test_name!(), builder, &fault_lines(), |cluster, figures| {
+    run(test_name!(), builder, &restore_lines(), |cluster, figures| {
         let leader = cluster.settle()?;
         for part in 0..gigabytes.parse::<u32>()? * 8 {
             leader.query(&format!(
