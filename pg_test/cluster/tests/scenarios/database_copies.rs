@@ -144,7 +144,10 @@ fn a_reclone_is_repeated_if_a_database_was_moved_meanwhile() {
         cluster.settle()?;
         let mark = follower.log_mark();
         follower.biha("SELECT biha.reclone_follower()")?;
-        let copying = "SELECT pid FROM pg_stat_progress_basebackup WHERE phase = 'streaming database files'";
+        // pg_basebackup has a second connection for WAL, whose login would block the move if the client stopped in the middle of it.
+        let copying = "SELECT pid FROM pg_stat_progress_basebackup JOIN pg_stat_replication files USING (pid)
+            WHERE phase = 'streaming database files' AND EXISTS (SELECT FROM pg_stat_replication
+                WHERE application_name = files.application_name AND pid <> files.pid AND state IN ('catchup', 'streaming'))";
         let sender = wait_until("the copy", LONG_ENOUGH, || leader.value(copying))?;
         // A stopped WAL sender would block the move, so the client is stopped, whose socket then fills.
         let client = wait_process(follower, "pg_basebackup", LONG_ENOUGH)?;

@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::node::Node;
 use biha_cluster_tests::scenario::run;
+use biha_cluster_tests::wait::poll_servers;
 
 use crate::common::{LONG_ENOUGH, failover_lines};
 
@@ -41,16 +42,16 @@ fn a_forecast_comes_true() {
                 "can_be_leader is off",
                 LONG_ENOUGH,
             )?;
-            let (next, forecast) = next_leader(node)?;
-            ensure!(next == third.id, "node {} says that node {next} would lead", node.id);
+            // A follower learns of the other follower from the leader's heartbeats, which the new configuration can overtake.
+            let forecast = poll_servers(&format!("the forecast of node {}", node.id), LONG_ENOUGH, || {
+                let (next, forecast) = next_leader(node)?;
+                ensure!(next == third.id, "node {next} would lead");
+                for member in cluster.nodes() {
+                    ensure!(takes_writes_without(node, member.id)?, "writes need node {}", member.id);
+                }
+                Ok(forecast)
+            })?;
             figures.note("forecast in ms", forecast);
-            for member in cluster.nodes() {
-                ensure!(
-                    takes_writes_without(node, member.id)?,
-                    "the loss of node {} can be borne",
-                    member.id
-                );
-            }
         }
         old.kill_all()?;
         let new = cluster.wait_leader_other_than(old.id, LONG_ENOUGH)?;
