@@ -362,7 +362,7 @@ pub enum Refusal {
     NotReady,
     /// The candidate may not become leader according to the voter's configuration.
     NotElectable,
-    /// The voter is a candidate itself, and comes first in the ranking. This is an answer to pre-votes only,
+    /// The voter is the target of a hand-over, or a candidate that comes first in the ranking. This is an answer to pre-votes only,
     /// and for a limited time.
     Outranked,
 }

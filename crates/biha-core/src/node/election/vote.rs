@@ -158,7 +158,8 @@ impl Node {
         let refusal = self.refusal(candidate, request);
         // A refusal of the term alone would not stop a candidate that has a quorum without this node. It would take the next term.
         let is_eligible = matches!(refusal, None | Some(Refusal::AlreadyVoted | Refusal::TermTooLow));
-        if is_eligible && self.precedes_as_target(request) {
+        // A target whose agent hangs cannot ask for votes, and so must not delay the others.
+        if is_eligible && self.precedes_as_target(request) && !self.would_vote_late() {
             return Some(Refusal::Outranked);
         }
         if refusal.is_some() {
