@@ -18,7 +18,7 @@ use crate::wait::LONG_ENOUGH;
 pub const TABLES: &str =
     "CREATE TABLE bulk (n int, filler text) WITH (autovacuum_enabled = off); CREATE TABLE small (n int)";
 /// Writes about 500 kB of WAL.
-pub const BATCH: &str = "INSERT INTO bulk SELECT n, 'filler' FROM generate_series(1, 8000) n";
+const BATCH: &str = "INSERT INTO bulk SELECT n, 'filler' FROM generate_series(1, 8000) n";
 
 const PERIOD: Duration = Duration::from_millis(50);
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(600);

@@ -1,7 +1,7 @@
 //! `biha.set_max_replay_lag()` slows writers without ever stopping them, and elects a follower that is within the bound.
 
 use anyhow::{Result, ensure};
-use biha_cluster_tests::bench::replay_lag::{BATCH, TABLES, with_bulk_load, with_slow_replay};
+use biha_cluster_tests::bench::replay_lag::{TABLES, with_bulk_load, with_slow_replay};
 use biha_cluster_tests::client::Session;
 use biha_cluster_tests::cluster::Cluster;
 use biha_cluster_tests::http::{metric, with_http};
@@ -29,9 +29,7 @@ fn writers_are_slowed_only_while_that_helps() {
         leader.query(TABLES)?;
         followers[0].biha("SELECT biha.set_max_replay_lag('2 s')")?;
         let is_limited = || {
-            wait_for("sessions to wait", LONG_ENOUGH, || {
-                metric(leader, "biha_throttled_seconds_total").is_ok_and(|time| time > 10.0)
-            })?;
+            wait_for("sessions to wait", LONG_ENOUGH, || waited(leader).is_ok_and(|time| time > 10.0))?;
             await_estimate(leader, "write_limit > 0 AND replay_ms <= 2000")?;
             wait_until("status to show the limit", LONG_ENOUGH, || {
                 let status = expect_exit(cluster, followers[0], &["status"], 0)?;
@@ -61,8 +59,13 @@ fn writers_are_slowed_only_while_that_helps() {
     });
 }
 
-/// Runs `work` with a session of a leader whose writers stay limited, and a function that returns the total of all waits in seconds.
-fn while_limited(name: &str, work: fn(&Session, &dyn Fn() -> Result<f64>) -> Result<()>) {
+/// The total of all sessions' waits, in seconds.
+fn waited(leader: &Node) -> Result<f64> {
+    metric(leader, "biha_throttled_seconds_total")
+}
+
+/// Runs `work` with a leader whose writers stay limited, and a session on that leader.
+fn while_limited(name: &str, work: fn(&Node, &Session) -> Result<()>) {
     run(name, with_http(), &failover_lines(), |cluster, _| {
         let leader = cluster.leader()?;
         leader.query(TABLES)?;
@@ -74,23 +77,24 @@ fn while_limited(name: &str, work: fn(&Session, &dyn Fn() -> Result<f64>) -> Res
             // This transaction does not wait, and its replay outlasts the test.
             leader.query("CREATE TABLE backlog AS SELECT generate_series(1, 2000000)")?;
             await_estimate(leader, "write_limit > 0")?;
-            let waited = || metric(leader, "biha_throttled_seconds_total");
-            let before = waited()?;
+            let before = waited(leader)?;
             session.query("DELETE FROM small WHERE false")?;
-            ensure!(waited()? - before < 0.5, "the session has waited for WAL that was replayed");
-            work(&session, &waited)
+            ensure!(waited(leader)? - before < 0.5, "the session has waited for WAL that was replayed");
+            work(leader, &session)
         })
     });
 }
 
 #[test]
 fn only_a_lock_on_a_shared_table_exempts_a_transaction() {
-    while_limited(test_name!(), |session, waited| {
+    while_limited(test_name!(), |leader, session| {
         let waits_after = |statement| {
+            // Half a second of WAL passes without a wait, and the limit depends on the machine. Each row takes 64 bytes of WAL.
+            let rows = leader.biha_value("SELECT 2 * write_limit / 64 FROM biha.failover_estimate()")?;
             session.query(&format!("BEGIN; {statement}"))?;
-            let before = waited()?;
-            session.query(&format!("{BATCH}; {BATCH}; {BATCH}; COMMIT"))?;
-            anyhow::Ok(waited()? > before)
+            let before = waited(leader)?;
+            session.query(&format!("INSERT INTO bulk SELECT generate_series(1, {rows}); COMMIT"))?;
+            anyhow::Ok(waited(leader)? > before)
         };
         ensure!(
             waits_after("CREATE TEMP TABLE own (id serial PRIMARY KEY, t text) ON COMMIT DROP")?,
@@ -103,12 +107,12 @@ fn only_a_lock_on_a_shared_table_exempts_a_transaction() {
 
 #[test]
 fn a_commit_does_not_wait_for_an_earlier_transaction() {
-    while_limited(test_name!(), |session, waited| {
+    while_limited(test_name!(), |leader, session| {
         session.query("CREATE TABLE earlier AS SELECT generate_series(1, 500000)")?;
         session.query("SET statement_timeout = '6s'")?;
-        let before = waited()?;
+        let before = waited(leader)?;
         session.query("INSERT INTO small VALUES (1)")?;
-        let seconds = waited()? - before;
+        let seconds = waited(leader)? - before;
         ensure!(seconds > 0.0 && seconds < 6.0, "the session has waited for {seconds} s");
         Ok(())
     });
