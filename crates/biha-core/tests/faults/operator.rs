@@ -185,11 +185,25 @@ impl Run {
     /// Tells nodes that hear no leader where the others are. When many have moved, none of them finds another.
     pub fn tell_where_all_are(&mut self) {
         for id in self.cluster.ids() {
-            for other in self.cluster.ids() {
-                let known = self.cluster.host(id).disk.config.members.get(&other).cloned();
-                if let Some(known) = known.filter(|_| other != id && !self.cluster.finds(id, other)) {
-                    self.user(id, Command::AddNode(other, self.cluster.at_its_place(other, known)));
-                }
+            self.tell_where_others_are(id);
+        }
+    }
+
+    /// Tells a node where the others are if it has moved and has missed the moves of all others, so that no connection is possible.
+    pub fn help_stranded_nodes(&mut self) {
+        for id in self.cluster.ids() {
+            let connects = |other| self.cluster.finds(id, other) || self.cluster.finds(other, id);
+            if !self.cluster.ids().into_iter().any(connects) {
+                self.tell_where_others_are(id);
+            }
+        }
+    }
+
+    fn tell_where_others_are(&mut self, id: NodeId) {
+        for other in self.cluster.ids() {
+            let known = self.cluster.host(id).disk.config.members.get(&other).cloned();
+            if let Some(known) = known.filter(|_| other != id && !self.cluster.finds(id, other)) {
+                self.user(id, Command::AddNode(other, self.cluster.at_its_place(other, known)));
             }
         }
     }

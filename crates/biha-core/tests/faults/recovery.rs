@@ -51,7 +51,7 @@ impl Run {
         let Some(leader) = self.leader() else {
             // A node whose WAL is on an unelected timeline neither votes nor stands. Without it there may be
             // no quorum.
-            if self.is_excused() || !self.can_elect() {
+            if self.is_excused() || !self.can_elect() || self.awaits_lost_node() {
                 self.figures.excused += 1;
                 return self.verdict();
             }
@@ -60,6 +60,9 @@ impl Run {
         self.figures.after_faults(self.nodes, self.cluster.now - begin, timeout);
         say!(self.cluster, leader, "leads {} ms after the last fault", self.cluster.now - begin);
         for _ in 0..1000 {
+            if self.moves > 0 && self.cluster.now > begin + moved / 2 {
+                self.help_stranded_nodes();
+            }
             self.mend();
             self.work(50)?;
             let in_service_mode = self.service_mode && self.newest_config().settings.service_mode;
@@ -74,6 +77,20 @@ impl Run {
     /// May two nodes have used the same timeline number? Nodes with such a timeline stay in NODE_ERROR.
     pub fn is_excused(&self) -> bool {
         self.by_hand || self.cluster.checks.spoiled || self.cluster.checks.two_leaders
+    }
+
+    /// Whether the node with the most remaining WAL waits for commits on a lost disk. Only an operator may give up these commits.
+    fn awaits_lost_node(&self) -> bool {
+        let remaining = || self.cluster.hosts.values().filter(|host| !host.disk.lost);
+        let furthest = remaining().map(|host| host.server.log.end()).max();
+        let is_lost = |id| self.cluster.hosts.get(&id).is_some_and(|host| host.disk.lost);
+        remaining()
+            .filter(|host| {
+                Some(host.server.log.end()) == furthest
+                    && self.newest_config().members.get(&host.id).is_some_and(Member::is_electable)
+            })
+            .filter_map(|host| host.controller.as_ref()?.view().awaited_wal)
+            .any(|wal| wal.needs_operator() && is_lost(wal.node))
     }
 
     fn who_does_not_follow(&self) -> String {

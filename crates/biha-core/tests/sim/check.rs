@@ -224,9 +224,9 @@ impl Cluster {
         let known = &node.hard().peer_memories;
         let runs = |host: &&Host| {
             let heard = known.get(&host.id).map(|memory| memory.incarnation);
-            host.id != id
-                && host.controller.as_ref().is_some_and(|node| !node.has_resigned())
-                && heard == Some(host.disk.hard.incarnation)
+            // The disk still has the former incarnation while a new controller's first write is slow.
+            let is_known = |node: &Node| !node.has_resigned() && heard == Some(node.hard().incarnation);
+            host.id != id && host.controller.as_ref().is_some_and(is_known)
         };
         let running: Vec<_> = self.hosts.values().filter(runs).map(|h| (h.id, &h.disk.config)).collect();
         if could_elect(&running) {
