@@ -7,7 +7,7 @@ use pgrx::prelude::*;
 /// The script of this version.
 const NEWEST: &str = include_str!(concat!("../sql/biha--", env!("CARGO_PKG_VERSION"), ".sql"));
 /// From the first version to this one: the script that creates the objects, then those that update them.
-const UPDATED: [&str; 7] = [
+const UPDATED: [&str; 8] = [
     include_str!("../sql/biha--0.1.0.sql"),
     include_str!("../sql/biha--0.1.0--0.2.0.sql"),
     include_str!("../sql/biha--0.2.0--0.3.0.sql"),
@@ -15,6 +15,7 @@ const UPDATED: [&str; 7] = [
     include_str!("../sql/biha--0.4.0--0.5.0.sql"),
     include_str!("../sql/biha--0.5.0--0.6.0.sql"),
     include_str!("../sql/biha--0.6.0--0.7.0.sql"),
+    include_str!("../sql/biha--0.7.0--0.8.0.sql"),
 ];
 
 fn objects() -> BTreeSet<String> {

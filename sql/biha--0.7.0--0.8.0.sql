@@ -1,0 +1,1 @@
+-- Version 0.8.0 has the same SQL objects as 0.7.0.
